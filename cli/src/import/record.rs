@@ -221,7 +221,7 @@ impl<R: BufRead> Records<R> {
 
     /// What is to be said of a row. Refuses one that no export has written, and that was meant otherwise.
     fn doubt(&mut self, fields: &[Vec<u8>]) -> Result<Option<String>, String> {
-        let Layout { format, is_certain, .. } = self.layout;
+        let Layout { format, is_certain, is_from_windows, .. } = self.layout;
         if format != RecordFormat::Tsv || (self.is_doubted && is_certain) {
             return Ok(None);
         }
@@ -231,7 +231,10 @@ impl<R: BufRead> Records<R> {
                 let shown = escape(&field[..field.len().min(40)]);
                 (format!("{shown} is not UTF-8: save the file as UTF-8"), true)
             }
-            (None, Some(doubt)) => (format!("{}; {AS_SHEET}", doubt.what), doubt.is_sure),
+            // An export writes quotes unescaped, so they alone never refuse a record.
+            (None, Some(doubt)) => {
+                (format!("{}; {AS_SHEET}", doubt.what), doubt.is_sure && is_from_windows)
+            }
             (None, None) => return Ok(None),
         };
         if is_sure && !is_certain {
@@ -442,12 +445,7 @@ pub fn write(format: RecordFormat, key: &[u8], value: &[u8], expires_at_ms: Opti
     match format {
         RecordFormat::Tsv => {
             let expires = expires_at_ms.map(|ms| format!("\t{ms}")).unwrap_or_default();
-            // A quote at the beginning would be taken for a spreadsheet's.
-            let field = |bytes: &[u8]| match bytes.strip_prefix(b"\"") {
-                Some(rest) => format!("\\x22{}", escape(rest)),
-                None => escape(bytes),
-            };
-            format!("{}\t{}{expires}\n", field(key), field(value))
+            format!("{}\t{}{expires}\n", escape(key), escape(value))
         }
         RecordFormat::Ndjson | RecordFormat::Packages | RecordFormat::Csv => {
             let line = Line { key: Text::of(key), value: Text::of(value), expires_at_ms };

@@ -34,6 +34,8 @@ pub struct Layout {
     pub is_chosen: bool,
     /// Somebody said that it is this format: what a spreadsheet would mean otherwise is read all the same.
     pub is_certain: bool,
+    /// The file has a byte order mark or Windows line ends, so it is not an export.
+    pub is_from_windows: bool,
 }
 
 impl From<RecordFormat> for Layout {
@@ -47,6 +49,7 @@ impl From<RecordFormat> for Layout {
             expires: None,
             is_chosen: false,
             is_certain: true,
+            is_from_windows: false,
         }
     }
 }
@@ -91,7 +94,8 @@ pub fn recognise(
             Layout::from(format).name()
         )),
     };
-    layout.map(|layout| Layout { is_certain, ..layout })
+    let is_from_windows = head.starts_with(BYTE_ORDER_MARK) || head.contains(&b'\r');
+    layout.map(|layout| Layout { is_certain, is_from_windows, ..layout })
 }
 
 /// Whether a TSV comes from a spreadsheet, with quotes and without escapes. Only there are columns chosen:
@@ -125,6 +129,10 @@ fn format_of(name: &Path, text: &[u8]) -> Result<RecordFormat, String> {
     let any_has = |bytes: &[u8]| lines().any(|line| line.iter().any(|byte| bytes.contains(byte)));
     let is_json = lines().any(|line| matches!(line.first(), Some(b'{' | b'[')));
     match extension.as_str() {
+        // The first release exports NDJSON to a name that ends in `.TSV`.
+        "tsv" if text.starts_with(b"{\"key\":") && !text.contains(&b'\t') => {
+            Ok(RecordFormat::Ndjson)
+        }
         "tsv" => Ok(RecordFormat::Tsv),
         "ndjson" | "jsonl" | "json" => Ok(RecordFormat::Ndjson),
         "csv" if !text.trim_ascii_start().starts_with(b"{") => Ok(RecordFormat::Csv),
@@ -142,7 +150,7 @@ fn format_of(name: &Path, text: &[u8]) -> Result<RecordFormat, String> {
 pub struct Doubt {
     /// How it is read.
     pub what: String,
-    /// An export writes no such field.
+    /// The quoting is typical of spreadsheets and rare in data.
     pub is_sure: bool,
 }
 

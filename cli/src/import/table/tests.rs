@@ -3,7 +3,7 @@
 use std::io::BufReader;
 
 use super::*;
-use crate::import::record::{Position, Records};
+use crate::import::record::{Position, Records, write};
 
 fn table(key: &str, value: &str) -> Table {
     let column = |text: &str| match text.parse() {
@@ -127,8 +127,8 @@ fn what_a_spreadsheet_means_otherwise_is_refused_or_said() {
     };
     for text in [
         &b"a\tb\n\"c\"\t\"d\"\r\n"[..],
-        b"a\tb\nc\t\"{\"\"d\"\":1}\"\n",
-        b"a\tb\nc\t\"two\nlines\"\n",
+        b"\xef\xbb\xbfa\tb\nc\t\"{\"\"d\"\":1}\"\n",
+        b"a\tb\r\nc\t\"two\nlines\"\n",
     ] {
         let refused = steps(text, None);
         assert!(refused[0].record.is_ok());
@@ -151,6 +151,24 @@ fn what_a_spreadsheet_means_otherwise_is_refused_or_said() {
     {
         let read = steps(exported, None);
         assert!(read.iter().all(|step| step.record.is_ok() && step.doubt.is_none()), "{read:?}");
+    }
+}
+
+#[test]
+fn exports_of_the_first_release_import_without_flags() {
+    let none = Table::default();
+    for (key, value) in [("\"a\"", "b"), ("\"a", "b"), ("a", "\"b"), ("a", "\"{\"\"b\"\":1}\"")] {
+        let line = format!("{key}\t{value}\n");
+        assert_eq!(write(RecordFormat::Tsv, key.as_bytes(), value.as_bytes(), None), line);
+        assert_eq!(read("a.tsv", line.as_bytes(), &none), Ok(vec![format!("{key}={value}")]));
+        // A spreadsheet on Linux saves the same bytes, so the import warns.
+        let layout = recognise(line.as_bytes(), Path::new("a.tsv"), None, &none).unwrap();
+        let first = Records::new(line.as_bytes(), layout, Position::default()).next().unwrap();
+        assert!(first.unwrap().doubt.unwrap().contains("--key-column 1"), "{line}");
+    }
+    let ndjson = b"{\"key\":{\"utf8\":\"a\"},\"value\":{\"utf8\":\"b\"}}\n";
+    for name in ["a.TSV", "a.csv", "a.txt", "-"] {
+        assert_eq!(read(name, ndjson, &none), Ok(vec!["a=b".to_owned()]), "{name}");
     }
 }
 
