@@ -2,7 +2,7 @@
 //! killed. Nothing that was acknowledged is lost, every key is found where the map says, scans hold each key
 //! once, and nothing is left of what went.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +27,24 @@ async fn has_all(client: &Client) {
     let keys: Vec<_> = found.into_iter().map(|entry| entry.expect("a scan goes on").key).collect();
     let unique: BTreeSet<_> = keys.iter().cloned().collect();
     assert_eq!((keys.len(), unique.len()), (KEYS, KEYS));
+}
+
+/// Returns the shard with the most keys, and the position and name of its median key.
+///
+/// The hash seed is random. A split at an arbitrary key can leave too few keys for another split.
+async fn median_key(client: &Client) -> (ShardId, u64, String) {
+    let map = client.admin().map().await.expect("a shard map");
+    let mut by_shard = BTreeMap::<ShardId, Vec<(u64, String)>>::new();
+    for key in (0..KEYS).map(|number| format!("fixed/{number}")) {
+        let position = client.admin().position("default", key.as_bytes()).await.unwrap().unwrap();
+        let before = map.shards.iter().filter(|shard| shard.id.0 != 0 && shard.start <= position);
+        let owner = before.max_by_key(|shard| shard.start).expect("the arcs tile the ring");
+        by_shard.entry(owner.id).or_default().push((position, key));
+    }
+    let (shard, mut keys) = by_shard.into_iter().max_by_key(|(_, keys)| keys.len()).unwrap();
+    keys.sort();
+    let (position, key) = keys.swap_remove(keys.len() / 2);
+    (shard, position, key)
 }
 
 /// Directories of replicas, and replicas in the map, on all nodes.
@@ -70,14 +88,8 @@ async fn shards_are_split_under_a_load_whoever_sees_to_it() {
     bench.expect(&["shard", "split", "99"], 1).await;
     bench.expect(&["shard", "split", "1", "--at", "nowhere"], 2).await;
     bench.expect(&["shard", "merge", "1", "1"], 2).await;
-    let position = client.admin().position("default", b"fixed/7").await;
-    let position = position.expect("known").expect("it stands somewhere");
-    let map = client.admin().map().await.expect("somebody knows it");
-    let holds = |shard: &&coracle_client::topology::Shard| {
-        shard.id.0 != 0 && shard.start < position && (shard.end == 0 || position < shard.end)
-    };
-    let holder = map.shards.iter().find(holds).expect("one holds it").id.to_string();
-    bench.expect(&["shard", "split", &holder, "--key", "fixed/7", "--wait"], 0).await;
+    let (holder, position, key) = median_key(&client).await;
+    bench.expect(&["shard", "split", &holder.to_string(), "--key", &key, "--wait"], 0).await;
     let map = client.admin().map().await.expect("somebody knows it");
     assert!(map.shards.iter().any(|shard| shard.start == position));
 
