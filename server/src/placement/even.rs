@@ -200,10 +200,12 @@ impl Even<'_> {
     fn gain(&self, a: usize, b: usize, size: i128) -> i128 {
         let weight = |node: usize| i128::from(self.assignment.nodes[node].weight);
         let on = |node: usize| i128::from(self.on(node));
-        // Bytes in KiB: their squares then fit with room to spare.
+        // The sign must be exact. Otherwise a swap and its reverse can both look like gains, and
+        // `run` never ends.
+        let slope = weight(b) * (size - 2 * on(a)) + weight(a) * (size + 2 * on(b));
+        // Moving less than 1 KiB is no gain.
         let shift = if self.by == By::Bytes { 10 } else { 0 };
-        let (size, on_a, on_b) = (size >> shift, on(a) >> shift, on(b) >> shift);
-        weight(b) * (size * size - 2 * on_a * size) + weight(a) * (size * size + 2 * on_b * size)
+        slope.saturating_mul(size >> shift)
     }
 }
 

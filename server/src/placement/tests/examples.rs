@@ -228,6 +228,15 @@ fn bytes_far_from_even_are_swapped_and_those_nearly_even_are_not() {
 }
 
 #[test]
+fn large_shard_stays_if_moving_it_only_swaps_two_node_totals() {
+    let nodes = (1..=4).map(|id| node(id, "z")).collect();
+    let mut view = view(nodes, vec![shard(0, &[2, 3, 4]), shard(1, &[1, 2, 3])]);
+    // Rounded down to KiB, the large shard is smaller than the difference between n2 and n4.
+    (view.shards[0].bytes, view.shards[1].bytes) = (50_000, (8 << 30) + 1_000);
+    assert_eq!(checked(&view, &settings(3)).copies(), 0);
+}
+
+#[test]
 fn replicas_of_hot_shards_are_spread_where_bytes_stay_even() {
     // The hot ones are all on the first three of six nodes.
     let on = |id: u64| if id.is_multiple_of(2) { [1, 2, 3] } else { [4, 5, 6] };

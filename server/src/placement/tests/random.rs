@@ -31,3 +31,15 @@ fn ends(view: &View, settings: &Settings) -> bool {
             made.is_empty()
         })
 }
+
+#[test]
+fn planning_terminates_with_large_shards_of_odd_sizes() {
+    for seed in seeds(2_000) {
+        let (mut view, settings) = world(seed);
+        let settings = Settings { bytes_per_second: 32 << 20, ..settings };
+        view.nodes.iter_mut().for_each(|node| node.disk = None);
+        view.shards.iter_mut().for_each(|shard| shard.bytes *= 100_000_007);
+        let made = plan(&view, &settings);
+        check(&view, &settings, &made).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+    }
+}
