@@ -2,11 +2,10 @@
 //! it serves and writes, and what it leaves is of the formats that it found. So the first release can
 //! go back on it, as long as nobody has raised the cluster's active version.
 //!
-//! The directory is checked in, `golden/first-release.txt`, one file a line. As long as there is no
-//! release, `CORACLE_REGENERATE=1 cargo test -p coracle-cli upgrade` writes it anew; after it, never.
+//! `golden/first-release.txt` holds the directory, one file per line, and is never regenerated. It
+//! has two shards with `key-0` to `key-19`, the deleted key `gone`, and the keyspace `orders`.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::fs;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
@@ -25,9 +24,6 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Of the log. The rest of a segment is zero, and not kept.
 const SEGMENT: &str = "--set=storage.log_segment_bytes=1MiB";
 const MEMORY: &str = "--set=storage.memory_budget=64MiB";
-
-/// What RocksDB says to people, and locks.
-const NOT_KEPT: [&str; 3] = ["LOG", "LOCK", "OPTIONS-"];
 
 fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/golden/first-release.txt")
@@ -48,19 +44,6 @@ fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
         }
     }
     found
-}
-
-fn pack(dir: &Path) -> String {
-    let mut packed = String::new();
-    for (name, bytes) in files(dir) {
-        let last = name.rsplit('/').next().unwrap_or_default();
-        if NOT_KEPT.iter().any(|not_kept| last.starts_with(not_kept)) {
-            continue;
-        }
-        let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
-        writeln!(packed, "{name} {} {}", bytes.len(), STANDARD.encode(&bytes[..end])).unwrap();
-    }
-    packed
 }
 
 fn unpack(packed: &str, dir: &Path) {
@@ -167,29 +150,9 @@ impl Drop for Node {
     }
 }
 
-/// What the first release was asked to keep: values, an entity rule, one that is gone.
-fn fill(node: &Node) {
-    node.run(&["init", "--nodes", "1", "--shards", "2"]);
-    node.run(&["keyspace", "create", "orders", "--entity", "delimiter:/"]);
-    for number in 0..20 {
-        node.run(&["put", &format!("key-{number}"), &format!("value-{number}")]);
-    }
-    node.run(&["put", "o1/a", "first", "-k", "orders"]);
-    node.run(&["put", "o1/b", "second", "-k", "orders"]);
-    node.run(&["put", "gone", "soon"]);
-    node.run(&["delete", "gone"]);
-}
-
 #[test]
 fn the_newest_program_takes_over_what_the_first_release_left_and_leaves_it_to_it() {
     let home = tempfile::tempdir().unwrap();
-    if std::env::var_os("CORACLE_REGENERATE").is_some_and(|value| value == "1") {
-        let dir = home.path().join("first");
-        let node = Node::start(home.path(), &dir);
-        fill(&node);
-        node.stop();
-        fs::write(golden(), pack(&dir)).unwrap();
-    }
     let dir = home.path().join("data");
     let packed = fs::read_to_string(golden()).unwrap();
     unpack(&packed, &dir);
