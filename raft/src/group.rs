@@ -40,6 +40,7 @@ use crate::types::{NodeId, Place, Position, ShardId};
 use install::Installs;
 pub use members::Members;
 
+mod bootstrap;
 mod hand_over;
 mod install;
 mod merge;
@@ -48,6 +49,8 @@ mod purge;
 mod split;
 mod start;
 
+pub(crate) use bootstrap::bootstrap_entry;
+use bootstrap::has_only_bootstrap_entry;
 pub use merge::{Absorbed, Frozen, MERGE_BYTES_MAX, MergePlan, MergeStatus, PrepareMerge};
 pub use past::Reclaimed;
 pub(crate) use purge::{Keep, Purge, WaitsFor};
@@ -71,6 +74,8 @@ pub struct Group {
     installs: Installs,
     timing: Timing,
     embargo: Embargo,
+    /// Set while an initial follower leaves the first election to the planned leader.
+    defers_election: AtomicBool,
     appends: Appends,
     duties: Mutex<()>,
     /// One change of the members at a time.
@@ -95,13 +100,9 @@ impl Group {
         let embargo =
             if start.restarted { Embargo::after_restart(&timing) } else { Embargo::none() };
         let sessions = environment.next_number();
-        let snapshots = Arc::new(Snapshots::new(
-            environment.engines.fs(),
-            environment.exec.clone(),
-            environment.slots.clone(),
-            &start.live,
-            sessions,
-        ));
+        let (fs, slots) = (environment.engines.fs(), environment.slots.clone());
+        let snapshots =
+            Arc::new(Snapshots::new(fs, environment.exec.clone(), slots, &start.live, sessions));
         let networks = Networks {
             shard: start.shard,
             transport: environment.transport.clone(),
@@ -109,7 +110,8 @@ impl Group {
             sessions: Arc::new(AtomicU64::new(sessions)),
             lease: timing.lease(),
         };
-        let config = config(&timing, !embargo.holds());
+        let defers = !start.restarted && has_only_bootstrap_entry(&environment.log, start.replica)?;
+        let config = config(&timing, !embargo.holds() && !defers);
         let raft = start_core(&start, &environment, networks, config, &stop).await?;
         let leadership = Leadership::new(&raft);
         let (proposer, propose) = Proposer::new(
@@ -142,6 +144,7 @@ impl Group {
             installs: Installs::default(),
             timing,
             embargo,
+            defers_election: AtomicBool::new(defers),
             appends,
             duties: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
@@ -483,7 +486,8 @@ impl Group {
         let healthy = self.environment.healthy();
         let config = self.raft.runtime_config();
         config.heartbeat(healthy);
-        config.elect(healthy && !self.embargo.holds());
+        let defers = self.defers_election.load(Ordering::Acquire);
+        config.elect(healthy && !self.embargo.holds() && !defers);
         healthy
     }
 
@@ -557,6 +561,7 @@ impl Group {
         let mut leadership = self.leadership.clone();
         let embargo = self.embargo.end();
         let lift = async {
+            self.await_planned_leader().await;
             if let Some(end) = embargo {
                 tokio::time::sleep_until(end).await;
                 self.set_duties();

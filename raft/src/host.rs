@@ -24,7 +24,7 @@ use crate::clock::{Circumstances, Clock, HybridTime};
 use crate::descriptor::Descriptor;
 use crate::environment::Environment;
 use crate::error::GroupError;
-use crate::group::{Group, Reclaimed, Start};
+use crate::group::{Group, Reclaimed, Start, bootstrap_entry};
 use crate::health::{Disk, PROBE_INTERVAL, Probe};
 use crate::leadership::Standing;
 use crate::lease::Timing;
@@ -187,10 +187,22 @@ impl Host {
         replica: ReplicaId,
         initial: Descriptor,
     ) -> Result<Arc<Group>, Error> {
+        self.create_with_members(replica, initial, None).await
+    }
+
+    /// Creates a replica like [`Host::create`]. With `members`, a new replica starts with the group's initial
+    /// membership, and can be elected if the replica that calls [`Group::initialize`] fails. Both must be
+    /// given the same members.
+    pub async fn create_with_members(
+        self: &Arc<Self>,
+        replica: ReplicaId,
+        initial: Descriptor,
+        members: Option<BTreeMap<u64, NodeId>>,
+    ) -> Result<Arc<Group>, Error> {
         let (answer, created) = oneshot::channel();
         let host = self.clone();
         let create = async move {
-            let _ = answer.send(host.create_whole(replica, initial).await);
+            let _ = answer.send(host.create_whole(replica, initial, members).await);
         };
         self.environment.exec.spawn("create", Box::pin(create));
         created.await.unwrap_or_else(|_| Err(Error::invalid("the node is stopping")))
@@ -200,6 +212,7 @@ impl Host {
         &self,
         replica: ReplicaId,
         initial: Descriptor,
+        members: Option<BTreeMap<u64, NodeId>>,
     ) -> Result<Arc<Group>, Error> {
         let shard = ShardId(initial.shard);
         let _shard = self.turns.take(Key::Shard(shard)).await;
@@ -252,6 +265,11 @@ impl Host {
         let (done, created) = oneshot::channel();
         self.environment.log.create(replica, told(done));
         ended(created.await)?;
+        if let Some(members) = members {
+            let (done, appended) = oneshot::channel();
+            self.environment.log.append(replica, vec![bootstrap_entry(members)], told(done));
+            ended(appended.await)?;
+        }
         self.start(replica, live, state, initial, false).await
     }
 

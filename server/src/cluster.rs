@@ -65,6 +65,8 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 const FORMING_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Between two looks at what is to be made or sent.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
+/// A command that takes this long to fail indicates a stalled node. A faster failure may concern one shard only.
+const STALLED_AFTER: Duration = Duration::from_secs(1);
 
 pub use found::{InitError, InitOptions, gather, join_when_alone};
 pub use knowledge::{BalancingSet, Knowledge};
@@ -220,11 +222,13 @@ impl Cluster {
         if !initial.is_valid() {
             return Err(format!("the descriptor of s{} makes no sense", shard.id));
         }
-        let group = self.host.create(ReplicaId(create.replica), initial).await;
-        let group = group.map_err(|error| error.to_string())?;
+        let members: BTreeMap<u64, NodeId> =
+            shard.replicas.iter().map(|r| (r.id, NodeId(r.node))).collect();
+        // The replica list of a forming shard never changes, so all replicas get the same entry 0.
+        let bootstrap = (shard.forming && !create.initialize).then(|| members.clone());
+        let group = self.host.create_with_members(ReplicaId(create.replica), initial, bootstrap);
+        let group = group.await.map_err(|error| error.to_string())?;
         if create.initialize {
-            let members: BTreeMap<u64, NodeId> =
-                shard.replicas.iter().map(|r| (r.id, NodeId(r.node))).collect();
             group.initialize(members).await.map_err(|error| error.to_string())?;
         }
         Ok(())
@@ -330,9 +334,9 @@ impl Cluster {
 
     /// Makes the first replicas of shards that are forming; see [`Cluster::make_first`].
     async fn make_replicas(&self, map: &v1::ShardMap, is_late: bool) {
-        let mut whole = BTreeSet::new();
+        let (mut whole, mut stalled) = (BTreeSet::new(), BTreeSet::new());
         for shard in map.shards.iter().filter(|shard| shard.forming) {
-            match self.make_first(shard, is_late).await {
+            match self.make_first(shard, is_late, &mut stalled).await {
                 Ok(()) => drop(whole.insert(shard.id)),
                 Err(why) => tracing::info!(shard = shard.id, why, "not made yet"),
             }
@@ -354,14 +358,19 @@ impl Cluster {
 
     /// Makes a shard's first replicas and forms its group. The error says which is not there; once it `is_late`, a
     /// majority will do.
-    async fn make_first(&self, shard: &v1::Shard, is_late: bool) -> Result<(), String> {
+    async fn make_first(
+        &self,
+        shard: &v1::Shard,
+        is_late: bool,
+        stalled: &mut BTreeSet<u64>,
+    ) -> Result<(), String> {
         let Some(first) = shard.replicas.first() else { return Ok(()) };
         let (mut there, mut missing) = (Vec::new(), Vec::new());
         // The one that forms the group comes last, so that the others can already vote.
         for replica in shard.replicas[1..].iter().chain([first]) {
             if !self.made.lock().contains(&replica.id) {
                 let create = create_command(shard, replica, replica.id == first.id);
-                if let Err(why) = self.tell_create(replica.node, create).await {
+                if let Err(why) = self.try_create(replica.node, create, stalled).await {
                     missing.push(format!("n{}: {why}", replica.node));
                     continue;
                 }
@@ -375,8 +384,27 @@ impl Cluster {
         if !is_late || 2 * there.len() <= shard.replicas.len() {
             return Err(missing.join("; "));
         }
-        // Where the first one is missing, nobody else has formed the group.
-        self.tell_create(there[0].node, create_command(shard, there[0], true)).await
+        // Followers on release 431e8ab start with empty logs: without the first replica, none would campaign.
+        self.try_create(there[0].node, create_command(shard, there[0], true), stalled).await
+    }
+
+    /// Creates a replica unless its node is in `stalled`, and adds the node if the command fails slowly.
+    /// A node that hangs then costs one timeout per round, not one per shard.
+    async fn try_create(
+        &self,
+        node: u64,
+        create: peer::CreateReplica,
+        stalled: &mut BTreeSet<u64>,
+    ) -> Result<(), String> {
+        if stalled.contains(&node) {
+            return Err("skipped after a timeout on another shard".to_owned());
+        }
+        let started = Instant::now();
+        let created = self.tell_create(node, create).await;
+        if created.is_err() && started.elapsed() >= STALLED_AFTER {
+            stalled.insert(node);
+        }
+        created
     }
 
     async fn tell_create(&self, node: u64, create: peer::CreateReplica) -> Result<(), String> {

@@ -243,7 +243,8 @@ impl Cluster {
         let meta =
             meta.ok_or_else(|| InitError::Failed("the plan has no meta group".to_owned()))?;
         let began = Instant::now();
-        while let Err(why) = self.make_first(meta, began.elapsed() >= FORMING_PAUSE_MAX).await {
+        let is_late = || began.elapsed() >= FORMING_PAUSE_MAX;
+        while let Err(why) = self.make_first(meta, is_late(), &mut BTreeSet::new()).await {
             pause(deadline, &format!("for {why}")).await?;
         }
         Ok(())

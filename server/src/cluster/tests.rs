@@ -360,3 +360,16 @@ async fn a_name_is_free_again_when_all_nodes_know_that_its_keyspace_was_deleted(
     let refused = create().await;
     assert!(refused.error.starts_with("n2 ") && refused.reason.is_empty(), "{refused:?}");
 }
+
+#[tokio::test]
+async fn stalled_node_costs_init_one_timeout_per_round() {
+    let mut map = first_map();
+    let (cluster, _) = start(map.clone()).await;
+    for shard in &mut map.shards[1..] {
+        shard.forming = true;
+        shard.replicas = (2..=4).map(|node| testing::voter(10 * shard.id + node, node)).collect();
+    }
+    let round = timeout(COMMAND_TIMEOUT * 9 / 5, cluster.make_replicas(&map, false));
+    round.await.expect("the stalled node is asked once");
+    assert_eq!(*cluster.made.lock(), BTreeSet::from([13, 14, 23, 24]));
+}

@@ -4,6 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use coracle_client::admin::Init;
+use coracle_raft::leadership::Standing;
+use coracle_raft::types::ShardId;
 use coracle_storage::Fs;
 use coracle_storage::fs::faulty::Loss;
 
@@ -64,4 +66,39 @@ fn an_init_that_was_cut_short_is_finished_from_any_node() {
         });
     }
     assert!(cut > 12, "only {cut} were cut short");
+}
+
+/// Waits until a running node's replica of the shard is in `state`, and returns that node.
+async fn node_in_state(cluster: &Cluster, shard: ShardId, state: Standing) -> usize {
+    let state_on = |at: usize| Some(cluster.node(at)?.host()?.group(shard)?.status().state);
+    for _ in 0..30_000 {
+        if let Some(at) = (0..cluster.len()).find(|at| state_on(*at) == Some(state)) {
+            return at;
+        }
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    panic!("{shard} has no {state:?} after 30 s");
+}
+
+#[test]
+fn shard_elects_a_leader_if_its_planned_leader_dies_during_init() {
+    for seed in 0..20 {
+        coracle_raft::runtime::seed_thread(Some(seed));
+        let runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");
+        runtime.block_on(async {
+            let cluster = Cluster::new(SETTINGS, seed, Trace::begin(Detail::Silent));
+            boot_all(&cluster).await;
+            let shard = ShardId(seed % 5);
+            let crash = async {
+                let planned = node_in_state(&cluster, shard, Standing::Candidate).await;
+                // Covers crashes before and after the followers vote.
+                tokio::time::sleep(Duration::from_millis(seed / 5 * 2)).await;
+                cluster.crash(planned, Down::Power, Loss::All);
+                node_in_state(&cluster, shard, Standing::Leader).await;
+            };
+            // Init itself fails if it runs on the crashed node.
+            let _ = tokio::join!(init(&cluster, 0, Duration::from_secs(10)), crash);
+        });
+    }
 }
