@@ -35,6 +35,29 @@ pub(super) struct Asked {
     lately: BTreeMap<u64, Instant>,
     /// By shard and the node that shall lead: how often.
     tries: BTreeMap<(u64, u64), u32>,
+    /// Cleared once no leader has to leave its node.
+    failures: Failures,
+}
+
+/// Number of failed transfers, by shard and target node.
+type Failures = BTreeMap<(u64, u64), u32>;
+
+impl Asked {
+    /// Reduces `wanted` to the next batch: leaders on full disks first, then the least recently tried,
+    /// so that transfers that keep timing out do not starve the others.
+    fn select_batch(&mut self, wanted: &mut Vec<(u64, u64, u64)>, known: &Knowledge, now: Instant) {
+        let is_recent = |at: &Instant| now.duration_since(*at) < AGAIN_AFTER;
+        let mut shards = BTreeSet::new();
+        wanted.retain(|(shard, _, _)| {
+            shards.insert(*shard) && !self.lately.get(shard).is_some_and(is_recent)
+        });
+        self.lately.retain(|shard, at| shards.contains(shard) || is_recent(at));
+        wanted.sort_by_key(|(shard, from, _)| {
+            (!known.full.contains(from), self.lately.get(shard).copied())
+        });
+        let count = at_a_time(wanted, known);
+        wanted.truncate(count);
+    }
 }
 
 impl Cluster {
@@ -61,9 +84,10 @@ impl Cluster {
     /// Asks those leaders that shall lead no more, and those that an operation names.
     async fn spread_once(&self, snapshot: &Snapshot, asked: &mut Asked) {
         let known = self.knowledge.lock().clone();
-        let now = Instant::now();
-        asked.lately.retain(|_, at| now.duration_since(*at) < AGAIN_AFTER);
-        let mut wanted = hand_overs(snapshot, &known);
+        let mut wanted = hand_overs(snapshot, &known, &asked.failures);
+        if wanted.is_empty() {
+            asked.failures.clear();
+        }
         let transfers = operations::due_transfers(snapshot);
         let leader = |due: &v1::PlannedTransfer| known.leaders.get(&due.shard).copied();
         let (done, open): (Vec<_>, Vec<_>) =
@@ -71,19 +95,20 @@ impl Cluster {
         // Whoever leads by now.
         let from = |due: &v1::PlannedTransfer| leader(due).unwrap_or(due.from_node);
         wanted.extend(open.iter().map(|due| (due.shard, from(due), due.to_node)));
-        let mut once = BTreeSet::new();
-        wanted.retain(|(shard, _, _)| !asked.lately.contains_key(shard) && once.insert(*shard));
-        wanted.truncate(at_a_time(&wanted, &known));
+        let now = Instant::now();
+        asked.select_batch(&mut wanted, &known, now);
         let ask = wanted.iter().map(|(shard, from, to_node)| {
             let hand_over = peer::HandOver { shard: *shard, to_node: *to_node };
             let told = self.tell_hand_over(NodeId(*from), hand_over);
             async move {
-                if let Err(why) = told.await {
-                    tracing::info!(shard, from, why, "a leader stays for now");
-                }
+                let why = told.await.err()?;
+                tracing::info!(shard, from, why, "a leader stays for now");
+                Some((*shard, *to_node))
             }
         });
-        futures_util::future::join_all(ask).await;
+        for failed in futures_util::future::join_all(ask).await.into_iter().flatten() {
+            *asked.failures.entry(failed).or_default() += 1;
+        }
         asked.lately.extend(wanted.iter().map(|(shard, _, _)| (*shard, now)));
         let mut over = done;
         for due in open {
@@ -125,7 +150,7 @@ fn unfit(node: &v1::Node, known: &Knowledge) -> u8 {
 
 /// The shards whose leaders shall go, and whither: to a voter whose node is heard and fitter to lead. Where
 /// there is none, the leader stays: handing over among those that are as unfit only costs elections.
-fn hand_overs(snapshot: &Snapshot, known: &Knowledge) -> Vec<(u64, u64, u64)> {
+fn hand_overs(snapshot: &Snapshot, known: &Knowledge, failures: &Failures) -> Vec<(u64, u64, u64)> {
     let nodes = snapshot.map.nodes.iter();
     let unfit: BTreeMap<u64, u8> = nodes.map(|node| (node.id, unfit(node, known))).collect();
     let unfit = |node: u64| unfit.get(&node).copied().unwrap_or(0);
@@ -145,7 +170,11 @@ fn hand_overs(snapshot: &Snapshot, known: &Knowledge) -> Vec<(u64, u64, u64)> {
             .map(|voter| voter.node)
             .filter(|node| unfit(*node) < unfit(leader) && !known.silent.contains_key(node));
         let led_by = |node: u64| led.get(&node).copied().unwrap_or(0);
-        if let Some(to) = others.min_by_key(|node| (unfit(*node), led_by(*node), *node)) {
+        // A node that refuses to lead (wrong clock, lagging) leads the fewest shards, and would otherwise be
+        // chosen every time.
+        let failed = |node: u64| failures.get(&(shard.id, node)).copied().unwrap_or(0);
+        let rank = |node: &u64| (unfit(*node), failed(*node), led_by(*node), *node);
+        if let Some(to) = others.min_by_key(rank) {
             *led.entry(to).or_default() += 1;
             wanted.push((shard.id, leader, to));
         }
@@ -170,27 +199,40 @@ mod tests {
         (snapshot, Knowledge { leaders, ..Knowledge::default() })
     }
 
+    fn first_attempts(snapshot: &Snapshot, known: &Knowledge) -> Vec<(u64, u64, u64)> {
+        hand_overs(snapshot, known, &Failures::new())
+    }
+
+    #[test]
+    fn drain_tries_another_voter_after_a_failed_transfer() {
+        let (mut snapshot, mut known) = world();
+        snapshot.map.nodes[0].state = NodeState::Draining.into();
+        known.leaders.extend([(0, 3), (2, 3)]);
+        assert_eq!(first_attempts(&snapshot, &known), [(1, 1, 2)]);
+        assert_eq!(hand_overs(&snapshot, &known, &Failures::from([((1, 2), 1)])), [(1, 1, 3)]);
+    }
+
     #[test]
     fn a_drained_node_hands_over_to_those_that_may_lead_and_the_meta_group_last() {
         let (mut snapshot, mut known) = world();
-        assert_eq!(hand_overs(&snapshot, &known), []);
+        assert_eq!(first_attempts(&snapshot, &known), []);
         snapshot.map.nodes[0].state = NodeState::Draining.into();
         assert_eq!(
-            hand_overs(&snapshot, &known),
+            first_attempts(&snapshot, &known),
             [(1, 1, 3), (2, 1, 2)],
             "n2 is to get the meta group"
         );
         known.leaders.extend([(1, 2), (2, 3)]);
-        assert_eq!(hand_overs(&snapshot, &known), [(0, 1, 2)]);
+        assert_eq!(first_attempts(&snapshot, &known), [(0, 1, 2)]);
     }
 
     #[test]
     fn a_node_with_a_full_disk_leads_nothing_where_another_has_room() {
         let (snapshot, mut known) = world();
         known.full.extend([1, 2]);
-        assert_eq!(hand_overs(&snapshot, &known), [(1, 1, 3), (2, 1, 3)]);
+        assert_eq!(first_attempts(&snapshot, &known), [(1, 1, 3), (2, 1, 3)]);
         known.full.insert(3);
-        assert_eq!(hand_overs(&snapshot, &known), [], "nobody could do more than it");
+        assert_eq!(first_attempts(&snapshot, &known), [], "nobody could do more than it");
     }
 
     #[test]
@@ -199,9 +241,22 @@ mod tests {
         snapshot.map.nodes[1].state = NodeState::Draining.into();
         let leaders = (0..80).map(|shard| (shard, if shard < 40 { 2 } else { 1 })).collect();
         let known = Knowledge { leaders, full: [1].into(), ..Knowledge::default() };
-        let wanted = hand_overs(&snapshot, &known);
+        let wanted = first_attempts(&snapshot, &known);
         assert!(wanted[..40].iter().all(|(_, from, _)| *from == 1) && wanted.len() == 79);
         assert_eq!((at_a_time(&wanted, &known), at_a_time(&wanted[40..], &known)), (32, 4));
+    }
+
+    #[test]
+    fn transfers_that_time_out_do_not_starve_the_others() {
+        let (mut asked, mut now) = (Asked::default(), Instant::now());
+        for expected in [[1, 2, 3, 4], [5, 6, 7, 8], [9, 10, 1, 2]] {
+            let mut wanted: Vec<(u64, u64, u64)> = (1..=10).map(|shard| (shard, 1, 2)).collect();
+            asked.select_batch(&mut wanted, &Knowledge::default(), now);
+            let batch: Vec<u64> = wanted.iter().map(|(shard, _, _)| *shard).collect();
+            assert_eq!(batch, expected);
+            asked.lately.extend(batch.into_iter().map(|shard| (shard, now)));
+            now += 5 * AGAIN_AFTER;
+        }
     }
 
     #[test]
@@ -210,9 +265,9 @@ mod tests {
         known.full.insert(1);
         snapshot.map.nodes[1].state = NodeState::Draining.into();
         known.silent.insert(3, Instant::now());
-        assert_eq!(hand_overs(&snapshot, &known), [(1, 1, 2), (2, 1, 2)]);
+        assert_eq!(first_attempts(&snapshot, &known), [(1, 1, 2), (2, 1, 2)]);
         known.leaders.extend((0..3).map(|shard| (shard, 2)));
-        assert_eq!(hand_overs(&snapshot, &known), []);
+        assert_eq!(first_attempts(&snapshot, &known), []);
     }
 
     #[test]
@@ -220,8 +275,8 @@ mod tests {
         let (mut snapshot, mut known) = world();
         snapshot.map.nodes[0].state = NodeState::Draining.into();
         known.silent.insert(2, Instant::now());
-        assert_eq!(hand_overs(&snapshot, &known), [(1, 1, 3), (2, 1, 3)]);
+        assert_eq!(first_attempts(&snapshot, &known), [(1, 1, 3), (2, 1, 3)]);
         snapshot.map.nodes[2].state = NodeState::Decommissioning.into();
-        assert_eq!(hand_overs(&snapshot, &known), [], "it stays where it is");
+        assert_eq!(first_attempts(&snapshot, &known), [], "it stays where it is");
     }
 }
