@@ -363,7 +363,9 @@ fn flush(operation: &v1::ClusterOperation, left: &v1::Shard, seen: &Seen) -> Nex
     let hold = voters.iter().filter(|voter| durable(voter)).count();
     // What is lost or broken is made anew, from the others: only they have to hold it.
     let goes_on = |replica: &v1::Replica| {
-        2 * hold > voters.len() && (seen.lost.contains(&replica.node) || seen.is_broken(replica))
+        // A replica on a full disk may never flush, and cannot be moved away until the merge ends.
+        let is_out = seen.lost.contains(&replica.node) || seen.full.contains(&replica.node);
+        2 * hold > voters.len() && (is_out || seen.is_broken(replica))
     };
     match left.replicas.iter().find(|replica| !durable(replica) && !goes_on(replica)) {
         Some(replica) => wait(format!("n{} does not hold all of it durably yet", replica.node)),

@@ -262,3 +262,17 @@ fn what_others_work_on_for_long_is_not_merged() {
     assert_eq!(world.step(id), failed("replicas of the shards have come and gone for an hour"));
     assert!(has_ended(world.operation(id).state()));
 }
+
+#[test]
+fn full_disk_does_not_block_a_merge_once_a_majority_has_flushed() {
+    let mut world = world();
+    let id = world.merge();
+    world.until(id, MergeStep::Flush);
+    let (second, third) = (world.groups[&L].replicas[1], world.groups[&L].replicas[2]);
+    world.group(L).behind.extend([second.id, third.id]);
+    world.full.extend([second.node, third.node]);
+    let decide = |world: &World| next(&world.snapshot, &world.operation(id), &world.seen());
+    assert!(matches!(decide(&world), Next::Wait(_)), "only one of three has flushed");
+    world.group(L).behind.remove(&second.id);
+    assert_eq!(decide(&world), Next::Enter(Entry::Flushed));
+}
