@@ -71,6 +71,7 @@ struct Disk {
     fail_write_in: Option<u64>,
     fail_sync_in: Option<u64>,
     without_room: u64,
+    dir_sync_error: Option<io::ErrorKind>,
     fail_reads: Vec<(PathBuf, Range<u64>)>,
     hook: Option<Hook>,
 }
@@ -103,6 +104,7 @@ impl FaultyFs {
             fail_write_in: None,
             fail_sync_in: None,
             without_room: 0,
+            dir_sync_error: None,
             fail_reads: Vec::new(),
             hook: None,
         })))
@@ -197,6 +199,11 @@ impl FaultyFs {
     /// either.
     pub fn fail_sync(&self, n: u64) {
         self.0.lock().fail_sync_in = Some(n);
+    }
+
+    /// Fails the next directory sync with `kind`.
+    pub fn fail_dir_sync(&self, kind: io::ErrorKind) {
+        self.0.lock().dir_sync_error = Some(kind);
     }
 
     /// The next `n` writes find no room, wherever they go, and leave their first half behind: as on a full disk whose
@@ -440,6 +447,9 @@ impl Fs for FaultyFs {
         }
         if due(&mut disk.fail_sync_in) {
             return Err(injected("sync of a directory failed"));
+        }
+        if let Some(kind) = disk.dir_sync_error.take() {
+            return Err(kind.into());
         }
         if disk.lie_about_sync {
             return Ok(());

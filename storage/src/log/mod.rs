@@ -255,7 +255,11 @@ impl Log {
     /// log has stopped.
     pub fn takes_entries(&self) -> bool {
         let state = self.shared.state.lock();
-        state.takes_entries(2) || state.check_open().is_err()
+        // A short segment on a full disk holds overflow. If it admitted entries, they could overflow
+        // it again, segment after segment, and use up the space that a restart needs.
+        let capacity = state.segments.last_key_value().map_or(0, |(_, last)| last.segment.capacity);
+        let is_overflow = state.full && capacity < self.shared.options.segment_bytes;
+        state.takes_entries(2) && !is_overflow || state.check_open().is_err()
     }
 
     /// The same for the few without which nobody can even read: the first of a leader. On a full disk they may use one more
@@ -263,7 +267,7 @@ impl Log {
     /// needs, or the log would wait for it, and with it all replicas.
     pub fn takes_first_entries(&self, bytes: u64) -> bool {
         let state = self.shared.state.lock();
-        let fits = !state.full || state.queue_bytes + bytes <= state.room_in_last();
+        let fits = !state.full || state.pending_bytes() + bytes <= state.room_in_last();
         state.takes_entries(3) && fits || state.check_open().is_err()
     }
 

@@ -89,6 +89,8 @@ pub(crate) struct State {
     pub(crate) index: Index,
     pub(crate) queue: VecDeque<Op>,
     pub(crate) queue_bytes: u64,
+    /// Size of the batch in flight, which counts neither in `queue_bytes` nor as used space.
+    pub(crate) in_flight_bytes: u64,
     /// Of the newest operation.
     pub(crate) ticket: Ticket,
     /// Everything up to here is durable.
@@ -144,6 +146,7 @@ impl State {
             index,
             queue: VecDeque::new(),
             queue_bytes: 0,
+            in_flight_bytes: 0,
             ticket: 0,
             durable: 0,
             committed_dirty: BTreeSet::new(),
@@ -195,6 +198,7 @@ impl State {
         if ops.is_empty() {
             return None;
         }
+        self.in_flight_bytes = bytes;
         let mut committed = Vec::new();
         if self.queue.is_empty() {
             for id in std::mem::take(&mut self.committed_dirty) {
@@ -210,6 +214,7 @@ impl State {
 
     /// Undoes a `take`: the batch could not be placed.
     pub(crate) fn put_back(&mut self, taken: Taken) {
+        self.in_flight_bytes = 0;
         for op in taken.ops.into_iter().rev() {
             self.queue_bytes += op.bytes;
             self.queue.push_front(op);
@@ -230,7 +235,8 @@ impl State {
     /// its way.
     pub(crate) fn takes_entries(&self, quarters: u64) -> bool {
         let (_, last) = self.segments.last_key_value().expect("there is always an active segment");
-        let has_some_left = last.used + self.queue_bytes <= last.segment.capacity / 4 * quarters;
+        let has_some_left =
+            last.used + self.pending_bytes() <= last.segment.capacity / 4 * quarters;
         !self.full || has_some_left && !self.waits_for_room
     }
 
@@ -239,6 +245,11 @@ impl State {
     pub(crate) fn lacks_room(&self) -> bool {
         let hangs = self.tries_since.is_some_and(|since| since.elapsed() >= TRY_MAX);
         self.waits_for_room && !hangs
+    }
+
+    /// Returns the bytes that are queued or in flight.
+    pub(crate) fn pending_bytes(&self) -> u64 {
+        self.queue_bytes + self.in_flight_bytes
     }
 
     /// Bytes of all segment files.

@@ -23,7 +23,7 @@ use super::spare::Spare;
 use super::writer::{Writer, set_damaged};
 use crate::error::Error;
 use crate::exec::Exec;
-use crate::fs::{Fs, OpenMode, create_dir_durable};
+use crate::fs::{Fs, OpenMode, check_room, create_dir_durable};
 use crate::options::LogOptions;
 use crate::point::Point;
 
@@ -118,7 +118,26 @@ pub(crate) fn open(
             writer.mark()?;
         }
     }
+    roll_if_exhausted(&mut writer)?;
     Ok((writer, recovery))
+}
+
+/// Starts a short segment if the last one would refuse a new leader's first entries.
+///
+/// A restart on a full disk releases the spare segment, however little of the last one is left, and
+/// no group serves reads until those entries commit. The log takes back a quarter of a segment if
+/// half of one stays free for the stores.
+fn roll_if_exhausted(writer: &mut Writer) -> Result<(), Error> {
+    let shared = writer.shared.clone();
+    let bytes = shared.options.segment_bytes / 4;
+    let is_exhausted = !shared.state.lock().takes_entries(3);
+    if !is_exhausted || check_room(&*shared.fs, &shared.dir, bytes, 2 * bytes).is_err() {
+        return Ok(());
+    }
+    match writer.next_segment(bytes) {
+        Err(Error::Full { .. }) => Ok(()),
+        rolled => rolled,
+    }
 }
 
 fn read(fs: &dyn Fs, dir: &Path, options: &LogOptions) -> Result<Found, Error> {

@@ -68,7 +68,9 @@ impl Spare {
         self.file.sync()?;
         let path = segment_path(dir, header.number);
         fs.rename(&self.path, &path)?;
-        fs.sync_dir(dir)?;
+        // Fatal even on a full disk: the header now records where the previous segment ends, so
+        // recovery would report any further batch in that segment as data loss.
+        fs.sync_dir(dir).map_err(io::Error::other)?;
         let (SegmentHeader { number, salt, .. }, file) = (header, self.file.clone());
         Ok(Segment { number, salt, path: path.into(), file, capacity })
     }

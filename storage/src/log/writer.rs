@@ -454,6 +454,7 @@ impl Writer {
                 state.index.placed(written, batch);
             }
             state.index.evict();
+            state.in_flight_bytes = 0;
             if let Some(filled) = state.segments.get_mut(&self.active.number) {
                 filled.used = self.offset;
             }

@@ -158,6 +158,73 @@ fn on_a_full_disk_the_first_entries_of_a_leader_stay_in_the_last_segment() {
     assert!(!rig.log.takes_first_entries(rig.options.segment_bytes / 2), "more than is left there");
 }
 
+/// Fills `blocks` of the first segment's 256, fills the disk and restarts, which releases the spare.
+/// Returns the log and its next index.
+fn restarted_on_a_full_disk(blocks: u64) -> (Rig, u64) {
+    let node = Rig::new(LogOptions { segment_bytes: 1 << 20, ..LogOptions::test_min() }).with(&[A]);
+    (1..=blocks).for_each(|index| node.append(A, index..index + 1, 3000));
+    node.fs.set_capacity(node.fs.used_bytes());
+    let node = node.restart(Loss::Nothing);
+    assert!(node.log.stats().full);
+    (node, blocks + 1)
+}
+
+#[test]
+fn full_log_counts_the_batch_in_flight() {
+    let (node, next) = restarted_on_a_full_disk(100);
+    assert!(node.log.takes_entries() && node.log.takes_first_entries(400_000));
+    node.log.append(A, entries(next..next + 20, 10_000), well());
+    node.exec.turn();
+    assert_eq!(node.log.stats().queue_bytes, 0, "the batch is written but not synced");
+    assert!(!node.log.takes_entries() && !node.log.takes_first_entries(400_000));
+    node.exec.run();
+    assert!(node.log.takes_first_entries(200_000), "a durable batch counts only once");
+}
+
+#[test]
+fn overflow_segments_do_not_use_up_a_full_disk() {
+    let (node, mut next) = restarted_on_a_full_disk(100);
+    // Entries that were admitted together overflow the segment.
+    while node.log.stats().segments == 1 {
+        node.append(A, next..next + 1, 10_000);
+        next += 1;
+    }
+    assert!(!node.log.takes_entries(), "more entries would overflow this segment too");
+    assert!(node.log.takes_first_entries(100));
+    node.fs.set_capacity(1 << 30);
+    node.probe();
+    assert!(node.log.takes_entries());
+}
+
+#[test]
+fn restart_on_a_full_disk_accepts_a_leaders_first_entries() {
+    let (node, next) = restarted_on_a_full_disk(220);
+    assert!(node.log.takes_first_entries(100), "no group could serve reads");
+    let free = node.fs.space(Path::new(DIR)).expect("readable").free_bytes;
+    assert!(free >= node.options.segment_bytes / 2, "{free} bytes are left for the stores");
+    let node = node.restart(Loss::All);
+    assert_eq!(node.log.stats().segments, 2, "another restart takes no more space");
+    node.append(A, next..next + 1, 3000);
+    assert_eq!(node.restart(Loss::All).read(A).expect("intact"), entries(1..next + 1, 3000));
+}
+
+#[test]
+fn failed_segment_roll_on_a_full_disk_loses_no_replica() {
+    let node = Rig::new(LogOptions { batch_bytes: 64 << 10, ..LogOptions::test_min() }).with(&[A]);
+    node.append(A, 1..2, 100);
+    node.fs.set_capacity(node.fs.used_bytes());
+    node.fs.fail_dir_sync(std::io::ErrorKind::StorageFull);
+    // Together they need a new segment; the first alone would fit into the old one.
+    node.log.append(A, entries(2..3, 100), Box::new(|_| {}));
+    node.log.append(A, entries(3..5, 10_000), Box::new(|_| {}));
+    node.exec.run();
+    node.log.try_again();
+    node.exec.run();
+    let node = node.restart(Loss::Nothing);
+    assert_eq!(node.recovery.recovering, []);
+    assert_eq!(node.read(A).expect("intact")[..1], entries(1..2, 100));
+}
+
 #[test]
 fn a_log_opens_on_a_full_disk_however_full_it_is() {
     let (mut rig, mut index) = on_a_full_disk();
