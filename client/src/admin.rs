@@ -255,9 +255,8 @@ impl Admin {
         });
         let made = made.await?.keyspace.unwrap_or_default();
         if !new.validate_only {
-            let routes = &self.driver.follower.routes;
-            let known = routes.wait(|table| table.has_keyspace(&new.name).then_some(()));
-            if timeout_at(deadline, known).await.is_err() {
+            let is_known = self.driver.follower.wait_for_keyspace(&new.name, deadline).await;
+            if !is_known {
                 let message = format!("keyspace {:?} was made, but no map shows it yet", new.name);
                 let fault = Fault::new(Reason::Unreachable, message);
                 return Err(Error::of_fault(fault.with_outcome(Outcome::Applied), 1, true));

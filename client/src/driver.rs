@@ -272,9 +272,8 @@ impl<'a> Attempts<'a> {
                 Err(NoRoute::Map) => Box::pin(self.driver.ready(self.deadline)).await?,
                 Err(NoRoute::Keyspace) if !self.looked_again => {
                     self.looked_again = true;
-                    let follower = &self.driver.follower;
-                    if !Box::pin(follower.refresh(table.maps(), None, self.deadline)).await {
-                        let keyspace = &self.call.keyspace;
+                    let (follower, keyspace) = (&self.driver.follower, &self.call.keyspace);
+                    if !Box::pin(follower.look_up_keyspace(keyspace, self.deadline)).await {
                         let message =
                             format!("no node tells whether there is a keyspace {keyspace:?}");
                         return Err(self.give_up(ErrorKind::Unavailable, message));
@@ -574,6 +573,8 @@ impl<'a> Attempts<'a> {
     async fn prepare(&mut self, route: &Route, setback: &Setback, decision: Decision) {
         self.avoid = None;
         match decision {
+            // An overloaded follower must not hold a call that the leader can serve.
+            Decision::SameNode if route.leader.node.is_some() => {}
             Decision::SameNode => self.next = setback.node,
             Decision::OtherReplica => {
                 self.avoid = setback.node.map(|node| (node, route.leader));

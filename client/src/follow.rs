@@ -3,6 +3,7 @@
 //! `route`).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use coracle_proto::v1::{GetMapRequest, ShardMap, WatchMapRequest};
@@ -21,6 +22,10 @@ use crate::session::Session;
 const ROUND_FIRST: Duration = Duration::from_millis(20);
 const ROUND_MAX: Duration = Duration::from_secs(1);
 
+/// Nodes whose maps must lack a keyspace before the client reports it missing. One is not enough:
+/// a node that is cut off from its peers keeps serving its old map.
+const KEYSPACE_SOURCES: usize = 2;
+
 /// What following needs.
 pub(crate) struct Follower {
     pub(crate) routes: Routes,
@@ -31,6 +36,10 @@ pub(crate) struct Follower {
     random: Mutex<StdRng>,
     /// One refresh at a time; who waits here finds the map already new.
     refreshing: tokio::sync::Mutex<()>,
+    /// Serializes keyspace lookups, so that concurrent callers share one.
+    looking_up: tokio::sync::Mutex<()>,
+    /// Keyspace lookups that fetched maps without finding their keyspace.
+    lookup_misses: AtomicU64,
     /// Why the last node gave no map, for the error of a client that finds nobody.
     last_failure: Mutex<Option<String>>,
 }
@@ -51,6 +60,8 @@ impl Follower {
             attempt_timeout,
             random: Mutex::new(StdRng::seed_from_u64(seed)),
             refreshing: tokio::sync::Mutex::new(()),
+            looking_up: tokio::sync::Mutex::new(()),
+            lookup_misses: AtomicU64::new(0),
             last_failure: Mutex::default(),
         }
     }
@@ -165,40 +176,84 @@ impl Follower {
         }
     }
 
-    /// Gets a map again unless one has come since the caller looked, when `seen` had come. Asks
-    /// `preferred` first: who said that the route is stale knows better. False where no node gave one.
-    pub(crate) async fn refresh(&self, seen: u64, preferred: Option<&str>, until: Instant) -> bool {
+    /// Fetches a map, unless more than `seen` maps have arrived by now. Asks `preferred` first: the
+    /// node that reported the stale route has a newer one.
+    pub(crate) async fn refresh(&self, seen: u64, preferred: Option<&str>, until: Instant) {
         let Ok(_guard) = timeout_at(until, self.refreshing.lock()).await else {
-            return false;
+            return;
         };
         if self.routes.table().maps() > seen {
-            return true;
+            return;
         }
         let preferred = preferred.map(str::to_owned);
         let others =
             self.candidates().into_iter().filter(|address| Some(address) != preferred.as_ref());
         for address in preferred.clone().into_iter().chain(others) {
-            let Some(pipeline) = self.pool.get(&address) else {
-                continue;
-            };
-            let mut client = pipeline.connection().cluster();
-            let attempt_until = until.min(Instant::now() + self.attempt_timeout);
-            match timeout_at(attempt_until, client.get_map(GetMapRequest {})).await {
-                Ok(Ok(response)) => {
-                    pipeline.connection().heard();
-                    let map = response.into_inner().map.unwrap_or_default();
-                    if self.install(map).is_ok() {
-                        return true;
-                    }
-                }
-                Ok(Err(status)) => tracing::debug!(node = address, %status, "gave no map"),
-                Err(_) => {
-                    pipeline.connection().failed();
-                    if until <= Instant::now() {
-                        return false;
-                    }
-                }
+            if self.fetch(&address, until).await || until <= Instant::now() {
+                return;
             }
+        }
+    }
+
+    /// Fetches maps until one has the keyspace or [`KEYSPACE_SOURCES`] nodes have answered without
+    /// it. Returns false if the keyspace is still unknown and no node answered.
+    pub(crate) async fn look_up_keyspace(&self, name: &str, until: Instant) -> bool {
+        let is_known = || self.routes.table().has_keyspace(name);
+        let misses = self.lookup_misses.load(Ordering::Relaxed);
+        let Ok(_guard) = timeout_at(until, self.looking_up.lock()).await else {
+            return is_known();
+        };
+        // The first miss may have begun before this call; the second cannot have.
+        if is_known() || self.lookup_misses.load(Ordering::Relaxed) >= misses + 2 {
+            return true;
+        }
+        let mut answers = 0;
+        for address in self.candidates() {
+            answers += usize::from(self.fetch(&address, until).await);
+            if is_known() {
+                return true;
+            }
+            if answers == KEYSPACE_SOURCES || until <= Instant::now() {
+                break;
+            }
+        }
+        self.lookup_misses.fetch_add(u64::from(answers > 0), Ordering::Relaxed);
+        answers > 0
+    }
+
+    /// Waits until the map has a keyspace that is known to exist. Polls other nodes as well, since
+    /// the watched node may be cut off.
+    pub(crate) async fn wait_for_keyspace(&self, name: &str, until: Instant) -> bool {
+        let mut backoff = ROUND_FIRST;
+        let polling = async {
+            while Instant::now() + backoff < until {
+                sleep(backoff).await;
+                backoff = (backoff * 2).min(ROUND_MAX);
+                self.look_up_keyspace(name, until).await;
+            }
+            tokio::time::sleep_until(until).await;
+        };
+        tokio::select! {
+            biased;
+            () = self.routes.wait(|table| table.has_keyspace(name).then_some(())) => true,
+            () = polling => false,
+        }
+    }
+
+    /// Fetches and installs one node's map. Returns whether it succeeded.
+    async fn fetch(&self, address: &str, until: Instant) -> bool {
+        let Some(pipeline) = self.pool.get(address) else {
+            return false;
+        };
+        let mut client = pipeline.connection().cluster();
+        let until = until.min(Instant::now() + self.attempt_timeout);
+        match timeout_at(until, client.get_map(GetMapRequest {})).await {
+            Ok(Ok(response)) => {
+                pipeline.connection().heard();
+                return self.install(response.into_inner().map.unwrap_or_default()).is_ok();
+            }
+            Ok(Err(status)) => tracing::debug!(node = address, %status, "gave no map"),
+            Err(_) => pipeline.connection().failed(),
         }
         false
     }

@@ -105,6 +105,9 @@ impl<R: Resumable> Resumed<R> {
                 Ok(part) => return Ok(Some(part)),
                 Err(fault) => {
                     let keyspace = self.request.range().keyspace;
+                    if fault.reason == Reason::UnknownKeyspace {
+                        driver.follower.look_up_keyspace(&keyspace, deadline).await;
+                    }
                     (driver.failure_of(fault.reason, &keyspace, None), fault)
                 }
             };

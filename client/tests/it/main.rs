@@ -12,4 +12,5 @@ mod nearest;
 mod operations;
 mod others;
 mod scans;
+mod sick_node;
 mod start;
