@@ -306,16 +306,18 @@ impl Found {
         expiries.map(|found| found.expires_at_version).filter(|expiry| *expiry > past).min()
     }
 
-    /// Judges expiry without asking anybody, where nothing that was found is in doubt; else leaves
-    /// it, and says so. What the group's clock, or the reader, has reached is past for everybody;
-    /// what lies farther ahead than any leader's stamps can be is not: this clock and the leader's may
-    /// each be a bound off the median, and a leader follows a reader one more ahead of its own.
-    /// `now_ms` is 0 for a clock that strays.
+    /// Evaluates expiry locally if the result is certain; otherwise changes nothing and returns false.
+    ///
+    /// An entry has expired once the group clock has passed its expiry. The session's version
+    /// (`judged_from`) proves less: a lagging replica may lack the write that renewed the key. An entry
+    /// is live if it expires after `judged_from` and after any possible leader timestamp: this clock and
+    /// the leader's may each be one bound off the median, and a reader can push a leader one bound
+    /// further. `now_ms` is 0 if this node's clock is out of bounds.
     fn judge_surely(&mut self, judged_from: u64, now_ms: u64) -> bool {
         let past = self.clock.max(judged_from);
         let now = HybridTime::at_ms(now_ms).0.max(self.clock);
-        let surely_past = now.saturating_add(3 * HybridTime::BOUND);
-        let expiry = self.first_expiry_after(past);
+        let surely_past = now.saturating_add(3 * HybridTime::BOUND).max(judged_from);
+        let expiry = self.first_expiry_after(self.clock);
         if expiry.is_some_and(|expiry| expiry <= surely_past || now_ms == 0) {
             // Only the leader can say whether it is gone, and make that hold for everybody.
             return false;
@@ -363,7 +365,12 @@ mod tests {
             surely.then(|| found.entries[0].is_some())
         };
         assert_eq!(judged(at(5_000), at(5_000), 0, 4_000), Some(false), "the group has passed it");
-        assert_eq!(judged(at(5_000), at(1_000), at(6_000), 4_000), Some(false), "the reader has");
+        assert_eq!(
+            judged(at(5_000), at(1_000), at(6_000), 4_000),
+            None,
+            "a renewal may be missing"
+        );
+        assert_eq!(judged(at(5_000), at(1_000), at(6_000), 1_000), None, "the session is ahead");
         assert_eq!(judged(at(5_000), at(1_000), 0, 3_499), Some(true), "no clock can have");
         assert_eq!(judged(at(5_000), at(1_000), 0, 3_500), None);
         assert_eq!(judged(at(5_000), at(1_000), 0, 9_000), None);
