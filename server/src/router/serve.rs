@@ -179,12 +179,7 @@ impl Router {
     fn refused(&self, map: &ShardMap, shard: ShardId, group: &Group, refusal: Refusal) -> Fault {
         let leader = leader_in(&group.status()).filter(|leader| leader.node != self.parts.node);
         let refused = refusal.fault(Some(map), shard, leader);
-        if refused.reason != Reason::Corruption || group.leads() {
-            return refused;
-        }
-        // The leader reads what this replica cannot.
-        let elsewhere = fault::of_group(Some(map), shard, leader, GroupError::TooStale);
-        Fault { message: refused.message, ..elsewhere }
+        if group.leads() { refused } else { defer_to_leader(Some(map), shard, refused) }
     }
 
     /// Whether this node leads the shard and can do nothing for it.
@@ -223,7 +218,33 @@ impl Router {
     }
 }
 
+/// Turns a follower's storage failure (corruption, I/O error, no file descriptor) into `TOO_STALE`, so
+/// that the request is retried on the leader.
+fn defer_to_leader(map: Option<&ShardMap>, shard: ShardId, refused: Fault) -> Fault {
+    if !matches!(refused.reason, Reason::Corruption | Reason::Internal) {
+        return refused;
+    }
+    let elsewhere = fault::of_group(map, shard, None, GroupError::TooStale);
+    Fault { message: refused.message, ..elsewhere }
+}
+
 fn only_deletes(request: &command::Request) -> bool {
     let deletes = |change: &Change| matches!(change, Change::Delete | Change::Check);
     request.operations.iter().all(|operation| deletes(&operation.change))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn storage_failure_on_a_follower_is_retried_on_the_leader() {
+        let reason = |refusal: Refusal| {
+            let refused = refusal.fault(None, ShardId(1), None);
+            defer_to_leader(None, ShardId(1), refused).reason
+        };
+        assert_eq!(reason(GroupError::Storage("EMFILE".into()).into()), Reason::TooStale);
+        assert_eq!(reason(Fault::new(Reason::Corruption, "checksum").into()), Reason::TooStale);
+        assert_eq!(reason(Refusal::Gone { oldest: 7 }), Reason::VersionGone);
+    }
 }
