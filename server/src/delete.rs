@@ -232,6 +232,10 @@ impl DeleteRange {
             .buffer_unordered(LANES_AT_A_TIME)
             .collect()
             .await;
+        // Check all steps first: a permanent error returns before the remaining responses are handled.
+        self.may_have_deleted |= answers
+            .iter()
+            .any(|(_, answer)| !matches!(answer, Err(Fault { outcome: Outcome::NotApplied, .. })));
         let (mut failed, mut applied) = (None, false);
         for (start, answer) in answers {
             match answer {
@@ -253,7 +257,6 @@ impl DeleteRange {
         self.deleted += step.deleted;
         (self.version, self.served) = (step.version, step.served);
         self.steps.extend(step.served);
-        self.may_have_deleted = true;
         // A lane that was united with its neighbour meanwhile covers more than this step did: it goes
         // over it again, to no effect.
         if sent.is_some_and(|sent| self.token.lanes.contains(&sent)) {
@@ -264,7 +267,6 @@ impl DeleteRange {
 
     /// A failed step that may be tried again, within the time of the round or by the token.
     fn tolerate(&mut self, start: u64, fault: Fault) -> Result<Fault, Fault> {
-        self.may_have_deleted |= fault.outcome == Outcome::Unknown;
         if fault.reason == Reason::RetryWindowPassed {
             // Applied or not, what is left is deleted under another id.
             self.open.remove(&start);

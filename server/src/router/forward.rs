@@ -67,6 +67,11 @@ impl Router {
         let response =
             response.map_err(|error| silent(format!("node {to} gave no answer: {error}")))?;
         answer::unpipelined(response).map_err(|fault| {
+            if fault.reason == Reason::DeadlineNotApplied && left == FORWARD_MAX {
+                // Only this attempt's time is up, not the caller's.
+                return silent(format!("node {to} did not serve the request within {left:?}"))
+                    .with_outcome(fault.outcome);
+            }
             // One that has just started, or is cut off from its group. The other voters may know who leads.
             let knows_nobody =
                 fault.reason == Reason::NotLeader && fault::leader_of(&fault).is_none();

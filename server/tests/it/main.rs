@@ -16,6 +16,7 @@ mod metrics;
 mod node_life;
 mod node_starts;
 mod service_delete;
+mod service_forward;
 mod service_kv;
 mod service_nodes;
 mod service_outcomes;

@@ -95,6 +95,8 @@ pub(crate) struct Wires {
     /// How long reads of a key are on their way.
     pub(crate) get_delay_ms: AtomicU64,
     pub(crate) forwards: AtomicUsize,
+    /// Reason with which the next forwarded request is rejected.
+    pub(crate) reject_next: Mutex<Option<Reason>>,
     /// How long pages of scans are on their way.
     pub(crate) page_delay_ms: AtomicU64,
     /// The same, added for those that are read at a version that the scan has already.
@@ -130,6 +132,10 @@ impl Forwarder for Wire {
             if to.0 == wires.starting.load(Ordering::SeqCst) {
                 let refused = Fault::new(Reason::NotLeader, "this node is still starting");
                 let result = Some(Answer::Error(refused.to_pipeline()));
+                return Ok(v1::PipelineResponse { id: 0, result }.encode_to_vec().into());
+            }
+            if let Some(reason) = wires.reject_next.lock().take() {
+                let result = Some(Answer::Error(Fault::new(reason, "injected").to_pipeline()));
                 return Ok(v1::PipelineResponse { id: 0, result }.encode_to_vec().into());
             }
             let router = wires.routers.lock().get(&to).cloned();
