@@ -32,13 +32,16 @@ pub(in crate::node) struct Room {
     fs: Arc<dyn Fs>,
     /// Handles that connections may still take, and since when that is known.
     spare: Option<(u64, Instant)>,
+    /// Whether the system has reported its file descriptors at least once.
+    has_counted: bool,
     told: Option<Instant>,
 }
 
 impl Room {
     /// For so many connections. `fs`: see [`config::handles`].
     pub(in crate::node) fn new(max: usize, fs: Arc<dyn Fs>) -> Room {
-        Room { places: Arc::new(Semaphore::new(max)), max, fs, spare: None, told: None }
+        let places = Arc::new(Semaphore::new(max));
+        Room { places, max, fs, spare: None, has_counted: false, told: None }
     }
 
     /// Whether nobody has a place.
@@ -56,7 +59,7 @@ impl Room {
             .spare
             .filter(|(spare, at)| at.elapsed() < if *spare == 0 { LOOK_MIN } else { LOOK_MAX });
         let (spare, at) = looked.unwrap_or_else(|| {
-            let spare = config::handles(&*self.fs).map_or(u64::MAX, spare);
+            let spare = self.available(config::handles(&*self.fs));
             (spare, Instant::now())
         });
         self.spare = Some((spare.saturating_sub(1), at));
@@ -67,6 +70,13 @@ impl Room {
             return None;
         }
         Some(place)
+    }
+
+    /// Returns the file descriptors available to connections. Counting needs a descriptor itself, so a
+    /// count that fails where it worked before means that none is left.
+    fn available(&mut self, handles: Option<Handles>) -> u64 {
+        self.has_counted |= handles.is_some();
+        handles.map_or(if self.has_counted { 0 } else { u64::MAX }, spare)
     }
 
     /// Says why clients get no connection, now and then.
@@ -86,6 +96,14 @@ pub(in crate::node) fn spare(handles: Handles) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failed_descriptor_count_admits_no_connection() {
+        let mut limiter = Room::new(8, Arc::new(coracle_storage::RealFs));
+        assert_eq!(limiter.available(None), u64::MAX, "a system without /proc");
+        assert_eq!(limiter.available(Some(Handles { open: 700, max: 1_024 })), 68);
+        assert_eq!(limiter.available(None), 0);
+    }
 
     #[test]
     fn connections_leave_a_quarter_of_the_handles() {
