@@ -14,6 +14,9 @@ use super::log_budget::Fill;
 use super::{COMPACT_INTERVAL, Host};
 use crate::group::{Group, Keep, Purge, WaitsFor};
 
+/// Space that must stay free after a flush that releases log segments: the stores' own margin. With
+/// a larger one, a nearly full node could not free its log.
+const FLUSH_MARGIN: u64 = 4 << 20;
 /// Between two flushes of one replica that free the log.
 const FLUSH_PAUSE: Duration = Duration::from_secs(5);
 /// A replica with unflushed state is flushed at least this often: a crash then replays no more than
@@ -113,7 +116,8 @@ impl Host {
                 Fill::Brimful => WaitsFor::Nobody,
             };
             // A flush that finds no room would end the node.
-            let flushes = self.has_room(group.unflushed_bytes());
+            let needed = group.unflushed_bytes() + FLUSH_MARGIN;
+            let flushes = self.space().is_some_and(|space| space.free_bytes >= needed);
             free_log(group, Purge { keep, flushes, waits_for }).await;
             return true;
         }

@@ -130,7 +130,12 @@ pub(crate) fn open(
 fn roll_if_exhausted(writer: &mut Writer) -> Result<(), Error> {
     let shared = writer.shared.clone();
     let bytes = shared.options.segment_bytes / 4;
-    let is_exhausted = !shared.state.lock().takes_entries(3);
+    // Votes are written before those entries, so leave them a margin.
+    let is_near_limit = writer.offset + bytes / 4 > writer.active.capacity / 4 * 3;
+    let is_exhausted = {
+        let state = shared.state.lock();
+        state.full && (is_near_limit || state.waits_for_room)
+    };
     if !is_exhausted || check_room(&*shared.fs, &shared.dir, bytes, 2 * bytes).is_err() {
         return Ok(());
     }

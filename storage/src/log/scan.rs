@@ -42,8 +42,8 @@ pub(crate) struct Content {
     pub(crate) segment: Segment,
     pub(crate) bytes: Vec<u8>,
     pub(crate) header: HeaderRead,
-    /// The first block that could not be read, with the reason. Unreadable blocks stand as zeros in
-    /// `bytes`.
+    /// Offset and error of the last unreadable block, which decides whether the tail is intact.
+    /// Unreadable blocks are zeros in `bytes`.
     pub(crate) unreadable: Option<(u64, io::Error)>,
 }
 
@@ -169,7 +169,7 @@ impl Content {
     }
 }
 
-/// Reads all it can; returns the first block that it cannot.
+/// Reads every readable block and returns the last unreadable one.
 fn read_blocks(file: &dyn File, bytes: &mut [u8]) -> Option<(u64, io::Error)> {
     if read_full_at(file, bytes, 0).is_ok() {
         return None;
@@ -179,7 +179,7 @@ fn read_blocks(file: &dyn File, bytes: &mut [u8]) -> Option<(u64, io::Error)> {
         let offset = number as u64 * BLOCK;
         if let Err(error) = read_full_at(file, block, offset) {
             block.fill(0);
-            unreadable = unreadable.or(Some((offset, error)));
+            unreadable = Some((offset, error));
         }
     }
     unreadable

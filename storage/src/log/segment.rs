@@ -133,14 +133,19 @@ impl Segment {
             fs.remove_file(&path)?;
         }
         let file = fs.open(&path, OpenMode::CreateNew)?;
-        let filled = file
-            .allocate(capacity)
-            .and_then(|()| file.write_at(&header.encode(), 0))
+        if let Err(error) = file.allocate(capacity) {
+            // Recovery discards a file without a header, so the removal may fail.
+            let _ = fs.remove_file(&path);
+            return Err(error);
+        }
+        let written = file
+            .write_at(&header.encode(), 0)
             .and_then(|()| file.sync())
             .and_then(|()| fs.sync_dir(dir));
-        if let Err(error) = filled {
-            // The first error is the one that counts.
-            let _ = fs.remove_file(&path);
+        if let Err(error) = written {
+            // The header records where the previous segment ends. That segment may grow again
+            // only once this file is durably gone, so a failure here is fatal.
+            fs.remove_file(&path).and_then(|()| fs.sync_dir(dir)).map_err(io::Error::other)?;
             return Err(error);
         }
         Ok(Segment { number: header.number, salt: header.salt, path: path.into(), file, capacity })

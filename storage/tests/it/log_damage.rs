@@ -304,6 +304,16 @@ fn a_read_error_at_open_is_not_taken_for_a_torn_tail() {
 }
 
 #[test]
+fn early_read_error_does_not_hide_an_unreadable_tail() {
+    let node = filled();
+    let fs = node.fs.fork().crash(Loss::All);
+    fs.fail_reads(&segment(1), 0..BLOCK);
+    fs.fail_reads(&segment(1), FIRST + 2 * BLOCK..u64::MAX);
+    let refused = Rig::on(fs, node.options.clone()).map(|_| ()).expect_err("unreadable tail");
+    assert!(matches!(refused, Error::Io { .. }), "{refused}");
+}
+
+#[test]
 fn a_log_of_a_newer_program_is_refused_untouched() {
     let rig = filled();
     let file = rig.fs.open(&segment(1), OpenMode::ReadWrite).expect("there");

@@ -10,7 +10,7 @@ use coracle_storage::fs::faulty::{Loss, Op};
 use coracle_storage::{Error, Fs, LogOptions};
 use parking_lot::Mutex;
 
-use crate::log_rig::{A, B, DIR, Outcomes, Rig, entries, well};
+use crate::log_rig::{A, B, DIR, Outcomes, Rig, entries, segment, well};
 
 #[test]
 fn a_failed_write_or_sync_stops_the_log_for_good_and_says_so_once() {
@@ -206,6 +206,36 @@ fn restart_on_a_full_disk_accepts_a_leaders_first_entries() {
     assert_eq!(node.log.stats().segments, 2, "another restart takes no more space");
     node.append(A, next..next + 1, 3000);
     assert_eq!(node.restart(Loss::All).read(A).expect("intact"), entries(1..next + 1, 3000));
+}
+
+#[test]
+fn votes_after_a_restart_leave_space_for_a_leaders_first_entries() {
+    let (node, _) = restarted_on_a_full_disk(186);
+    (0..8).for_each(|_| node.vote(A, b"vote"));
+    assert!(node.log.takes_first_entries(100));
+}
+
+#[test]
+fn failed_segment_creation_leaves_no_header_after_a_power_cut() {
+    let node = Rig::new(LogOptions { segment_bytes: 1 << 20, ..LogOptions::test_min() }).with(&[A]);
+    (1..=220).for_each(|index| node.append(A, index..index + 1, 3000));
+    node.fs.set_capacity(node.fs.used_bytes());
+    let fs = node.fs.fork().crash(Loss::Nothing);
+    fs.set_capacity(node.fs.used_bytes());
+    let disk = fs.clone();
+    fs.set_hook(Some(Arc::new(move |op, path| {
+        if op == Op::Sync && path == segment(2) {
+            disk.fail_dir_sync(std::io::ErrorKind::StorageFull);
+            disk.set_hook(None);
+        }
+    })));
+    let node = Rig::on(fs, node.options.clone()).expect("opens");
+    assert_eq!(node.log.stats().segments, 1, "the roll failed");
+    node.vote(A, b"vote");
+    for _ in 0..32 {
+        let after = Rig::on(node.fs.fork().crash(Loss::Subset), node.options.clone());
+        assert_eq!(after.expect("opens").recovery.recovering, []);
+    }
 }
 
 #[test]
