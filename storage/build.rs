@@ -1,5 +1,5 @@
-//! Owns one question: whether `./x setup` has compiled RocksDB's fault-injecting environment. Where it
-//! has, the tests that cut the power under RocksDB are built; elsewhere everything else is.
+//! Detects whether `./x setup` has compiled RocksDB's fault-injection environment. The RocksDB
+//! power-loss tests are built only if it has.
 
 fn main() {
     println!("cargo:rustc-check-cfg=cfg(fault_env)");

@@ -1,5 +1,4 @@
-//! Owns the seam for threads, blocking work and tasks, and its real side. Does not decide what
-//! runs.
+//! Defines the env for threads, blocking jobs and tasks, and its production implementation.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -16,37 +15,37 @@ use tokio::task::JoinSet;
 
 use crate::point::{Course, Point};
 
-/// A piece of blocking work.
+/// A blocking job.
 pub type Job = Box<dyn FnOnce() + Send + 'static>;
 /// A spawned task.
 pub type Task = Pin<Box<dyn Future<Output = ()> + Send + 'static>>;
-/// One turn of a worker.
+/// One step of a worker.
 pub type Step = Box<dyn FnMut() -> Next + Send + 'static>;
 
-/// What follows on a worker's turn.
+/// The time at which a worker runs its next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Another one at once: it has left something half done.
+    /// Immediately: the step left work unfinished.
     AtOnce,
-    /// Another one after the next wake.
+    /// After the next wakeup.
     AfterWake,
-    /// None.
+    /// Never: the worker exits.
     Never,
 }
 
-/// Where work runs. The simulation hands in one that runs everything on its own thread, in a seeded
-/// order.
+/// Executor for workers, jobs and tasks. The simulation's runs everything on one thread, in a
+/// seeded order.
 pub trait Exec: Send + Sync + 'static {
-    /// Starts a worker: `step` runs once after each [`Wake::wake`], and as often as it asks for, one
-    /// call at a time, off the async threads. Wakes coalesce: a wake during a step causes one more
-    /// step. `step` says when the worker shall end; dropping every clone of the `Wake` ends it as
-    /// well, but not between two steps that belong together.
+    /// Starts a worker. `step` runs after each [`Wake::wake`] and whenever it asks to, one call at
+    /// a time, off the async threads. Wakeups coalesce: a wakeup during a step causes one more
+    /// step. The worker exits when `step` says so or every clone of the `Wake` is dropped, but
+    /// never before a step that it requested immediately.
     fn worker(&self, name: &str, step: Step) -> Wake;
 
     /// Runs blocking work off the async threads, in a bounded pool.
     fn blocking(&self, job: Job);
 
-    /// The same for work that no request waits for: where processor time is short, requests come first.
+    /// Runs blocking work that no request waits for, at a lower CPU priority.
     fn background(&self, job: Job) {
         self.blocking(job);
     }
@@ -54,7 +53,7 @@ pub trait Exec: Send + Sync + 'static {
     /// Spawns a task.
     fn spawn(&self, name: &'static str, task: Task);
 
-    /// What becomes of the node at a point. Only harnesses have anything to say here; whoever comes by one
+    /// Returns the action to take at a failpoint. Only test harnesses override it; product code
     /// calls `reach` or `reach_now`.
     fn course(&self, _point: Point, _of: u64) -> Course {
         Course::GoOn
@@ -62,14 +61,14 @@ pub trait Exec: Send + Sync + 'static {
 }
 
 impl dyn Exec {
-    /// A point is reached. `of`: the replica that it is about, or the shard of work on the cluster, or 0. Does not
-    /// return where the node's life ends.
+    /// Evaluates a failpoint. `of` is the replica id, the shard id for controller steps, or 0.
+    /// Never returns if the failpoint kills the node.
     pub async fn reach(&self, point: Point, of: u64) {
-        // What can't be refused goes on.
+        // This step cannot fail, so an injected error is ignored.
         let _ = self.attempt(point, of).await;
     }
 
-    /// The same where a disk may refuse what follows.
+    /// Evaluates a failpoint at which a disk error can be injected.
     pub async fn attempt(&self, point: Point, of: u64) -> io::Result<()> {
         if !cfg!(debug_assertions) {
             return Ok(());
@@ -84,7 +83,8 @@ impl dyn Exec {
         Ok(())
     }
 
-    /// The same on a thread that may block, or must not wait: there a life that ends is an error like any other.
+    /// Evaluates a failpoint in synchronous code. Skips delays and reports a kill as an ordinary
+    /// error.
     pub fn reach_now(&self, point: Point, of: u64) -> io::Result<()> {
         if !cfg!(debug_assertions) {
             return Ok(());
@@ -100,12 +100,12 @@ fn refused(point: Point) -> io::Error {
     io::Error::other(format!("cut short at {} (injected)", point.name()))
 }
 
-/// Wakes one worker. Cheap to clone, never blocks.
+/// Handle that wakes one worker. Cheap to clone, never blocks.
 #[derive(Clone)]
 pub struct Wake(Arc<dyn Fn() + Send + Sync>);
 
 impl Wake {
-    /// A wake that calls `wake`.
+    /// Creates a handle that calls `wake`.
     pub fn new(wake: impl Fn() + Send + Sync + 'static) -> Wake {
         Wake(Arc::new(wake))
     }
@@ -122,11 +122,11 @@ impl std::fmt::Debug for Wake {
     }
 }
 
-/// So much nicer than a request is work in the background: beside one it gets a quarter of a processor. Not less, so that
-/// it always goes on; others may come to wait for it.
+/// Nice increment of background threads. Next to a request they get a quarter of a CPU. They must
+/// keep making progress, because requests may come to depend on them.
 const BACKGROUND_NICENESS: i32 = 5;
 
-/// Runs `start` on a thread whose priority is that of work in the background. Threads that it starts have it too.
+/// Runs `start` on a thread with background priority. Threads that it spawns inherit the priority.
 pub(crate) fn start_in_background<T: Send>(start: impl FnOnce() -> T + Send) -> T {
     #[allow(clippy::disallowed_methods, reason = "this is the seam")]
     thread::scope(|scope| {
@@ -139,20 +139,21 @@ pub(crate) fn start_in_background<T: Send>(start: impl FnOnce() -> T + Send) -> 
     })
 }
 
-/// Asked by a thread that serves requests: whoever is nice already would go further.
+/// Returns the nice value for background threads. Call it on a foreground thread, or increments add
+/// up.
 fn background_niceness() -> i32 {
     rustix::process::getpriority_process(None).unwrap_or(0) + BACKGROUND_NICENESS
 }
 
-/// Of the thread that calls.
+/// Sets the nice value of the calling thread.
 fn be_nice(niceness: i32) {
-    // Where the system refuses, it has the priority of everything else.
+    // On failure the thread keeps its normal priority.
     let _ = rustix::process::setpriority_process(None, niceness);
 }
 
-/// The real side: named threads for workers, tokio for tasks and blocking jobs.
+/// Production executor: named threads for workers, thread pools for blocking jobs, tokio for tasks.
 ///
-/// Everything that it starts is kept, so that [`RealExec::shutdown`] can end and join it.
+/// It tracks everything it starts, so that [`RealExec::shutdown`] can stop and join it.
 pub struct RealExec {
     runtime: Handle,
     pool: Arc<Pool>,
@@ -162,14 +163,14 @@ pub struct RealExec {
 }
 
 impl RealExec {
-    /// Runs tasks on `runtime`, and at most `blocking_max` blocking jobs at a time: beyond it, jobs
-    /// wait.
+    /// Runs tasks on `runtime` and at most `blocking_max` blocking jobs at a time. Further jobs
+    /// queue.
     pub fn new(runtime: Handle, blocking_max: usize) -> RealExec {
         assert!(blocking_max > 0, "a pool without a thread would never run a job");
         RealExec {
             runtime,
             pool: Arc::new(Pool::new("blocking", blocking_max, None)),
-            // No fewer: a short job must not wait for long ones.
+            // Same size, so that a short job does not queue behind long ones.
             background: Arc::new(Pool::new(
                 "background",
                 blocking_max,
@@ -180,9 +181,9 @@ impl RealExec {
         }
     }
 
-    /// Aborts all tasks, waits until they and the running blocking jobs are gone, then joins the
-    /// workers. Jobs that no thread has taken are dropped. Workers end when the last `Wake` is dropped, so close what holds one (for instance
-    /// the log) before.
+    /// Aborts all tasks, waits for them and for running jobs, then joins the workers. Drops queued
+    /// jobs. A worker exits when its last `Wake` is dropped, so close the holders (such as the log)
+    /// first.
     pub async fn shutdown(&self) {
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.shutdown().await;
@@ -205,7 +206,7 @@ impl RealExec {
     fn keep(&self, name: &'static str, task: Task) {
         let mut tasks = self.tasks.lock();
         tasks.spawn_on(task, &self.runtime);
-        // Reap here, so that the set is bounded by what is alive.
+        // Reap finished tasks, so that the set does not grow without bound.
         while let Some(ended) = tasks.try_join_next() {
             if let Err(error) = ended
                 && error.is_panic()
@@ -218,7 +219,7 @@ impl RealExec {
 
 impl Exec for RealExec {
     fn worker(&self, name: &str, mut step: Step) -> Wake {
-        // Room for one: a wake that finds it taken is already covered by the step to come.
+        // Capacity 1: if the channel is full, the pending step covers this wakeup too.
         let (sender, receiver) = mpsc::sync_channel::<()>(1);
         #[allow(clippy::disallowed_methods, reason = "this is the seam")]
         let worker = thread::Builder::new()
@@ -259,30 +260,30 @@ impl Exec for RealExec {
     }
 }
 
-/// Threads for blocking jobs, of our own: a job is often a few reads of some microseconds, and tokio's
-/// pool wakes a thread for every one of them, besides a task to wait for it.
+/// Thread pool for blocking jobs. A job often takes only microseconds, and tokio's pool would wake
+/// a thread and a waiting task for each one.
 ///
-/// While one thread is on its way, further jobs wake nobody: it takes the first, and wakes the next
-/// thread if it leaves any. So a burst of short jobs is done by a thread or two, and a job that takes
-/// long holds up no other for longer than a thread needs to wake.
+/// While one thread is waking up, new jobs wake no other. That thread takes the first job and wakes
+/// the next thread if jobs remain. One or two threads thus handle a burst of short jobs, and a long
+/// job delays others by at most one thread wakeup.
 struct Pool {
-    /// Of its threads.
+    /// Thread name.
     name: &'static str,
     max: usize,
-    /// Of its threads, if they are to yield to others.
+    /// Nice value of the threads; `None` keeps the normal priority.
     niceness: Option<i32>,
     state: Mutex<Jobs>,
     came: Condvar,
 }
 
-/// Invariant: while there are jobs, a thread is on its way, or all of them are at work.
+/// Invariant: while jobs are queued, a thread is waking up or all threads are busy.
 #[derive(Default)]
 struct Jobs {
     waiting: VecDeque<Job>,
     threads: Vec<thread::JoinHandle<()>>,
-    /// Threads that sleep and that nobody has woken.
+    /// Idle threads that have not been notified.
     asleep: usize,
-    /// A thread was woken or started, and is not there yet.
+    /// A thread was notified or spawned and is not running yet.
     coming: bool,
     closed: bool,
 }
@@ -296,14 +297,14 @@ impl Pool {
         let mut state = self.state.lock();
         if state.closed {
             drop(state);
-            // What it holds may wait for it: it hears so.
+            // Dropping the job closes its channels, which unblocks any waiter.
             return drop(job);
         }
         state.waiting.push_back(job);
         self.call(&mut state, runtime);
     }
 
-    /// Has one thread come, unless one is on its way.
+    /// Wakes or spawns one thread, unless one is already waking up.
     fn call(self: &Arc<Self>, state: &mut Jobs, runtime: &Handle) {
         if state.coming {
             return;
@@ -323,7 +324,7 @@ impl Pool {
         }
     }
 
-    /// A thread's life.
+    /// Runs jobs until the pool is closed.
     fn work(self: &Arc<Self>, runtime: &Handle) {
         if let Some(niceness) = self.niceness {
             be_nice(niceness);
@@ -337,7 +338,7 @@ impl Pool {
                     self.call(&mut state, runtime);
                 }
                 drop(state);
-                // A job of which the process may not live on aborts it itself.
+                // A job whose panic must be fatal aborts the process itself.
                 if catch_unwind(AssertUnwindSafe(job)).is_err() {
                     tracing::error!("a blocking job had panicked");
                 }
@@ -355,7 +356,7 @@ impl Pool {
         }
     }
 
-    /// Takes no more jobs, drops those that wait, and hands out the threads, which end.
+    /// Rejects new jobs, drops queued ones, and returns the exiting threads.
     fn close(&self) -> Vec<thread::JoinHandle<()>> {
         let (waiting, threads) = {
             let mut state = self.state.lock();
@@ -363,7 +364,7 @@ impl Pool {
             (std::mem::take(&mut state.waiting), std::mem::take(&mut state.threads))
         };
         self.came.notify_all();
-        // Outside the lock: what a job holds may ask for another.
+        // Outside the lock: dropping a job may submit another.
         drop(waiting);
         threads
     }
@@ -371,7 +372,7 @@ impl Pool {
 
 impl Drop for RealExec {
     fn drop(&mut self) {
-        // Without a shutdown nobody waits for the threads; they end when their jobs do.
+        // Without a shutdown the threads are detached; they exit after their current jobs.
         drop((self.pool.close(), self.background.close()));
     }
 }
@@ -439,7 +440,7 @@ mod tests {
         let (release, released) = mpsc::channel::<()>();
         let released = Arc::new(Mutex::new(released));
         let (report, reports) = mpsc::channel();
-        // Two hang; all others pass them, in bursts and one by one, also after one that panics.
+        // Two jobs block. All others overtake them, in bursts and singly, even after a job panics.
         for _ in 0..2 {
             let released = released.clone();
             exec.blocking(Box::new(move || {
@@ -474,7 +475,7 @@ mod tests {
         };
         exec.blocking(Box::new(niceness.clone()));
         let usual = reports.recv().expect("it runs");
-        // One thread starts the next: none is nicer than the first.
+        // Each thread spawns the next; their nice values must not add up.
         let together = Arc::new(std::sync::Barrier::new(4));
         for _ in 0..4 {
             let (together, niceness) = (together.clone(), niceness.clone());

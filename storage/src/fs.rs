@@ -1,4 +1,4 @@
-//! Owns the file seam, its real side and what is built on both. Does not know what the files mean.
+//! Defines the file system env, its production implementation, and helpers on top of it.
 
 pub mod faulty;
 
@@ -19,73 +19,73 @@ pub enum OpenMode {
     CreateNew,
 }
 
-/// Room on the file system of a path.
+/// Free and total space of a file system.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub struct Space {
-    /// What an unprivileged process may still use.
+    /// Bytes available to an unprivileged process.
     pub free_bytes: u64,
-    /// The whole file system.
+    /// Size of the file system.
     pub total_bytes: u64,
 }
 
-/// The directories and files that are ours. Nothing is durable before a sync: a file's bytes and
-/// length after [`File::sync`], its name (a create, rename, link or remove) after [`Fs::sync_dir`]
-/// of its directory.
+/// File system interface. A file's content and length are durable only after [`File::sync`]; a
+/// create, rename, link or remove only after [`Fs::sync_dir`] of its directory.
 pub trait Fs: Send + Sync + 'static {
     /// Opens or creates a file.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>>;
-    /// Creates a directory and the missing ones above it.
+    /// Creates a directory and its missing parents.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
-    /// Removes a file's name.
+    /// Unlinks a file.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
-    /// Removes a directory with all that is in it.
+    /// Removes a directory recursively.
     fn remove_dir_all(&self, path: &Path) -> io::Result<()>;
-    /// Moves a file or a directory; replaces a file that has the name.
+    /// Renames a file or directory, replacing a file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Gives a file a second name.
+    /// Creates a hard link.
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Makes the names in a directory durable.
+    /// Makes a directory's entries durable.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
-    /// The names in a directory, sorted.
+    /// Lists a directory, sorted by name.
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>>;
-    /// Whether a file or directory has this name, as far as the disk tells: an error says no. To clear away by.
+    /// Returns whether the path exists; an I/O error counts as false. Use it only for cleanup.
     fn exists(&self, path: &Path) -> bool;
-    /// The same for whoever decides by it: that the disk does not tell is an error.
+    /// Returns whether the path exists, or the I/O error. Use it where correctness depends on the
+    /// answer.
     fn try_exists(&self, path: &Path) -> io::Result<bool> {
         Ok(self.exists(path))
     }
-    /// Room on the file system.
+    /// Returns the free and total space of the file system.
     fn space(&self, path: &Path) -> io::Result<Space>;
 }
 
-/// An open file. All calls name their offset, so one handle serves many threads.
+/// An open file. All I/O is positional, so threads can share a handle.
 pub trait File: Send + Sync {
-    /// Reads up to `buf.len()` bytes; fewer only at the end of the file or as the system likes.
+    /// Reads up to `buf.len()` bytes. Short reads are possible before the end of the file too.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Writes all of `data`, growing the file where needed. Not durable before a sync.
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()>;
-    /// All bytes written before, and the length, are durable when it returns.
+    /// Makes all earlier writes and the length durable.
     fn sync(&self) -> io::Result<()>;
-    /// The length in bytes.
+    /// Returns the length in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Whether the file holds no byte.
+    /// Returns whether the length is 0.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Cuts or extends (with zeros) to `len`.
+    /// Truncates or zero-extends the file to `len`.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Extends to at least `len` (with zeros) and reserves the room on disk, so that later writes
-    /// into it do not meet a full disk. One that fails takes no room, and leaves the length as it was.
+    /// Zero-extends the file to at least `len` and preallocates the space, so that later writes do
+    /// not hit a full disk. A failed call uses no space and keeps the length.
     fn allocate(&self, len: u64) -> io::Result<()>;
 }
 
-/// Whether there was no room, on the disk or for this user.
+/// Returns whether the error is a full disk or an exceeded quota.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// `StorageFull` where taking `bytes` more would leave less than `left` free. To be asked before much is reserved: a
-/// reservation that fails has all that is free for a moment, and whoever writes then finds nothing.
+/// Fails with `StorageFull` if using `bytes` would leave less than `left` free. Call it before a
+/// large preallocation: one that fails briefly takes all free space, which fails concurrent writes.
 pub fn check_room(fs: &dyn Fs, path: &Path, bytes: u64, left: u64) -> io::Result<()> {
     let free = fs.space(path)?.free_bytes;
     if free >= bytes.saturating_add(left) {
@@ -95,7 +95,7 @@ pub fn check_room(fs: &dyn Fs, path: &Path, bytes: u64, left: u64) -> io::Result
     Err(io::Error::new(io::ErrorKind::StorageFull, why))
 }
 
-/// Reads until `buf` is full; the end of the file before that is `UnexpectedEof`.
+/// Fills `buf`, or fails with `UnexpectedEof`.
 pub fn read_exact_at(file: &dyn File, buf: &mut [u8], offset: u64) -> io::Result<()> {
     let read = read_full_at(file, buf, offset)?;
     if read < buf.len() {
@@ -104,7 +104,7 @@ pub fn read_exact_at(file: &dyn File, buf: &mut [u8], offset: u64) -> io::Result
     Ok(())
 }
 
-/// Reads until `buf` is full or the file ends; returns how many bytes.
+/// Reads until `buf` is full or the file ends. Returns the number of bytes read.
 pub fn read_full_at(file: &dyn File, buf: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut read = 0;
     while read < buf.len() {
@@ -118,7 +118,7 @@ pub fn read_full_at(file: &dyn File, buf: &mut [u8], offset: u64) -> io::Result<
     Ok(read)
 }
 
-/// The whole content of a file.
+/// Reads a whole file.
 pub fn read_file(fs: &dyn Fs, path: &Path) -> io::Result<Vec<u8>> {
     let file = fs.open(path, OpenMode::Read)?;
     let mut content = vec![0; file.len()? as usize];
@@ -126,16 +126,15 @@ pub fn read_file(fs: &dyn Fs, path: &Path) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
-/// Creates a directory, and the missing ones above it, so that their names are durable when it
-/// returns. A directory that is there already has its own name synced again: who made it may have
-/// died before that.
+/// Durably creates a directory and its missing parents. Syncs the entry of an existing directory
+/// again, because its creator may have crashed before the sync.
 pub fn create_dir_durable(fs: &dyn Fs, path: &Path) -> io::Result<()> {
     let missing = path.ancestors().take_while(|dir| !fs.exists(dir)).count();
     fs.create_dir_all(path)?;
     for dir in path.ancestors().take(missing.max(1)) {
         match dir.parent() {
             None => {}
-            // The parent of a plain name: the current directory.
+            // The parent of a bare name is the current directory.
             Some(parent) if parent.as_os_str().is_empty() && !fs.exists(parent) => {
                 fs.sync_dir(Path::new("."))?;
             }
@@ -145,8 +144,8 @@ pub fn create_dir_durable(fs: &dyn Fs, path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Replaces a file as one step: after a crash the name holds either the old bytes or the new ones,
-/// whole. Durable when it returns.
+/// Replaces a file atomically: a crash leaves either the old content or the new. Durable when it
+/// returns.
 pub fn write_file_atomic(fs: &dyn Fs, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let no_name = || io::Error::new(io::ErrorKind::InvalidInput, "the path has no file name");
     let dir = path.parent().ok_or_else(no_name)?;
@@ -154,7 +153,7 @@ pub fn write_file_atomic(fs: &dyn Fs, path: &Path, bytes: &[u8]) -> io::Result<(
     temporary_name.push(".new");
     let temporary = dir.join(temporary_name);
     if fs.exists(&temporary) {
-        // Left behind by a crash before the rename: it was never the file.
+        // Left over from a crash before the rename.
         fs.remove_file(&temporary)?;
     }
     let file = fs.open(&temporary, OpenMode::CreateNew)?;
@@ -164,13 +163,13 @@ pub fn write_file_atomic(fs: &dyn Fs, path: &Path, bytes: &[u8]) -> io::Result<(
     fs.sync_dir(dir)
 }
 
-/// The operating system's files.
+/// The operating system's file system.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct RealFs;
 
 struct RealFile(real::File);
 
-/// Zeros that are written at a time where room cannot be reserved otherwise.
+/// Size of each write of zeros where `fallocate` is unsupported.
 const ZEROS_BYTES: u64 = 1 << 20;
 
 #[allow(clippy::disallowed_methods, reason = "this is the seam")]
@@ -256,7 +255,7 @@ impl File for RealFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        // fdatasync: it covers the length too, and leaves out only the timestamps.
+        // fdatasync covers the length too; it skips only the timestamps.
         self.0.sync_data()
     }
 
@@ -272,14 +271,14 @@ impl File for RealFile {
         let before = self.0.metadata()?.len();
         let reserved =
             match rustix::fs::fallocate(&self.0, rustix::fs::FallocateFlags::empty(), 0, len) {
-                // File systems without it (some network ones): room is what was written.
+                // Some network file systems lack `fallocate`; only writing reserves space there.
                 Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {
                     self.write_zeros(before, len)
                 }
                 reserved => reserved.map_err(io::Error::from),
             };
         if reserved.is_err() {
-            // ext4 keeps what it got, up to the last free block.
+            // ext4 keeps a partial allocation, up to the last free block.
             self.0.set_len(before)?;
         }
         reserved

@@ -1,5 +1,4 @@
-//! Owns the storage crate's rooms and the names that other crates use. Does not hold code of its
-//! own.
+//! Declares the storage crate's modules and re-exports.
 #![doc = include_str!("../README.md")]
 
 pub mod point;

@@ -1,30 +1,29 @@
-//! Defects on purpose: the fault harness puts one in and has to find it. Owns the list, and which of them is
-//! in.
+//! Lists the deliberate defects that the fault harness enables and must then detect.
 //!
-//! Here, because every crate above has some. A release build has none: there the question is constant. Nothing
-//! but the harness chooses one, for its whole process.
+//! They are defined here because every higher crate has some. In a release build the check is
+//! constant false. Only the harness enables one, for its whole process.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// 0: none.
+/// The enabled mutant; 0 for none.
 static CHOSEN: AtomicU8 = AtomicU8::new(0);
 
 macro_rules! mutants {
     ($($(#[doc = $what:literal])+ $mutant:ident = $name:literal,)+) => {
-        /// A defect.
+        /// A deliberate defect.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[repr(u8)]
         pub enum Mutant {
-            /// Not a defect, and never in.
+            /// No defect.
             None = 0,
             $($(#[doc = $what])+ $mutant,)+
         }
 
         impl Mutant {
-            /// All of them.
+            /// All mutants.
             pub const ALL: &'static [Mutant] = &[$(Mutant::$mutant,)+];
 
-            /// As it is called on command lines.
+            /// Returns the name used on command lines.
             pub fn name(self) -> &'static str {
                 match self {
                     Mutant::None => "none",
@@ -32,7 +31,7 @@ macro_rules! mutants {
                 }
             }
 
-            /// What it does, in a sentence.
+            /// Returns a one-sentence description.
             pub fn what(self) -> &'static str {
                 match self {
                     Mutant::None => "",
@@ -44,41 +43,41 @@ macro_rules! mutants {
 }
 
 mutants! {
-    /// The log answers before its sync.
+    /// The log acknowledges a batch before syncing it.
     AcknowledgesBeforeSync = "acknowledges-before-sync",
-    /// Votes are acknowledged and not written.
+    /// Votes are acknowledged but not written.
     ForgetsVotes = "forgets-votes",
-    /// What a new leader has cut off the log comes back after a restart.
+    /// Truncated entries reappear after a restart.
     ForgetsTruncations = "forgets-truncations",
-    /// The log may be purged up to a state that no flush has made durable.
+    /// The log may be purged beyond the flushed state.
     PurgesBeyondFlush = "purges-beyond-flush",
-    /// Compaction drops versions that the history still has to show.
+    /// Compaction drops versions that must still be readable.
     DropsHistory = "drops-history",
-    /// A leader reads without checking that it still is one.
+    /// A leader serves reads without confirming its leadership.
     SkipsReadIndex = "skips-read-index",
     /// A leader trusts its last check for twenty leases.
     LeaseTooLong = "lease-too-long",
-    /// A replica that restarts votes at once, whomever it has answered just before.
+    /// A restarted replica votes immediately, ignoring the lease it granted.
     NoEmbargo = "no-embargo",
-    /// A replica says that it gives no vote yet, and gives one.
+    /// A replica reports a vote embargo but votes anyway.
     VotesUnderEmbargo = "votes-under-embargo",
-    /// A follower reads what it has, without asking the leader how far that must be.
+    /// A follower serves reads without asking the leader for a read index.
     FollowersDoNotAsk = "followers-do-not-ask",
-    /// Reads in a session do not wait for what the session has seen.
+    /// Session reads do not wait for the session mark.
     ForgetsSessions = "forgets-sessions",
-    /// A bounded read is as old as it happens to be.
+    /// Bounded reads ignore their staleness bound.
     IgnoresBounds = "ignores-bounds",
-    /// A version that was fixed for a read does not hold later stamps back.
+    /// Later writes may get versions at or below a fixed version.
     FixesNothing = "fixes-nothing",
-    /// A new leader does not heed up to where the one before it may have had versions read.
+    /// A new leader ignores its predecessor's version ceiling.
     IgnoresCeilings = "ignores-ceilings",
-    /// A read at a version whose history is gone is answered with what is left.
+    /// A read below the GC threshold is served from the remaining versions.
     ServesWhatIsGone = "serves-what-is-gone",
-    /// Results of earlier attempts are not looked for: a retry is applied again.
+    /// Stored results are not looked up, so a retry is applied again.
     ForgetsRequestIds = "forgets-request-ids",
-    /// Each attempt of a call is another request.
+    /// Each retry gets a new request id.
     RetriesUnderNewIds = "retries-under-new-ids",
-    /// A write that was proposed and not heard of counts as not applied.
+    /// A proposed write with an unknown outcome is reported as not applied.
     UnknownIsNotApplied = "unknown-is-not-applied",
     /// Conditions always hold.
     IgnoresConditions = "ignores-conditions",
@@ -88,56 +87,57 @@ mutants! {
     AppliesOutOfOrder = "applies-out-of-order",
     /// A snapshot's files are older than the index that it names.
     SnapshotBehindIndex = "snapshot-behind-index",
-    /// A shard serves keys that it gave away in a split.
+    /// A shard serves out-of-range keys after a split.
     ServesForeignKeys = "serves-foreign-keys",
-    /// The child of a split begins with a clock of its own, behind its parent's.
+    /// The child of a split starts with a clock behind its parent's.
     ChildClockGoesBack = "child-clock-goes-back",
-    /// A neighbour is taken in without its keys.
+    /// A merge does not ingest the neighbour's keys.
     TakesNothingIn = "takes-nothing-in",
-    /// What was read of a key is read again, whatever was written since.
+    /// Writes do not update the row cache.
     KeepsOldRows = "keeps-old-rows",
-    /// A retry is applied again when its client has an older call open as well.
+    /// A retry is applied again if its client has an older call in flight.
     ForgetsBesideOlder = "forgets-beside-older",
-    /// What was applied before a split or a merge is applied again by a retry behind it.
+    /// A request applied before a split or merge is applied again by a retry after it.
     ForgetsAcrossShards = "forgets-across-shards",
-    /// The age of a state counts from the leader's answer, and not from the question.
+    /// Staleness is measured from the read index response instead of the request.
     AgesFromTheAnswer = "ages-from-the-answer",
-    /// A new leader reads what it has applied, and not all that was committed before it led.
+    /// A new leader serves reads before applying all entries committed in earlier terms.
     LeadsBehind = "leads-behind",
-    /// A permit is lost when the leader changes that was asked under it.
+    /// A permit leaks if the leader changes during its request.
     LosesPermits = "loses-permits",
-    /// A step of a delete-range that is full leaves its first key.
+    /// A full delete-range step skips its first key.
     LeavesFirstKeys = "leaves-first-keys",
-    /// For conditions and increments, a value that has expired is still there.
+    /// Conditions and increments see expired values.
     SeesTheExpired = "sees-the-expired",
-    /// The first write to a store behind its copy is missing in the copy.
+    /// The first write after a store is copied is missing from the copy.
     LosesWhatCameMeanwhile = "loses-what-came-meanwhile",
-    /// A data directory that went back goes on as if it lacked nothing.
+    /// A rolled-back data directory is treated as up to date.
     TrustsOldDisks = "trusts-old-disks",
-    /// A node stamps by its own clock, however far those of the others are from it.
+    /// A node assigns timestamps from its own clock regardless of clock skew.
     TrustsItsClock = "trusts-its-clock",
 }
 
 impl Mutant {
-    /// Whether it is in.
+    /// Returns whether this mutant is enabled.
     #[inline]
     pub fn is_in(self) -> bool {
         cfg!(debug_assertions) && CHOSEN.load(Ordering::Relaxed) == self as u8
     }
 
-    /// Puts it in, for the rest of the process. False in a release build, which has none.
+    /// Enables this mutant for the rest of the process. Returns false in a release build, which has
+    /// none.
     pub fn choose(self) -> bool {
         CHOSEN.store(self as u8, Ordering::Relaxed);
         cfg!(debug_assertions)
     }
 
-    /// Whether one is in that applies a request again, and so has a second result of it.
+    /// Returns whether the enabled mutant reapplies requests and so stores a result twice.
     pub fn repeats_requests() -> bool {
         use Mutant::{ForgetsAcrossShards, ForgetsBesideOlder, ForgetsRequestIds};
         [ForgetsRequestIds, ForgetsBesideOlder, ForgetsAcrossShards].iter().any(|it| it.is_in())
     }
 
-    /// The one that is called so.
+    /// Looks up a mutant by name.
     pub fn named(name: &str) -> Option<Mutant> {
         Self::ALL.iter().copied().find(|mutant| mutant.name() == name)
     }

@@ -1,53 +1,48 @@
-//! Owns the settings of the log with their defaults and reasons. Does not read configuration files.
+//! Defines the log's settings and their defaults.
 
 use std::fmt;
 use std::sync::Arc;
 
 use crate::error::Error;
 
-/// Called once when a write or sync has failed; the node then ends the process.
+/// Callback invoked once after a failed write or sync; the node then exits.
 pub type OnFatal = Arc<dyn Fn(&Error) + Send + Sync>;
 
-/// Hears how long a sync took. Must not block.
+/// Callback that receives the duration of a sync. Must not block.
 pub type OnSync = Arc<dyn Fn(std::time::Duration) + Send + Sync>;
 
 /// The settings of a node's [`crate::Log`].
 #[derive(Clone)]
 pub struct LogOptions {
-    /// Length of one segment file, reserved when it is created. 64 MiB: large enough that creating
-    /// one (an extra two syncs) is rare, small enough that freeing keeps up. A larger batch gets a
+    /// Preallocated size of a segment file. 64 MiB is large enough that creating one (two extra
+    /// syncs) is rare, and small enough for the log cleaner to keep up. A larger batch gets a
     /// larger segment.
     pub segment_bytes: u64,
-    /// What all segments together may hold before live data of lagging replicas is rewritten
-    /// forward so that the oldest segment can go. Beyond it the log still accepts: the host flushes
-    /// and purges (see `pinners`), and full disks are refused above.
+    /// Log size above which the cleaner copies lagging replicas' live records forward to free the
+    /// oldest segment. The log still accepts writes above it: the host flushes and purges (see
+    /// `pinners`), and higher layers handle full disks.
     pub log_bytes_target: u64,
-    /// Live bytes in the oldest segment below which it is rewritten at once, whatever the log's
-    /// length.
+    /// Live bytes up to which the oldest segment is copied forward regardless of the log's size.
     pub rewrite_small_bytes: u64,
-    /// Bytes that one step of the writer rewrites at most, so that rewriting delays nobody for
-    /// long.
+    /// Maximum bytes copied forward per writer step; limits the delay for other operations.
     pub rewrite_step_bytes: u64,
-    /// Entries kept in memory for readers, for all replicas together. Beyond it the oldest are read
-    /// from disk.
+    /// Entry cache size, shared by all replicas. Older entries are read from disk.
     pub cache_bytes: u64,
-    /// Operations that wait for the writer: half a second of a disk that writes 128 MiB a second.
-    /// Beyond it, whoever appends waits; at a multiple, callers get `Overloaded` (see `log`).
+    /// Limit of the writer's queue: half a second at 128 MiB/s. Above it appenders wait; at a
+    /// multiple of it callers get `Overloaded` (see `log`).
     pub queue_bytes: u64,
-    /// One batch, that is one write and one sync. Beyond it the rest waits for the next batch.
+    /// Maximum size of a batch (one write and one sync). The rest waits for the next batch.
     pub batch_bytes: u64,
-    /// The payload of one entry, or the bytes of one vote or committed record. Beyond it:
-    /// `Invalid`.
+    /// Maximum size of an entry payload, vote or committed record. Larger ones are `Invalid`.
     pub entry_bytes: u64,
-    /// A number of this node that clients cannot know (0 will do in tests), written into every
-    /// segment and into every checksum: bytes that a client wrote can then never pass for records
-    /// of the log.
+    /// Per-node number unknown to clients (0 is fine in tests). It is part of every segment and
+    /// checksum, so client data can never be mistaken for log records.
     pub salt: u64,
     /// Called once after a failed write or sync.
     pub on_fatal: OnFatal,
-    /// Called after each sync, with the time that it took.
+    /// Called after each sync with its duration.
     pub on_sync: OnSync,
-    /// A fault put in on purpose, to prove that the crash tests can fail.
+    /// A deliberate defect, to prove that the crash tests can fail.
     #[doc(hidden)]
     pub sabotage: Option<Sabotage>,
 }
@@ -56,7 +51,7 @@ pub struct LogOptions {
 #[doc(hidden)]
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum Sabotage {
-    /// Answers a batch before its sync.
+    /// Acknowledges a batch before its sync.
     AckBeforeSync,
     /// Acknowledges votes without writing them.
     LostVote,
@@ -84,7 +79,7 @@ impl Default for LogOptions {
 }
 
 impl LogOptions {
-    /// The smallest that works: for tests that want to see segments come and go.
+    /// Returns minimal sizes, for tests that need segments to be created and freed.
     pub fn test_min() -> LogOptions {
         LogOptions {
             segment_bytes: 32 << 10,

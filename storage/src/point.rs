@@ -1,15 +1,15 @@
-//! The steps between which a node can be cut short: it ends there, is held up, or is refused. Owns their list.
+//! Lists the failpoints: named steps at which tests delay, fail or kill a node.
 //!
-//! Here, because every crate above takes some. A node tells its [`Exec`](crate::exec::Exec) of each, which decides
-//! what becomes of it: the real one lets everything go on, a harness need not. So many nodes in one process have each
-//! their own. Between the steps of [`Point::WORK`] real processes can be held as well (`test.hold_steps`). A release
-//! build tells of nothing: there the question is constant.
+//! They are defined here because every higher crate has some. A node reports each one to its
+//! [`Exec`](crate::exec::Exec), which picks the action, so nodes in one process are controlled
+//! separately. The production executor always continues. Real processes can also be paused at
+//! [`Point::WORK`] (`test.hold_steps`). Release builds compile the reports out.
 
 use std::time::Duration;
 
 macro_rules! points {
     ($($(#[doc = $what:literal])+ $point:ident,)+) => {
-        /// A moment between two steps: what was done by then stays done, what follows has not begun.
+        /// A point between two steps: the previous step is complete and the next has not started.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[repr(u8)]
         #[non_exhaustive]
@@ -18,10 +18,10 @@ macro_rules! points {
         }
 
         impl Point {
-            /// All of them.
+            /// All failpoints.
             pub const ALL: &'static [Point] = &[$(Point::$point,)+];
 
-            /// What is so at it, in a sentence.
+            /// Returns a one-sentence description of the state at this failpoint.
             pub fn what(self) -> &'static str {
                 match self {
                     $(Point::$point => concat!($($what,)+).trim_ascii(),)+
@@ -33,216 +33,216 @@ macro_rules! points {
 
 points! {
     // The node's log.
-    /// A start has found a batch that a crash had torn, and cut it off the log.
+    /// Recovery has truncated a torn batch.
     TornTailCut,
     /// A batch of the node's log is about to be written.
     LogWrite,
-    /// It is written, and not synced.
+    /// The batch is written but not synced.
     LogSync,
-    /// It is synced, and nobody was told.
+    /// The batch is synced but not acknowledged.
     LogSynced,
-    /// The log is about to go on in a new file.
+    /// The log is about to roll over to a new segment.
     LogSegment,
-    /// Files of the log that nobody needs are about to be removed.
+    /// Freed log segments are about to be removed.
     LogFree,
-    /// The disk has no room for the log to go on.
+    /// The disk has no space for another log segment.
     LogFull,
-    // One replica's part of it.
-    /// A replica is about to keep a vote, its own or another's.
+    // One replica's log.
+    /// A replica is about to save a vote, for itself or another.
     VoteSave,
-    /// The vote is durable, and nobody was told.
+    /// The vote is durable but not acknowledged.
     VoteSaved,
-    /// Entries can be read from the log, and are on their way to its disk.
+    /// Entries are readable and queued for the disk.
     EntriesQueued,
-    /// They are durable, and nobody was told.
+    /// The entries are durable but not acknowledged.
     EntriesFlushed,
-    /// A replica is about to cut off what another leader had written.
+    /// A replica is about to truncate another leader's entries.
     Truncate,
-    /// It is cut off.
+    /// The entries are truncated.
     Truncated,
-    /// A replica is about to purge its log behind a state that is durable.
+    /// A replica is about to purge its log up to its durable state.
     Purge,
-    /// Reads wait for a replica to check that it still leads.
+    /// Reads are waiting for a leadership check.
     ReadAsked,
-    /// A leader has checked that it still is one, for reads that look at nothing before.
+    /// The leadership check has passed; its reads have not run yet.
     ReadChecked,
-    // Its state.
+    // One replica's state machine.
     /// Committed entries are about to be applied.
     Apply,
-    /// They are applied, and nobody was answered.
+    /// The entries are applied; no response was sent.
     Applied,
-    /// A retry was found to be applied under an earlier leader; it is answered as then.
+    /// A retry was already applied under an earlier leader and gets the stored result.
     RetryKnown,
-    /// A state is about to be made durable.
+    /// A store is about to be flushed.
     Flush,
-    /// It is, and the log still has what it holds.
+    /// The store is flushed; the log is not purged yet.
     Flushed,
-    /// The files of a snapshot are there, and nothing was sent.
+    /// A snapshot's files exist; nothing was sent.
     SnapshotMade,
-    /// A replica has room for the files of a snapshot, and none of them.
+    /// A replica has space for a snapshot but has received no file.
     SnapshotBegun,
-    /// It has all files, checked and synced.
+    /// All snapshot files are received, verified and synced.
     SnapshotReceived,
-    /// Its old state is closed, the new one not in its place.
+    /// The old store is closed; the new one is not swapped in.
     SnapshotSwap,
-    /// The new state is in its place.
+    /// The new store is swapped in.
     SnapshotInstalled,
-    // What a replica of the parent does one after the other. A crash behind any of them comes to the same end: until
-    // the parent's batch is durable, the split is applied again.
-    /// The store of a child was made ahead of its split, and a restart clears it away.
+    // Split steps on a parent replica, in order. A crash after any of them has the same result: the
+    // split is reapplied until the parent's batch is durable.
+    /// The child's store was prepared ahead of the split; a restart removes it.
     SplitExpected,
-    /// Of a split: everything before it is written; it is judged, and accepted.
+    /// All entries before the split are written, and the split is validated.
     SplitJudged,
-    /// The parent's state is in the child's place, and a restart clears it away there.
+    /// The parent's checkpoint is in the child's directory; a restart removes it.
     SplitCheckpointed,
-    /// The checkpoint says what the child is, and a restart still clears it away.
+    /// The checkpoint has the child's metadata; a restart still removes it.
     SplitRewritten,
-    /// A restart finds it, whole.
+    /// The child's store is complete and survives a restart.
     SplitMade,
-    /// The log knows the child: from here on it is never made again.
+    /// The child exists in the log and is never created again.
     SplitCreated,
     /// The parent's batch with the split is written.
     SplitApplied,
     /// The child runs.
     SplitStarted,
-    /// A split is applied again, and finds its child.
+    /// A reapplied split finds its existing child.
     SplitRepeated,
-    // What replicas of the two groups do. A crash behind any of them comes to the same end: what is not durable is
-    // applied again, from a neighbour that stays until it is.
-    /// Of the group that a merge takes in: the batch of the freeze is written.
+    // Merge steps on the replicas of both groups. A crash after any of them has the same result:
+    // the neighbour is kept until the merge is durable, so the merge can be reapplied.
+    /// The right group has written its freeze batch.
     FreezeWritten,
-    /// It is durable: the replica may say so.
+    /// The freeze is durable, and the replica may report it.
     FreezeSealed,
-    /// Of the one that takes it in: its neighbour is there, frozen.
+    /// The left replica has found its frozen neighbour.
     NeighbourFound,
-    /// No key outside its arc is left.
+    /// The left replica has no out-of-range keys left.
     ForeignDropped,
     /// The neighbour's keys are written.
     NeighbourIngested,
-    /// The batch that makes them its own is written.
+    /// The batch that takes ownership of the neighbour's keys is written.
     NeighbourAbsorbed,
-    /// All of it is durable.
+    /// The merge is durable.
     NeighbourFlushed,
-    // Work on the cluster: between two steps of whoever carries it on.
-    /// An operation is recorded, nothing of it has begun.
+    // Controller steps.
+    /// An operation is recorded but not started.
     OperationRecorded,
-    /// A move is in the map: who comes, and whom it replaces.
+    /// The shard map lists a move's new replica and the one it replaces.
     MoveBegun,
-    /// A node is about to be told to make a replica.
+    /// A node is about to be asked to create a replica.
     Make,
-    /// It was made, and nobody remembers that.
+    /// The replica is created, but that is not recorded.
     Made,
-    /// A group is about to be told to take a replica in.
+    /// A group is about to be asked to add a replica.
     Add,
-    /// It was taken in; the map does not have the group's epoch.
+    /// The replica is added; the shard map lacks the group's new epoch.
     Added,
-    /// The map has the epoch that a group has come to.
+    /// The shard map has the group's new epoch.
     EpochRecorded,
-    /// The map is about to say that a read replica can be read from.
+    /// The shard map is about to mark a read replica as readable.
     Settle,
-    /// It says so.
+    /// The read replica is marked as readable.
     Settled,
-    /// A group is about to let a replica vote, in the place of another.
+    /// A group is about to promote a replica in place of another voter.
     Promote,
-    /// It votes; the map does not say so.
+    /// The replica is a voter; the shard map is not updated.
     Promoted,
-    /// A group is about to let a voter go in whose place nobody comes.
+    /// A group is about to remove a voter without a replacement.
     Retire,
-    /// It votes no more; the map does not say so.
+    /// The voter is removed; the shard map is not updated.
     Retired,
-    /// The map says who votes, and the records who is to be removed.
+    /// The shard map lists the new voters, and the records list the replicas to remove.
     VotersRecorded,
-    /// A replica is about to be taken out of the map, because it is given up or too many.
+    /// An abandoned or surplus replica is about to be removed from the shard map.
     Withdraw,
-    /// It is out of the map, and its group knows it still.
+    /// The replica is out of the shard map but still a member of its group.
     Withdrawn,
-    /// A group is about to let go a replica that does not vote.
+    /// A group is about to remove a learner.
     Remove,
-    /// It is no member any more.
+    /// The learner is no longer a member.
     Removed,
-    /// A node is about to be told to remove a replica.
+    /// A node is about to be asked to destroy a replica.
     Destroy,
-    /// It is removed, and the records do not say so.
+    /// The replica is destroyed; the records are not updated.
     Destroyed,
-    /// The records have forgotten it.
+    /// The replica is removed from the records.
     Forgotten,
-    /// A change of voters that was left half done is about to be ended.
+    /// An interrupted membership change is about to be completed.
     Finish,
-    /// It is ended.
+    /// The membership change is complete.
     Finished,
-    /// The child of a split has its ids; its group knows nothing.
+    /// The child of a split has its ids; the group is not notified yet.
     SplitPlanned,
-    /// A group is about to be told to split.
+    /// A group is about to be asked to split.
     Split,
-    /// It has split; the map does not say so.
+    /// The group has split; the shard map is not updated.
     SplitDone,
-    /// The map has both.
+    /// The shard map has both shards.
     SplitRecorded,
-    /// A split is cancelled: its group is about to be told, so that no order of before is heeded.
+    /// A group is about to be notified of a cancelled split, which fences earlier commands.
     SplitCancel,
-    /// It knows.
+    /// The group knows that the split is cancelled.
     SplitCancelled,
-    /// The records say that the split is not under way: it ends, or is planned anew.
+    /// The split is no longer recorded as in progress: it ends or is replanned.
     SplitTakenBack,
-    /// Replicas of the right one of a merge are to move to the left one's nodes.
+    /// The right shard's replicas are to move to the left shard's nodes for a merge.
     GatherBegun,
-    /// A merge is recorded with the epochs of both; no group knows of it.
+    /// A merge is recorded with both epochs; neither group is notified yet.
     MergePlanned,
-    /// One of the two groups is about to be told.
+    /// One of the two groups is about to be notified of the merge.
     Announce,
-    /// It knows.
+    /// The group knows of the merge.
     Announced,
-    /// The time within which the right one is to be frozen runs; its group was not told.
+    /// The freeze deadline is running; the right group is not notified yet.
     FreezePlanned,
-    /// It is about to be told.
+    /// The right group is about to be asked to freeze.
     Freeze,
-    /// It is frozen.
+    /// The right group is frozen.
     Frozen,
-    /// The records say that it is taken in.
+    /// The decision to merge is recorded.
     AbsorbDecided,
-    /// The left one is about to be told.
+    /// The left group is about to be asked to absorb the right one.
     Absorb,
-    /// It has taken it in; the map has both still.
+    /// The left group has absorbed the right one; the shard map still has both.
     Absorbed,
-    /// The map has one.
+    /// The shard map has the merged shard.
     MergeRecorded,
-    /// Every replica holds all of it, and the records say which ones go.
+    /// Every replica has flushed the merge, and the records list the replicas to remove.
     MergeFlushed,
-    /// The left one is about to be told that the merge is over.
+    /// The left group is about to be notified that the merge is complete.
     EndMerge,
-    /// It knows; the records do not say so.
+    /// The left group has ended the merge; the records are not updated.
     MergeEnded,
-    /// The records say that a merge is cancelled.
+    /// The decision to cancel a merge is recorded.
     CancelDecided,
-    /// The right one is about to be told that it goes on.
+    /// The right group is about to be asked to thaw.
     Thaw,
-    /// It serves.
+    /// The right group serves requests again.
     Thawed,
-    /// The left one is about to be told that nothing comes.
+    /// The left group is about to be notified of the cancelled merge.
     Release,
-    /// It knows.
+    /// The left group knows that the merge is cancelled.
     Released,
-    /// The records say that the merge is not under way: it ends, or is tried again.
+    /// The merge is no longer recorded as in progress: it ends or is retried.
     MergeTakenBack,
     /// An operation is recorded as ended.
     OperationEnded,
 }
 
-/// What becomes of a node at a point.
+/// Action at a failpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Course {
-    /// Nothing.
+    /// Continue.
     GoOn,
-    /// It goes on after so long. Where it can't wait, at once.
+    /// Continue after this delay; immediately in synchronous code.
     Wait(Duration),
-    /// What follows fails, as if its disk had refused it. Only where [`Point::can_fail`].
+    /// Fail the next step with a disk error. Only if [`Point::can_fail`].
     Fail,
-    /// Its life ends here: nothing follows.
+    /// Kill the node.
     End,
 }
 
 impl Point {
-    /// What the replicas of a group do when it is split, in order.
+    /// A replica's failpoints during a split, in order.
     pub const SPLIT: [Point; 8] = [
         Point::SplitExpected,
         Point::SplitJudged,
@@ -254,7 +254,7 @@ impl Point {
         Point::SplitStarted,
     ];
 
-    /// What the replicas of two groups do when one takes the other in, in order.
+    /// The replicas' failpoints during a merge, in order.
     pub const MERGE: [Point; 7] = [
         Point::FreezeWritten,
         Point::FreezeSealed,
@@ -265,7 +265,7 @@ impl Point {
         Point::NeighbourFlushed,
     ];
 
-    /// Work on the cluster, in the order in which it comes by.
+    /// The controller's failpoints, in order.
     pub const WORK: [Point; 51] = [
         Point::OperationRecorded,
         Point::MoveBegun,
@@ -320,7 +320,7 @@ impl Point {
         Point::OperationEnded,
     ];
 
-    /// As it is called in logs: `VotersRecorded` is `voters-recorded`.
+    /// Returns the name used in logs: `VotersRecorded` is `voters-recorded`.
     pub fn name(self) -> String {
         let mut name = String::new();
         for letter in format!("{self:?}").chars() {
@@ -332,7 +332,7 @@ impl Point {
         name
     }
 
-    /// Whether a disk may refuse what follows.
+    /// Returns whether a disk error can be injected here.
     pub fn can_fail(self) -> bool {
         matches!(
             self,
@@ -356,7 +356,7 @@ mod tests {
         for part in [&Point::SPLIT[..], &Point::MERGE, &Point::WORK] {
             assert!(part.is_sorted_by(|a, b| *b as u8 == *a as u8 + 1), "{part:?}");
         }
-        // The last one: whoever adds one behind it adds it to the list.
+        // A failpoint appended to the enum must also be added to the list.
         assert_eq!(Point::WORK.last(), Point::ALL.last());
     }
 }

@@ -1,8 +1,8 @@
-//! Owns the name of a replica: the log, the stores and the errors use it.
+//! Defines the replica id used by the log, the stores and errors.
 
 use std::fmt;
 
-/// A replica of a group on this node. Allocated once in the cluster's life, never used again.
+/// Id of a replica. Unique within the cluster and never reused.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Hash, Debug)]
 pub struct ReplicaId(pub u64);
 

@@ -1,6 +1,5 @@
-//! Owns the hostile twin of the file seam: files in memory that know what a crash would leave of
-//! them, and faults on order. Does not touch the real file system; what one file holds is in
-//! `content`, what a directory holds in `names`.
+//! Implements an in-memory file system that injects faults and tracks what would survive a crash.
+//! File contents are in `content`, directory entries in `names`.
 
 mod content;
 mod dice;
@@ -19,16 +18,16 @@ use super::{File, Fs, OpenMode, Space};
 
 pub use self::dice::Dice;
 
-/// What a crash leaves of what was not synced.
+/// Effect of a crash on unsynced data.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum Loss {
-    /// All of it is gone.
+    /// All of it is lost.
     All,
-    /// Each write is kept, lost, or torn at 512-byte sectors; of each directory's changes a first
-    /// part is kept.
+    /// Each write is kept, lost, or torn at 512-byte sectors. A prefix of each directory's changes
+    /// is kept.
     Subset,
-    /// All of it is kept: the process was killed, the machine went on. It still is not durable, so
-    /// a crash of the machine after this one may take it.
+    /// All of it is kept, as after a process kill. It is still not durable, so a later power loss
+    /// may drop it.
     Nothing,
 }
 
@@ -37,7 +36,7 @@ pub enum Loss {
 pub enum Op {
     /// A read of a file.
     Read,
-    /// A write, a change of length, a reservation.
+    /// A write, length change or preallocation.
     Write,
     /// A sync of a file or a directory.
     Sync,
@@ -45,15 +44,15 @@ pub enum Op {
     Name,
 }
 
-/// Called before each operation, outside all locks: it may block, which is a stall.
+/// Callback before each operation. It runs outside all locks and may block to simulate a stall.
 pub type Hook = Arc<dyn Fn(Op, &Path) + Send + Sync>;
 
-/// Files in memory with the faults of a disk. Cheap to clone; clones are the same disk.
+/// In-memory file system with fault injection. Cheap to clone; clones share the disk.
 ///
-/// Two views are kept of everything: what running programs see, and what is durable. A sync copies
-/// from the first to the second; [`FaultyFs::crash`] makes a new disk from the second, plus
-/// whatever [`Loss`] leaves of the difference. Handles opened before the crash keep to the old
-/// disk. Without faults it serves as a file system in memory.
+/// It keeps a visible and a durable state. A sync copies from the first to the second.
+/// [`FaultyFs::crash`] builds a new disk from the durable state plus the unsynced changes that
+/// [`Loss`] keeps. Handles opened before the crash stay on the old disk. Without faults it is a
+/// plain in-memory file system.
 #[derive(Clone)]
 pub struct FaultyFs(Arc<Mutex<Disk>>);
 
@@ -61,7 +60,7 @@ struct Disk {
     dice: Dice,
     names: Names,
     durable_names: Names,
-    /// In order, each with the directory whose sync makes it durable.
+    /// Unsynced directory changes in order, each with the directory whose sync makes it durable.
     changes: Vec<(PathBuf, NameChange)>,
     capacity: u64,
     ops: u64,
@@ -83,12 +82,12 @@ struct FaultyFile {
     writable: bool,
 }
 
-/// Room of a disk that nobody has filled: 1 TiB.
+/// Default disk capacity: 1 TiB.
 const CAPACITY_DEFAULT: u64 = 1 << 40;
 
-/// The faults.
+/// Fault injection.
 impl FaultyFs {
-    /// An empty disk without faults. The seed decides what [`Loss::Subset`] keeps.
+    /// Creates an empty disk without faults. The seed decides what [`Loss::Subset`] keeps.
     pub fn new(seed: u64) -> FaultyFs {
         let root: Names = [(PathBuf::from("/"), Node::Dir), (PathBuf::new(), Node::Dir)].into();
         FaultyFs(Arc::new(Mutex::new(Disk {
@@ -110,7 +109,7 @@ impl FaultyFs {
         })))
     }
 
-    /// The disk as a restart finds it. This one is dead from now on: every call on it fails.
+    /// Crashes this disk and returns the disk that a restart finds. Later calls on this one fail.
     pub fn crash(&self, loss: Loss) -> FaultyFs {
         let mut disk = self.0.lock();
         disk.crashed = true;
@@ -118,8 +117,8 @@ impl FaultyFs {
         let mut after_disk = after.0.lock();
         after_disk.capacity = disk.capacity;
         if loss == Loss::Nothing {
-            // The files themselves can be shared: nothing on the dead disk changes them any more.
-            // What was not durable still is not.
+            // The inodes can be shared, because the crashed disk no longer changes them. Unsynced
+            // data stays unsynced.
             after_disk.names = disk.names.clone();
             after_disk.durable_names = disk.durable_names.clone();
             after_disk.changes = disk.changes.clone();
@@ -136,7 +135,7 @@ impl FaultyFs {
         after
     }
 
-    /// A second disk with the same content, seen and durable, without the faults on order.
+    /// Copies the disk's visible and durable state, without scheduled faults.
     pub fn fork(&self) -> FaultyFs {
         let mut disk = self.0.lock();
         let fork = FaultyFs::new(disk.dice.roll());
@@ -163,40 +162,39 @@ impl FaultyFs {
         fork
     }
 
-    /// Operations so far that change something (writes, syncs, names).
+    /// Returns the number of mutating operations so far (writes, syncs, directory changes).
     pub fn ops(&self) -> u64 {
         self.0.lock().ops
     }
 
-    /// The operation with this number (the first is 1) fails in the middle, and everything after it
-    /// fails: the machine is gone. Take what it left with [`FaultyFs::crash`].
+    /// Schedules a crash during operation number `op`, counted from 1. All later operations fail;
+    /// [`FaultyFs::crash`] returns the surviving state.
     pub fn crash_at(&self, op: u64) {
         self.0.lock().crash_at = Some(op);
     }
 
-    /// The machine is gone, as of now.
+    /// Crashes the machine now.
     pub fn halt(&self) {
         self.0.lock().crashed = true;
     }
 
-    /// Whether the machine is gone.
+    /// Returns whether the machine has crashed.
     pub fn crashed(&self) -> bool {
         self.0.lock().crashed
     }
 
-    /// Syncs answer at once and make nothing durable.
+    /// Makes syncs succeed without making anything durable.
     pub fn lie_about_sync(&self, lie: bool) {
         self.0.lock().lie_about_sync = lie;
     }
 
-    /// The `n`-th write from now on fails, n ≥ 1. Nothing of it is written.
+    /// Fails the `n`-th write from now, n ≥ 1, without writing anything.
     pub fn fail_write(&self, n: u64) {
         self.0.lock().fail_write_in = Some(n);
     }
 
-    /// The `n`-th sync from now on fails, n ≥ 1. As on Linux, what it should have made durable
-    /// stays visible and counts as clean: a later sync that answers well does not make it durable
-    /// either.
+    /// Fails the `n`-th sync from now, n ≥ 1. As on Linux, the data stays visible and is marked
+    /// clean, so a later successful sync does not make it durable.
     pub fn fail_sync(&self, n: u64) {
         self.0.lock().fail_sync_in = Some(n);
     }
@@ -206,28 +204,28 @@ impl FaultyFs {
         self.0.lock().dir_sync_error = Some(kind);
     }
 
-    /// The next `n` writes find no room, wherever they go, and leave their first half behind: as on a full disk whose
-    /// file system writes each block to a new place.
+    /// Fails the next `n` writes with `StorageFull` after their first half, even in preallocated
+    /// space, as a full copy-on-write file system does.
     pub fn refuse_room(&self, n: u64) {
         self.0.lock().without_room = n;
     }
 
-    /// Reads that touch this range of this file fail, until [`FaultyFs::heal_reads`].
+    /// Fails reads that overlap this range of the file, until [`FaultyFs::heal_reads`].
     pub fn fail_reads(&self, path: &Path, range: Range<u64>) {
         self.0.lock().fail_reads.push((path.to_path_buf(), range));
     }
 
-    /// Ends all read errors.
+    /// Clears all injected read errors.
     pub fn heal_reads(&self) {
         self.0.lock().fail_reads.clear();
     }
 
-    /// The room of the disk.
+    /// Returns the disk's capacity in bytes.
     pub fn capacity(&self) -> u64 {
         self.0.lock().capacity
     }
 
-    /// The disk has room for this many bytes in all; what would need more fails with `StorageFull`.
+    /// Sets the disk's capacity. Growth beyond it fails with `StorageFull`.
     pub fn set_capacity(&self, bytes: u64) {
         self.0.lock().capacity = bytes;
     }
@@ -237,13 +235,13 @@ impl FaultyFs {
         self.0.lock().hook = hook;
     }
 
-    /// Flips one bit, in what is seen and in what is durable.
+    /// Flips one bit in both the visible and the durable content.
     pub fn flip_bit(&self, path: &Path, offset: u64, bit: u8) {
         let inode = self.0.lock().inode(path).expect("a test flips bits in files that exist");
         inode.lock().flip_bit(offset, bit);
     }
 
-    /// Bytes taken by all files.
+    /// Returns the total size of all files.
     pub fn used_bytes(&self) -> u64 {
         self.0.lock().used_bytes()
     }
@@ -272,7 +270,7 @@ impl Disk {
         used
     }
 
-    /// Counts an operation that changes something; true when the machine dies in the middle of it.
+    /// Counts a mutating operation. Returns true if the machine crashes during it.
     fn count(&mut self) -> io::Result<bool> {
         self.alive()?;
         self.ops += 1;
@@ -315,7 +313,7 @@ fn injected(what: &str) -> io::Error {
     io::Error::other(format!("{what} (injected)"))
 }
 
-/// Counts down to an ordered failure; true when it is due.
+/// Counts down to a scheduled failure. Returns true when it is due.
 fn due(countdown: &mut Option<u64>) -> bool {
     match countdown {
         Some(1) => {
@@ -394,7 +392,8 @@ impl Fs for FaultyFs {
             return Err(not_found(path));
         }
         let dir = disk.need_dir(path)?;
-        // What was under way in it goes with it, and not into a later directory of its name.
+        // Drop its unsynced changes, so that they cannot appear in a later directory of the same
+        // name.
         disk.changes.retain(|(dir, _)| !dir.starts_with(path));
         disk.change(&dir, NameChange::Remove(path.to_path_buf()))
     }
@@ -492,7 +491,7 @@ impl Fs for FaultyFs {
 }
 
 impl FaultyFile {
-    /// Everything that changes the file: counted, refused, or done and remembered as not durable.
+    /// Counts a change to the file, then fails it or applies it as unsynced.
     fn write(&self, grows_to: u64, change: impl FnOnce(&mut Inode)) -> io::Result<()> {
         self.disk.hook(Op::Write, &self.path);
         let mut disk = self.disk.0.lock();

@@ -1,36 +1,35 @@
-//! Owns the order in which payloads leave memory. Does not hold the payloads (see `index`).
+//! Decides the eviction order of cached entry payloads. The payloads themselves are in `index`.
 
 use std::collections::VecDeque;
 
 use super::record::ReplicaId;
 
-/// Names one appended entry: replica, index, and the ticket of the append.
+/// Identity of an appended entry: replica, index, and the ticket of the append.
 pub(crate) type Key = (ReplicaId, u64, u64);
 
-/// What the holder of the payloads says of one.
+/// Cache state of one payload.
 pub(crate) enum Held {
     /// The entry is gone, or has no payload in memory.
     Gone,
-    /// It is not written yet: memory is the only place that has it.
+    /// Not written yet: memory holds the only copy.
     Pinned,
-    /// This many bytes, which are on disk as well.
+    /// Cached and also on disk; holds the size in bytes.
     Cached(u64),
 }
 
-/// Who holds the payloads.
+/// Owner of the payloads.
 pub(crate) trait Payloads {
-    /// What is held under this name.
+    /// Returns the cache state of a payload.
     fn held(&self, key: Key) -> Held;
-    /// Lets go of it.
+    /// Drops a payload from memory.
     fn release(&mut self, key: Key);
 }
 
-/// Names of entries that have left the index may stay in the order until there are this many more
-/// of them than of the others.
+/// Margin by which keys of removed entries may outnumber live keys before the queue is swept.
 const STALE_MAX: usize = 1024;
 
-/// First in, first out, over all replicas in the order of the log: readers follow the log's end, so
-/// what was appended first is what they need least.
+/// FIFO queue over all replicas, in log order. Readers follow the log's tail, so they need the
+/// oldest entries least.
 pub(crate) struct Cache {
     order: VecDeque<Key>,
     bytes: u64,
@@ -53,18 +52,18 @@ impl Cache {
         self.count += 1;
     }
 
-    /// A payload left the index with its entry.
+    /// Accounts for a payload that was removed with its entry.
     pub(crate) fn removed(&mut self, bytes: u64) {
         self.bytes -= bytes;
         self.count -= 1;
     }
 
-    /// Drops payloads until the budget holds, and names whose entries are gone.
+    /// Evicts payloads until the cache is within budget, and drops keys of removed entries.
     pub(crate) fn evict(&mut self, payloads: &mut impl Payloads) {
         while let Some(&key) = self.order.front() {
             match payloads.held(key) {
                 Held::Gone => {}
-                // In the order of the log: when this one is not written, none behind it is.
+                // The queue is in log order, so no later entry is written either.
                 Held::Pinned => break,
                 Held::Cached(_) if self.bytes <= self.bytes_max => break,
                 Held::Cached(bytes) => {

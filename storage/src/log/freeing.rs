@@ -1,22 +1,23 @@
-//! Owns the choice of what to free and what to copy forward. Does not touch files.
+//! Implements the log cleaner: chooses segments to delete and live records to copy forward. The
+//! writer does the I/O.
 //!
-//! A segment is free when no live record stands in it or in one before it. Segments go oldest
-//! first: the truncations and purges in a segment speak only of records in it or before it, so they
-//! need no copies.
+//! A segment is free when neither it nor an earlier one holds a live record. Segments are deleted
+//! oldest first. Truncations and purges affect only records in the same or earlier segments, so
+//! they need no copies.
 //!
-//! What the index shows may not be durable yet. So a free segment takes three steps: it is free
-//! once everything queued at that moment is durable; then a batch says so (its `log_start`), so
-//! that a segment which is missing can be told from one that was freed; when that batch is durable,
-//! the file is removed.
+//! The index may be ahead of the disk, so deletion takes three steps. First, everything queued when
+//! the segment became free must be durable. Then a batch records the new `log_start`, which lets
+//! recovery distinguish a missing segment from a freed one. Once that batch is durable, the file is
+//! removed.
 //!
-//! Copying forward goes through the queue like any other operation. It shows what was live when it
-//! was queued, stands behind everything queued before, and never truncates on replay, so it cannot
-//! bring back what a later operation removed. The old copy is freed by the rule above, after the
-//! new one is durable.
+//! A copy goes through the queue like any other operation. It holds the records that were live when
+//! it was queued, follows all earlier operations, and never truncates on replay, so it cannot
+//! resurrect what a later operation removed. The rule above frees the old record after the copy is
+//! durable.
 //!
-//! Copying is paid by writing: callers' batches earn the bytes that copies may cost. So the log
-//! writes at most twice what callers write, and an idle log copies nothing, whatever the sizes of
-//! segments and records are. Only on a full disk what is nearly free is copied without that.
+//! Callers' batches earn the credit that copies spend. Write amplification is thus at most 2, and
+//! an idle log copies nothing, for any segment and record size. Only on a full disk are nearly free
+//! segments copied without credit.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -26,11 +27,11 @@ use super::record::{Kind, ReplicaId};
 use super::segment::Segment;
 use crate::options::LogOptions;
 
-/// Copying everything forward must give back clearly more than it takes, else a log that is simply
-/// full of live data would copy itself for ever: at most a quarter of the log may be live.
+/// The cleaner shortens a long log only if at most a quarter of it is live. Otherwise a log full of
+/// live data would copy itself forever.
 const LIVE_SHARE: u64 = 4;
 
-/// One turn after each batch: moves `log_start` and queues copies. Returns the segments to remove.
+/// Advances `log_start` and queues copies; runs after each batch. Returns the segments to remove.
 pub(crate) fn advance(state: &mut State, options: &LogOptions) -> Vec<Segment> {
     if let Some((planned, ticket)) = state.log_start_planned
         && ticket <= state.durable
@@ -52,7 +53,7 @@ pub(crate) fn advance(state: &mut State, options: &LogOptions) -> Vec<Segment> {
     }
     queue_rewrite(state, options, newest);
     if state.log_start > state.log_start_durable && state.queue.is_empty() {
-        // Nobody else makes a batch that could say it.
+        // No other batch is queued that could record the new log start.
         let ticket = state.next_ticket();
         state.push_own(ReplicaId(0), Change::Probe, ticket);
     }
@@ -61,7 +62,7 @@ pub(crate) fn advance(state: &mut State, options: &LogOptions) -> Vec<Segment> {
     freed.into_values().map(|filled| filled.segment).collect()
 }
 
-/// Books a batch of `batch_bytes`: callers' bytes earn, copies cost.
+/// Updates the copy credit for a batch of `batch_bytes`: callers' bytes add, copies subtract.
 pub(crate) fn account(state: &mut State, ops: &[Op], batch_bytes: u64, options: &LogOptions) {
     let copied: u64 = ops
         .iter()
@@ -109,14 +110,15 @@ fn is_worth_it(state: &State, oldest: u64, options: &LogOptions) -> bool {
     nearly_free || too_long
 }
 
-/// On a full disk nobody writes, so copies need not be earned. They must leave most of the last segment free, and give
-/// back clearly more than they take. None is copied twice: they all go into the last segment.
+/// Returns whether copying pays off on a full disk, where no writes earn credit. Copies must leave
+/// most of the last segment free and reclaim much more than they use. They all go to the last
+/// segment, so none is copied twice.
 fn gives_room(state: &State, oldest: u64) -> bool {
     let live = state.index.live.bytes_in(oldest).saturating_mul(LIVE_SHARE);
     live <= state.room_in_last() && live <= state.segments[&oldest].segment.capacity
 }
 
-/// Live records of a segment, up to a number of bytes, but at least one.
+/// Collects a segment's live records up to `bytes_max`, but at least one.
 fn collect(state: &State, segment: u64, bytes_max: u64) -> Vec<Rewrite> {
     let mut picked = Picked { rewrites: Vec::new(), segment, bytes: 0, bytes_max };
     for (&id, stored) in &state.index.destroyed {
@@ -199,7 +201,7 @@ impl Picked {
     }
 }
 
-/// The body of an entry's record, when its payload is in memory.
+/// Builds an entry's record body if its payload is cached.
 fn entry_body(slot: &Slot) -> Option<Bytes> {
     let payload = slot.payload.as_ref()?;
     let mut body = BytesMut::with_capacity(16 + payload.len());

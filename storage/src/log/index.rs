@@ -1,6 +1,5 @@
-//! Owns what the log knows in memory: per replica its vote, positions and entries, where each
-//! record stands, which segments hold live data, and the payloads kept for readers. Does not touch
-//! files.
+//! Maintains the log's in-memory index: each replica's vote, positions and entries, record
+//! locations, live bytes per segment, and cached payloads.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -11,22 +10,22 @@ use super::cache::{Cache, Held, Key, Payloads};
 use super::record::{HEADER_LEN, Header, Kind, LogEntry, ReplicaId, u64_at};
 use crate::error::Error;
 
-/// A replica that lost acknowledged data: it may not vote, acknowledge or serve, until it is
+/// Loss of acknowledged data in one replica. The replica must not vote, acknowledge or serve; it is
 /// destroyed and rebuilt from its group under a fresh id.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub struct Damage {
-    /// Whose data it is.
+    /// The affected replica.
     pub replica: ReplicaId,
     /// The damaged file.
     pub file: PathBuf,
-    /// Where in the file.
+    /// Byte offset in the file.
     pub offset: u64,
-    /// What does not hold.
+    /// The check that failed.
     pub why: String,
 }
 
 impl Damage {
-    /// The damage that an error speaks of.
+    /// Extracts the damage from an error.
     pub(crate) fn of(replica: ReplicaId, error: &Error) -> Damage {
         let (file, offset, why) = match error {
             Error::Corruption { file, offset, why } => (file.clone(), *offset, why.clone()),
@@ -36,21 +35,22 @@ impl Damage {
         Damage { replica, file, offset, why }
     }
 
-    /// The error that every call for this replica gets.
+    /// Returns the error for any call on this replica.
     pub(crate) fn error(&self) -> Error {
         let Damage { replica, file, offset, why } = self;
         let why = format!("{} is damaged at byte {offset}: {why}", file.display());
         Error::Recovering { replica: *replica, why }
     }
 
-    /// The body of its record: offset, then file and reason, each up to a line's end.
+    /// Encodes the record body: the offset, then file and reason separated by a newline.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut body = self.offset.to_le_bytes().to_vec();
         body.extend_from_slice(format!("{}\n{}", self.file.display(), self.why).as_bytes());
         body
     }
 
-    /// Reads the body back; what cannot be read is left empty: that there is damage is what counts.
+    /// Decodes a record body. Unreadable fields stay empty, since only the fact of the damage
+    /// matters.
     pub(crate) fn decode(replica: ReplicaId, body: &[u8]) -> Damage {
         let offset = u64_at(body, 0).unwrap_or(0);
         let text = String::from_utf8_lossy(body.get(8..).unwrap_or_default()).into_owned();
@@ -59,14 +59,14 @@ impl Damage {
     }
 }
 
-/// Position of an operation in the queue. Everything queued gets one, in order.
+/// Sequence number of a queued operation.
 pub(crate) type Ticket = u64;
 
-/// Where a record stands on disk.
+/// Location of a record on disk.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) struct Place {
     pub(crate) segment: u64,
-    /// The first byte of its header.
+    /// Offset of the record header.
     pub(crate) offset: u64,
     pub(crate) body_len: u32,
     pub(crate) body_crc: u32,
@@ -91,20 +91,21 @@ impl Place {
 pub(crate) struct Slot {
     pub(crate) id: [u8; 16],
     pub(crate) payload_len: u32,
-    /// The append that made it: an index that was truncated and appended again is another entry.
+    /// Ticket of the append. Distinguishes entries at an index that was truncated and appended
+    /// again.
     pub(crate) ticket: Ticket,
     /// None until it is written.
     pub(crate) place: Option<Place>,
-    /// None when readers have to go to the disk. Never None before it is written.
+    /// None once evicted, which happens only after the entry is written.
     pub(crate) payload: Option<Bytes>,
 }
 
-/// Memory that one entry needs beside its payload: its slot, and its name in the cache's order.
+/// Memory per entry besides its payload: its slot and its key in the eviction queue.
 pub(crate) const SLOT_BYTES: u64 = (size_of::<Slot>() + size_of::<Key>()) as u64;
-/// Room for slots that stays when there are few entries.
+/// Slot capacity that a short log keeps allocated.
 const SLOTS_KEPT: usize = 1024;
 
-/// A value of which only the newest record counts.
+/// A value whose newest record supersedes all earlier ones.
 #[derive(Clone, Debug)]
 pub(crate) struct Stored<T> {
     pub(crate) value: T,
@@ -153,18 +154,18 @@ impl Live {
     }
 }
 
-/// What the log knows of one replica.
+/// Index state of one replica.
 ///
 /// Invariants: entries are consecutive from `first`; with a purge position and entries, `first` is
 /// the one after it; a replica with `damage` has no entries.
 #[derive(Debug)]
 pub(crate) struct Replica {
-    /// The number of the batch that first said it, 0 while that is not written.
+    /// Number of the batch that created the replica; 0 until that batch is written.
     pub(crate) created: Stored<u64>,
     pub(crate) vote: Option<Stored<Bytes>>,
     pub(crate) committed: Option<Stored<Bytes>>,
     pub(crate) purged: Option<Stored<(u64, [u8; 16])>>,
-    /// Why it is recovering.
+    /// Reason why the replica is recovering.
     pub(crate) damage: Option<Stored<Damage>>,
     pub(crate) first: u64,
     pub(crate) entries: VecDeque<Slot>,
@@ -188,7 +189,7 @@ impl Replica {
         }
     }
 
-    /// The index after the last entry.
+    /// Returns the index after the last entry.
     pub(crate) fn end(&self) -> u64 {
         self.first + self.entries.len() as u64
     }
@@ -212,7 +213,7 @@ impl Replica {
         }
     }
 
-    /// Where everything but entries stands.
+    /// Returns the locations of all records other than entries.
     fn places(&self) -> impl Iterator<Item = Place> + '_ {
         let stored = [
             self.created.place,
@@ -225,10 +226,10 @@ impl Replica {
     }
 }
 
-/// Everything that the log knows in memory.
+/// The log's in-memory index.
 pub(crate) struct Index {
     pub(crate) replicas: BTreeMap<ReplicaId, Replica>,
-    /// Replicas that are gone for ever.
+    /// Tombstones of destroyed replicas.
     pub(crate) destroyed: BTreeMap<ReplicaId, Stored<()>>,
     pub(crate) live: Live,
     pub(crate) cache: Cache,
@@ -253,13 +254,13 @@ impl Index {
         assert!(before.is_none(), "a replica is created once");
     }
 
-    /// Takes over a replica that was read from the disk.
+    /// Adds a replica recovered from disk.
     pub(crate) fn adopt(&mut self, id: ReplicaId, replica: Replica) {
         for place in replica.places() {
             self.live.add(place);
         }
         for slot in &replica.entries {
-            // A replica's own account was kept while it was built.
+            // Replay has already filled the replica's own `entries_live`.
             self.live.add(slot.place.expect("read from the disk, so it stands there"));
         }
         self.replicas.insert(id, replica);
@@ -326,14 +327,14 @@ impl Index {
             replica.first += 1;
             self.dropped(id, slot);
         }
-        // A long log that became short gives its room back.
+        // Release memory after a long log has shrunk.
         let entries = &mut self.known(id).entries;
         if entries.capacity() > 4 * entries.len().max(SLOTS_KEPT) {
             entries.shrink_to(2 * entries.len().max(SLOTS_KEPT));
         }
     }
 
-    /// Memory that the entries of all replicas need beside their payloads.
+    /// Returns the memory used by all entries, excluding payloads.
     pub(crate) fn bytes(&self) -> u64 {
         self.replicas.values().map(|replica| replica.entries.len() as u64 * SLOT_BYTES).sum()
     }
@@ -356,13 +357,13 @@ impl Index {
 
     pub(crate) fn set_committed(&mut self, id: ReplicaId, committed: Bytes, ticket: Ticket) {
         let stored = &mut self.known(id).committed;
-        // The record before stays live until this one is written: nobody waits for that, and it may
-        // take long.
+        // The previous record stays live until this one is written, which may take long because no
+        // caller waits for it.
         let place = stored.as_ref().and_then(|stored| stored.place);
         *stored = Some(Stored { value: committed, ticket, place });
     }
 
-    /// The replica has lost data: everything but its name and the reason is dropped.
+    /// Marks a replica as damaged and drops everything but its id and the reason.
     pub(crate) fn set_damage(&mut self, damage: Damage, ticket: Ticket) {
         let id = damage.replica;
         self.truncate(id, 0);
@@ -378,8 +379,8 @@ impl Index {
         }
     }
 
-    /// A record now stands at `place`; what it replaces on disk is dead. A record that something
-    /// newer has overtaken in the meantime (another ticket) is dead at once.
+    /// Stores the location of a written record and marks the record it replaces as dead. A record
+    /// that a newer ticket has already superseded is dead immediately.
     pub(crate) fn placed(&mut self, written: &Written, batch: u64) {
         let Written { replica: id, kind, index, ticket, place } = *written;
         if kind == Kind::Destroy {
@@ -424,8 +425,7 @@ impl Index {
         }
     }
 
-    /// Lets go of payloads beyond the cache's budget, oldest first, but never of one that is not
-    /// written.
+    /// Evicts payloads over the cache budget, oldest first. Never evicts an unwritten payload.
     pub(crate) fn evict(&mut self) {
         self.cache.evict(&mut self.replicas);
     }
@@ -449,7 +449,7 @@ impl Payloads for BTreeMap<ReplicaId, Replica> {
     }
 }
 
-/// A record that was written, and what in the index it stands for.
+/// A written record and the index item that it belongs to.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Written {
     pub(crate) replica: ReplicaId,

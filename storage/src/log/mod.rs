@@ -1,19 +1,18 @@
-//! Owns the node's shared Raft log: the calls, their rules and their bounds. Does not know what
-//! Raft is, has no timer, and never waits for its writer.
+//! Provides the API of the node's shared Raft log, with its preconditions and limits. It has no
+//! Raft logic and no timer, and calls never wait for the writer.
 //!
-//! Every call that changes something shows its effect at once to every reader, queues it for the
-//! one writer, and returns; its `done` is called when it is durable. What is durable is always a
-//! prefix of what was queued, over all replicas.
+//! A mutating call becomes visible to readers immediately, is queued for the single writer, and
+//! returns. Its `done` callback runs once it is durable. The durable state is always a prefix of
+//! the queue, across all replicas.
 //!
-//! Bounds: whoever appends waits until [`Log::has_room`], that is until no more than
-//! `LogOptions::queue_bytes` wait. Raft takes a refused append for a broken log, so refusing
-//! (`Overloaded`, or `Full` when the disk is) is the last resort: at sixteen times that for `append`,
-//! because many may find the same room at once, at twenty-four times for everything else, which is small and needed to get out of trouble. A refusal
-//! changes nothing.
+//! Backpressure: appenders wait for [`Log::has_room`], that is, until at most
+//! `LogOptions::queue_bytes` are queued. Raft treats a rejected append as a broken log, so
+//! rejection (`Overloaded`, or `Full` on a full disk) is the last resort. `append` is rejected at
+//! 16 times that limit, because many callers can pass the check at once. Other operations are small
+//! and needed for recovery, and are rejected at 24 times. A rejected call changes nothing.
 //!
-//! There is no idle timer: the mark that proves the last batch durable is written by the next
-//! batch, or by [`Log::probe`], which the node calls every half second to see that its disk is
-//! well.
+//! The marker that proves the last batch durable is written by the next batch or by [`Log::probe`],
+//! which the node calls periodically to check its disk.
 
 mod cache;
 mod freeing;
@@ -53,47 +52,47 @@ pub use self::record::LogEntry;
 pub use self::recovery::Recovery;
 pub use crate::replica::ReplicaId;
 
-/// What an operation counts against the queue beside its bytes.
+/// Per-operation overhead charged against the queue limit.
 const OP_BYTES: u64 = 64;
-/// Bounds of settings: offsets inside a batch are 32 bits wide.
+/// Upper limit of the size settings: offsets within a batch are 32 bits wide.
 const BATCH_BYTES_MAX: u64 = 1 << 30;
 
-/// A node's log. Cheap to clone; the writer ends when the last clone is dropped.
+/// A node's log. Cheap to clone; the writer exits when the last clone is dropped.
 #[derive(Clone)]
 pub struct Log {
     shared: Arc<Shared>,
     wake: Wake,
 }
 
-/// What the log holds of one replica.
+/// Log state of one replica.
 #[derive(Clone, Eq, PartialEq, Debug, Default)]
 pub struct ReplicaLogState {
     /// The newest vote.
     pub vote: Option<Bytes>,
-    /// The newest committed position. After a crash it may be an older one, or none: it is a hint.
+    /// The newest committed position. Only a hint: after a crash it may be older or missing.
     pub committed: Option<Bytes>,
-    /// Everything up to here was purged.
+    /// Index and id of the last purged entry.
     pub purged: Option<(u64, [u8; 16])>,
     /// The last entry; the purge position when there is none.
     pub last: Option<(u64, [u8; 16])>,
-    /// The first entry; when there is none, the index that comes next, as far as that is known.
+    /// Index of the first entry; without entries, the next index if known.
     pub first_index: u64,
     /// Bytes of the entries' payloads.
     pub bytes: u64,
 }
 
-/// What a replica keeps alive.
+/// Log space that one replica keeps from being freed.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub struct Pin {
     /// The replica.
     pub replica: ReplicaId,
-    /// The oldest segment with entries of it.
+    /// The oldest segment with entries of the replica.
     pub oldest_segment: u64,
     /// Bytes of its entries' records.
     pub live_bytes: u64,
 }
 
-/// Figures for metrics and for those who decide what to flush.
+/// Log statistics, for metrics and flush decisions.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub struct LogStats {
     /// Bytes of all segment files.
@@ -104,44 +103,45 @@ pub struct LogStats {
     pub segments: usize,
     /// The oldest segment.
     pub oldest_segment: u64,
-    /// Payloads in memory.
+    /// Bytes of cached payloads.
     pub cache_bytes: u64,
-    /// What is in memory of entries beside their payloads: [`Log::ENTRY_INDEX_BYTES`] each.
+    /// Index memory, excluding payloads: [`Log::ENTRY_INDEX_BYTES`] per entry.
     pub index_bytes: u64,
-    /// What waits for the writer.
+    /// Bytes queued for the writer.
     pub queue_bytes: u64,
-    /// How long the last sync took.
+    /// Duration of the last sync.
     pub last_sync: Duration,
-    /// The disk has no room for another segment: the last one is for what frees the log.
+    /// The disk has no space for another segment; the last one is reserved for records that free
+    /// the log.
     pub full: bool,
-    /// That one is full as well: what waits goes on waiting. Not while the disk hangs.
+    /// The last segment is full too, so the queue is blocked. False while the disk hangs.
     pub waits_for_room: bool,
     /// Replicas with entries on disk, in the order of their ids.
     pub pins: Vec<Pin>,
 }
 
-/// Which bound of the queue holds.
+/// Selector of the queue limit for an operation.
 enum Urgency {
     Append,
-    /// Small, rare, and needed to get out of trouble.
+    /// Small, rare, and needed for recovery.
     Control,
 }
 
-/// An entry on its way to a reader: here, or still on disk.
+/// An entry to read: cached, or only on disk.
 enum Piece {
     Held(LogEntry),
     OnDisk(u64, Segment, Place),
 }
 
 impl Log {
-    /// Memory that each entry of the log takes beside its payload, for as long as it is not purged.
+    /// Memory per unpurged entry, excluding its payload.
     pub const ENTRY_INDEX_BYTES: u64 = SLOT_BYTES;
 
     /// Opens the log in `dir`, creating what is missing, and starts its writer.
     ///
-    /// Everything that `Recovery` and `state` show is durable when it returns. `Format` when a
-    /// newer program wrote the log; `Io` and `Full` when the disk refuses: nothing was given up
-    /// then, try again later. A full disk refuses only a new log.
+    /// Everything that `Recovery` and `state` report is durable when it returns. Fails with
+    /// `Format` if a newer release wrote the log. `Io` and `Full` discard nothing and can be
+    /// retried. A full disk fails only a new log.
     pub fn open(
         fs: Arc<dyn Fs>,
         exec: Arc<dyn Exec>,
@@ -152,18 +152,18 @@ impl Log {
         let (mut writer, recovery) = recovery::open(fs, &exec, dir, options)?;
         let shared = writer.shared.clone();
         let wake = exec.worker("raft-log", Box::new(move || writer.step()));
-        // Freeing may have queued something.
+        // The log cleaner may have queued work.
         wake.wake();
         Ok((Log { shared, wake }, recovery))
     }
 
-    /// Before a log is opened on a disk that is full to the last byte: whether it has reserved room that its node can
-    /// have, and has now. Only for whoever holds the data directory.
+    /// Releases the spare segment so that the node can start on a completely full disk. Returns
+    /// whether it did. Call it before opening the log, and only as the owner of the data directory.
     pub fn yield_to_start(fs: &dyn Fs, dir: &Path) -> bool {
         Spare::yield_to_start(fs, dir).unwrap_or(false)
     }
 
-    /// Makes a replica known. `Invalid` when it is or was: ids are never used again.
+    /// Creates a replica. Fails with `Invalid` if it exists or existed: ids are never reused.
     pub fn create(&self, replica: ReplicaId, done: Done) {
         self.submit(replica, OP_BYTES, done, Urgency::Control, |state, ticket| {
             if state.index.destroyed.contains_key(&replica) {
@@ -177,8 +177,8 @@ impl Log {
         });
     }
 
-    /// Removes a replica with all it has, for ever. It is remembered, so that no late message
-    /// revives it, until [`Log::forget`]. Works on recovering replicas too.
+    /// Permanently removes a replica, even a recovering one. A tombstone stays until
+    /// [`Log::forget`], so that a late message cannot revive it.
     pub fn destroy(&self, replica: ReplicaId, done: Done) {
         self.submit(replica, OP_BYTES, done, Urgency::Control, |state, ticket| {
             if !state.index.replicas.contains_key(&replica) {
@@ -189,20 +189,20 @@ impl Log {
         });
     }
 
-    /// Whether a replica was destroyed, and is remembered.
+    /// Returns whether the replica has a tombstone.
     pub fn was_destroyed(&self, replica: ReplicaId) -> Result<bool, Error> {
         let state = self.shared.state.lock();
         state.check_open()?;
         Ok(state.index.destroyed.contains_key(&replica))
     }
 
-    /// The replicas that were destroyed, and are remembered, in the order of their ids.
+    /// Returns the replicas with tombstones, sorted by id.
     pub fn destroyed(&self) -> Vec<ReplicaId> {
         self.shared.state.lock().index.destroyed.keys().copied().collect()
     }
 
-    /// Ends the memory of a destroyed replica. Only when nothing in the cluster can name it any
-    /// more.
+    /// Removes a replica's tombstone. Call it only when nothing in the cluster can refer to the
+    /// replica any more.
     pub fn forget(&self, replica: ReplicaId, done: Done) {
         self.submit(replica, OP_BYTES, done, Urgency::Control, |state, _| {
             if !state.index.destroyed.contains_key(&replica) {
@@ -216,8 +216,8 @@ impl Log {
     /// Appends entries. They can be read when it returns, and are durable when `done` is called
     /// with Ok.
     ///
-    /// `Invalid` when they do not follow the last entry (or the purge position), or one is too
-    /// large. `Overloaded`, or `Full` when the disk has no room, when too much waits.
+    /// Fails with `Invalid` if they do not follow the last entry (or the purge position) or one is
+    /// too large. Over the queue limit it fails with `Overloaded`, or `Full` on a full disk.
     pub fn append(&self, replica: ReplicaId, entries: Vec<LogEntry>, done: Done) {
         let entry_bytes = |entry: &LogEntry| entry.payload.len() as u64 + OP_BYTES;
         let bytes = OP_BYTES + entries.iter().map(entry_bytes).sum::<u64>();
@@ -243,16 +243,16 @@ impl Log {
         });
     }
 
-    /// Whether the next append may come: no more than `LogOptions::queue_bytes` wait. Also true once
-    /// the log has stopped, so that whoever waits for room hears of it.
+    /// Returns whether at most `LogOptions::queue_bytes` are queued, so that an append may proceed.
+    /// Also true once the log has stopped, so that waiters get the error.
     pub fn has_room(&self) -> bool {
         let state = self.shared.state.lock();
         state.queue_bytes <= self.shared.options.queue_bytes || state.check_open().is_err()
     }
 
-    /// Whether entries should be offered at all. On a full disk, not once half of the last segment is used: the rest is
-    /// for purges, which free the log, for votes, and for what is on its way. Nothing is refused for it. Also true once the
-    /// log has stopped.
+    /// Returns whether callers should append entries. On a full disk it is false once half of the
+    /// last segment is used: the rest is for purges, which free the log, votes, and entries in
+    /// flight. Advisory only. Also true once the log has stopped.
     pub fn takes_entries(&self) -> bool {
         let state = self.shared.state.lock();
         // A short segment on a full disk holds overflow. If it admitted entries, they could overflow
@@ -262,9 +262,9 @@ impl Log {
         state.takes_entries(2) && !is_overflow || state.check_open().is_err()
     }
 
-    /// The same for the few without which nobody can even read: the first of a leader. On a full disk they may use one more
-    /// quarter of the last segment. `bytes` that do not fit there are refused: another segment would take room that a start
-    /// needs, or the log would wait for it, and with it all replicas.
+    /// Returns whether to append a new leader's first entries, which reads depend on. On a full
+    /// disk they may use another quarter of the last segment. False if `bytes` do not fit there: a
+    /// new segment would use space that a restart needs, or block the log for all replicas.
     pub fn takes_first_entries(&self, bytes: u64) -> bool {
         let state = self.shared.state.lock();
         let fits = !state.full || state.pending_bytes() + bytes <= state.room_in_last();
@@ -298,9 +298,9 @@ impl Log {
         });
     }
 
-    /// Removes all entries up to `upto_index`, and remembers its id. The index may lie beyond the
-    /// last entry (after a snapshot came); then the next append begins right behind it. At or
-    /// before an earlier purge, it changes nothing. The room on disk is given back later.
+    /// Removes all entries up to `upto_index` and records its id. After a snapshot the index may be
+    /// past the last entry; the next append then follows it. Has no effect at or before an earlier
+    /// purge. Disk space is reclaimed later.
     pub fn purge(&self, replica: ReplicaId, upto_index: u64, upto_id: [u8; 16], done: Done) {
         self.submit(replica, OP_BYTES, done, Urgency::Control, |state, ticket| {
             let known = state.known(replica)?;
@@ -318,9 +318,8 @@ impl Log {
         });
     }
 
-    /// Remembers how far the log is committed: a hint for the next start. It rides with a later
-    /// batch; nobody waits for it. Ignored for replicas that are not known, and beyond the limit of
-    /// an entry.
+    /// Records the committed position as a hint for the next start. It is piggybacked on a later
+    /// batch and has no callback. Ignored for unknown replicas and above the entry size limit.
     pub fn save_committed(&self, replica: ReplicaId, committed: Bytes) {
         let mut state = self.shared.state.lock();
         let fits = committed.len() as u64 <= self.shared.options.entry_bytes;
@@ -331,7 +330,7 @@ impl Log {
         }
     }
 
-    /// Vote, positions and size of a replica's log.
+    /// Returns the vote, positions and size of a replica's log.
     pub fn state(&self, replica: ReplicaId) -> Result<ReplicaLogState, Error> {
         let state = self.shared.state.lock();
         state.check_open()?;
@@ -351,11 +350,10 @@ impl Log {
         })
     }
 
-    /// The entries of `range` that exist, from its first on, without holes: as many as fit in
-    /// `bytes_max`, but at least one when there is one. Reads files where the cache does not reach.
+    /// Reads consecutive entries of `range`, from the first that exists, up to `bytes_max` but at
+    /// least one. Reads from disk on a cache miss.
     ///
-    /// `Corruption` when a record does not read back as it was written; the replica is recovering
-    /// then.
+    /// Fails with `Corruption` if a record is damaged; the replica is then recovering.
     pub fn read(
         &self,
         replica: ReplicaId,
@@ -366,8 +364,8 @@ impl Log {
         pieces.into_iter().map(|piece| self.fetch(replica, piece)).collect()
     }
 
-    /// The same where it takes no file: `None` when a part of it stands only on disk. For callers
-    /// that must not block.
+    /// Reads like [`Log::read`], but returns `None` on a cache miss. For callers that must not
+    /// block.
     pub fn read_held(
         &self,
         replica: ReplicaId,
@@ -430,7 +428,7 @@ impl Log {
         Ok(LogEntry { index, id, payload: body.slice(16..) })
     }
 
-    /// The id of an entry, or of the purge position; None where there is neither.
+    /// Returns the id of the entry or purge position at `index`, if any.
     pub fn id_at(&self, replica: ReplicaId, index: u64) -> Result<Option<[u8; 16]>, Error> {
         let state = self.shared.state.lock();
         state.check_open()?;
@@ -439,7 +437,7 @@ impl Log {
         Ok(known.slot(index).map(|slot| slot.id).or(purged.map(|(_, id)| id)))
     }
 
-    /// Figures of the whole log.
+    /// Returns statistics of the whole log.
     pub fn stats(&self) -> LogStats {
         let state = self.shared.state.lock();
         LogStats {
@@ -457,15 +455,15 @@ impl Log {
         }
     }
 
-    /// The number of the newest batch that is durable and will not be written again. It rises for as long as the log
-    /// lives, over all restarts: a log that ends before a number that it once told is an older copy, or has lost
-    /// something.
+    /// Returns the number of the newest batch that is durable and will not be overwritten. It never
+    /// decreases, even across restarts: a log that ends before a number it once reported is an
+    /// older copy or has lost data.
     pub fn durable_batch(&self) -> u64 {
         self.shared.durable_batch.load(Ordering::Acquire)
     }
 
-    /// The replicas whose entries keep segments, in the order in which to flush and purge them: who
-    /// keeps the oldest first; of several, the one with most to give.
+    /// Returns the replicas that retain segments, in the order to flush and purge them: oldest
+    /// segment first, then most live bytes.
     pub fn pinners(&self) -> Vec<Pin> {
         let mut pins: Vec<Pin> = self.shared.state.lock().pins().collect();
         pins.sort_by_key(|pin| {
@@ -474,24 +472,24 @@ impl Log {
         pins
     }
 
-    /// A write and a sync that carry nothing: shows that the disk is well, and marks the last batch
-    /// as durable. On an idle log it does not grow the log.
+    /// Writes and syncs an empty batch, which checks the disk and marks the previous batch as
+    /// durable. Does not grow an idle log.
     pub fn probe(&self, done: Done) {
         self.submit(ReplicaId(0), OP_BYTES, done, Urgency::Control, |_, _| Ok(Change::Probe));
     }
 
-    /// What waits because the disk had no room is tried again.
+    /// Retries operations that wait for disk space.
     pub fn try_again(&self) {
         self.wake.wake();
     }
 
-    /// Stops the writer after what is queued. Later calls get `Stopped`.
+    /// Stops the writer once the queue is drained. Later calls fail with `Stopped`.
     pub fn close(&self) {
         self.shared.state.lock().closing = true;
         self.wake.wake();
     }
 
-    /// Checks and queues one operation under one lock. A refusal is answered here, on the caller's
+    /// Validates and queues an operation under one lock. On rejection, calls `done` on the caller's
     /// thread.
     fn submit(
         &self,
@@ -511,8 +509,7 @@ impl Log {
             match state.admit(bytes_max, &self.shared.dir) {
                 Err(error) => Some((done, error)),
                 Ok(()) => {
-                    // A refusal leaves an unused ticket behind, which is harmless: they only have
-                    // to rise.
+                    // A rejection skips a ticket, which is harmless: tickets only have to increase.
                     let ticket = state.next_ticket();
                     match apply(&mut state, ticket) {
                         Ok(change) => {
@@ -532,7 +529,7 @@ impl Log {
 }
 
 impl State {
-    /// Refuses when the log is stopped, or more than `bytes_max` wait.
+    /// Fails if the log is stopped or more than `bytes_max` are queued.
     fn admit(&self, bytes_max: u64, dir: &Path) -> Result<(), Error> {
         self.check_open()?;
         if self.queue_bytes <= bytes_max {
@@ -553,7 +550,7 @@ impl State {
         }
     }
 
-    /// A replica that may be used.
+    /// Returns the replica unless it is unknown or recovering.
     fn known(&self, replica: ReplicaId) -> Result<&Replica, Error> {
         let known = self.index.replicas.get(&replica).ok_or(Error::UnknownReplica(replica))?;
         match &known.damage {
@@ -570,7 +567,7 @@ impl State {
     }
 }
 
-/// Whether entries may come next.
+/// Checks that `entries` continue the replica's log without a gap.
 fn follows(known: &Replica, replica: ReplicaId, entries: &[LogEntry]) -> Result<(), Error> {
     let mut expected = match (known.entries.is_empty(), known.purged()) {
         (false, _) => Some(known.end()),

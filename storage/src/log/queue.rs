@@ -1,5 +1,4 @@
-//! Owns what callers and the writer share: the index, the operations that wait, the segments. Does
-//! not write (see `writer`).
+//! Holds the state shared by callers and the `writer`: index, operation queue and segments.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -18,14 +17,14 @@ use crate::error::Error;
 use crate::fs::Fs;
 use crate::options::LogOptions;
 
-/// A disk that has not said for so long whether it has room hangs.
+/// Duration after which a retry on a full disk counts as a hung disk.
 const TRY_MAX: Duration = Duration::from_secs(1);
 
-/// Called once with the outcome: from the writer's thread, in the order of the queue, with no lock
-/// held; or at once by the call itself, when that refuses.
+/// Completion callback. The writer calls it once, in queue order, with no lock held. A rejected
+/// call invokes it immediately.
 pub type Done = Box<dyn FnOnce(Result<(), Arc<Error>>) + Send>;
 
-/// What an operation asks for. The index already shows it when it is queued.
+/// The change that an operation makes. The index reflects it as soon as it is queued.
 pub(crate) enum Change {
     Create,
     Destroy,
@@ -38,35 +37,35 @@ pub(crate) enum Change {
     Damaged(Vec<u8>),
     /// Copies live records out of the oldest segment.
     Rewrite(Vec<Rewrite>),
-    /// Nothing to write: answered once everything queued before is durable.
+    /// Writes nothing; completes once all earlier operations are durable.
     Barrier,
-    /// Nothing to write, but a batch with its sync is wanted.
+    /// Has no record, but forces a batch and a sync.
     Probe,
 }
 
-/// One record to copy forward, as it was live when the copy was queued.
+/// A record to copy forward, which was live when the copy was queued.
 pub(crate) struct Rewrite {
     pub(crate) replica: ReplicaId,
     pub(crate) kind: Kind,
     pub(crate) index: u64,
     pub(crate) ticket: Ticket,
     pub(crate) from: Place,
-    /// The body. None: still to be read from `from`.
+    /// Record body; None until it is read from `from`.
     pub(crate) body: Option<Bytes>,
 }
 
-/// An operation that waits for the writer.
+/// An operation queued for the writer.
 pub(crate) struct Op {
     pub(crate) ticket: Ticket,
     pub(crate) replica: ReplicaId,
     pub(crate) change: Change,
-    /// What it counts against the queue's bound.
+    /// Bytes charged against the queue limit.
     pub(crate) bytes: u64,
     pub(crate) done: Option<Done>,
 }
 
 impl Op {
-    /// What it takes of a batch, at the most.
+    /// Returns an upper bound of the operation's size in a batch.
     fn batch_bytes(&self) -> u64 {
         match &self.change {
             Change::Rewrite(rewrites) => {
@@ -77,64 +76,65 @@ impl Op {
     }
 }
 
-/// A segment with how far it is filled.
+/// A segment and its used length.
 pub(crate) struct Filled {
     pub(crate) segment: Segment,
-    /// Where the next batch would start.
+    /// Offset of the next batch.
     pub(crate) used: u64,
 }
 
-/// The part under the lock. The lock is never held while files are touched or a `Done` is called.
+/// Mutable log state. Its lock is never held during I/O or a `Done` callback.
 pub(crate) struct State {
     pub(crate) index: Index,
     pub(crate) queue: VecDeque<Op>,
     pub(crate) queue_bytes: u64,
     /// Size of the batch in flight, which counts neither in `queue_bytes` nor as used space.
     pub(crate) in_flight_bytes: u64,
-    /// Of the newest operation.
+    /// Ticket of the newest operation.
     pub(crate) ticket: Ticket,
-    /// Everything up to here is durable.
+    /// Ticket of the newest durable operation.
     pub(crate) durable: Ticket,
     /// Replicas whose committed position is not written yet.
     pub(crate) committed_dirty: BTreeSet<ReplicaId>,
     pub(crate) segments: BTreeMap<u64, Filled>,
-    /// The oldest segment that is needed, by what is durable; goes into the next batch.
+    /// Oldest segment that the durable state needs; recorded in the next batch.
     pub(crate) log_start: u64,
-    /// The oldest segment that is needed, as the disk knows it: what is older may be removed.
+    /// Log start as recorded on disk. Older segments may be removed.
     pub(crate) log_start_durable: u64,
     /// The oldest segment that is needed once everything up to the ticket is durable.
     pub(crate) log_start_planned: Option<(u64, Ticket)>,
-    /// The copy forward that is on its way.
+    /// Ticket of the copy in progress.
     pub(crate) rewriting: Option<Ticket>,
     /// Bytes that may still be copied forward; callers' batches earn them, see `freeing`.
     pub(crate) copy_credit: i64,
-    /// No room could be reserved for another segment: the last one is for what frees the log, see `Log`.
+    /// No spare segment could be reserved; the last segment is kept for records that free the log,
+    /// see `Log`.
     pub(crate) full: bool,
-    /// That one is full as well: what waits goes on waiting.
+    /// The last segment is full too, so the queue is blocked.
     pub(crate) waits_for_room: bool,
-    /// Since when the writer tries whether there is room again.
+    /// Start of the writer's current retry on a full disk.
     pub(crate) tries_since: Option<Instant>,
     pub(crate) closing: bool,
-    /// Why nothing works any more.
+    /// Reason why the log has stopped.
     pub(crate) stopped: Option<String>,
     pub(crate) last_sync: Duration,
 }
 
-/// What all handles of a log and its writer share.
+/// State shared by all log handles and the writer.
 pub(crate) struct Shared {
     pub(crate) fs: Arc<dyn Fs>,
     pub(crate) dir: PathBuf,
     pub(crate) options: LogOptions,
     pub(crate) state: Mutex<State>,
-    /// The newest batch that is durable. Outside of the lock: it is told with every message to another node.
+    /// Newest durable batch. Outside the lock, because every message to another node carries it.
     pub(crate) durable_batch: AtomicU64,
 }
 
-/// What the writer takes from the queue for one batch.
+/// Operations dequeued for one batch.
 pub(crate) struct Taken {
     pub(crate) ops: Vec<Op>,
-    /// Committed positions that ride along. Only when the queue is empty after the taking: a
-    /// position must never be on disk before the entries that it speaks of.
+    /// Piggybacked committed positions. Included only if the batch drains the queue: a position
+    /// must never reach the disk before its entries.
     pub(crate) committed: Vec<(ReplicaId, Bytes, Ticket)>,
     pub(crate) log_start: u64,
     pub(crate) announces: bool,
@@ -152,7 +152,7 @@ impl State {
             committed_dirty: BTreeSet::new(),
             segments: segments.into_iter().map(|filled| (filled.segment.number, filled)).collect(),
             log_start,
-            // The first batch says it anew.
+            // The first batch records it again.
             log_start_durable: 0,
             log_start_planned: None,
             rewriting: None,
@@ -176,12 +176,12 @@ impl State {
         self.queue.push_back(op);
     }
 
-    /// Queues something of the log's own, which counts against no caller's bound.
+    /// Queues an internal operation, which does not count against the queue limit.
     pub(crate) fn push_own(&mut self, replica: ReplicaId, change: Change, ticket: Ticket) {
         self.push(Op { ticket, replica, change, bytes: 0, done: None });
     }
 
-    /// The operations for one batch: all that wait, or as many as fit, but at least one.
+    /// Dequeues as many operations as fit into one batch, but at least one.
     pub(crate) fn take(&mut self, batch_bytes: u64) -> Option<Taken> {
         let batch_bytes =
             if self.full { batch_bytes.min(self.room_in_last()) } else { batch_bytes };
@@ -212,7 +212,7 @@ impl State {
         Some(Taken { ops, committed, log_start: self.log_start, announces })
     }
 
-    /// Undoes a `take`: the batch could not be placed.
+    /// Undoes a `take` after the batch could not be written.
     pub(crate) fn put_back(&mut self, taken: Taken) {
         self.in_flight_bytes = 0;
         for op in taken.ops.into_iter().rev() {
@@ -222,17 +222,17 @@ impl State {
         self.committed_dirty.extend(taken.committed.into_iter().map(|(id, ..)| id));
     }
 
-    /// What callers' operations may still take of the last segment. An eighth is for what the log adds: heads of
-    /// batches, committed positions.
+    /// Returns the space left for operations in the last segment. An eighth is kept for batch
+    /// headers and committed positions.
     pub(crate) fn room_in_last(&self) -> u64 {
         let (_, last) = self.segments.last_key_value().expect("there is always an active segment");
         let left = last.segment.capacity.saturating_sub(last.used);
         left.saturating_sub(last.segment.capacity / 8)
     }
 
-    /// Whether the log should be offered entries: while the disk has no room for another segment, only until so many
-    /// quarters of the last one are used, and not behind a batch that waits. The rest is for purges, votes, and what is on
-    /// its way.
+    /// Returns whether callers should append entries. On a full disk, only until `quarters`
+    /// quarters of the last segment are used, and not while the queue is blocked. The rest is for
+    /// purges, votes and entries in flight.
     pub(crate) fn takes_entries(&self, quarters: u64) -> bool {
         let (_, last) = self.segments.last_key_value().expect("there is always an active segment");
         let has_some_left =
@@ -240,8 +240,8 @@ impl State {
         !self.full || has_some_left && !self.waits_for_room
     }
 
-    /// Whether what waits does so for want of room. A disk without room says so at once: one that takes long to say
-    /// anything hangs, and is to be taken for that.
+    /// Returns whether the queue is blocked for lack of space. A full disk fails immediately; a
+    /// slow attempt means a hung disk and must be reported as one.
     pub(crate) fn lacks_room(&self) -> bool {
         let hangs = self.tries_since.is_some_and(|since| since.elapsed() >= TRY_MAX);
         self.waits_for_room && !hangs
@@ -252,7 +252,7 @@ impl State {
         self.queue_bytes + self.in_flight_bytes
     }
 
-    /// Bytes of all segment files.
+    /// Returns the total size of all segment files.
     pub(crate) fn bytes_on_disk(&self) -> u64 {
         self.segments.values().map(|filled| filled.segment.capacity).sum()
     }

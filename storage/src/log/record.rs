@@ -1,40 +1,39 @@
-//! Owns the bytes of one record: frame, checksums, chain, and what the kinds carry. Does not touch
-//! files (see `segment`). The layout is documented in `FORMAT.md` and pinned by golden bytes.
+//! Encodes and decodes log records: framing, checksums, checksum chain and bodies. `FORMAT.md`
+//! documents the layout, and golden tests pin it.
 
 pub(crate) use crate::replica::ReplicaId;
 use bytes::Bytes;
 use crc32fast::Hasher;
 
-/// One entry of a replica's log. The log does not look into id and payload.
+/// One entry of a replica's log. Id and payload are opaque to the log.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub struct LogEntry {
-    /// Its place; entries of a replica are consecutive.
+    /// Log index; a replica's entries are consecutive.
     pub index: u64,
-    /// Opaque log id (for Raft: term and index), kept beside the index so that it can be asked for
-    /// alone.
+    /// Opaque log id (for Raft: term and index), available without reading the payload.
     pub id: [u8; 16],
-    /// What is replicated. Kept in memory as it is: a slice of a large buffer would keep the whole
+    /// Replicated data. Cached without copying, so a slice of a large buffer retains the whole
     /// buffer.
     pub payload: Bytes,
 }
 
-/// Every batch starts on a multiple of this, so a write never touches the page of an acknowledged
-/// batch: the unit in which kernels and drives rewrite, and in which they may tear.
+/// Alignment of batches. Kernels and drives rewrite and tear in pages of this size, so a write must
+/// never touch a page of an acknowledged batch.
 pub(crate) const BLOCK: u64 = 4096;
 /// Length of a record's header.
 pub(crate) const HEADER_LEN: usize = 32;
 /// Version of the record layout.
 pub(crate) const RECORD_VERSION: u8 = 1;
-/// Set in the flags of a copy forward: on replay it fills a place in the index, and never
+/// Flag of a record copied by the log cleaner. On replay it fills a slot in the index and never
 /// truncates.
 const FLAG_REWRITTEN: u8 = 1;
 
-/// `offset`, rounded up to a block.
+/// Rounds `offset` up to a block boundary.
 pub(crate) fn align(offset: u64) -> u64 {
     offset.div_ceil(BLOCK) * BLOCK
 }
 
-/// What a record says. The numbers are on disk.
+/// Record type. The numbers are part of the disk format.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 #[repr(u8)]
 pub(crate) enum Kind {
@@ -48,14 +47,13 @@ pub(crate) enum Kind {
     Truncate = 4,
     /// Removes all entries up to the header's index; body: its id.
     Purge = 5,
-    /// How far the replica knew its log to be committed; body: opaque.
+    /// The replica's committed position; body: opaque.
     Committed = 6,
-    /// The replica exists; header's index: number of the batch that first said so, 0 = this one; no
-    /// body.
+    /// Creates the replica; header's index: number of the original batch, 0 for this one; no body.
     Create = 7,
-    /// The replica is gone for ever; no body.
+    /// Tombstone of a destroyed replica; no body.
     Destroy = 8,
-    /// The destroy need not be remembered any longer; no body.
+    /// Removes the tombstone; no body.
     Forget = 9,
     /// The replica lost acknowledged data and is recovering; body: the reason as text.
     Damaged = 10,
@@ -79,21 +77,22 @@ impl Kind {
     }
 }
 
-/// Where a record begins, with what protects it from being taken for another place's record.
+/// A record's position and salt. They are part of its checksum, so it is valid nowhere else.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Origin {
-    /// The segment's salt: bytes inside a payload cannot pass for a record without it.
+    /// The segment's salt. Keeps payload bytes from being mistaken for a record.
     pub(crate) salt: u64,
     /// The segment's number.
     pub(crate) segment: u64,
-    /// The record's first byte.
+    /// Offset of the record.
     pub(crate) offset: u64,
 }
 
-/// A record's header, checked.
+/// A verified record header.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) struct Header {
-    /// Checksum of this header, its origin and the chain: the next record's chain.
+    /// Checksum of this header, its origin and the chain value; becomes the next record's chain
+    /// value.
     pub(crate) header_crc: u32,
     pub(crate) body_crc: u32,
     pub(crate) body_len: u32,
@@ -105,37 +104,38 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// Bytes of the whole record.
+    /// Returns the length of header and body.
     pub(crate) fn record_len(&self) -> u64 {
         HEADER_LEN as u64 + u64::from(self.body_len)
     }
 }
 
-/// What a batch says about itself and about what stands before it.
+/// Batch header: describes the batch and the log before it.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub(crate) struct BatchHead {
-    /// Consecutive over the log's whole life.
+    /// Batch number, consecutive across restarts.
     pub(crate) number: u64,
-    /// From the first byte of this record to the end of the last record of the batch.
+    /// Length of the batch, including this record.
     pub(crate) len: u32,
-    /// Records after this one.
+    /// Number of records after this one.
     pub(crate) records: u32,
-    /// The durable-end mark: everything before this place was synced before this batch was written.
+    /// Durable-end marker: everything before this position was synced before this batch was
+    /// written.
     pub(crate) durable_segment: u64,
     pub(crate) durable_offset: u64,
     /// The oldest segment that is still needed; older ones may be gone.
     pub(crate) log_start: u64,
-    /// Header checksum of the last record before this batch: a batch that is missing breaks it.
+    /// Header checksum of the last record before this batch; detects a missing batch.
     pub(crate) chain: u32,
-    /// The replicas that have records in this batch, sorted: who is at risk when its inside cannot
-    /// be read.
+    /// Replicas with records in this batch, sorted. Identifies the affected replicas if the records
+    /// are unreadable.
     pub(crate) replicas: Vec<ReplicaId>,
 }
 
 const BATCH_FIXED_LEN: usize = 48;
 
 impl BatchHead {
-    /// Bytes of the batch record when it names `replicas` replicas.
+    /// Returns the length of a batch record that lists `replicas` replicas.
     pub(crate) fn record_len(replicas: usize) -> usize {
         HEADER_LEN + BATCH_FIXED_LEN + 8 * replicas
     }
@@ -188,9 +188,9 @@ pub(crate) struct Draft<'a> {
     pub(crate) body: (&'a [u8], &'a [u8]),
 }
 
-/// Appends a record to `out` and returns its header. `chain` is the header checksum of the record
-/// before it in the batch, and 0 for the batch record itself: that one must be found by itself
-/// after damage.
+/// Appends a record to `out` and returns its header. `chain` is the header checksum of the previous
+/// record in the batch. It is 0 for the batch record, which recovery must be able to verify on its
+/// own after damage.
 pub(crate) fn encode(out: &mut Vec<u8>, origin: Origin, chain: u32, draft: Draft<'_>) -> Header {
     let mut body = Hasher::new();
     body.update(draft.body.0);
@@ -222,7 +222,8 @@ pub(crate) fn encode(out: &mut Vec<u8>, origin: Origin, chain: u32, draft: Draft
     }
 }
 
-/// Reads a record's header; `None` when it is not what was written at this place after this chain.
+/// Decodes a record header. Returns `None` if its checksum does not match this origin and chain
+/// value.
 pub(crate) fn decode_header(bytes: &[u8], origin: Origin, chain: u32) -> Option<Header> {
     let bytes = bytes.get(..HEADER_LEN)?;
     let stored = u32_at(bytes, 0)?;
@@ -259,7 +260,7 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
-/// An entry's or a purge's id, with what follows it.
+/// Splits the body of an entry or purge into the id and the rest.
 pub(crate) fn split_id(body: &[u8]) -> Option<([u8; 16], &[u8])> {
     let (id, rest) = body.split_at_checked(16)?;
     Some((id.try_into().ok()?, rest))

@@ -1,12 +1,12 @@
-//! Owns the opening of a log: read, cut the torn tail, name what is lost, mark what is left as
-//! durable. Does not judge bytes (see `scan`).
+//! Recovers a log at open: reads it, truncates a torn tail, reports lost data, and marks the rest
+//! as durable. `scan` validates the bytes.
 //!
-//! What recovery reads may stand in the page cache only: the process was killed before its last
-//! sync, or that sync failed. Nobody may act on it before it is durable, for a vote that is seen
-//! and then lost could be given twice. So the last batch is written again, byte for byte (a sync
-//! alone would skip pages that the kernel takes for clean), the torn bytes behind it are zeroed,
-//! all is synced, and a batch of its own marks it. Only then does `open` return. On a full disk that batch has to wait,
-//! and the log opens without.
+//! Data that recovery reads may exist only in the page cache, if the process was killed before its
+//! last sync or that sync failed. It must be durable before the node acts on it: a vote that is
+//! seen and then lost could be granted twice. Recovery therefore rewrites the last batch byte for
+//! byte (a sync alone skips pages that the kernel considers clean), zeroes torn bytes after it,
+//! syncs, and writes a marker batch before `open` returns. On a full disk the marker stays queued
+//! and the log opens without it.
 
 use std::io;
 use std::path::Path;
@@ -27,39 +27,39 @@ use crate::fs::{Fs, OpenMode, check_room, create_dir_durable};
 use crate::options::LogOptions;
 use crate::point::Point;
 
-/// What opening a log found.
+/// Result of log recovery.
 #[derive(Clone, Eq, PartialEq, Debug, Default)]
 pub struct Recovery {
-    /// The replicas that are whole.
+    /// Intact replicas.
     pub replicas: Vec<ReplicaId>,
-    /// The replicas that have lost acknowledged data, now or at an earlier start: to be rebuilt
-    /// from their group under a fresh id, and destroyed here. A replica of which every record is
-    /// lost is in no list: compare with the directories that hold the replicas' states.
+    /// Replicas that lost acknowledged data, now or at an earlier start. Rebuild them from their
+    /// groups under fresh ids and destroy them here. A replica that lost all its records is in no
+    /// list; compare with the state directories to find it.
     pub recovering: Vec<Damage>,
-    /// Whether a part of the log could not be read, whoever it told of.
+    /// Whether any part of the log was unreadable, even if no known replica is affected.
     pub lossy: bool,
     /// The replicas that were destroyed and not yet forgotten.
     pub destroyed: Vec<ReplicaId>,
-    /// Bytes behind the last durable batch that a crash had left, and that were cut.
+    /// Size of the torn tail that was truncated after the last durable batch.
     pub torn_bytes: u64,
     /// The number of the last batch: see [`Log::durable_batch`](super::Log::durable_batch).
     pub last_batch: u64,
 }
 
-/// What was read, before anything is written.
+/// Result of the read phase of recovery.
 struct Found {
     segments: Vec<Filled>,
     index: Index,
     damages: Vec<Damage>,
-    /// The last segment is not to be written on: there is damage.
+    /// Damage was found, so the last segment must not be appended to.
     leave: bool,
     lossy: bool,
     log_start: u64,
     next_batch: u64,
     chain: u32,
-    /// The last segment's content and the bytes to write again, with their place.
+    /// Bytes to rewrite in the last segment, with their offsets.
     tail: Option<Tail>,
-    /// Segments before the log's start: freed, but the crash came before they were removed.
+    /// Segments before the log start that a crash kept from being removed.
     freed: Vec<u64>,
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn open(
         resume((fs.clone(), exec.clone()), dir, options, found)
     };
     let marked = writer.mark()?;
-    // Only now: the batch before last may still have named an older start.
+    // Only after the marker: the second-to-last batch may still record an older log start.
     for &number in &freed {
         fs.remove_file(&segment_path(dir, number)).map_err(at_dir)?;
     }
@@ -149,13 +149,13 @@ fn read(fs: &dyn Fs, dir: &Path, options: &LogOptions) -> Result<Found, Error> {
     let names = fs.read_dir(dir).map_err(|error| Error::io(dir, error))?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
-    // Looked at three times, and read once: a start is waited for.
+    // Used three times but read once, to keep startup fast.
     let newest = numbers.last().map(|&last| content(fs, dir, last, options)).transpose()?;
     let mut newest = newest.filter(|newest| !newest.is_torn_creation());
     if newest.is_none()
         && let Some(last) = numbers.pop()
     {
-        // No batch was ever written into it, so nobody was promised anything that stands in it.
+        // It never held a batch, so nothing in it was acknowledged.
         let path = segment_path(dir, last);
         fs.remove_file(&path).map_err(|error| Error::io(&path, error))?;
     }
@@ -204,7 +204,7 @@ fn content(fs: &dyn Fs, dir: &Path, number: u64, options: &LogOptions) -> Result
     Ok(content)
 }
 
-/// The oldest segment that is needed, by the newest batch that can be read.
+/// Returns the log start recorded in the newest readable batch.
 fn find_log_start(
     fs: &dyn Fs,
     dir: &Path,
@@ -219,13 +219,13 @@ fn find_log_start(
     Ok(1)
 }
 
-/// What has to be written again, and what is cut, in the last segment.
+/// Finds the bytes to rewrite and to zero in the last segment.
 fn find_tail(content: &Content, scan: &Scan<'_>) -> Result<Tail, Error> {
     let end = scan.end;
     if let Some((offset, error)) = &content.unreadable
         && *offset >= end
     {
-        // It may be an acknowledged batch: a read error must not pass for a torn write.
+        // It may be an acknowledged batch: a read error must not be treated as a torn write.
         let source = io::Error::new(error.kind(), format!("reading at byte {offset}: {error}"));
         return Err(Error::io(&content.segment.path, source));
     }
@@ -238,7 +238,7 @@ fn find_tail(content: &Content, scan: &Scan<'_>) -> Result<Tail, Error> {
         let range = last.offset as usize..(last.offset + last.len) as usize;
         again.push((last.offset, content.bytes[range].to_vec()));
     }
-    // Zero whole blocks, but only those that hold something: most of the room was never written.
+    // Zero only non-empty blocks: most of the segment was never written.
     let mut torn_bytes = 0;
     for start in (end as usize..content.bytes.len()).step_by(BLOCK as usize) {
         let block = &content.bytes[start..content.bytes.len().min(start + BLOCK as usize)];
@@ -250,7 +250,7 @@ fn find_tail(content: &Content, scan: &Scan<'_>) -> Result<Tail, Error> {
     Ok(Tail { again, torn_bytes })
 }
 
-/// Makes what was read durable, and the torn tail gone.
+/// Makes the recovered data durable and erases the torn tail.
 fn harden(fs: &dyn Fs, dir: &Path, found: &Found) -> Result<(), Error> {
     let last = &found.segments.last().expect("the caller has looked").segment;
     let tail = found.tail.as_ref().expect("a last segment has a tail");
@@ -264,7 +264,7 @@ fn harden(fs: &dyn Fs, dir: &Path, found: &Found) -> Result<(), Error> {
     rewrite().map_err(|error| Error::io(&last.path, error))
 }
 
-/// What a writer stands on.
+/// The env that a writer uses.
 type Seams = (Arc<dyn Fs>, Arc<dyn Exec>);
 
 fn create(seams: Seams, dir: &Path, options: LogOptions, found: Found) -> Result<Writer, Error> {
@@ -283,7 +283,7 @@ fn create(seams: Seams, dir: &Path, options: LogOptions, found: Found) -> Result
     Ok(resume(seams, dir, options, Found { segments: vec![filled], ..found }))
 }
 
-/// The writer at the end of what was found, with the first batch queued.
+/// Creates a writer at the end of the recovered log and queues its first batch.
 fn resume((fs, exec): Seams, dir: &Path, options: LogOptions, found: Found) -> Writer {
     let Found { segments, index, damages, leave, log_start, next_batch, chain, .. } = found;
     let last = segments.last().expect("there is a segment by now");

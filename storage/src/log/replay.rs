@@ -1,9 +1,8 @@
-//! Owns the way from records, in the order of the log, to the index. Does not read files (see
-//! `scan`).
+//! Rebuilds the index from the records that `scan` finds, in log order.
 //!
-//! The log may begin in the middle of a replica's life: older segments were freed after what was
-//! live in them was copied forward. So records of a replica may come before its `create`, and
-//! entries may come before the copies of older ones; only at the end everything must fit together.
+//! The log may start after a replica's creation, because the cleaner copies live records forward
+//! and deletes old segments. A replica's records may thus precede its `create`, and entries may
+//! precede copies of older ones. Completeness is checked only at the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -15,14 +14,14 @@ use super::record::{Header, Kind, ReplicaId, split_id};
 use super::scan::Loss;
 use super::segment::segment_path;
 
-/// A record whose frame is sound.
+/// A record with a valid header.
 pub(crate) struct Found<'a> {
     pub(crate) header: Header,
     pub(crate) kind: Kind,
     pub(crate) place: Place,
-    /// Number of the batch that it stands in.
+    /// Number of the batch that contains it.
     pub(crate) batch: u64,
-    /// None when it does not match its checksum.
+    /// None on a checksum mismatch.
     pub(crate) body: Option<&'a [u8]>,
 }
 
@@ -36,16 +35,16 @@ struct Life {
     committed: Option<(Bytes, Place)>,
     purged: Option<(u64, Option<[u8; 16]>, Place)>,
     damage: Option<(Damage, Place)>,
-    /// By index: id (none when damaged) and place.
+    /// Id (None if damaged) and location of each entry, by index.
     entries: BTreeMap<u64, (Option<[u8; 16]>, Place)>,
-    /// Where the next appended entry must stand, when that is known. The entries in between may be
-    /// missing here, because only copies of them are left, further on.
+    /// Expected index of the next appended entry, if known. Earlier entries may still be missing,
+    /// because their copies come later in the log.
     next: Option<u64>,
     /// A record that contradicts the ones before it.
     broken: Option<(Place, &'static str)>,
 }
 
-/// What the records said so far.
+/// State built from the records replayed so far.
 #[derive(Default)]
 pub(crate) struct Replay {
     lives: BTreeMap<ReplicaId, Life>,
@@ -72,7 +71,7 @@ impl Replay {
         }
     }
 
-    /// The index, and the replicas that have lost something, be it now or before.
+    /// Returns the index and the replicas that lost data, now or earlier.
     pub(crate) fn finish(
         mut self,
         dir: &Path,
@@ -80,7 +79,7 @@ impl Replay {
         cache_bytes: u64,
     ) -> (Index, Vec<Damage>) {
         for loss in losses {
-            // Only their records in the lost part told of them.
+            // These replicas may have had records only in the lost part.
             for id in loss.replicas.iter().flatten() {
                 if !self.destroyed.contains_key(id) && !self.forgotten.contains(id) {
                     self.lives.entry(*id).or_default();
@@ -111,7 +110,7 @@ impl Life {
                 self.created = Some((first_said, place));
             }
             Kind::Vote => self.vote = Some((found.body.map(Bytes::copy_from_slice), place)),
-            // Only a hint for its reader: when it is damaged there is none.
+            // Only a hint, so a damaged one is dropped.
             Kind::Committed => {
                 self.committed = found.body.map(|body| (Bytes::copy_from_slice(body), place));
             }
@@ -166,7 +165,7 @@ impl Life {
             why: why.to_owned(),
         };
         let created = self.created.map_or(0, |(batch, _)| batch);
-        // A replica that was first named behind the loss has nothing in it.
+        // A replica created after the lost part had no records in it.
         let lost = losses.iter().find(|loss| match &loss.replicas {
             Some(listed) => listed.contains(&id),
             None => created < loss.next_batch,

@@ -1,16 +1,15 @@
-//! Owns the walk over the segments at open: which bytes are records, where the log ends, and what
-//! is lost. Does not interpret records (see `replay`) and changes no file (see `recovery`).
+//! Scans the segments at open to find the records, the end of the log, and lost data. `replay`
+//! interprets the records; `recovery` changes the files.
 //!
-//! The one question is: torn or lost? A crash may tear the last batch, which nobody was promised.
-//! Anything before it was synced. A batch head and a segment header are only written after
-//! everything before them is durable; so damage that is followed by one of these, found whole, is
-//! loss, and damage that is followed by neither is a torn tail.
+//! The scan must distinguish a torn write from data loss. A crash may tear the last batch, which
+//! was not acknowledged; everything before it was synced. Batch and segment headers are written
+//! only after all earlier data is durable. Damage followed by a valid header of either kind is
+//! therefore data loss, and any other damage is a torn tail.
 //!
-//! Batches begin on block boundaries and their heads stand for themselves, without the chain. So
-//! the walk finds its way again behind any damage. What is lost is told as narrowly as can be
-//! proved: a record whose header is sound costs its replica; a batch whose head is sound costs the
-//! replicas that the head lists; anything else costs all replicas that existed before the next
-//! sound batch.
+//! Batches start on block boundaries and their headers verify without the chain, so the scan can
+//! resynchronize after any damage. Loss is attributed as narrowly as possible: to one replica if
+//! the record header is valid, to the listed replicas if the batch header is valid, and otherwise
+//! to all replicas that existed before the next valid batch.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -31,9 +30,9 @@ pub(crate) struct Loss {
     pub(crate) file: PathBuf,
     pub(crate) offset: u64,
     pub(crate) why: String,
-    /// The first batch behind it.
+    /// Number of the first batch after it.
     pub(crate) next_batch: u64,
-    /// Who had records in it; None when nobody knows.
+    /// Replicas with records in it; None if unknown.
     pub(crate) replicas: Option<Vec<ReplicaId>>,
 }
 
@@ -47,7 +46,7 @@ pub(crate) struct Content {
     pub(crate) unreadable: Option<(u64, io::Error)>,
 }
 
-/// A batch that was found whole, or torn.
+/// Location of an intact or torn batch.
 #[derive(Clone)]
 pub(crate) struct Batch {
     pub(crate) segment: u64,
@@ -55,35 +54,35 @@ pub(crate) struct Batch {
     pub(crate) len: u64,
 }
 
-/// A batch with damage inside. Torn, if nothing sound follows.
+/// A damaged batch. It counts as torn if nothing valid follows.
 struct Suspect {
     batch: Batch,
     head: BatchHead,
-    /// Its segment's bytes, as far as they are needed.
+    /// The batch's bytes.
     bytes: Vec<u8>,
     records: Vec<(Header, Kind, Place, bool)>,
-    /// Where the framing ends, if it does.
+    /// Offset at which the framing breaks, if it does.
     broken: Option<u64>,
     file: PathBuf,
 }
 
-/// Where the walk stands, and what it has found.
+/// Position and findings of the scan.
 pub(crate) struct Scan<'a> {
     replay: &'a mut Replay,
     dir: PathBuf,
     pub(crate) losses: Vec<Loss>,
-    /// A loss that waits for the number of the next sound batch.
+    /// A loss whose next valid batch has not been found yet.
     open_loss: Option<Loss>,
     suspect: Option<Suspect>,
     /// Header checksum of the last record; None when it is not known.
     pub(crate) chain: Option<u32>,
-    /// None when it is not known.
+    /// Expected number of the next batch; None if unknown.
     pub(crate) next_batch: Option<u64>,
-    /// The last batch that was found whole.
+    /// The last intact batch.
     pub(crate) last: Option<Batch>,
-    /// A segment header is damaged, be anything lost or not.
+    /// A segment header is damaged, with or without data loss.
     pub(crate) unsound: bool,
-    /// Where the last segment's batches end.
+    /// End offset of the last segment's batches.
     pub(crate) end: u64,
 }
 
@@ -95,7 +94,7 @@ impl Content {
         Ok(Content { segment, bytes, header, unreadable })
     }
 
-    /// The salt of this segment; when its header is damaged, the one it should have.
+    /// Returns the segment's salt, or the configured one if its header is damaged.
     fn salt(&self) -> u64 {
         match &self.header {
             HeaderRead::Good(header) => header.salt,
@@ -103,7 +102,7 @@ impl Content {
         }
     }
 
-    /// The head of the batch at `offset`, when a sound one stands there.
+    /// Returns the batch header at `offset`, if there is a valid one.
     fn batch_at(&self, offset: u64) -> Result<Option<(BatchHead, Header)>, Error> {
         let Some(bytes) = self.bytes.get(offset as usize..) else {
             return Ok(None);
@@ -128,7 +127,7 @@ impl Content {
             .map(|head| (head, header)))
     }
 
-    /// The first sound batch from `from` on.
+    /// Finds the first valid batch at or after `from`.
     fn next_batch(&self, from: u64) -> Result<Option<u64>, Error> {
         let mut offset = align(from.max(BLOCK));
         while offset < self.bytes.len() as u64 {
@@ -140,8 +139,8 @@ impl Content {
         Ok(None)
     }
 
-    /// Whether this is a segment that was being created when the crash came: no sound header, and
-    /// nothing was ever written behind it.
+    /// Returns whether a crash interrupted the segment's creation: its header is invalid and only
+    /// zeros follow.
     pub(crate) fn is_torn_creation(&self) -> bool {
         let behind = self.bytes.get(BLOCK as usize..).unwrap_or_default();
         matches!(self.header, HeaderRead::Bad(_))
@@ -149,7 +148,7 @@ impl Content {
             && behind.iter().all(|&byte| byte == 0)
     }
 
-    /// The newest `log_start` that a batch of this segment names.
+    /// Returns the newest `log_start` recorded in this segment.
     pub(crate) fn log_start(&self) -> Result<Option<u64>, Error> {
         let mut newest = None;
         let mut offset = BLOCK;
@@ -201,7 +200,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// A segment that is needed has no file.
+    /// Records that a required segment file is missing.
     pub(crate) fn missing(&mut self, number: u64) {
         self.lose(&segment_path(&self.dir, number), 0, "the segment is missing");
     }
@@ -220,7 +219,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Something sound stands behind everything so far: what is damaged before it was durable.
+    /// Classifies all earlier damage as data loss, because a valid header follows it.
     fn settle(&mut self, next_batch: u64) {
         if let Some(suspect) = self.suspect.take() {
             self.settle_suspect(suspect);
@@ -249,7 +248,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Walks one segment. Call in order.
+    /// Scans one segment. Call in order.
     pub(crate) fn segment(
         &mut self,
         content: &Content,
@@ -295,14 +294,14 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
-    /// Whether the first batch of a segment with a damaged header follows the last one: nothing is
-    /// lost then.
+    /// Returns whether the first batch of a segment with a damaged header continues the chain, in
+    /// which case nothing is lost.
     fn goes_on(&self, content: &Content, previous: Option<u64>) -> Result<bool, Error> {
         let Some((head, _)) = content.batch_at(BLOCK)? else {
             return Ok(false);
         };
         Ok(match previous {
-            // What would be before it was freed.
+            // Earlier segments were freed.
             None => self.open_loss.is_none(),
             Some(previous) => {
                 previous + 1 == content.segment.number
@@ -312,7 +311,7 @@ impl<'a> Scan<'a> {
         })
     }
 
-    /// Takes a batch whose head is sound; returns where the next one starts.
+    /// Processes a batch with a valid header and returns the next batch's offset.
     fn batch(
         &mut self,
         content: &Content,
@@ -339,7 +338,7 @@ impl<'a> Scan<'a> {
         Ok(next)
     }
 
-    /// Reads the records of a batch and sets the chain behind it.
+    /// Reads the records of a batch and advances the checksum chain.
     fn records(
         &mut self,
         content: &Content,
@@ -387,8 +386,7 @@ impl<'a> Scan<'a> {
         })
     }
 
-    /// The walk is over. A batch that is still suspect is torn: it is left out, and the log ends
-    /// before it.
+    /// Ends the scan. A batch that is still suspect is torn, and the log ends before it.
     pub(crate) fn finish(&mut self) {
         if let Some(suspect) = self.suspect.take() {
             self.end = suspect.batch.offset;

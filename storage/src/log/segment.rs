@@ -1,5 +1,4 @@
-//! Owns one segment file: its name, its header, creating and reading it. Does not know what records
-//! mean.
+//! Names, creates and reads segment files, and encodes their headers.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,15 +24,15 @@ pub(crate) struct SegmentHeader {
     pub(crate) first_batch: u64,
     /// Header checksum of the last record before it.
     pub(crate) chain: u32,
-    /// The durable-end mark: the segment before ends here.
+    /// Durable-end marker: the end of the previous segment.
     pub(crate) durable_segment: u64,
     pub(crate) durable_offset: u64,
 }
 
-/// What a segment's first block turned out to be.
+/// Result of decoding a segment header.
 pub(crate) enum HeaderRead {
     Good(SegmentHeader),
-    /// Not what was written: torn while it was created, or damaged.
+    /// Torn during creation, or damaged.
     Bad(&'static str),
 }
 
@@ -57,8 +56,8 @@ impl SegmentHeader {
         block
     }
 
-    /// Reads a header. A sound header of another version is an error of its own: that file was
-    /// written by another program, and nothing in it may be judged, let alone cut.
+    /// Decodes a header. A valid header of another version is an error: another release wrote the
+    /// file, so it must not be interpreted or truncated.
     pub(crate) fn decode(path: &Path, number: u64, block: &[u8]) -> Result<HeaderRead, Error> {
         if block.len() < BLOCK as usize {
             return Ok(HeaderRead::Bad("the segment is shorter than its first block"));
@@ -93,12 +92,12 @@ impl SegmentHeader {
     }
 }
 
-/// A segment's path.
+/// Returns a segment's path.
 pub(crate) fn segment_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016}.log"))
 }
 
-/// The number in a segment's name; `None` for a name that is not a segment's.
+/// Parses the number from a segment's file name; `None` for other files.
 pub(crate) fn segment_number(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".log")?;
     if digits.len() != 16 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -107,20 +106,20 @@ pub(crate) fn segment_number(name: &str) -> Option<u64> {
     digits.parse().ok()
 }
 
-/// An open segment. Reads go on through it after its name is gone.
+/// An open segment. It stays readable after it is unlinked.
 #[derive(Clone)]
 pub(crate) struct Segment {
     pub(crate) number: u64,
     pub(crate) salt: u64,
     pub(crate) path: Arc<Path>,
     pub(crate) file: Arc<dyn File>,
-    /// Length of the file: the room for batches.
+    /// File length in bytes.
     pub(crate) capacity: u64,
 }
 
 impl Segment {
-    /// Creates a segment with room for `capacity` bytes. It and its name are durable when it
-    /// returns. When that fails nothing of it is left behind, as far as the disk lets us.
+    /// Creates a segment of `capacity` bytes. File and directory entry are durable when it returns.
+    /// On failure it tries to remove the file.
     pub(crate) fn create(
         fs: &dyn Fs,
         dir: &Path,
@@ -129,7 +128,7 @@ impl Segment {
     ) -> io::Result<Segment> {
         let path = segment_path(dir, header.number);
         if fs.exists(&path) {
-            // An attempt before this one that failed half way: no batch was ever written into it.
+            // Left over from a failed attempt; it never held a batch.
             fs.remove_file(&path)?;
         }
         let file = fs.open(&path, OpenMode::CreateNew)?;
@@ -151,7 +150,7 @@ impl Segment {
         Ok(Segment { number: header.number, salt: header.salt, path: path.into(), file, capacity })
     }
 
-    /// The body of a record, checked against its checksum.
+    /// Reads a record body and verifies its checksum.
     pub(crate) fn read_body(&self, offset: u64, len: u32, crc: u32) -> Result<Vec<u8>, Error> {
         let mut body = vec![0; len as usize];
         read_exact_at(&*self.file, &mut body, offset).map_err(|error| match error.kind() {

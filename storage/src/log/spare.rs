@@ -1,8 +1,7 @@
-//! Owns the segment that is reserved ahead: the room in which the log of a full disk records what frees it. Does not
-//! decide when one is needed (see `writer`).
+//! Preallocates the next segment, so that a log on a full disk can still write the records that
+//! free it. `writer` decides when.
 //!
-//! It is a file of its own, `spare`, that becomes the next segment by a rename. Programs that know nothing of it ignore
-//! the name.
+//! The file is named `spare` and becomes the next segment by a rename. Older releases ignore it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,10 +12,10 @@ use super::segment::{Segment, SegmentHeader, segment_path};
 use crate::fs::{File, Fs, OpenMode, check_room};
 
 const NAME: &str = "spare";
-/// A start needs this part of a segment on the disk, about.
+/// A node needs about this fraction (1/n) of a segment free to start.
 const NEEDED_PART: u64 = 4;
 
-/// A segment without a number.
+/// A preallocated segment that has no number yet.
 pub(crate) struct Spare {
     path: PathBuf,
     file: Arc<dyn File>,
@@ -24,9 +23,9 @@ pub(crate) struct Spare {
 }
 
 impl Spare {
-    /// Reserves `capacity` bytes, unless that leaves less than as much again: the stores need room as well, for what they
-    /// have to make durable before the log may let go of it. One that an earlier start has left is taken as it is where
-    /// there is no room for more.
+    /// Preallocates `capacity` bytes if as much again stays free: the stores must flush before the
+    /// log can be purged. A spare from an earlier run is used as it is if there is no space to
+    /// extend it.
     pub(crate) fn reserve(fs: &dyn Fs, dir: &Path, capacity: u64) -> io::Result<Spare> {
         let path = dir.join(NAME);
         let is_left = fs.exists(&path);
@@ -42,7 +41,7 @@ impl Spare {
             if let Err(error) = extended
                 && len < 2 * BLOCK
             {
-                // The first error is the one that counts.
+                // Best effort: report the original error.
                 let _ = fs.remove_file(&path);
                 return Err(error);
             }
@@ -51,7 +50,8 @@ impl Spare {
         Ok(Spare { path, file, capacity })
     }
 
-    /// Makes it a segment with room for `needed` bytes. It and its name are durable when it returns.
+    /// Turns the spare into a segment of at least `needed` bytes. File and directory entry are
+    /// durable when it returns.
     pub(crate) fn begin(
         &self,
         fs: &dyn Fs,
@@ -75,8 +75,8 @@ impl Spare {
         Ok(Segment { number, salt, path: path.into(), file, capacity })
     }
 
-    /// Gives the room to a start that finds next to none on the disk: a node writes a little even then, and each of its
-    /// stores does. Whether it did. Only for whoever holds the data directory.
+    /// Deletes the spare if the disk is too full for startup, when the node and each store write a
+    /// little. Returns whether it did. The caller must own the data directory.
     pub(crate) fn yield_to_start(fs: &dyn Fs, dir: &Path) -> io::Result<bool> {
         let path = dir.join(NAME);
         if !fs.exists(&path) {
@@ -90,7 +90,7 @@ impl Spare {
         Ok(is_needed)
     }
 
-    /// Gives its room back to the disk.
+    /// Deletes the spare to free its space.
     pub(crate) fn release(self, fs: &dyn Fs) -> io::Result<()> {
         fs.remove_file(&self.path)
     }

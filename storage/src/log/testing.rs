@@ -1,10 +1,9 @@
-//! Owns the crash property of the log: random histories on a hostile disk, held against a model.
-//! Used by this crate's tests and by the fault harness. Does not test damage (bit flips): that has
-//! tests of its own.
+//! Checks the log's crash consistency by running random histories on a faulty disk against a model.
+//! Used by this crate's tests and the fault harness. Bit flips have separate tests.
 //!
-//! The property: after any crash, the log shows the model after some first part of the submitted
-//! operations, over all replicas, that includes all acknowledged ones. Nothing else: no gap, no
-//! half, no other bytes. And it ends no earlier than it has ever said.
+//! The property: after any crash, the log equals the model after some prefix of the submitted
+//! operations, across all replicas, that includes all acknowledged ones. There are no gaps, partial
+//! operations or altered bytes, and the log never ends before a batch that it reported as durable.
 
 mod model;
 
@@ -24,8 +23,7 @@ use crate::fs::Fs;
 use crate::fs::faulty::{Dice, FaultyFs, Loss};
 use crate::options::{LogOptions, Sabotage};
 
-/// An [`Exec`] on which nothing runs by itself: [`StepExec::run`] gives the workers their turns, on
-/// the caller's thread.
+/// A manually driven [`Exec`]: [`StepExec::run`] steps the workers on the caller's thread.
 #[derive(Default)]
 pub struct StepExec {
     workers: Mutex<Vec<Worker>>,
@@ -38,7 +36,7 @@ struct Worker {
 }
 
 impl StepExec {
-    /// An exec without workers.
+    /// Creates an executor without workers.
     pub fn new() -> Arc<StepExec> {
         Arc::new(StepExec::default())
     }
@@ -48,14 +46,14 @@ impl StepExec {
         while self.turn() {}
     }
 
-    /// Gives every worker that was woken one turn, and runs the jobs. False when there were none.
+    /// Runs the queued jobs and one step of each woken worker. Returns false if there were none.
     pub fn turn(&self) -> bool {
         let jobs = std::mem::take(&mut *self.jobs.lock());
         let ran = !jobs.is_empty();
         jobs.into_iter().for_each(|job| job());
         let due: Vec<(Arc<Mutex<Step>>, Arc<AtomicBool>)> = {
             let mut workers = self.workers.lock();
-            // Ours is the only flag left when every wake was dropped.
+            // A count of 1 means that every wake handle was dropped.
             workers.retain(|worker| {
                 Arc::strong_count(&worker.woken) > 1 || worker.woken.load(Ordering::SeqCst)
             });
@@ -93,32 +91,32 @@ impl Exec for StepExec {
     }
 }
 
-/// What a history did: to see that histories reach what they are meant to reach.
+/// Coverage counters of a history.
 #[derive(Copy, Clone, Default, Debug)]
 pub struct HistoryReport {
     /// Operations submitted.
     pub submitted: u64,
-    /// Of these, acknowledged.
+    /// Operations acknowledged.
     pub acknowledged: u64,
-    /// Crashes of the machine, and kills of the process.
+    /// Machine crashes and process kills.
     pub crashes: u64,
     /// Crashes while the log was being opened.
     pub crashes_in_open: u64,
     /// Segments freed.
     pub freed: u64,
-    /// Operations that were not acknowledged, and were there after the crash.
+    /// Unacknowledged operations that survived a crash.
     pub kept_unacknowledged: u64,
-    /// Bytes of torn tails that were cut.
+    /// Bytes truncated from torn tails.
     pub torn_bytes: u64,
-    /// Times that the disk was filled, and the log found no room for another segment.
+    /// Times the log found no space for another segment.
     pub full: u64,
-    /// Times that it then filled the last one, too, and waited.
+    /// Times the log also filled its last segment and blocked.
     pub waited: u64,
     /// Starts on a disk that was still full.
     pub opened_full: u64,
 }
 
-/// Runs the history of a seed; Err says what did not hold, with the seed.
+/// Runs the history of a seed. The error names the violation and the seed.
 pub fn run_history(seed: u64, sabotage: Option<Sabotage>) -> Result<HistoryReport, String> {
     let outcome = catch_unwind(AssertUnwindSafe(|| History::new(seed, sabotage).run()));
     let outcome = outcome.unwrap_or_else(|panic| {
@@ -130,7 +128,7 @@ pub fn run_history(seed: u64, sabotage: Option<Sabotage>) -> Result<HistoryRepor
 }
 
 const DIR: &str = "log";
-/// Room of a disk that is not full.
+/// Capacity of a disk that is not full.
 const ROOM_BYTES: u64 = 1 << 40;
 
 struct History {
@@ -138,21 +136,21 @@ struct History {
     fs: FaultyFs,
     options: LogOptions,
     fatal: Arc<AtomicUsize>,
-    /// What is certainly durable.
+    /// State known to be durable.
     base: Model,
-    /// What was submitted since, in order.
+    /// Operations submitted since `base`, in order.
     submitted: Vec<Change>,
     /// Committed positions since, each with the number of operations submitted before it.
     hints: Vec<(usize, ReplicaId, Bytes)>,
-    /// `base` with all that was submitted: what readers must see.
+    /// `base` plus all submitted operations: the state that readers must see.
     current: Model,
     /// How many of `submitted` were acknowledged, and whether one was out of order.
     acknowledged: Arc<AtomicUsize>,
     out_of_order: Arc<AtomicBool>,
     next_replica: u64,
-    /// The newest batch that a log has called durable, in any of its lives.
+    /// Newest batch reported as durable, across restarts.
     told: u64,
-    /// At the last look.
+    /// Whether the log was full at the previous step.
     was_full: bool,
     waited: bool,
     report: HistoryReport,
@@ -203,7 +201,7 @@ impl History {
                 self.fs.crash_at(self.fs.ops() + ops);
             }
             if self.fs.capacity() != ROOM_BYTES && !self.has_log() {
-                // Only a new log needs room.
+                // Only a new log needs free space to open.
                 self.fs.set_capacity(ROOM_BYTES);
             }
             let exec = StepExec::new();
@@ -242,11 +240,11 @@ impl History {
 
     fn has_log(&self) -> bool {
         let names = self.fs.read_dir(Path::new(DIR)).unwrap_or_default();
-        // The newest one may be torn, and goes then.
+        // The newest segment may be torn, in which case recovery removes it.
         names.iter().filter(|name| name.ends_with(".log")).count() > 1
     }
 
-    /// The disk fills up, now or soon, or its file system breaks a promise.
+    /// Fills the disk, now or soon, or fails writes to preallocated space.
     fn fill(&mut self) {
         let left = self.dice.below(3 * self.options.segment_bytes);
         if self.dice.one_in(4) {
@@ -256,7 +254,7 @@ impl History {
         }
     }
 
-    /// Then nothing waits any more.
+    /// Frees disk space and checks that the queue drains.
     fn make_room(&mut self, log: &Log, exec: &StepExec) -> Result<(), String> {
         self.fs.set_capacity(ROOM_BYTES);
         self.fs.refuse_room(0);
@@ -288,7 +286,7 @@ impl History {
         Ok(log)
     }
 
-    /// Finds the first part of what was submitted that explains what the log shows.
+    /// Finds the prefix of the submitted operations that matches the recovered log.
     fn settle(&mut self, observed: Model) -> Result<(), String> {
         let acknowledged = self.acknowledged.load(Ordering::SeqCst);
         let mut model = self.base.clone();
@@ -301,8 +299,7 @@ impl History {
             model.apply(change, at);
             let difference = model.difference(&observed);
             if difference.is_none() {
-                // Some operations change nothing: of all parts that explain what is seen, the
-                // longest.
+                // Some operations change nothing, so take the longest matching prefix.
                 kept = Some(at + 1);
             }
             why = why.or(difference);
@@ -326,7 +323,7 @@ impl History {
     fn step(&mut self, log: &Log, exec: &StepExec) -> Result<(), String> {
         match self.dice.below(20) {
             0..=1 => exec.run(),
-            // What comes next finds a batch that is written, and not synced.
+            // Leaves a batch written but not synced for the next step.
             2..=3 => {
                 exec.turn();
             }
@@ -384,7 +381,7 @@ impl History {
         self.submitted.push(change);
     }
 
-    /// A hint rides along without an answer.
+    /// Saves a committed position, which has no callback.
     fn hint(&mut self, log: &Log) {
         if let Some(id) = self.current.random_replica(&mut self.dice) {
             let hint = Bytes::copy_from_slice(&self.dice.roll().to_le_bytes());
@@ -394,7 +391,7 @@ impl History {
         }
     }
 
-    /// Calls that break a rule are refused at once and change nothing.
+    /// Checks that invalid calls are rejected immediately and change nothing.
     fn refused(&mut self, log: &Log) -> Result<(), String> {
         let Some(id) = self.current.random_replica(&mut self.dice) else {
             return Ok(());
@@ -421,7 +418,7 @@ impl History {
         }
     }
 
-    /// Readers see everything that was submitted.
+    /// Checks that readers see all submitted operations.
     fn check(&mut self, log: &Log) -> Result<(), String> {
         let seen = Model::observe_replicas(log, self.current.replica_ids(), &mut self.dice);
         match seen {

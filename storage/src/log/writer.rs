@@ -1,29 +1,28 @@
-//! Owns the one writer: group commit, the turn from one segment to the next, stopping. Does not
-//! decide what to free (see `freeing`).
+//! Implements the single log writer: group commit, segment rollover and shutdown. `freeing` decides
+//! what to delete.
 //!
 //! # Group commit
 //!
-//! Callers change the index and queue an operation, both under one lock, so the order of the queue
-//! is the order in which anybody saw the changes. The writer takes everything that waits, puts it
-//! into one batch, writes it with one call, syncs once, and only then answers, in order. While it
-//! syncs, the next batch gathers: the slower the disk, the larger the batches, and the cost of a
-//! sync is shared by all replicas.
+//! Callers update the index and queue an operation under one lock, so queue order equals visibility
+//! order. The writer puts all queued operations into one batch, writes it with one call, syncs
+//! once, then completes them in order. The next batch accumulates during the sync: a slower disk
+//! gets larger batches, and all replicas share each sync.
 //!
-//! There is never more than one batch under way, so a batch's mere existence says that everything
-//! before it was synced; it also says so in words (its durable-end mark). The last batch has no
-//! batch behind it: until the next one, or the next probe, damage to it cannot be told from a torn
-//! write. That is the stated limit.
+//! At most one batch is in flight, so a batch's existence proves that all earlier data was synced;
+//! its durable-end marker also records that. Known limit: until the next batch or probe, damage to
+//! the last batch looks like a torn write.
 //!
-//! A failed write or sync leaves the disk in a state that nobody knows (the kernel may drop the
-//! pages and report the next sync as good). So it is never tried again: the log stops, and the
-//! process is to end. Only one failure is not final: a write that finds no room. Nothing was
-//! promised then, so the batch goes back to the queue, and a later one takes its place.
+//! A failed write or sync leaves the disk in an unknown state (the kernel may drop the pages and
+//! let the next sync succeed). It is never retried: the log stops and the process must exit. The
+//! exception is a write that fails for lack of space. Nothing was acknowledged, so the batch is
+//! requeued and a later one overwrites it.
 //!
 //! # Full disks
 //!
-//! What frees the log is written to it, behind all that was queued before. So the next segment is reserved ahead (see
-//! `spare`). Where that finds no room the log is *full*: it works as before, in the last segment, but should be offered no
-//! more entries (`State::takes_entries`). After each batch the reservation is tried again.
+//! Freeing the log requires appending to it, after everything already queued, so the next segment
+//! is preallocated (see `spare`). If that fails the log is *full*: it keeps working in the last
+//! segment, but callers should stop appending entries (`State::takes_entries`). The writer retries
+//! the preallocation after each batch.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -45,28 +44,28 @@ use crate::mutant::Mutant;
 use crate::options::Sabotage;
 use crate::point::Point;
 
-/// The writer's own state: nobody else sees it.
+/// State private to the writer.
 pub(crate) struct Writer {
     pub(crate) shared: Arc<Shared>,
     pub(crate) active: Segment,
-    /// Nothing more goes into it: it is damaged.
+    /// The active segment is damaged and takes no more batches.
     pub(crate) sealed: bool,
-    /// The next one.
+    /// The preallocated next segment.
     pub(crate) spare: Option<Spare>,
-    /// Where the next batch starts in the active segment.
+    /// Offset of the next batch in the active segment.
     pub(crate) offset: u64,
     pub(crate) next_batch: u64,
     /// Header checksum of the last record.
     pub(crate) chain: u32,
-    /// The last batch, when there was nothing in it: where it stands, and its bytes.
+    /// Offset and bytes of the last batch, if it was empty.
     pub(crate) last_empty: Option<(u64, Vec<u8>)>,
-    /// Up to where the active segment has been written, if only with zeros.
+    /// End of the written part of the active segment, including zero padding.
     pub(crate) zeroed: u64,
-    /// Up to where a write that found no room may have left something; 0 when there was none.
+    /// End of any partial data from a write that ran out of space; 0 if none.
     pub(crate) torn_to: u64,
-    /// The batch that is written, and not synced.
+    /// The batch that is written but not synced.
     pub(crate) unsynced: Option<Unsynced>,
-    /// Told of the points between the steps. It may hold this very writer.
+    /// For failpoints. Weak, because the executor may own this writer.
     pub(crate) exec: Weak<dyn Exec>,
 }
 
@@ -77,45 +76,44 @@ pub(crate) struct Unsynced {
     unreadable: Vec<(ReplicaId, Error)>,
 }
 
-/// Zeros that are written at a time, behind a batch: for some dozens of small ones, and little beside what a
-/// sync costs.
+/// Zero padding per write: enough for dozens of small batches, and cheap next to a sync.
 const ZEROS_AHEAD: u64 = 256 << 10;
-/// The part of an ordinary segment that will do where a disk has no room for a whole one.
+/// Fraction (1/n) of a segment to allocate if a whole one does not fit on the disk.
 const SMALL_PART: u64 = 16;
 
-/// How a turn ended.
+/// Outcome of one writer iteration.
 enum Turn {
-    /// A batch is written, and to be synced.
+    /// A batch is written and needs a sync.
     Written,
-    /// One is durable; more may wait.
+    /// A batch is durable; more may be queued.
     Done,
-    /// Nothing waits.
+    /// The queue is empty.
     Idle,
-    /// No room for the next batch.
+    /// No disk space for the next batch.
     Full,
     /// The log was closed, or has stopped.
     Ended,
 }
 
-/// What a batch has put on disk.
+/// Result of writing a batch.
 #[derive(Default)]
 struct Wrote {
     records: Vec<Written>,
-    /// The room that it took.
+    /// Space used in the segment.
     bytes: u64,
     /// Whether there is anything to sync.
     touched: bool,
 }
 
-/// A record on its way into a batch.
+/// A record to encode into a batch.
 struct Piece<'a> {
     draft: Draft<'a>,
     ticket: Ticket,
 }
 
 impl Writer {
-    /// Syncs what is written, then writes what waits. The step ends in between: on a real disk that is
-    /// the longest part of a batch's life, and a simulated one has to let others go on meanwhile.
+    /// Syncs the written batch, then writes the next. Returns between a write and its sync: that is
+    /// the longest phase on a real disk, so the simulation must run other work there.
     pub(crate) fn step(&mut self) -> Next {
         let _guard = StopOnPanic(self.shared.clone());
         loop {
@@ -170,13 +168,13 @@ impl Writer {
         }
     }
 
-    /// A batch that found no room goes back to the queue.
+    /// Requeues a batch that ran out of disk space.
     fn wait_for_room(&mut self, taken: Taken, error: Error) -> Turn {
         if let Some(spare) = self.spare.take() {
-            // The last segment has room, and the file system keeps none for it: it writes each block to a new place.
-            // What was reserved ahead gives it some.
+            // A copy-on-write file system needs free space even to write into a preallocated
+            // segment. Releasing the spare provides some.
             self.shared.state.lock().put_back(taken);
-            // Where that fails, the next attempt finds no room either, and says so.
+            // If this fails, the next attempt reports the full disk.
             let _ = spare.release(&*self.shared.fs);
             return Turn::Done;
         }
@@ -194,9 +192,9 @@ impl Writer {
         Turn::Full
     }
 
-    /// The batch with which `open` ends: it marks everything before it as durable. Not to be
-    /// answered, and its failure is `open`'s. On a full disk it waits, and the answer is false. Then damage to the last
-    /// batch cannot be told from a torn write for longer than usual; all else holds.
+    /// Writes the final batch of `open`, which marks all earlier data as durable. A failure fails
+    /// `open`. On a full disk it stays queued and this returns false, which only extends the time
+    /// in which damage to the last batch looks like a torn write.
     pub(crate) fn mark(&mut self) -> Result<bool, Error> {
         let taken = self.shared.state.lock().take(u64::MAX);
         let mut taken = taken.expect("open has queued a probe");
@@ -214,8 +212,7 @@ impl Writer {
         }
     }
 
-    /// Fetches what copies forward still need. Records that cannot be read are left out and
-    /// returned.
+    /// Reads the uncached records to copy forward. Skips and returns unreadable ones.
     fn read_rewrites(&self, taken: &mut Taken) -> Vec<(ReplicaId, Error)> {
         let mut unreadable = Vec::new();
         for op in &mut taken.ops {
@@ -241,7 +238,7 @@ impl Writer {
         segment.read_body(place.body_offset(), place.body_len, place.body_crc)
     }
 
-    /// Writes one batch. `Error::Full` means that nothing of it counts.
+    /// Writes one batch. After `Error::Full` the whole batch counts as unwritten.
     fn write(&mut self, taken: &mut Taken) -> Result<Wrote, Error> {
         let sabotage = self.shared.options.sabotage;
         let pieces = pieces(taken, sabotage);
@@ -277,7 +274,8 @@ impl Writer {
         self.pad(&mut bytes);
         let end = self.offset + bytes.len() as u64;
         if let Err(error) = self.write_at(&bytes, self.offset) {
-            // A part of it may stand there. The next batch may be shorter, and nothing but zeros may follow it.
+            // Part of it may be on disk. The next batch may be shorter, and only zeros may follow
+            // it.
             self.torn_to = self.torn_to.max(end);
             return Err(error);
         }
@@ -294,11 +292,11 @@ impl Writer {
         Ok(Wrote { records: written, bytes, touched: true })
     }
 
-    /// Lets a batch that goes beyond what was written of the segment bring zeros along, for the next ones.
+    /// Pads a batch with zeros if it extends the written part of the segment.
     ///
-    /// Blocks that were only reserved become the file's with their first write, which the file system has to
-    /// note in its journal before the sync is done. Behind zeros a sync has only its batch to wait for, and
-    /// takes a quarter less. They change nothing: what was reserved reads as zeros too.
+    /// The first write to a preallocated block needs a journal update before the sync can finish.
+    /// Over zeroed blocks a sync waits only for its batch and takes a quarter less time. The
+    /// content is unchanged, since preallocated blocks also read as zeros.
     fn pad(&mut self, bytes: &mut Vec<u8>) {
         let end = self.offset + align(bytes.len() as u64);
         if end > self.zeroed {
@@ -341,8 +339,8 @@ impl Writer {
         (bytes, written, chain)
     }
 
-    /// A probe on an idle log: the last batch says nothing but that everything before it is
-    /// durable, so the same bytes go to the same place. An idle node's log does not grow.
+    /// Probes an idle log by rewriting its empty last batch in place, so that the log does not
+    /// grow.
     fn write_last_again(&mut self) -> Result<(), Error> {
         let (offset, bytes) = self.last_empty.as_ref().expect("the caller has looked");
         self.write_at(bytes, *offset)
@@ -350,7 +348,7 @@ impl Writer {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<(), Error> {
         self.reach(Point::LogWrite)?;
-        // The room was reserved. File systems that write each block to a new place may lack some all the same.
+        // The space is preallocated, but a copy-on-write file system can still run out.
         let written = self.active.file.write_at(bytes, offset);
         written.map_err(|source| Error::io(&self.active.path, source))
     }
@@ -377,11 +375,12 @@ impl Writer {
         Error::Io { path: self.active.path.to_path_buf(), source }
     }
 
-    /// Goes on in a new segment with room for a batch of `len` bytes.
+    /// Rolls over to a new segment that fits a batch of `len` bytes.
     pub(crate) fn next_segment(&mut self, len: u64) -> Result<(), Error> {
         self.reach(Point::LogSegment)?;
         if self.torn_to > self.offset {
-            // Behind the end of a segment that is not the last one it would pass for a batch that was lost.
+            // Recovery would mistake a partial write at the end of an older segment for a lost
+            // batch.
             self.write_at(&vec![0; (self.torn_to - self.offset) as usize], self.offset)?;
             self.active.file.sync().map_err(|source| self.io(source))?;
             self.torn_to = 0;
@@ -412,7 +411,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Reserves the next segment, unless there is one.
+    /// Preallocates the next segment if there is no spare.
     fn reserve_ahead(&mut self) {
         if self.spare.is_some() {
             return;
@@ -425,7 +424,7 @@ impl Writer {
         match reserved {
             Ok(spare) => self.spare = Some(spare),
             Err(error) if !was_full => {
-                // Only a hint for those who look: there is nothing that could be cut short.
+                // This failpoint only records coverage; there is nothing to fail.
                 let _ = self.reach(Point::LogFull);
                 tracing::error!(%error, "no room for another log segment: the last one is for what frees the log");
             }
@@ -436,8 +435,7 @@ impl Writer {
         }
     }
 
-    /// The batch is durable: the index learns the places, callers their outcome, files that are not
-    /// needed any more go.
+    /// Completes a durable batch: updates the index, runs callbacks and removes freed segments.
     fn finish(&mut self, mut taken: Taken, wrote: Wrote, unreadable: Vec<(ReplicaId, Error)>) {
         let shared = self.shared.clone();
         let freed = {
@@ -447,7 +445,7 @@ impl Writer {
                 state.log_start_durable = taken.log_start;
             }
             let batch = self.next_batch - 1;
-            // The last one is left out as long as it is empty: it is written again in its place.
+            // An empty last batch does not count, because probes overwrite it.
             let told = batch - u64::from(self.last_empty.is_some());
             shared.durable_batch.store(told, Ordering::Release);
             for written in &wrote.records {
@@ -483,12 +481,12 @@ impl Writer {
             removed = shared.fs.sync_dir(&shared.dir);
         }
         if let Err(error) = removed {
-            // Nothing is lost by it: the next open removes what is before the log's start.
+            // Harmless: the next open removes segments before the log start.
             tracing::warn!(%error, "a freed log segment could not be removed");
         }
     }
 
-    /// The end: everybody who waits gets the error, and the node hears of it once.
+    /// Stops the log, fails all pending operations and notifies the node once.
     fn stop(&self, mut taken: Taken, error: Error) {
         let waiting = {
             let mut state = self.shared.state.lock();
@@ -503,7 +501,7 @@ impl Writer {
     }
 }
 
-/// The next segment: what was reserved, else what the disk has left.
+/// Starts the next segment from the spare, or else from the remaining disk space.
 fn begin_segment(
     shared: &Shared,
     spare: Option<Spare>,
@@ -514,9 +512,9 @@ fn begin_segment(
     let whole = align(shared.options.segment_bytes).max(needed);
     if let Some(spare) = spare.or_else(|| Spare::reserve(fs, dir, whole).ok()) {
         match spare.begin(fs, dir, header, needed) {
-            // It is too small, or its room does not count (see `wait_for_room`). It may have its new name already.
+            // The spare is too small, or preallocation has no effect (see `wait_for_room`).
             Err(error) if is_full(&error) => drop(spare.release(fs)),
-            // A start in vain of another process has taken its room.
+            // Another process deleted the spare during a failed start.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             begun => return begun,
         }
@@ -531,12 +529,12 @@ fn begin_segment(
     }
 }
 
-/// Held during a step.
+/// Guard that stops the log if a step panics.
 struct StopOnPanic(Arc<Shared>);
 
 impl Drop for StopOnPanic {
-    /// A broken invariant has unwound the writer: nobody would ever be answered again. What was
-    /// being written is unknown; the callbacks of its batch are gone.
+    /// Fails queued operations after a writer panic, as they would never complete. The outcome of
+    /// the batch in flight is unknown, and its callbacks are dropped.
     fn drop(&mut self) {
         if !std::thread::panicking() {
             return;
@@ -552,7 +550,7 @@ impl Drop for StopOnPanic {
     }
 }
 
-/// A replica's record turned out to be unreadable while the log runs: it is recovering from now on.
+/// Marks a replica as recovering after one of its records proved unreadable at run time.
 pub(crate) fn mark_damaged(state: &mut State, replica: ReplicaId, error: &Error) {
     let healthy = state.index.replicas.get(&replica).is_some_and(|known| known.damage.is_none());
     if healthy {
@@ -561,7 +559,7 @@ pub(crate) fn mark_damaged(state: &mut State, replica: ReplicaId, error: &Error)
     }
 }
 
-/// Makes a replica recovering, in memory and in the queue.
+/// Marks a replica as recovering in the index and queues the record.
 pub(crate) fn set_damaged(state: &mut State, damage: Damage) {
     let ticket = state.next_ticket();
     state.push_own(damage.replica, Change::Damaged(damage.encode()), ticket);
@@ -579,7 +577,7 @@ fn answer(dones: Vec<Done>, outcome: &Result<(), Arc<Error>>) {
     }
 }
 
-/// The records of a batch, in order.
+/// Returns the records of a batch, in order.
 fn pieces(taken: &Taken, sabotage: Option<Sabotage>) -> Vec<Piece<'_>> {
     let mut pieces = Vec::new();
     for op in &taken.ops {

@@ -1,5 +1,5 @@
-//! Owns reading what memory has of a store: rows, blocks and write buffers. Never reads a file, takes no snapshot and
-//! waits for no write, so that async tasks may. Does not know who may read.
+//! Serves cached reads from the row cache, block cache and write buffers. They do no file I/O, take
+//! no snapshot and never wait for a write, so async tasks can run them.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -13,8 +13,8 @@ use crate::state::key;
 use crate::state::read::Reader;
 use crate::state::row_cache::Rows;
 
-/// What memory has of a store. Keeps it open for the moment of a look-up alone; where it is let go of within that moment,
-/// it is closed there.
+/// Handle for cached reads of a store. It keeps the store open only during a lookup; if the last
+/// other handle is dropped meanwhile, the lookup closes the store.
 #[derive(Clone)]
 pub struct AtHand {
     rows: Arc<Rows>,
@@ -26,10 +26,10 @@ impl AtHand {
         AtHand { rows, engine: Arc::downgrade(engine) }
     }
 
-    /// Reads keys as they were at `clock`, the highest version of that moment, beside whoever writes later ones: each of
-    /// them must be higher. What memory does not have is an error, which [`Reader::lacked`] tells. A row takes a
-    /// microsecond. `seeks_max`: so many keys without one are looked for in write buffers and cached blocks, which takes
-    /// some 15 µs each; many are read faster through one view.
+    /// Returns a reader at `clock`, the highest version written at some moment; concurrent writes
+    /// must have higher versions. A cache miss is an error, reported by [`Reader::lacked`]. A row
+    /// cache hit takes 1 µs. Up to `seeks_max` other keys are sought in write buffers and cached
+    /// blocks, at about 15 µs each; a view is faster for many keys.
     pub fn reader(&self, clock: u64, seeks_max: u32) -> Reader<'static> {
         let lacks = Arc::default();
         let rows = self.rows.up_to(clock);
@@ -39,12 +39,12 @@ impl AtHand {
     }
 }
 
-/// The store as it is now, as long as that is what it was at `clock`.
+/// View of the live store that answers only for keys unchanged since `clock`.
 struct AsOf {
     clock: u64,
     engine: Weak<dyn Engine>,
     seeks_left: AtomicU32,
-    /// Set by whoever asks for more than there is.
+    /// Set on a cache miss.
     lacks: Arc<AtomicBool>,
 }
 
@@ -60,7 +60,7 @@ impl View for AsOf {
         let left = self.seeks_left.load(Ordering::Relaxed);
         let engine = if left > 0 { self.engine.upgrade() } else { None };
         let Some(engine) = engine else { return self.lack() };
-        // One thread reads.
+        // Only one thread uses this view.
         self.seeks_left.store(left - 1, Ordering::Relaxed);
         let Some(first) = engine.first_at_hand(from, prefix)? else { return self.lack() };
         match first.as_ref().and_then(|(physical, _)| key::split_data(physical)) {

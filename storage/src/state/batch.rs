@@ -1,32 +1,31 @@
-//! Owns the batch: the unit that a store writes atomically. Does not know what the keys mean.
+//! Defines the write batch, the unit that a store writes atomically.
 
 use bytes::Bytes;
 
 use crate::state::physical::PhysicalKey;
 
-/// One step of a batch.
+/// One operation of a write batch.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub enum BatchOp {
     /// Sets a key to a value.
     Put(PhysicalKey, Bytes),
-    /// The same, of a key that the store does not hold.
+    /// Sets a key that is not in the store.
     PutNew(PhysicalKey, Bytes),
-    /// Removes a key; a key that is not there is no error.
+    /// Removes a key, if it exists.
     Delete(PhysicalKey),
     /// Removes every key from the first (included) to the second (excluded).
     DeleteRange(Bytes, Bytes),
 }
 
-/// Steps that are written together or not at all, in this order: of two steps on one key the later
-/// holds.
+/// Operations written atomically and in order: the last one on a key wins.
 #[derive(Clone, Eq, PartialEq, Debug, Default)]
 pub struct Batch {
-    /// The steps.
+    /// The operations.
     pub ops: Vec<BatchOp>,
 }
 
 impl Batch {
-    /// A batch without steps.
+    /// Creates an empty batch.
     pub fn new() -> Batch {
         Batch::default()
     }
@@ -46,12 +45,12 @@ impl Batch {
         self.ops.push(BatchOp::DeleteRange(from.into(), to.into()));
     }
 
-    /// Whether there is nothing to write.
+    /// Returns whether the batch has no operations.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
 
-    /// Bytes of keys and values, without overhead.
+    /// Returns the size of keys and values, without overhead.
     pub fn bytes(&self) -> u64 {
         let of_op = |op: &BatchOp| match op {
             BatchOp::Put(key, value) | BatchOp::PutNew(key, value) => key.len() + value.len(),

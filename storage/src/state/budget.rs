@@ -1,6 +1,5 @@
-//! Owns what all databases of a node share: one block cache, one budget for write buffers, one rate
-//! limiter, the background threads, and every RocksDB option with its reason. Does not open
-//! databases.
+//! Sets all RocksDB options and creates the resources that a node's databases share: block cache,
+//! write buffer budget, rate limiter and background threads.
 
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -22,21 +21,21 @@ use crate::state::row_cache::RowCache;
 
 const MIB: u64 = 1 << 20;
 
-/// The settings of a node's state stores. What each database gets follows from these.
+/// Settings of a node's state stores. Per-database options derive from them.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub struct StateOptions {
-    /// Memory for rows, blocks, indexes, filters and write buffers of all databases together. Beyond it
-    /// rows and blocks are evicted and write buffers flushed; nothing stalls for it.
+    /// Total memory for rows, blocks, indexes, filters and write buffers. Exceeding it causes
+    /// evictions and flushes, never stalls.
     pub memory_bytes: u64,
     /// Threads for flushes and compactions of all databases together. RocksDB keeps them per
     /// process.
     pub background_threads: u32,
-    /// What flushes and compactions of all databases together write a second, so that they leave
-    /// the disk's time to the log's syncs; 0: no limit.
+    /// Total write rate of flushes and compactions, which leaves disk time for log syncs; 0 means
+    /// unlimited.
     pub write_bytes_per_second: u64,
-    /// Open files of one database. Beyond it files are closed and opened again.
+    /// Open file limit per database. Above it files are closed and reopened.
     pub open_files_max: u32,
-    /// Each node's own: what its databases draw from, so that replicas do not compact at the same time.
+    /// Per-node seed that jitters thresholds, so that replicas do not compact at the same time.
     pub seed: u64,
 }
 
@@ -53,7 +52,7 @@ impl Default for StateOptions {
 }
 
 impl StateOptions {
-    /// The smallest that works: for tests that want flushes and compactions to happen.
+    /// Returns minimal sizes, for tests that need flushes and compactions.
     pub fn test_min() -> StateOptions {
         StateOptions {
             memory_bytes: MEMORY_BYTES_MIN,
@@ -64,19 +63,21 @@ impl StateOptions {
         }
     }
 
-    /// All write buffers together: a quarter. They are charged to the cache, so that the whole
-    /// stays within the budget.
+    /// Returns the budget of all write buffers: a quarter of the memory. They are charged to the
+    /// block cache to keep the total within budget.
     pub fn write_buffers_bytes(&self) -> u64 {
         self.memory_bytes / 4
     }
 
-    /// Rows at hand: a quarter. A key that is read alone takes its own bytes there, and a block of 16 KiB in the cache.
+    /// Returns the row cache size: a quarter of the memory. A point read caches only its own bytes
+    /// there, against 16 KiB in the block cache.
     pub fn rows_bytes(&self) -> u64 {
         self.memory_bytes / 4
     }
 
-    /// One write buffer: an eighth of them, since a node has dozens of databases of which a few are
-    /// busy. At most 32 MiB: beyond, a flush takes long and files get no better.
+    /// Returns the size of one write buffer: an eighth of their budget, since few of a node's
+    /// dozens of databases are busy. At most 32 MiB: larger ones flush slowly and give no better
+    /// files.
     pub fn write_buffer_bytes(&self) -> u64 {
         (self.write_buffers_bytes() / 8).clamp(MIB / 2, 32 * MIB)
     }
@@ -96,9 +97,9 @@ impl StateOptions {
     }
 }
 
-/// More than all write buffers ever take: RocksDB's own limit on them.
+/// RocksDB's own limit on all write buffers, set so that it is never reached.
 const NEVER_BYTES: usize = 1 << 50;
-/// Below this, the fixed costs of open databases alone are more.
+/// Minimum memory budget. The fixed overhead of open databases would exceed a smaller one.
 const MEMORY_BYTES_MIN: u64 = 16 * MIB;
 
 /// Bits of bloom filter per key: about 1 % of the seeks for absent keys read a block.
@@ -106,101 +107,110 @@ const BLOOM_BITS: f64 = 10.0;
 /// Larger than RocksDB's 4 KiB: fewer index entries to cache, better compression, one read on any
 /// disk.
 const BLOCK_BYTES: usize = 16 << 10;
-/// Parts of a write buffer (see [`WriteBuffer`]). Of more, reads would have to look into more of them.
+/// Memtables per write buffer (see [`WriteBuffer`]). More would slow down reads.
 const WRITE_BUFFER_PARTS: u64 = 8;
-/// Blocks that RocksDB allocates for a part: it takes a whole one for the first record, and ends the part in the last one.
+/// Arena blocks per memtable. RocksDB allocates a whole block for the first record and seals the
+/// memtable within the last block.
 const PART_BLOCKS: u64 = 64;
-/// Smaller ones would end with nearly every batch.
+/// Minimum memtable size. Smaller ones would be sealed after nearly every batch.
 const PART_BYTES_MIN: u64 = MIB / 4;
-/// Write buffers of one database that are full or being flushed, the last one included, before whoever writes waits for them.
+/// Unflushed write buffers of a database, including the active one, at which the writer waits for a
+/// flush.
 const WRITE_BUFFERS_MAX: u64 = 4;
-/// Parts of write buffers at which RocksDB flushes them by itself, and soon stops writes: never. On a full disk that would
-/// fail for good, and all that the log still takes has to stay in memory.
+/// Memtable count at which RocksDB flushes on its own and then stops writes; never reached. On a
+/// full disk that flush would fail permanently, so everything the log still accepts must stay in
+/// memory.
 const PARTS_MAX: i32 = 1 << 12;
-/// Files of one level-style database: small enough that one compaction step is short.
+/// Target SST file size, small enough to keep each compaction short.
 const FILE_BYTES: u64 = 32 * MIB;
-/// What one compaction takes in at most: a file, and the ten below it. While it runs, nothing else moves there, and the disk
-/// has all of it twice.
+/// Maximum input of a compaction: one file and the ten below it. While it runs, it blocks that key
+/// range and needs the space twice.
 pub(crate) const COMPACTION_BYTES: u64 = 12 * FILE_BYTES;
-/// Files in level 0 at which they are compacted. Each database draws a number of its own: the replicas of a shard take in the
-/// same, and with the same number would compact at the same time, so that no majority of them could answer quickly.
+/// Level 0 file count that triggers a compaction, chosen at random per database. A shard's replicas
+/// get the same writes; with one threshold they would compact together, and no majority could
+/// respond quickly.
 const LEVEL_ZERO_FILES: RangeInclusive<i32> = 4..=7;
-/// Per cent of a write buffer at which a database flushes it. Each draws its own, for the same reason: the replicas of a shard
-/// take in the same, and would flush at the same time.
+/// Write buffer fill level that triggers a flush, in percent. Chosen at random per database, so
+/// that a shard's replicas do not flush together.
 const FLUSHED_AT_PERCENT: RangeInclusive<u64> = 70..=100;
-/// Files in level 0 at which RocksDB slows writes down, and stops them: never. Where a compaction waits for room on the disk
-/// that would last until somebody makes some, also for whoever reads the store or closes it. See [`Pace`].
+/// Level 0 file count at which RocksDB slows or stops writes; never reached. While compactions wait
+/// for disk space, a stall would last until space is freed, and would also block reads and closing.
+/// See [`Pace`].
 const LEVEL_ZERO_FILES_MAX: i32 = i32::MAX;
-/// RocksDB's own diagnostic log, per database.
+/// Size limit of RocksDB's info log, per database.
 const INFO_LOG_BYTES: usize = 1 << 20;
 const INFO_LOGS: usize = 2;
-/// Checksums of keys and values from the batch to the file: damage in memory is noticed, not
-/// written.
+/// Checksum bytes per entry from write batch to file, so that memory corruption is detected before
+/// it is written.
 pub(crate) const PROTECTION_BYTES: u32 = 8;
 
-/// The shared parts, and the options that every database begins from.
+/// Shared resources and the base options of every database.
 pub(crate) struct Budget {
     options: Options,
     cache: Cache,
     rows: Arc<RowCache>,
     write_buffers: WriteBufferManager,
-    /// What one write buffer may take, and what all may.
+    /// Size limits of one write buffer and of all together.
     write_buffer_bytes: [u64; 2],
-    /// See [`WriteBuffer`]: what all of them have.
+    /// Totals over all databases, see [`WriteBuffer`].
     written: Arc<AtomicU64>,
     waiting: Arc<AtomicU64>,
     seed: u64,
 }
 
-/// One database's write buffer, of parts that RocksDB ends by itself and flushes together, as one file: a record finds its
-/// place in a short list, which is in the processor's cache, and files are as large as with a single long one.
+/// One database's write buffer. It consists of memtables that RocksDB seals on its own and flushes
+/// together into one file. Inserts search a short skip list that fits the CPU cache, yet files are
+/// as large as with one big memtable.
 pub(crate) struct WriteBuffer {
     manager: WriteBufferManager,
-    /// What one may take.
+    /// Size limit of one write buffer.
     each_bytes: u64,
-    /// At so much it is full.
+    /// Size at which this one is flushed.
     full_bytes: u64,
-    /// What all may take.
+    /// Size limit of all write buffers together.
     all_bytes: u64,
-    /// What was written since the last flush began.
+    /// Bytes written since the last flush started.
     pub(crate) written: Share,
-    /// Records that wait to be written (see `deferred`).
+    /// Bytes of deferred records (see `deferred`).
     pub(crate) waiting: Share,
     pub(crate) pace: Pace,
 }
 
 impl WriteBuffer {
-    /// Whether it is to be flushed when it takes so much. Beyond the limit of all whoever writes flushes its own, unless that
-    /// is small, which is up to the host, or one of its own `is_flushing`: a few of them would stop its writes.
+    /// Returns whether to flush at a size of `bytes`. Over the global limit each writer flushes its
+    /// own buffer, unless that is small (the host handles those) or it `is_flushing` already, since
+    /// several flushes would stall its writes.
     pub(crate) fn is_full(&self, bytes: u64, is_flushing: impl FnOnce() -> bool) -> bool {
         let active = self.written.of_all() + self.waiting.of_all();
         let all = self.manager.get_usage() as u64 + self.waiting.of_all();
-        // Where half of it is being flushed, more flushes would not help.
+        // If half of the memory is already being flushed, more flushes would not help.
         let all_are_full = active > self.all_bytes / 8 * 7
             || (all >= self.all_bytes && active >= self.all_bytes / 2);
         bytes >= self.full_bytes
             || (all_are_full && bytes >= self.each_bytes / 16 && !is_flushing())
     }
 
-    /// Whether flushes do not keep up, with so much that is not flushed yet.
+    /// Returns whether flushes are falling behind, given the `unflushed` bytes.
     pub(crate) fn is_behind(&self, unflushed: u64) -> bool {
         unflushed >= (WRITE_BUFFERS_MAX - 1) * self.each_bytes
     }
 
-    /// Whether RocksDB may end a part that has allocated so much, once so much more is written to it.
+    /// Returns whether RocksDB may seal a memtable of `allocated` bytes after `coming` more are
+    /// written.
     ///
-    /// It does not as long as there is room for half a block more. Of a block a quarter at most stays unused, since larger
-    /// records get blocks of their own. That leaves two blocks, and one for what a new part has allocated and not yet told.
+    /// It does not while half an arena block more fits. At most a quarter of a block stays unused,
+    /// since larger records get their own blocks. That gives a margin of two blocks, plus one that
+    /// a new memtable has allocated but not yet reported.
     ///
-    /// Holds for one writer, for whom the blocks are not divided, and as long as RocksDB counts blocks as what it asked for
-    /// (`ROCKSDB_MALLOC_USABLE_SIZE` is off).
+    /// Assumes a single writer, so that blocks are not sharded, and that RocksDB counts blocks at
+    /// their requested size (`ROCKSDB_MALLOC_USABLE_SIZE` is off).
     pub(crate) fn may_end(&self, allocated: u64, coming: u64) -> bool {
         let part = part_bytes(self.each_bytes);
         allocated + coming / 3 * 4 + 3 * (part / PART_BLOCKS) > part
     }
 }
 
-/// One database's part of a number of bytes, and that of all.
+/// One database's byte count, which also feeds a total over all databases.
 pub(crate) struct Share {
     own: AtomicU64,
     all: Arc<AtomicU64>,
@@ -231,7 +241,7 @@ impl Drop for Share {
     }
 }
 
-/// Of what one write buffer may take, what one of its parts may.
+/// Returns the memtable size for a write buffer of `each_bytes`.
 fn part_bytes(each_bytes: u64) -> u64 {
     (each_bytes / WRITE_BUFFER_PARTS).max(PART_BYTES_MIN)
 }
@@ -241,8 +251,8 @@ impl Budget {
         settings.check()?;
         let rows = RowCache::new(settings.rows_bytes(), settings.seed);
         let cache = Cache::new_lru_cache((settings.memory_bytes - settings.rows_bytes()) as usize);
-        // Without stalls: what bounds unflushed state is the host, which flushes whoever holds the
-        // oldest log. A stall here would hold up apply, and with it every reader behind it.
+        // No stalls: the host bounds unflushed state by flushing the replica with the oldest log
+        // entries. A stall here would block apply and all reads that wait for it.
         let write_buffers = WriteBufferManager::new_write_buffer_manager_with_cache(
             NEVER_BYTES,
             false,
@@ -259,8 +269,8 @@ impl Budget {
         options.set_env(&env);
         options.set_write_buffer_manager(&write_buffers);
         if settings.write_bytes_per_second > 0 {
-            // Copies of the options share the limiter. 100 ms refills and a fairness of 10 are
-            // RocksDB's own.
+            // Clones of the options share the limiter. The 100 ms refill and fairness of 10 are
+            // RocksDB's defaults.
             options.set_ratelimiter(settings.write_bytes_per_second as i64, 100_000, 10);
         }
         options.set_max_background_jobs(settings.background_threads as i32);
@@ -268,7 +278,7 @@ impl Budget {
         let part_bytes = part_bytes(each_bytes);
         options.set_write_buffer_size(part_bytes as usize);
         options.set_arena_block_size((part_bytes / PART_BLOCKS) as usize);
-        // Flushes are asked for.
+        // Only explicit flushes.
         options.set_max_write_buffer_number(PARTS_MAX);
         options.set_min_write_buffer_number_to_merge(PARTS_MAX - 1);
         set_integrity(&mut options);
@@ -293,17 +303,19 @@ impl Budget {
         })
     }
 
-    /// A copy to complete for the database of a directory; the shared parts stay shared.
+    /// Returns the base options for the database in `dir`; resources stay shared.
     pub(crate) fn options(&self, dir: &Path) -> Options {
         let mut options = self.options.clone();
         let (files, _) = self.draws(dir);
         options.set_level_zero_file_num_compaction_trigger(files);
-        // As many bytes in level 1 as come from level 0; with fewer they would be compacted before they are so many files.
+        // Size level 1 like a full level 0. A smaller one would trigger compaction before the file
+        // count does.
         options.set_max_bytes_for_level_base(files as u64 * FILE_BYTES);
         options
     }
 
-    /// What the database of a directory draws of [`LEVEL_ZERO_FILES`] and of [`FLUSHED_AT_PERCENT`].
+    /// Picks the values of [`LEVEL_ZERO_FILES`] and [`FLUSHED_AT_PERCENT`] for the database in
+    /// `dir`.
     fn draws(&self, dir: &Path) -> (i32, u64) {
         let dir = u64::from(crc32fast::hash(dir.as_os_str().as_encoded_bytes()));
         let mut random = SmallRng::seed_from_u64(self.seed ^ dir);
@@ -322,7 +334,7 @@ impl Budget {
         self.write_buffers.get_usage() as u64 + self.waiting.load(Ordering::Relaxed)
     }
 
-    /// For the database of a directory.
+    /// Creates the write buffer accounting for the database in `dir`.
     pub(crate) fn write_buffer(&self, dir: &Path) -> WriteBuffer {
         let [each_bytes, all_bytes] = self.write_buffer_bytes;
         let (_, percent) = self.draws(dir);
@@ -341,12 +353,13 @@ impl Budget {
 fn set_integrity(options: &mut Options) {
     options.set_paranoid_checks(true);
     options.set_memtable_protection_bytes_per_key(PROTECTION_BYTES);
-    // Closing flushes nothing. Otherwise every crash test would pass in vain, and a store whose
-    // replica is being thrown away would be written once more.
+    // No flush on close: it would make crash tests pass trivially and write to stores that are
+    // being discarded.
     options.set_avoid_flush_during_shutdown(true);
     // A failed flush is never retried: what the first attempt left on disk is unknown.
     options.set_max_bgerror_resume_count(0);
-    // No write-ahead log is written; these only keep its unsafe habits out should one ever appear.
+    // The WAL is disabled; these settings only rule out its unsafe modes should one ever be
+    // written.
     options.set_recycle_log_file_num(0);
     options.set_wal_bytes_per_sync(0);
     options.set_log_level(LogLevel::Info);
@@ -362,15 +375,16 @@ fn set_shape(options: &mut Options) {
     options.set_max_compaction_bytes(COMPACTION_BYTES);
     options.set_level_zero_slowdown_writes_trigger(LEVEL_ZERO_FILES_MAX);
     options.set_level_zero_stop_writes_trigger(LEVEL_ZERO_FILES_MAX);
-    // The filter's proof needs one pass over all keys of a compaction (see `filter`).
+    // The compaction filter is correct only with a single pass over a compaction's keys (see
+    // `filter`).
     options.set_max_subcompactions(1);
     options.set_bytes_per_sync(MIB);
-    // A node opens its stores beside each other: with RocksDB's sixteen threads for each, a start would
-    // take the processor from all else on the machine.
+    // A node opens its stores concurrently. RocksDB's default of 16 threads each would starve other
+    // processes of CPU.
     options.set_max_file_opening_threads(2);
     // Only `first` asks for prefix seeks; every other iterator sees all keys.
     options.set_prefix_seek_opt_in_only(true);
-    // Allocated with each part, whatever is written: at least eight bits for each record of a full one.
+    // Allocated up front for each memtable: at least eight bits per record when it is full.
     options.set_memtable_prefix_bloom_ratio(0.01);
 }
 
@@ -387,9 +401,9 @@ fn table(cache: &Cache) -> BlockBasedOptions {
     table
 }
 
-/// What the bloom filter holds: of a data key everything before the version, so that one seek finds
-/// the newest version; results, marks and `Meta` records whole. Prefixes of prefixes are
-/// themselves, and prefixes are in key order.
+/// Extracts the bloom filter prefix. For data keys it is everything before the version, so one seek
+/// finds the newest version; for results, client watermarks and `Meta` records it is the whole key.
+/// It is idempotent and preserves key order.
 fn prefix(physical: &[u8]) -> &[u8] {
     match key::data_prefix_len(physical) {
         Some(len) => &physical[..len],

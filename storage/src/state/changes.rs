@@ -1,5 +1,4 @@
-//! Owns changes that a store does not hold yet: what several of them on one key come to, and reading through them
-//! what the store will hold. Does not know what keys mean, or when the changes are written.
+//! Buffers changes not yet written to a store, coalesces them per key, and overlays them on reads.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -13,14 +12,14 @@ use crate::state::batch::BatchOp;
 use crate::state::engine::{self, Cursor, View};
 use crate::state::physical::PhysicalKey;
 
-/// What becomes of a key.
+/// Pending change of a key.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub(crate) enum Change {
-    /// It is set, and the store has nothing there: removing it leaves nothing to do.
+    /// Put of a key that is not in the store; a later delete cancels it.
     New(Bytes),
-    /// It is set.
+    /// Put of a key that may be in the store.
     Put(Bytes),
-    /// It is removed.
+    /// Deletion.
     Delete,
 }
 
@@ -37,19 +36,19 @@ impl Change {
     }
 }
 
-/// What a change takes in memory beside its key and value: both of their handles, and its part of a node.
+/// Memory per change besides key and value: their handles and a share of a tree node.
 const CHANGE_OVERHEAD_BYTES: usize = 128;
 
-/// Changes in the order of their keys, one for each.
+/// Pending changes in key order, one per key.
 #[derive(Clone, Default)]
 pub(crate) struct Changes {
     changes: BTreeMap<PhysicalKey, Change>,
-    /// Of all keys and values.
+    /// Total size of keys and values.
     bytes: usize,
 }
 
 impl Changes {
-    /// Adds a step of a batch, of a single key.
+    /// Adds a single-key batch operation.
     pub(crate) fn add(&mut self, op: BatchOp) {
         match op {
             BatchOp::Put(key, value) => self.put(key, value),
@@ -66,10 +65,10 @@ impl Changes {
         });
     }
 
-    /// Sets a key where nothing is: neither here nor in the store.
+    /// Sets a key that exists neither here nor in the store.
     fn put_new(&mut self, key: PhysicalKey, value: Bytes) {
         self.change(key, |before| match before {
-            // Removed here: the store may still have it.
+            // Deleted only here: the store may still have it.
             Some(Change::Put(_) | Change::Delete) => Some(Change::Put(value)),
             _ => Some(Change::New(value)),
         });
@@ -82,7 +81,7 @@ impl Changes {
         });
     }
 
-    /// Forgets the changes of a range that the store drops as a whole.
+    /// Discards the changes in a range that the store deletes.
     pub(crate) fn forget_range(&mut self, from: &[u8], to: &[u8]) {
         let bounds = (Bound::Included(from), Bound::Excluded(to));
         if is_empty(bounds) {
@@ -93,7 +92,7 @@ impl Changes {
         keys.into_iter().for_each(|key| self.change(key, |_| None));
     }
 
-    /// `to` says what becomes of the change that was there.
+    /// Replaces the change of `key` with the result of `to`.
     fn change(&mut self, key: PhysicalKey, to: impl FnOnce(Option<&Change>) -> Option<Change>) {
         let key_bytes = key.len();
         match self.changes.entry(key) {
@@ -118,7 +117,7 @@ impl Changes {
         }
     }
 
-    /// What a key will hold; `None` when nothing is changed there.
+    /// Returns the pending value of a key; `None` if it is unchanged.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<&Bytes>> {
         self.changes.get(key).map(Change::value)
     }
@@ -127,12 +126,12 @@ impl Changes {
         self.changes.is_empty()
     }
 
-    /// What they take in memory.
+    /// Returns the memory used.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.bytes + self.changes.len() * CHANGE_OVERHEAD_BYTES
     }
 
-    /// The steps that make them.
+    /// Converts the changes to batch operations.
     pub(crate) fn into_ops(self) -> impl ExactSizeIterator<Item = BatchOp> {
         self.changes.into_iter().map(|(key, change)| match change {
             Change::New(value) => BatchOp::PutNew(key, value),
@@ -141,7 +140,8 @@ impl Changes {
         })
     }
 
-    /// The first entry at or behind `from` with this prefix: changes over what lies `below`.
+    /// Returns the first entry at or after `from` with this prefix, with the changes overlaid on
+    /// `below`.
     pub(crate) fn first(
         &self,
         from: &[u8],
@@ -157,7 +157,7 @@ impl Changes {
         while let Some((key, _)) = &stored
             && self.changes.contains_key(&key[..])
         {
-            // Replaced or removed: what counts below begins right behind it.
+            // Overwritten or deleted: continue in the store right after this key.
             let mut behind = key.to_vec();
             behind.push(0);
             stored = below(&behind)?;
@@ -170,7 +170,7 @@ impl Changes {
     }
 }
 
-/// A view of a store as it will be with these changes.
+/// A store view with pending changes overlaid.
 pub(crate) struct Changed<C> {
     pub(crate) changes: C,
     pub(crate) below: Box<dyn View>,
@@ -209,18 +209,18 @@ struct ChangedCursor<'a> {
     changes: &'a Changes,
     range: Range<Vec<u8>>,
     reverse: bool,
-    /// The lower (in reverse: the upper) bound of the changes that are still to come.
+    /// Lower bound (in reverse: upper bound) of the remaining changes.
     next_change: Bound<Vec<u8>>,
     below: Box<dyn Cursor + 'a>,
-    /// Whose the entry is where the cursor stands, once it was looked for.
+    /// Source of the current entry, once resolved.
     source: Option<Source<'a>>,
 }
 
 #[derive(Clone, Copy)]
 enum Source<'a> {
-    /// A change: a key and what it is set to.
+    /// A pending key and value.
     Change(&'a [u8], &'a Bytes),
-    /// The store has it, or nothing is left.
+    /// The store's entry, or the end of the range.
     Below,
 }
 
@@ -237,7 +237,7 @@ impl<'a> ChangedCursor<'a> {
         if self.reverse { rest.next_back() } else { rest.next() }
     }
 
-    /// Finds whose the next entry is, and passes what is removed or set anew.
+    /// Finds the source of the next entry, skipping deleted and overwritten ones.
     fn look(&mut self) -> Result<Source<'a>, Error> {
         loop {
             let Some((key, change)) = self.peek_change() else {
@@ -292,7 +292,7 @@ impl Cursor for ChangedCursor<'_> {
     }
 }
 
-/// Whether nothing can lie between two bounds; `BTreeMap::range` panics on such.
+/// Returns whether the bounds are empty or inverted, on which `BTreeMap::range` may panic.
 fn is_empty(bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> bool {
     match bounds {
         (Bound::Included(from), Bound::Included(to)) => from > to,

@@ -1,19 +1,17 @@
-//! Owns checkpoint directories: their manifest, receiving one, verifying it, swapping it in, and
-//! clearing away what a crash left half done. Does not make checkpoints (engines do) and does not
-//! move bytes between nodes.
+//! Manages checkpoint directories: manifests, receiving, verification, atomic swap and cleanup
+//! after a crash. Engines create checkpoints; higher layers transfer them.
 //!
-//! # Names beside a live directory `<name>`
+//! # Siblings of a live directory `<name>`
 //!
-//! | name | what it is | after a crash |
+//! | name | meaning | after a crash |
 //! |---|---|---|
 //! | `<name>` | the live store | kept |
-//! | `<name>.ready` | whole, verified, synced: it replaces the live one | the swap is finished |
-//! | `<name>.making` | says that the live one is not whole yet | removed, and the live one before it |
-//! | `<name>.<anything else>` | being made, received, sent or removed | removed |
+//! | `<name>.ready` | complete, verified and synced replacement | the swap is finished |
+//! | `<name>.making` | marks the live store as incomplete | removed, after the live store |
+//! | `<name>.<anything else>` | being created, received, sent or removed | removed |
 //!
-//! A live name therefore has no dot. The rename to `.ready`, once synced, is the moment of
-//! decision: before it a crash leaves the old store, after it the new one, and never a mixture of
-//! both.
+//! A live name therefore has no dot. The synced rename to `.ready` is the commit point: a crash
+//! before it leaves the old store, a crash after it the new one, never a mixture.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,20 +21,19 @@ use std::sync::Arc;
 use crate::error::Error;
 use crate::fs::{self, File, Fs, OpenMode};
 
-/// Bytes that one checksum covers, and that travel as one piece: large enough that the checksums of
-/// a shard stay small, small enough that a damaged piece costs little to repeat. The last chunk of
-/// a file is shorter.
+/// Unit of checksums and transfer. Large enough to keep a shard's manifest small, small enough that
+/// resending a damaged chunk is cheap. A file's last chunk is shorter.
 pub const CHUNK_BYTES: u64 = 1 << 20;
 
 const MAGIC: &[u8; 8] = b"coracleM";
 /// The newest format that this program reads, and the one that it writes.
 const FORMAT: u32 = 1;
-/// Files in a manifest, and bytes of a name. Beyond it the manifest is refused: it came from the
-/// network.
+/// Limits on file count and name length. Manifests come from the network and are rejected above
+/// them.
 const FILES_MAX: u32 = 1 << 20;
 const NAME_BYTES_MAX: usize = 255;
-/// What a checkpoint that comes in leaves free: this part of the disk, at most so much. The log and the stores go on
-/// growing meanwhile.
+/// Space that an incoming checkpoint must leave free: a fraction (1/n) of the disk, with a cap. The
+/// log and the stores keep growing meanwhile.
 const LEFT_PART: u64 = 16;
 const LEFT_BYTES_MAX: u64 = 256 << 20;
 
@@ -45,14 +42,14 @@ const LEFT_BYTES_MAX: u64 = 256 << 20;
 pub struct FileEntry {
     /// The name in the directory.
     pub name: String,
-    /// The length.
+    /// Length in bytes.
     pub bytes: u64,
     /// CRC32 of each [`CHUNK_BYTES`]; none for an empty file.
     pub chunk_crcs: Vec<u32>,
 }
 
 impl FileEntry {
-    /// Where a chunk begins, and its length; `None` behind the last.
+    /// Returns a chunk's offset and length; `None` past the last chunk.
     pub fn chunk(&self, chunk: usize) -> Option<(u64, usize)> {
         let offset = CHUNK_BYTES * chunk as u64;
         (chunk < self.chunk_crcs.len())
@@ -60,7 +57,7 @@ impl FileEntry {
     }
 }
 
-/// What a checkpoint consists of: every file with its length and checksums.
+/// List of a checkpoint's files with their lengths and checksums.
 #[derive(Clone, Eq, PartialEq, Debug, Default)]
 pub struct Manifest {
     /// The files, ordered by name.
@@ -68,7 +65,7 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    /// Lists a directory and reads all of it once.
+    /// Builds the manifest of a directory by reading all its files.
     pub fn of(fs: &dyn Fs, dir: &Path) -> Result<Manifest, Error> {
         let mut names = fs.read_dir(dir).map_err(|error| Error::io(dir, error))?;
         names.sort_unstable();
@@ -81,13 +78,12 @@ impl Manifest {
         Ok(Manifest { files: files.collect::<Result<_, Error>>()? })
     }
 
-    /// Length of all files.
+    /// Returns the total length of all files.
     pub fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// Checks a directory: exactly these files, with exactly these bytes. Errors name file and
-    /// offset.
+    /// Checks that a directory has exactly these files and contents. Errors name file and offset.
     pub fn verify(&self, fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
         let names = fs.read_dir(dir).map_err(|error| Error::io(dir, error))?;
         let here: BTreeSet<&str> = names.iter().map(String::as_str).collect();
@@ -121,8 +117,8 @@ impl Manifest {
         Ok(())
     }
 
-    /// The manifest as bytes: magic, format, number of files, each file, CRC32 of all before.
-    /// Little endian.
+    /// Encodes the manifest, little endian: magic, format, file count, each file, CRC32 of all
+    /// preceding bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
         bytes.extend_from_slice(&FORMAT.to_le_bytes());
@@ -139,8 +135,8 @@ impl Manifest {
         bytes
     }
 
-    /// Reads what [`Manifest::encode`] wrote. Refuses names that could lead out of the directory.
-    /// `origin` stands in the errors.
+    /// Decodes the output of [`Manifest::encode`]. Rejects names that could escape the directory.
+    /// Errors name `origin`.
     pub fn decode(origin: &Path, bytes: &[u8]) -> Result<Manifest, Error> {
         let mut reader = Reader { origin, bytes, at: 0 };
         let crc_at = bytes.len().checked_sub(4).ok_or_else(|| reader.damaged("it is too short"))?;
@@ -239,7 +235,7 @@ fn checksums(fs: &dyn Fs, path: &Path) -> io::Result<(u64, Vec<u32>)> {
     Ok((bytes, crcs))
 }
 
-/// A checkpoint on its way in: takes chunks in any order, each checked before it is written.
+/// A checkpoint being received. Accepts chunks in any order and verifies each before writing it.
 pub struct Incoming {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
@@ -248,7 +244,7 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// Refuses a checkpoint for which there is no room beside what `dir` is to replace.
+    /// Fails if the checkpoint does not fit on the disk next to the store that it will replace.
     pub fn check_room(fs: &dyn Fs, dir: &Path, bytes: u64) -> Result<(), Error> {
         let parent = dir.parent().unwrap_or(dir);
         let space = fs.space(parent).map_err(|error| Error::io(parent, error))?;
@@ -256,13 +252,14 @@ impl Incoming {
         fs::check_room(fs, parent, bytes, left).map_err(|error| Error::io(dir, error))
     }
 
-    /// Begins anew in `dir`; what stood there is removed. [`Error::Full`] leaves nothing behind.
+    /// Starts receiving into `dir`, removing its previous content. [`Error::Full`] leaves nothing
+    /// behind.
     pub fn begin(fs: Arc<dyn Fs>, dir: &Path, manifest: Manifest) -> Result<Incoming, Error> {
         remove_dir(&*fs, dir)?;
         Incoming::check_room(&*fs, dir, manifest.bytes())?;
         let files = Incoming::reserve(&*fs, dir, &manifest);
         if files.is_err() {
-            // The first error is the one that counts.
+            // Best effort: report the original error.
             let _ = remove_dir(&*fs, dir);
         }
         Ok(Incoming { files: files?, fs, dir: dir.to_path_buf(), manifest })
@@ -283,13 +280,13 @@ impl Incoming {
         files.collect()
     }
 
-    /// What is being received.
+    /// Returns the checkpoint's manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// Writes one chunk of the file at this place in the manifest. A wrong chunk is
-    /// [`Error::Corruption`] and changes nothing: ask for it again.
+    /// Writes one chunk of the manifest's file number `file`. A bad chunk fails with
+    /// [`Error::Corruption`] and changes nothing; request it again.
     pub fn write(&self, file: usize, chunk: usize, data: &[u8]) -> Result<(), Error> {
         let entry = self
             .manifest
@@ -309,8 +306,7 @@ impl Incoming {
         self.files[file].write_at(data, offset).map_err(|error| Error::io(&path, error))
     }
 
-    /// Syncs everything and verifies the whole directory, read back. It may be swapped in when this
-    /// returns `Ok`.
+    /// Syncs the directory and verifies it by reading it back. After `Ok` it may be swapped in.
     pub fn finish(self) -> Result<Manifest, Error> {
         for (entry, file) in self.manifest.files.iter().zip(&self.files) {
             file.sync().map_err(|error| Error::io(&self.dir.join(&entry.name), error))?;
@@ -321,9 +317,8 @@ impl Incoming {
     }
 }
 
-/// Replaces the store in `live` (closed, or not there) by the verified and synced directory
-/// `incoming` beside it. Durable when it returns; a crash before that leaves either store, whole,
-/// after [`settle`].
+/// Replaces the closed or missing store `live` with its verified, synced sibling `incoming`.
+/// Durable when it returns. After an earlier crash, [`settle`] leaves one of the two intact.
 pub fn swap_in(fs: &dyn Fs, incoming: &Path, live: &Path) -> Result<(), Error> {
     let (parent, name) = split(live)?;
     if incoming.parent() != Some(parent) || !exists(fs, incoming)? {
@@ -333,7 +328,7 @@ pub fn swap_in(fs: &dyn Fs, incoming: &Path, live: &Path) -> Result<(), Error> {
         )));
     }
     let ready = parent.join(format!("{name}.ready"));
-    // A swap that was decided before stays decided: it is superseded only after it was finished.
+    // Finish an earlier committed swap before superseding it.
     settle_one(fs, parent, &name)?;
     let step = || {
         fs.sync_dir(incoming)?;
@@ -344,8 +339,8 @@ pub fn swap_in(fs: &dyn Fs, incoming: &Path, live: &Path) -> Result<(), Error> {
     settle_one(fs, parent, &name)
 }
 
-/// From now on `live`, which is not there yet, is being made where it stands: until [`made`] a crash leaves
-/// nothing of it. Durable when it returns.
+/// Marks `live`, which does not exist yet, as being created in place. A crash before [`made`]
+/// removes it. Durable when it returns.
 pub fn making(fs: &dyn Fs, live: &Path) -> Result<(), Error> {
     let (parent, name) = split(live)?;
     let mark = parent.join(format!("{name}.making"));
@@ -353,13 +348,13 @@ pub fn making(fs: &dyn Fs, live: &Path) -> Result<(), Error> {
     marked.map_err(|error| Error::io(&mark, error))
 }
 
-/// Whether `live` was begun to be made, and never was whole.
+/// Returns whether the creation of `live` started but never completed.
 pub fn is_making(fs: &dyn Fs, live: &Path) -> Result<bool, Error> {
     let (parent, name) = split(live)?;
     exists(fs, &parent.join(format!("{name}.making")))
 }
 
-/// `live` is whole, and synced. Durable when it returns.
+/// Marks the synced store `live` as complete. Durable when it returns.
 pub fn made(fs: &dyn Fs, live: &Path) -> Result<(), Error> {
     let (parent, name) = split(live)?;
     let mark = parent.join(format!("{name}.making"));
@@ -367,8 +362,8 @@ pub fn made(fs: &dyn Fs, live: &Path) -> Result<(), Error> {
     removed.map_err(|error| Error::io(&mark, error))
 }
 
-/// Finishes or undoes what a crash left in the directory that holds all stores, and returns the
-/// live names. Called once at start, before a store is opened.
+/// Finishes or undoes interrupted work in the stores' parent directory and returns the live names.
+/// Call it once at startup, before opening a store.
 pub fn settle(fs: &dyn Fs, parent: &Path) -> Result<Vec<String>, Error> {
     let io = |error| Error::io(parent, error);
     let names = fs.read_dir(parent).map_err(io)?;
@@ -404,16 +399,15 @@ fn settle_one(fs: &dyn Fs, parent: &Path, name: &str) -> Result<(), Error> {
     if !exists(fs, &ready)? {
         return Ok(());
     }
-    // The decision is durable, so the live store may go at once: a crash from here on comes back to
-    // this place.
+    // The swap is committed, so the live store can be removed: recovery resumes here after a crash.
     remove_dir(fs, &live)?;
     fs.rename(&ready, &live)
         .and_then(|()| fs.sync_dir(parent))
         .map_err(|error| Error::io(&live, error))
 }
 
-/// Removes a store's directory; one that is not there is no error. It first loses its name, so that
-/// a crash in the middle leaves no store with half of its files.
+/// Removes a store's directory, if it exists. Renames it first, so that a crash cannot leave a
+/// partial store.
 pub(crate) fn remove_dir(fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
     if !exists(fs, dir)? {
         return Ok(());

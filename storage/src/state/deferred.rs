@@ -1,15 +1,16 @@
-//! Owns the records that RocksDB gets late: all but data.
+//! Defers writing non-data records to RocksDB.
 //!
-//! With each write come the result of its request and that result's age, and soon both are removed again; marks and
-//! `Meta` records are replaced by every batch. In a write buffer each of these steps would be a record more, beside a
-//! single one that lasts. So they wait here, where they come to little, and RocksDB gets what is left of them before a part
-//! of its buffer ends.
+//! Each write adds a result and its age index entry, which are soon deleted, and each batch
+//! overwrites client watermarks and `Meta` records. In a memtable each of these operations would
+//! add an entry, next to the one data entry that lasts. They are coalesced here instead, and the
+//! remainder is written before a memtable is sealed.
 //!
-//! **What is durable is still a prefix of the batches**, because RocksDB flushes whole parts of a write buffer, and no
-//! part ends behind a batch of which something waits here: the batch that may fill a part takes all along (see
-//! [`WriteBuffer::may_end`](crate::state::budget::WriteBuffer::may_end)). So it does while others make RocksDB flush,
-//! checkpoint or compact. Should a part end all the same, the mark [`MetaName::LATE`] is in what survives a crash, and the
-//! store is refused as damaged: its group makes another one.
+//! **The durable state is still a prefix of the batches.** RocksDB flushes whole memtables, and
+//! none is sealed while records are deferred: a batch that may fill one includes them all (see
+//! [`WriteBuffer::may_end`](crate::state::budget::WriteBuffer::may_end)). So does every batch
+//! during a flush, checkpoint or manual compaction. If a memtable is sealed anyway, the
+//! [`MetaName::LATE`] marker survives a crash, the store is rejected as damaged, and its group
+//! rebuilds the replica.
 
 use std::mem;
 use std::sync::Arc;
@@ -21,22 +22,22 @@ use crate::state::batch::{Batch, BatchOp};
 use crate::state::changes::Changes;
 use crate::state::key::{self, Kind, MetaName};
 
-/// See the module.
+/// Deferred records of one store.
 #[derive(Default)]
 pub(crate) struct Deferred {
-    /// Shared with views: a write copies them while one lives.
+    /// Shared with views, copy-on-write.
     changes: Arc<Changes>,
-    /// Flushes, checkpoints and compactions under way: as long as there are any, nothing waits.
+    /// Flushes, checkpoints and compactions in progress. Nothing is deferred while it is above 0.
     pub(crate) passes: u32,
 }
 
-/// Whether a record waits here.
+/// Returns whether writes of this key are deferred.
 pub(crate) fn is_late(key: &[u8]) -> bool {
     key.first().is_some_and(|kind| *kind < Kind::Data as u8)
 }
 
 impl Deferred {
-    /// Takes what may wait out of a batch. Returns the rest.
+    /// Buffers the deferrable operations of a batch and returns the rest.
     pub(crate) fn sift(&mut self, batch: Batch) -> WriteBatch {
         let mut rest =
             WriteBatch::with_capacity_bytes(batch.bytes() as usize + 16 * batch.ops.len());
@@ -61,12 +62,12 @@ impl Deferred {
         rest
     }
 
-    /// To change: a copy, while a view lives. Data needs none.
+    /// Returns the changes for mutation, copying them if a view is open. Data writes need no copy.
     fn late(&mut self) -> &mut Changes {
         Arc::make_mut(&mut self.changes)
     }
 
-    /// Adds all that waits to what is written now.
+    /// Moves all deferred records into a write batch.
     pub(crate) fn drain_into(&mut self, steps: &mut WriteBatch) {
         let changes = mem::take(&mut self.changes);
         for op in Arc::unwrap_or_clone(changes).into_ops() {
@@ -78,8 +79,8 @@ impl Deferred {
         }
     }
 
-    /// Something waits while other steps are written: RocksDB is told that it lacks something. Taking the mark away
-    /// waits, too, so nobody who reads through here sees it.
+    /// Adds the marker that flags RocksDB's state as incomplete, if records are deferred. Its
+    /// deletion is deferred too, so readers never see it.
     pub(crate) fn mark_in(&mut self, steps: &mut WriteBatch) {
         let mark = key::meta(MetaName::LATE);
         if self.changes.is_empty() || self.changes.get(&mark).is_some() {
@@ -89,17 +90,17 @@ impl Deferred {
         self.late().delete(mark);
     }
 
-    /// What a key will hold; `None` when nothing waits for it.
+    /// Returns the pending value of a key; `None` if nothing is deferred for it.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
         self.changes.get(key).map(|value| value.cloned())
     }
 
-    /// What waits now. Kept for long, it is copied by the next write.
+    /// Returns the deferred changes. The next write copies them if they are still held.
     pub(crate) fn changes(&self) -> Arc<Changes> {
         self.changes.clone()
     }
 
-    /// What waits takes so much memory.
+    /// Returns the memory used by deferred records.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.changes.memory_bytes() as u64
     }

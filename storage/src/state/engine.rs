@@ -1,4 +1,4 @@
-//! Owns the contract that every state store keeps. Does not know what keys and values mean.
+//! Defines the contract of a storage engine. Keys and values are opaque to it.
 
 use std::ops::Range;
 use std::path::Path;
@@ -12,21 +12,22 @@ use crate::state::batch::Batch;
 use crate::state::filter::Filter;
 use crate::state::row_cache::RowCache;
 
-/// One replica's store: ordered bytes, with one writer at a time and any number of readers.
+/// One replica's ordered key-value store, with one writer at a time and any number of readers.
 ///
 /// Invariants:
 /// - a batch is atomic, in memory and on disk;
-/// - what is durable is a prefix of the batches in the order of their writes;
+/// - the durable state is a prefix of the batches in write order;
 /// - dropping the last handle flushes nothing.
 pub trait Engine: Send + Sync + 'static {
-    /// The newest value of a key.
+    /// Returns the latest value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error>;
 
-    /// The first entry at or behind `from` whose key begins with `prefix`, which is a data prefix
-    /// ([`crate::state::key::data_prefix`]). One seek; a key that is not there seldom costs a read.
+    /// Returns the first entry at or after `from` that starts with the data prefix `prefix`
+    /// ([`crate::state::key::data_prefix`]). Does one seek; a missing key rarely costs a disk read.
     fn first(&self, from: &[u8], prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error>;
 
-    /// The same where memory has what it takes; `None` where a file would have to be read, or the store does not tell.
+    /// Runs [`Engine::first`] as a cached read. Returns `None` if that needs file I/O or is
+    /// unsupported.
     fn first_at_hand(
         &self,
         _from: &[u8],
@@ -35,12 +36,13 @@ pub trait Engine: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// A view that later writes do not change. It holds back the freeing of space: keep it for one
-    /// page, not longer.
+    /// Returns a view that later writes do not change. It delays space reclamation, so keep it for
+    /// one page only.
     fn view(&self) -> Result<Box<dyn View>, Error>;
 
-    /// The same of data alone, for those who read all the time: whoever writes beside a [`Engine::view`] may have to
-    /// copy records for it. Of other records it knows single ones, as they are when they are asked for.
+    /// Returns a view of data keys only, for frequent reads: an open [`Engine::view`] may force the
+    /// writer to copy records. Other records support only point reads, which return their latest
+    /// value.
     fn data_view(&self) -> Result<Box<dyn View>, Error> {
         self.view()
     }
@@ -48,93 +50,89 @@ pub trait Engine: Send + Sync + 'static {
     /// Writes atomically; readable when it returns, durable after the next [`Engine::flush`].
     fn write(&self, batch: Batch) -> Result<(), Error>;
 
-    /// Everything written before is durable when it returns. [`Error::Full`]: the disk has no room for it, and nothing
-    /// has changed. After any other error the store is no longer usable.
+    /// Makes all earlier writes durable. [`Error::Full`] changes nothing; after any other error the
+    /// store is unusable.
     fn flush(&self) -> Result<(), Error>;
 
-    /// Refuses with [`Error::Full`] where the disk has no room for so many bytes more, which are about to be written.
+    /// Fails with [`Error::Full`] if the disk has no space for an upcoming write of this size.
     fn check_room_for(&self, _bytes: u64) -> Result<(), Error> {
         Ok(())
     }
 
-    /// Makes a directory that [`Engines::open`] can open and that holds everything written before;
-    /// durable when it returns. `dir` must not exist, its parent must. The files stand in
-    /// [`Engines::fs`].
+    /// Creates a checkpoint of all earlier writes in [`Engines::fs`], which [`Engines::open`] can
+    /// open. Durable when it returns. `dir` must not exist; its parent must.
     fn checkpoint(&self, dir: &Path) -> Result<(), Error>;
 
-    /// Runs every entry of `range` (all entries, without one) past the filter as it is now, after a
-    /// flush. When it returns, no entry that the filter drops on sight (a key outside the arc) is
-    /// left there. Only a compaction without a range is sure to notice that RocksDB left something
-    /// out. Writes and other compactions go on beside it. [`Error::Full`]: the disk has no room for it now.
+    /// Flushes, then runs `range` (everything if `None`) through the current compaction filter. No
+    /// out-of-range key is left there when it returns. Only a full compaction reliably detects
+    /// files that RocksDB skipped. Writes and other compactions run concurrently. Fails with
+    /// [`Error::Full`] if disk space is short.
     fn compact(&self, range: Option<Range<Vec<u8>>>) -> Result<(), Error>;
 
-    /// Ranges that are worth a [`Engine::compact`], each of some seconds: much of what stands there would be dropped. By
-    /// a look at some entries, which reads about a hundredth of the store.
+    /// Returns ranges with enough garbage to justify an [`Engine::compact`] of a few seconds each.
+    /// Samples about 1% of the store.
     fn garbage(&self) -> Result<Vec<Range<Vec<u8>>>, Error> {
         Ok(Vec::new())
     }
 
-    /// Ends a [`Engine::compact`] that is under way, and refuses later ones with
-    /// [`Error::Stopped`]: the store is about to be closed, and nobody shall wait for all of it to
-    /// be rewritten. Blocks for the moment that this takes.
+    /// Cancels a running [`Engine::compact`] and fails later ones with [`Error::Stopped`], so that
+    /// closing need not wait for a rewrite of the store. Blocks briefly.
     fn end_compactions(&self);
 
-    /// The parts that the store consists of, where it consists of parts; they may overlap. What is not
-    /// flushed is in none.
+    /// Returns the key ranges of the store's files, if it has any. They may overlap and exclude
+    /// unflushed data.
     fn strata(&self) -> Result<Vec<Stratum>, Error> {
         Ok(Vec::new())
     }
 
-    /// What the store takes, on disk and in memory; an estimate.
+    /// Estimates the store's size on disk and in memory.
     fn approximate_bytes(&self) -> u64;
 
-    /// What a crash would lose; an estimate, but 0 only when everything is durable.
+    /// Estimates the bytes that a crash would lose. Returns 0 only if everything is durable.
     fn unflushed_bytes(&self) -> u64;
 
-    /// Whether the store is still usable. What fails in the background shows here, or at the next
-    /// write or flush, so whoever owns an idle store asks now and then. [`Error::Corruption`] from the first damage on
-    /// that any read has met: others may still succeed.
+    /// Checks that the store is usable. Background errors surface only here or at the next write or
+    /// flush, so poll idle stores. Returns [`Error::Corruption`] once any read has hit damage,
+    /// although other reads may still succeed.
     fn health(&self) -> Result<(), Error>;
 
-    /// Reads all of the store's files, as far as they are checked by themselves: [`Error::Corruption`] where
-    /// something else is there than was written. Blocks for as long as that takes.
+    /// Verifies the checksums of all files; a mismatch is [`Error::Corruption`]. Blocks until done.
     fn verify(&self) -> Result<(), Error> {
         self.health()
     }
 
-    /// The same for the files of a checkpoint of this store: damage there may be found nowhere else, since compaction
-    /// takes from memory what it replaces.
+    /// Verifies the files of a checkpoint of this store. Damage may remain only there, because a
+    /// compaction can replace a damaged file from cached blocks.
     fn verify_checkpoint(&self, dir: &Path) -> Result<(), Error>;
 
-    /// What compaction may drop.
+    /// Returns the compaction filter.
     fn filter(&self) -> &Arc<Filter>;
 
-    /// Cannot be upgraded any more once the store is closed: its last handle and its last view are
-    /// dropped, and nothing of it runs in the background. Only then may its directory be replaced.
+    /// Returns a marker that stops upgrading once the store is closed: all handles and views are
+    /// dropped and background work has ended. Only then may its directory be replaced.
     fn open_marker(&self) -> Weak<()>;
 }
 
-/// A part of a store.
+/// Key range and size of one file of a store.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub struct Stratum {
-    /// Its first physical key.
+    /// First physical key.
     pub first: Bytes,
-    /// Its last.
+    /// Last physical key.
     pub last: Bytes,
-    /// What it takes.
+    /// Size in bytes.
     pub bytes: u64,
 }
 
 /// A consistent view of a store.
 pub trait View: Send {
-    /// The value of a key.
+    /// Returns the value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error>;
 
     /// See [`Engine::first`].
     fn first(&self, from: &[u8], prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error>;
 
-    /// A cursor over the keys in `range`, which begins before its first (in reverse: behind its
-    /// last) entry.
+    /// Returns a cursor over `range` that starts at its first entry (in reverse: its last).
     fn seek(&self, range: Range<Vec<u8>>, reverse: bool) -> Result<Box<dyn Cursor + '_>, Error>;
 }
 
@@ -143,17 +141,17 @@ pub type Entry<'a> = (&'a [u8], &'a [u8]);
 
 /// A position in a view.
 pub trait Cursor {
-    /// The entry where the cursor stands; `None` at the end of the range.
+    /// Returns the current entry; `None` at the end of the range.
     fn entry(&mut self) -> Result<Option<Entry<'_>>, Error>;
 
-    /// Moves on from the entry that [`Cursor::entry`] has shown, in the cursor's direction.
+    /// Moves past the entry that [`Cursor::entry`] returned, in the cursor's direction.
     fn advance(&mut self);
 
-    /// Moves, in either direction, to the first entry at or behind `key` (in reverse: the last at or before it), inside
-    /// the range.
+    /// Seeks, forward or back, to the first entry at or after `key` (in reverse: the last at or
+    /// before it) within the range.
     fn seek_to(&mut self, key: &[u8]) -> Result<(), Error>;
 
-    /// A copy of the entry where the cursor stands, which moves on.
+    /// Returns a copy of the current entry and advances.
     fn next(&mut self) -> Result<Option<(Bytes, Bytes)>, Error> {
         let entry = self.entry()?;
         let copy =
@@ -165,53 +163,53 @@ pub trait Cursor {
     }
 }
 
-/// How to open a store.
+/// Options for opening a store.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub struct OpenState {
-    /// Whether a missing store is made. Without it, a missing store is [`Error::Io`] with
-    /// `NotFound`: a store that should be there and is not must never come up empty.
+    /// Whether to create a missing store. If false, a missing store is [`Error::Io`] with
+    /// `NotFound`: a lost store must never come up empty.
     pub create: bool,
 }
 
-/// The node's factory of stores: knows the budget that they share.
+/// Factory for a node's stores, which share one memory budget.
 pub trait Engines: Send + Sync + 'static {
     /// Opens the store in `dir`. One handle at a time for a directory.
     fn open(&self, dir: &Path, options: OpenState) -> Result<Arc<dyn Engine>, Error>;
 
-    /// Removes a closed store with its directory; one that is not there is no error.
+    /// Removes a closed store and its directory, if it exists.
     fn destroy(&self, dir: &Path) -> Result<(), Error>;
 
-    /// The newest versions of keys that are read, of all stores: whoever reads one at a time looks there first.
+    /// Returns the row cache shared by all stores, which point reads check first.
     fn rows(&self) -> &Arc<RowCache>;
 
-    /// Memory that all stores share.
+    /// Returns the shared memory usage of all stores.
     fn memory(&self) -> EngineMemory {
         EngineMemory::default()
     }
 
-    /// Where checkpoint directories stand, and where they are read, sent, received and swapped.
+    /// Returns the file system that holds checkpoint directories.
     fn fs(&self) -> Arc<dyn Fs>;
 }
 
 /// Memory that all stores of a factory use together, in bytes. Zero where nothing is shared.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
 pub struct EngineMemory {
-    /// Blocks, indexes and filters that are cached, and what write buffers are charged.
+    /// Cached blocks, indexes and filters, plus the charge for write buffers.
     pub cache_bytes: u64,
-    /// All write buffers, which are part of the cache's bytes, and the records that wait to be written to them, which
-    /// are not: 1 MiB of a store at most.
+    /// Write buffers, which `cache_bytes` includes, and deferred records (at most 1 MiB per store),
+    /// which it does not.
     pub write_buffer_bytes: u64,
-    /// Rows at hand (see [`Engines::rows`]).
+    /// Row cache (see [`Engines::rows`]).
     pub row_bytes: u64,
 }
 
-/// The answer when a store is missing and must not be made.
+/// Returns the error for a missing store that must not be created.
 pub(crate) fn missing(dir: &Path) -> Error {
     let why = "there is no state store here, and none may be made";
     Error::io(dir, std::io::Error::new(std::io::ErrorKind::NotFound, why))
 }
 
-/// The answer when a checkpoint's directory exists.
+/// Returns the error for a checkpoint directory that already exists.
 pub(crate) fn exists(dir: &Path) -> Error {
     Error::invalid(format!(
         "{}: exists already; a checkpoint makes its own directory",

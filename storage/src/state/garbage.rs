@@ -1,8 +1,8 @@
-//! Owns where in a store much is garbage: entries that a compaction would drop. Looks at some of them; rewrites nothing.
+//! Samples a store to find key ranges with many entries that a compaction would drop.
 //!
-//! A store is compacted where new keys meet old ones. What has expired where nobody writes any more would stay for ever,
-//! and so would most of what was deleted. So each part of the key range is looked at now and then. Where a run of them is
-//! worth it, its owner asks for a compaction.
+//! RocksDB compacts only where new keys overlap old ones. Expired keys in ranges without writes
+//! would stay forever, as would most deleted ones. Each part of the key range is therefore sampled
+//! periodically, and the store's owner compacts runs of parts with enough garbage.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -13,25 +13,25 @@ use crate::state::filter::{Pass, Verdict};
 use crate::state::key::Kind;
 use crate::state::value::HEADER_BYTES;
 
-/// Places at which so much of a part is looked at, and entries at each: about a hundredth of it is read.
+/// Sample points per 32 MiB of a part, and entries per point. This reads about 1% of the part.
 const PLACES: u64 = 3;
 const PLACES_BYTES: u64 = 32 << 20;
 const ENTRIES: usize = 16;
-/// Of a thousand bytes of a part, so many are garbage at least where it is rewritten.
+/// Minimum garbage ratio for compacting a part, in bytes per thousand.
 const GARBAGE_MIN: u64 = 200;
-/// For each byte that goes, at most so many are rewritten.
+/// Maximum bytes rewritten per byte reclaimed.
 const REWRITTEN_MAX: u64 = 5;
-/// What one compaction is asked for at most: it ends within seconds, and others get their turn.
+/// Maximum size of one requested compaction, so that it ends within seconds and others can run.
 const RANGE_BYTES: u64 = 1 << 30;
 
-/// A file of a store.
+/// An SST file.
 #[derive(Clone, Debug)]
 pub(crate) struct File {
-    /// Files of level 0 overlap, of others those of one level do not. The deepest one holds most.
+    /// LSM level. Files overlap only within level 0; the deepest level holds most data.
     pub(crate) level: i32,
-    /// Its first physical key.
+    /// First physical key.
     pub(crate) first: Vec<u8>,
-    /// Its last.
+    /// Last physical key.
     pub(crate) last: Vec<u8>,
     pub(crate) bytes: u64,
 }
@@ -42,7 +42,7 @@ impl File {
     }
 }
 
-/// A part of the key range, and how many of a thousand bytes there are garbage.
+/// A part of the key range with its garbage ratio, in bytes per thousand.
 #[derive(Clone, Debug)]
 struct Part {
     first: Vec<u8>,
@@ -51,8 +51,8 @@ struct Part {
     garbage: u64,
 }
 
-/// The ranges that are worth a compaction. `bytes`: what the store takes between two keys, about. `pass`: a new one that
-/// sees all that `view` shows.
+/// Returns the ranges worth compacting. `bytes` estimates the size between two keys; `pass` creates
+/// a filter pass that sees all of `view`.
 pub(crate) fn ranges(
     files: &[File],
     view: &dyn View,
@@ -67,7 +67,7 @@ pub(crate) fn ranges(
     Ok(worthy(&parts, files))
 }
 
-/// The files that hold data, each with its first key of data and its last key.
+/// Returns the files that hold data, each with its first data key and its last key.
 fn of_data(files: &[File]) -> impl Iterator<Item = (&File, Vec<u8>, &Vec<u8>)> + Clone {
     let Range { start, end } = Kind::Data.range();
     let files = files.iter().filter(move |file| file.first < end);
@@ -76,7 +76,7 @@ fn of_data(files: &[File]) -> impl Iterator<Item = (&File, Vec<u8>, &Vec<u8>)> +
         .filter(|(_, first, last)| first <= *last)
 }
 
-/// The deepest files share most of the key range out. Others lie across them.
+/// Partitions the key range by the deepest level's files, which cover most of it.
 fn parts(files: &[File]) -> Vec<Part> {
     let files = of_data(files);
     let deepest = files.clone().map(|(file, ..)| file.level).max().unwrap_or(0);
@@ -90,7 +90,7 @@ fn parts(files: &[File]) -> Vec<Part> {
         })
         .collect();
     parts.sort_by(|one, other| one.first.cmp(&other.first));
-    // Only those of level 0 overlap.
+    // Only level 0 files overlap.
     parts.dedup_by(|next, part| {
         let overlaps = next.first <= part.last;
         if overlaps {
@@ -102,14 +102,14 @@ fn parts(files: &[File]) -> Vec<Part> {
     parts
 }
 
-/// Keys that rise with time were never compacted down to the deepest files: they lie beyond them, or in between. Where
-/// another file begins or ends there, that is a part as well.
+/// Adds a part for each gap around the deepest files in which another file starts or ends. Keys
+/// that increase with time lie there, never having been compacted to the deepest level.
 fn add_gaps(
     parts: &mut Vec<Part>,
     files: &[File],
     bytes: impl Fn(&[u8], &[u8]) -> Result<u64, Error>,
 ) -> Result<(), Error> {
-    // Each by the number of parts before it.
+    // A gap is identified by the number of parts before it.
     let mut gaps = BTreeSet::new();
     let (mut lowest, mut highest) = (None, None);
     for (_, first, last) in of_data(files) {
@@ -160,7 +160,7 @@ fn look(part: &Part, view: &dyn View, pass: &mut Pass) -> Result<u64, Error> {
     Ok((garbage * 1_000 / met.max(1)) as u64)
 }
 
-/// A key `part` `of` the way from one key to another.
+/// Interpolates the key at `part`/`of` of the way from `first` to `last`.
 fn between(first: &[u8], last: &[u8], part: u64, of: u64) -> Vec<u8> {
     let same = first.iter().zip(last).take_while(|(one, other)| one == other).count();
     let number = |key: &[u8]| {
@@ -176,7 +176,7 @@ fn between(first: &[u8], last: &[u8], part: u64, of: u64) -> Vec<u8> {
     at.max(first.to_vec())
 }
 
-/// Runs of parts with much garbage, where it is much beside all that is rewritten with it.
+/// Selects runs of parts whose garbage justifies rewriting all overlapping files.
 fn worthy(parts: &[Part], files: &[File]) -> Vec<Range<Vec<u8>>> {
     let mut ranges = Vec::new();
     for run in parts.split(|part| part.garbage < GARBAGE_MIN) {
@@ -214,7 +214,8 @@ mod tests {
         File { level, first: key(first), last: key(last), bytes }
     }
 
-    /// Ranges of a store of 100 deep files, by the numbers of their first and last.
+    /// Returns the ranges chosen in a store of 100 bottom-level files, as first and last file
+    /// numbers.
     fn found(garbage: impl Fn(u32) -> u64, above: &[File]) -> Vec<(u32, u32)> {
         let mut files: Vec<File> =
             (0..100).map(|n| file(6, n * 10, n * 10 + 9, 32 * MIB)).collect();
@@ -257,7 +258,7 @@ mod tests {
             .iter()
             .map(|part| (number(&part.first), number(&part.last), part.bytes))
             .collect();
-        // Between the deepest files no other one begins or ends.
+        // No other file starts or ends between the two deepest files.
         assert_eq!(found, [(0, 100, 7), (100, 199, MIB), (300, 399, MIB), (399, 900, 7)]);
     }
 

@@ -1,6 +1,5 @@
-//! Owns the image file: a whole store as one file, for engines that keep no files of their own.
-//! Called by the map engine at every flush, and by RocksDB in memory at a checkpoint. Does not
-//! decide when.
+//! Reads and writes image files: a whole store in one file, for engines without files of their own.
+//! The map engine writes one per flush, in-memory RocksDB one per checkpoint.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,7 +22,7 @@ const CRC_BYTES: usize = 4;
 /// All entries of a store, in order.
 pub(crate) type Entries = BTreeMap<Bytes, Bytes>;
 
-/// All that a view shows.
+/// Collects all entries of a view.
 pub(crate) fn entries(view: &dyn View) -> Result<Entries, Error> {
     let mut cursor = view.seek(Vec::new()..vec![0xff], false)?;
     let mut entries = Entries::new();
@@ -33,7 +32,7 @@ pub(crate) fn entries(view: &dyn View) -> Result<Entries, Error> {
     Ok(entries)
 }
 
-/// Where the image of a directory stands.
+/// Returns the path of the image in `dir`.
 pub(crate) fn path(dir: &Path) -> PathBuf {
     dir.join(FILE)
 }
@@ -54,13 +53,12 @@ pub(crate) fn read(fs: &dyn Fs, dir: &Path) -> Result<Option<Entries>, Error> {
     decode(&path, content.into()).map(Some)
 }
 
-/// Reads all of the image in `dir`, which must be there.
+/// Checks that the image in `dir` exists and is intact.
 pub(crate) fn verify(fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
     read(fs, dir)?.map(drop).ok_or_else(|| engine::missing(dir))
 }
 
-/// Writes the image of `entries` as a new directory: made under a temporary name, synced, then
-/// renamed.
+/// Writes an image into a new directory atomically: temporary name, sync, rename.
 pub(crate) fn write_dir(fs: &dyn Fs, dir: &Path, entries: &Entries) -> Result<(), Error> {
     let mut temporary = dir.as_os_str().to_os_string();
     temporary.push(".tmp");

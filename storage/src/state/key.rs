@@ -1,5 +1,4 @@
-//! Owns the physical keys of a replica's store: every record kind, its layout and its order. Does
-//! not own values (see `value`) and does not know what a record is for.
+//! Encodes and decodes the physical keys of a replica's store. `value` encodes the values.
 //!
 //! The layouts are listed in `FORMAT.md`, pinned by golden bytes below, and never change within a
 //! format version.
@@ -14,27 +13,26 @@ use crate::state::physical::PhysicalKey;
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Hash, Debug)]
 #[repr(u8)]
 pub enum Kind {
-    /// One-of-a-kind records of the replica (applied position, membership, clock, …).
+    /// Singleton records of the replica (applied position, membership, clock, …).
     Meta = 0x01,
     /// The stored result of one request id.
     Result = 0x02,
     /// Index over `Result` in the order in which results are evicted.
     ResultAge = 0x03,
-    /// A client's lowest unanswered sequence.
+    /// Client watermark: a client's lowest unanswered sequence number.
     Mark = 0x04,
     /// One version of one user key.
     Data = 0x10,
 }
 
 impl Kind {
-    /// The physical range that holds all records of this kind.
+    /// Returns the physical key range of this kind.
     pub fn range(self) -> Range<Vec<u8>> {
         vec![self as u8]..vec![self as u8 + 1]
     }
 }
 
-/// The name of a `Meta` record. Numbers are for ever; what the record holds is its writer's
-/// business.
+/// Name of a `Meta` record. The numbers never change; each record's writer defines its content.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Hash, Debug)]
 pub struct MetaName(pub u8);
 
@@ -47,31 +45,32 @@ impl MetaName {
     pub const MEMBERSHIP: MetaName = MetaName(0x03);
     /// The group clock.
     pub const CLOCK: MetaName = MetaName(0x04);
-    /// The highest reserved version.
+    /// The version ceiling.
     pub const CEILING: MetaName = MetaName(0x05);
-    /// Requests born at or before it, and unknown, are refused.
+    /// Eviction watermark: unknown requests created at or before it are refused.
     pub const FLOOR: MetaName = MetaName(0x06);
     /// The group's own descriptor: shard, arc, epoch.
     pub const DESCRIPTOR: MetaName = MetaName(0x07);
-    /// How far a merge is.
+    /// Progress of a merge.
     pub const MERGE: MetaName = MetaName(0x08);
-    /// Versions that running scans hold.
+    /// Versions pinned by running scans.
     pub const PINS: MetaName = MetaName(0x09);
     /// Keyspace settings that the group has adopted.
     pub const KEYSPACES: MetaName = MetaName(0x0a);
-    /// The epoch since which no foreign key is left.
+    /// Epoch since which the store has no out-of-range keys.
     pub const FOREIGN_FREE: MetaName = MetaName(0x0b);
     /// The cluster format version that the group may write.
     pub const ACTIVE_VERSION: MetaName = MetaName(0x0c);
-    /// The groups that this one comes from.
+    /// The groups that this group's keys came from.
     pub const LINEAGE: MetaName = MetaName(0x0d);
-    /// How keys are told apart: the keyspaces' entity rules.
+    /// The keyspaces' entity rules.
     pub const RULES: MetaName = MetaName(0x0e);
-    /// RocksDB lacks records that came before others that it has. In memory only: a store with it is damaged.
+    /// Marks that RocksDB lacks deferred records. Valid only in memory: a store that opens with it
+    /// is damaged.
     pub(crate) const LATE: MetaName = MetaName(0x0f);
 }
 
-/// A physical key, taken apart.
+/// A decoded physical key.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub enum Key {
     /// See [`Kind::Meta`].
@@ -80,18 +79,18 @@ pub enum Key {
     Result {
         /// The client id.
         client: u64,
-        /// The client's sequence.
+        /// The client's sequence number.
         sequence: u64,
-        /// The birth of the request.
+        /// Creation time of the request id.
         birth: u64,
     },
-    /// See [`Kind::ResultAge`]; the same three, in the order of eviction.
+    /// See [`Kind::ResultAge`]: the fields of a result key, in eviction order.
     ResultAge {
-        /// The birth of the request.
+        /// Creation time of the request id.
         birth: u64,
         /// The client id.
         client: u64,
-        /// The client's sequence.
+        /// The client's sequence number.
         sequence: u64,
     },
     /// See [`Kind::Mark`].
@@ -111,14 +110,14 @@ pub enum Key {
 }
 
 const VERSION_BYTES: usize = 8;
-/// Where the escaped user key begins: after kind and keyspace.
+/// Offset of the escaped user key, after kind and keyspace.
 const DATA_KEY_AT: usize = 5;
 const ESCAPE: u8 = 0x00;
 const ESCAPED_ZERO: u8 = 0xff;
 const TERMINATOR: u8 = 0x01;
 
 impl Key {
-    /// The physical key.
+    /// Encodes the physical key.
     pub fn encode(&self) -> PhysicalKey {
         match self {
             Key::Meta(name) => meta(*name),
@@ -129,7 +128,7 @@ impl Key {
         }
     }
 
-    /// Takes a physical key apart; `None` when it is none of ours.
+    /// Decodes a physical key; `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Key> {
         let (&kind, rest) = bytes.split_first()?;
         match kind {
@@ -170,27 +169,27 @@ fn join(kind: Kind, numbers: &[u64]) -> PhysicalKey {
     })
 }
 
-/// The key of a `Meta` record.
+/// Returns the key of a `Meta` record.
 pub fn meta(name: MetaName) -> PhysicalKey {
     PhysicalKey::from(&[Kind::Meta as u8, name.0][..])
 }
 
-/// The key of a `Result` record.
+/// Returns the key of a `Result` record.
 pub fn result(client: u64, sequence: u64, birth: u64) -> PhysicalKey {
     join(Kind::Result, &[client, sequence, birth])
 }
 
-/// The key of a `ResultAge` record.
+/// Returns the key of a `ResultAge` record.
 pub fn result_age(birth: u64, client: u64, sequence: u64) -> PhysicalKey {
     join(Kind::ResultAge, &[birth, client, sequence])
 }
 
-/// The key of a `Mark` record.
+/// Returns the key of a client watermark.
 pub fn mark(client: u64) -> PhysicalKey {
     join(Kind::Mark, &[client])
 }
 
-/// The key of one version of a user key.
+/// Returns the key of one version of a user key.
 pub fn data(keyspace: u32, key: &[u8], version: u64) -> PhysicalKey {
     PhysicalKey::build(prefix_bytes(key) + VERSION_BYTES, |mut out| {
         put_prefix(&mut out, keyspace, key);
@@ -198,14 +197,14 @@ pub fn data(keyspace: u32, key: &[u8], version: u64) -> PhysicalKey {
     })
 }
 
-/// What all versions of a user key begin with, and nothing else does.
+/// Returns the prefix shared by all versions of a user key and by no other key.
 pub fn data_prefix(keyspace: u32, key: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(prefix_bytes(key) + VERSION_BYTES);
     put_prefix(&mut bytes, keyspace, key);
     bytes
 }
 
-/// The key of a version, from the prefix that [`data_prefix`] made.
+/// Appends a version to a prefix from [`data_prefix`].
 pub fn data_at(prefix: &[u8], version: u64) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(prefix.len() + VERSION_BYTES);
     bytes.extend_from_slice(prefix);
@@ -213,8 +212,8 @@ pub fn data_at(prefix: &[u8], version: u64) -> Vec<u8> {
     bytes
 }
 
-/// The first physical key behind all versions of a prefix: the terminator, raised by one, which no
-/// key has there.
+/// Returns the exclusive upper bound of a prefix's versions. It increments the terminator to a byte
+/// that no key has there.
 pub fn data_prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     let last = end.last_mut().expect("a data prefix ends in its terminator");
@@ -223,8 +222,8 @@ pub fn data_prefix_end(prefix: &[u8]) -> Vec<u8> {
     end
 }
 
-/// The physical range of all versions of the user keys `start..end`; no `end` means to the end of
-/// the keyspace.
+/// Returns the physical range of the user keys `start..end`; without `end`, up to the end of the
+/// keyspace.
 pub fn data_range(keyspace: u32, start: &[u8], end: Option<&[u8]>) -> Range<Vec<u8>> {
     let start = data_prefix(keyspace, start);
     let end = match (end, keyspace.checked_add(1)) {
@@ -235,7 +234,7 @@ pub fn data_range(keyspace: u32, start: &[u8], end: Option<&[u8]>) -> Range<Vec<
     start..end
 }
 
-/// The keyspace of a data key; `None` when it is not one.
+/// Returns the keyspace of a data key; `None` for other keys.
 pub(crate) fn keyspace_of(bytes: &[u8]) -> Option<u32> {
     let kind = *bytes.first()?;
     let keyspace = bytes.get(1..DATA_KEY_AT)?.try_into().ok()?;
@@ -249,14 +248,14 @@ pub fn split_data(bytes: &[u8]) -> Option<(&[u8], u64)> {
     Some((prefix, !inverted))
 }
 
-/// Keyspace and user key of a data prefix; `None` when it is not one.
+/// Decodes a data prefix into keyspace and user key; `None` if it is malformed.
 pub fn decode_prefix(prefix: &[u8]) -> Option<(u32, Vec<u8>)> {
     let mut key = Vec::with_capacity(prefix.len());
     let keyspace = decode_prefix_into(prefix, &mut key)?;
     Some((keyspace, key))
 }
 
-/// As [`decode_prefix`], with the user key behind what `key` holds.
+/// Decodes like [`decode_prefix`], appending the user key to `key`.
 pub fn decode_prefix_into(prefix: &[u8], key: &mut impl BufMut) -> Option<u32> {
     if data_prefix_len(prefix)? != prefix.len() {
         return None;
@@ -271,11 +270,11 @@ pub fn decode_prefix_into(prefix: &[u8], key: &mut impl BufMut) -> Option<u32> {
     Some(keyspace)
 }
 
-/// Length of the part before the version, terminator included; `None` when `bytes` is not a data
-/// key or prefix.
+/// Returns the prefix length including the terminator; `None` if `bytes` is not a data key or
+/// prefix.
 ///
-/// It depends on nothing behind the terminator, so the prefix of a prefix is that prefix: the bloom
-/// filter needs it.
+/// It ignores bytes after the terminator, so prefix extraction is idempotent, as the bloom filter
+/// requires.
 pub(crate) fn data_prefix_len(bytes: &[u8]) -> Option<usize> {
     if bytes.first() != Some(&(Kind::Data as u8)) {
         return None;
@@ -320,7 +319,7 @@ mod tests {
 
     use super::*;
 
-    /// Many zeros and 0xff, so that escapes and terminators meet.
+    /// Generates keys with many 0x00 and 0xff bytes, to exercise escapes next to terminators.
     fn user_key() -> impl Strategy<Value = Vec<u8>> {
         prop::collection::vec(prop_oneof![Just(0u8), Just(1), Just(0xff), any::<u8>()], 0..8)
     }

@@ -1,6 +1,6 @@
-//! Owns the map engine: the same contract as RocksDB in an ordered map, without threads, for
-//! simulation. What was flushed stands as one image file in the `Fs` seam; dropping an engine loses
-//! the rest, as a crash does. Does not scale: a flush writes everything.
+//! Implements the engine contract with an ordered map and no threads, for simulation. Flushed state
+//! is one image file in the `Fs` env; dropping the engine loses the rest, like a crash. It does not
+//! scale: each flush writes everything.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -21,26 +21,26 @@ use crate::state::image::{self, Entries};
 use crate::state::row_cache::RowCache;
 use crate::state::value;
 
-/// Rows of all stores: few, so that in simulation some come and go.
+/// Row cache size, small so that simulation causes evictions.
 const ROWS_BYTES: u64 = 64 << 10;
 
 /// The factory of map engines.
 pub struct MapEngines {
     fs: Arc<dyn Fs>,
     on_fatal: OnFatal,
-    /// Who is open, so that a second handle on a directory is refused, as RocksDB refuses it.
+    /// Open stores, to reject a second handle on a directory as RocksDB does.
     open: Mutex<BTreeMap<PathBuf, Weak<MapEngine>>>,
     rows: Arc<RowCache>,
 }
 
 impl MapEngines {
-    /// Stores that keep what is flushed in `fs`.
+    /// Creates a factory whose stores flush to `fs`.
     pub fn new(fs: Arc<dyn Fs>) -> MapEngines {
         let (on_fatal, rows) = (Arc::new(|_: &Error| {}), RowCache::new(ROWS_BYTES, 0));
         MapEngines { fs, on_fatal, open: Mutex::new(BTreeMap::new()), rows }
     }
 
-    /// The same; `on_fatal` is called once for a store whose flush has failed, as RocksDB's is.
+    /// Sets the callback invoked once per store after a failed flush, as with RocksDB.
     pub fn with_on_fatal(self, on_fatal: OnFatal) -> MapEngines {
         MapEngines { on_fatal, ..self }
     }
@@ -116,10 +116,10 @@ struct MapEngine {
 }
 
 struct Inner {
-    /// Shared with the views: a write copies the map only while one of them lives.
+    /// Shared with views, copy-on-write.
     entries: Arc<Entries>,
     unflushed_bytes: u64,
-    /// Why the store stopped: a failed flush leaves unknown what is durable.
+    /// Reason why the store stopped. After a failed flush the durable state is unknown.
     failed: Option<String>,
     /// Set by [`Engine::end_compactions`].
     closing: bool,
@@ -143,7 +143,7 @@ impl Engine for MapEngine {
         Ok(first(&self.inner.lock().entries, from, prefix))
     }
 
-    /// As if every other key stood in a file: whoever simulates meets both.
+    /// Reports a cache miss for half of all keys, so that simulation covers both paths.
     fn first_at_hand(
         &self,
         from: &[u8],
@@ -169,7 +169,7 @@ impl Engine for MapEngine {
                 }
                 BatchOp::PutNew(key, value) => {
                     let before = entries.insert(key.into(), value);
-                    // Whoever removes it again would leave what was there.
+                    // Otherwise a later delete would cancel the put and leave the old value.
                     assert!(
                         before.is_none() || Mutant::repeats_requests(),
                         "a record that is new is set once"
@@ -196,7 +196,7 @@ impl Engine for MapEngine {
         }
         if let Err(error) = image::write(&*self.fs, &self.dir, &inner.entries) {
             if matches!(error, Error::Full { .. }) {
-                // The image before it stands.
+                // The previous image is intact.
                 return Err(error);
             }
             inner.failed = Some(error.to_string());
@@ -230,8 +230,7 @@ impl Engine for MapEngine {
             let why = format!("{}: the store is about to be closed", self.dir.display());
             return Err(Error::Stopped { why });
         }
-        // Only a pass over everything may drop dead versions: a range may begin between two
-        // versions of a key.
+        // Only a full pass may drop dead versions: a range may start between two versions of a key.
         let mut pass = self.filter.pass(if range.is_none() { Sees::All } else { Sees::Part });
         let in_range = |key: &Bytes| {
             range.as_ref().is_none_or(|range| *range.start <= key[..] && key[..] < *range.end)
@@ -251,7 +250,7 @@ impl Engine for MapEngine {
     }
 
     fn end_compactions(&self) {
-        // One that is under way holds the lock: it is waited for, and short.
+        // A running compaction holds the lock, so this waits for it, briefly.
         self.inner.lock().closing = true;
     }
 
@@ -307,11 +306,11 @@ fn first(entries: &Entries, from: &[u8], prefix: &[u8]) -> Option<(Bytes, Bytes)
 struct MapCursor<'a> {
     entries: &'a Entries,
     range: Range<Vec<u8>>,
-    /// What is still to come lies between these two.
+    /// Bounds of the remaining entries.
     from: Bound<Bytes>,
     to: Bound<Bytes>,
     reverse: bool,
-    /// The entry where the cursor stands, once it was looked for.
+    /// The current entry, once resolved.
     shown: Option<(&'a Bytes, &'a Bytes)>,
 }
 
@@ -346,7 +345,7 @@ impl Cursor for MapCursor<'_> {
     }
 }
 
-/// Whether nothing can lie between two bounds; `BTreeMap::range` panics on such.
+/// Returns whether the bounds are empty or inverted, on which `BTreeMap::range` may panic.
 fn is_empty(from: &Bound<Bytes>, to: &Bound<Bytes>) -> bool {
     match (from, to) {
         (Bound::Included(from), Bound::Included(to)) => from > to,

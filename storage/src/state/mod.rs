@@ -1,19 +1,17 @@
-//! Owns the state of one shard replica: one ordered store per replica, what its bytes mean, how it
-//! is flushed, checkpointed, compacted and swapped. Does not know shards, Raft, hashing or what a
-//! request does.
+//! Stores replica state, one ordered store per replica: encoding, flushes, checkpoints, compaction
+//! and swaps. It knows nothing of shards, Raft, hashing or requests.
 //!
-//! **Durability.** A store is written without a write-ahead log of its own: the node's shared Raft
-//! log is the only one. A [`Batch`] is atomic, and durable only after [`Engine::flush`]; after a
-//! crash the store is as after some earlier batch, no batch in part. So whoever applies the log
-//! puts the applied position into the same batch as the data, reads it back at open
-//! ([`ReplicaState::applied_bytes`]) and replays from there.
+//! **Durability.** Stores have no write-ahead log; the node's shared Raft log serves as one. A
+//! [`Batch`] is atomic, and durable only after [`Engine::flush`]; a crash leaves a prefix of whole
+//! batches. The state machine therefore writes the applied position in the same batch as the data,
+//! reads it at open ([`ReplicaState::applied_bytes`]) and replays from there.
 //!
-//! **Two engines, one contract.** [`RocksEngines`] (on disk or wholly in memory) serves real nodes,
-//! [`MapEngines`] (an ordered map, deterministic, all files through the [`crate::Fs`] seam) serves
-//! simulation. One conformance suite runs on all of them.
+//! **Two engines, one contract.** Real nodes use [`RocksEngines`], on disk or in memory. Simulation
+//! uses [`MapEngines`], a deterministic ordered map that does all I/O through [`crate::Fs`]. One
+//! conformance suite covers both.
 //!
-//! Not here: who may read or write what (the apply function), when to flush (the host that bounds
-//! the log), how checkpoint files travel (the snapshot code above).
+//! Higher layers validate reads and writes (apply), schedule flushes (the host) and transfer
+//! checkpoints (snapshots).
 
 mod physical;
 

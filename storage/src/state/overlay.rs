@@ -1,5 +1,4 @@
-//! Owns reading through a batch that is being built: what an entry has put so far is seen by the
-//! rest of it. Does not write (the batch is handed back) and does not judge conditions.
+//! Builds a write batch that can read its own writes. The caller writes the finished batch.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,30 +14,30 @@ use crate::state::physical::PhysicalKey;
 use crate::state::read::{self, Reader, Versioned};
 use crate::state::value;
 
-/// A batch in the making, over the newest state of a store.
+/// A write batch under construction, overlaid on the latest state of a store.
 ///
-/// Only the one writer of the store uses it, so the store does not change below it.
+/// Only the store's single writer uses it, so the store does not change underneath.
 pub struct Overlay {
     engine: Arc<dyn Engine>,
-    /// What was put before somebody read, in the order of its keys.
+    /// Operations before the last read, indexed by key.
     ordered: Changes,
-    /// What was put since, as it came: most batches nobody reads through.
+    /// Operations since the last read. Indexed lazily, since most batches are never read.
     newest: Vec<BatchOp>,
     bytes: u64,
 }
 
 impl Overlay {
-    /// An empty batch over a store.
+    /// Creates an empty batch over a store.
     pub fn new(engine: Arc<dyn Engine>) -> Overlay {
         Overlay { engine, ordered: Changes::default(), newest: Vec::new(), bytes: 0 }
     }
 
-    /// Brings all that was put into order, to read through.
+    /// Indexes pending operations before a read.
     fn order(&mut self) {
         self.newest.drain(..).for_each(|op| self.ordered.add(op));
     }
 
-    /// The newest version of a key, delete markers and expired values included.
+    /// Returns the newest version of a key, including tombstones and expired values.
     pub fn get_newest(
         &mut self,
         keyspace: u32,
@@ -47,8 +46,8 @@ impl Overlay {
         self.get_at(keyspace, user_key, u64::MAX)
     }
 
-    /// The newest version of a key at or below `version_max`, delete markers and expired values
-    /// included.
+    /// Returns the newest version at or below `version_max`, including tombstones and expired
+    /// values.
     pub fn get_at(
         &mut self,
         keyspace: u32,
@@ -63,7 +62,7 @@ impl Overlay {
         first.map(|(physical, stored)| read::versioned(&physical, &stored)).transpose()
     }
 
-    /// Puts a version of a key. `expires_at_version` 0: it never expires.
+    /// Puts a version of a key. An `expires_at_version` of 0 means no expiry.
     pub fn put(
         &mut self,
         keyspace: u32,
@@ -78,12 +77,12 @@ impl Overlay {
         );
     }
 
-    /// Puts a delete marker as a version of a key.
+    /// Puts a tombstone as a version of a key.
     pub fn delete(&mut self, keyspace: u32, user_key: &[u8], version: u64) {
         self.put_raw(key::data(keyspace, user_key, version), value::encode(true, 0, b""));
     }
 
-    /// The value of a physical key.
+    /// Returns the value of a physical key.
     pub fn get(&mut self, physical: &[u8]) -> Result<Option<Bytes>, Error> {
         self.order();
         match self.ordered.get(physical) {
@@ -99,8 +98,8 @@ impl Overlay {
         self.newest.push(BatchOp::Put(physical, value));
     }
 
-    /// Sets a physical key where nothing is: neither in the store nor in the batch. What is removed again soon costs
-    /// next to nothing then.
+    /// Sets a physical key that exists neither in the store nor in the batch. Deleting it soon
+    /// after is then almost free.
     pub fn put_new(&mut self, physical: impl Into<PhysicalKey>, value: impl Into<Bytes>) {
         let (physical, value) = (physical.into(), value.into());
         self.bytes += (physical.len() + value.len()) as u64;
@@ -114,7 +113,7 @@ impl Overlay {
         self.newest.push(BatchOp::Delete(physical));
     }
 
-    /// A `Meta` record.
+    /// Reads a `Meta` record.
     pub fn meta(&mut self, name: MetaName) -> Result<Option<Bytes>, Error> {
         self.get(&key::meta(name))
     }
@@ -124,8 +123,7 @@ impl Overlay {
         self.put_raw(key::meta(name), value);
     }
 
-    /// Up to `max` entries of a physical range, in order, as they will be once the batch is
-    /// written.
+    /// Returns up to `max` entries of a physical range in order, with the batch applied.
     pub fn range(
         &mut self,
         range: Range<Vec<u8>>,
@@ -142,17 +140,17 @@ impl Overlay {
         Ok(entries)
     }
 
-    /// Reads and scans the state as it will be once the batch is written.
+    /// Returns a reader on the state with the batch applied.
     pub fn reader(&mut self) -> Result<Reader<'_>, Error> {
         Ok(Reader::new(Box::new(self.view()?)))
     }
 
-    /// Bytes put so far; what was put twice counts twice.
+    /// Returns the bytes added so far; overwrites count twice.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The batch to write.
+    /// Returns the finished batch.
     pub fn into_batch(self) -> Batch {
         Batch { ops: self.ordered.into_ops().chain(self.newest).collect() }
     }

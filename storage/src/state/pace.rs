@@ -1,39 +1,39 @@
-//! Owns how fast a store is written whose level 0 has many files: each read looks into all of them. Does not count them.
+//! Throttles writes to a store with many level 0 files, each of which every read must check.
 //!
-//! RocksDB would slow writes down as well, but by another fifth with each flush after which there is as much to compact as
-//! before, until 16 KiB a second are left. Where compactions wait for room on the disk that goes on until somebody makes
-//! some, and whoever reads the store waits behind its writes.
+//! RocksDB's own throttle cuts the rate by a fifth after each flush that finds the compaction
+//! backlog no smaller, down to 16 KiB/s. If compactions wait for disk space, that lasts until space
+//! is freed, and reads queue behind the writes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-/// Files in level 0 at which writes slow down. The host flushes replicas to free the log, which makes small files: some are
-/// no burden.
+/// Level 0 file count at which throttling starts. It allows for the small files that the host
+/// flushes to free the log.
 const FILES_MAX: u64 = 24;
-/// What is written in a second then; with twice as many files half of it, and so on.
+/// Write rate at that file count. The rate is inversely proportional to the count.
 const BYTES_A_SECOND: u64 = 32 << 20;
-/// The smallest part of it. Compactions keep up with that, unless they wait for something else.
+/// Maximum slowdown factor. Compactions keep up with that rate unless they are blocked.
 const SLOWEST_PART: u64 = 8;
-/// Shorter pauses are put together: a thread sleeps for longer than it is told to.
+/// Minimum sleep. Shorter delays accumulate, because threads oversleep.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
-/// See the module. One writer at a time.
+/// Write throttle of one store. Supports one writer at a time.
 #[derive(Default)]
 pub(crate) struct Pace {
-    /// In level 0, when somebody looked last.
+    /// Last reported level 0 file count.
     files: AtomicU64,
-    /// Microseconds that writes have not paused yet.
+    /// Accumulated delay not yet slept, in microseconds.
     owed: AtomicU64,
 }
 
 impl Pace {
-    /// Level 0 has so many files.
+    /// Updates the level 0 file count.
     pub(crate) fn tell(&self, files: u64) {
         self.files.store(files, Ordering::Relaxed);
     }
 
-    /// Pauses for a write of so many bytes.
+    /// Sleeps as needed for a write of `bytes`.
     #[allow(clippy::disallowed_methods, reason = "who writes blocks anyway")]
     pub(crate) fn keep(&self, bytes: u64) {
         let pause = self.pause(bytes);

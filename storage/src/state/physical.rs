@@ -1,4 +1,4 @@
-//! Owns what a physical key is in memory. Does not know what its bytes mean (see `key`).
+//! Represents physical keys in memory. `key` defines their layout.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -7,13 +7,13 @@ use std::ops::Deref;
 
 use bytes::Bytes;
 
-/// A short key's bytes, with zeros behind them and its length at the end. All records beside data are short, and so is a
-/// version of a user key of 16 bytes.
+/// An inline key: its bytes, zero padding, and its length in the last byte. Fits all non-data keys
+/// and user keys of up to 16 bytes.
 type Short = [u8; 32];
 const SHORT_MAX: usize = size_of::<Short>() - 1;
 
-/// The bytes of a physical key. A short one has them in place, so that a map of thousands needs no memory elsewhere to
-/// keep it or to compare it.
+/// A physical key. Short keys are inline, so a map of thousands stores and compares them without
+/// extra allocations.
 #[derive(Clone)]
 pub struct PhysicalKey(Place);
 
@@ -24,7 +24,7 @@ enum Place {
 }
 
 impl PhysicalKey {
-    /// A key of so many bytes, which `fill` writes over zeros.
+    /// Builds a key of `len` bytes; `fill` writes into a zeroed buffer.
     pub(crate) fn build(len: usize, fill: impl FnOnce(&mut [u8])) -> PhysicalKey {
         if len > SHORT_MAX {
             let mut bytes = vec![0; len];
@@ -64,14 +64,15 @@ impl Borrow<[u8]> for PhysicalKey {
 impl Ord for PhysicalKey {
     fn cmp(&self, other: &PhysicalKey) -> Ordering {
         match (&self.0, &other.0) {
-            // Zeros are below everything, and of two keys that differ in zeros alone the longer one is behind.
+            // Padding sorts lowest, and the length byte orders keys that differ only in trailing
+            // zeros.
             (Place::Here(ours), Place::Here(theirs)) => in_order(ours).cmp(&in_order(theirs)),
             _ => self[..].cmp(&other[..]),
         }
     }
 }
 
-/// Numbers that compare as the bytes do.
+/// Converts an inline key to integers with the same order.
 fn in_order(short: &Short) -> [u128; 2] {
     let (halves, _) = short.as_chunks();
     [u128::from_be_bytes(halves[0]), u128::from_be_bytes(halves[1])]
@@ -140,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    /// Few bytes, zeros among them, on both sides of what is short.
+    /// Generates zero-heavy keys on both sides of the inline limit.
     fn bytes() -> impl Strategy<Value = Vec<u8>> {
         let tail = prop::collection::vec(prop_oneof![Just(0_u8), Just(1), Just(0xff)], 0..5);
         (0..SHORT_MAX + 2, tail).prop_map(|(zeros, tail)| [vec![0; zeros], tail].concat())

@@ -1,5 +1,5 @@
-//! Owns reading versions: the newest at or below a version, and scans in both directions. Does not
-//! know the arc, sessions or who may read at which version.
+//! Implements MVCC point reads and scans in both directions. Callers check the arc, sessions and
+//! whether a version is readable.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use crate::state::key::{self, Kind};
 use crate::state::row_cache::ViewedRows;
 use crate::state::value::Value;
 
-/// Versions of one key that a scan walks over before it seeks past the rest: a seek costs about
-/// this many steps.
+/// Versions of one key that a scan iterates before it seeks past the rest. A seek costs about this
+/// many steps.
 const STEPS_BEFORE_SEEK: u32 = 8;
 
 /// One version of a key, as it is stored.
@@ -23,18 +23,18 @@ const STEPS_BEFORE_SEEK: u32 = 8;
 pub struct Versioned {
     /// The version.
     pub version: u64,
-    /// The user's bytes; empty for a delete marker.
+    /// The user's value; empty for a tombstone.
     pub value: Bytes,
     /// From this version on the value counts as absent; 0: never.
     pub expires_at_version: u64,
-    /// Whether it is a delete marker.
+    /// Whether this version is a tombstone.
     pub tombstone: bool,
 }
 
 impl Versioned {
-    /// Whether a reader at `version` finds nothing here. A condition and an answer must treat such
-    /// a version exactly like none at all, its number included: one replica may have compacted it
-    /// away, another not yet.
+    /// Returns whether the key is absent for a read at `version`. Conditions and responses must
+    /// treat it exactly like a missing key and not expose its version, since only some replicas may
+    /// have compacted it away.
     pub fn is_absent_at(&self, version: u64) -> bool {
         super::value::is_absent_at(self.tombstone, self.expires_at_version, version)
     }
@@ -45,17 +45,17 @@ impl Versioned {
 pub struct KeyRange {
     /// The first key.
     pub start: Vec<u8>,
-    /// The first key behind the range; `None`: to the end of the keyspace.
+    /// Exclusive end; `None` for the end of the keyspace.
     pub end: Option<Vec<u8>>,
 }
 
 impl KeyRange {
-    /// All keys of a keyspace.
+    /// Returns the range of all keys of a keyspace.
     pub fn all() -> KeyRange {
         KeyRange::default()
     }
 
-    /// The keys that begin with `prefix`.
+    /// Returns the range of keys that start with `prefix`.
     pub fn prefix(prefix: &[u8]) -> KeyRange {
         let mut end = prefix.to_vec();
         while let Some(last) = end.pop() {
@@ -68,7 +68,7 @@ impl KeyRange {
     }
 }
 
-/// What a scan finds.
+/// One result of a scan.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub struct Found {
     /// The user key.
@@ -77,34 +77,34 @@ pub struct Found {
     pub version: u64,
     /// The value.
     pub value: Bytes,
-    /// When it will expire; 0: never.
+    /// Version at which it expires; 0: never.
     pub expires_at_version: u64,
 }
 
-/// Reads versions from one consistent view.
+/// MVCC reader on one consistent view.
 ///
-/// What lies below the history threshold may be gone, and the filter ignores views: check the
-/// version against the threshold again after reading, or hold a pin.
+/// Versions below the GC threshold may be gone, and the compaction filter ignores views. Recheck
+/// the version against the threshold after reading, or hold a pin.
 pub struct Reader<'a> {
     view: Box<dyn View + 'a>,
-    /// Where there are any: what the view would answer.
+    /// Row cache consistent with the view, if used.
     rows: Option<ViewedRows>,
-    /// Where memory alone is read: set by whoever asks for more.
+    /// For cached reads only: set on a cache miss.
     lacks: Option<Arc<AtomicBool>>,
 }
 
 impl<'a> Reader<'a> {
-    /// Reads from this view.
+    /// Creates a reader on a view.
     pub fn new(view: Box<dyn View + 'a>) -> Reader<'a> {
         Reader { view, rows: None, lacks: None }
     }
 
-    /// The same, with rows that were asked for before the view was taken.
+    /// Creates a reader with a row cache handle, which must be obtained before the view.
     pub(crate) fn with_rows(view: Box<dyn View + 'a>, rows: ViewedRows) -> Reader<'a> {
         Reader { view, rows: Some(rows), lacks: None }
     }
 
-    /// Reads what memory has. `view`: sets `lacks` where that is not enough.
+    /// Creates a reader for cached reads. `view` sets `lacks` on a miss.
     pub(crate) fn at_hand(
         view: Box<dyn View + 'a>,
         rows: ViewedRows,
@@ -113,25 +113,26 @@ impl<'a> Reader<'a> {
         Reader { view, rows: Some(rows), lacks: Some(lacks) }
     }
 
-    /// Whether it reads memory alone (see [`AtHand`]).
+    /// Returns whether it does only cached reads (see [`AtHand`]).
     ///
     /// [`AtHand`]: crate::state::AtHand
     pub fn may_lack(&self) -> bool {
         self.lacks.is_some()
     }
 
-    /// Whether it was asked for what it does not have, since the last call. What was made of its answers is void then.
+    /// Returns whether a cache miss occurred since the last call. If so, discard all results
+    /// derived from its reads.
     pub fn lacked(&self) -> bool {
         self.lacks.as_ref().is_some_and(|lacks| lacks.swap(false, Ordering::Relaxed))
     }
 
-    /// The view below, for records that are not data.
+    /// Returns the underlying view, for non-data records.
     pub fn view(&self) -> &(dyn View + 'a) {
         &*self.view
     }
 
-    /// The newest version of a key at or below `version_max`, delete markers and expired values
-    /// included: the caller judges. One seek at most.
+    /// Returns the newest version of a key at or below `version_max`, including tombstones and
+    /// expired values. Does at most one seek.
     pub fn get_at(
         &self,
         keyspace: u32,
@@ -151,8 +152,8 @@ impl<'a> Reader<'a> {
         Ok(found)
     }
 
-    /// The keys of a range with their newest versions at or below `version_max`, in key order or in
-    /// reverse. What is deleted or expired at `version_max` is passed over.
+    /// Scans a range at `version_max`, in key order or in reverse. Skips keys that are deleted or
+    /// expired at that version.
     pub fn scan(
         &self,
         keyspace: u32,
@@ -164,9 +165,8 @@ impl<'a> Reader<'a> {
         Scan::new(&*self.view, range, reverse, version_max)
     }
 
-    /// A hash over everything that can be read at `version`: data, results and marks, in order.
-    /// Equal state, equal hash, whatever was compacted. Keys outside `arc` do not count. Reads
-    /// everything.
+    /// Hashes the data, results and client watermarks visible at `version`, ignoring keys outside
+    /// `arc`. Equal states hash equally regardless of compaction. Reads the whole store.
     pub fn state_hash(&self, arc: Option<&ArcFilter>, version: u64) -> Result<u64, Error> {
         let mut hash = Fnv64::new();
         for kind in [Kind::Result, Kind::Mark] {
@@ -204,7 +204,7 @@ pub(crate) fn versioned(physical: &[u8], stored: &Bytes) -> Result<Versioned, Er
     })
 }
 
-/// The file is not known here: RocksDB's own checksums matched.
+/// Reports an undecodable entry. The file is unknown, because RocksDB's checksums matched.
 fn damaged(physical: &[u8], why: &str) -> Error {
     Error::corruption(
         std::path::Path::new("state"),
@@ -219,7 +219,7 @@ pub struct Scan<'a> {
     cursor: Box<dyn Cursor + 'a>,
     reverse: bool,
     version_max: u64,
-    /// In reverse, the entry that ended the key before it.
+    /// Lookahead: the first entry of the next key, if already read.
     ahead: Option<(Bytes, Bytes)>,
 }
 
@@ -233,7 +233,7 @@ impl<'a> Scan<'a> {
         Ok(Scan { view, cursor: view.seek(range, reverse)?, reverse, version_max, ahead: None })
     }
 
-    /// The next key with something to show: its data prefix and version.
+    /// Returns the data prefix and version of the next visible key.
     fn step(&mut self) -> Result<Option<(Bytes, Versioned)>, Error> {
         loop {
             let Some((prefix, newest)) =
@@ -247,7 +247,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Walks over all versions of the next key, newest first. Ends before the key after it.
+    /// Consumes all versions of the next key, newest first.
     fn next_key(&mut self) -> Result<Option<(Bytes, Option<Versioned>)>, Error> {
         let Some((physical, stored)) = self.next_entry()? else {
             return Ok(None);
@@ -282,7 +282,7 @@ impl<'a> Scan<'a> {
         Ok(Some((prefix, newest)))
     }
 
-    /// Walks over the versions of the key before, oldest first. Ends before the key before that.
+    /// Consumes all versions of the previous key, oldest first.
     fn previous_key(&mut self) -> Result<Option<(Bytes, Option<Versioned>)>, Error> {
         let Some((physical, stored)) = self.next_entry()? else {
             return Ok(None);
@@ -304,7 +304,7 @@ impl<'a> Scan<'a> {
                         .map(|(physical, stored)| versioned(&physical, &stored))
                         .transpose()?;
                 }
-                // The prefix itself is no entry, and stands before all of its versions.
+                // The prefix is not an entry and sorts before all its versions.
                 self.cursor.seek_to(&prefix)?;
                 break;
             }
@@ -351,7 +351,8 @@ fn prefix_of(physical: &Bytes) -> Result<Bytes, Error> {
     Ok(physical.slice_ref(prefix))
 }
 
-/// FNV-1a, 64 bits, over parts with their lengths: fixed for ever, and enough against accidents.
+/// 64-bit FNV-1a over length-prefixed parts. Stable across releases; detects accidental differences
+/// only.
 struct Fnv64(u64);
 
 impl Fnv64 {

@@ -1,6 +1,5 @@
-//! Owns RocksDB as a state store: opening, writing without its log, flushing, checkpoints; on disk, or
-//! wholly in its memory environment. Does not read (see `rocks_view`) and does not choose options (see
-//! `budget`).
+//! Implements the engine on RocksDB, on disk or in memory: open, write without a WAL, flush,
+//! checkpoint. Reads are in `rocks_view`, options in `budget`.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -35,38 +34,38 @@ use crate::state::row_cache::RowCache;
 
 mod compact;
 
-/// Entries of an image are written in batches of about this size.
+/// Approximate batch size when loading an image.
 const LOAD_BATCH_BYTES: u64 = 1 << 20;
-/// What a step takes in a write buffer beside its bytes, about: its place, its length and a checksum.
+/// Approximate memtable overhead per entry: skip list node, length and checksum.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
-/// Records that RocksDB gets late, of one store: some thousand. Beyond, it gets all of them at once, for which reads of
-/// the shard wait.
+/// Limit on a store's deferred records (a few thousand). Above it they are all written at once,
+/// which blocks the shard's reads.
 const WAITING_BYTES_MAX: u64 = 1 << 20;
 
-/// Files that are open while a checkpoint is checked.
+/// Open file limit while verifying a checkpoint.
 const CHECKED_FILES_MAX: i32 = 16;
 
-/// The factory of RocksDB stores: all that it opens share one budget.
+/// Factory for RocksDB stores that share one budget.
 pub struct RocksEngines {
     budget: Budget,
     place: Place,
-    /// Of stores on a real disk.
+    /// Disk space accounting, for stores on a real disk.
     pub(super) room: Option<Room>,
     fs: Arc<dyn Fs>,
     on_fatal: OnFatal,
 }
 
-/// Where the databases' own files stand.
+/// Location of the databases' files.
 enum Place {
     Disk,
-    /// In RocksDB's memory environment, which nothing else can read: checkpoints leave it as one
-    /// image file. The set holds the directories that are databases there.
+    /// RocksDB's private memory env; checkpoints are exported as image files. The set lists its
+    /// databases.
     Memory(Mutex<BTreeSet<PathBuf>>),
 }
 
 impl RocksEngines {
-    /// Stores on disk. `on_fatal` is called once for a store whose write, flush or compaction
-    /// failed: the node then ends.
+    /// Creates a factory for stores on disk. `on_fatal` runs once per store after a failed write,
+    /// flush or compaction; the node then exits.
     pub fn on_disk(options: &StateOptions, on_fatal: OnFatal) -> Result<RocksEngines, Error> {
         let env =
             Env::new().map_err(|error| map_error(Path::new("RocksDB environment"), &error))?;
@@ -74,7 +73,7 @@ impl RocksEngines {
         Ok(RocksEngines { room: Some(Room::new(engines.fs.clone())), ..engines })
     }
 
-    /// The same in an environment that a crash test hands in.
+    /// Creates a factory on a crash test's RocksDB env.
     #[doc(hidden)]
     pub fn on_env(
         options: &StateOptions,
@@ -90,8 +89,8 @@ impl RocksEngines {
         })
     }
 
-    /// Stores that live and end with this factory. Checkpoints stand in `fs`, as one image file
-    /// each.
+    /// Creates a factory whose stores live only as long as it does. Checkpoints are image files in
+    /// `fs`.
     pub fn in_memory(
         options: &StateOptions,
         fs: Arc<dyn Fs>,
@@ -127,7 +126,7 @@ impl RocksEngines {
         let db = DB::open(&options, dir).map_err(|error| map_error(dir, &error))?;
         let db = Arc::new(OpenDb::new(db));
         if let Some(room) = &self.room {
-            // RocksDB counts what the store has brought along as taken since.
+            // RocksDB counts the store's existing files as newly used space.
             room.tell(dir);
         }
         opened.get_or_init(|| Arc::downgrade(&db));
@@ -179,7 +178,7 @@ impl RocksEngines {
         let image = image::read(&*self.fs, dir)?;
         let is_known = known.lock().contains(dir);
         if let Some(entries) = image {
-            // A checkpoint was swapped in: it replaces what the directory held in memory.
+            // A swapped-in checkpoint replaces the in-memory database.
             if is_known {
                 DB::destroy(&self.budget.options(dir), dir)
                     .map_err(|error| map_error(dir, &error))?;
@@ -196,7 +195,7 @@ impl RocksEngines {
         if !options.create {
             return Err(engine::missing(dir));
         }
-        // So that the directory is listed and can be swapped, as one on disk.
+        // The directory must be listable and swappable like one on disk.
         self.fs.create_dir_all(dir).map_err(io)?;
         let engine = self.open_db(dir, true)?;
         known.lock().insert(dir.to_path_buf());
@@ -244,12 +243,11 @@ struct RocksEngine {
     write_buffer: WriteBuffer,
     dir: PathBuf,
     room: Option<Room>,
-    /// In the background.
+    /// First background error.
     failure: Arc<Failure>,
     fs: Arc<dyn Fs>,
     filter: Arc<Filter>,
-    /// Set by the first failed write or flush: from then on nothing is written, and nothing is said
-    /// to be durable.
+    /// Set by the first failed write or flush; all later ones are rejected.
     failed: AtomicBool,
     /// Set by [`Engine::end_compactions`].
     closing: AtomicBool,
@@ -259,7 +257,7 @@ struct RocksEngine {
 }
 
 impl RocksEngine {
-    /// Refuses once something has failed.
+    /// Fails after any earlier failure.
     fn check_not_failed(&self) -> Result<(), Error> {
         if self.failed.load(Ordering::Acquire) {
             let why = "a write, flush or compaction failed before";
@@ -268,7 +266,7 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// The same, also in the background since the last call.
+    /// Fails after any earlier failure, including a new background error.
     fn check(&self) -> Result<(), Error> {
         self.check_not_failed()?;
         match self.failure.get() {
@@ -277,8 +275,8 @@ impl RocksEngine {
         }
     }
 
-    /// Refuses a flush for which the disk has no room: it would fail, and leave unknown what is durable. Others leave it
-    /// that room until the answer is dropped.
+    /// Reserves disk space for a flush until the result is dropped. A flush that ran out of space
+    /// would leave the durable state unknown.
     fn flush_room(&self) -> Result<Option<FlushRoom>, Error> {
         let last_write = self.db.latest_sequence_number();
         match (&self.room, self.unflushed_bytes()) {
@@ -287,7 +285,7 @@ impl RocksEngine {
         }
     }
 
-    /// Refuses once the store is about to be closed.
+    /// Fails once the store is closing.
     fn check_not_closing(&self) -> Result<(), Error> {
         if self.closing.load(Ordering::Acquire) {
             let why = format!("{}: the store is about to be closed", self.dir.display());
@@ -296,8 +294,8 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// Remembers a failure that leaves unknown what is durable, and reports the first one. Damage is this store's
-    /// own affair: its group makes another one. Anything else may be the disk's, and so every store's.
+    /// Records a failure that leaves the durable state unknown, and reports the first. Corruption
+    /// affects only this store, which its group rebuilds; other errors may affect the whole disk.
     fn fail(&self, error: Error) -> Error {
         let is_first = !self.failed.swap(true, Ordering::AcqRel);
         if is_first && !matches!(error, Error::Corruption { .. }) {
@@ -314,8 +312,9 @@ impl RocksEngine {
         self.map(result).map_err(|error| self.fail(error))
     }
 
-    /// Writes steps, with all that waits where a part of the write buffer may end, or RocksDB must have it. A full write
-    /// buffer is flushed then, in the background. `deferred`: locked from before the batch was sifted.
+    /// Writes a batch, with the deferred records if a memtable may be sealed or flushed. Then
+    /// flushes a full write buffer in the background. `deferred` must be locked since before the
+    /// batch was split.
     fn write_steps(&self, deferred: &mut Deferred, mut steps: WriteBatch) -> Result<(), Error> {
         let taken = |steps: &WriteBatch| {
             (steps.size_in_bytes() + steps.len() * ENTRY_OVERHEAD_BYTES) as u64
@@ -323,7 +322,7 @@ impl RocksEngine {
         let (coming, waiting) = (taken(&steps), deferred.memory_bytes());
         let allocated = self.db.property_int_value(properties::CUR_SIZE_ACTIVE_MEM_TABLE);
         let may_end = allocated.ok().flatten().is_none_or(|allocated| {
-            // The mark goes along.
+            // Include the deferral marker.
             self.write_buffer.may_end(allocated, coming + ENTRY_OVERHEAD_BYTES as u64)
         });
         let is_flushing = || {
@@ -343,14 +342,14 @@ impl RocksEngine {
             self.write_buffer.pace.keep(taken(&steps));
             self.map_fatal(self.db.write_opt(&steps, &self.write_options))?;
         }
-        // Without room all stays in the buffer, and the next one tries again.
+        // Without disk space the data stays buffered, and the next write retries.
         if is_full && let Ok(room) = self.flush_room() {
             let mut options = FlushOptions::default();
             let unflushed = self.property(properties::CUR_SIZE_ALL_MEM_TABLES);
             options.set_wait(self.write_buffer.is_behind(unflushed));
             options.set_allow_write_stall(true);
             match self.db.flush_opt(&options) {
-                // Writes are stalled. All is in the buffer, and the next one tries again.
+                // Writes are stalled. The data is buffered; the next write retries.
                 Err(error) if error.kind() == ErrorKind::TryAgain => {}
                 flushed => {
                     self.map_fatal(flushed)?;
@@ -366,21 +365,21 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// RocksDB gets all that waits, and from now on everything at once, until the answer is dropped: it may begin a
-    /// flush at any moment.
+    /// Writes all deferred records and disables deferral until the guard is dropped, so that
+    /// RocksDB may flush at any time.
     fn write_through(&self) -> Result<WriteThrough<'_>, Error> {
         self.db.deferred.lock().passes += 1;
         let through = WriteThrough(&self.db);
         let mut deferred = self.db.deferred.lock();
         self.check_not_failed()?;
         self.write_steps(&mut deferred, WriteBatch::default())?;
-        // Whoever calls this flushes at once.
+        // Every caller flushes immediately.
         self.write_buffer.written.set(0);
         drop(deferred);
         Ok(through)
     }
 
-    /// Has RocksDB do something for which it flushes what was written until then.
+    /// Runs a RocksDB operation that implicitly flushes all earlier writes.
     fn with_its_own_flush<T>(&self, act: impl FnOnce() -> T) -> T {
         let before = self.write_buffer.written.get();
         let done = act();
@@ -406,7 +405,7 @@ impl RocksEngine {
     }
 
     fn property(&self, name: &properties::PropName) -> u64 {
-        // A property that cannot be read is no reason to fail: these are estimates.
+        // These are estimates, so an unreadable property is not an error.
         self.db.property_int_value(name).ok().flatten().unwrap_or(0)
     }
 }
@@ -457,8 +456,8 @@ impl Engine for RocksEngine {
 
     fn write(&self, batch: Batch) -> Result<(), Error> {
         let mut deferred = self.db.deferred.lock();
-        // Under the lock: of a batch that has failed a part may wait here. RocksDB itself refuses writes after a background
-        // error: no need to ask it before each.
+        // Check under the lock: part of a failed batch may be deferred. RocksDB itself rejects
+        // writes after a background error.
         self.check_not_failed()?;
         let steps = deferred.sift(batch);
         self.write_steps(&mut deferred, steps)
@@ -470,7 +469,7 @@ impl Engine for RocksEngine {
         let _through = self.write_through()?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        // Rather a slowdown of writers than a flush that waits for them.
+        // Prefer slowing down writers to delaying the flush.
         options.set_allow_write_stall(true);
         self.map_fatal(self.db.flush_opt(&options))?;
         self.check()
@@ -488,14 +487,14 @@ impl Engine for RocksEngine {
             self.check_not_failed()?;
             return image::write_dir(&*self.fs, dir, &image::entries(&*self.view()?)?);
         }
-        // Without a write-ahead log only what is flushed can be linked.
+        // Without a WAL only flushed data can be linked.
         let _through = self.write_through()?;
         self.flush()?;
         let maker = self.map(Checkpoint::new(&*self.db))?;
-        // For what was written since.
+        // Covers writes since the flush.
         let _room = self.flush_room()?;
         self.map(self.with_its_own_flush(|| maker.create_checkpoint(dir)))?;
-        // RocksDB syncs the files and the new directory, not the name that it renamed it to.
+        // RocksDB syncs the files and the new directory, but not its final rename.
         let parent =
             dir.parent().ok_or_else(|| Error::invalid("a checkpoint needs a parent directory"))?;
         self.fs.sync_dir(parent).map_err(|error| Error::io(parent, error))
@@ -511,8 +510,7 @@ impl Engine for RocksEngine {
 
     fn end_compactions(&self) {
         if !self.closing.swap(true, Ordering::AcqRel) {
-            // Only those that were asked for: closing ends RocksDB's own by itself. They notice at
-            // their next entry.
+            // Manual compactions stop at their next entry; closing cancels automatic ones.
             self.db.disable_manual_compaction();
         }
     }
@@ -530,7 +528,7 @@ impl Engine for RocksEngine {
     }
 
     fn unflushed_bytes(&self) -> u64 {
-        // Before the rest: it may be written there meanwhile.
+        // Read this first: deferred records may move to the memtable meanwhile.
         let waiting = self.write_buffer.waiting.get();
         let entries = self.property(properties::NUM_ENTRIES_ACTIVE_MEM_TABLE)
             + self.property(properties::NUM_ENTRIES_IMM_MEM_TABLES)
@@ -562,7 +560,7 @@ impl Engine for RocksEngine {
         if self.in_memory {
             return image::verify(&*self.fs, dir);
         }
-        // Without a cache: what is in memory says nothing of the files.
+        // Disable the cache, so that the files themselves are read.
         let mut table = BlockBasedOptions::default();
         table.disable_cache();
         let mut options = Options::default();
@@ -599,7 +597,7 @@ mod tests {
         let mut random = SmallRng::seed_from_u64(1);
         let (mut ended, mut waited) = (0, 0);
         for round in 0..4_000_u64 {
-            // Some of the last ones have blocks of their own.
+            // Some of the largest values get their own arena blocks.
             let most = [40, 400, 4_000, 20_000][round as usize / 50 % 4];
             let mut batch = Batch::new();
             batch.put(key::meta(MetaName::APPLIED), vec![0; 8]);
@@ -611,7 +609,7 @@ mod tests {
             let before = engine.property(properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
             engine.write(batch).expect("a write");
             let after = engine.property(properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
-            // After a flush that was asked for, the new part is empty.
+            // After an explicit flush the new memtable is empty.
             if after > 0 && after < before {
                 assert!(!waits, "in round {round}");
                 ended += 1;
@@ -621,7 +619,7 @@ mod tests {
         assert!(ended > 20 && waited > 500, "{ended} parts ended, {waited} batches left something");
     }
 
-    /// Its parts never end while something waits (see `deferred`), but what if.
+    /// Tests the safety net for a case that `deferred` should prevent.
     #[test]
     fn a_store_that_rocksdb_has_flushed_by_itself_is_damaged() {
         let temporary = tempfile::tempdir().expect("a temporary directory");

@@ -1,5 +1,5 @@
-//! Owns how RocksDB's compactions ask the filter, and what they can tell it of the rest of the store. Does not know
-//! what it drops (see `filter`).
+//! Adapts `filter` to RocksDB's compaction filter API and gives it lookups into the rest of the
+//! store.
 
 use std::ffi::CStr;
 use std::sync::{Arc, OnceLock, Weak};
@@ -14,13 +14,13 @@ use crate::state::rocks_view::{OpenDb, RocksView};
 use crate::state::value;
 
 const FILTER_NAME: &CStr = c"coracle.filter.1";
-/// RocksDB's last level, of seven: whatever is compacted on demand is rewritten there at the end.
+/// The last of RocksDB's seven levels, where every manual compaction ends.
 const BOTTOM: u32 = 6;
 
-/// Gives every compaction a pass of its own.
+/// Factory that creates a filter pass for each compaction.
 pub(crate) struct PassFactory {
     pub(crate) filter: Arc<Filter>,
-    /// Set once it is open.
+    /// Set once the database is open.
     pub(crate) db: Arc<OnceLock<Weak<OpenDb>>>,
 }
 
@@ -31,8 +31,8 @@ impl CompactionFilterFactory for PassFactory {
         let sees = if context.is_full_compaction {
             Sees::All
         } else if context.is_manual_compaction
-            // Whoever has asked for it holds the database until it has ended. Of RocksDB's own ones nobody does: one that
-            // let go of it last would wait for its own end.
+            // The caller of a manual compaction keeps the database open. An automatic one could
+            // drop the last reference and then wait for itself.
             && let Some(db) = self.db.get().and_then(Weak::upgrade)
         {
             Sees::Asks(Box::new(Rest::new(db)))
@@ -52,7 +52,7 @@ pub(crate) struct RocksPass(Pass);
 impl CompactionFilter for RocksPass {
     fn filter(&mut self, level: u32, key: &[u8], value: &[u8]) -> Decision {
         if level != BOTTOM {
-            // What a marker hides mostly lies below, and each look there would read a block of its own.
+            // Hidden versions are usually in lower levels, and each lookup would read a block.
             self.0.ask_nobody();
         }
         match self.0.judge(key, value) {
@@ -67,7 +67,7 @@ impl CompactionFilter for RocksPass {
     }
 }
 
-/// The whole store, as it is when the first question comes.
+/// Lookup into the whole store, through a view taken at first use.
 pub(crate) struct Rest {
     db: Arc<OpenDb>,
     view: Option<RocksView>,
@@ -83,7 +83,7 @@ impl Elsewhere for Rest {
     fn may_have_older(&mut self, prefix: &[u8], version: u64) -> bool {
         let view = self.view.get_or_insert_with(|| RocksView::passing(self.db.clone()));
         let from = key::data_at(prefix, version.saturating_sub(1));
-        // What cannot be read may be there.
+        // On a read error, assume that an older version exists.
         view.first(&from, prefix).map_or(true, |found| found.is_some())
     }
 }
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
     use crate::state::filter::FilterState;
 
-    /// Knows of no other version, and counts the questions.
+    /// Mock that reports no older version and counts lookups.
     struct Asked(Arc<AtomicU32>);
 
     impl Elsewhere for Asked {

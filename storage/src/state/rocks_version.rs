@@ -1,6 +1,6 @@
-//! Owns the version of RocksDB that this program is built with, for whoever asks what runs.
+//! Names the RocksDB version that this program is built with.
 
-/// As RocksDB writes it into its files.
+/// The version as RocksDB writes it into its files.
 pub const ROCKSDB_VERSION: &str = "11.12.0";
 
 #[cfg(test)]

@@ -1,5 +1,4 @@
-//! Owns reading a RocksDB database: seeks, views, cursors, and what its errors mean. Does not
-//! write.
+//! Implements RocksDB reads (seeks, views, cursors) and maps RocksDB errors.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -17,8 +16,8 @@ use crate::error::Error;
 use crate::state::deferred::{Deferred, is_late};
 use crate::state::engine::{Cursor, Entry, View};
 
-/// The first entry at or behind `from` that begins with `prefix`: one seek, guarded by the bloom
-/// filters.
+/// Returns the first entry at or after `from` that starts with `prefix`. Does one seek, using the
+/// bloom filters.
 pub(crate) fn first(
     db: &OpenDb,
     from: &[u8],
@@ -27,7 +26,7 @@ pub(crate) fn first(
     seek_first(db, ReadOptions::default(), from, prefix).map_err(|error| db.map(&error))
 }
 
-/// The same where memory has what it takes; `None` where a file would have to be read.
+/// Runs the same seek as a cached read; `None` if it needs file I/O.
 pub(crate) fn first_at_hand(
     db: &OpenDb,
     from: &[u8],
@@ -35,7 +34,7 @@ pub(crate) fn first_at_hand(
 ) -> Result<Option<Option<(Bytes, Bytes)>>, Error> {
     let mut options = ReadOptions::default();
     options.set_read_tier(ReadTier::BlockCache);
-    // Others remove files that were replaced while this was reading them.
+    // Leave deleting files that became obsolete during this read to a background thread.
     options.set_background_purge_on_iterator_cleanup(true);
     match seek_first(db, options, from, prefix) {
         Err(error) if error.kind() == ErrorKind::Incomplete => Ok(None),
@@ -71,12 +70,12 @@ fn copy(key: &[u8], value: &[u8]) -> (Bytes, Bytes) {
     (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))
 }
 
-/// A database with a marker that goes only after it: the fields are dropped in this order.
+/// A database and its open marker. Field order ensures that the marker is dropped last.
 pub(crate) struct OpenDb {
     db: DB,
-    /// The first damage that was met: file, offset, reason.
+    /// First corruption detected: file, offset, reason.
     damage: OnceLock<(PathBuf, u64, String)>,
-    /// What the database has not got yet. Locked by whoever writes, until that is written.
+    /// Deferred records. The writer holds the lock for the whole write.
     pub(crate) deferred: Mutex<Deferred>,
     open: Arc<()>,
 }
@@ -86,7 +85,7 @@ impl OpenDb {
         OpenDb { db, damage: OnceLock::new(), deferred: Mutex::default(), open: Arc::new(()) }
     }
 
-    /// Names RocksDB's error by what the caller must do, and remembers damage.
+    /// Maps a RocksDB error and records corruption.
     pub(crate) fn map(&self, error: &rocksdb::Error) -> Error {
         let error = map_error(self.db.path(), error);
         if let Error::Corruption { file, offset, why } = &error {
@@ -95,12 +94,12 @@ impl OpenDb {
         error
     }
 
-    /// The first damage that anybody has met in the database's files.
+    /// Returns the first corruption detected in the database's files.
     pub(crate) fn damage(&self) -> Option<Error> {
         self.damage.get().map(|(file, offset, why)| Error::corruption(file, *offset, why.clone()))
     }
 
-    /// The newest value of a key.
+    /// Returns the latest value of a key, including deferred writes.
     pub(crate) fn newest(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         if is_late(key)
             && let Some(value) = self.deferred.lock().get(key)
@@ -126,12 +125,12 @@ impl Deref for OpenDb {
 
 /// A snapshot that owns its database.
 ///
-/// The binding's snapshot borrows the database, and a struct cannot hold both. A future can: the
-/// database and the snapshot that borrows it are locals of one `async` block, which answers a question
-/// each time it is polled and is never finished. Dropping it releases the snapshot, then the database.
+/// The binding's snapshot borrows the database, so a struct cannot hold both, but a future can.
+/// Both are locals of an `async` block that serves one request per poll and never completes.
+/// Dropping it releases the snapshot, then the database.
 ///
-/// The block also keeps the iterator of its point reads: to make one costs as much as to seek with it,
-/// and a view often serves dozens.
+/// The block also reuses one iterator for point reads: creating one costs as much as a seek, and a
+/// view often serves dozens.
 pub(crate) struct RocksView {
     holder: Mutex<Pin<Box<dyn Future<Output = ()> + Send>>>,
     desk: Arc<Mutex<Desk>>,
@@ -140,10 +139,10 @@ pub(crate) struct RocksView {
     db: Arc<OpenDb>,
 }
 
-/// Where a question and its answer lie, between two polls of the holder.
+/// Request and response slots shared with the holder future.
 #[derive(Default)]
 struct Desk {
-    /// Of a point read: the first key, and the prefix that it must have. Kept for their memory.
+    /// Seek key and prefix length of a point read. The buffer is reused.
     from: Vec<u8>,
     prefix: usize,
     asks_first: bool,
@@ -156,7 +155,7 @@ impl RocksView {
         RocksView::made(db, true)
     }
 
-    /// The same for whoever passes through the store once: what its point reads meet is not kept in the cache.
+    /// Creates a view that does not fill the block cache, for one-time passes.
     pub(crate) fn passing(db: Arc<OpenDb>) -> RocksView {
         RocksView::made(db, false)
     }
@@ -169,7 +168,7 @@ impl RocksView {
         RocksView { holder: Mutex::new(holder), desk, options, db }
     }
 
-    /// Read options bound to the snapshot. Whoever uses them borrows the view, so that the snapshot
+    /// Returns read options bound to the snapshot. Users must borrow the view, so that the snapshot
     /// outlives them.
     fn options(&self) -> ReadOptions {
         next_options(&mut self.holder.lock(), &self.desk)
@@ -263,7 +262,7 @@ impl View for RocksView {
     }
 }
 
-/// A view of data alone: see [`crate::state::Engine::data_view`].
+/// A view of data keys only: see [`crate::state::Engine::data_view`].
 pub(crate) struct DataView(pub(crate) RocksView);
 
 impl View for DataView {
@@ -281,7 +280,7 @@ impl View for DataView {
     }
 }
 
-/// Over an empty range, whose bounds RocksDB does not define.
+/// Cursor over an empty range, for which RocksDB's bounds are undefined.
 struct NoEntries;
 
 impl Cursor for NoEntries {
@@ -299,7 +298,7 @@ impl Cursor for NoEntries {
 struct RocksCursor<'a> {
     iterator: DBRawIterator<'a>,
     reverse: bool,
-    /// Whether the entry under the iterator is behind the cursor. The next one is looked for when it is asked for.
+    /// Whether the iterator's entry is consumed. The iterator advances lazily.
     passed: bool,
     db: &'a OpenDb,
 }
@@ -334,12 +333,12 @@ impl Cursor for RocksCursor<'_> {
     }
 }
 
-/// Names RocksDB's error by what the caller must do.
+/// Maps a RocksDB error to a storage error.
 pub(crate) fn map_error(dir: &Path, error: &rocksdb::Error) -> Error {
     let why = error.as_ref();
     match error.kind() {
         ErrorKind::Corruption => Error::corruption(&named_file(dir, why), named_offset(why), why),
-        // Also files that are gone come as this, "No such file or directory" among them.
+        // Missing files ("No such file or directory") also arrive as this kind.
         ErrorKind::IOError if says_full(why) => Error::Full { path: named_file(dir, why) },
         ErrorKind::IOError if is_unreadable(why) => {
             Error::corruption(&named_file(dir, why), named_offset(why), why)
@@ -349,18 +348,18 @@ pub(crate) fn map_error(dir: &Path, error: &rocksdb::Error) -> Error {
     }
 }
 
-/// Whether there was no room, on the disk or for this user.
+/// Returns whether the message reports a full disk or an exceeded quota.
 pub(crate) fn says_full(why: &str) -> bool {
     why.contains("No space left") || why.contains("Disk quota exceeded")
 }
 
-/// Whether a table's bytes are gone: a disk says so of a bad sector, again and again, and of nothing else. The
-/// rest of the disk may be well, so it is damage like a flipped bit.
+/// Returns whether an SST read hit a bad sector. That error is permanent but local, so it counts as
+/// corruption rather than as a disk failure.
 fn is_unreadable(why: &str) -> bool {
     why.contains("While pread") && why.contains(".sst") && why.contains("Input/output error")
 }
 
-/// The file that a message names, else the directory.
+/// Returns the file named in a message, or else the directory.
 fn named_file(dir: &Path, why: &str) -> PathBuf {
     let separators =
         |c: char| c.is_whitespace() || matches!(c, ':' | ',' | ';' | '(' | ')' | '\'' | '"');

@@ -1,11 +1,13 @@
-//! Owns what a full disk means to RocksDB: what it may begin, and which of its failures pass by themselves.
+//! Manages RocksDB's disk space: admits flushes and compactions, and classifies out-of-space
+//! errors.
 //!
-//! **Compactions wait.** RocksDB is told how much all stores of the node may take together: what they take, and what is
-//! free but for [`reserve`]. A compaction for which that is too little is put off, and looked at again each second.
-//! **Flushes are refused before they begin** ([`Room::begin_flush`]): their owner asks again. What is in the log already is lost
-//! by neither. Where the room goes while one is under way, RocksDB tells of it as a failure: one of a compaction is taken
-//! back, since its files are as they were, and it is tried again. One of a flush stands, as those of the disk itself: the
-//! node ends, and comes back to refusing.
+//! **Compactions wait.** RocksDB's limit for all stores is their current size plus the free space
+//! minus [`reserve`]. It postpones a compaction that does not fit and retries every second.
+//! **Flushes are refused before they start** ([`Room::begin_flush`]), and their owner retries.
+//! Neither loses data, which is still in the log. If space runs out midway, RocksDB reports a
+//! background error. For a compaction the error is cleared and the compaction retried, since its
+//! inputs are intact. For a flush it is fatal like any disk error: the node exits, and refuses
+//! flushes after the restart.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,14 +23,14 @@ use crate::error::Error;
 use crate::fs::{Fs, Space};
 use crate::state::rocks_view::says_full;
 
-/// Compactions leave so much of the disk beside what is being flushed, or a sixteenth of it where that is less: each that runs
-/// writes another file before it learns that the room is gone, and the log wants some. With more, a node whose disk is nearly
-/// full could not clear away what is dead.
+/// Space that compactions leave free on top of running flushes, at most 1/16 of the disk. Each
+/// compaction writes one more file before it sees the limit, and the log needs space too. A larger
+/// reserve would keep a nearly full node from reclaiming garbage.
 const RESERVE_BYTES_MAX: u64 = 128 << 20;
-/// A flush leaves so much.
+/// Space that a flush leaves free.
 const SPARE_BYTES: u64 = 4 << 20;
 
-/// What RocksDB may take of the disk on which the stores stand.
+/// Disk space accounting for a node's RocksDB stores.
 #[derive(Clone)]
 pub(crate) struct Room {
     pub(crate) files: SstFileManager,
@@ -36,19 +38,19 @@ pub(crate) struct Room {
     flushes: Flushes,
 }
 
-/// Those of all stores that are under way: each has found the same room.
+/// Running flushes of all stores, which compete for the same free space.
 type Flushes = Arc<Mutex<Vec<Arc<Flush>>>>;
 
 struct Flush {
-    /// Its store.
+    /// Directory of the store.
     dir: PathBuf,
-    /// RocksDB's number of the last write that it surely takes.
+    /// Sequence number of the last write that it is sure to cover.
     last_write: u64,
-    /// What the store had not flushed when it began, so what others of that store flush as well.
+    /// The store's unflushed bytes at the start; overlaps with the store's other flushes.
     bytes: u64,
 }
 
-/// What is being flushed, but for one store.
+/// Returns the bytes being flushed by all stores except `but`.
 fn flushing(flushes: &[Arc<Flush>], but: Option<&Path>) -> u64 {
     let mut stores = BTreeMap::<&Path, u64>::new();
     for flush in flushes.iter().filter(|flush| Some(&*flush.dir) != but) {
@@ -58,7 +60,7 @@ fn flushing(flushes: &[Arc<Flush>], but: Option<&Path>) -> u64 {
     stores.values().sum()
 }
 
-/// The room of one flush. It ends when this is dropped or [`Room::end_flushes`] says that all is written.
+/// Space reservation of one flush, released on drop or by [`Room::end_flushes`].
 #[must_use]
 pub(crate) struct FlushRoom {
     flush: Arc<Flush>,
@@ -67,7 +69,7 @@ pub(crate) struct FlushRoom {
 }
 
 impl FlushRoom {
-    /// The flush goes on in the background.
+    /// Keeps the reservation while the flush continues in the background.
     pub(crate) fn go_on(mut self) {
         self.goes_on = true;
     }
@@ -86,7 +88,8 @@ impl Room {
         Room { files: SstFileManager::new(), fs, flushes: Arc::default() }
     }
 
-    /// Tells RocksDB how much there is by now. Each look at a store's health does: others write to the disk too.
+    /// Updates RocksDB's space limit. Every health check calls it, since other writers share the
+    /// disk.
     pub(crate) fn tell(&self, dir: &Path) {
         let flushing = flushing(&self.flushes.lock(), None);
         if let Ok(space) = self.fs.space(dir) {
@@ -96,8 +99,8 @@ impl Room {
         }
     }
 
-    /// Refuses a flush of all that a store has not flushed, so many bytes, for which there is no room beside those of
-    /// other stores.
+    /// Reserves space to flush a store's unflushed `bytes`. Fails if they do not fit next to other
+    /// stores' flushes.
     pub(crate) fn begin_flush(
         &self,
         dir: &Path,
@@ -110,28 +113,28 @@ impl Room {
             self.check(dir, flushing(&flushes, Some(dir)) + bytes)?;
             flushes.push(flush.clone());
         }
-        // A compaction that has found the same room ends when it has taken all the rest.
+        // Lower the limit, so that running compactions stop before they use this space.
         self.tell(dir);
         Ok(FlushRoom { flush, flushes: self.flushes.clone(), goes_on: false })
     }
 
-    /// A store has flushed everything up to a write.
+    /// Releases a store's reservations up to `last_write`.
     pub(crate) fn end_flushes(&self, dir: &Path, last_write: u64) {
         self.flushes.lock().retain(|flush| flush.dir != dir || flush.last_write > last_write);
     }
 
-    /// Refuses to write so much for which there is no room.
+    /// Fails if the disk has no space for `bytes`.
     pub(crate) fn check(&self, dir: &Path, bytes: u64) -> Result<(), Error> {
         match self.fs.space(dir) {
             Ok(space) if space.free_bytes < bytes + SPARE_BYTES => {
                 Err(Error::Full { path: dir.to_path_buf() })
             }
-            // Where nobody knows, the flush itself will tell.
+            // If free space is unknown, let the flush find out.
             _ => Ok(()),
         }
     }
 
-    /// Refuses a compaction of so many bytes that RocksDB puts off.
+    /// Fails if RocksDB would postpone a compaction of `bytes`.
     pub(crate) fn check_compaction(&self, dir: &Path, bytes: u64) -> Result<(), Error> {
         match self.fs.space(dir) {
             Ok(space) if space.free_bytes < bytes + reserve(&space) => {
@@ -146,7 +149,7 @@ fn reserve(space: &Space) -> u64 {
     RESERVE_BYTES_MAX.min(space.total_bytes / 16)
 }
 
-/// The first failure of a store's work in the background that does not pass by itself.
+/// A store's first permanent background error.
 #[derive(Default)]
 pub(crate) struct Failure(Mutex<Option<rocksdb::Error>>);
 
@@ -156,7 +159,7 @@ impl Failure {
     }
 }
 
-/// Hears of the work in the background.
+/// Listener for RocksDB's background events.
 pub(crate) struct Listener {
     pub(crate) dir: PathBuf,
     pub(crate) failure: Arc<Failure>,
@@ -173,7 +176,7 @@ impl EventListener for Listener {
     fn on_background_error(&self, reason: DBBackgroundErrorReason, status: MutableStatus) {
         let Err(error) = status.result() else { return };
         let why = error.as_ref();
-        // The latter once a flush is done that has taken the last room: it is no failure.
+        // A successful flush also reports the space limit if it exceeds it; that is not a failure.
         let passes = match reason {
             DBBackgroundErrorReason::KCompaction => {
                 says_full(why) || why.contains("Space limit reached")
@@ -188,7 +191,7 @@ impl EventListener for Listener {
         }
     }
 
-    /// RocksDB would try again by itself, and flush whatever it has.
+    /// Disables automatic recovery, which would flush whatever RocksDB holds.
     fn on_error_recovery_begin(
         &self,
         _: DBBackgroundErrorReason,
@@ -212,7 +215,7 @@ mod tests {
     use crate::state::engine::Engine;
     use crate::state::{Batch, Engines, OpenState, RocksEngines, StateOptions, key};
 
-    /// Stores that are told of the room on another disk.
+    /// Creates stores that take their free space from a mock disk.
     fn engines_on(disk: &FaultyFs) -> RocksEngines {
         let on_fatal = Arc::new(|error: &Error| panic!("nothing has failed: {error}"));
         let engines = RocksEngines::on_disk(&StateOptions::test_min(), on_fatal);
@@ -221,7 +224,7 @@ mod tests {
         engines
     }
 
-    /// Writes a MiB in which a compression finds nothing.
+    /// Writes 1 MiB of incompressible data.
     fn put_mib(engine: &dyn Engine, user_key: u8, version: u64) {
         let mut value = vec![0; 1 << 20];
         SmallRng::seed_from_u64(version << 8 | u64::from(user_key)).fill_bytes(&mut value);
@@ -230,13 +233,13 @@ mod tests {
         engine.write(batch).expect("a write");
     }
 
-    /// As many keys and MiB, all at the bottom.
+    /// Writes `mib` keys of 1 MiB each and compacts them to the bottom level.
     fn fill(engine: &dyn Engine, mib: u8) {
         (0..mib).for_each(|user_key| put_mib(engine, user_key, 1));
         engine.compact(None).expect("there is room");
     }
 
-    /// Level 0 grows meanwhile.
+    /// Level 0 grows while compactions wait.
     #[test]
     #[allow(clippy::disallowed_methods, reason = "a thread of the test's own")]
     fn writes_never_stop_for_compactions_that_wait_for_room() {
@@ -246,10 +249,11 @@ mod tests {
         let engine = engines.open(&temporary.path().join("1"), OpenState { create: true });
         let engine = engine.expect("a new store");
         fill(&*engine, 8);
-        // Between the others, or it would only be moved. With less in it, level 0 would be merged by itself.
+        // Overlap other keys to prevent a trivial move. A smaller file would allow an intra-L0
+        // compaction.
         put_mib(&*engine, 3, 2);
         engine.flush().expect("there is room");
-        // Enough for a flush, and too little for what lies below.
+        // Enough for a flush, too little for a compaction with the bottom level.
         disk.set_capacity(SPARE_BYTES + (2 << 20));
         engine.health().expect("it waits");
         let (ended, end) = mpsc::channel();
@@ -261,7 +265,7 @@ mod tests {
                 engine.write(batch).expect("a write");
                 engine.flush().expect("there is room for it");
             }
-            // RocksDB would let 16 KiB a second through by now.
+            // RocksDB's throttle would be down to 16 KiB/s by now.
             engine.health().expect("it waits");
             let began = Instant::now();
             (0..4).for_each(|user_key| put_mib(&*engine, user_key, 63));
@@ -285,7 +289,7 @@ mod tests {
         assert!(!room.files.is_max_allowed_space_reached(), "no compaction would be let end");
     }
 
-    /// The disk is full, as far as the stores are told.
+    /// Only the mock disk is full.
     #[test]
     fn without_room_flushes_and_compactions_wait_and_writes_go_on() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
@@ -304,7 +308,7 @@ mod tests {
         write(2);
         assert!(matches!(engine.flush(), Err(Error::Full { .. })));
         assert!(matches!(engine.compact(None), Err(Error::Full { .. })));
-        // More than the write buffers of a store with room: RocksDB must not begin a flush either.
+        // Exceed the normal write buffer limit: RocksDB must not start a flush either.
         (3..8_000).for_each(write);
         assert_eq!(engine.strata().expect("readable").len(), 1);
         engine.health().expect("it waits");
@@ -342,7 +346,7 @@ mod tests {
         let engines = engines_on(&FaultyFs::new(0));
         let engine = engines.open(&temporary.path().join("1"), OpenState { create: true });
         let engine = engine.expect("a new store");
-        // Each is more than a write buffer holds.
+        // Each write exceeds a write buffer.
         (1..20).for_each(|version| put_mib(&*engine, 1, version));
         let room = engines.room.as_ref().expect("set above");
         let (until, is_taken) =

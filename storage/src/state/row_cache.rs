@@ -1,20 +1,21 @@
-//! Owns the newest versions of keys that are read, in memory: a look-up where a store would seek through its levels.
-//! Does not read stores, and does not judge what it holds.
+//! Caches the newest versions of recently read keys, replacing an LSM seek with a hash lookup.
 //!
-//! **It never changes an answer.** The batches of a store are numbered. A view knows the last one that was done before
-//! the view was taken: it shows all up to that one, and perhaps more. From that follow the rules:
+//! **The cache never changes a read's result.** A store's batches are numbered. Each view records
+//! the last batch completed before it was taken; it sees all batches up to that one and possibly
+//! more. The rules:
 //!
-//! 1. Before a batch is written, the rows of its keys become what it writes. So none is here that is older than what a
-//!    view shows.
-//! 2. What was read through a view becomes a row, unless a batch that the view does not know has touched the key.
-//! 3. A row answers views that know the batch, or all that the view knew, from which it comes. Another one may not
-//!    show it yet.
-//! 4. What goes without a batch that names its key (a range, or what a compaction of the whole store drops) ends all rows
-//!    from before.
+//! 1. Cached rows are updated before their batch is written, so no row is older than what a view
+//!    sees.
+//! 2. A value read through a view is cached unless a batch after the view's number has touched the
+//!    key.
+//! 3. A row carries the number of the batch or view that produced it, and serves only views with at
+//!    least that number.
+//! 4. A range delete or a full compaction removes keys without naming them, so it invalidates all
+//!    rows.
 //!
-//! Compactions of parts end none. They too drop what is dead or outside the arc, and a row may show it
-//! for longer. Readers take a dead version for none, and look at the arc first; a merge asks for one of the whole store
-//! before keys can come back.
+//! Partial compactions invalidate nothing, so a row may outlive a dead or out-of-range entry. That
+//! is safe: readers treat dead versions as absent and check the arc first, and a merge runs a full
+//! compaction before keys can return.
 
 use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -31,18 +32,18 @@ use crate::state::batch::{Batch, BatchOp};
 use crate::state::key;
 use crate::state::read::{Versioned, versioned};
 
-/// Larger values are read from the store each time: a seek is little beside what they cost anyway.
+/// Largest cached value. For larger ones a seek is a small part of the cost.
 const VALUE_BYTES_MAX: usize = 16 << 10;
-/// What a row takes beside its key and value: both of their allocations, and its places in the cache's tables.
+/// Memory per row besides key and value: two allocations and the cache's table entries.
 const ROW_OVERHEAD_BYTES: u64 = 224;
-/// Each part is locked on its own: small enough that whoever makes room there is soon done.
+/// Size of a separately locked cache shard, small enough to keep evictions short.
 const PART_BYTES: u64 = 1 << 20;
 const PARTS_MAX: u64 = 1 << 10;
-/// Keys share a mark, of which each store has so many: a batch keeps what others read meanwhile of such keys from
-/// becoming rows, which then happens at the next read.
+/// Lock stripes per store. A write keeps concurrent reads of its stripe from being cached; the next
+/// read caches them.
 const MARKS: usize = 256;
 
-/// The rows of all stores of a node, in the memory that they share. Beyond it, rows go that were not read for long.
+/// Row cache shared by a node's stores. Over budget it evicts rows that were not read recently.
 pub struct RowCache {
     rows: Cache<RowKey, Row, Weigh, Hashed>,
     seed: u64,
@@ -50,7 +51,7 @@ pub struct RowCache {
 }
 
 impl RowCache {
-    /// For so many bytes. `seed`: so that nobody can choose keys that share a place.
+    /// Creates a cache of `bytes`. `seed` keeps clients from choosing colliding keys.
     pub(crate) fn new(bytes: u64, seed: u64) -> Arc<RowCache> {
         let typical = ROW_OVERHEAD_BYTES + 256;
         let options = OptionsBuilder::new()
@@ -64,7 +65,7 @@ impl RowCache {
         Arc::new(RowCache { rows, seed, stores: AtomicU64::new(0) })
     }
 
-    /// What all rows take.
+    /// Returns the memory used by all rows.
     pub(crate) fn bytes(&self) -> u64 {
         self.rows.weight()
     }
@@ -74,13 +75,13 @@ impl RowCache {
 pub(crate) struct Rows {
     cache: Arc<RowCache>,
     store: u64,
-    /// The last batch. Held while it is written.
+    /// Number of the last batch; locked during its write.
     last: Mutex<u64>,
-    /// The last one that was written.
+    /// Number of the last completed batch.
     done: AtomicU64,
-    /// Rows from before this batch have ended.
+    /// Rows from before this batch are invalid.
     ended_before: AtomicU64,
-    /// For each part of the keys, the last batch that touched it.
+    /// Last batch that touched each key stripe.
     marks: Box<[Mutex<u64>]>,
 }
 
@@ -92,17 +93,17 @@ impl Rows {
         Arc::new(Rows { cache, store, last, done, ended_before, marks })
     }
 
-    /// For a view that is taken after this call.
+    /// Returns a handle for a view taken after this call.
     pub(crate) fn for_next_view(self: &Arc<Self>) -> ViewedRows {
         self.up_to(u64::MAX)
     }
 
-    /// For readers of a state that held versions up to this one, where each later write has a higher one.
+    /// Returns a handle for reads at `newest`. All later writes must have higher versions.
     pub(crate) fn up_to(self: &Arc<Self>, newest: u64) -> ViewedRows {
         ViewedRows { rows: self.clone(), known: self.done.load(Ordering::Acquire), newest }
     }
 
-    /// Has a batch written by `write`, and rows follow it.
+    /// Updates the cached rows and writes the batch with `write`.
     pub(crate) fn write(
         &self,
         batch: Batch,
@@ -117,14 +118,14 @@ impl Rows {
         }
         let written = write(batch);
         if written.is_err() {
-            // Rows may hold what the store does not.
+            // The cache may now hold values that the store lacks.
             self.end_all(&mut last);
         }
         self.done.store(*last, Ordering::Release);
         written
     }
 
-    /// Forgets all rows: the store may have dropped what they show.
+    /// Invalidates all rows, after the store may have dropped their entries.
     pub(crate) fn forget(&self) {
         let mut last = self.last.lock();
         self.end_all(&mut last);
@@ -136,7 +137,7 @@ impl Rows {
         self.ended_before.store(*last, Ordering::Release);
     }
 
-    /// Brings the row of a key, where it has one, to what is written: who reads the key once mostly reads it again.
+    /// Updates a written key's row, if cached: a key that was read once is usually read again.
     fn follow(&self, op: &BatchOp, number: u64) {
         let (physical, stored) = match op {
             BatchOp::Put(physical, stored) | BatchOp::PutNew(physical, stored) => {
@@ -156,10 +157,10 @@ impl Rows {
         let written = stored.and_then(|stored| versioned(physical, stored).ok());
         let written = written.filter(|written| written.value.len() <= VALUE_BYTES_MAX);
         match written.filter(|_| row.since >= self.ended_before.load(Ordering::Acquire)) {
-            // An older version changes nothing: the row is the newest one still.
+            // An older version does not replace the row.
             Some(older) if older.version < row.found.version => {}
             Some(found) => {
-                // Softly: nobody has read it by this, so it ages on. One that was evicted just now stays away.
+                // A soft replace does not count as an access and does not reinsert an evicted row.
                 let _ = self.cache.rows.replace(at.to_key(), Row { since: number, found }, true);
             }
             None => {
@@ -178,25 +179,25 @@ impl Rows {
     }
 }
 
-/// The rows that answer for one view.
+/// Row cache handle for one view.
 pub(crate) struct ViewedRows {
     rows: Arc<Rows>,
-    /// The last batch that the view surely shows.
+    /// Last batch that the view is sure to see.
     known: u64,
-    /// No later version is shown.
+    /// Highest visible version.
     newest: u64,
 }
 
 impl ViewedRows {
-    /// What the view would show as the newest version at or below `version_max`; `None`: ask the view. `prefix`: of data,
-    /// as in a physical key.
+    /// Returns the view's newest version at or below `version_max` for a data `prefix`; `None` on a
+    /// cache miss.
     pub(crate) fn get(&self, prefix: &[u8], version_max: u64) -> Option<Versioned> {
         let Row { since, found } = self.rows.cache.rows.get(&self.rows.at(prefix))?;
         let holds = since <= self.known && since >= self.rows.ended_before.load(Ordering::Acquire);
         (holds && found.version <= version_max.min(self.newest)).then_some(found)
     }
 
-    /// Keeps what the view has shown as the newest version of all.
+    /// Caches the newest version of a key, as read through the view.
     pub(crate) fn keep(&self, prefix: &[u8], found: &Versioned) {
         if found.value.len() > VALUE_BYTES_MAX {
             return;
@@ -211,7 +212,7 @@ impl ViewedRows {
 
 #[derive(Clone)]
 struct Row {
-    /// The batch that wrote it, or the last one that the view knew through which it was read.
+    /// Number of the batch that wrote the row, or of the view that read it.
     since: u64,
     found: Versioned,
 }
@@ -261,7 +262,7 @@ impl Hash for At<'_> {
     }
 }
 
-/// Hands on the hash that keys bring along.
+/// Hasher that passes a precomputed hash through.
 #[derive(Clone, Default)]
 struct Hashed(u64);
 
@@ -314,7 +315,7 @@ mod tests {
         Versioned { version, value: "v".into(), expires_at_version: 0, tombstone: false }
     }
 
-    /// A store of which version 5 was read.
+    /// Returns a cache that holds version 5 of the key.
     fn read_once() -> (Arc<Rows>, Vec<u8>) {
         let (rows, prefix) = (Rows::new(RowCache::new(1 << 20, 0)), key::data_prefix(1, KEY));
         rows.write(put(5), |_| Ok(())).expect("a write");

@@ -1,5 +1,4 @@
-//! Owns a look at what a store holds without reading all of it: some of its entries, each standing for
-//! many. Does not know positions.
+//! Samples a store's keys with size weights, without reading the whole store.
 
 use std::collections::BTreeSet;
 
@@ -7,21 +6,21 @@ use crate::error::Error;
 use crate::state::engine::{Engine, Stratum};
 use crate::state::key::{self, Kind};
 
-/// Entries that are looked at in each part of the store, at least: fewer say little of it.
+/// Minimum samples per file; fewer would not be representative.
 const PART_MIN: usize = 16;
 
-/// A key that was met, and for how many bytes it stands.
+/// A sampled key and its weight.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sample {
     /// Its keyspace.
     pub keyspace: u32,
     /// The user key.
     pub key: Vec<u8>,
-    /// Its share of the store, about.
+    /// Approximate bytes of the store that it represents.
     pub bytes: u64,
 }
 
-/// Looks at about `max` entries of user keys, spread over the store's parts.
+/// Samples about `max` data entries across the store's files.
 pub(crate) fn sample(engine: &dyn Engine, max: usize) -> Result<Vec<Sample>, Error> {
     let data = Kind::Data.range();
     let mut parts = engine.strata()?;
@@ -51,14 +50,14 @@ pub(crate) fn sample(engine: &dyn Engine, max: usize) -> Result<Vec<Sample>, Err
         }
         for sample in &mut samples[begin..] {
             let share = u128::from(sample.bytes) * u128::from(part.bytes) / u128::from(met.max(1));
-            // A small part may be looked at as a whole, and take less than its entries: it is packed.
+            // A small, fully sampled file may be smaller than its entries because of compression.
             sample.bytes = (share as u64).max(1);
         }
     }
     Ok(samples)
 }
 
-/// The keyspaces of which the store holds anything.
+/// Returns the keyspaces with any entry in the store.
 pub(crate) fn keyspaces(engine: &dyn Engine) -> Result<BTreeSet<u32>, Error> {
     let view = engine.data_view()?;
     let mut cursor = view.seek(Kind::Data.range(), false)?;

@@ -1,47 +1,47 @@
-//! Owns the header before every stored value of a data key. Does not judge expiry (readers do, at
-//! their version).
+//! Encodes and decodes the header of stored data values. Readers evaluate expiry at their own
+//! version.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// Format byte of a value.
 const FORMAT: u8 = 1;
 const FLAG_TOMBSTONE: u8 = 1;
-/// Format, flags, expiry.
+/// Header size: format, flags, expiry.
 pub const HEADER_BYTES: usize = 10;
 
-/// A delete marker as it is stored.
+/// An encoded tombstone.
 pub(crate) const TOMBSTONE: [u8; HEADER_BYTES] = [FORMAT, FLAG_TOMBSTONE, 0, 0, 0, 0, 0, 0, 0, 0];
 
 /// The stored form of one version.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub struct Value {
-    /// Whether this version is a delete marker.
+    /// Whether this version is a tombstone.
     pub tombstone: bool,
-    /// The version from which on the value counts as absent; 0: never.
+    /// Version at which the value expires; 0: never.
     pub expires_at: u64,
-    /// The user's bytes; empty for a delete marker.
+    /// The user's value; empty for a tombstone.
     pub bytes: Bytes,
 }
 
 impl Value {
-    /// Whether a reader at `version` finds nothing here.
+    /// Returns whether the key is absent for a read at `version`.
     pub fn is_absent_at(&self, version: u64) -> bool {
         is_absent_at(self.tombstone, self.expires_at, version)
     }
 
-    /// The stored bytes.
+    /// Encodes the value for storage.
     pub fn encode(&self) -> Bytes {
         encode(self.tombstone, self.expires_at, &self.bytes)
     }
 
-    /// Takes stored bytes apart, without copying; the reason when they are not ours.
+    /// Decodes a stored value without copying. The error says what is malformed.
     pub fn decode(stored: &Bytes) -> Result<Value, &'static str> {
         let (tombstone, expires_at) = decode_header(stored)?;
         Ok(Value { tombstone, expires_at, bytes: stored.slice(HEADER_BYTES..) })
     }
 }
 
-/// Whether a version with these properties reads as absent at `version`.
+/// Returns whether a version with these properties reads as absent at `version`.
 pub fn is_absent_at(tombstone: bool, expires_at: u64, version: u64) -> bool {
     tombstone || (expires_at != 0 && version >= expires_at)
 }
@@ -56,8 +56,8 @@ pub(crate) fn encode(tombstone: bool, expires_at: u64, bytes: &[u8]) -> Bytes {
     stored.freeze()
 }
 
-/// Tombstone flag and expiry of stored bytes, whose [`HEADER_BYTES`] stand before the user's; the reason when they are not
-/// ours.
+/// Decodes the tombstone flag and expiry from the first [`HEADER_BYTES`]. The error says what is
+/// malformed.
 pub fn decode_header(stored: &[u8]) -> Result<(bool, u64), &'static str> {
     let Some((header, rest)) = stored.split_first_chunk::<HEADER_BYTES>() else {
         return Err("a stored value is shorter than its header");

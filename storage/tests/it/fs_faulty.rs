@@ -1,4 +1,4 @@
-//! The hostile twin of the file system is hostile in the ways it promises. Does not test its users.
+//! Tests that the faulty file system injects the faults it documents.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -13,7 +13,7 @@ fn path(name: &str) -> &Path {
     Path::new(name)
 }
 
-/// A durable file of zeros.
+/// Creates a durable file of zeros.
 fn file(fs: &FaultyFs, name: &str, len: u64) -> Arc<dyn File> {
     let file = fs.open(path(name), OpenMode::CreateNew).expect("created");
     file.allocate(len).expect("room");
@@ -102,7 +102,7 @@ fn what_is_under_way_in_a_directory_never_appears_in_a_later_one_of_its_name() {
             write_file_atomic(&fs, &path(dir).join("f"), dir.as_bytes()).expect("a healthy disk");
         }
         fs.sync_dir(path("/")).expect("a sync");
-        // Not synced: it may survive, where it was written.
+        // Not synced: it may survive, but only in its original directory.
         fs.open(path("/old/late"), OpenMode::CreateNew).expect("created");
         fs.rename(path("/old"), path("/gone")).expect("a rename");
         fs.sync_dir(path("/")).expect("a sync");

@@ -1,4 +1,4 @@
-//! The real side of the file seam, and that both sides answer alike. Does not crash anything.
+//! Tests that the real and the faulty file system behave alike without faults.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -7,7 +7,7 @@ use coracle_storage::fs::faulty::FaultyFs;
 use coracle_storage::fs::{create_dir_durable, read_file, write_file_atomic};
 use coracle_storage::{Fs, OpenMode, RealFs};
 
-/// One script for both sides.
+/// Runs the conformance checks on one file system.
 fn conforms(fs: &dyn Fs, root: &Path) {
     let dir = root.join("a").join("b");
     create_dir_durable(fs, &dir).expect("created");

@@ -1,5 +1,4 @@
-//! The calls of the log: what they promise, refuse and bound. Does not crash anything (see
-//! `log_crash`).
+//! Tests the log's API: guarantees, rejections and limits. Crash tests are in `log_crash`.
 
 use std::sync::Arc;
 
@@ -54,7 +53,7 @@ fn state_ids_and_ranges() {
     assert_eq!(read(5..9, 250), entries(5..7, 100));
     assert_eq!(read(9..12, usize::MAX), []);
     assert_eq!(read(0..5, usize::MAX), []);
-    // A snapshot came: the purge goes beyond the last entry.
+    // After a snapshot the purge goes beyond the last entry.
     rig.purge(A, 20);
     let state = rig.log.state(A).expect("known");
     assert_eq!((state.last, state.first_index), (Some((20, entry(20, 0).id)), 21));
@@ -245,7 +244,7 @@ fn a_probe_marks_the_last_batch_and_does_not_grow_an_idle_log() {
     assert_eq!(rig.read(A).expect("readable"), entries(1..3, 10));
 }
 
-/// By that other nodes tell a copy of a data directory that lacks what was acknowledged since.
+/// Other nodes rely on this to detect a rolled-back data directory.
 #[test]
 fn an_older_copy_of_the_log_ends_before_what_was_told_with_each_acknowledgement() {
     let changes: [fn(&Rig); 4] = [
@@ -273,7 +272,7 @@ fn an_older_copy_of_the_log_ends_before_what_was_told_with_each_acknowledgement(
     }
 }
 
-/// Where the log on a disk ends.
+/// Returns the number of the last batch on a disk.
 fn last_batch(rig: &Rig, disk: FaultyFs) -> u64 {
     Rig::on(disk, rig.options.clone()).expect("it opens").recovery.last_batch
 }
@@ -308,7 +307,7 @@ fn settings_that_cannot_work_are_refused() {
 const THREADS: u64 = 4;
 const APPENDS: u64 = 40;
 
-/// What one thread does with a replica of its own.
+/// Runs one thread's workload on its own replica.
 fn work(log: &Log, replica: ReplicaId) {
     let (sender, receiver) = std::sync::mpsc::channel();
     let done = || {

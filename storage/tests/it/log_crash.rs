@@ -1,5 +1,5 @@
-//! The crash property: many random histories, and proof that it can fail. Does not test damage (see
-//! `log_damage`).
+//! Tests crash consistency with random histories, and that the check can fail. Corruption tests are
+//! in `log_damage`.
 
 use coracle_storage::log::testing::{HistoryReport, run_history};
 use coracle_storage::options::Sabotage;
@@ -11,7 +11,7 @@ fn number(name: &str) -> Option<u64> {
     Some(value.parse().unwrap_or_else(|_| panic!("{name} must be a number, not {value:?}")))
 }
 
-/// `CORACLE_LOG_HISTORIES` sets how many, `CORACLE_SEED` runs the one of that seed.
+/// `CORACLE_LOG_HISTORIES` sets the number of histories; `CORACLE_SEED` runs a single one.
 #[test]
 fn after_any_crash_the_log_holds_a_first_part_with_all_that_was_acknowledged() {
     if let Some(seed) = number("CORACLE_SEED") {
@@ -36,7 +36,7 @@ fn after_any_crash_the_log_holds_a_first_part_with_all_that_was_acknowledged() {
         sum.opened_full += report.opened_full;
     }
     println!("{sum:?}");
-    // Histories that do not get to these places would pass without saying anything.
+    // Without this coverage the histories would pass vacuously.
     assert!(sum.acknowledged > histories * 10, "{sum:?}");
     assert!(sum.crashes > histories, "{sum:?}");
     assert!(sum.crashes_in_open > histories / 50, "{sum:?}");

@@ -1,5 +1,5 @@
-//! Damage to what was durable: who recovers, what is said, and that wrong data is never shown. Does
-//! not test crashes (see `log_crash`).
+//! Tests corruption of durable log data: which replicas must recover, what is reported, and that no
+//! wrong data is returned.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::log_rig::{A, B, C, Outcomes, Rig, entries, segment, well};
 
 const D: ReplicaId = ReplicaId(4);
 const BLOCK: u64 = 4096;
-/// Blocks: 0 header, 1 the mark of the open, 2 the creates; from here on what a test appends.
+/// Offset of a test's first append. Block 0 is the header, 1 the marker from open, 2 the creates.
 const FIRST: u64 = 3 * BLOCK;
 const RECORD_HEADER: u64 = 32;
 
@@ -28,7 +28,7 @@ fn recovering(rig: &Rig) -> Vec<ReplicaId> {
     rig.recovery.recovering.iter().map(|damage| damage.replica).collect()
 }
 
-/// Three replicas, several batches, everything marked.
+/// Builds a log with three replicas and several batches, all marked as durable.
 fn filled() -> Rig {
     let options = LogOptions { segment_bytes: 64 << 10, ..LogOptions::test_min() };
     let rig = Rig::new(options).with(&[A, B, C]);
@@ -44,7 +44,7 @@ fn filled() -> Rig {
     rig
 }
 
-/// Bytes of the first batch head that lists `replicas` replicas.
+/// Returns the size of a batch header that lists `replicas` replicas.
 fn batch_head(replicas: u64) -> u64 {
     RECORD_HEADER + 48 + 8 * replicas
 }
@@ -56,7 +56,7 @@ fn a_flipped_bit_anywhere_is_never_shown_and_is_named() {
     let content = read_file(&rig.fs, &segment(1)).expect("readable");
     let used = content.iter().rposition(|&byte| byte != 0).expect("not empty") as u64;
     let mut hurt = 0;
-    // A bit of every byte that was written, and of some between.
+    // Flip a bit in every non-zero byte and in some zero bytes.
     for offset in 0..used + 1000 {
         let in_use = content.get(offset as usize).is_some_and(|&byte| byte != 0);
         if !in_use && offset % 61 != 0 {
@@ -90,7 +90,7 @@ fn a_flipped_bit_anywhere_is_never_shown_and_is_named() {
 #[test]
 fn damage_in_a_body_costs_only_its_replica() {
     let rig = filled();
-    // Block 4 holds: the head naming three replicas, two entries of A, then B's.
+    // Block 4 holds a batch header for three replicas, two entries of A, then B's.
     let record = FIRST + BLOCK + batch_head(3) + 2 * (RECORD_HEADER + 16 + 60);
     rig.fs.flip_bit(&segment(1), record + RECORD_HEADER + 16 + 69 + RECORD_HEADER + 16, 3);
     let rig = rig.restart(Loss::All);
@@ -109,7 +109,7 @@ fn damage_in_a_body_costs_only_its_replica() {
     rig.log.save_vote(B, Bytes::new(), outcomes.done(0));
     assert!(matches!(*outcomes.error(), Error::Recovering { .. }));
     rig.append(A, 5..6, 10);
-    // It is not forgotten, whatever else happens; only `destroy` ends it.
+    // The damage persists across restarts until `destroy`.
     let before = rig.recovery.recovering.clone();
     let rig = rig.restart(Loss::All);
     assert_eq!(rig.recovery.recovering, before);
@@ -146,7 +146,7 @@ fn damage_in_a_batch_head_costs_all_but_later_replicas() {
     assert_eq!(rig.recovery.replicas, [D]);
     assert_eq!(rig.read(D).expect("whole"), entries(1..2, 10));
     assert_eq!(rig.recovery.recovering[0].offset, FIRST + BLOCK);
-    // The next start finds the same damage, and nobody else suffers.
+    // The next start finds the same damage and affects no other replica.
     let rig = rig.with(&[ReplicaId(5)]).restart(Loss::All);
     assert_eq!(recovering(&rig), [A, B, C]);
     assert_eq!(rig.recovery.replicas, [D, ReplicaId(5)]);
@@ -196,7 +196,7 @@ fn a_disk_that_lied_about_a_sync_is_found_out() {
     let fs = rig.fs.fork();
     let lost = Rig::on(fs.crash(Loss::All), rig.options.clone()).expect("opens");
     assert_eq!(recovering(&lost), [], "a lie about the last batch cannot be known");
-    // The last write alone reaches the disk: the one before it is missing.
+    // Only the last write reaches the disk; the one before it is lost.
     let fs = rig.fs.fork();
     let before = fs.crash(Loss::All);
     rig.append(A, 2..3, 100);
@@ -210,7 +210,7 @@ fn a_disk_that_lied_about_a_sync_is_found_out() {
     assert_eq!(rig.recovery.recovering[0].offset, FIRST + BLOCK);
 }
 
-/// A log of several segments, none of which can be freed.
+/// Builds a log of several segments, none of which can be freed.
 fn long() -> Rig {
     let options =
         LogOptions { rewrite_small_bytes: 0, log_bytes_target: 1 << 30, ..LogOptions::test_min() };
@@ -283,7 +283,7 @@ fn damage_that_a_read_meets_stops_the_replica_and_is_remembered() {
     assert!(matches!(rig.log.state(A), Err(Error::Recovering { .. })));
     assert_eq!(rig.read(B).expect("another replica"), entries(1..3, 100));
     rig.exec.run();
-    // Even if the bit flips back: what was once wrong is not trusted again.
+    // The replica stays damaged even if the bit flips back.
     rig.fs.flip_bit(&segment(1), FIRST + batch_head(1) + RECORD_HEADER + 60, 0);
     let rig = rig.restart(Loss::All);
     assert_eq!(recovering(&rig), [A]);

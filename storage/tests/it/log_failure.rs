@@ -1,4 +1,4 @@
-//! What the log does when the disk refuses: stop for good, or wait for room. Does not test damage.
+//! Tests the log under disk errors: it stops permanently or waits for space.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -47,8 +47,8 @@ fn a_failed_write_or_sync_stops_the_log_for_good_and_says_so_once() {
     }
 }
 
-/// After a failed sync the kernel shows the bytes and takes them for clean. A restart that saw
-/// them, and only synced, would act on what the next power cut takes away.
+/// After a failed sync the pages stay visible but are marked clean. If recovery only synced, the
+/// node would act on data that the next power loss drops.
 #[test]
 fn what_a_restart_shows_survives_a_power_cut_even_after_a_failed_sync() {
     for failed_sync in [false, true] {
@@ -89,7 +89,7 @@ fn without_room_for_a_segment_the_log_waits_and_goes_on_by_itself() {
     assert_eq!(outcomes.names(), (1..waiting as usize).collect::<Vec<_>>(), "the last one waits");
     assert_eq!(rig.fatal.load(Ordering::SeqCst), 0, "a full disk is not a broken disk");
     assert_eq!(rig.read(A).expect("reads go on").len() as u64, waiting);
-    // More is taken until the queue is full; then the refusal says why.
+    // Appends queue up to the limit, then fail with the cause.
     while outcomes.is_empty() {
         rig.log.append(A, entries(index..index + 1, 3000), outcomes.done(index as usize));
         rig.exec.run();
@@ -113,8 +113,8 @@ fn without_room_for_a_segment_the_log_waits_and_goes_on_by_itself() {
     assert_eq!(rig.read(A).expect("whole"), entries(1..refused, 3000));
 }
 
-/// A log of some segments on a disk without a free byte, and the index that comes next. It was offered entries for as
-/// long as it takes them.
+/// Builds a log of several segments on a full disk and appends until it takes no more entries.
+/// Returns it with the next index.
 fn on_a_full_disk() -> (Rig, u64) {
     let rig = Rig::new(LogOptions::test_min()).with(&[A, B]);
     rig.vote(B, b"vote of B");
@@ -137,7 +137,7 @@ fn a_log_on_a_full_disk_frees_what_is_purged() {
     let (rig, next) = on_a_full_disk();
     let before = rig.log.stats();
     rig.purge(A, next - 1);
-    // What B has in the first segment is copied out of it, though nobody writes.
+    // B's records are copied out of the first segment without any copy credit.
     for _ in 0..3 {
         rig.probe();
     }
@@ -263,7 +263,7 @@ fn a_log_opens_on_a_full_disk_however_full_it_is() {
         rig.exec.run();
         index += 1;
     }
-    // The last segment is full to its end: there is no room even for the mark of a start.
+    // The last segment has no space left even for the marker batch of open.
     let kept = index - 1;
     for loss in [Loss::All, Loss::Nothing, Loss::Subset] {
         rig = rig.restart(loss);
@@ -272,7 +272,7 @@ fn a_log_opens_on_a_full_disk_however_full_it_is() {
         assert_eq!(rig.log.state(A).expect("whole").last.map(|(last, _)| last), Some(kept - 1));
         assert!(rig.log.stats().waits_for_room);
     }
-    // By itself, with the next probe.
+    // The next probe resumes the log.
     rig.fs.set_capacity(1 << 30);
     rig.probe();
     rig.append(A, kept..kept + 1, 3000);
@@ -294,7 +294,7 @@ fn a_start_on_a_full_disk_gets_the_room_that_the_log_has_reserved() {
     rig.purge(A, 2);
 }
 
-/// Then the file system writes each block to a new place, and what was reserved does not count.
+/// On a copy-on-write file system, preallocation guarantees no space.
 #[test]
 fn a_write_that_finds_no_room_in_a_segment_is_made_again() {
     let mut waited = 0;

@@ -1,5 +1,5 @@
-//! The bytes of the log, pinned. `log_v1.hex` was made from FORMAT.md alone, not by this crate's
-//! code; it holds every kind of record. Does not test damage.
+//! Pins the log's disk format. `log_v1.hex` was built from FORMAT.md alone, not by this crate, and
+//! holds every record kind.
 
 use bytes::Bytes;
 use coracle_storage::fs::faulty::FaultyFs;
@@ -15,7 +15,7 @@ fn options() -> LogOptions {
     LogOptions { salt: 0x1122_3344_5566_7788, ..LogOptions::test_min() }
 }
 
-/// The parts of the file that are not zero, with their places.
+/// Returns the non-zero parts of the golden file with their offsets.
 fn pinned() -> Vec<(u64, Vec<u8>)> {
     let mut parts: Vec<(u64, Vec<u8>)> = Vec::new();
     for line in PINNED.lines() {
@@ -53,7 +53,7 @@ fn the_writer_writes_the_pinned_bytes() {
     rig.exec.run();
     let written = read_file(&rig.fs, &segment(1)).expect("readable");
     let mut expected = vec![0; written.len()];
-    // The last part holds what only a damaged or a long log writes.
+    // The last part holds records that only a damaged or long log writes.
     for (offset, bytes) in &pinned()[..3] {
         expected[*offset as usize..*offset as usize + bytes.len()].copy_from_slice(bytes);
     }
@@ -69,7 +69,7 @@ fn the_pinned_bytes_open_for_ever() {
     for (offset, bytes) in pinned() {
         file.write_at(&bytes, offset).expect("written");
     }
-    // Another salt than the file's: the file's own counts.
+    // The configured salt differs; the file's salt takes precedence.
     let rig = Rig::on(fs, LogOptions::test_min()).expect("opens");
     assert_eq!(rig.recovery.replicas, [A]);
     assert_eq!(rig.recovery.destroyed, [D]);
@@ -81,7 +81,7 @@ fn the_pinned_bytes_open_for_ever() {
     assert_eq!(state.vote.as_deref(), Some(b"vote".as_slice()));
     assert_eq!(state.committed.as_deref(), Some(b"hint".as_slice()));
     assert_eq!(rig.read(A).expect("whole"), [text_entry(5, "five")]);
-    // It goes on where the file ends.
+    // Appends continue after the last batch.
     rig.append(A, 6..7, 10);
     let mut mark = [0; 1];
     read_exact_at(&*rig.fs.open(&segment(1), OpenMode::Read).expect("there"), &mut mark, 20480)

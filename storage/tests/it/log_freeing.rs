@@ -1,5 +1,4 @@
-//! Freeing of segments and copying forward. Does not test damage or crashes (the crash histories
-//! free as well).
+//! Tests the log cleaner. The crash histories cover it under crashes.
 
 use bytes::Bytes;
 use coracle_storage::LogOptions;
@@ -49,7 +48,7 @@ fn an_idle_replica_holds_nothing_up_and_loses_nothing() {
 
 #[test]
 fn a_lagging_replica_is_named_and_its_log_goes_when_it_purges() {
-    // Too much is live for copying to pay: nothing can be freed.
+    // Too much is live for copying to pay off, so nothing can be freed.
     let rig = Rig::new(LogOptions::test_min()).with(&[A, B]);
     for index in 1..80 {
         rig.append(A, index..index + 1, 3000);
@@ -87,7 +86,7 @@ fn live_entries_at_the_start_of_a_long_dead_log_are_copied_forward() {
     let rig = rig.restart(Loss::All);
     assert_eq!(rig.recovery.recovering, []);
     assert_eq!(rig.read(A).expect("whole"), entries(1..7, 3500));
-    // A copy never brings back what a later truncation removed.
+    // A copy never resurrects entries that a later truncation removed.
     rig.log.truncate_after(A, Some(2), well());
     rig.exec.run();
     busy(&rig, 121, 60);

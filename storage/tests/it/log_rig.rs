@@ -1,5 +1,4 @@
-//! Owns what the tests of the log share: a log on a hostile disk, stepped by hand. Does not hold
-//! tests.
+//! Provides the harness of the log tests: a manually stepped log on a faulty disk.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,7 +25,7 @@ pub(crate) struct Rig {
     pub(crate) fatal: Arc<AtomicUsize>,
 }
 
-/// The outcomes of operations, in the order in which they came.
+/// Outcomes of operations, in completion order.
 #[derive(Clone, Default)]
 pub(crate) struct Outcomes(Arc<Mutex<Vec<Named>>>);
 
@@ -54,7 +53,7 @@ impl Outcomes {
             .collect()
     }
 
-    /// The one outcome, which must be an error.
+    /// Takes the only outcome, which must be an error.
     pub(crate) fn error(&self) -> Arc<Error> {
         let mut taken = self.take();
         assert_eq!(taken.len(), 1, "one outcome was expected: {taken:?}");
@@ -66,7 +65,7 @@ pub(crate) fn ignore() -> Done {
     Box::new(|_| {})
 }
 
-/// A `done` that must be called with Ok, if it is called.
+/// Returns a callback that asserts success.
 pub(crate) fn well() -> Done {
     Box::new(|outcome| assert!(outcome.is_ok(), "{outcome:?}"))
 }
@@ -112,14 +111,14 @@ impl Rig {
         self
     }
 
-    /// The log after a crash.
+    /// Crashes the disk and reopens the log.
     pub(crate) fn restart(self, loss: Loss) -> Rig {
         let Rig { fs, exec, log, options, .. } = self;
         drop((log, exec));
         Rig::on(fs.crash(loss), options).expect("the disk opens again")
     }
 
-    /// Appends durably, one batch.
+    /// Appends one batch durably.
     pub(crate) fn append(&self, replica: ReplicaId, range: std::ops::Range<u64>, len: usize) {
         let outcomes = Outcomes::default();
         self.log.append(replica, entries(range, len), outcomes.done(0));

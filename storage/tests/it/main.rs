@@ -1,4 +1,4 @@
-//! Owns the list of the integration tests' modules. Does not hold tests of its own.
+//! Lists the integration test modules.
 
 mod fs_faulty;
 mod fs_real;

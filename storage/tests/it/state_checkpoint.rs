@@ -1,5 +1,4 @@
-//! Checkpoints on every engine: their content, their manifest, the way to another node, the swap
-//! and its crashes.
+//! Tests checkpoints on every engine: content, manifest, transfer, and swaps under crashes.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +17,7 @@ fn put(engine: &dyn Engine, key: &str, value: &[u8]) {
     engine.write(batch).expect("a write");
 }
 
-/// Bytes that do not compress, so that a file has several chunks.
+/// Returns incompressible bytes, so that a file spans several chunks.
 fn noise(bytes: usize) -> Vec<u8> {
     let mut dice = coracle_storage::fs::faulty::Dice::new(7);
     (0..bytes).map(|_| dice.roll() as u8).collect()
@@ -39,7 +38,7 @@ fn a_checkpoint_holds_what_was_written_before_it() {
         drop(engine);
         let wanted = [(b"flushed".to_vec(), b"1".to_vec()), (b"unflushed".to_vec(), b"2".to_vec())];
         assert_eq!(dump(&*rig.reopen("2")), wanted, "{kind:?}");
-        // Once more: what was loaded is durable as well.
+        // Reopen again: the loaded data must be durable too.
         assert_eq!(dump(&*rig.reopen("2")), wanted, "{kind:?}");
     }
 }
@@ -185,7 +184,8 @@ fn an_unfinished_checkpoint_is_refused() {
     }
 }
 
-/// Whoever sends it tries again: what a refused one leaves would add up, and what it takes for a moment others lack.
+/// The sender retries, so leftovers would accumulate, and even a brief allocation starves other
+/// writers.
 #[test]
 fn a_checkpoint_that_has_no_room_takes_none() {
     const MIB: u64 = 1 << 20;
@@ -201,7 +201,7 @@ fn a_checkpoint_that_has_no_room_takes_none() {
         let manifest = Manifest { files: (0..files).map(file).collect() };
         Incoming::begin(Arc::new(disk.clone()), Path::new("/shards/7.incoming"), manifest).map(drop)
     };
-    // The second would fit, and leave next to nothing.
+    // The second would fit but leave almost no space.
     for (files, mib) in [(7, 10), (1, 61)] {
         assert!(matches!(begin(files, mib), Err(Error::Full { .. })), "{files} files");
         assert_eq!(disk.used_bytes(), 0, "{files} files");
@@ -222,7 +222,7 @@ fn content(fs: &dyn Fs, dir: &Path) -> Vec<Vec<u8>> {
     ["a", "b"].map(|name| read_file(fs, &dir.join(name)).expect("a file of the store")).to_vec()
 }
 
-/// A disk with a live store (or none) and one to swap in; all of it durable.
+/// Builds a durable disk with an incoming store and optionally a live one.
 fn disk_before_a_swap(seed: u64, with_live: bool) -> (FaultyFs, PathBuf) {
     let disk = FaultyFs::new(seed);
     let incoming = PathBuf::from("/shards/7.incoming");
@@ -276,7 +276,7 @@ fn a_swap_survives_a_crash_at_every_operation() {
     }
 }
 
-/// Whether there is a store to swap in, the disk does not tell. The old one must not come back for it.
+/// An I/O error while looking for a committed swap must not revive the old store.
 #[test]
 #[allow(clippy::disallowed_methods, reason = "only a real disk has links")]
 fn a_swap_that_the_disk_does_not_tell_of_is_not_passed_over() {
@@ -288,7 +288,7 @@ fn a_swap_that_the_disk_does_not_tell_of_is_not_passed_over() {
     assert!(matches!(settled, Err(Error::Io { .. })), "{settled:?}");
 }
 
-/// The start itself may crash, at every operation, and the next one goes on.
+/// Recovery itself may crash at any operation; the next start completes it.
 #[test]
 fn a_start_that_finishes_a_swap_may_crash_as_well() {
     for first in 1..12 {
@@ -298,7 +298,7 @@ fn a_start_that_finishes_a_swap_may_crash_as_well() {
             let swapped = checkpoint::swap_in(&disk, &incoming, Path::new(LIVE));
             let disk = disk.crash(Loss::Subset);
             disk.crash_at(disk.ops() + second);
-            // Fails where it crashes; the next start goes on.
+            // Fails if it crashes; the next start resumes.
             drop(checkpoint::settle(&disk, Path::new("/shards")));
             let disk = disk.crash(Loss::Subset);
             assert_eq!(checkpoint::settle(&disk, Path::new("/shards")).expect("a start"), ["7"]);
@@ -309,7 +309,7 @@ fn a_start_that_finishes_a_swap_may_crash_as_well() {
     }
 }
 
-/// Makes a store where it is to stand; what `made` says comes last.
+/// Creates a store in place, ending with `made`.
 fn make(disk: &FaultyFs) -> Result<(), Error> {
     let live = Path::new(LIVE);
     checkpoint::making(disk, live)?;

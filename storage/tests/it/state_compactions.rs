@@ -1,4 +1,4 @@
-//! Compactions of a whole store, or of a part of it: what they leave, when they begin, and how they end.
+//! Tests full and partial compactions: results, triggers and cancellation.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,8 +10,7 @@ use coracle_storage::state::{Batch, Engines, OpenState, RocksEngines, StateOptio
 use crate::state_engine::put;
 use crate::state_rig::{ALL, Kind, Rig, dump};
 
-/// The only file spans the range, and has no key in it: RocksDB leaves it alone, and nothing was
-/// left out.
+/// The only file spans the range but has no key in it, so RocksDB rightly skips it.
 #[test]
 fn a_compaction_of_a_range_without_keys_is_no_error() {
     for kind in ALL {
@@ -26,7 +25,7 @@ fn a_compaction_of_a_range_without_keys_is_no_error() {
     }
 }
 
-/// RocksDB writes the options that it was opened with beside the data.
+/// Reads the trigger from RocksDB's OPTIONS file.
 #[test]
 fn stores_begin_to_compact_at_different_times() {
     let rig = Rig::new(Kind::RocksOnDisk);
@@ -42,7 +41,7 @@ fn stores_begin_to_compact_at_different_times() {
             .find_map(|line| line.trim().strip_prefix("level0_file_num_compaction_trigger="));
         line.expect("the option").parse::<u32>().expect("a number")
     };
-    // All the same by chance: once in 10^11 runs.
+    // They are all equal by chance once in 10^11 runs.
     let triggers: BTreeSet<u32> = (0..20).map(trigger).collect();
     assert!(
         triggers.len() > 1 && triggers.iter().all(|files| (4..=7).contains(files)),
@@ -50,7 +49,7 @@ fn stores_begin_to_compact_at_different_times() {
     );
 }
 
-/// A store that is rewritten at 64 KiB a second: whoever closes it does not wait for a minute.
+/// At 64 KiB/s the compaction takes a minute; closing must not wait for it.
 #[test]
 #[allow(clippy::disallowed_methods, reason = "a thread of the test's own")]
 fn a_compaction_under_way_is_ended() {
@@ -64,7 +63,7 @@ fn a_compaction_under_way_is_ended() {
     let engine = engine.expect("a new store");
     let mut batch = Batch::new();
     for number in 0..1_024_u32 {
-        // Nothing that a compression finds anything in.
+        // Incompressible data.
         let mut seed = u64::from(number) + 1;
         let byte = |_| {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

@@ -1,5 +1,4 @@
-//! The conformance suite of the state engines: one contract, checked against an ordered map on
-//! every engine.
+//! Checks every engine against the engine contract, with an ordered map as the model.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -39,14 +38,14 @@ enum Step {
 #[derive(Clone, Debug)]
 enum Op {
     Put(Vec<u8>, u8),
-    /// Where nothing is yet: else it is a plain one.
+    /// Falls back to a plain put if the key exists.
     PutNew(Vec<u8>, u8),
     Delete(Vec<u8>),
     DeleteRange(Vec<u8>, Vec<u8>),
 }
 
-/// Few keys, so that steps meet: raw ones, and data keys, which the bloom filter knows by their
-/// prefix.
+/// Generates few distinct keys, so that steps collide: raw keys, and data keys that use the prefix
+/// bloom filter.
 fn raw_key() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         prop::collection::vec(1u8..5, 1..4),
@@ -319,12 +318,11 @@ fn a_batch_is_larger_than_a_write_buffer_and_still_whole() {
     for kind in ALL {
         let rig = Rig::new(kind);
         let engine = rig.open("1");
-        // Write buffers of the smallest options hold 512 KiB: they are flushed in the background,
-        // at some batch.
+        // Minimal write buffers hold 512 KiB, so some batch triggers a background flush.
         let value = vec![7u8; 64 << 10];
         for round in 0u8..24 {
             let mut batch = Batch::new();
-            // Of those that RocksDB gets late, and of data.
+            // Two deferred record kinds, and data.
             for kind in [1u8, 2, 0x10] {
                 batch.put(vec![kind, 1], [&[round][..], &value].concat());
             }
@@ -338,7 +336,7 @@ fn a_batch_is_larger_than_a_write_buffer_and_still_whole() {
     }
 }
 
-/// Small batches of data, each with two records that RocksDB gets late: write buffers are flushed at any of them.
+/// Writes small batches with two deferred records each; any batch may trigger a flush.
 #[test]
 fn whatever_batch_a_write_buffer_ends_at_what_is_durable_is_whole() {
     let mut survivors = std::collections::BTreeSet::new();
@@ -365,7 +363,7 @@ fn whatever_batch_a_write_buffer_ends_at_what_is_durable_is_whole() {
         let data = of(&[0x10, 1]).map(|(_, value)| value[..4].to_vec());
         assert_eq!(data.unwrap_or_else(|| vec![0; 4]), round.to_be_bytes());
         let results = survived.iter().filter(|(key, _)| key[0] == 2).count();
-        // The fourth removes the three before it.
+        // Every fourth batch deletes the previous three results.
         let is_left = |n: &u32| n % 4 == 3 || (n / 4 == round / 4 && round % 4 != 3);
         assert_eq!(results, (1..=round).filter(is_left).count(), "at {round}");
         survivors.insert(round);
@@ -412,7 +410,7 @@ fn a_failed_flush_stops_the_store_and_is_told_once() {
     let engine = engines.open(&dir, OpenState { create: true }).expect("a new store");
     put(&*engine, "k", "v");
     engine.health().expect("a healthy store");
-    // The directory is gone from under it: no table file can be made.
+    // Without its directory the store cannot create an SST file.
     RealFs.remove_dir_all(&dir).expect("a removal");
     assert!(matches!(engine.flush(), Err(Error::Io { .. })));
     let mut batch = Batch::new();
@@ -472,7 +470,7 @@ fn a_store_that_is_verified_finds_damage_that_nobody_has_met() {
     assert!(matches!(engine.health(), Err(Error::Corruption { .. })), "its owner is told, too");
 }
 
-/// Compaction takes blocks from the cache: it notices nothing, and replaces the damaged file in the store.
+/// Compaction reads cached blocks, so it replaces the damaged file without noticing.
 #[test]
 fn damage_in_a_checkpoint_is_found_there_after_the_store_has_replaced_the_file() {
     for kind in ALL {
@@ -503,9 +501,8 @@ fn damage_in_a_checkpoint_is_found_there_after_the_store_has_replaced_the_file()
     }
 }
 
-/// Writes and flushes on a map engine until the disk crashes at its `crash_at`-th operation; what
-/// opens afterwards must be what some flush wrote, and no older than the last one that was
-/// acknowledged.
+/// Writes and flushes a map engine until the disk crashes at operation `crash_at`. The recovered
+/// state must come from a flush no older than the last acknowledged one.
 fn crash_map_at(crash_at: u64, loss: Loss) -> bool {
     let disk = FaultyFs::new(crash_at);
     let shards = std::path::Path::new("/shards");

@@ -1,4 +1,4 @@
-//! What compaction may drop, on every engine, against the model that forgets nothing.
+//! Tests the compaction filter on every engine against a model that keeps all versions.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,18 +13,18 @@ use crate::state_rig::{ALL, Kind, Rig, dump};
 enum Step {
     Write(Vec<Write>),
     Flush,
-    /// Raises the threshold to this much below the flushed clock, and holds a pin there or not.
+    /// Raises the GC threshold to `history` below the flushed clock, unless a pin holds it.
     Forget {
         history: u64,
         pin: bool,
     },
     CompactAll,
-    /// From a version of the hot key on, or up to it, so that its versions are parted.
+    /// Compacts a range that starts or ends between two versions of the hot key.
     CompactPart {
         version: u64,
         newer: bool,
     },
-    /// Compacts what is worth it.
+    /// Compacts the ranges reported as garbage.
     Clear,
     Crash,
 }
@@ -44,7 +44,7 @@ fn filter_steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..30)
 }
 
-/// A state beside the model, and what of both is flushed.
+/// A store, its model, and their flushed state.
 struct Run {
     rig: Rig,
     state: Option<ReplicaState>,
@@ -121,7 +121,7 @@ impl Run {
         self.state().compact(range).expect("a compaction");
     }
 
-    /// Nothing that compaction does changes a read at or above the threshold.
+    /// Checks that reads at or above the GC threshold match the model.
     fn check(&self, after: &Step) {
         let reader = self.state().reader().expect("a reader");
         let threshold = self.filter.threshold(0);
@@ -177,7 +177,7 @@ fn compaction_reclaims_and_a_partial_one_resurrects_nothing() {
         puts(&state, &[("dead", 1, Some("old")), ("live", 2, Some("old"))]);
         puts(&state, &[("dead", 3, None), ("live", 4, Some("new"))]);
         state.filter().set(FilterState { clock: 9, threshold: 9, ..FilterState::default() });
-        // Only the delete marker is in the range: its older put is not, and must stay hidden.
+        // Only the tombstone is in the range; the older put must stay hidden.
         let marker = key::data(1, b"dead", 3).to_vec();
         state.compact(Some(marker.clone()..[&marker[..], &[0]].concat())).expect("a compaction");
         let found = state.get_at(1, b"dead", 9).expect("a read");
@@ -192,7 +192,7 @@ fn compaction_reclaims_and_a_partial_one_resurrects_nothing() {
     }
 }
 
-/// Keys `from..from + 3,000`: of three one lives, one has expired by version 9, and one was deleted.
+/// Writes 3,000 keys starting at `from`: a third each live, expired by version 9, and deleted.
 fn fill(state: &ReplicaState, from: u32) {
     let keys = || from..from + 3_000;
     let mut overlay = state.overlay();
@@ -248,7 +248,7 @@ fn garbage_is_found_where_it_is_and_goes() {
     assert_eq!(state.garbage().expect("a look"), []);
 }
 
-/// Keys that rise with time lie beyond all that was ever compacted.
+/// Keys that increase with time sort after all compacted files.
 #[test]
 fn garbage_is_found_beyond_the_deepest_files() {
     let rig = Rig::new(Kind::RocksOnDisk);

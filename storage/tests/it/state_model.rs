@@ -1,16 +1,15 @@
-//! Owns the model of versioned data that the state tests compare with: it forgets nothing. Does not
-//! hold tests of its own.
+//! Provides the MVCC model of the state tests, which keeps every version.
 
 use std::collections::BTreeMap;
 
 use coracle_storage::state::{Found, KeyRange, Overlay, Reader, ReplicaState, Versioned};
 use proptest::prelude::*;
 
-/// Every version ever written: value and expiry, or a delete marker.
+/// Every version ever written: value and expiry, or a tombstone.
 #[derive(Clone, Default)]
 pub(crate) struct Model(pub(crate) BTreeMap<(u32, Vec<u8>), Versions>);
 
-/// By version; `None` is a delete marker.
+/// Values by version; `None` is a tombstone.
 type Versions = BTreeMap<u64, Option<(Vec<u8>, u64)>>;
 
 impl Model {
@@ -64,7 +63,7 @@ impl Model {
 pub(crate) struct Write {
     keyspace: u32,
     key: Vec<u8>,
-    /// `None`: a delete marker.
+    /// `None` writes a tombstone.
     expires_in: Option<u64>,
 }
 
@@ -84,7 +83,7 @@ pub(crate) fn writes(max: usize) -> impl Strategy<Value = Vec<Write>> {
     prop::collection::vec(write, 0..max)
 }
 
-/// One version for each write, as apply gives them.
+/// Adds writes to the batch and the model, each with its own version, as apply does.
 pub(crate) fn add(overlay: &mut Overlay, model: &mut Model, clock: &mut u64, writes: &[Write]) {
     for write in writes {
         *clock += 1;

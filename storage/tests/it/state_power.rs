@@ -1,5 +1,5 @@
-//! Owns the power cuts under RocksDB: whatever operation of its files is the last, the state that a
-//! restart finds is the one of some batch, whole, and no older than the last flush that answered.
+//! Tests RocksDB under power loss at any file operation. A restart must find the state after some
+//! whole batch, no older than the last successful flush.
 
 use std::collections::BTreeMap;
 use std::ffi::c_void;
@@ -11,7 +11,7 @@ use coracle_storage::state::{Batch, Engine, Engines, OpenState, RocksEngines, St
 
 use crate::state_rig::dump;
 
-/// What `fault_env.cc` offers.
+/// Bindings to `fault_env.cc`.
 #[allow(unsafe_code, reason = "the shim is C++")]
 mod shim {
     use std::ffi::c_void;
@@ -36,7 +36,7 @@ impl Power {
         Power(unsafe { shim::coracle_power_new() })
     }
 
-    /// Engines on its files; dropped before the power is.
+    /// Creates engines on this machine's files. Drop them before `self`.
     fn engines(&self) -> RocksEngines {
         // SAFETY: a fresh environment, whose ownership goes to the binding.
         let env = unsafe { rocksdb::Env::from_raw(shim::coracle_power_env(self.0).cast()) };
@@ -54,7 +54,7 @@ impl Power {
         unsafe { shim::coracle_power_cut_at(self.0, operation) }
     }
 
-    /// 0 loses all that was not synced, other seeds a part of it.
+    /// Drops unsynced data: all of it for seed 0, otherwise a random part.
     fn lose(&self, seed: u32) {
         // SAFETY: alive as long as self; the callers have closed their stores.
         assert!(unsafe { shim::coracle_power_lose(self.0, seed) }, "the files after the power cut");
@@ -71,7 +71,7 @@ impl Drop for Power {
 
 type State = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Of a kind that RocksDB gets late.
+/// Key of a deferred record kind.
 const APPLIED: &[u8] = b"\x01a";
 
 fn applied(state: &State) -> u64 {
@@ -83,7 +83,7 @@ fn state(engine: &dyn Engine) -> State {
     dump(engine).into_iter().collect()
 }
 
-/// The next batch, as apply makes them: data and the position that it reaches.
+/// Builds the next batch as apply does: data plus the applied position.
 fn next(before: &State, dice: &mut Dice) -> (Batch, State) {
     let (mut batch, mut after) = (Batch::new(), before.clone());
     for _ in 0..1 + dice.below(4) {
@@ -105,14 +105,13 @@ fn next(before: &State, dice: &mut Dice) -> (Batch, State) {
     (batch, after)
 }
 
-/// Lives of one store, each ended by a power cut. Returns how many cuts came in the middle of a flush
-/// or a compaction.
+/// Runs a store through several power cuts. Returns how many interrupted a flush or compaction.
 fn lives(seed: u64) -> u64 {
     let mut dice = Dice::new(seed);
     let temporary = tempfile::tempdir().expect("a temporary directory");
     let dir = temporary.path().join("1");
     let power = Power::new();
-    // The states that a restart may find: from the last flush that answered, to the newest.
+    // States that a restart may find: from the last successful flush to the latest write.
     let mut possible = vec![State::new()];
     let (mut exists, mut in_the_middle) = (false, 0);
     for _ in 0..6 {
@@ -149,7 +148,7 @@ fn lives(seed: u64) -> u64 {
     in_the_middle
 }
 
-/// What stands in the store, which must be one of what may.
+/// Returns the store's state, which must be in `possible`.
 fn found(engine: &dyn Engine, possible: &[State], seed: u64) -> State {
     let state = state(engine);
     assert!(

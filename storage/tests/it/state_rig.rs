@@ -1,4 +1,4 @@
-//! Owns what the state tests share: every engine behind one name. Does not hold tests of its own.
+//! Provides the harness of the state tests: one interface to every engine.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -73,7 +73,7 @@ impl Rig {
     }
 }
 
-/// All entries of an engine, read through a view.
+/// Reads all entries of an engine through a view.
 pub(crate) fn dump(engine: &dyn Engine) -> Vec<(Vec<u8>, Vec<u8>)> {
     let view = engine.view().expect("a view");
     let mut cursor = view.seek(vec![]..vec![0xff; 4], false).expect("a cursor");
@@ -84,14 +84,14 @@ pub(crate) fn dump(engine: &dyn Engine) -> Vec<(Vec<u8>, Vec<u8>)> {
     entries
 }
 
-/// Changes one byte in the very file: whoever has it open reads it.
+/// Corrupts one byte in place, so that open handles see it.
 pub(crate) fn flip_byte_in_place(fs: &dyn Fs, path: &Path, at: usize) {
     let flipped = read_file(fs, path).expect("a file that reads")[at] ^ 0x40;
     let file = fs.open(path, OpenMode::ReadWrite).expect("a file that opens");
     file.write_at(&[flipped], at as u64).expect("a file that writes");
 }
 
-/// Changes one byte of a file, which is another one from then on.
+/// Replaces a file with a copy that has one corrupt byte.
 pub(crate) fn flip_byte(fs: &dyn Fs, path: &Path, at: usize) {
     let mut content = read_file(fs, path).expect("a file that reads");
     content[at] ^= 0x40;

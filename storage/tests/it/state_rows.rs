@@ -1,4 +1,4 @@
-//! Rows at hand: whoever reads through them finds what the view below would show, however reads and writes meet.
+//! Tests that row cache reads match the underlying view under any interleaving of reads and writes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,20 +11,20 @@ use crate::state_rig::{ALL, Kind, Rig};
 
 const KEYS: u8 = 5;
 
-/// What happens to a store of a few keys.
+/// An operation on a store with a few keys.
 #[derive(Clone, Debug)]
 enum Step {
-    /// New versions of keys, or delete markers.
+    /// Writes new versions or tombstones.
     Write(Vec<(u8, bool)>),
-    /// The newest versions of a key are removed, without a newer one.
+    /// Physically removes the newest version of a key.
     Remove(u8),
-    /// All versions of the keys from one to another one are removed.
+    /// Removes all versions of a key range.
     RemoveRange(u8, u8),
-    /// A view is taken, in the place of an older one.
+    /// Takes a view, replacing an older one.
     View(usize),
-    /// A key is read through a view.
+    /// Reads a key through a view.
     Read(usize, u8),
-    /// The state as it is now becomes what is read at hand.
+    /// Makes the current state the one that cached reads use.
     Publish,
     ReadAtHand(u8),
     Compact,
@@ -45,7 +45,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..120)
 }
 
-/// Reads a key with rows, and without.
+/// Compares a read through the row cache with a direct read.
 fn check(reader: &Reader<'_>, user_key: &[u8], version_max: u64) {
     let prefix = key::data_prefix(1, user_key);
     let from = key::data(1, user_key, version_max);
@@ -64,7 +64,7 @@ fn run(kind: Kind, steps: &[Step]) {
     let mut views: BTreeMap<usize, Reader<'static>> = BTreeMap::new();
     let mut versions: BTreeMap<u8, Vec<u64>> = BTreeMap::new();
     let mut clock = 0_u64;
-    // What was there when it was published, but for what has been removed since: of that a store drops only what is dead.
+    // The published state, without keys removed since: a real store removes only dead versions.
     let mut published = (0, BTreeMap::new());
     for step in steps {
         let mut batch = Batch::new();
@@ -137,7 +137,7 @@ proptest! {
     }
 }
 
-/// What has expired is cleared away part by part, again and again.
+/// Partial compactions run often, to reclaim expired keys.
 #[test]
 fn rows_outlive_the_compaction_of_a_part() {
     let rig = Rig::new(Kind::RocksInMemory);
@@ -158,7 +158,7 @@ fn put(state: &ReplicaState, user_key: u8, version: u64) {
     state.write(overlay.into_batch()).expect("a write");
 }
 
-/// What memory has is what the last write up to a version has left, whatever is written now.
+/// Checks that cached reads return the state at `clock` despite concurrent writes.
 fn check_at_hand(state: &ReplicaState, clock: u64) {
     for (user_key, seeks_max) in (0..KEYS).flat_map(|user_key| [(user_key, 0), (user_key, 1)]) {
         let reader = state.at_hand().reader(clock, seeks_max);
@@ -171,7 +171,7 @@ fn check_at_hand(state: &ReplicaState, clock: u64) {
     }
 }
 
-/// Readers on threads of their own, each with a view that a write overtakes at any moment.
+/// Reader threads hold views that a write may overtake at any time.
 #[allow(clippy::disallowed_methods, reason = "readers run beside the writer")]
 #[test]
 fn rows_are_what_views_show_beside_a_writer() {

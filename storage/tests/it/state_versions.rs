@@ -1,5 +1,4 @@
-//! Reads at versions, scans, overlays, hashes, the durable position: on every engine, against the
-//! model that forgets nothing.
+//! Tests MVCC reads, scans, indexed batches, state hashes and the durable position on every engine.
 
 use coracle_storage::Error;
 use coracle_storage::state::{
@@ -48,7 +47,7 @@ fn run_reads(kind: Kind, stored: &[Write], pending: &[Write], range: &KeyRange) 
     let every = (clock / 6).max(1) as usize;
     check_reader(&state.reader().expect("a reader"), &model, range, (0..=clock + 2).step_by(every));
 
-    // What the overlay shows before the batch is written is what the store shows after.
+    // Reads through the batch must match the store after the batch is written.
     let before = model.clone();
     let mut overlay = state.overlay();
     overlay.put_meta(MetaName::CLOCK, clock.to_be_bytes().to_vec());
@@ -106,7 +105,7 @@ proptest! {
     }
 }
 
-/// Pending removals hide what is stored, in both directions and under seeks.
+/// Pending deletes hide stored entries in both scan directions and after seeks.
 #[test]
 fn an_overlay_hides_what_it_removed() {
     for kind in ALL {
@@ -170,7 +169,7 @@ fn equal_state_hashes_equal_on_every_engine() {
         before
     });
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
-    // Fixed: replicas of different releases compare these.
+    // Pinned, because replicas of different releases compare hashes.
     assert_eq!(hashes[0], 0x2830_4b9a_e42f_ab23);
 }
 

@@ -1,11 +1,11 @@
-//! Owns what one file of the hostile twin holds: what is seen, what is durable, and the difference.
-//! Does not know names or faults.
+//! Tracks one file of the faulty file system: visible content, durable content and unsynced
+//! changes.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{Dice, Loss};
 
-/// The unit in which a crash tears a write: no drive promises more.
+/// Granularity of torn writes. No drive guarantees atomicity beyond a sector.
 const SECTOR: usize = 512;
 const PAGE: u64 = 4096;
 
@@ -22,7 +22,7 @@ enum Pending {
     Len(u64),
 }
 
-/// One file: two views and, in order, what lies between them.
+/// One file: its visible and durable content, and its unsynced changes in order.
 #[derive(Clone, Default)]
 pub(super) struct Inode {
     seen: Content,
@@ -105,8 +105,7 @@ impl Inode {
         }
     }
 
-    /// After a failed sync: the kernel takes the pages for clean, though they never reached the
-    /// disk.
+    /// Models a failed sync: the kernel marks the pages clean although they never reached the disk.
     pub(super) fn forget_pending(&mut self) {
         self.pending.clear();
     }
@@ -120,7 +119,7 @@ impl Inode {
         }
     }
 
-    /// The file as the machine's restart finds it.
+    /// Returns the file's state after a machine crash.
     pub(super) fn after_crash(&self, loss: Loss, dice: &mut Dice) -> Inode {
         let mut left = self.durable.clone();
         match loss {
@@ -140,7 +139,7 @@ impl Inode {
     }
 }
 
-/// Keeps some of a write's sectors. Sectors are those of the file, not of the write.
+/// Keeps a random subset of a write's sectors. Sectors are aligned to the file, not to the write.
 fn tear(left: &mut Content, offset: u64, data: &[u8], dice: &mut Dice) {
     let mut start = 0;
     while start < data.len() {

@@ -1,17 +1,17 @@
-//! Owns the seeded generator of the hostile twin and of the histories that use it. Does not draw
-//! for production code.
+//! Generates seeded random numbers for the faulty file system and crash tests. Not for production
+//! code.
 
-/// A small seeded generator (splitmix64), so that a seed means the same for ever.
+/// A small generator (splitmix64) whose output for a seed never changes.
 #[derive(Clone, Debug)]
 pub struct Dice(u64);
 
 impl Dice {
-    /// Starts from a seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Dice {
         Dice(seed)
     }
 
-    /// The next 64 bits.
+    /// Returns the next 64 bits.
     pub fn roll(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
@@ -20,13 +20,13 @@ impl Dice {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`, which must not be 0.
+    /// Returns a number below `bound`, which must not be 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "there is no number below 0");
         self.roll() % bound
     }
 
-    /// True once in `n` rolls.
+    /// Returns true with probability 1/`n`.
     pub fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }

@@ -1,5 +1,5 @@
-//! Owns the names of the hostile twin: directories, changes that are not durable, what a crash
-//! leaves of them. Does not know what files hold.
+//! Tracks the directory entries of the faulty file system, their unsynced changes, and which
+//! survive a crash.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use super::content::Inode;
 use super::{Dice, Loss};
 
-/// What a name stands for.
+/// Target of a directory entry.
 #[derive(Clone)]
 pub(super) enum Node {
     Dir,
@@ -19,7 +19,7 @@ pub(super) enum Node {
 
 pub(super) type Names = BTreeMap<PathBuf, Node>;
 
-/// A change of names that its directory's sync has not made durable.
+/// An unsynced directory change.
 #[derive(Clone)]
 pub(super) enum NameChange {
     Put(PathBuf, Node),
@@ -28,8 +28,8 @@ pub(super) enum NameChange {
 }
 
 impl NameChange {
-    /// The same change, once the directory that it is in goes by another name: a change belongs to
-    /// its directory, and not to whatever takes the old name later.
+    /// Updates the change's paths after its directory is renamed. The change follows the directory,
+    /// not the old name.
     pub(super) fn move_into(&mut self, from: &Path, to: &Path) {
         match self {
             NameChange::Put(path, _) | NameChange::Remove(path) => *path = moved(path, from, to),
@@ -40,7 +40,7 @@ impl NameChange {
     }
 }
 
-/// Where `path`, at or below `from`, stands once that is called `to`.
+/// Returns the new location of `path` after `from` is renamed to `to`.
 pub(super) fn moved(path: &Path, from: &Path, to: &Path) -> PathBuf {
     match path.strip_prefix(from) {
         Ok(rest) if rest.as_os_str().is_empty() => to.to_path_buf(),
@@ -49,7 +49,7 @@ pub(super) fn moved(path: &Path, from: &Path, to: &Path) -> PathBuf {
     }
 }
 
-/// Makes second copies of files, so that two names of one file stay two names of one file.
+/// Inode copier that preserves hard links.
 #[derive(Default)]
 pub(super) struct Copies(Vec<Copied>);
 
@@ -77,7 +77,7 @@ impl Copies {
     }
 }
 
-/// The names that a crash of the machine leaves.
+/// Returns the directory entries that survive a machine crash.
 pub(super) fn after_crash(
     durable: &Names,
     changes: Vec<(PathBuf, NameChange)>,
@@ -87,8 +87,7 @@ pub(super) fn after_crash(
     let mut names = durable.clone();
     let mut cut_off: Vec<PathBuf> = Vec::new();
     for (dir, change) in changes {
-        // Directories are journalled: what survives of one is a first part, never a later change
-        // without the earlier.
+        // Directories are journalled, so a prefix of each one's changes survives.
         let survives = loss == Loss::Subset && !cut_off.contains(&dir) && !dice.one_in(3);
         if survives {
             apply_change(&mut names, &change);
@@ -96,7 +95,7 @@ pub(super) fn after_crash(
             cut_off.push(dir);
         }
     }
-    // A name whose directory did not survive cannot be reached any more.
+    // An entry whose directory did not survive is unreachable.
     let is_dir = |path: &Path| matches!(names.get(path), Some(Node::Dir));
     let lost: Vec<PathBuf> =
         names.keys().filter(|name| !name.ancestors().skip(1).all(is_dir)).cloned().collect();
@@ -104,7 +103,7 @@ pub(super) fn after_crash(
     names
 }
 
-/// Makes a change visible in one of the two views.
+/// Applies a change to the visible or the durable entries.
 pub(super) fn apply_change(names: &mut Names, change: &NameChange) {
     match change {
         NameChange::Put(path, node) => {

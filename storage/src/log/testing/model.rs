@@ -1,4 +1,4 @@
-//! Owns the model that the log is held against: what each replica should hold. Does not know disks.
+//! Models the expected log state of each replica for the crash tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::super::{Done, Log, LogEntry, Recovery, ReplicaId};
 use crate::fs::faulty::Dice;
 
-/// An operation that is answered.
+/// An operation with a completion callback.
 #[derive(Clone, Debug)]
 pub(super) enum Change {
     Create(ReplicaId),
@@ -33,7 +33,7 @@ pub(super) struct Model {
     pub(super) destroyed: BTreeSet<ReplicaId>,
 }
 
-/// Replicas alive at a time, so that some are busy and some idle.
+/// Maximum of live replicas; enough that some are busy and some idle.
 const REPLICAS_MAX: u64 = 5;
 
 impl Change {
@@ -114,14 +114,14 @@ impl Model {
         self.replicas.get(&id)?.next_index()
     }
 
-    /// One of them; the first more often, so that the others come to be idle.
+    /// Picks a replica, biased to the first so that others become idle.
     pub(super) fn random_replica(&self, dice: &mut Dice) -> Option<ReplicaId> {
         let ids = self.replica_ids();
         let bound = ids.len() as u64;
         (bound > 0).then(|| ids[dice.below(bound).min(dice.below(bound)) as usize])
     }
 
-    /// Something that is allowed now.
+    /// Picks a random operation that is valid in this state.
     pub(super) fn random_change(&self, dice: &mut Dice, next_replica: &mut u64) -> Option<Change> {
         let alive = self.replicas.len() as u64;
         if alive == 0 || (alive < REPLICAS_MAX && dice.one_in(12)) {
@@ -172,7 +172,7 @@ impl Model {
         })
     }
 
-    /// What the log shows after it was opened.
+    /// Reads the state of a freshly opened log.
     pub(super) fn observe(
         log: &Log,
         recovery: &Recovery,
@@ -225,7 +225,7 @@ impl Model {
         Ok(model)
     }
 
-    /// Why the other one is not the same, hints aside.
+    /// Describes how `other` differs, ignoring commit hints.
     pub(super) fn difference(&self, other: &Model) -> Option<String> {
         let (mut left, mut right) = (self.clone(), other.clone());
         for replica in left.replicas.values_mut().chain(right.replicas.values_mut()) {
@@ -267,8 +267,8 @@ impl Model {
         None
     }
 
-    /// Every hint that the log shows (this model) was there before, or was given before the last
-    /// operation that is shown.
+    /// Checks that each recovered commit hint is from `base` or was saved within the surviving
+    /// prefix.
     pub(super) fn check_hints(
         &self,
         base: &Model,

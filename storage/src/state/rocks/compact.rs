@@ -1,4 +1,5 @@
-//! Owns compactions that are asked for: that they leave nothing out, and beside them writes and RocksDB's own go on.
+//! Runs manual compactions and verifies that they skip no file. Writes and automatic compactions
+//! continue meanwhile.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -15,11 +16,11 @@ use crate::state::key::{self, MetaName};
 use crate::state::rocks_pass::Rest;
 use crate::state::rocks_view::RocksView;
 
-/// How often whoever waits for a pass of RocksDB's own looks whether the store is about to be closed.
+/// Interval of checks for a closing store while waiting for an automatic compaction.
 const PASS_LOOK: Duration = Duration::from_millis(100);
-/// How often a compaction is asked for until it has left nothing out: others may have had files at work meanwhile.
+/// Attempts to compact all files of a range; other compactions may be using some of them.
 const COMPACTION_ROUNDS: usize = 8;
-/// How many compactions of a node's stores may run at once, about, each with room of its own.
+/// Approximate number of concurrent compactions on a node, each of which needs disk space.
 const COMPACTIONS_BESIDE: u64 = 4;
 
 impl RocksEngine {
@@ -29,7 +30,7 @@ impl RocksEngine {
             return Ok(());
         }
         self.check_not_closing()?;
-        // What they write has not met the filter as it is now.
+        // The output of older passes has not been through the current filter.
         let turn = self.filter.turn();
         while self.filter.waits_for_older(turn, PASS_LOOK) {
             self.check_not_closing()?;
@@ -37,15 +38,15 @@ impl RocksEngine {
         let _through = self.write_through()?;
         let newest = self.newest_file()?;
         let mut options = CompactOptions::default();
-        // Not exclusive: else no other compaction of the store could run until this one is done, and writes would wait.
+        // An exclusive compaction would block the store's other compactions, and so its writes.
         options.set_exclusive_manual_compaction(false);
-        // Also what is at the bottom already, and once more what has come there by this one: a delete marker goes once
-        // what it hides is gone.
+        // Also rewrite the bottom level, including this compaction's output: a tombstone is dropped
+        // only after the versions it hides.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         let (mut start, mut end) =
             range.as_ref().map(|range| (range.start.clone(), range.end.clone())).unzip();
         for _ in 0..COMPACTION_ROUNDS {
-            // Of what was written during the last round: RocksDB flushes it first.
+            // RocksDB first flushes the writes made during the previous round.
             let room = self.flush_room()?;
             if let Some(room) = &self.room {
                 room.tell(&self.dir);
@@ -56,7 +57,7 @@ impl RocksEngine {
             drop(room);
             self.check_not_closing()?;
             self.check()?;
-            // The binding drops RocksDB's answer, so the effect is checked: no file is left that it had to rewrite.
+            // The binding discards RocksDB's status, so check that no input file is left.
             let left = self.files(range.as_ref(), newest)?;
             if left.is_empty() {
                 return Ok(());
@@ -66,13 +67,13 @@ impl RocksEngine {
             start = left.iter().filter_map(|file| file.start_key.clone()).min();
             end = left.iter().filter_map(|file| file.end_key.clone()).max();
         }
-        // Others may have what is free.
+        // Other compactions may have reserved the free space.
         self.check_compaction_room(COMPACTIONS_BESIDE * COMPACTION_BYTES)?;
         let why = "compaction left files as they were, again and again";
         Err(Error::Engine { why: format!("{}: {why}", self.dir.display()) })
     }
 
-    /// Refuses where RocksDB puts off a compaction of so many bytes.
+    /// Fails if RocksDB would postpone a compaction of `bytes` for lack of space.
     fn check_compaction_room(&self, bytes: u64) -> Result<(), Error> {
         self.room.as_ref().map_or(Ok(()), |room| room.check_compaction(&self.dir, bytes))
     }
@@ -97,12 +98,13 @@ impl RocksEngine {
         })
     }
 
-    /// Begins a file of the store: what RocksDB has begun to write before has a lower number. Returns the highest one.
+    /// Flushes a new file and returns the highest file number. Every file that RocksDB started
+    /// earlier has a lower one.
     fn newest_file(&self) -> Result<u64, Error> {
         {
             let mut deferred = self.db.deferred.lock();
             self.check_not_failed()?;
-            // Something must be written, or there is nothing to flush. Nobody ever finds this record.
+            // A flush needs at least one write. This one is invisible to readers.
             let mut steps = WriteBatch::default();
             steps.delete(key::meta(MetaName::LATE));
             self.write_steps(&mut deferred, steps)?;
@@ -112,7 +114,7 @@ impl RocksEngine {
         Ok(files.iter().map(number).max().unwrap_or(0))
     }
 
-    /// The files up to a number that surely hold keys of the range: those of which the first or the last key lies in it.
+    /// Returns the files numbered up to `newest` whose first or last key is in the range.
     fn files(&self, range: Option<&Range<Vec<u8>>>, newest: u64) -> Result<Vec<LiveFile>, Error> {
         let ends_in_range = |file: &LiveFile| {
             let Some(range) = range else {
@@ -128,7 +130,7 @@ impl RocksEngine {
     }
 }
 
-/// Files are numbered as RocksDB begins them.
+/// Returns a file's number. RocksDB numbers files in creation order.
 fn number(file: &LiveFile) -> u64 {
     let digits = file.name.trim_start_matches('/').split('.').next();
     digits.and_then(|digits| digits.parse().ok()).unwrap_or(0)
@@ -150,10 +152,10 @@ mod tests {
     use crate::state::filter::{ArcFilter, FilterState};
     use crate::state::{Batch, OpenState, StateOptions, value};
 
-    /// A store with three keys.
+    /// Opens a store with three keys.
     fn store(dir: &Path) -> RocksEngine {
         let on_fatal = Arc::new(|error: &Error| panic!("nothing has failed: {error}"));
-        // One flushes, and more than one compact.
+        // One flush thread and several compaction threads.
         let options = StateOptions { background_threads: 4, ..StateOptions::test_min() };
         let engines = RocksEngines::on_disk(&options, on_fatal).expect("options that fit");
         let engine = engines.open_on_disk(dir, OpenState { create: true }).expect("a new store");
@@ -169,7 +171,8 @@ mod tests {
         engine.write(batch).expect("a write");
     }
 
-    /// Has the three keys dropped, as another shard's, and does something while that stands still at the second one.
+    /// Compacts the three keys away as out of range, and runs `act` while the compaction is paused
+    /// at the second.
     fn beside_a_compaction<T>(engine: &RocksEngine, act: impl FnOnce() -> T) -> T {
         engine.compact(None).expect("a compaction that may drop nothing");
         let (met, is_first) = (Arc::new(Barrier::new(2)), AtomicBool::new(true));
@@ -206,7 +209,7 @@ mod tests {
             let until = Instant::now() + Duration::from_secs(30);
             let merges = || engine.strata().is_ok_and(|files| files.len() < 20);
             while !merges() && Instant::now() < until {
-                // The threads are the process's, and other tests say how many there are.
+                // The thread pool is process-wide, and other tests resize it.
                 let mut threads = Env::new().expect("the process's own");
                 threads.set_low_priority_background_threads(3);
                 thread::sleep(Duration::from_millis(50));
@@ -216,7 +219,7 @@ mod tests {
         assert!(merges, "level 0 grows until writes wait for it");
     }
 
-    /// A merge brings keys back that had gone to another shard.
+    /// A merge brings back keys that had moved to another shard.
     #[test]
     fn what_comes_in_beside_a_compaction_is_not_taken_by_it() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
@@ -233,7 +236,7 @@ mod tests {
         assert_eq!(found, [false, false, true, true]);
     }
 
-    /// Others have filled it since RocksDB was told how much room there is.
+    /// Another process fills the disk after RocksDB's space limit was set.
     #[test]
     fn a_compaction_that_meets_a_full_disk_is_made_again() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
@@ -244,7 +247,7 @@ mod tests {
             let files = engine.db.live_files().expect("readable");
             files.iter().map(number).max().expect("one was flushed")
         };
-        // One more is flushed first. Behind that, the first two files that a compaction begins have no room.
+        // One more file is flushed first. The next two, compaction outputs, hit a full disk.
         let without_room = newest() + 2;
         for file in [without_room, without_room + 1] {
             let link = dir.join(format!("{file:06}.sst"));
