@@ -1,6 +1,6 @@
-//! The receiving side of appends: each peer's stream of them, fed to openraft in order.
+//! Receives each peer's stream of appends and feeds it to openraft in order.
 //!
-//! Owns the streams and their queues. What an append does is openraft's business.
+//! Appends that do not fit the queue or the disk are refused before openraft sees them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,14 +21,14 @@ use crate::message::Answer;
 use crate::transport::{Answering, TransportError};
 use crate::types::{NodeId, TypeConfig, position};
 
-/// Appends of one peer that may wait for this group: far more than its sender has in flight. A
-/// receiver never waits: beyond it the answer is "unreachable".
+/// Queued appends per peer and group, far more than a sender has in flight. The receiver never
+/// blocks: beyond this it responds "unreachable".
 const APPENDS_WAITING_MAX: usize = 64;
-/// What a new leader may bring of committed entries to a log that takes no others. A follower that lacks more than this has
-/// been away, and its group does without it.
+/// Bytes of committed entries that a full log accepts from a new leader. A follower that lacks more
+/// has been offline, and its group commits without it.
 const MISSED_BYTES_MAX: usize = 64 << 10;
 
-/// One group's streams of appends, by peer.
+/// A group's append streams, by peer.
 pub(crate) struct Appends {
     raft: Raft,
     log: Log,
@@ -50,8 +50,8 @@ impl Appends {
         Self { raft, log, exec, stop, streams: Mutex::default() }
     }
 
-    /// Takes an append of the stream `id` of a peer; its `first` begins the stream anew. The call
-    /// itself gives it its place.
+    /// Queues an append on the peer's stream `id`; `first` restarts the stream. Order is determined
+    /// by the call, not by polling the result.
     pub(crate) fn take(
         &self,
         from: NodeId,
@@ -91,10 +91,11 @@ fn failed(why: &str) -> Answering {
     Box::pin(std::future::ready(Err(TransportError::Unreachable(why.to_owned()))))
 }
 
-/// Feeds one peer's appends to openraft in order, and hands the results to those who wait.
+/// Feeds one peer's appends to openraft in order and returns each result to its caller.
 ///
-/// Ends where the disk has no room for entries. A group that had them would wait with them, and could not even purge its
-/// log, which makes room. To its leader this replica is out of reach meanwhile: it does without, and tries again soon.
+/// Ends the stream when the disk has no space for entries. Accepting them would block the group,
+/// which then could not purge its log to free space. The leader sees this replica as unreachable,
+/// continues without it and retries soon.
 async fn feed(
     raft: Raft,
     log: Log,
@@ -119,20 +120,20 @@ async fn feed(
         };
         let Some(Ok(result)) = result else { return };
         let answer = answers.lock().pop_front().expect("one answer waits for every request");
-        // The asking connection may have broken meanwhile.
+        // The peer's connection may have closed.
         let _ = answer.send(result);
     }
 }
 
-/// Whether the log has room for what a request brings. A leader serves no read before an entry of its own term is committed,
-/// and where all disks are full nobody else has room for that one: so it is taken for longer, with what stands before it
-/// and is not committed either: all that the last leader had under way.
+/// Returns whether the log has space for the request's entries. A leader serves no reads until it
+/// commits an entry of its own term, which must be possible when all disks are full. That entry
+/// gets extra space, as do the uncommitted entries that the previous leader had in flight.
 fn is_taken(request: &AppendEntriesRequest<TypeConfig>, log: &Log, replica: ReplicaId) -> bool {
     if request.entries.is_empty() || log.takes_entries() {
         return true;
     }
     let committed = request.leader_commit.as_ref().map(position).unwrap_or_default();
-    // It first looks for where the two logs agree, with entries that are here already.
+    // A new leader first probes for the matching index, with entries that this log already has.
     let last = log.state(replica).ok().and_then(|state| state.last).map_or(0, |(last, _)| last);
     let bytes_upto = |upto: u64| -> usize {
         let is_new = |index| index > last && index <= upto;

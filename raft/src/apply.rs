@@ -1,30 +1,27 @@
-//! Owns what a committed command does to a replica's state: a pure function of entry and state.
-//! Does not know Raft, when a batch is written, or who waits for the replies.
+//! Applies committed commands to a replica's state, as a pure function of entry and state.
 //!
-//! It reads the entry and, through the batch being built, the state; no clock, no settings, no
-//! chance. So all replicas come to the same bytes and the same replies, in one pass or replayed
-//! after a crash, whatever the cut of entries into batches.
+//! Apply reads only the entry and, through the pending write batch, the state: no clock,
+//! configuration or randomness. All replicas therefore produce the same bytes and replies, also on
+//! replay after a crash and however entries are batched.
 //!
-//! A delete-range is judged in `range`, a split in `reshape`, a merge in
-//! `merge`.
+//! Delete-ranges are evaluated in `range`, splits in `reshape`, merges in `merge`.
 //!
-//! # A request
+//! # Applying a write
 //!
-//! 1. The descriptor must serve its position under its epoch, and a delete-range's fence lie below its
-//!    version, else nothing happens and nothing is kept.
-//! 2. Its id must be new (see `dedup`); a known one is answered with its first result, term and
+//! 1. The descriptor must cover the write's position and epoch, and a delete-range's fence must be
+//!    below its version. Otherwise nothing is changed or stored.
+//! 2. The request id must be new (see `dedup`). A duplicate gets the original result, term and
 //!    index.
-//! 3. It gets a version of its own: the entry's stamp, or one above the group clock, whichever is
-//!    higher.
-//! 4. All its conditions are judged at that version, against the state before the request. If one
+//! 3. The write gets its own version: the leader timestamp or the group clock plus one, whichever
+//!    is higher.
+//! 4. All conditions are evaluated at that version, against the state before the write. If one
 //!    fails, nothing changes.
-//! 5. Its operations apply in order, each on top of those before. They share the version, so of
-//!    several on one key only the last is ever seen: a put followed by an increment leaves one
-//!    number.
-//! 6. Its result is stored in the same batch, whatever it was from 3 on.
+//! 5. Operations apply in order, each seeing the previous ones. They share the version, so only the
+//!    last on a key is visible: a put followed by an increment leaves one number.
+//! 6. From step 3 on, the result is stored in the same batch, whatever the outcome.
 //!
-//! An increment takes the key's value as a decimal number, an absent, deleted or expired key as 0,
-//! and leaves decimal text without expiry: the time to live belonged to the value that it replaces.
+//! An increment parses the value as a decimal number and treats an absent, deleted or expired key
+//! as 0. It writes decimal text without expiry, because the TTL belonged to the replaced value.
 
 use std::collections::BTreeMap;
 
@@ -54,43 +51,43 @@ pub use state_record::GroupState;
 
 use result::{Invalid, Met, StoredResult, Verdict};
 
-/// Values of failed conditions that one reply carries, in bytes: as much as a batch may have
-/// brought. Behind the first that does not fit, only versions are told.
+/// Bytes of current values in one reply to failed conditions; equals the size limit of a batch.
+/// From the first value that does not fit, only versions are returned.
 pub const CURRENT_BYTES_MAX: usize = 4 << 20;
-/// When to come back after `Overloaded`: results age by the second.
+/// Retry delay after `Overloaded`. Results age out in steps of one second.
 const RETRY_AFTER_MS: u64 = 1_000;
-/// The last millisecond that a version can name.
+/// The highest millisecond that a version can represent.
 const LAST_MS: u64 = u64::MAX >> COUNTER_BITS;
 
 const NO_OPERATIONS: &str = "the request has no operations";
 const ID_CONTRADICTS: &str = "the request id's lowest unanswered sequence lies above its sequence";
 const SEQUENCE_RESERVED: &str = "the request id's sequence is the reserved one";
 
-/// What became of a request, or of a pin.
+/// The outcome of a write, pin or reshape command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It happened, as a whole.
+    /// The write was applied atomically.
     Applied {
-        /// The version of everything that it wrote.
+        /// The version of all its changes.
         version: u64,
         /// One per operation.
         results: Vec<OperationResult>,
     },
-    /// The delete-range happened. What was live at its version, in the keys from its own up to
-    /// `next` and within the arc, is gone.
+    /// The delete-range was applied. It deleted the keys in the arc, from its start key up to
+    /// `next`, that were live at its version.
     RangeDeleted {
         /// The version of the deletions.
         version: u64,
-        /// How many there were.
+        /// Number of keys deleted.
         deleted: u32,
-        /// Where the next step begins; empty behind the last key of the keyspace.
+        /// Start key of the next step; empty at the end of the keyspace.
         next: Bytes,
-        /// The group's arc at that version: the part of the ring that was gone through.
+        /// The group's arc at that version: the part of the ring that the step covered.
         arc: Option<(u64, u64)>,
     },
-    /// More keys live in the range than an atomic delete-range may meet. Nothing changed.
+    /// The range has more live keys than an atomic delete-range allows. Nothing changed.
     RangeTooLarge {
-        /// How many it may.
+        /// Maximum number of keys.
         limit: u32,
     },
     /// A condition did not hold; nothing changed.
@@ -98,121 +95,117 @@ pub enum Outcome {
         /// One per operation.
         results: Vec<OperationResult>,
     },
-    /// The group does not hold the key, or not under the epoch that was named. Nothing was kept:
-    /// the same id may be sent elsewhere.
+    /// The key is outside the group's arc, or the epoch differs. No result was stored, so the same
+    /// id may be sent to another shard.
     StaleRoute {
-        /// What the group does hold.
+        /// The group's current descriptor.
         descriptor: Option<Descriptor>,
     },
-    /// The id is too old to tell whether it was applied before; this time it was not.
+    /// The id is too old to determine whether it was applied before. This attempt was not applied.
     RetryWindowPassed,
-    /// The id's birth lies beyond the bound on clocks. Not applied.
+    /// The id's creation time is further ahead than the clock bound allows. Not applied.
     BirthBeyondClock,
-    /// A delete-range names a fence that the group clock has not reached. Not applied, and nothing was
-    /// kept.
+    /// The delete-range's fence is ahead of the group clock. Not applied, and no result was stored.
     FenceBeyondClock,
-    /// The memory of request ids is full of young ones. Not applied.
+    /// The dedup table is full of results too recent to evict. Not applied.
     Overloaded {
-        /// When to try again, with the same id.
+        /// Delay before retrying with the same id.
         retry_after_ms: u64,
     },
-    /// The request cannot be done; nothing changed, and no retry will fare better.
+    /// The request is invalid. Nothing changed, and retries fail the same way.
     Invalid {
-        /// The rule that it breaks.
+        /// The violated rule.
         why: &'static str,
     },
-    /// Of a pin, and never of a request.
+    /// The outcome of a pin command; never returned for a write.
     Pinned(Pinned),
-    /// Of a split, or of a step of a merge, and never of a request.
+    /// The outcome of a split or merge step; never returned for a write.
     Reshaped(Result<Reshaped, NotReshaped>),
 }
 
-/// What became of one operation.
+/// The result of one operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OperationResult {
     /// Its condition did not hold.
     pub condition_failed: bool,
-    /// What stood there when its condition failed; `None` also when nothing did.
+    /// The key's state when its condition failed; also `None` if the key was absent.
     pub current: Option<Current>,
-    /// The number that an increment left.
+    /// The value after an increment.
     pub counter: Option<i64>,
 }
 
-/// What a failed condition met.
+/// The state of a key whose condition failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Current {
     /// The key's version.
     pub version: u64,
-    /// The version from which on it is gone; 0: never.
+    /// The version at which the key expires; 0 means never.
     pub expires_at: u64,
-    /// The key's value; `None` when the reply has no room for it ([`CURRENT_BYTES_MAX`]), or on a
-    /// retry so late that the history does not reach back to it.
+    /// The key's value. `None` if the reply is full ([`CURRENT_BYTES_MAX`]), or if a late retry
+    /// finds its version below the GC threshold.
     pub value: Option<Bytes>,
 }
 
-/// The answer to one request.
+/// The reply to one write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
-    /// What became of it.
+    /// The write's outcome.
     pub outcome: Outcome,
-    /// The term of the entry that decided it; for a duplicate, of the first.
+    /// Term of the entry that applied the write; for a duplicate, of the original entry.
     pub term: u64,
-    /// The index of the entry that decided it; for a duplicate, of the first.
+    /// Index of the entry that applied the write; for a duplicate, of the original entry.
     pub index: u64,
-    /// A duplicate whose first was decided before a split or a merge: term and index are those of the change with
-    /// which its result came here.
+    /// Whether the original write preceded a split or merge. Term and index then refer to the
+    /// reshape that moved its result to this group.
     pub or_earlier: bool,
-    /// A retry of what was decided before.
+    /// Whether this is a retry answered from a stored result.
     pub duplicate: bool,
 }
 
-/// Why apply cannot go on. The replica stops where it is: nothing of the entry's batch may be
-/// written.
+/// A fatal apply error. The replica stops and must not write the entry's batch.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// The entry is no command that this program knows.
+    /// The entry is not a command that this release can decode.
     #[error("entry {index}: {source}")]
     Decode {
-        /// The entry.
+        /// The entry's index.
         index: u64,
-        /// What is wrong with it.
+        /// The decoding error.
         source: DecodeError,
     },
-    /// A record of the state is not what was written.
+    /// A state record is corrupt.
     #[error("state record {record}: {source}")]
     Record {
-        /// Which one.
+        /// The record's name.
         record: &'static str,
-        /// What is wrong with it.
+        /// The decoding error.
         source: Malformed,
     },
     /// The state could not be read.
     #[error(transparent)]
     Storage(#[from] coracle_storage::Error),
-    /// No version is left above the group clock: an entry's stamp was nonsense.
+    /// The group clock has reached the maximum version, because of an invalid leader timestamp.
     #[error("entry {index}: no version is left above the group clock")]
     ClockExhausted {
-        /// The entry.
+        /// The entry's index.
         index: u64,
     },
 }
 
-/// What an entry has done, beside its changes.
+/// The effects of an entry other than its changes to the store.
 #[derive(Debug, Default)]
 pub struct Applied {
-    /// One per request, in order, and one for a pin, a split or a step of a merge; none for entries of
-    /// other kinds.
+    /// One per write, in order, or one for a pin, split or merge step. Empty for other entries.
     pub replies: Vec<Reply>,
-    /// A group that begins with what this one holds: it must be there, durably, before the entry's
-    /// batch is written.
+    /// The child of a split. It must exist durably before the entry's batch is written.
     pub child: Option<Box<Child>>,
-    /// A neighbour that is to be taken in: nothing was done yet. Its keys must be in the store before the
-    /// entry is applied again, with the neighbour.
+    /// A merge that needs its neighbour; nothing was applied yet. The caller must ingest the
+    /// neighbour's keys, then apply the entry again with the neighbour.
     pub wants: Option<Box<AbsorbShard>>,
 }
 
-/// Applies one entry: changes go into the overlay's batch and into `state`. `neighbour`: what the entry
-/// takes in, once it is there.
+/// Applies one entry to the pending batch and to `state`. `neighbour` is the group that the entry
+/// absorbs, once it is available.
 pub fn apply(
     overlay: &mut Overlay,
     state: &mut GroupState,
@@ -234,8 +227,8 @@ pub fn apply(
             for request in &requests {
                 replies.push(apply_request(overlay, state, &at, request)?);
             }
-            // Even when nothing got a version: the time by which ids age must never step back, or an
-            // id that was forgotten as old would be young again under a leader whose clock is behind.
+            // Advance even if no write got a version. Request ids age by this clock: if it went
+            // back under a leader with a slow clock, an evicted id would look recent again.
             state.clock = state.clock.max(at.stamp);
         }
         Command::Advance => {}
@@ -254,7 +247,7 @@ pub fn apply(
         Command::Split(plan) => {
             let done = reshape::split(state, &at, &plan);
             let done = done.map(|(reshaped, born)| {
-                // What the child holds now is foreign here.
+                // The child's keys are now out of range in this store.
                 overlay.delete_raw(key::meta(MetaName::FOREIGN_FREE));
                 child = Some(Box::new(born));
                 reshaped
@@ -286,8 +279,8 @@ pub fn apply(
         }
     }
     if was_frozen && state.is_frozen() {
-        // A thaw that was refused: nothing of it, its stamp included, may be left, since whoever takes the
-        // group in need not have waited for it.
+        // A refused thaw must change nothing, not even the clock: the absorbing group may read this
+        // replica before or after the entry.
         return Ok(Applied { replies, child, wants });
     }
     for state in child.iter_mut().map(|child| &mut child.state).chain([state]) {
@@ -297,8 +290,9 @@ pub fn apply(
     Ok(Applied { replies, child, wants })
 }
 
-/// A hash over what `reader` can show at the group clock; `group` must stand at the reader's
-/// position: on all replicas the same at the same index, whatever was compacted. Reads everything.
+/// Hashes all data visible through `reader` at the group clock, in a full scan. `group` must be at
+/// the reader's log position. Replicas at the same index get the same hash, regardless of
+/// compaction.
 pub fn state_hash(
     reader: &state::Reader<'_>,
     group: &GroupState,
@@ -307,14 +301,14 @@ pub fn state_hash(
     Ok(reader.state_hash(arc, group.clock)?)
 }
 
-/// What an entry is answered by a frozen group, on which it does nothing.
+/// Returns a frozen group's replies to an entry, which has no effect.
 fn frozen(state: &mut GroupState, at: &Entry, command: &Command) -> Vec<Reply> {
     let stale = Outcome::StaleRoute { descriptor: state.descriptor.clone() };
     match command {
         Command::Requests(requests) => {
             requests.iter().map(|_| at.own_reply(stale.clone())).collect()
         }
-        // An advance is answered with nothing where it is done.
+        // A successful advance has no reply, so a reply signals refusal.
         Command::Pin(_) | Command::Advance => vec![at.own_reply(stale)],
         Command::Describe(_) | Command::Settings(_) => Vec::new(),
         Command::Freeze(plan) => {
@@ -329,7 +323,7 @@ fn frozen(state: &mut GroupState, at: &Entry, command: &Command) -> Vec<Reply> {
     }
 }
 
-/// The entry under way.
+/// The entry being applied.
 struct Entry {
     stamp: u64,
     term: u64,
@@ -364,8 +358,8 @@ fn apply_request(
     if range::is_ahead(request, version) {
         return refused(Outcome::FenceBeyondClock);
     }
-    // Also the time by which results age: were it the group clock alone, a group too full to take a
-    // write would never see it move on within the entry.
+    // Results also age by this time. The group clock alone would not advance within the entry if
+    // the dedup table were too full to admit a write.
     let now_ms = physical_ms(at.stamp.max(state.clock));
     match state.dedup.admit(overlay, &request.id, now_ms)? {
         Admission::New => {}
@@ -396,13 +390,13 @@ fn apply_request(
     reply(overlay, state, request, &stored, false)
 }
 
-/// Whether a result was stored before this group took over what it belongs to.
+/// Returns whether a result was stored before the group's last split or merge.
 fn came_along(state: &GroupState, result: &Bytes) -> bool {
     let stored = StoredResult::decode(result.clone());
     stored.is_ok_and(|stored| state.kin.lineage().came_at(stored.version).is_some())
 }
 
-/// What is wrong with a request whatever the state: refused before its id counts for anything.
+/// Validates a write independently of the state, before its id is looked up.
 fn malformed(request: &Request) -> Option<&'static str> {
     if request.operations.is_empty() {
         Some(NO_OPERATIONS)
@@ -415,13 +409,13 @@ fn malformed(request: &Request) -> Option<&'static str> {
     }
 }
 
-/// What a key becomes.
+/// A key's new state.
 enum Write {
     Value { value: Bytes, expires_at: u64 },
     Tombstone,
 }
 
-/// Judges a request at its version and, if it stands, writes it.
+/// Evaluates a write at its version and, if it succeeds, adds it to the batch.
 fn judge(overlay: &mut Overlay, request: &Request, version: u64) -> Result<Verdict, ApplyError> {
     let keyspace = request.keyspace;
     let mut failed = Vec::new();
@@ -481,8 +475,8 @@ fn judge(overlay: &mut Overlay, request: &Request, version: u64) -> Result<Verdi
     Ok(Verdict::Applied { operations, counters })
 }
 
-/// What stands at a key for a write of this version. A deleted or expired value is nothing at all,
-/// its version included: one replica may have compacted it away, another not yet.
+/// Returns the key's live value at `version`. Deleted and expired values count as absent, including
+/// their version, because some replicas may have compacted them away.
 fn present(
     overlay: &mut Overlay,
     keyspace: u32,
@@ -504,8 +498,8 @@ fn holds(condition: &Condition, found: Option<&Versioned>) -> bool {
     }
 }
 
-/// The version at which a value written at `version` is gone; 0: never. It always lies above
-/// `version`.
+/// Returns the version at which a value written at `version` expires: always above `version`, or 0
+/// for never.
 fn expiry(version: u64, ttl_ms: u64) -> u64 {
     if ttl_ms == 0 {
         return 0;
@@ -524,8 +518,8 @@ fn add(before: Option<&[u8]>, by: i64) -> Result<i64, Invalid> {
     before.checked_add(by).ok_or(Invalid::CounterOverflow)
 }
 
-/// What was decided of a delete-range under this id, as far as a state knows: what a retry gets. `None`
-/// also of an id that is another request's.
+/// Returns the stored reply of the delete-range with this id, as a retry would get it. `None` if
+/// there is none, or if the id belongs to another kind of write.
 pub fn decided_range(state: &dyn View, id: &RequestId) -> Result<Option<Reply>, ApplyError> {
     let Some(bytes) = state.get(&key::result(id.client, id.sequence, id.birth_ms))? else {
         return Ok(None);
@@ -541,7 +535,7 @@ pub fn decided_range(state: &dyn View, id: &RequestId) -> Result<Option<Reply>, 
     Ok(outcome.map(|outcome| told(&lineage, &stored, outcome, true)))
 }
 
-/// What a stored result says of a delete-range, if it is of one.
+/// Returns the outcome of a stored result if it belongs to a delete-range.
 fn range_outcome(stored: &StoredResult) -> Option<Outcome> {
     match &stored.verdict {
         Verdict::RangeDeleted { deleted, next, arc } => Some(Outcome::RangeDeleted {
@@ -555,7 +549,7 @@ fn range_outcome(stored: &StoredResult) -> Option<Outcome> {
     }
 }
 
-/// A result as its request's answer: the same way for the first time and for every retry.
+/// Builds the reply from a stored result, identically for the first attempt and for retries.
 fn reply(
     overlay: &mut Overlay,
     state: &GroupState,
@@ -573,7 +567,7 @@ fn reply(
         }
         Verdict::ConditionFailed { operations, failed } => {
             let mut results = vec![OperationResult::default(); *operations as usize];
-            // Below the threshold the value may be gone on one replica and not on another.
+            // Below the GC threshold, only some replicas may still have the value.
             let threshold = state.history.threshold(request.keyspace);
             let mut room = if stored.version >= threshold { CURRENT_BYTES_MAX } else { 0 };
             for (at, met) in failed {
@@ -603,7 +597,7 @@ fn reply(
     Ok(told(state.kin.lineage(), stored, outcome, duplicate))
 }
 
-/// A result with its place: in this group's log, also where it was decided in another's.
+/// Builds a reply with a position in this group's log, even if another group applied the write.
 fn told(lineage: &Lineage, stored: &StoredResult, outcome: Outcome, duplicate: bool) -> Reply {
     let came_at = lineage.came_at(stored.version);
     let decided = Position { term: stored.term, index: stored.index };

@@ -1,8 +1,8 @@
-//! The way to other groups of the node, for splits and merges.
+//! Gives a state machine access to the node's other groups, for splits and merges.
 //!
-//! Owns what is asked of them. The parent's state machine asks for a birth before it writes the batch of a
-//! split, and that of a group which takes its neighbour in for the neighbour; the host, which knows what is
-//! on the node, sees to both. The steps of both are in `Point::SPLIT` and `Point::MERGE`.
+//! A parent requests its child before writing the split's batch, and an absorbing group requests
+//! its frozen neighbour. The host implements both. `Point::SPLIT` and `Point::MERGE` list the
+//! steps.
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -14,34 +14,34 @@ use crate::apply::GroupState;
 use crate::descriptor::Descriptor;
 use crate::types::{ShardId, StoredMembership};
 
-/// A child to be made.
+/// A request to create a split child's replica.
 pub(crate) struct Birth {
-    /// What it holds, which names its shard.
+    /// The child's descriptor, including its shard id.
     pub(crate) descriptor: Descriptor,
     pub(crate) replica: ReplicaId,
     pub(crate) state: GroupState,
     pub(crate) membership: StoredMembership,
-    /// The parent on this node, and its store, as it is before the split.
+    /// The local parent replica, and its store before the split.
     pub(crate) of: ReplicaId,
     pub(crate) store: ReplicaState,
 }
 
-/// A child that is there, durably, and does not run yet. Called when the parent's batch is written.
+/// Starts a child that already exists durably. Called after the parent's batch is written.
 pub(crate) type Start = Box<dyn FnOnce() + Send>;
 
-/// A frozen replica of this node, for whoever takes its group in.
+/// A local frozen replica, as the absorbing group reads it.
 pub(crate) struct Sealed {
     pub(crate) state: GroupState,
     pub(crate) store: ReplicaState,
 }
 
-/// Makes children, and finds neighbours.
+/// Creates split children and finds merge neighbours.
 pub(crate) trait Nursery: Send + Sync {
-    /// Makes a child's replica; durable when it returns. `None` where it was made before, or was made and
+    /// Creates a child's replica; durable when it returns. Returns `None` if it already exists, was
     /// destroyed, or the node has another replica of its shard.
     fn bear(self: Arc<Self>, birth: Birth) -> BoxFuture<'static, Result<Option<Start>, Error>>;
 
-    /// Waits until a replica of this node has been frozen for a merge. An error when it does not run.
+    /// Waits until a local replica is frozen for `merge`. Fails if the replica is not running.
     fn sealed(
         self: Arc<Self>,
         shard: ShardId,
@@ -50,7 +50,7 @@ pub(crate) trait Nursery: Send + Sync {
     ) -> BoxFuture<'static, Result<Sealed, Error>>;
 }
 
-/// The way to the host, which is there before any group is.
+/// A weak handle to the host, set before any group starts.
 #[derive(Default)]
 pub(crate) struct Births {
     nursery: OnceLock<Weak<dyn Nursery>>,

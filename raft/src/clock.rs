@@ -1,7 +1,7 @@
-//! Wall time for stamps and births: the seam, and hybrid time.
+//! Defines the clock interface for leader timestamps, and hybrid time.
 //!
-//! Owns the arithmetic of versions (48 bits of milliseconds, 16 of counter). Does not read a clock:
-//! the node hands one in, and says when it strays from those of its peers.
+//! A version has 48 bits of milliseconds and a 16-bit counter. The node supplies the clock and
+//! reports when it is skewed against its peers.
 
 use std::sync::Arc;
 
@@ -12,60 +12,61 @@ use crate::lease::Timing;
 use crate::observer::Observer;
 use crate::types::NodeId;
 
-/// A leader's source of stamps.
+/// The source of leader timestamps.
 pub trait Clock: Send + Sync + 'static {
-    /// Milliseconds since 1970. The same for all groups of a cluster: versions of one are compared with times of
-    /// another.
+    /// Returns cluster time in milliseconds since 1970. All groups share it, because versions are
+    /// compared across shards.
     fn now_ms(&self) -> u64;
 
-    /// Refuses while the clock is too far from the median of the peers' clocks: a stamp from it
-    /// would carry versions and expiries away with it.
+    /// Fails while the clock is too far from the median of the peers' clocks: its timestamps would
+    /// distort versions and expiry.
     fn check(&self) -> Result<(), GroupError>;
 
-    /// The time for a stamp, checked. Time goes on from here, also when the wall clock is set back.
+    /// Returns the checked time for a leader timestamp. Cluster time advances from here even if the
+    /// wall clock is set back.
     fn stamp_ms(&self) -> Result<u64, GroupError> {
         self.check()?;
         Ok(self.now_ms())
     }
 
-    /// A group's clock has come to this time, by whomever it was stamped.
+    /// Reports that a group clock has reached this time, under any leader.
     fn reached(&self, _ms: u64) {}
 
-    /// Whether groups were stamped with a later time than clocks show now.
+    /// Returns whether cluster time is ahead of the wall clocks.
     fn is_ahead(&self) -> bool {
         false
     }
 
-    /// Whether the clock of another node was heard, so that this one can be judged by it.
+    /// Returns whether a clock reading from the node is available to check this clock against.
     fn knows(&self, _node: NodeId) -> bool {
         true
     }
 
-    /// Whether a replica on this node may become a voter. Not where too many clocks would then contradict those that
-    /// groups go by.
+    /// Returns whether a replica on the node may become a voter: not if too many voters' clocks
+    /// would then disagree with the cluster's.
     fn may_vote(&self, _node: NodeId) -> bool {
         true
     }
 }
 
-/// What a group's tasks need to know of their node.
+/// The node services that a group's tasks use.
 pub(crate) trait Circumstances: Send + Sync + 'static {
-    /// Source of stamps.
+    /// Returns the source of leader timestamps.
     fn clock(&self) -> Arc<dyn Clock>;
 
-    /// Hears where time goes.
+    /// Returns the metrics observer.
     fn observer(&self) -> Arc<dyn Observer>;
 
-    /// Whether the log's disk finishes its syncs in time.
+    /// Returns whether the log's disk completes syncs in time.
     fn healthy(&self) -> bool;
 
-    /// Whether the log takes more: beyond it, writes wait in their groups' queues.
+    /// Returns whether the log accepts more entries. If not, writes wait in their groups' queues.
     fn log_has_room(&self) -> bool;
 
-    /// Times of consensus.
+    /// Returns the Raft timeouts.
     fn timing(&self) -> Timing;
 
-    /// Where work runs.
+    /// Returns the executor.
     fn exec(&self) -> Arc<dyn Exec>;
 }
 
@@ -73,28 +74,30 @@ pub(crate) trait Circumstances: Send + Sync + 'static {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HybridTime(pub u64);
 
-/// How far an entry's ceiling lies ahead of the leader's clock: 250 ms. Reads at a version up to the ceiling
-/// need no entry of their own, and a new leader stamps above it.
+/// Lead of an entry's version ceiling over the leader's clock: 250 ms. Reads up to the ceiling need
+/// no log entry, and a new leader's timestamps start above it.
 pub(crate) const CEILING_AHEAD: u64 = 250 << 16;
-/// The same where stamps are ahead of the leader's clock, as they are behind a change of leaders: 10 ms. Were it as
-/// far as usual, each of a few quick changes would carry the group's clock away by as much.
+/// Lead of the version ceiling over a timestamp that is ahead of the leader's clock, as after an
+/// election: 10 ms. With the usual lead, each quick leader change would push the group clock that
+/// much further ahead.
 pub(crate) const CEILING_AHEAD_OF_STAMP: u64 = 10 << 16;
 
 impl HybridTime {
-    /// How far a clock may stray, and how far ahead of its own a leader follows a reader: 500 ms.
+    /// Maximum clock skew, and how far ahead of its clock a leader fixes a version for a reader:
+    /// 500 ms.
     pub const BOUND: u64 = 500 << 16;
 
-    /// The first version of a millisecond.
+    /// Returns the first version of a millisecond.
     pub fn at_ms(ms: u64) -> Self {
         Self(ms << 16)
     }
 
-    /// The last version of a millisecond.
+    /// Returns the last version of a millisecond.
     pub fn last_of_ms(ms: u64) -> Self {
         Self(ms << 16 | 0xffff)
     }
 
-    /// The millisecond that it lies in.
+    /// Returns the physical part, in milliseconds.
     pub fn ms(self) -> u64 {
         self.0 >> 16
     }

@@ -1,5 +1,5 @@
-//! Owns what a group replicates and its bytes (FORMAT.md). Does not say what a command does (see
-//! `apply`), nor how entries of Raft itself look (see `entry`).
+//! Defines the commands that a group replicates and their encoding (FORMAT.md). See `apply` for
+//! their effects and `entry` for Raft's own entries.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -13,8 +13,8 @@ mod reshape;
 pub use range::{DeleteRange, NO_FENCE, Owned};
 pub use reshape::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard, Planned, SplitShard};
 
-/// The format that this program writes, and the only one that it reads. It is an entry's first
-/// byte; 0 and 255 are taken there by Raft's own entries.
+/// The only command format that this release writes and reads. It is an entry's first byte; 0 and
+/// 255 mark Raft's own entries.
 pub const FORMAT_VERSION: u8 = 1;
 
 const KIND_REQUESTS: u8 = 1;
@@ -40,28 +40,29 @@ const CHANGE_INCREMENT: u8 = 3;
 const CHANGE_CHECK: u8 = 4;
 const CHANGE_DELETE_RANGE: u8 = 5;
 
-/// Version, kind, stamp, ceiling, and the number of requests.
+/// Format version, kind, leader timestamp, version ceiling, and the number of writes.
 const ENTRY_OVERHEAD_BYTES: usize = 1 + 1 + 8 + 8 + 4;
 /// Request id, keyspace, position, epoch, and the number of operations.
 const REQUEST_OVERHEAD_BYTES: usize = 4 * 8 + 4 + 8 + 8 + 4;
 /// The length of the key, the kinds of condition and change.
 const OPERATION_OVERHEAD_BYTES: usize = 4 + 1 + 1;
 
-/// The name of a logical write; the same on every retry of it. Results are looked up by client,
-/// sequence and birth together.
+/// The id of a logical write, identical on every retry. Results are keyed by client, sequence and
+/// creation time.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct RequestId {
-    /// The client, once and never again.
+    /// The client's id, never reused.
     pub client: u64,
-    /// The client's number for the write.
+    /// The client's sequence number for the write.
     pub sequence: u64,
-    /// When the write began, in milliseconds: a time that a server handed out.
+    /// Creation time in milliseconds, taken from a time that a server reported.
     pub birth_ms: u64,
-    /// The client needs no answer to anything below; at most `sequence`. May rise between retries.
+    /// The client watermark: lower sequences need no result. At most `sequence`; may rise between
+    /// retries.
     pub lowest_unanswered: u64,
 }
 
-/// What must hold, at the write's own version, for the whole request to happen.
+/// A condition that must hold at the write's version for any of its operations to apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
     /// The key does not exist (never did, was deleted, has expired).
@@ -72,35 +73,36 @@ pub enum Condition {
     IfValue(Bytes),
 }
 
-/// What happens to the key.
+/// A mutation of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// The key gets this value.
+    /// Sets the key's value.
     Put {
         /// The new value.
         value: Bytes,
-        /// How long it lives from the write's version on; 0 is for ever.
+        /// Time to live from the write's version; 0 means no expiry.
         ttl_ms: u64,
     },
-    /// The key is gone, whether it was there or not.
+    /// Deletes the key, whether or not it exists.
     Delete,
-    /// The key's decimal number rises by this; an absent key counts as 0.
+    /// Adds to the key's decimal value; an absent key counts as 0.
     Increment {
         /// May be negative.
         by: i64,
     },
-    /// Nothing: only the condition counts.
+    /// Changes nothing; only the condition is checked.
     Check,
-    /// The live keys from the operation's on are gone. A request of its own, without a condition.
+    /// Deletes live keys starting at the operation's key. Must be the only operation and have no
+    /// condition.
     DeleteRange(DeleteRange),
 }
 
-/// One key of a request.
+/// A write's operation on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
     /// The key.
     pub key: Bytes,
-    /// Judged against the state before the request; if any of the request's fails, nothing happens.
+    /// Evaluated against the state before the write. If any condition fails, nothing is applied.
     pub condition: Option<Condition>,
     /// Applied in the order of the request's operations.
     pub change: Change,
@@ -109,73 +111,74 @@ pub struct Operation {
 /// An atomic write inside one entity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Its name.
+    /// The request id.
     pub id: RequestId,
     /// The keyspace of all its keys.
     pub keyspace: u32,
-    /// Where its entity stands on the ring; a constant of the keyspace's rule and the keys, so that
-    /// apply needs no settings.
+    /// The entity's ring position. It follows from the keys and the immutable entity rule, and is
+    /// carried so that apply needs no settings.
     pub position: u64,
-    /// The shard epoch that it was routed by; 0: not named.
+    /// The shard epoch used for routing; 0 skips the check.
     pub epoch: u64,
     /// At least one.
     pub operations: Vec<Operation>,
 }
 
-/// What an entry asks for.
+/// The content of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Writes, in this order, each with a version of its own.
+    /// Writes, applied in order, each at its own version.
     Requests(Vec<Request>),
-    /// Nothing but the entry's ceiling.
+    /// Only raises the version ceiling.
     Advance,
-    /// The group's first descriptor. Without effect when there is one.
+    /// Sets the group's first descriptor. No effect if it has one.
     Describe(Descriptor),
-    /// Keyspaces' settings. The group clock moves to the stamp, also when there are none.
+    /// Updates keyspace settings. Advances the group clock to the leader timestamp, even if the
+    /// list is empty.
     Settings(Vec<Settings>),
-    /// Keeps a version readable. The group clock moves to the stamp.
+    /// Keeps a version readable. Advances the group clock to the leader timestamp.
     Pin(Pin),
-    /// Everything from a position on becomes a group of its own.
+    /// Moves the arc from a position onward to a new group.
     Split(SplitShard),
-    /// A merge is under way: no split and no change of members.
+    /// Starts a merge, which blocks splits and membership changes.
     Announce(AnnounceMerge),
-    /// The group serves nothing: it is about to be taken in.
+    /// Stops the group from serving before it is absorbed.
     Freeze(FreezeShard),
-    /// It is not taken in after all.
+    /// Cancels the merge on the frozen side.
     Thaw(EndMerge),
-    /// The group takes its frozen neighbour in.
+    /// Absorbs the frozen neighbour.
     Absorb(AbsorbShard),
-    /// The merge is over, or cancelled.
+    /// Ends a completed or cancelled merge.
     EndMerge(EndMerge),
 }
 
-/// A command with the leader's clock.
+/// A command with its leader timestamp and version ceiling.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stamped {
     /// The leader's clock, as a version.
     pub stamp: u64,
-    /// The leader may serve reads up to here without asking anew.
+    /// The version up to which the leader may serve reads without another entry.
     pub ceiling: u64,
-    /// What to do.
+    /// The command.
     pub command: Command,
 }
 
-/// Why bytes are not a command. Either way apply stops: a command that one replica skips and
-/// another applies would part them for ever.
+/// A command decoding error. It always stops apply: replicas would diverge permanently if one
+/// skipped a command that another applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// Written by a newer program.
+    /// Written by a newer release.
     #[error("command of format version {found}, newest known here is {FORMAT_VERSION}")]
     UnknownVersion {
         /// The entry's first byte.
         found: u8,
     },
-    /// Written by a newer program that did not raise the format version, or damaged.
+    /// Corrupt, or written by a newer release that did not raise the format version.
     #[error("unknown {what} {found}")]
     UnknownKind {
-        /// Which code it is.
+        /// The field with the unknown tag.
         what: &'static str,
-        /// Its number.
+        /// The tag's value.
         found: u8,
     },
     /// Not a command.
@@ -184,7 +187,7 @@ pub enum DecodeError {
 }
 
 impl Stamped {
-    /// The entry's bytes.
+    /// Encodes the entry's payload.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.command.size());
         out.put_u8(FORMAT_VERSION);
@@ -268,14 +271,14 @@ impl Stamped {
     }
 }
 
-/// Whether an entry with these bytes is a batch of its own: everything before it is written first, and
-/// what follows it is judged by what it has left.
+/// Returns whether the entry needs its own write batch: earlier entries are written first, and
+/// later ones see its result.
 pub(crate) fn stands_alone(entry: &[u8]) -> bool {
     matches!(entry, [FORMAT_VERSION, KIND_SPLIT | KIND_FREEZE | KIND_ABSORB, ..])
 }
 
 impl Command {
-    /// How long the entry will be; for a descriptor at most.
+    /// Returns the encoded size; an upper bound for a descriptor.
     pub fn size(&self) -> usize {
         ENTRY_OVERHEAD_BYTES
             + match self {
@@ -294,13 +297,13 @@ impl Command {
 }
 
 impl Request {
-    /// What the request adds to an entry, exactly: what the proposer sums up to fill one.
+    /// Returns the exact encoded size, which the proposer uses to fill an entry.
     pub fn size(&self) -> usize {
         REQUEST_OVERHEAD_BYTES + self.operations.iter().map(Operation::size).sum::<usize>()
     }
 
-    /// What the request may cost, in bytes of an entry: its own, and those of what apply writes for
-    /// it beyond them.
+    /// Returns the write's cost in bytes: its encoded size plus the additional data that apply may
+    /// write.
     pub fn weight(&self) -> usize {
         let beyond = |operation: &Operation| match &operation.change {
             Change::DeleteRange(range) => range.weight(),

@@ -1,6 +1,6 @@
-//! openraft's own suite for log storages and state machines, on ours.
+//! Runs openraft's storage test suite against our log store and state machine.
 //!
-//! Covers what openraft relies on; crashes, order and isolation are the log's own tests.
+//! It covers openraft's requirements. The log's own tests cover crashes, ordering and isolation.
 
 use std::io;
 use std::sync::Arc;
@@ -23,8 +23,8 @@ use crate::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
-/// Ours, but a built snapshot has files, and they are installed by copying: in production they
-/// travel, and building one only makes the state durable.
+/// Our state machine, adapted so that built snapshots have files and are installed by copying. In
+/// production, building only flushes the state, and files go over the network.
 struct Local {
     machine: StateMachine,
     live: std::path::PathBuf,
@@ -57,7 +57,7 @@ impl RaftStateMachine<TypeConfig> for Local {
     }
 
     async fn get_snapshot_builder(&mut self) -> Built {
-        // The suite wants the state as it is now; a sender is content with one of a moment ago.
+        // The suite expects the current state; a sender would reuse a recent checkpoint.
         self.machine.recent = None;
         let current = self.machine.get_current_snapshot().await.expect("a checkpoint can be made");
         let nothing =

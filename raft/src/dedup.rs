@@ -1,24 +1,24 @@
-//! Owns the memory of request ids: results, marks, the floor, and their bounds. Does not judge
-//! writes (see `apply`).
+//! Deduplicates writes by request id, using bounded tables of results and watermarks.
 //!
-//! A request id is new, known, or past its window, and nothing else. *Known*: its result is stored.
-//! *Past*: it lies below its client's mark, or was born at or before the floor. *New*: neither; and
-//! then it was never applied here. That last sentence is the whole point, and it holds because a
-//! result leaves only in one of two ways:
+//! A request id is in one of three states. *Known*: its result is stored. *Expired*: it is below
+//! its client watermark, or was created at or before the eviction watermark. *New*: neither, which
+//! guarantees that it was never applied here. The guarantee holds because a result is removed in
+//! only two ways:
 //!
-//! - the client said that it needs no answer below a sequence: that *mark* is kept, and everything
-//!   below it is refused from then on;
-//! - it is evicted, oldest birth first: then the *floor* rises to its birth. A client's mark is
-//!   evicted like a result born when the client's newest one was, so the floor takes over from it.
+//! - The client reports that it needs no results below a sequence. This *client watermark* is
+//!   stored, and lower sequences are refused from then on.
+//! - The result is evicted, oldest first, and the *eviction watermark* rises to its creation time.
+//!   A client watermark is evicted like the client's newest result, so the eviction watermark then
+//!   covers it.
 //!
-//! Births, marks, floor and the time by which things age (the group clock, raised to the entry's
-//! stamp) are all replicated, so every replica forgets the same at the same entry. The constants
-//! below are part of that: replicas with different ones part from each other, so changing one takes
-//! a new command format version.
+//! Creation times, watermarks and the time used for ageing (the group clock, raised to the leader
+//! timestamp) are replicated, so all replicas evict the same records at the same entry. Replicas
+//! with different values of the constants below would diverge: changing one requires a new command
+//! format version.
 //!
-//! One index, `ResultAge`, holds both results and marks in the order of birth. A mark stands there
-//! at the end of the minute of the client's newest birth, so that a busy client moves it once a
-//! minute.
+//! The `ResultAge` index orders results and client watermarks by creation time. A client watermark
+//! is indexed at the end of the minute of the client's newest request, so a busy client moves it
+//! only once a minute.
 
 use std::ops::Range;
 
@@ -33,56 +33,54 @@ mod recent;
 
 use recent::{Recent, Stored};
 
-/// How many results a group keeps: one minute of 3,300 writes a second from clients that never say
-/// what they need no more (those that do keep hardly any). Beyond it the oldest go; when all are
-/// younger than [`AGE_MS_MIN`], new writes are refused as overload.
+/// Results per group: one minute of 3,300 writes/s from clients that never advance their watermark
+/// (others leave very few). Beyond it the oldest are evicted; if all are younger than
+/// [`AGE_MS_MIN`], new writes are refused as overload.
 pub const RESULTS_MAX: u64 = 200_000;
-/// What those results may take: an ordinary one takes about 150 bytes, so the number is met first;
-/// a thousand failed conditions take 13 KB. Beyond it: as beyond [`RESULTS_MAX`].
+/// Bytes of results per group. A typical result takes about 150 bytes, so the count limit is
+/// reached first; a thousand failed conditions take 13 KB. Enforced like [`RESULTS_MAX`].
 pub const RESULT_BYTES_MAX: u64 = 64 << 20;
-/// How many clients' marks a group keeps; each is about as large as a result, and a program that
-/// makes a client for every write leaves one each. Beyond it: as beyond [`RESULTS_MAX`], for new
-/// clients.
+/// Client watermarks per group. Each is about the size of a result, and an application that creates
+/// a client per write leaves one per write. Enforced like [`RESULTS_MAX`], for new clients.
 pub const MARKS_MAX: u64 = 200_000;
-/// Results, their bytes and marks that a group may bring along when it is taken in: all of them go into one
-/// batch, over which reads of the other group wait. A quarter of what a group keeps, so that the other one
-/// has room for them when it keeps no more than the rest.
+/// Dedup state that an absorbed group may have. It is copied in one batch, which blocks the
+/// absorbing group's reads. A quarter of the limits, so it fits if that group uses at most three
+/// quarters.
 pub const MERGE_MEMORY_MAX: Remembered = Remembered {
     results: RESULTS_MAX / 4,
     result_bytes: RESULT_BYTES_MAX / 4,
     marks: MARKS_MAX / 4,
 };
-/// Results and marks older than this are evicted, needed room or not: twenty times the longest
-/// deadline of a write.
+/// Age at which results and client watermarks are evicted even if space is free: twenty times the
+/// longest write deadline.
 pub const AGE_MS_MAX: u64 = 600_000;
-/// Results and marks younger than this are never evicted, so that a retry within it never fails for
-/// want of memory: twice the longest deadline of a write.
+/// Age below which results and client watermarks are never evicted, so retries within it find their
+/// result: twice the longest write deadline.
 pub const AGE_MS_MIN: u64 = 60_000;
-/// How far ahead of the group clock a birth may lie; the bound on the clocks of all servers. Beyond
-/// it an id is refused: stored, it would hold the floor's rise far into the future.
+/// Maximum lead of a creation time over the group clock; equals the servers' clock bound. Later ids
+/// are refused, because they would push the eviction watermark far into the future.
 pub const BIRTH_AHEAD_MS_MAX: u64 = 500;
 
-/// A sequence that no request may have: in the age index it stands for the client's mark.
+/// Reserved sequence number that denotes the client watermark in the age index.
 pub const SEQUENCE_OF_MARK: u64 = u64::MAX;
 
-/// Records that one search drops or evicts at most; a request makes a few searches. More than the
-/// two records that it adds, so that the work always catches up, and few enough that no apply is
-/// slow.
+/// Records removed per scan; a write runs a few scans. More than the two records that a write adds,
+/// so cleanup keeps up, and few enough to keep apply fast.
 const WORK_MAX: usize = 64;
-/// How far a mark rises before results below it are looked for: one seek for so many writes.
+/// Advance of a client watermark that triggers deleting the results below it. Amortizes one seek
+/// over this many writes.
 const DROP_STEP: u64 = 64;
-/// How often, in births, the index is searched for what is too old. Records die young (below a
-/// mark), and their places in the index stay costly to pass until compaction; so one search passes
-/// one second of births, or a 64th of what lies behind, and the next begins where it ended.
+/// Span of creation times per scan of the age index. Most records are deleted early, and their
+/// tombstones are costly to skip until compaction. So a scan covers one second, or 1/64 of the
+/// backlog, and the next resumes from there.
 const AGE_STEP_MS: u64 = 1_000;
 const MINUTE_MS: u64 = 60_000;
-/// What a result takes beside its own bytes: two keys of 25 bytes, the index's value, and the
-/// store's overhead.
+/// Overhead per result: two 25-byte keys, the index value, and the store's overhead.
 const RESULT_OVERHEAD_BYTES: u64 = 100;
 
 const FORMAT_VERSION: u8 = 1;
 
-/// The bounds as values, so that tests can meet them. Every group uses [`Bounds::DEFAULT`].
+/// The limits as values, so that tests can lower them. Every group uses [`Bounds::DEFAULT`].
 #[doc(hidden)]
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Bounds {
@@ -96,41 +94,43 @@ impl Bounds {
         Bounds { results: RESULTS_MAX, result_bytes: RESULT_BYTES_MAX, marks: MARKS_MAX };
 }
 
-/// The counters of a group's memory: what stands beside the records themselves.
+/// Counters and eviction watermark of a group's dedup table. The records themselves are in the
+/// store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dedup {
-    /// Ids born at or before it, in milliseconds, are refused unless their result is stored.
+    /// The eviction watermark in milliseconds. Ids created at or before it are refused unless their
+    /// result is stored.
     pub floor_ms: u64,
     /// Stored results.
     pub results: u64,
-    /// What they take, by our reckoning.
+    /// Estimated size of the stored results.
     pub result_bytes: u64,
-    /// Stored marks.
+    /// Stored client watermarks.
     pub marks: u64,
-    /// Nothing in the age index lies before it; where the next search begins.
+    /// Lower bound of the age index, where the next scan starts.
     oldest_ms: u64,
     bounds: Bounds,
     recent: Recent,
 }
 
-/// How much a group remembers.
+/// The size of a group's dedup table.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Remembered {
     /// Stored results.
     pub results: u64,
-    /// What they take.
+    /// Estimated size of the stored results.
     pub result_bytes: u64,
-    /// Stored marks.
+    /// Stored client watermarks.
     pub marks: u64,
 }
 
 impl Remembered {
-    /// Whether it is little enough to come along in a merge.
+    /// Returns whether the table is small enough to be absorbed in a merge.
     pub(crate) fn may_come_along(&self) -> bool {
         self.fits_in(&MERGE_MEMORY_MAX)
     }
 
-    /// Whether there is room for that of a neighbour.
+    /// Returns whether the table has space for a neighbour's.
     pub(crate) fn has_room_for_another(&self) -> bool {
         self.fits_in(&Remembered {
             results: RESULTS_MAX - MERGE_MEMORY_MAX.results,
@@ -146,32 +146,33 @@ impl Remembered {
     }
 }
 
-/// What an id is.
+/// The classification of a request id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
     /// Never applied here. The caller applies it and calls [`Dedup::remember`], in the same batch.
     New,
     /// Applied before, with this result.
     Known(Bytes),
-    /// Whether it was applied before is not known any more; it is not applied now.
+    /// Too old to know whether it was applied; it is not applied now.
     WindowPassed,
-    /// Born in a future that no server's clock has reached.
+    /// The creation time is ahead of every server's clock.
     BirthBeyondClock,
-    /// No room, and nothing old enough to make some.
+    /// The table is full and nothing is old enough to evict.
     Overloaded,
 }
 
-/// What is known of a client.
+/// A client's watermark record.
 ///
-/// Invariants: no result of the client with a sequence in `..dropped_below` was stored since the
-/// mark was made and is still there; none was born after `newest_ms`.
+/// Invariants:
+/// - no result stored since this record was created remains with a sequence in `..dropped_below`
+/// - no result of the client was created after `newest_ms`
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 struct Mark {
     lowest_unanswered: u64,
     /// At most `lowest_unanswered`: results below were dropped.
     dropped_below: u64,
-    /// The end of the minute of the newest birth: what the floor must reach when the mark goes, and
-    /// its place in the age index.
+    /// End of the minute of the newest creation time. This is the record's key in the age index,
+    /// and evicting the record raises the eviction watermark to it.
     newest_ms: u64,
 }
 
@@ -196,14 +197,14 @@ impl Dedup {
         self.bounds = bounds;
     }
 
-    /// How much it is.
+    /// Returns the table's size.
     pub(crate) fn remembered(&self) -> Remembered {
         let Dedup { results, result_bytes, marks, .. } = *self;
         Remembered { results, result_bytes, marks }
     }
 
-    /// Judges an id at `now_ms`, and makes room for its result if it is new. What the client says
-    /// about its answered requests counts whatever becomes of this one.
+    /// Classifies an id at `now_ms` and, if it is new, frees space for its result. Advances the
+    /// client watermark whatever the outcome.
     pub(crate) fn admit(
         &mut self,
         overlay: &mut Overlay,
@@ -214,7 +215,7 @@ impl Dedup {
         if mark.is_some_and(|mark| id.sequence < mark.lowest_unanswered) {
             return Ok(Admission::WindowPassed);
         }
-        // A client without a mark has no results.
+        // A client without a watermark has no results.
         let surely_new = mark.is_none() || self.recent.lacks(id.client, id.sequence);
         let has_older = id.lowest_unanswered < id.sequence;
         let forgets =
@@ -235,7 +236,7 @@ impl Dedup {
         if self.is_full(mark.is_none()) {
             self.evict_before(overlay, now_ms.saturating_sub(AGE_MS_MIN))?;
         }
-        // After the eviction, which may have raised it.
+        // Checked after eviction, which may raise the eviction watermark.
         if id.birth_ms <= self.floor_ms {
             return Ok(Admission::WindowPassed);
         }
@@ -277,21 +278,22 @@ impl Dedup {
         Ok(())
     }
 
-    /// Whether a new result finds no room, with a mark of its own if `mark` is needed too.
+    /// Returns whether there is no space for a new result and, if `mark` is set, a new client
+    /// watermark.
     fn is_full(&self, mark: bool) -> bool {
         self.results >= self.bounds.results
             || self.result_bytes >= self.bounds.result_bytes
             || (mark && self.marks >= self.bounds.marks)
     }
 
-    /// Takes note that the age index gets a record at `birth_ms` or later.
+    /// Lowers the scan start for a new age index record at `birth_ms` or later.
     fn index(&mut self, birth_ms: u64) {
         let empty = self.results == 0 && self.marks == 0;
         self.oldest_ms = if empty { birth_ms } else { self.oldest_ms.min(birth_ms) };
     }
 
-    /// The client's mark, after what this id says about it. Only a stored result makes one: what is
-    /// refused leaves nothing behind.
+    /// Advances the client watermark from `id` and returns it. Only storing a result creates a
+    /// watermark, so refused writes leave no records.
     fn raise_mark(&mut self, overlay: &mut Overlay, id: &RequestId) -> Result<Option<Mark>, Error> {
         let Some(mut mark) = self.mark(overlay, id.client)? else {
             return Ok(None);
@@ -307,7 +309,7 @@ impl Dedup {
         Ok(Some(mark))
     }
 
-    /// Drops answered results of a client that needs room, however few.
+    /// Deletes the client's answered results, however few, to free space.
     fn drop_answered(&mut self, overlay: &mut Overlay, client: u64) -> Result<(), Error> {
         let Some(mut mark) = self.mark(overlay, client)? else {
             return Ok(());
@@ -319,7 +321,8 @@ impl Dedup {
         Ok(())
     }
 
-    /// Drops results below the mark. The floor stays: the mark goes on refusing what they answered.
+    /// Deletes results below the client watermark. The eviction watermark stays, because the client
+    /// watermark still refuses their ids.
     fn drop_below_mark(
         &mut self,
         overlay: &mut Overlay,
@@ -338,12 +341,12 @@ impl Dedup {
             self.recent.forget_result(client, (sequence, birth_ms));
             self.forget_result(bytes)?;
             if !all {
-                // Others of this sequence, with another birth, may be left.
+                // Results with this sequence and another creation time may remain.
                 mark.dropped_below = sequence;
             }
         }
         if all && !is_at_hand && self.recent.may_learn(client, *mark) {
-            // Mostly once for each client and start: those that write much come here.
+            // Usually runs once per busy client after a restart.
             let left = mark.dropped_below..SEQUENCE_OF_MARK;
             let left = stored(overlay, client, left, recent::LEARNT_MAX + 1)?;
             self.recent.learn(client, *mark, left);
@@ -358,7 +361,7 @@ impl Dedup {
         Ok(())
     }
 
-    /// Evicts what is older than [`AGE_MS_MAX`], a bounded stretch of the index at a time.
+    /// Evicts records older than [`AGE_MS_MAX`], scanning a bounded part of the index per call.
     fn evict_aged(&mut self, overlay: &mut Overlay, now_ms: u64) -> Result<(), Error> {
         let horizon = now_ms.saturating_sub(AGE_MS_MAX);
         let behind = horizon.saturating_sub(self.oldest_ms);
@@ -368,7 +371,8 @@ impl Dedup {
         self.evict_before(overlay, self.oldest_ms.saturating_add(AGE_STEP_MS.max(behind / 64)))
     }
 
-    /// Evicts the oldest results and marks, up to [`WORK_MAX`], born before `end_ms`.
+    /// Evicts up to [`WORK_MAX`] of the oldest results and client watermarks created before
+    /// `end_ms`.
     fn evict_before(&mut self, overlay: &mut Overlay, end_ms: u64) -> Result<(), Error> {
         if end_ms <= self.oldest_ms {
             return Ok(());
@@ -404,8 +408,8 @@ impl Dedup {
         Ok(())
     }
 
-    /// Takes in what another group remembers: its results, the higher mark of each client, the higher
-    /// floor. What both have counts once. What is then too much and old enough at `now_ms` goes.
+    /// Merges another group's table: the union of results, and the higher client and eviction
+    /// watermarks. Then evicts any excess that is old enough at `now_ms`.
     pub(crate) fn unite(
         &mut self,
         overlay: &mut Overlay,
@@ -441,7 +445,7 @@ impl Dedup {
                     overlay.delete_raw(old);
                     Mark {
                         lowest_unanswered: ours.lowest_unanswered.max(theirs.lowest_unanswered),
-                        // Below the lower one nothing is left of either.
+                        // Neither group has results below the lower value.
                         dropped_below: ours.dropped_below.min(theirs.dropped_below),
                         newest_ms: ours.newest_ms.max(theirs.newest_ms),
                     }
@@ -451,7 +455,8 @@ impl Dedup {
             self.put_mark(overlay, client, mark);
         }
         self.raise_floor(other.floor_ms);
-        // Else each write would be refused that meets the bounds, until those before it had made room.
+        // Otherwise writes would be refused until their incremental evictions had freed enough
+        // space.
         let end_ms = now_ms.saturating_sub(AGE_MS_MIN);
         while self.is_full(true) && self.oldest_ms < end_ms {
             self.evict_before(overlay, end_ms)?;
@@ -459,7 +464,7 @@ impl Dedup {
         Ok(())
     }
 
-    /// Stores a result that is not there yet, with its place in the age index.
+    /// Stores a new result and its age index record.
     fn put_result(
         &mut self,
         overlay: &mut Overlay,
@@ -502,7 +507,7 @@ impl Dedup {
         self.recent.set_mark(client, mark);
     }
 
-    /// A copy to judge the next batch on: what is at hand goes along.
+    /// Returns a working copy for the next batch, moving the cache into it.
     pub(crate) fn for_next_batch(&self) -> Dedup {
         Dedup { recent: self.recent.take(), ..self.clone() }
     }
@@ -530,7 +535,7 @@ impl Dedup {
     }
 }
 
-/// Up to `max` results of a client with a sequence in this range, as they stand in the store, in order.
+/// Reads up to `max` of a client's results in a sequence range from the store, in order.
 fn stored(
     overlay: &mut Overlay,
     client: u64,

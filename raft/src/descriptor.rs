@@ -1,19 +1,19 @@
-//! Owns the group's own replicated word on what it holds: shard, arc, epoch. Does not know the
-//! shard map, which copies it, nor the members, which Raft's own records name.
+//! Defines a group's replicated descriptor: shard id, arc and epoch. The shard map holds a copy;
+//! membership is in Raft's own records.
 
 use bytes::{BufMut, BytesMut};
 use coracle_storage::Mutant;
 
 use crate::wire::{Malformed, Reader};
 
-/// The keyspace of the cluster's own records: one entity, outside the ring, in the meta group
-/// alone.
+/// The keyspace of the cluster's records: one entity, outside the ring, stored only in the meta
+/// group.
 pub const SYSTEM_KEYSPACE: u32 = 0;
 
 const FORMAT_VERSION: u8 = 1;
 
-/// What a group holds. The truth about it stands in the group's own state, changed only by entries
-/// of its own log; every copy elsewhere yields to the one with the higher epoch.
+/// A shard's arc and epoch. The authoritative copy is in the group's state and changes only through
+/// its log. Between two copies, the higher epoch wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Descriptor {
     /// The shard that the group replicates; 0 is the meta group.
@@ -21,18 +21,18 @@ pub struct Descriptor {
     /// `[start, end)` on the ring, `end = 0` meaning 2⁶⁴. `None` is the meta group: it owns exactly
     /// [`SYSTEM_KEYSPACE`] and nothing of the ring.
     pub arc: Option<(u64, u64)>,
-    /// Rises with every membership change (and split and merge); never 0, which in a request means
-    /// "not named".
+    /// Rises with every membership change, split and merge. Never 0, which in a request skips the
+    /// check.
     pub epoch: u64,
 }
 
 impl Descriptor {
-    /// Whether the arc is one: not empty, not wrapping, and the epoch can be named.
+    /// Returns whether the arc is non-empty and does not wrap, and the epoch is not 0.
     pub fn is_valid(&self) -> bool {
         self.epoch > 0 && self.arc.is_none_or(|(start, end)| end == 0 || start < end)
     }
 
-    /// Whether a key at this position belongs to the group.
+    /// Returns whether a key at this position belongs to the group.
     pub fn owns(&self, keyspace: u32, position: u64) -> bool {
         match self.arc {
             Some(_) if Mutant::ServesForeignKeys.is_in() => keyspace != SYSTEM_KEYSPACE,
@@ -43,7 +43,7 @@ impl Descriptor {
         }
     }
 
-    /// Whether some position belongs to both.
+    /// Returns whether the two arcs share a position.
     pub(crate) fn overlaps(&self, other: &Descriptor) -> bool {
         let last = |(_, end): (u64, u64)| end.wrapping_sub(1);
         match (self.arc, other.arc) {
@@ -52,15 +52,15 @@ impl Descriptor {
         }
     }
 
-    /// Whether the group serves a request that was routed by `epoch` (0: not named). Both are
-    /// checked again in apply and against the view of a read: what was planned on another epoch
-    /// must fail, because the arc may have changed hands in between.
+    /// Returns whether the group serves a request routed with `epoch` (0 skips the check). Apply
+    /// and reads check again: a request for another epoch must fail, because the arc may have moved
+    /// between shards since.
     pub fn serves(&self, keyspace: u32, position: u64, epoch: u64) -> bool {
         let is_known = epoch == 0 || epoch == self.epoch || Mutant::ServesForeignKeys.is_in();
         is_known && self.owns(keyspace, position)
     }
 
-    /// A membership entry was applied: whoever planned on the old members must look again.
+    /// Raises the epoch after a membership entry, invalidating plans for the old membership.
     pub fn apply_membership(&mut self) {
         self.epoch = self.epoch.checked_add(1).expect("2⁶⁴ membership changes never happen");
     }

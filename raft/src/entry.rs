@@ -1,7 +1,7 @@
-//! An entry's payload as bytes: in the log and on the wire alike.
+//! Encodes entry payloads, identically for the log and the network.
 //!
-//! The first byte tells blank (0), membership (255) and command (its format version, between)
-//! apart, so that a command's bytes serve unchanged from proposal to apply.
+//! The first byte distinguishes blank entries (0), membership entries (255) and commands (their
+//! format version), so a command's bytes pass unchanged from proposal to apply.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -110,7 +110,7 @@ pub(crate) fn get_vote(reader: &mut Reader) -> Result<Vote, Malformed> {
     Ok(if reader.bool()? { Vote::new_committed(term, replica) } else { Vote::new(term, replica) })
 }
 
-/// A membership with the position of the entry that brought it: the state's own record of it.
+/// Encodes a membership with the log id of its entry, as the state stores it.
 pub(crate) fn encode_stored_membership(stored: &StoredMembership) -> Bytes {
     let mut out = BytesMut::new();
     put_log_id(&mut out, stored.log_id());

@@ -1,4 +1,4 @@
-//! What all groups of a node share: handed to each when it starts.
+//! Defines the context that the host passes to each group at start.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,7 +16,7 @@ use crate::runtime::Ticks;
 use crate::snapshot::SnapshotSlots;
 use crate::transport::Transport;
 
-/// What all groups of a node share.
+/// Resources shared by all groups of a node.
 pub(crate) struct Environment {
     pub(crate) timing: Timing,
     pub(crate) ticks: Ticks,
@@ -62,12 +62,13 @@ impl Circumstances for Environment {
 }
 
 impl Environment {
-    /// Whether a leader on this node can take writes: its clock does not stray, and its log has room.
+    /// Returns whether a leader on this node can accept writes: its clock is in bound and its log
+    /// has space.
     pub(crate) fn takes_writes(&self) -> bool {
         self.clock.check().is_ok() && self.log.takes_entries()
     }
 
-    /// A range of numbers that no group of this start, and no earlier start, has used.
+    /// Returns the start of an id range that no group has used, in this process or an earlier one.
     pub(crate) fn next_number(&self) -> u64 {
         self.numbers.fetch_add(1, Ordering::Relaxed) << 24
     }

@@ -1,45 +1,46 @@
-//! What a group refuses, named by what the caller must do.
+//! Defines the errors of a group's reads, writes and membership changes, named by what the caller
+//! must do.
 //!
-//! Owns the errors of reads, writes and changes of one group. What they become on the wire is the server's.
+//! The server maps them to wire errors.
 
 use std::time::Duration;
 
 use crate::types::NodeId;
 
-/// What is known of a write that failed.
+/// The known effect of a failed write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// Certainly not, and never will be.
+    /// The write was not applied and never will be.
     NotApplied,
-    /// It may be applied already, or later.
+    /// The write may have been applied, or may be applied later.
     Unknown,
 }
 
 /// A group could not serve a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
-    /// Ask the leader, where one is known. The write was not proposed.
+    /// Retry on the leader, if known. The write was not proposed.
     #[error("not the leader")]
     NotLeader {
-        /// The node of the leader.
+        /// The leader's node.
         leader: Option<NodeId>,
     },
-    /// Too much waits already.
+    /// The queue is full.
     #[error("overloaded: try again after {retry_after:?}")]
     Overloaded {
-        /// When the queue may have room.
+        /// Suggested retry delay.
         retry_after: Duration,
     },
     /// The deadline passed before the write was proposed.
     #[error("the deadline passed before the write was proposed")]
     Expired,
-    /// The write was proposed, and its end is not known: ask again with the same request id.
+    /// The write was proposed and its outcome is unknown. Retry with the same request id.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
-    /// This node's clock strays from its peers' clocks.
+    /// This node's clock is skewed against its peers' clocks.
     #[error("the clock of this node is out of bound")]
     ClockOutOfBound,
-    /// The replica did not come up to what was asked in time.
+    /// The replica did not reach the required index in time.
     #[error("the replica is too far behind")]
     TooStale,
     /// A voter's disk is below its reserve.
@@ -53,37 +54,37 @@ pub enum GroupError {
     Stopped,
 }
 
-/// The members of a group were not changed, or nobody knows.
+/// A membership change or reshape failed, or its outcome is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// Ask the leader, where one is known.
+    /// Retry on the leader, if known.
     #[error("not the leader")]
     NotLeader {
-        /// The node of the leader.
+        /// The leader's node.
         leader: Option<NodeId>,
     },
-    /// The group is not what it was when this was planned: look again.
+    /// The group changed since the plan was made. Plan again.
     #[error("the group is at epoch {epoch}")]
     EpochPassed {
-        /// The epoch of now.
+        /// The current epoch.
         epoch: u64,
     },
-    /// Another change is under way, or half done: look again later.
+    /// Another change is in progress or incomplete. Retry later.
     #[error("another change of the members is under way")]
     UnderWay,
-    /// It contradicts what is.
+    /// The change is invalid in the group's current state.
     #[error("{0}")]
     Refused(String),
-    /// Nothing was proposed: the group does not answer.
+    /// The group is unavailable. Nothing was proposed.
     #[error("the group does not answer: {0}")]
     Unavailable(String),
-    /// It was proposed, and its end is not known: look, or ask for the same again.
+    /// The change was proposed and its outcome is unknown. Check the group or retry.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
 }
 
 impl GroupError {
-    /// What is known of a write that failed with this.
+    /// Returns the known effect of a write that failed with this error.
     pub fn outcome(&self) -> Outcome {
         match self {
             Self::Unknown(_) => Outcome::Unknown,

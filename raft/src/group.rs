@@ -1,7 +1,7 @@
-//! One group on this node: the handle through which everything else reads, writes and watches it.
+//! Provides the handle for reading, writing and watching one Raft group on this node.
 //!
-//! Owns the replica's tasks and the answers to its peers' questions. Which groups there are is the
-//! host's business.
+//! It runs the replica's tasks and handles requests from its peers. The host manages the set of
+//! groups.
 
 mod members;
 
@@ -58,10 +58,10 @@ pub use split::{Split, SplitPlan, SplitPoints};
 pub(crate) use start::Start;
 use start::{config, start_core};
 
-/// How often a store that is being closed is looked at.
+/// Poll interval while waiting for a store to close.
 const CLOSE_POLL: Duration = Duration::from_millis(2);
 
-/// One replica, running.
+/// A running replica.
 pub struct Group {
     shard: ShardId,
     replica: ReplicaId,
@@ -78,7 +78,7 @@ pub struct Group {
     defers_election: AtomicBool,
     appends: Appends,
     duties: Mutex<()>,
-    /// One change of the members at a time.
+    /// Serializes membership changes and reshapes.
     changing: tokio::sync::Mutex<()>,
     growth: Mutex<Growth>,
     stragglers: Mutex<Stragglers>,
@@ -163,59 +163,60 @@ impl Group {
         Ok(group)
     }
 
-    /// The shard that it replicates.
+    /// Returns the shard id.
     pub fn shard(&self) -> ShardId {
         self.shard
     }
 
-    /// The replica on this node.
+    /// Returns the local replica's id.
     pub fn replica(&self) -> ReplicaId {
         self.replica
     }
 
-    /// What this replica knows of its group.
+    /// Returns this replica's view of the group.
     pub fn status(&self) -> GroupStatus {
         self.leadership.status()
     }
 
-    /// Whether this replica takes itself for the leader.
+    /// Returns whether this replica believes it is the leader.
     pub fn leads(&self) -> bool {
         self.leadership.leads().is_ok()
     }
 
-    /// Whether this replica takes itself for the leader, and no majority has answered it for a lease: it can do
-    /// nothing, and may be the last to hear of its successor.
+    /// Returns whether this replica believes it is the leader but has had no quorum acknowledgement
+    /// for a lease. It can serve nothing and may be the last to learn of its successor.
     pub fn leads_in_vain(&self) -> bool {
         self.leads() && self.leadership.has_lost_its_majority(self.timing.lease())
     }
 
-    /// Whether it gives no votes yet, and cannot be elected, because its node has just restarted.
+    /// Returns whether the vote embargo after a restart still prevents voting and campaigning.
     pub fn is_under_embargo(&self) -> bool {
         self.embargo.holds()
     }
 
-    /// What waits or is under way, in the order of [`Host::under_way`](crate::host::Host::under_way).
+    /// Returns counts of queued and in-flight work, in the order of
+    /// [`Host::under_way`](crate::host::Host::under_way).
     pub(crate) fn waiting(&self) -> [u64; 4] {
         let ([bytes, fixes], [reads, fixing]) = (self.proposer.waiting(), self.reads.waiting());
         [bytes, fixes, reads, fixing]
     }
 
-    /// The arc and epoch as replicated; `None` until the group was described.
+    /// Returns the replicated arc and epoch; `None` until the first descriptor is applied.
     pub fn descriptor(&self) -> Option<Descriptor> {
         self.state.descriptor()
     }
 
-    /// The group's clock as of what is applied: the highest version given so far.
+    /// Returns the applied group clock: the highest version assigned so far.
     pub fn clock(&self) -> u64 {
         self.state.clock_and_ceiling().clock
     }
 
-    /// About how many bytes the state takes.
+    /// Returns the approximate size of the state.
     pub fn state_bytes(&self) -> u64 {
         self.state.state_bytes()
     }
 
-    /// Notices what has become of the store, in the background or under a read.
+    /// Checks for corruption found by background work or reads.
     pub(crate) fn check_store(&self) {
         let damage = self.damage();
         let was_damaged = self.damaged.swap(damage.is_some(), Ordering::AcqRel);
@@ -224,28 +225,28 @@ impl Group {
         }
     }
 
-    /// What was found damaged in the state's files.
+    /// Returns the corruption found in the store's files, if any.
     pub(crate) fn damage(&self) -> Option<Error> {
         match self.state.check_store() {
             Err(error @ Error::Corruption { .. }) => Some(error),
-            // All is well, or the store's own factory ends the node.
+            // Either healthy, or the engine factory's error handler stops the node.
             _ => None,
         }
     }
 
-    /// Whether files of the state hold something else than was written. The replica goes on as far as it can, and its
-    /// group is to make another one in its place.
+    /// Returns whether the store's files are corrupt. The replica keeps running as far as it can
+    /// and should be replaced.
     pub fn is_damaged(&self) -> bool {
         self.damaged.load(Ordering::Acquire)
     }
 
-    /// What a crash would have to replay into the state; 0 when everything is durable.
+    /// Returns the bytes that recovery would replay; 0 if the state is fully durable.
     pub(crate) fn unflushed_bytes(&self) -> u64 {
         self.state.unflushed_bytes()
     }
 
-    /// Proposes a write and waits until it is applied. Exactly once: the reply to a duplicate is the
-    /// first reply.
+    /// Proposes a write and waits until it is applied. Exactly once: a duplicate gets the original
+    /// reply.
     pub async fn write(&self, request: Request, deadline: Instant) -> Result<Written, GroupError> {
         if let Some(arc) = self.descriptor().and_then(|descriptor| descriptor.arc) {
             self.load.write(arc, request.position);
@@ -253,9 +254,9 @@ impl Group {
         self.proposer.write(request, deadline).await
     }
 
-    /// Reads a state that holds everything acknowledged before the call. On any replica: one that
-    /// does not lead asks the leader how far it must have applied, waits a moment for that, and reads
-    /// what it has itself.
+    /// Reads a state that includes every write acknowledged before the call. Works on any replica:
+    /// a non-leader gets a read index from the leader, waits briefly to apply it, and reads
+    /// locally.
     pub async fn read<T: Send + 'static>(
         &self,
         deadline: Instant,
@@ -264,9 +265,9 @@ impl Group {
         self.reads.linearizable(deadline, look).await
     }
 
-    /// As [`Group::read`], for a look at the newest versions of a few keys: memory mostly has them, and answers without a
-    /// view of the store. Where it lacks something the reader says so by an error, which `look` hands on, and `look` is
-    /// called again with all that there is. All reads of the group wait while it looks.
+    /// Like [`Group::read`], but tries a cached read first; for the newest versions of a few keys.
+    /// On a cache miss the reader returns an error, which `look` must propagate, and `look` runs
+    /// again on a full view. The cached attempt blocks the group's other reads.
     pub async fn read_keys<T: Send + 'static>(
         &self,
         deadline: Instant,
@@ -275,9 +276,10 @@ impl Group {
         self.reads.linearizable_at_keys(deadline, look).await
     }
 
-    /// Reads a state that lacks nothing that was acknowledged longer than `bound` ago, and says how
-    /// old at most it was. On any replica: at once where an earlier answer of the leader vouches for
-    /// the state; else as [`Group::read`], and [`GroupError::TooStale`] where that takes too long.
+    /// Reads a state that includes every write acknowledged more than `bound` ago, and returns its
+    /// maximum staleness. Works on any replica: immediately if an earlier read index is recent
+    /// enough, otherwise like [`Group::read`], failing with [`GroupError::TooStale`] if that takes
+    /// too long.
     pub async fn read_bounded<T: Send + 'static>(
         &self,
         bound: Duration,
@@ -287,7 +289,7 @@ impl Group {
         self.reads.bounded(bound, deadline, look).await
     }
 
-    /// Reads what this replica has, once it has applied `index`; 0 reads at once.
+    /// Reads the local state once `index` is applied; 0 reads immediately.
     pub async fn read_local<T: Send + 'static>(
         &self,
         index: u64,
@@ -297,22 +299,21 @@ impl Group {
         self.reads.local(index, deadline, look).await
     }
 
-    /// Fixes a version for reads: no later write gets a version at or below it, under this leader or
-    /// any other. Without one the newest: no write that was acknowledged before the call has a
-    /// higher one. A state at that version is then read with [`Group::read_at`]. On any replica:
-    /// one that does not lead has the leader do it.
+    /// Fixes a version for [`Group::read_at`]: no later write gets it or a lower one, under any
+    /// leader. `None` fixes the newest version, which covers every write acknowledged before the
+    /// call. A non-leader forwards the request to the leader.
     pub async fn fix_version(&self, version: Option<u64>) -> Result<Fixed, GroupError> {
         self.reads.fix(version).await
     }
 
-    /// The same from a version on: fixes that one, or the lowest above it that holds every write that was
-    /// acknowledged before the call. On the leader alone.
+    /// Fixes the lowest version at or above `version` that covers every write acknowledged before
+    /// the call. Leader only.
     pub async fn fix_version_from(&self, version: u64) -> Result<Fixed, GroupError> {
         self.reads.fix_from(version).await
     }
 
-    /// Reads a state in which no entry is missing that may hold a version up to a fixed one. Says
-    /// nothing of later ones. On the replica that had it fixed.
+    /// Reads a state that includes all writes up to a fixed version; later ones may be missing.
+    /// Call it on the replica that returned `fixed`.
     pub async fn read_at<T: Send + 'static>(
         &self,
         fixed: Fixed,
@@ -322,14 +323,14 @@ impl Group {
         self.reads.caught_up(fixed.index, deadline, look).await
     }
 
-    /// Waits until no entry is missing here that may hold a version up to a fixed one. Says up to which entry the
-    /// state then is. On the replica that had it fixed.
+    /// Waits until all writes up to a fixed version are applied, and returns the applied position.
+    /// Call it on the replica that returned `fixed`.
     pub async fn reaches(&self, fixed: Fixed, deadline: Instant) -> Result<Position, GroupError> {
         self.reads.catches_up(fixed.index, deadline).await?;
         Ok(self.state.applied())
     }
 
-    /// Forms the group: exactly one of its first replicas does. Done already is no error.
+    /// Bootstraps the group. Call it on exactly one initial replica. Idempotent.
     pub async fn initialize(&self, members: BTreeMap<u64, NodeId>) -> Result<(), GroupError> {
         let initialized = self.raft.is_initialized().await;
         if initialized.map_err(|_| GroupError::Stopped)? {
@@ -347,8 +348,8 @@ impl Group {
         async move { leadership.changed().await }
     }
 
-    /// Waits until this replica knows a leader that it does not know now; for ever where it has stopped. For
-    /// waits of a moment: it wakes with everything that the replica does.
+    /// Waits until this replica learns of a new leader; never returns if it has stopped. Use only
+    /// for short waits, because it wakes on all Raft activity.
     pub async fn next_leader(&self) {
         let mut leadership = self.leadership.clone();
         let before = leadership.leader();
@@ -361,8 +362,8 @@ impl Group {
         std::future::pending().await
     }
 
-    /// Takes a peer's question. The call itself gives it its place; a receiver never waits for a
-    /// group, so what finds no room is unreachable.
+    /// Handles a peer's request. Order is determined by the call. Never blocks: a full queue is
+    /// reported as unreachable.
     pub(crate) fn answer(self: &Arc<Self>, from: NodeId, question: Bytes) -> Answering {
         let question = match Question::decode(question) {
             Ok(question) => question,
@@ -409,7 +410,7 @@ impl Group {
             }
             Question::SnapshotOffer { vote, bytes } => {
                 if let Some(why) = self.status().failed {
-                    // It could receive all of it, and not install it: again and again.
+                    // It would repeatedly receive the whole snapshot and fail to install it.
                     let why = format!("the replica has stopped by itself: {why}");
                     return Ok(Answer::SnapshotRefused(why));
                 }
@@ -425,8 +426,8 @@ impl Group {
                 Ok(taken.map_or_else(Answer::SnapshotRefused, |()| Answer::SnapshotTaken))
             }
             Question::SnapshotEnd { vote, transfer } => Ok(self.install(vote, transfer).await),
-            // By a clock that strays, or without room for entries, it would take no write, and from damaged files it
-            // could not serve some reads.
+            // With a skewed clock or a full log it could not accept writes, and with corrupt files
+            // some reads would fail.
             Question::MayLead => {
                 let is_well = self.environment.takes_writes() && !self.is_damaged();
                 let stays = !self.environment.leaving.load(Ordering::Acquire);
@@ -437,9 +438,9 @@ impl Group {
         }
     }
 
-    /// A peer's connections broke. If it led this group, campaign as soon as the lease has passed,
-    /// staggered by rank so that the first usually wins. Pre-vote stays on: with it, a cut between
-    /// only two nodes deposes no healthy leader.
+    /// Handles a lost peer connection. If the peer was the leader, campaigns once its lease
+    /// expires, staggered by rank so that the first candidate usually wins. Pre-vote stays on, so a
+    /// partition between just two nodes does not depose a healthy leader.
     pub(crate) fn peer_lost(self: &Arc<Self>, node: NodeId) {
         let status = self.status();
         if status.leader != Some(node) {
@@ -467,7 +468,7 @@ impl Group {
         );
     }
 
-    /// Campaigns now, unless it gives no votes yet.
+    /// Campaigns now, unless the vote embargo or a stalled disk prevents it.
     pub(crate) async fn campaign(&self) {
         if self.may_campaign() {
             // A stopped group needs no leader.
@@ -479,8 +480,8 @@ impl Group {
         !self.embargo.holds() && self.environment.healthy()
     }
 
-    /// What this replica may do at the moment: looked at and set in one step, because those who call
-    /// this may overtake each other. Returns whether the disk is well.
+    /// Enables or disables heartbeats and elections, under a lock because callers may race. Returns
+    /// whether the disk is healthy.
     fn set_duties(&self) -> bool {
         let _one = self.duties.lock();
         let healthy = self.environment.healthy();
@@ -491,12 +492,12 @@ impl Group {
         healthy
     }
 
-    /// Called when the node's disk stalls, and when it is well again.
+    /// Reacts to the node's disk stalling or recovering.
     pub(crate) async fn follow_health(&self) {
         let healthy = self.set_duties();
         if !healthy && self.status().state == Standing::Leader {
             let (status, fresh) = (self.status(), self.timing.heartbeat * 10);
-            // Nobody is asked first: this leader serves nothing any more in any case.
+            // Skip asking the target: this leader can no longer serve anyway.
             let targets = crate::membership::transfer_targets(&status, self.replica, None, fresh);
             if let Some((target, _)) = targets.first().copied() {
                 let _ = self.transfer(target).await;
@@ -504,25 +505,25 @@ impl Group {
         }
     }
 
-    /// Ends the replica's tasks, and what rewrites its store.
+    /// Stops the replica's tasks and compactions.
     pub(crate) async fn shutdown(&self) {
         self.stop.cancel();
         self.appends.clear();
         let state = self.state.clone();
-        // Not done where the node stops: then nobody waits for it.
+        // Skipped if the node is stopping, when nothing waits for it.
         let _ = blocking(&*self.environment.exec, move || state.end_compactions()).await;
         if let Err(error) = self.raft.shutdown().await {
             tracing::error!(shard = %self.shard, %error, "the group's core had failed");
         }
     }
 
-    /// After [`Group::shutdown`]: waits until nobody holds the replica's store, nor ever opens it
-    /// again. Only then may its directory go.
+    /// Closes the store permanently and waits until all handles are released. Call it after
+    /// [`Group::shutdown`] and before deleting the directory.
     pub(crate) async fn close(&self) -> Result<(), Error> {
         let state = self.state.clone();
         let closed = blocking(&*self.environment.exec, move || state.close()).await;
         closed.map_err(Error::invalid)?;
-        // openraft's worker and the last reads let go of the store in their own time.
+        // openraft's worker and in-flight reads release the store asynchronously.
         let open = self.state.store_marker();
         while open.strong_count() > 0 {
             tokio::time::sleep(CLOSE_POLL).await;
@@ -530,13 +531,13 @@ impl Group {
         Ok(())
     }
 
-    /// Frees what an abandoned snapshot transfer holds.
+    /// Releases the resources of an abandoned snapshot transfer.
     pub(crate) fn forget_idle_transfer(&self) {
         self.snapshots.forget_idle();
     }
 
-    /// Counts leaderships, and says when the replica has stopped by itself: it does not come back
-    /// before a restart, and its entries stay in the log.
+    /// Counts won elections and logs a fatal replica error. A failed replica stays down until a
+    /// restart, and its entries stay in the log.
     async fn follow(&self) {
         let mut duty = Duty::new(&self.raft);
         let mut led = None;
@@ -555,8 +556,8 @@ impl Group {
         }
     }
 
-    /// Ends the embargo, describes the group when this replica first leads it, and purges what nobody
-    /// may be sent any more.
+    /// Lifts the vote embargo, proposes the first descriptor when this replica leads, and purges
+    /// entries that must no longer be replicated.
     async fn supervise(self: Arc<Self>) {
         let mut leadership = self.leadership.clone();
         let embargo = self.embargo.end();

@@ -1,9 +1,9 @@
-//! Leadership is earned by fsync.
+//! Detects a stalled or hung log disk by probing it with syncs.
 //!
-//! Owns the watch over the log's disk. A node whose log has not finished a sync within the bound
-//! must not lead: its heartbeats would keep followers from electing somebody whose disk works. It
-//! stops heartbeats, campaigns and thereby its lease, and hands its groups over without touching
-//! the disk. A disk that hangs for good stops the process, because no operation on it will ever end.
+//! A node whose syncs stall must not lead, because its heartbeats would prevent the election of a
+//! healthy replica. It stops heartbeats and campaigns, which ends its leases, and transfers
+//! leadership without touching the disk. A hung disk stops the process, because its I/O will never
+//! complete.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,21 +12,21 @@ use std::time::Duration;
 use coracle_storage::log::Log;
 use tokio::time::Instant;
 
-/// A disk that has not synced for so long is stalled.
+/// Sync latency at which a disk counts as stalled.
 pub const STALL: Duration = Duration::from_secs(1);
-/// A disk that has not synced for so long will not come back: the process stops.
+/// Sync latency at which a disk counts as hung and the process stops.
 pub const HANG: Duration = Duration::from_secs(20);
-/// Between two probes. The log also uses them to mark its durable end when it is idle.
+/// Interval between probes. An idle log also uses them to mark its durable end.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What the disk looks like.
+/// The health of the log's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Disk {
-    /// Syncs end in time.
+    /// Syncs complete in time.
     Well,
-    /// No sync has ended for [`STALL`].
+    /// No sync has completed for [`STALL`].
     Stalled,
-    /// No sync has ended for [`HANG`].
+    /// No sync has completed for [`HANG`].
     Hung,
 }
 
@@ -42,18 +42,18 @@ impl Probe {
         Self { log, under_way: Arc::default(), since: None }
     }
 
-    /// Starts a probe unless one is under way, and says how the disk looks.
+    /// Starts a probe unless one is in flight, and returns the disk's health.
     pub(crate) fn tick(&mut self) -> Disk {
         if !self.under_way.swap(true, Ordering::AcqRel) {
             self.since = Some(Instant::now());
             let under_way = self.under_way.clone();
             self.log.probe(Box::new(move |result| {
-                // A failed probe stays under way: the disk never becomes well again.
+                // A failed probe stays in flight, so the disk never counts as healthy again.
                 under_way.store(result.is_err(), Ordering::Release);
             }));
         }
         if self.log.stats().waits_for_room {
-            // No room is not a hang. It counts as stalled until a probe has ended.
+            // A full disk is not hung. It counts as stalled until a probe completes.
             let now = Instant::now();
             self.since = Some(now.checked_sub(STALL).unwrap_or(now));
             self.log.try_again();

@@ -1,16 +1,15 @@
-//! Owns how far back a group can be read: the keyspaces' settings, the pins, and the threshold that
-//! follows from both. Does not drop anything (compaction does, by what was flushed of this) and does
-//! not know where settings come from.
+//! Computes each keyspace's GC threshold from its retention settings and pins. Compaction drops
+//! data based on the flushed copy of this state.
 //!
-//! **The threshold** of a keyspace is the lowest version that may still be read at: the group clock
-//! less the keyspace's history. It never falls. A longer history begins to count where the shorter
-//! one had ended (`Kept::floor`), and a pin must lie at or above the threshold when it is taken.
-//! It is a function of replicated state alone, so it needs no record of its own.
+//! **The GC threshold** is the lowest readable version: the group clock minus the keyspace's
+//! retention. It never decreases. A longer retention takes effect from the previous threshold
+//! (`Kept::floor`), and a new pin must be at or above the threshold. It is derived from replicated
+//! state and not stored.
 //!
-//! **A pin** holds one keyspace's threshold at or below a version, until a time. Pins are shared:
-//! whoever asks for the same keyspace and version takes part in the same pin, which lasts until the
-//! latest time that anybody asked for. There is no release, because nobody could tell whose it is:
-//! pins are asked for in short pieces, and again while they are needed, and run out by themselves.
+//! **A pin** holds a keyspace's GC threshold at or below a version until an expiry time. Requests
+//! for the same keyspace and version share one pin, which lasts until the latest requested time.
+//! Pins have no owner and cannot be released: callers request short periods, renew as needed, and
+//! let them expire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,95 +18,97 @@ use bytes::{BufMut, BytesMut};
 
 use crate::wire::{Malformed, Reader};
 
-/// How long superseded versions stay readable in a keyspace of which the group knows no settings:
-/// 60 s, twice the longest deadline.
+/// Retention of superseded versions in a keyspace without settings: 60 s, twice the longest
+/// deadline.
 pub const HISTORY_MS: u64 = 60_000;
-/// What every keyspace keeps, whatever its settings say, 0 among them: requests under way read at
-/// versions that were fixed a moment ago, and a scan pins its version only after that. Twice what a
-/// request may hang on a node that has died.
+/// Minimum retention, even for a setting of 0. In-flight requests read at recently fixed versions,
+/// and a scan pins its version only after fixing it. Twice the time that a request may wait on a
+/// dead node.
 pub const HISTORY_MS_MIN: u64 = 5_000;
-/// Keyspaces whose settings a group keeps: as many as a cluster may have.
+/// Keyspaces with settings per group; equals the cluster's keyspace limit.
 pub const KEYSPACES_MAX: usize = 1_000;
-/// The revision of a deleted keyspace's settings: no later ones come.
+/// The final settings revision, which marks a deleted keyspace.
 pub const REVISION_DELETED: u64 = u64::MAX;
-/// Pins of a group. Each may hold back what compaction would reclaim, and all travel through every
-/// apply. Beyond it, new ones are refused.
+/// Pins per group. Each may hold back garbage collection, and every apply processes all of them.
+/// Further pins are refused.
 pub const PINS_MAX: usize = 64;
-/// How far beyond its version a pin may reach: what a scan that nobody ends can cost in disk.
+/// Maximum lifetime of a pin, counted from its version. Bounds the disk space that an abandoned
+/// scan holds.
 pub const PIN_MS_MAX: u64 = 600_000;
 
-/// Bits of a version below the millisecond.
+/// Width of a version's logical counter.
 pub(crate) const COUNTER_BITS: u32 = 16;
 
 const FORMAT_VERSION: u8 = 1;
 
-/// A keyspace's settings, as a group takes them over.
+/// A keyspace's retention settings, as replicated in a group.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// The keyspace.
     pub keyspace: u32,
     /// How long superseded versions stay readable, at least.
     pub history_ms: u64,
-    /// Counts the changes of the keyspace's settings, from 1: older ones never replace newer ones.
+    /// The settings revision, starting at 1. Older revisions never replace newer ones.
     pub revision: u64,
 }
 
-/// A wish to keep a version readable.
+/// A request to keep a version readable.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Pin {
     /// The keyspace.
     pub keyspace: u32,
-    /// What is to stay readable: this version and every later one.
+    /// The lowest version to keep readable.
     pub version: u64,
-    /// Until the group clock passes this millisecond.
+    /// Expiry time, in milliseconds of the group clock.
     pub until_ms: u64,
 }
 
-/// What became of a pin.
+/// The outcome of a pin request.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Pinned {
-    /// The version stays readable until then: as asked for, or longer, for somebody else.
+    /// The version is pinned for the requested time, or longer if another caller asked for more.
     Held {
-        /// In milliseconds of the group clock.
+        /// Expiry time, in milliseconds of the group clock.
         until_ms: u64,
     },
-    /// The version may be gone already.
+    /// The version is below the GC threshold.
     Gone {
-        /// The lowest that is readable.
+        /// The GC threshold.
         oldest: u64,
     },
-    /// The group holds as many pins as it may.
+    /// The group has reached its pin limit.
     Full,
-    /// The time asked for is past, or too far away ([`PIN_MS_MAX`]).
+    /// The expiry time has passed or exceeds [`PIN_MS_MAX`].
     OutOfRange,
 }
 
-/// What a group keeps of a keyspace.
+/// A keyspace's retention state.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 struct Kept {
     history_ms: u64,
     revision: u64,
-    /// The threshold when these settings were taken over: it does not fall below.
+    /// The GC threshold when these settings were applied; a lower bound from then on.
     floor: u64,
 }
 
-/// See the module. Part of the replicated state.
+/// A group's retention settings and pins. Part of the replicated state.
 ///
-/// Invariants: no keyspace's threshold ever falls; every pin lies at or above its keyspace's
-/// threshold, so it is the lowest pin that holds the threshold down.
+/// Invariants:
+/// - a keyspace's GC threshold never decreases
+/// - every pin is at or above its keyspace's GC threshold, so only the lowest pin constrains it
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
-    /// The group clock at the end of the last entry: within an entry nothing moves.
+    /// The group clock after the last entry. Thresholds do not move within an entry.
     clock: u64,
     keyspaces: Arc<BTreeMap<u32, Kept>>,
-    /// Keyspace and version, and until when.
+    /// Expiry time, by keyspace and version.
     pins: BTreeMap<(u32, u64), u64>,
-    /// Whether the records in the store are older.
+    /// Whether the stored records are out of date.
     changed: bool,
 }
 
 impl History {
-    /// The lowest version that may be read in a keyspace.
+    /// Returns a keyspace's GC threshold.
     pub fn threshold(&self, keyspace: u32) -> u64 {
         let kept = self.keyspaces.get(&keyspace);
         let history_ms = kept.map_or(HISTORY_MS, |kept| kept.history_ms.max(HISTORY_MS_MIN));
@@ -117,24 +118,24 @@ impl History {
         pins.next().map_or(free, |((_, version), _)| free.min(*version))
     }
 
-    /// Of which revision a keyspace's settings are here; 0: none.
+    /// Returns the revision of a keyspace's settings; 0 if there are none.
     pub fn revision(&self, keyspace: u32) -> u64 {
         self.keyspaces.get(&keyspace).map_or(0, |kept| kept.revision)
     }
 
-    /// The thresholds that differ, or may differ, from that of a keyspace without settings.
+    /// Returns the GC thresholds of the keyspaces that have settings or pins.
     pub(crate) fn thresholds(&self) -> BTreeMap<u32, u64> {
         let pinned = self.pins.keys().map(|(keyspace, _)| *keyspace);
         let keyspaces = self.keyspaces.keys().copied().chain(pinned);
         keyspaces.map(|keyspace| (keyspace, self.threshold(keyspace))).collect()
     }
 
-    /// The threshold of a keyspace without settings and pins.
+    /// Returns the GC threshold of a keyspace without settings or pins.
     pub(crate) fn default_threshold(&self) -> u64 {
         physical_ms(self.clock).saturating_sub(HISTORY_MS) << COUNTER_BITS
     }
 
-    /// Takes settings over, unless newer ones are here, or more keyspaces than there can be.
+    /// Applies settings, unless they are outdated or exceed the keyspace limit.
     pub(crate) fn adopt(&mut self, settings: &Settings) {
         let known = self.keyspaces.contains_key(&settings.keyspace);
         if settings.revision <= self.revision(settings.keyspace)
@@ -149,7 +150,7 @@ impl History {
         self.changed = true;
     }
 
-    /// Makes room for another keyspace's settings, where those of a deleted one are here: nobody reads it any more.
+    /// Frees a slot by removing the settings of a deleted keyspace, which is never read again.
     fn forget_deleted(&mut self) -> bool {
         let mut kept = self.keyspaces.iter();
         let deleted = kept.find(|(_, kept)| kept.revision == REVISION_DELETED);
@@ -157,7 +158,7 @@ impl History {
         Arc::make_mut(&mut self.keyspaces).remove(&deleted).is_some()
     }
 
-    /// Takes a pin, or lengthens it.
+    /// Creates or extends a pin.
     pub(crate) fn pin(&mut self, pin: &Pin, now_ms: u64) -> Pinned {
         let Pin { keyspace, version, until_ms } = *pin;
         let oldest = self.threshold(keyspace);
@@ -179,7 +180,7 @@ impl History {
         Pinned::Held { until_ms: *held }
     }
 
-    /// The end of an entry: the clock moves, and what it has passed runs out.
+    /// Advances the clock after an entry and removes expired pins.
     pub(crate) fn end_entry(&mut self, clock: u64) {
         self.clock = clock;
         let (now_ms, before) = (physical_ms(clock), self.pins.len());
@@ -187,13 +188,13 @@ impl History {
         self.changed |= self.pins.len() < before;
     }
 
-    /// From the records, and the group clock of the last entry.
+    /// Builds the state from its records and the group clock.
     pub(crate) fn load(clock: u64, keyspaces: Keyspaces, pins: Pins) -> History {
         History { clock, keyspaces: Arc::new(keyspaces.0), pins: pins.0, changed: false }
     }
 
-    /// Takes in what another group keeps: of each keyspace the newer settings and the higher threshold, and
-    /// the pins of both that lie at or above it.
+    /// Merges another group's state. Each keyspace keeps the newer settings, the higher GC
+    /// threshold, and both groups' pins at or above it.
     pub(crate) fn unite(&mut self, other: &History) {
         let mut pins = other.pins.clone();
         for (pin, until_ms) in &self.pins {
@@ -217,12 +218,12 @@ impl History {
         (self.keyspaces, self.pins, self.changed) = (Arc::new(keyspaces), pins, true);
     }
 
-    /// Has the records written whether they changed or not: into another store.
+    /// Marks the records as changed, for writing them to another store.
     pub(crate) fn touch(&mut self) {
         self.changed = true;
     }
 
-    /// The bytes of both records, when those in the store are older.
+    /// Returns both encoded records if they changed.
     pub(crate) fn take_changed(&mut self) -> Option<(BytesMut, BytesMut)> {
         if !std::mem::replace(&mut self.changed, false) {
             return None;
@@ -250,11 +251,11 @@ impl History {
     }
 }
 
-/// The record of the keyspaces.
+/// The stored keyspace settings.
 #[derive(Default)]
 pub(crate) struct Keyspaces(BTreeMap<u32, Kept>);
 
-/// The record of the pins.
+/// The stored pins.
 #[derive(Default)]
 pub(crate) struct Pins(BTreeMap<(u32, u64), u64>);
 
@@ -289,7 +290,7 @@ fn count(reader: &mut Reader, item_bytes: usize) -> Result<usize, Malformed> {
 }
 
 impl Settings {
-    /// What settings take in an entry.
+    /// Encoded size.
     pub(crate) const BYTES: usize = 20;
 
     pub(crate) fn put(&self, out: &mut BytesMut) {
@@ -305,7 +306,7 @@ impl Settings {
 }
 
 impl Pin {
-    /// What a pin takes in an entry.
+    /// Encoded size.
     pub(crate) const BYTES: usize = 20;
 
     pub(crate) fn put(&self, out: &mut BytesMut) {
@@ -320,7 +321,7 @@ impl Pin {
     }
 }
 
-/// The milliseconds of a version.
+/// Returns a version's physical part, in milliseconds.
 pub(crate) fn physical_ms(version: u64) -> u64 {
     version >> COUNTER_BITS
 }

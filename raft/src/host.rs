@@ -1,7 +1,7 @@
-//! All groups of a node: which there are, their common resources, and the node-wide duties.
+//! Hosts all groups of a node, with their shared resources and background tasks.
 //!
-//! Owns creating, opening, stopping and destroying replicas, the disk's health, and the purging of
-//! the shared log. Does not know why a replica is created: that is placement's business.
+//! The host creates, opens, stops and destroys replicas, monitors the disk, and purges the shared
+//! log. The controller decides which replicas exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -51,60 +51,61 @@ pub use log_budget::LogBudget;
 use opening::{home_bytes, make_room, write_home};
 use removal::Destroying;
 
-/// How often the shared log's size is looked at.
+/// Interval between checks of the shared log's size.
 const COMPACT_INTERVAL: Duration = Duration::from_secs(1);
-/// When to come back while another replica's store is being rewritten.
+/// Retry delay while another replica's store is being compacted.
 const RECLAIM_RETRY: Duration = Duration::from_secs(5);
-/// For so long a leader whose clock strays looks for a successor, before it looks at the clock again.
+/// Time that a leader with a skewed clock spends on a leadership transfer before rechecking the
+/// clock.
 const HAND_OVER_MAX: Duration = Duration::from_secs(1);
 
-/// While groups are stamped with a later time than clocks show, only their own clocks keep it over a restart of all
-/// nodes. So that of the meta group is no further behind than this, whether anybody writes or not.
+/// Maximum lag of the meta group's clock while cluster time is ahead of the wall clocks, even
+/// without writes. Only group clocks preserve cluster time across a restart of all nodes.
 const TIME_KEPT_MS: u64 = 60_000;
 
-/// What a node hands to its host.
+/// The host's configuration and dependencies.
 pub struct Options {
     /// The directory that holds one store per replica.
     pub shards: PathBuf,
-    /// Times of consensus, the same on all nodes.
+    /// Raft timeouts, identical on all nodes.
     pub timing: Timing,
     /// The node's shared log.
     pub log: Log,
-    /// What the shared log may take before the oldest unflushed replica is flushed.
+    /// Size of the shared log beyond which the replica with the oldest entries is flushed.
     pub log_budget: LogBudget,
     /// Opens stores.
     pub engines: Arc<dyn Engines>,
-    /// Where work runs.
+    /// Executor for tasks and blocking work.
     pub exec: Arc<dyn Exec>,
-    /// Source of stamps.
+    /// Source of leader timestamps.
     pub clock: Arc<dyn Clock>,
-    /// The way to other nodes.
+    /// Transport to other nodes.
     pub transport: Arc<dyn Transport>,
-    /// Hears where time goes.
+    /// Receiver of metrics.
     pub observer: Arc<dyn Observer>,
-    /// Seeds the numbers of streams and transfers; different at every start of a node.
+    /// Seed for stream and transfer ids; differs on every start of the node.
     pub incarnation: u64,
-    /// Ends everything when cancelled.
+    /// Stops the host when cancelled.
     pub stop: CancellationToken,
-    /// Called when the disk hangs for good.
+    /// Called when the disk is hung.
     pub on_hang: Arc<dyn Fn() + Send + Sync>,
 }
 
-/// What is created and destroyed in turn. Whoever takes both turns takes the shard's first.
+/// Lock key for creating and destroying replicas. Lock order: shard, then replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
     Shard(ShardId),
     Replica(ReplicaId),
 }
 
-/// How a replica is.
+/// The condition of a replica on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
-    /// It runs, or is about to.
+    /// Running or starting.
     Runs,
-    /// It is there and does not run: its log or its state is damaged, or it has stopped by itself.
+    /// Present but not running: its log or state is damaged, or it has failed.
     Damaged,
-    /// It is not there: never made, or destroyed.
+    /// Never created, or destroyed.
     Absent,
 }
 
@@ -114,28 +115,28 @@ pub struct Host {
     shards: PathBuf,
     log_budget: LogBudget,
     groups: RwLock<BTreeMap<ShardId, Arc<Group>>>,
-    /// One creation or destruction at a time, of one shard and of one replica: one that takes long
-    /// holds up no other shard's.
+    /// Serializes creation and destruction per shard and per replica, so a slow one blocks no other
+    /// shard.
     turns: Turns<Key>,
     destroying: Destroying,
-    /// Of splits that are about to come.
+    /// Child stores prepared for upcoming splits.
     expected: Mutex<BTreeMap<ReplicaId, Expected>>,
     on_hang: Arc<dyn Fn() + Send + Sync>,
     /// Replicas that did not open, and why.
     failed: Mutex<Vec<(ReplicaId, String)>>,
-    /// Replicas that will be opened once the disk has room.
+    /// Replicas to open once disk space is available.
     without_room: Mutex<BTreeSet<ReplicaId>>,
     /// See [`Host::reclaim`].
     reclaiming: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Host {
-    /// Bytes of snapshots that were sent to other nodes and taken there, since the node started.
+    /// Returns the snapshot bytes that other nodes have acknowledged since this node started.
     pub fn snapshot_bytes_sent(&self) -> u64 {
         self.environment.slots.sent_bytes.load(Ordering::Relaxed)
     }
 
-    /// A host without groups, and its duties running.
+    /// Creates a host without groups and starts its background tasks.
     pub fn new(options: Options) -> Arc<Self> {
         let environment = Arc::new(Environment {
             timing: options.timing,
@@ -180,8 +181,8 @@ impl Host {
         host
     }
 
-    /// Creates a replica on this node, or finds the one that is there. Durable when it returns. Goes
-    /// on when the caller gives up waiting: half a creation would block the shard.
+    /// Creates a replica or returns the existing one. Durable when it returns. Continues if the
+    /// caller gives up, because a partial creation would block the shard.
     pub async fn create(
         self: &Arc<Self>,
         replica: ReplicaId,
@@ -232,7 +233,7 @@ impl Host {
                  this replica along"
             )));
         }
-        // What did not open is not made anew: its log, or its state, is still here.
+        // Never recreate a replica that failed to open: its log or state still exists.
         if self.is_kept(replica) {
             let why = format!("replica {} of {shard} is here, and does not run", replica.0);
             return Err(Error::invalid(why));
@@ -261,7 +262,7 @@ impl Host {
             SharedState::open(store).map_err(|error| Error::io(&dir, error))
         });
         let state = made.await.map_err(Error::invalid)??;
-        // The store first: a crash in between leaves a directory that the log does not know.
+        // The store was created first, so a crash here leaves only a directory unknown to the log.
         let (done, created) = oneshot::channel();
         self.environment.log.create(replica, told(done));
         ended(created.await)?;
@@ -273,9 +274,9 @@ impl Host {
         self.start(replica, live, state, initial, false).await
     }
 
-    /// The group on this node, of another shard, that holds a part of an arc. An empty replica of a child
-    /// beside a parent that has not passed the split would keep the parent from bringing the child
-    /// along: what the parent then drops would be left to those who made it themselves.
+    /// Returns another local shard whose arc overlaps `initial`. An empty child replica would keep
+    /// a parent that has not applied the split from creating the child. The data that the parent
+    /// then drops would survive only on other nodes.
     fn holder_of(&self, initial: &Descriptor) -> Option<ShardId> {
         let overlaps = |group: &&Arc<Group>| {
             group
@@ -300,11 +301,11 @@ impl Host {
         }
         let start = Start { shard, replica, live, state, initial, restarted };
         let group = Group::start(start, self.environment.clone()).await?;
-        // Before anybody is told the time.
+        // Update cluster time before it is reported to clients or peers.
         self.environment.clock.reached(HybridTime(group.clock()).ms());
         let stopping = {
             let mut groups = self.groups.write();
-            // Or it was lost while it was opened.
+            // The replica may also have been quarantined while it was opening.
             let stopping = self.environment.stop.is_cancelled() || self.is_kept(replica);
             if !stopping {
                 let before = groups.insert(shard, group.clone());
@@ -313,19 +314,19 @@ impl Host {
             stopping
         };
         if stopping {
-            // Whoever stops the node's groups has passed: nobody else would stop this one.
+            // Shutdown has already collected the groups and would miss this one.
             group.shutdown().await;
             return Err(Error::invalid("the node is stopping"));
         }
         Ok(group)
     }
 
-    /// The group of a shard, where this node holds a replica.
+    /// Returns a shard's group, if this node has a replica.
     pub fn group(&self, shard: ShardId) -> Option<Arc<Group>> {
         self.groups.read().get(&shard).cloned()
     }
 
-    /// Replicas that are on this node and do not run, or are damaged, and why.
+    /// Describes the local replicas that are not running or are damaged.
     pub fn failed(&self) -> Vec<String> {
         let stopped = self.groups().into_iter().filter_map(|group| {
             let damage = || group.damage().map(|error| error.to_string());
@@ -336,12 +337,13 @@ impl Host {
         failed.into_iter().chain(stopped).collect()
     }
 
-    /// Whether a replica did not open, and is left for whoever has to look.
+    /// Returns whether a replica failed to open or was quarantined. Its files are kept for
+    /// inspection.
     fn is_kept(&self, replica: ReplicaId) -> bool {
         self.failed.lock().iter().any(|(failed, _)| *failed == replica)
     }
 
-    /// How a replica of this node is, as far as the node knows.
+    /// Returns a local replica's condition.
     pub fn condition(&self, replica: ReplicaId) -> Condition {
         let running = self.groups().into_iter().find(|group| group.replica() == replica);
         match running {
@@ -355,17 +357,18 @@ impl Host {
         match self.environment.log.state(replica) {
             Err(Error::UnknownReplica(_)) => Condition::Absent,
             Err(Error::Recovering { .. }) => Condition::Damaged,
-            // It is being made, or removed, or the node ends.
+            // It is being created or destroyed, or the node is stopping.
             Ok(_) | Err(_) => Condition::Runs,
         }
     }
 
-    /// Figures of the node's shared log.
+    /// Returns statistics of the shared log.
     pub fn log_stats(&self) -> LogStats {
         self.environment.log.stats()
     }
 
-    /// What waits or is under way in all groups, by name. Where nobody asks for anything, each number comes back to zero.
+    /// Returns named counts of queued and in-flight work across all groups. All return to zero on
+    /// an idle node.
     pub fn under_way(&self) -> Vec<(&'static str, u64)> {
         let mut sums = [0; 4];
         for group in self.groups() {
@@ -377,17 +380,17 @@ impl Host {
         names.into_iter().zip(sums).chain(taken).collect()
     }
 
-    /// All groups, by shard.
+    /// Returns all groups in shard order.
     pub fn groups(&self) -> Vec<Arc<Group>> {
         self.groups.read().values().cloned().collect()
     }
 
-    /// Whether the log's disk finishes its syncs in time.
+    /// Returns whether the log's disk completes syncs in time.
     pub fn healthy(&self) -> bool {
         self.environment.healthy()
     }
 
-    /// Takes a question of a peer's replica. The call itself gives it its place in the order.
+    /// Dispatches a peer's request to its replica. Order is determined by the call.
     pub fn answer(
         &self,
         from: NodeId,
@@ -404,21 +407,20 @@ impl Host {
         }
     }
 
-    /// The connections to a node broke: the groups that it led may campaign sooner.
+    /// Handles a lost connection to a node: groups that it led may campaign early.
     pub fn peer_lost(&self, node: NodeId) {
         for group in self.groups() {
             group.peer_lost(node);
         }
     }
 
-    /// From now on nobody hands a leadership over to this node, which is about to stop. It may still be elected: where no
-    /// other can lead.
+    /// Declines leadership transfers from now on, before the node stops. It can still be elected if
+    /// no other node can lead.
     pub fn take_no_leads(&self) {
         self.environment.leaving.store(true, Ordering::Release);
     }
 
-    /// Hands over every leadership that can be handed over before `deadline`; returns how many are
-    /// left.
+    /// Transfers as many leaderships as possible before `deadline`; returns how many remain.
     pub async fn hand_over_all(&self, deadline: Instant) -> usize {
         let leading = |group: &Arc<Group>| group.status().state == Standing::Leader;
         let led: Vec<_> = self.groups().into_iter().filter(leading).collect();
@@ -427,8 +429,8 @@ impl Host {
         results.iter().filter(|result| result.is_err()).count()
     }
 
-    /// See [`Group::reclaim`]. One at a time on a node, since each takes what the disk gives; another
-    /// is refused meanwhile.
+    /// Runs [`Group::reclaim`]. Concurrent calls on a node are refused, because each saturates the
+    /// disk.
     pub async fn reclaim(&self, group: Arc<Group>) -> Result<Reclaimed, GroupError> {
         let Ok(turn) = self.reclaiming.clone().try_lock_owned() else {
             return Err(GroupError::Overloaded { retry_after: RECLAIM_RETRY });
@@ -436,7 +438,8 @@ impl Host {
         let (answer, done) = oneshot::channel();
         let reclaim = async move {
             let reclaimed = group.reclaim().await;
-            // Kept until here, whether anybody waits or not; whoever hears the answer may ask again.
+            // Held until now even if the caller left, and released before replying so that the
+            // caller can start another.
             drop(turn);
             let _ = answer.send(reclaimed);
         };
@@ -451,7 +454,7 @@ impl Host {
             group.shutdown().await;
         }
         let expected = std::mem::take(&mut *self.expected.lock());
-        // Nobody else holds them: with this they are closed.
+        // These are the last handles, so dropping them closes the stores.
         let _ = blocking(&*self.environment.exec, move || drop(expected)).await;
     }
 
@@ -473,8 +476,8 @@ impl Host {
             if changed {
                 tracing::warn!(well, "the log's disk changed");
             }
-            // While it stalls again and again: a leadership that could not be handed over at first
-            // can be once the follower has caught up. Beside this task, which must see a hang.
+            // Repeated while stalled: a transfer may become possible once a follower catches up.
+            // Spawned, because this task must keep watching for a hang.
             if changed || !well {
                 let groups = self.groups();
                 let set = async move {
@@ -487,9 +490,9 @@ impl Host {
         }
     }
 
-    /// A leader whose clock strays refuses writes, for as long as nobody sets the clock right, and one whose log has no
-    /// room keeps them waiting. So it hands over to voters who can take writes, as they say themselves. Where none can, it
-    /// goes on: it still serves reads. And the node hears how far the clocks of groups have come that others lead.
+    /// Transfers leadership away while this node cannot accept writes because of a skewed clock or
+    /// a full log. If no voter accepts, the leader stays and still serves reads. Also reports all
+    /// group clocks to the node's clock.
     async fn watch_writes(self: Arc<Self>) {
         loop {
             tokio::select! {
@@ -513,12 +516,13 @@ impl Host {
         let Some(meta) = self.group(META_SHARD).filter(|meta| meta.leads()) else { return };
         let kept_ms = HybridTime(meta.clock()).ms().saturating_add(TIME_KEPT_MS);
         if self.environment.clock.now_ms() > kept_ms {
-            // Where it fails, the next look finds it as late.
+            // On failure, the next check retries.
             let _ = tokio::time::timeout(HAND_OVER_MAX, meta.adopt(Vec::new())).await;
         }
     }
 
-    /// A leader whose state is damaged hands over: others can read what it cannot. And opens what found no room.
+    /// Transfers leadership away from damaged replicas, and opens replicas that were waiting for
+    /// disk space.
     async fn watch_stores(self: Arc<Self>) {
         loop {
             tokio::select! {
@@ -529,14 +533,14 @@ impl Host {
             for group in self.groups() {
                 group.check_store();
                 if group.is_damaged() && group.leads() {
-                    // Without a voter that may lead it goes on, and is asked again.
+                    // Without an eligible voter it stays leader until the next attempt.
                     let _ = group.hand_over(None, Instant::now() + HAND_OVER_MAX).await;
                 }
             }
         }
     }
 
-    /// Lets every leader remember when its log reached which index: what lag is measured by.
+    /// Samples each leader's last log index over time, to measure replication lag.
     async fn sample_growth(self: Arc<Self>) {
         loop {
             tokio::select! {
@@ -550,9 +554,9 @@ impl Host {
     }
 }
 
-/// Tells whoever waits for the log.
+/// Returns a log completion callback that sends its result to `done`.
 fn told(done: oneshot::Sender<Result<(), Arc<Error>>>) -> Done {
-    // Whoever gave up waiting wants to know no more.
+    // The caller may have timed out.
     Box::new(move |result| drop(done.send(result)))
 }
 

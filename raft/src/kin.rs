@@ -1,8 +1,8 @@
-//! Owns what a group remembers of the groups that it comes from: whose keys it has taken over, and where
-//! that stands in its own log. Part of the replicated state. Does not split or merge.
+//! Records a group's lineage: the version and log position at which it last inherited keys. Part of
+//! the replicated state.
 //!
-//! Results that came along name places in another log. A retry that finds one is told the place in this log
-//! behind which it is known to be here.
+//! Inherited results refer to another group's log. A retry that finds one gets the position in this
+//! log from which the write is known to be present.
 
 use std::sync::Arc;
 
@@ -14,24 +14,25 @@ use crate::wire::{Malformed, Reader};
 
 const FORMAT_VERSION: u8 = 1;
 
-/// See the module.
+/// A group's lineage and entity rules.
 ///
-/// Invariant: no result with a version at or below `until` names a place of this log behind `place`.
+/// Invariant: no result with a version at or below `until` refers to a position in this log after
+/// `place`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Kin {
     lineage: Lineage,
-    /// How this group tells keys apart.
+    /// Rules for mapping keys to ring positions.
     rules: Arc<Rules>,
-    /// Whether the records in the store are older.
+    /// Whether the stored records are out of date.
     changed: bool,
 }
 
-/// Where a group's keys come from.
+/// The last split or merge in which a group inherited keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Lineage {
-    /// The version at which it last took something over; 0: never.
+    /// Its version; 0 if there was none.
     until: u64,
-    /// Where that was.
+    /// Its position in this group's log.
     place: Position,
 }
 
@@ -53,20 +54,20 @@ impl Kin {
         self.changed = true;
     }
 
-    /// Takes over what another shard held. It is all here from `place` on, in this log; whatever was written
-    /// in it has a version at or below `until`.
+    /// Records inherited data. It is complete from `place` in this log, and its versions are at
+    /// most `until`.
     pub(crate) fn take_over(&mut self, until: u64, place: Position) {
         assert!(until >= self.lineage.until, "versions rise with the log");
         self.lineage = Lineage { until, place };
         self.changed = true;
     }
 
-    /// Has the records written whether they changed or not: into another store.
+    /// Marks the records as changed, for writing them to another store.
     pub(crate) fn touch(&mut self) {
         self.changed = true;
     }
 
-    /// The bytes of both records, when those in the store are older: lineage and rules.
+    /// Returns the encoded lineage and rules if they changed.
     pub(crate) fn take_changed(&mut self) -> Option<(BytesMut, BytesMut)> {
         if !std::mem::replace(&mut self.changed, false) {
             return None;
@@ -79,13 +80,13 @@ impl Kin {
 }
 
 impl Lineage {
-    /// Where it last took something over, in this log.
+    /// Returns the log position at which the group last inherited keys.
     pub(crate) fn place(&self) -> Position {
         self.place
     }
 
-    /// Where in this log a result came along that was decided before it; `None`: it was decided in this log, at the
-    /// place that it names.
+    /// Returns the reshape's position if a result with this version predates it. `None` means that
+    /// the result's own position is valid in this log.
     pub(crate) fn came_at(&self, version: u64) -> Option<Position> {
         (version <= self.until).then_some(self.place)
     }
@@ -95,7 +96,7 @@ impl Lineage {
         out.put_u64(self.until);
         out.put_u64(self.place.term);
         out.put_u64(self.place.index);
-        // Once a list of shards.
+        // An unused list of shards, kept empty for format compatibility.
         out.put_u32(0);
     }
 

@@ -1,50 +1,49 @@
-//! How far the members of a group are behind its leader: in entries, and in time; and who of them will not catch up.
+//! Measures replication lag in entries and time, and detects members that are not catching up.
 //!
-//! Owns the leader's memory of when its log reached which index. Does not know the members: who
-//! asks names what a member holds.
+//! The leader samples when its log reached each index. Callers supply the members' matched indexes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Samples that a leader keeps. Beyond: every second one of the older half goes, so that what is long
-/// past is known less exactly, and never forgotten. At ten samples a second the newest 25 s are exact.
+/// Samples per leader. Beyond it every second sample of the older half is dropped, so old history
+/// loses only precision. At ten samples a second the newest 25 s are exact.
 const SAMPLES_MAX: usize = 512;
 
-/// Whoever lacks nothing older is not behind, but busy.
+/// Lag below which a member counts as busy, not as a straggler.
 const BUSY: Duration = Duration::from_secs(10);
-/// In so much time a member that is behind has to make up for this part of what it lacks. Else it has to do without the
-/// log, once that is far too long.
+/// Time in which a straggler must reduce its lag by one part in `GAIN_PART`. Otherwise it gets a
+/// snapshot once the log is far over budget.
 const PATIENCE: Duration = Duration::from_secs(30);
 const GAIN_PART: u64 = 16;
 
-/// How far a member is behind its leader.
+/// A member's replication lag.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Lag {
-    /// Entries of the leader's log that it is not known to hold.
+    /// Entries in the leader's log that the member has not acknowledged.
     pub entries: u64,
-    /// For how long the first of them has been there, as exact as the samples are; zero when it
-    /// holds all that was there at the last sample.
+    /// Age of the oldest such entry, at sample precision; zero if the member has everything up to
+    /// the last sample.
     pub age: Duration,
 }
 
-/// A member that got nothing for so long is not being sent the log: it has all, or is away. Longer than a slow disk takes for
-/// one message.
+/// Time without progress after which a member counts as caught up or offline. Longer than a slow
+/// disk takes for one message.
 const READS_WITHIN: Duration = Duration::from_secs(5);
 
-/// When the log of a leader reached which index. Empty on everybody else.
+/// The times at which a leader's log reached each index. Empty on non-leaders.
 #[derive(Debug, Default)]
 pub(crate) struct Growth {
     term: u64,
-    /// Rising in both.
+    /// Ascending in both time and index.
     samples: VecDeque<(Instant, u64)>,
-    /// Up to where each member has the log, and since when.
+    /// Each member's matched index and when it last changed.
     matched: BTreeMap<u64, (u64, Instant)>,
 }
 
 impl Growth {
-    /// Takes down what the log of the leader of a term ends with.
+    /// Records the leader's last log index in `term`.
     pub(crate) fn sample(&mut self, now: Instant, term: u64, last_index: u64) {
         if self.term != term {
             self.forget();
@@ -63,13 +62,13 @@ impl Growth {
         self.samples.push_back((now, last_index));
     }
 
-    /// This replica leads no more.
+    /// Clears the samples after losing leadership.
     pub(crate) fn forget(&mut self) {
         self.samples.clear();
         self.matched.clear();
     }
 
-    /// Takes down up to where members have the log.
+    /// Records the members' matched indexes.
     pub(crate) fn follow(&mut self, now: Instant, members: impl Iterator<Item = (u64, u64)>) {
         for (member, index) in members {
             let matched = self.matched.entry(member).or_insert((index, now));
@@ -79,15 +78,15 @@ impl Growth {
         }
     }
 
-    /// Up to where all have the log to whom it is being sent, but for some. Who lacks more than what is behind `purged` does
-    /// not count.
+    /// Returns the lowest matched index of the members that are receiving entries, excluding
+    /// `without` and members below `purged`.
     pub(crate) fn read(&self, now: Instant, purged: u64, without: &[u64]) -> Option<u64> {
         let others = self.matched.iter().filter(|(member, _)| !without.contains(member));
         let reading = others.filter(|(_, (_, since))| now.duration_since(*since) < READS_WITHIN);
         reading.map(|(_, (index, _))| *index).filter(|index| *index >= purged).min()
     }
 
-    /// The lag of a member that holds the log up to `matched`.
+    /// Returns the lag of a member at `matched`.
     pub(crate) fn lag(&self, now: Instant, last_index: u64, matched: Option<u64>) -> Lag {
         // The first entry has index 0.
         let (held, all) = (matched.map_or(0, |index| index + 1), last_index + 1);
@@ -98,20 +97,20 @@ impl Growth {
     }
 }
 
-/// Members for whom a leader keeps a log that is far too long.
+/// Lagging members that keep a leader's log far over budget.
 #[derive(Debug, Default)]
 pub(crate) struct Stragglers(BTreeMap<u64, Straggler>);
 
 #[derive(Debug, Clone, Copy)]
 struct Straggler {
-    /// What it lacked when it had last made up for enough, and when that was.
+    /// The member's lag in entries when it last made enough progress, and that time.
     lacked: u64,
     since: Instant,
 }
 
 impl Stragglers {
-    /// Of all members, by how far they are behind now: who is to do without the log. In a hurry that is everybody who is
-    /// behind, else those who do not catch up.
+    /// Returns the members that should get a snapshot instead of the log: all stragglers if `hurry`
+    /// is set, otherwise those not catching up.
     pub(crate) fn look(
         &mut self,
         now: Instant,
@@ -132,7 +131,7 @@ impl Stragglers {
         given_up.map(|(member, _)| *member).collect()
     }
 
-    /// The log is short enough again.
+    /// Resets tracking once the log is short enough.
     pub(crate) fn forget(&mut self) {
         self.0.clear();
     }
@@ -163,7 +162,7 @@ mod tests {
         assert_eq!(lag(Some(14)), (6, 800));
         assert_eq!(lag(Some(9)), (11, 1_000));
         assert_eq!(lag(None), (21, 1_000));
-        // It was appended since the last sample.
+        // The entry was appended after the last sample.
         assert_eq!(growth.lag(now, 21, Some(20)), Lag { entries: 1, age: Duration::ZERO });
     }
 
@@ -189,7 +188,7 @@ mod tests {
         let (mut growth, start) = (Growth::default(), Instant::now());
         growth.sample(start, 3, 1_000);
         for second in 0..10 {
-            // One has all, one catches up, one is away.
+            // One member is caught up, one is catching up, one is offline.
             let members = [(1, 1_000), (2, 100 + second), (3, 50)].into_iter();
             growth.follow(at(start, 1_000 * second), members);
         }
@@ -209,14 +208,14 @@ mod tests {
         let mut stragglers = Stragglers::default();
         for n in 0..20_u64 {
             let now = at(start, n * 5_000);
-            // One is busy, one catches up, one falls back, one is as far behind as ever.
+            // One member is busy, one catches up, one falls further behind, one has constant lag.
             let lags = [lag(900, 9), lag(100_000 - n * 4_000, 60), lag(1_000 + n, 20), lag(5, 20)];
             let lags = (1..).zip(lags).collect();
             let given_up = stragglers.look(now, &lags, false);
             assert_eq!(given_up, if n < 6 { vec![] } else { vec![3, 4] }, "after {} s", n * 5);
             assert_eq!(stragglers.look(now, &lags, true), [2, 3, 4]);
         }
-        // One that got a snapshot was left out meanwhile, and lacks what has come since.
+        // A snapshot receiver is excluded for a while, then lacks the entries written since.
         let others = [(4, lag(5, 20))].into();
         stragglers.look(at(start, 100_000), &others, false);
         let lags = (3..).zip([lag(9_000, 60), lag(5, 20)]).collect();
@@ -225,7 +224,7 @@ mod tests {
         stragglers.forget();
         let lags = [(3, lag(1_000, 20))].into();
         assert_eq!(stragglers.look(at(start, 300_000), &lags, false), [] as [u64; 0]);
-        // A leader of many groups looks at each of them seldom.
+        // A leader of many groups checks each one rarely.
         assert_eq!(stragglers.look(at(start, 400_000), &lags, false), [3]);
     }
 }

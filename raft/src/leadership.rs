@@ -1,7 +1,7 @@
-//! Who leads a group, as this replica knows it.
+//! Reads a replica's role, leader and progress from openraft's metrics.
 //!
-//! Owns the reading of openraft's metrics. Decides nothing: a write proposed on an old belief is
-//! refused by openraft, because it names the term.
+//! The values may be stale. That is safe for writes: a proposal carries its term, and openraft
+//! refuses an outdated one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,26 +25,26 @@ pub(crate) struct Leadership(WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>
 /// One member of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// The node that holds it.
+    /// The member's node.
     pub node: NodeId,
-    /// What it counts for.
+    /// Voter or learner.
     pub role: Role,
-    /// On the leader: how far it is known to hold the log.
+    /// The last entry known to be replicated to it. Leader only.
     pub matched: Option<Position>,
-    /// On the leader: when it last answered a heartbeat.
+    /// Time since its last heartbeat response. Leader only.
     pub heard: Option<Duration>,
 }
 
-/// What a replica is at the moment.
+/// A replica's current Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// Leads its term.
+    /// The leader of its term.
     Leader,
-    /// Follows.
+    /// A voter that follows a leader.
     Follower,
-    /// Asks for votes.
+    /// A voter that is campaigning.
     Candidate,
-    /// Reads along.
+    /// A non-voting member.
     Learner,
     /// Stopped.
     Stopped,
@@ -53,27 +53,27 @@ pub enum Standing {
 /// A replica's view of its group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupStatus {
-    /// What this replica is.
+    /// This replica's role.
     pub state: Standing,
     /// Its term.
     pub term: u64,
-    /// The replica that leads, as far as it is known here.
+    /// The leader's replica id, if known.
     pub leader_replica: Option<u64>,
-    /// Its node.
+    /// The leader's node, if known.
     pub leader: Option<NodeId>,
     /// Last index in the log.
     pub last_index: Option<u64>,
-    /// Up to where the group has committed, as far as it is known here.
+    /// The last entry known to be committed.
     pub committed: Option<Position>,
-    /// Up to where this replica has applied.
+    /// The last applied entry.
     pub applied: Option<Position>,
-    /// Up to where the log is purged.
+    /// The last purged entry.
     pub purged: Option<Position>,
     /// All members by replica id.
     pub members: BTreeMap<u64, Member>,
-    /// Whether the membership is between two configurations.
+    /// Whether the group is in a joint configuration.
     pub joint: bool,
-    /// Why the replica stopped by itself.
+    /// The fatal error that stopped the replica.
     pub failed: Option<String>,
 }
 
@@ -82,7 +82,7 @@ impl Leadership {
         Self(raft.metrics())
     }
 
-    /// The term in which this replica leads; otherwise who does.
+    /// Returns the term if this replica leads, or an error with the known leader.
     pub(crate) fn leads(&self) -> Result<u64, GroupError> {
         let metrics = self.0.borrow_watched();
         if metrics.running_state.is_err() {
@@ -96,8 +96,8 @@ impl Leadership {
         Err(GroupError::NotLeader { leader: leader.map(|place| place.node) })
     }
 
-    /// Whether no majority has answered this replica for a lease: then another may have been elected, and what
-    /// was proposed here may never be committed.
+    /// Returns whether no quorum has acknowledged this replica for a lease. Another leader may then
+    /// exist, and local proposals may never commit.
     pub(crate) fn has_lost_its_majority(&self, lease: Duration) -> bool {
         let metrics = self.0.borrow_watched();
         let voters = metrics.membership_config.membership().voter_ids().count();
@@ -105,7 +105,8 @@ impl Leadership {
         voters > 1 && answered.is_none_or(|answered| answered.elapsed() > lease)
     }
 
-    /// Whether a majority of the voters is this replica or on such nodes; of both sets, where there are two.
+    /// Returns whether this replica and the voters on matching nodes form a majority, in both sets
+    /// of a joint configuration.
     pub(crate) fn has_majority_on(&self, is_counted: impl Fn(NodeId) -> bool) -> bool {
         let metrics = self.0.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -118,25 +119,25 @@ impl Leadership {
         membership.get_joint_config().iter().all(has_majority)
     }
 
-    /// Up to where this replica has applied, and up to where its log is purged; 0: nothing.
+    /// Returns the applied and purged indexes; 0 if there is none.
     pub(crate) fn applied_and_purged(&self) -> (u64, u64) {
         let metrics = self.0.borrow_watched();
         let index = |id: &Option<crate::types::LogId>| id.as_ref().map_or(0, |id| id.index());
         (index(&metrics.last_applied), index(&metrics.purged))
     }
 
-    /// This replica.
+    /// Returns this replica's id.
     pub(crate) fn own(&self) -> u64 {
         self.0.borrow_watched().id
     }
 
-    /// The replica that leads, and its term.
+    /// Returns the leader's replica id and term.
     pub(crate) fn leader(&self) -> Option<(u64, u64)> {
         let metrics = self.0.borrow_watched();
         metrics.current_leader.map(|leader| (leader, metrics.current_term))
     }
 
-    /// The replica that leads and its node, where it is another one than this.
+    /// Returns the leader's replica id and node, unless this replica leads.
     pub(crate) fn other_leader(&self) -> Option<(u64, NodeId)> {
         let metrics = self.0.borrow_watched();
         let leader = metrics.current_leader.filter(|leader| *leader != metrics.id)?;
@@ -181,14 +182,14 @@ impl Leadership {
         }
     }
 
-    /// Waits until anything changes; false when the replica is gone. That is whenever the replica has
-    /// taken a message or a tick, some hundred times a second: not for tasks that live as long as it.
+    /// Waits for any change; returns false if the replica has stopped. Wakes on every message and
+    /// tick, hundreds of times a second, so long-lived tasks should avoid it.
     pub(crate) async fn changed(&mut self) -> bool {
         self.0.changed().await.is_ok()
     }
 }
 
-/// The part of a replica's metrics that changes only with elections and members.
+/// The metrics that change only with elections and membership.
 pub(crate) struct Duty(WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>);
 
 impl Duty {
@@ -196,13 +197,14 @@ impl Duty {
         Self(raft.server_metrics())
     }
 
-    /// The term in which the replica leads, if it does.
+    /// Returns the term if this replica leads.
     pub(crate) fn leads_in(&self) -> Option<u64> {
         let metrics = self.0.borrow_watched();
         (metrics.state == ServerState::Leader).then_some(metrics.vote.leader_id.term)
     }
 
-    /// Waits until it changes; false when the replica has stopped, and the metrics say why.
+    /// Waits for a change; returns false if the replica has stopped. The full metrics have the
+    /// cause.
     pub(crate) async fn changed(&mut self) -> bool {
         self.0.changed().await.is_ok()
     }

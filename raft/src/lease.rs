@@ -1,24 +1,24 @@
-//! How time is used by a group, and what makes lease reads safe.
+//! Defines the Raft timeouts and the vote embargo that make lease reads safe.
 //!
-//! Owns the settings that hang together, their check, and the embargo after a restart.
+//! A leader serves reads locally while a quorum has acknowledged it within the lease, because those
+//! followers grant no vote until the lease expires. Three hazards need guards:
 //!
-//! A leader serves a read without asking anybody while a majority has answered it within its lease:
-//! no follower that answered gives a vote before the lease has passed. Three things could break
-//! that, and each has its guard here. A node that restarts has forgotten whom it answered: for one
-//! lease it gives no vote and does not campaign (the *embargo*). Clocks that run at different rates
-//! could make the leader's lease outlast the followers': reads use only three quarters of it. And
-//! nodes with different settings: every node of a cluster must have the same, so they are compiled
-//! in as one preset and overridden for all nodes alike.
+//! - A restarted node has forgotten its acknowledgements. It neither votes nor campaigns for one
+//!   lease (the *vote embargo*).
+//! - Clock drift could make the leader's lease outlast the followers'. Reads use only three
+//!   quarters of it.
+//! - Nodes could use different timeouts. The defaults are compiled in, and overrides must be the
+//!   same on all nodes.
 
 use std::time::Duration;
 
 use coracle_storage::Mutant;
 use tokio::time::Instant;
 
-/// The times of consensus. They relate to each other: see [`Timing::check`].
+/// Raft timeouts. [`Timing::check`] validates their relations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// A leader tells its followers that it lives.
+    /// Interval between leader heartbeats.
     pub heartbeat: Duration,
     /// Shortest election timeout, counted after the lease.
     pub election_min: Duration,
@@ -37,17 +37,17 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// For so long after a leader's last message no follower votes for another.
+    /// Returns the time after a leader's last message during which followers grant no votes.
     pub fn lease(&self) -> Duration {
         self.election_max
     }
 
-    /// The oldest quorum answer on which a leader serves a read without asking again.
+    /// Returns the maximum age of a quorum acknowledgement for lease reads.
     pub fn read_lease(&self) -> Duration {
         self.lease() * 3 / 4
     }
 
-    /// What contradicts what, as a sentence; `None` when the times go together.
+    /// Describes an inconsistency between the timeouts; `None` if they are valid.
     pub fn check(&self) -> Option<String> {
         if self.heartbeat < Duration::from_millis(10) {
             return Some("raft.heartbeat_interval is below 10ms".to_owned());
@@ -68,12 +68,12 @@ impl Timing {
     }
 }
 
-/// No votes given and no campaign before this moment.
+/// The time until which a replica neither votes nor campaigns.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Embargo(Option<Instant>);
 
 impl Embargo {
-    /// For a replica that was there before this process: it may have answered a leader just before.
+    /// Starts the embargo of a restarted replica, which may just have acknowledged a leader.
     pub(crate) fn after_restart(timing: &Timing) -> Self {
         if Mutant::NoEmbargo.is_in() {
             return Self::none();
@@ -81,7 +81,7 @@ impl Embargo {
         Self(Some(Instant::now() + timing.lease()))
     }
 
-    /// For a replica created in this process's lifetime: it has answered nobody.
+    /// Returns no embargo, for a new replica that has acknowledged no leader.
     pub(crate) fn none() -> Self {
         Self(None)
     }

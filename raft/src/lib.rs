@@ -1,4 +1,4 @@
-//! Names the rooms of a replicated group, in the order in which they use each other. Holds no code.
+//! Runs the Raft groups of a node. Each module uses only those listed before it.
 #![doc = include_str!("../README.md")]
 
 mod wire;

@@ -1,5 +1,5 @@
-//! Owns how often each part of a group's arc is met: what a split at the median of load is chosen by. Counts
-//! on one replica, and forgets slowly. Nothing that is replicated goes by it.
+//! Counts reads and writes per part of a group's arc, for load-based splits. The counts are local
+//! to a replica, decay over time, and never affect replicated state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,23 +8,23 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
-/// Parts of an arc that are told apart: enough to halve the load of an arc within a few percent.
+/// Buckets per arc: enough to halve its load within a few percent.
 pub const BUCKETS: usize = 64;
-/// After so long every count is halved: what was long ago weighs little.
+/// Interval at which all counts are halved.
 const HALF_LIFE: Duration = Duration::from_secs(60);
 
-/// How often one part of the arc was met.
+/// The load on one part of the arc.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LoadBucket {
-    /// Its first position; it ends where the next one begins, the last with the arc.
+    /// The bucket's first position. It extends to the next bucket or the end of the arc.
     pub start: u64,
     /// Reads on this replica.
     pub reads: u64,
-    /// Writes on this replica, which led.
+    /// Writes that this replica received as leader.
     pub writes: u64,
 }
 
-/// A group's counts.
+/// A group's load histogram.
 pub(crate) struct Load(RwLock<Arc<Counts>>);
 
 struct Counts {
@@ -51,7 +51,7 @@ impl Load {
         counts.writes[counts.bucket(position)].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// All parts of an arc, in order.
+    /// Returns the arc's buckets in order.
     pub(crate) fn buckets(&self, arc: (u64, u64)) -> Vec<LoadBucket> {
         let counts = self.counts(arc);
         let bucket = |at: usize| LoadBucket {
@@ -62,7 +62,7 @@ impl Load {
         (0..BUCKETS).map(bucket).collect()
     }
 
-    /// Called now and then.
+    /// Halves the counts once a half-life has passed. Called periodically.
     pub(crate) fn fade(&self) {
         let counts = self.0.read().clone();
         if counts.since.elapsed() < HALF_LIFE {
@@ -77,7 +77,7 @@ impl Load {
         *self.0.write() = Arc::new(faded);
     }
 
-    /// The counts of an arc: those of another one say nothing of it.
+    /// Returns the counts, resetting them if the arc changed.
     fn counts(&self, arc: (u64, u64)) -> Arc<Counts> {
         let counts = self.0.read().clone();
         if counts.arc == arc {
@@ -106,7 +106,7 @@ impl Counts {
         (offset * BUCKETS as u128 / self.width()) as usize
     }
 
-    /// The first position that falls into a bucket.
+    /// Returns a bucket's first position.
     fn start(&self, bucket: usize) -> u64 {
         self.arc.0 + (bucket as u128 * self.width()).div_ceil(BUCKETS as u128) as u64
     }
@@ -133,7 +133,7 @@ mod tests {
             assert!(counted.iter().all(|bucket| bucket.reads == 1), "{arc:?}");
             assert_eq!(counted[BUCKETS - 1].writes, 2, "{arc:?}");
             assert_eq!(counted.iter().map(|bucket| bucket.writes).sum::<u64>(), 65);
-            // Another arc begins anew.
+            // A different arc resets the counts.
             assert!(load.buckets((0, 7)).iter().all(|bucket| bucket.reads == 0));
         }
     }

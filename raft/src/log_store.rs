@@ -1,7 +1,7 @@
-//! openraft's log traits over the node's shared log.
+//! Implements openraft's log traits on the node's shared log.
 //!
-//! Owns the translation: log ids, votes and payloads as bytes, completions as openraft's callbacks.
-//! What is durable when is `storage::log`'s business.
+//! Encodes log ids, votes and payloads, and maps completions to openraft's callbacks.
+//! `storage::log` provides durability.
 
 use std::fmt::Debug;
 use std::io;
@@ -23,13 +23,12 @@ use crate::snapshot::blocking;
 use crate::types::{Entry, LogId, TypeConfig, Vote, id_bytes, id_from_bytes};
 use crate::wire::{Malformed, Reader};
 
-/// Bytes of entries that one message to a follower, or one step of apply, takes at a time: large
-/// enough that a sync and a round trip carry many entries, small enough that those in flight to
-/// one follower leave room for other groups. One larger entry still goes alone.
+/// Entry bytes per append message or apply step: enough to amortize a sync and a round trip, yet
+/// leaving bandwidth to the follower for other groups. A larger entry is read alone.
 pub(crate) const READ_BYTES_MAX: usize = 1 << 20;
 
-/// How often an append that found no room in the log's queue looks again: a disk that has fallen so
-/// far behind writes for longer than this.
+/// Poll interval of an append while the log's queue is full. Draining such a backlog takes longer
+/// than this.
 const ROOM_POLL: Duration = Duration::from_millis(2);
 
 /// One replica's part of the shared log.
@@ -38,7 +37,7 @@ pub(crate) struct LogStore {
     log: Log,
     replica: ReplicaId,
     exec: Arc<dyn Exec>,
-    /// Whether it tells what was committed.
+    /// Whether to report the saved commit index.
     tells_committed: bool,
 }
 
@@ -47,7 +46,7 @@ impl LogStore {
         Self { log, replica, exec, tells_committed: true }
     }
 
-    /// The same, but it does not tell what was committed: a hint that openraft can do without.
+    /// Hides the saved commit index, which is only a hint to openraft.
     pub(crate) fn forgetting_what_is_committed(self) -> Self {
         Self { tells_committed: false, ..self }
     }
@@ -56,8 +55,8 @@ impl LogStore {
         self.exec.reach(point, self.replica.0).await;
     }
 
-    /// What has left the log's cache is read off the async threads: a disk that hangs must not take
-    /// them with it, because they watch it.
+    /// Reads entries. Cache misses go to a blocking thread, because the async threads must stay
+    /// free to detect a hung disk.
     async fn read(&self, range: std::ops::Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let (first, replica) = (range.start, self.replica);
         let held = self.log.read_held(replica, range.clone(), bytes_max);
@@ -69,7 +68,8 @@ impl LogStore {
                 read.await.map_err(io::Error::other)?.map_err(io::Error::other)?
             }
         };
-        // Purged meanwhile: openraft takes what comes first for what it asked for.
+        // The range was purged concurrently. openraft would mistake the first returned entry for
+        // the requested one.
         if let Some(entry) = entries.first().filter(|entry| entry.index != first) {
             let why = format!("the log begins at {}, {first} was asked for", entry.index);
             return Err(io::Error::other(why));
@@ -77,7 +77,7 @@ impl LogStore {
         entries.into_iter().map(entry_from_log).collect()
     }
 
-    /// The range's bounds as numbers, cut to what the log holds.
+    /// Clamps a range to the indexes in the log.
     fn bounds(&self, range: &impl RangeBounds<u64>) -> io::Result<std::ops::Range<u64>> {
         let state = self.log.state(self.replica).map_err(io::Error::other)?;
         let end_of_log = state.last.map_or(0, |(index, _)| index + 1);
@@ -103,11 +103,11 @@ fn malformed(error: Malformed) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-/// A completion that wakes the caller.
+/// Returns a completion callback and a receiver for its result.
 fn awaited() -> (Done, oneshot::Receiver<Result<(), Arc<Error>>>) {
     let (sender, receiver) = oneshot::channel();
     let done: Done = Box::new(move |result| {
-        // A caller that is gone (its group stopped) no longer needs the answer.
+        // The caller's group may have stopped.
         let _ = sender.send(result);
     });
     (done, receiver)
@@ -128,10 +128,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + openraft::OptionalSend,
     {
-        // Why not the default, which reads the whole range at once: after a long absence the range
-        // is the whole log, and memory is a budget.
+        // The default implementation loads the whole range, which after a long outage is the whole
+        // log and would exceed the memory budget.
         let store = self.clone();
-        // A log that has stopped says so: an empty stream would count as everything applied.
+        // Report a stopped log as an error: an empty stream would count as fully applied.
         let (start, failed) = match self.bounds(&range) {
             Ok(range) => (Some(range), None),
             Err(error) => (None, Some(Err(error))),
@@ -176,8 +176,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     ) -> Result<Vec<Entry>, io::Error> {
         let range = self.bounds(&(start..end))?;
         if range.start != start || range.is_empty() {
-            // Purged or cut off since it was asked for: this replica leads no more, and openraft is
-            // about to hear of it. Nothing is sent meanwhile.
+            // The range was purged or truncated: this replica has lost leadership, and openraft
+            // will notice shortly. Send nothing until then.
             return Ok(Vec::new());
         }
         self.read(range, READ_BYTES_MAX).await
@@ -247,8 +247,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + openraft::OptionalSend,
         I::IntoIter: openraft::OptionalSend,
     {
-        // A refused append would end the group for good; one that waits holds up only its group,
-        // which cannot go on without its log anyway.
+        // Refusing an append would stop the group permanently. Waiting blocks only this group,
+        // which needs its log anyway.
         while !self.log.has_room() {
             tokio::time::sleep(ROOM_POLL).await;
         }
@@ -259,7 +259,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         });
         let (exec, replica) = (self.exec.clone(), self.replica);
         let done: Done = Box::new(move |result| {
-            // Where the node ends here, nobody hears anything.
+            // If the failpoint kills the node, the append is not acknowledged.
             if exec.reach_now(Point::EntriesFlushed, replica.0).is_ok() {
                 callback.io_completed(result.map_err(io::Error::other));
             }
@@ -280,8 +280,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         self.reach(Point::Purge).await;
-        // Not awaited: the record only has to be durable before the space is freed, and the log
-        // frees by its own durable state. Awaiting would hold up the group's core for a sync.
+        // Not awaited, which would block the Raft core for a sync. The record need only be durable
+        // before space is freed, and the log cleaner ensures that.
         let done: Done = Box::new(|result| {
             if let Err(error) = result {
                 tracing::error!(%error, "a purge was not recorded");

@@ -1,7 +1,7 @@
-//! Looks at the state: closures that look at what memory has, or wait for a blocking thread and share its trip.
+//! Runs read closures, inline as cached reads or batched on blocking threads.
 //!
-//! Owns how looks are gathered into jobs. Does not decide when a look is allowed: whoever hands one in
-//! has already waited for what it must hold, and every look sees a state taken after it was handed in.
+//! Callers must already have waited for their read index. Every closure sees a state taken after
+//! its submission.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,34 +15,35 @@ use tokio::time::Instant;
 use crate::error::GroupError;
 use crate::state_machine::{ReadState, SharedState};
 
-/// Looks that one job takes: a long queue is cut so that its first answers do not wait for its last,
-/// and so that several threads may share it.
+/// Reads per job. Splitting a long queue lets several threads share it and keeps early reads from
+/// waiting for late ones.
 const LOOKS_PER_JOB: usize = 64;
 
-/// For so long looks at what memory has keep the task that hands them in from all else on its thread; what is left goes
-/// to a blocking one.
+/// Time for which cached reads may occupy the async thread. The remaining reads go to a blocking
+/// thread.
 const AT_HAND_MAX: Duration = Duration::from_millis(1);
-/// Keys of a batch of reads that are looked for in blocks there, too: a trip to a blocking thread costs about as much.
+/// Keys per batch that cached reads may seek in the block cache. A handoff to a blocking thread
+/// costs about as much.
 const SEEKS_MAX: u32 = 8;
-/// For so many batches nothing is looked for at hand after something was missing: after a start most of it is.
+/// Batches that skip cached reads after a miss, because most reads miss after a restart.
 const SKIPS: u32 = 8;
 
-/// What a read does with the state, or with the reason why it may not look.
+/// A read closure, called with the state or with an error.
 pub(crate) type Look = Box<dyn FnMut(Result<&ReadState, GroupError>) -> Looked + Send>;
 
-/// What became of a look. Until it is done it is to be called again.
+/// The result of calling a read closure. It must be called again until it is done.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum Looked {
     Done,
-    /// Memory has not all that it needs.
+    /// The cached read missed.
     Lacked,
-    /// It looks through views alone.
+    /// The closure requires a full view.
     NeedsView,
 }
 
 type Answer<T> = oneshot::Sender<Result<T, GroupError>>;
 
-/// A look through a view.
+/// Creates a read closure that requires a full view.
 pub(crate) fn look<T: Send + 'static>(
     answer: Answer<T>,
     look: impl FnOnce(&ReadState) -> T + Send + 'static,
@@ -54,14 +55,14 @@ pub(crate) fn look<T: Send + 'static>(
         }
         let (answer, look) = waiting.take().expect("a look is called until it is done");
         if !answer.is_closed() {
-            // Whoever gives up now hears nothing, here and below.
+            // The caller may have timed out, here and below.
             let _ = answer.send(state.map(look));
         }
         Looked::Done
     })
 }
 
-/// A look at what memory has first.
+/// Creates a read closure that tries a cached read first.
 pub(crate) fn look_at_keys<T: Send + 'static>(
     answer: Answer<T>,
     look: impl Fn(&ReadState) -> T + Send + 'static,
@@ -81,22 +82,22 @@ pub(crate) fn look_at_keys<T: Send + 'static>(
     })
 }
 
-/// Those that no job has taken yet. As many as there are reads under way, which others bound:
-/// `reader` those that ask the leader, the node's admission all of them.
+/// Reads that no job has taken yet. Bounded elsewhere: linearizable reads by `reader`, all reads by
+/// the node's admission control.
 #[derive(Default)]
 struct Queue {
     waiting: Vec<Look>,
-    /// A job is on its way to a thread and takes what it finds there.
+    /// Whether a job is scheduled and will take the queued reads.
     coming: bool,
 }
 
-/// The handle: hands looks to the jobs.
+/// The handle for submitting read closures.
 #[derive(Clone)]
 pub(crate) struct Looks {
     queue: Arc<Mutex<Queue>>,
     state: SharedState,
     exec: Arc<dyn Exec>,
-    /// For how many batches more nothing is looked for at hand. Roughly: it changes no answer.
+    /// Remaining batches that skip cached reads. Races are harmless: it affects no result.
     skips: Arc<AtomicU32>,
 }
 
@@ -105,7 +106,7 @@ impl Looks {
         Self { queue: Arc::default(), state, exec, skips: Arc::default() }
     }
 
-    /// Has those run here and now for which memory has enough, and pushes the others.
+    /// Serves reads from the cache if possible and queues the rest.
     pub(crate) fn at_hand_or_push(&self, mut looks: Vec<Look>) {
         let skips = self.skips.load(Ordering::Relaxed);
         if skips > 0 {
@@ -123,8 +124,8 @@ impl Looks {
         self.push(looks);
     }
 
-    /// Has them run, in this order, on a blocking thread. What comes before that thread is there goes
-    /// along: an idle group answers at once, a busy one pays one trip for many.
+    /// Queues reads to run in order on a blocking thread. Reads that arrive before the job starts
+    /// join it, so an idle group responds immediately and a busy one amortizes the handoff.
     pub(crate) fn push(&self, looks: impl IntoIterator<Item = Look>) {
         let mut queue = self.queue.lock();
         queue.waiting.extend(looks);
@@ -141,7 +142,7 @@ impl Looks {
     }
 }
 
-/// A trip to a blocking thread.
+/// A batch of reads for a blocking thread.
 struct Job {
     looks: Looks,
     began: bool,
@@ -169,8 +170,7 @@ impl Job {
 }
 
 impl Drop for Job {
-    /// A job that was thrown away, as at the end of a process, takes its looks along: whoever waits
-    /// for them hears so.
+    /// Drops the queued reads if the job never ran, as at shutdown, which wakes their callers.
     fn drop(&mut self) {
         if !self.began {
             let mut queue = self.looks.queue.lock();

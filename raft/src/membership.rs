@@ -1,6 +1,6 @@
-//! Who may lead next: pure choices over a group's status.
+//! Chooses leadership transfer targets and the order of campaigns.
 //!
-//! Owns the choice of a transfer's target and the order of campaigns. Does not change members.
+//! All functions are pure and depend only on a group's status.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use coracle_storage::ReplicaId;
 use crate::leadership::GroupStatus;
 use crate::types::{NodeId, Role};
 
-/// Whether there is anybody to hand leadership to, now or later.
+/// Returns whether another voter could take over leadership, now or later.
 pub(crate) fn has_other_voter(status: &GroupStatus, own: ReplicaId, to: Option<NodeId>) -> bool {
     let wanted = |node| to.is_none_or(|to| node == to);
     status
@@ -18,9 +18,9 @@ pub(crate) fn has_other_voter(status: &GroupStatus, own: ReplicaId, to: Option<N
         .any(|(id, member)| *id != own.0 && member.role == Role::Voter && wanted(member.node))
 }
 
-/// The voters to which leadership can go now, with their nodes: on `to`, or any. Each holds the leader's
-/// whole log, so it neither refuses nor keeps the group waiting, and was heard within `fresh`: a transfer
-/// to a dead one leaves the group without a leader until its timeouts. The one heard last is the first.
+/// Returns the eligible transfer targets on `to`, or on any node, most recent contact first. Each
+/// has the leader's whole log, so it can take over immediately, and has responded within `fresh`: a
+/// transfer to a dead voter leaves the group leaderless until an election timeout.
 pub(crate) fn transfer_targets(
     status: &GroupStatus,
     own: ReplicaId,
@@ -40,8 +40,8 @@ pub(crate) fn transfer_targets(
     eligible.into_iter().map(|(id, member)| (*id, member.node)).collect()
 }
 
-/// Whether no other voter was heard within `patience`: there is nobody to hand over to, and a leader
-/// without them commits nothing anyway.
+/// Returns whether no other voter has responded within `patience`. The leader can then neither
+/// transfer nor commit.
 pub(crate) fn is_alone(status: &GroupStatus, own: ReplicaId, patience: Duration) -> bool {
     !status.members.iter().any(|(id, member)| {
         *id != own.0
@@ -50,11 +50,11 @@ pub(crate) fn is_alone(status: &GroupStatus, own: ReplicaId, patience: Duration)
     })
 }
 
-/// The place of a replica among the voters that may follow a lost leader; `None` for others.
+/// Returns a voter's rank among the successors of a lost leader; `None` for other replicas.
 pub(crate) fn campaign_rank(status: &GroupStatus, own: ReplicaId) -> Option<u32> {
     let voters = status.members.iter().filter(|(_, member)| member.role == Role::Voter);
     let followers = voters.filter(|(id, _)| Some(**id) != status.leader_replica);
-    // Turned by the term, so that one replica does not inherit every group of a lost node.
+    // Rotate by term, so that one node does not inherit every group of a lost node.
     let ids: Vec<u64> = followers.map(|(id, _)| *id).collect();
     let place = ids.iter().position(|id| *id == own.0)?;
     let turned = (place as u64 + status.term) % ids.len() as u64;

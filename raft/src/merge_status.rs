@@ -1,32 +1,33 @@
-//! Owns how far a merge is on one replica, as whoever carries it out sees it. Holds no code.
+//! Defines the merge progress that a replica reports to the controller.
 
-/// That a group serves nothing.
+/// The freeze of a group, which then serves nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frozen {
-    /// For which merge.
+    /// The merge id.
     pub merge: u64,
-    /// The index of the freeze in R's log. It is durable here.
+    /// The index of the freeze entry in R's log; durable on this replica.
     pub index: u64,
 }
 
-/// What a group has taken in.
+/// An applied absorb command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Absorbed {
-    /// By which merge.
+    /// The merge id.
     pub merge: u64,
-    /// Whether this replica holds all of it durably: R's replica on its node is needed no more.
+    /// Whether the absorbed data is durable here, so that the node's replica of R is no longer
+    /// needed.
     pub flushed: bool,
 }
 
-/// How far a merge is on one replica. Everything that it says survives a crash.
+/// A replica's merge progress. Everything reported survives a crash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MergeStatus {
-    /// The merge under way, by [`crate::group::Group::prepare_merge`].
+    /// The merge announced by [`crate::group::Group::prepare_merge`].
     pub merging: Option<u64>,
-    /// Of R.
+    /// The freeze, on the absorbed side (R).
     pub frozen: Option<Frozen>,
-    /// The epoch at which this replica was found to hold no key outside its arc, where that is still so.
+    /// The epoch at which this replica was found free of out-of-range keys, if it still is.
     pub foreign_free: Option<u64>,
-    /// Of L: the last merge that took something in.
+    /// The last absorb, on the absorbing side (L).
     pub absorbed: Option<Absorbed>,
 }

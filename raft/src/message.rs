@@ -1,7 +1,6 @@
-//! What replicas of one group say to each other, and its encoding.
+//! Defines the requests and responses between a group's replicas, and their encoding.
 //!
-//! Owns the questions and answers as bytes (`FORMAT.md`, *Messages*). The transport carries them
-//! and knows only the lane and the replica that is addressed.
+//! See `FORMAT.md`, *Messages*. The transport sees only the lane and the destination replica.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::raft::{
@@ -16,75 +15,74 @@ use crate::entry::{
 use crate::types::{NodeId, Position, SnapshotMeta, TypeConfig, Vote, log_id};
 use crate::wire::{Malformed, Reader};
 
-/// Every message begins with it; another version is refused, never guessed at.
+/// The first byte of every message. Other versions are refused.
 const FORMAT: u8 = 1;
 
-/// One question to a replica.
+/// A request to a replica.
 #[derive(Debug)]
 pub(crate) enum Question {
-    /// Entries, as part of a stream: answers come in the order of a session's questions, and a new
-    /// session begins where the sender says so.
+    /// An append on a stream. Responses keep the order of the session's requests; `first` starts a
+    /// new session.
     Append { session: u64, first: bool, request: AppendEntriesRequest<TypeConfig> },
-    /// An empty append, outside every stream.
+    /// An empty append, outside any stream.
     Heartbeat(AppendEntriesRequest<TypeConfig>),
-    /// A vote, or only the question whether one would be given.
+    /// A vote or pre-vote request.
     Vote { pre: bool, request: VoteRequest<TypeConfig> },
     /// The leader asks this replica to campaign at once.
     Transfer(TransferLeaderRequest<TypeConfig>),
-    /// Opens a snapshot transfer: what it holds, and a manifest of its files.
+    /// Starts a snapshot transfer with its metadata and file manifest.
     SnapshotBegin { vote: Vote, transfer: u64, meta: SnapshotMeta, manifest: Bytes },
-    /// One chunk of one file, as the manifest numbers them; its checksum stands there.
+    /// One chunk of a file. The manifest has its number and checksum.
     SnapshotChunk { transfer: u64, file: u32, chunk: u32, data: Bytes },
-    /// All pieces were sent: verify and install.
+    /// All chunks were sent: verify and install.
     SnapshotEnd { vote: Vote, transfer: u64 },
-    /// A replica asks its leader: up to where must I have applied, to hold everything that was
-    /// acknowledged before you take this?
+    /// Asks the leader for a read index that covers every write acknowledged before it receives
+    /// this request.
     ReadPoint,
-    /// A replica asks its leader to stamp above a version from now on; without one, above every
-    /// version that was given before the leader takes this.
+    /// Asks the leader to fix a version. `None` covers every version assigned before it receives
+    /// this request.
     Fix { version: Option<u64> },
-    /// The leader asks whether this replica could campaign at once, before it hands over to it.
+    /// Asks a transfer target whether it could campaign immediately.
     MayLead,
-    /// The leader asks whether a snapshot of about so many bytes would be taken now, before it reads all of it.
+    /// Asks whether a snapshot of about this size would be accepted, before the leader reads it.
     SnapshotOffer { vote: Vote, bytes: u64 },
 }
 
-/// The answer to a question.
+/// A replica's response.
 #[derive(Debug)]
 pub(crate) enum Answer {
     Append(StreamAppendResult<TypeConfig>),
     Vote(VoteResponse<TypeConfig>),
-    /// False: the replica does not campaign (its vote moved on, its log is not flushed, its node has just
-    /// restarted, or its disk stalls).
+    /// False if the replica will not campaign: its vote changed, its log is not flushed, it is
+    /// under vote embargo, or its disk is stalled.
     Transfer(bool),
-    /// The piece was taken, or what was offered would be.
+    /// The offer, manifest or chunk was accepted.
     SnapshotTaken,
     /// Installed, or refused by this higher vote.
     SnapshotInstalled(Vote),
-    /// Not taken, and why: no slot is free, the transfer is unknown, a checksum differs.
+    /// Refused, with the reason: no free slot, unknown transfer, or checksum mismatch.
     SnapshotRefused(String),
-    /// The leader has confirmed itself after it took the question.
+    /// A read index, confirmed after the leader received the request.
     ReadPoint {
         index: u64,
     },
-    /// No later write gets a version up to this one, under any leader; what has one up to it stands
-    /// at or below the index.
+    /// A fixed version. All writes up to it are at or below the index.
     Fixed {
         version: u64,
         index: u64,
     },
-    /// Neither a point nor a version.
+    /// The read index or fixed version was refused.
     Refused(Refused),
 }
 
-/// Why a replica gives no read point and fixes no version.
+/// The reason for refusing a read index or fixed version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Refused {
-    /// It does not lead, or could not confirm that it does. The node of the leader, if it knows it.
+    /// The replica is not the leader or could not confirm it. Carries the leader's node, if known.
     NotLeader(Option<NodeId>),
-    /// Too much waits already: come back after so many milliseconds.
+    /// The queue is full. Carries the retry delay in milliseconds.
     Overloaded(u64),
-    /// Its clock strays, or the version lies too far ahead of it.
+    /// The leader's clock is skewed, or the version is too far ahead of it.
     ClockOutOfBound,
 }
 
@@ -199,7 +197,7 @@ impl Question {
         Ok(question)
     }
 
-    /// About how many bytes the encoding takes.
+    /// Returns the approximate encoded size.
     fn size(&self) -> usize {
         match self {
             Self::Append { request, .. } | Self::Heartbeat(request) => {

@@ -1,8 +1,8 @@
-//! openraft's network over the transport that was handed in.
+//! Implements openraft's network traits on the node's transport.
 //!
-//! Owns the pipeline to one follower and the translation of errors. Every answer is awaited under a
-//! time limit of ours, because openraft enforces none on streams; whatever fails is `Unreachable`,
-//! because openraft retries every other kind at once.
+//! Pipelines appends to each follower. Every request has a timeout, because openraft enforces none
+//! on streams. Every failure maps to `Unreachable`, because openraft retries other errors without
+//! backoff.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -28,36 +28,34 @@ use crate::snapshot::{SnapshotData, Snapshots};
 use crate::transport::{Address, Lane, Transport, TransportError};
 use crate::types::{LogId, Place, ShardId, TypeConfig, Vote};
 
-/// Appends that one follower may have unanswered: the entries that a leader has under way, and what only
-/// tells that some are committed. With a mebibyte each, a follower that catches up takes a quarter of the
-/// lane to its node at most, so that it does not hold up other groups.
+/// Unacknowledged appends per follower: the leader's in-flight entries plus commit notifications.
+/// At 1 MiB each, a follower that is catching up uses at most a quarter of the lane, so it does not
+/// block other groups.
 const APPENDS_IN_FLIGHT_MAX: usize = 8;
-/// An append waits for the follower's sync, and syncs stall: longer than an ordinary stall, shorter
-/// than the time after which a node with a hung disk stops itself.
+/// Timeout of an append, which includes the follower's sync. Longer than an ordinary stall, shorter
+/// than the hung-disk timeout.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// The part of a lease by which openraft may take an answer for younger than it is.
+/// Divisor of the lease that bounds how much openraft may underestimate a response's age.
 ///
-/// It takes the answer to an append for the answer to those without entries, too, that were sent right behind it, and
-/// has a leader's lease, and the check of a read, begin with the last of them. Over a link that was cut and
-/// comes back, an answer of before may then confirm a leader whose successor leads. A lease that is read under
-/// ends a quarter before that of the followers, so a fifth does no harm; an answer that is older ends its stream, and the
-/// next one asks again.
+/// openraft credits an append's response to the empty appends sent right after it too, and starts
+/// leases and read checks from the last of them. After a partition heals, an old response could
+/// thus confirm a deposed leader. The read lease ends a quarter before the followers' lease, so an
+/// error of a fifth is safe. An older response ends its stream, and the next stream resends.
 const MISTAKEN_PART: u32 = 5;
-/// A vote is one sync at most; an election that has no answer by then is lost anyway.
+/// Timeout of a vote, which takes at most one sync. By then the election is lost anyway.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(750);
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
-/// Makes networks to the members of one group.
+/// A factory of clients for one group's members.
 #[derive(Clone)]
 pub(crate) struct Networks {
     pub(crate) shard: ShardId,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) snapshots: Arc<Snapshots>,
-    /// Numbers the append streams of this group, so that a receiver tells an old one's late
-    /// messages from a new one's.
+    /// Counter of append stream ids, which let a receiver discard late messages of an old stream.
     pub(crate) sessions: Arc<AtomicU64>,
-    /// For how long followers elect nobody else.
+    /// Time during which followers grant no vote to another candidate.
     pub(crate) lease: Duration,
 }
 
@@ -86,7 +84,7 @@ impl RaftNetworkFactory<TypeConfig> for Networks {
     }
 }
 
-/// The way to one replica.
+/// The client for one replica.
 pub(crate) struct Network {
     to: Address,
     transport: Arc<dyn Transport>,
@@ -110,11 +108,12 @@ fn decode(answer: Result<Bytes, TransportError>) -> RpcResult<Answer> {
     Answer::decode(answer.map_err(unreachable)?).map_err(unreachable)
 }
 
-/// How long a follower that has refused so many bytes, and takes none, is sent nothing. One whose disk is full refuses the same
-/// for days, ten times a second, from each group. What did not leave this node costs nothing.
+/// Returns the backoff after a follower that accepts no entries has refused `bytes`. Without it,
+/// every group would resend to a full disk ten times a second for days. Requests that were never
+/// sent need none.
 fn pause_behind(answer: &Result<Bytes, TransportError>, bytes: usize) -> Duration {
     match answer {
-        // A second for a whole message, and next to nothing for a few entries.
+        // One second for a full message, negligible for a few entries.
         Err(TransportError::Unreachable(_)) => {
             Duration::from_micros(bytes.min(READ_BYTES_MAX) as u64)
         }
@@ -122,8 +121,8 @@ fn pause_behind(answer: &Result<Bytes, TransportError>, bytes: usize) -> Duratio
     }
 }
 
-/// `sent` is the last entry that the follower can have by the question: whoever has more is not the replica
-/// that was asked, and openraft would end the leader over it.
+/// Validates an append response. A follower that acknowledges more than `sent` cannot be the
+/// addressed replica, and openraft would stop the leader on such a response.
 fn append_result(
     answer: RpcResult<Answer>,
     sent: Option<LogId>,
@@ -179,8 +178,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let mut takes_entries = false;
         let mistaken_max = self.lease / MISTAKEN_PART;
         let snapshots = self.snapshots.clone();
-        // `ask` takes the question's place in the lane when it is called, so the stream's order is
-        // the order on the wire; `buffered` gives the answers back in that order.
+        // `ask` enqueues the request when called, so wire order equals stream order. `buffered`
+        // yields responses in that order.
         let answers = input
             .map(move |request| {
                 let has_entries = !request.entries.is_empty();
@@ -205,13 +204,13 @@ impl RaftNetworkV2<TypeConfig> for Network {
             .map(move |(answer, sent, is_mistaken, has_entries, pause)| {
                 takes_entries |= has_entries && matches!(answer, Ok(Ok(_)));
                 let pause = if takes_entries { Duration::ZERO } else { pause };
-                // Whatever was sent by now has said so: `buffered` sends before it hands out.
+                // The flag is current, because `buffered` sends pending requests before it yields.
                 let is_old = is_mistaken.load(Ordering::Relaxed) && sent.elapsed() > mistaken_max;
                 let answer = match answer {
                     Ok(Ok(_)) if is_old => {
                         Err(unreachable("an answer that came too late to count"))
                     }
-                    // For as long as its stream goes on, openraft purges nothing of what it lacks.
+                    // openraft purges nothing that the follower lacks while its stream is open.
                     Ok(Ok(matched))
                         if has_entries
                             && snapshots
@@ -223,7 +222,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
                 };
                 (answer, pause)
             });
-        // Ends with the first failure: what was sent behind it belongs to a stream that is over.
+        // Stop at the first failure, which invalidates the requests sent after it.
         let until_failure = stream::unfold(Some(answers), |answers| async move {
             let mut answers = answers?;
             let (answer, pause) = answers.next().await?;
@@ -287,8 +286,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        // A peer that comes back is found within a tenth of a second; one that stays away costs
-        // ten attempts a second, which fail at once.
+        // A returning peer is noticed within 100 ms. An offline one costs ten fast-failing attempts
+        // a second.
         let steps = [10, 20, 40, 80].into_iter().chain(std::iter::repeat(100));
         Some(Backoff::new(steps.map(Duration::from_millis)))
     }

@@ -1,43 +1,42 @@
-//! Where the time of a write goes, and how reads are served: told to whoever keeps the node's metrics.
+//! Defines the hooks that report write latencies, elections and read paths to the node's metrics.
 
 use std::time::Duration;
 
-/// A part of an entry's way through its group.
+/// A stage of the write path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// A write waits until it becomes part of an entry.
+    /// A write waits to be included in an entry.
     Queue,
-    /// An entry is made and handed to openraft.
+    /// An entry is built and submitted to openraft.
     Propose,
-    /// An entry, from its proposal until it is applied on the leader: the log's sync, the
-    /// followers', and apply.
+    /// From proposal to apply on the leader, including the local and the followers' syncs.
     Replicate,
-    /// A batch of entries goes into the state.
+    /// A batch of entries is applied.
     Apply,
 }
 
-/// How the read point of a batch of reads was come by.
+/// The source of a batch's read index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadWay {
-    /// The leader, under its lease.
+    /// The leader's lease.
     Lease,
-    /// The leader, by a round of heartbeats.
+    /// A heartbeat round by the leader.
     Quorum,
-    /// Another replica, by a question to the leader.
+    /// A non-leader's request to the leader.
     Asked,
-    /// Another replica, by an earlier question that was young enough for a bounded read.
+    /// A non-leader's earlier request, recent enough for a bounded read.
     Known,
 }
 
-/// Hears what groups do. Called on the data path: must not block.
+/// A receiver of group events. Called on the data path, so it must not block.
 pub trait Observer: Send + Sync + 'static {
-    /// A stage took so long.
+    /// Records a stage's duration.
     fn stage(&self, stage: Stage, took: Duration);
 
-    /// A replica of this node became the leader of its group.
+    /// Records that a local replica became leader.
     fn elected(&self);
 
-    /// So many reads were given a point in this way.
+    /// Records how a number of reads got their read index.
     fn read_points(&self, way: ReadWay, reads: usize) {
         let _ = (way, reads);
     }

@@ -1,10 +1,10 @@
-//! Owns what names a place in a group's log. Does not know what stands there.
+//! Defines positions in a group's log.
 
-/// Where an entry stands in a group's log.
+/// The term and index of a log entry.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
     /// The leader's term.
     pub term: u64,
-    /// 0 is the first entry (the membership that the group began with).
+    /// The entry's index. Index 0 holds the initial membership.
     pub index: u64,
 }

@@ -1,15 +1,15 @@
-//! The way of a write into a group's log: everything that waits becomes one entry.
+//! Batches a group's queued writes into log entries and proposes them.
 //!
-//! Owns the queue, the stamps and the answers. Does not judge conditions or duplicates: that is
-//! `apply`, after the entry is committed.
+//! The proposer assigns leader timestamps and fixes versions for reads. `apply` checks conditions
+//! and duplicates after commit.
 //!
-//! One task per group takes all waiting writes, stamps them with the leader's clock and proposes
-//! them as one entry. While one is under way the next fills up, and waits a little for those who were
-//! just answered and will write again: an entry costs a hundred times what a write in it does, on every
-//! replica. Where little is under way, a write goes at once.
+//! One task per group proposes all queued writes as one entry. While an entry is in flight the next
+//! one fills, and briefly waits for the callers just answered to write again: on every replica, an
+//! entry costs a hundred times as much as a write in it. Under light load a write is proposed
+//! immediately.
 //!
-//! Each write is answered exactly once: *not applied* only where the entry certainly was not appended,
-//! with its result where it was applied, and *unknown* for everything between.
+//! Each write gets exactly one reply: its result if applied, *not applied* only if the entry was
+//! certainly not appended, and *unknown* otherwise.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,54 +39,57 @@ mod queue;
 use answers::{Proposed, answer_all, applied, refuse};
 use queue::{ENTRY_REQUESTS_MAX, Fix, Item, QUEUE_BYTES_MAX, Queue, SMALL, Waiting};
 
-/// Entries under way at a time, where the way to the followers is long. Beyond it writes wait for the next answer.
+/// Entries in flight, reached with distant followers. Beyond it writes wait for an entry to
+/// complete.
 const ENTRIES_IN_FLIGHT_MAX: usize = 8;
-/// So long the next entry fills up while one is under way: on short ways until that one is applied.
+/// Maximum batching delay while an entry is in flight. With nearby followers, that entry completes
+/// first.
 const GATHER_BEHIND_MAX: Duration = Duration::from_millis(20);
-/// So long, and at most half as long as the last entry took, it waits for writes of those who were answered.
+/// Maximum wait for new writes from the callers just answered; also limited to half the last
+/// entry's latency.
 const GATHER_AFTER_MAX: Duration = Duration::from_millis(10);
-/// An entry with fewer writes says that there are few callers: waiting for them is worth nothing, and one more entry goes
-/// beside it at once.
+/// Writes per entry from which batching delays pay off. Below it there are few callers, and a
+/// second entry is proposed immediately.
 const MANY: usize = 4;
-/// How often the log is asked again for room when it had none.
+/// Poll interval while the log has no space.
 const ROOM_POLL: Duration = Duration::from_millis(5);
-/// How long a leader without a finished first entry of its term keeps writes waiting.
+/// Time that writes wait for a new leader to apply its term's first entry.
 const FIRST_ENTRY_WAIT: Duration = Duration::from_millis(20);
 
 type Answer = oneshot::Sender<Result<Written, GroupError>>;
 
-/// A write that was applied, and where its time went.
+/// An applied write and its latency breakdown.
 #[derive(Debug, Clone)]
 pub struct Written {
-    /// What became of it.
+    /// The write's reply.
     pub reply: Reply,
-    /// It waited so long until it was part of an entry.
+    /// Time spent in the queue.
     pub queued: Duration,
-    /// From then until the entry was applied here.
+    /// Time from proposal to local apply.
     pub replicated: Duration,
 }
 
-/// Which version is to be fixed for reads.
+/// The version to fix for reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wanted {
-    /// This one.
+    /// Exactly this version.
     At(u64),
-    /// The newest: as far as the leader's clock has come, and no write has a higher one.
+    /// The newest version: at least the leader's clock and every write's version.
     Newest,
-    /// This one, or the lowest above it that holds all that was acknowledged and shows nothing again that a
-    /// read has found expired.
+    /// The lowest version at or above this one that covers all acknowledged writes and revives no
+    /// key that a read saw as expired.
     From(u64),
 }
 
-/// A version that is fixed.
+/// The proposer's reply to a request to fix a version.
 pub(crate) struct Stood {
     pub(crate) version: u64,
-    /// Where everything with a version up to it is applied here, or before; `None` while something that was
-    /// stamped may still come.
+    /// An applied index that covers all writes up to the version; `None` while timestamped entries
+    /// may still be in flight.
     pub(crate) settled: Option<u64>,
 }
 
-/// The handle: hands writes to the task.
+/// The handle for submitting writes to the proposer task.
 #[derive(Clone)]
 pub(crate) struct Proposer {
     queue: Arc<Mutex<Queue>>,
@@ -94,7 +97,7 @@ pub(crate) struct Proposer {
 }
 
 impl Proposer {
-    /// The handle, and the task to spawn.
+    /// Returns the handle and the task to spawn.
     pub(crate) fn new(
         raft: Raft,
         leadership: Leadership,
@@ -135,12 +138,13 @@ impl Proposer {
         self.push(bytes, |queue| queue.add(Item::Write(waiting)))?;
         match tokio::time::timeout_at(deadline, &mut receiver).await {
             Ok(Ok(result)) => result,
-            // The task answers everything that it ever took; a dropped answer means that it was
-            // torn down with entries under way.
+            // The task replies to every write that it takes, unless it is dropped with entries in
+            // flight.
             Ok(Err(_)) => Err(GroupError::Unknown("the group stopped".to_owned())),
             Err(_) if Mutant::UnknownIsNotApplied.is_in() => Err(GroupError::Expired),
             Err(_) => {
-                // Where no entry can be made, as on a full disk, nobody else says that it was not proposed.
+                // If no entry can be proposed, as on a full disk, only this reports the write as
+                // not applied.
                 self.queue.lock().expire(Instant::now());
                 let unknown = || Err(GroupError::Unknown("the deadline passed".to_owned()));
                 receiver.try_recv().unwrap_or_else(|_| unknown())
@@ -148,13 +152,13 @@ impl Proposer {
         }
     }
 
-    /// Proposes a command of the group's own and waits until it is applied.
+    /// Proposes an internal command and waits until it is applied.
     pub(crate) async fn own(&self, command: Command) -> Result<Replies, GroupError> {
         self.own_above(0, command).await
     }
 
-    /// The same, stamped above a version, as is all that comes later: also before it is applied here, and on
-    /// another replica is already.
+    /// Like `own`, but this and all later entries get timestamps above `version`. That holds even
+    /// before the local apply, when another replica may already have applied it.
     pub(crate) async fn own_above(
         &self,
         version: u64,
@@ -162,7 +166,7 @@ impl Proposer {
     ) -> Result<Replies, GroupError> {
         let (answer, receiver) = oneshot::channel();
         self.push(SMALL, |queue| {
-            // Nobody else comes with it.
+            // Internal commands are not batched.
             queue.enough = 0;
             queue.add(Item::Own(command, version, answer));
             true
@@ -170,9 +174,9 @@ impl Proposer {
         receiver.await.unwrap_or(Err(GroupError::Stopped))
     }
 
-    /// Fixes a version for reads: every write that is proposed from now on gets a higher one, under
-    /// this leader or any later one. The caller then waits until the log's last entry of this moment
-    /// is applied, if this does not say where that is, and reads.
+    /// Fixes a version for reads: every write proposed from now on gets a higher one, under any
+    /// leader. Unless the reply has an index, the caller must wait for the current last log entry
+    /// to be applied before reading.
     pub(crate) async fn fix(&self, wanted: Wanted) -> Result<Stood, GroupError> {
         let (answer, receiver) = oneshot::channel();
         self.push(SMALL, |queue| {
@@ -182,13 +186,13 @@ impl Proposer {
         receiver.await.unwrap_or(Err(GroupError::Stopped))
     }
 
-    /// Bytes that wait for an entry, and versions that wait to be fixed.
+    /// Returns the queued bytes and the number of versions waiting to be fixed.
     pub(crate) fn waiting(&self) -> [u64; 2] {
         let queue = self.queue.lock();
         [queue.bytes as u64, queue.fixes.len() as u64]
     }
 
-    /// `add` says whether the task is to be woken.
+    /// Enqueues an item through `add`, which returns whether to wake the task.
     fn push(&self, bytes: usize, add: impl FnOnce(&mut Queue) -> bool) -> Result<(), GroupError> {
         let mut queue = self.queue.lock();
         if queue.closed {
@@ -207,35 +211,34 @@ impl Proposer {
     }
 }
 
-/// How an entry ended.
+/// The completion of an entry.
 struct Ended {
     is_applied: bool,
-    /// Whose callers may write again at once.
+    /// Number of writes, whose callers may write again immediately.
     writes: usize,
     took: Duration,
 }
 
 impl Ended {
-    /// One without writes.
+    /// Returns the completion of an entry without writes.
     fn own(is_applied: bool) -> Ended {
         Ended { is_applied, writes: 0, took: Duration::ZERO }
     }
 }
 
-/// What the next stamp must lie above. Starts anew with every term.
+/// Bounds for the next leader timestamp. Reset in every term.
 #[derive(Default)]
 struct Stamps {
     term: u64,
     last: u64,
     /// The highest version that may have been read at, under this leader or another.
     read: u64,
-    /// The highest ceiling that is committed, as far as this leader knows: versions up to it may
-    /// be served.
+    /// The highest version ceiling known to be committed. Reads may be served up to it.
     committed_ceiling: u64,
-    /// The highest of those that were proposed.
+    /// The highest proposed version ceiling.
     ceiling: u64,
-    /// An entry has ended without being applied here, and may still be. For the rest of the term: so the raft core is
-    /// asked how far the log goes, which costs a little.
+    /// Whether an entry of this term had an unknown outcome and may still be applied. If so, fixing
+    /// a version must ask the Raft core for the last index, at a small cost.
     doubtful: bool,
 }
 
@@ -248,17 +251,17 @@ struct Task {
     observer: Arc<dyn Observer>,
     environment: Arc<dyn Circumstances>,
     stamps: Stamps,
-    /// Taken from the queue, and not answered yet: their versions are beyond the committed ceiling.
+    /// Dequeued requests whose versions exceed the committed version ceiling.
     fixes: Vec<Fix>,
-    /// The ceiling is to be raised before readers reach it.
+    /// Whether to raise the version ceiling before readers reach it.
     raises: bool,
-    /// Since when readers wait for the first entry of a term.
+    /// When readers began waiting for the term's first entry.
     waits_since: Option<Instant>,
-    /// Until when the next entry fills up at most.
+    /// End of the current batching delay.
     gathers_until: Instant,
-    /// How many writes the last entry has.
+    /// Number of writes in the last entry.
     last_writes: usize,
-    /// The time when this leader was last ready, as a version: all that is stamped next goes by it.
+    /// The clock at the last readiness check, as a version; the base of the next timestamps.
     now: u64,
 }
 
@@ -269,10 +272,10 @@ impl Task {
             self.fix(under_way.is_empty()).await;
             let (mut waits_for_room, mut fills_up) = (false, false);
             while under_way.len() < ENTRIES_IN_FLIGHT_MAX {
-                // Without room in the log an entry would hold up the group's core, heartbeats included.
+                // Without log space, an entry would block the Raft core, including heartbeats.
                 if !self.environment.log_has_room() {
                     self.refuse_unless_leading();
-                    // A disk may be full for days: whoever has nothing to write does not ask for room.
+                    // A disk may be full for days, so idle groups do not poll.
                     waits_for_room = self.still_waits();
                     break;
                 }
@@ -295,8 +298,8 @@ impl Task {
                 () = self.handle.wake.notified() => {}
                 () = tokio::time::sleep(ROOM_POLL), if waits_for_room => {}
             }
-            // Writes come together, from one message of a client or the answers to one entry: those that are
-            // about to be queued go along.
+            // Writes arrive in bursts, from one client message or after one entry's replies. Yield
+            // so that the rest of the burst joins the batch.
             tokio::task::yield_now().await;
         }
         let items = {
@@ -309,11 +312,12 @@ impl Task {
         self.refuse_fixes(&GroupError::Stopped);
     }
 
-    /// An entry has ended: those who were answered may write again. `idle`: nothing else is under way.
+    /// Handles a completed entry, whose callers may write again. `idle` means that no other entry
+    /// is in flight.
     fn ended(&mut self, ended: &Ended, idle: bool) {
         if !ended.is_applied {
             self.stamps.doubtful = true;
-            // Who waited for its ceiling may wait in vain.
+            // The version ceiling that readers wait for may never commit.
             self.refuse_fixes(&GroupError::NotLeader { leader: None });
         }
         let waiting = self.handle.queue.lock().items.len();
@@ -325,15 +329,15 @@ impl Task {
         }
     }
 
-    /// Lets the next entry fill up until so many writes wait, for so long at most.
+    /// Delays the next entry until `enough` writes are queued or `at_most` has passed.
     fn gather(&mut self, enough: usize, at_most: Duration) {
-        // No timer is finer.
+        // Timers have millisecond resolution.
         let is_worth_it = at_most >= Duration::from_millis(1);
         self.handle.queue.lock().enough = if is_worth_it { enough } else { 0 };
         self.gathers_until = Instant::now() + at_most;
     }
 
-    /// Whether what waits is to wait for more.
+    /// Returns whether the queued writes should wait for more.
     fn waits_for_more(&self) -> bool {
         let mut queue = self.handle.queue.lock();
         if queue.is_enough() || Instant::now() >= self.gathers_until {
@@ -342,11 +346,11 @@ impl Task {
         queue.fills_up()
     }
 
-    /// Takes what waits and proposes it; the future that is returned answers when it is applied, and says how it
-    /// ended. `idle`: nothing is under way.
+    /// Proposes the next entry. The returned future replies to its callers and yields its
+    /// completion. `idle` means that no entry is in flight.
     async fn step(&mut self, idle: bool) -> Option<BoxFuture<'static, Ended>> {
         let highest = self.highest_fix();
-        // What is under way may raise the ceiling far enough.
+        // An entry in flight may already raise the version ceiling enough.
         let waits = highest > self.stamps.ceiling || (idle && highest > 0);
         if !waits && !self.raises && self.waits_for_more() {
             return None;
@@ -366,7 +370,7 @@ impl Task {
         self.raises = false;
         if items.is_empty() {
             let raised = self.propose(term, Command::Advance, highest).await;
-            // A frozen group takes it, and refuses it.
+            // A frozen group commits the entry but refuses it in apply.
             return Some(Box::pin(async move {
                 Ended::own(applied(raised).await.is_ok_and(|replies| replies.0.is_empty()))
             }));
@@ -404,7 +408,7 @@ impl Task {
         }
         self.last_writes = requests.len();
         let result = self.propose(term, Command::Requests(requests), highest).await;
-        // Each request gets a version of its own.
+        // Each write gets its own version.
         self.stamps.last += self.last_writes as u64 - 1;
         self.observer.stage(Stage::Propose, now.elapsed());
         let observer = self.observer.clone();
@@ -418,21 +422,21 @@ impl Task {
         }))
     }
 
-    /// The highest version that a reader waits for; 0: nobody does.
+    /// Returns the highest version that a reader waits for; 0 if there is none.
     fn highest_fix(&self) -> u64 {
         let Some(highest) = self.fixes.iter().map(Fix::at_least).max() else { return 0 };
-        // Those who came before this leader was ready are not judged yet, and may ask for anything.
+        // Requests that arrived before the leader was ready are not validated yet.
         highest.min(self.furthest(HybridTime::at_ms(self.clock.now_ms()).0))
     }
 
-    /// Whether anybody still waits for an entry that cannot be made at the moment.
+    /// Expires overdue writes and returns whether anything still waits for an entry.
     fn still_waits(&self) -> bool {
         let mut queue = self.handle.queue.lock();
         queue.expire(Instant::now());
         !(self.fixes.is_empty() && queue.items.is_empty())
     }
 
-    /// What waits for room waits in vain where another leads, and was certainly not proposed.
+    /// Refuses everything queued if this replica is not the leader. None of it was proposed.
     fn refuse_unless_leading(&mut self) {
         let Err(error) = self.leads() else { return };
         self.refuse_fixes(&error);
@@ -445,19 +449,21 @@ impl Task {
         }
     }
 
-    /// The term in which this replica leads and may stamp: it has applied its term's first entry,
-    /// so it knows every ceiling and version of the terms before, and its clock can be judged and is right.
+    /// Returns the term if this replica leads and may assign timestamps. It must have applied its
+    /// term's first entry, so that it knows all earlier versions and ceilings, and its clock must
+    /// be verified.
     async fn ready(&mut self) -> Result<u64, GroupError> {
         let term = self.leads()?;
         if self.state.applied().term < term {
-            // Elected just now: the first entry is under way.
+            // Just elected: the first entry is in flight.
             self.state.wait_for_term(term, FIRST_ENTRY_WAIT).await;
             if self.state.applied().term < term {
                 return Err(GroupError::NotLeader { leader: None });
             }
         }
-        // Behind a restart of all nodes it may know no clock but its own, which may be the wrong one. So may a leader that
-        // was cut off: nobody takes its entries any more, but its node would tell the others what it has stamped with.
+        // After a restart of all nodes, the leader may know only its own, possibly wrong, clock. So
+        // may a partitioned leader: its entries cannot commit, but its node would spread their
+        // timestamps as cluster time.
         if !self.leadership.has_majority_on(|node| self.clock.knows(node)) {
             return Err(GroupError::NotLeader { leader: None });
         }
@@ -482,15 +488,15 @@ impl Task {
 
     fn leads(&self) -> Result<u64, GroupError> {
         if !self.environment.healthy() {
-            // Entries would renew the followers' leases and pile up before the disk: leadership is
-            // to go where a disk works.
+            // Entries would renew the followers' leases and queue up for the stalled disk.
+            // Leadership should move to a healthy node.
             return Err(GroupError::NotLeader { leader: None });
         }
         self.leadership.leads()
     }
 
-    /// The highest version that readers get. Measured from this node's clock, not from what earlier ones
-    /// fixed: else repeated questions would carry the group's clock away.
+    /// Returns the highest version that readers may fix. It is relative to this node's clock, so
+    /// repeated requests cannot push the group clock further and further ahead.
     fn furthest(&self, now: u64) -> u64 {
         self.stamps.last.max(now + HybridTime::BOUND)
     }
@@ -509,15 +515,16 @@ impl Task {
         let proposal = Proposal(Stamped { stamp, ceiling, command }.encode());
         let (responder, receiver) = ProgressResponder::complete_only();
         let leader = log_id(Position { term, index: 0 }).leader_id;
-        // Only in this term: in another one these stamps promise nothing.
+        // The timestamps are valid only in this term.
         let sent = self.raft.write(proposal).with_leader(leader).responder(responder).await;
         sent.map_err(|fatal| GroupError::Unknown(fatal.to_string()))?;
         let lease = self.environment.timing().lease();
         Ok(Proposed { receiver, leadership: self.leadership.clone(), lease })
     }
 
-    /// See [`Proposer::fix`]. Versions up to the committed ceiling need nothing but that later stamps lie above;
-    /// the others wait until an entry has raised it. `idle`: nothing is under way.
+    /// Handles [`Proposer::fix`] requests. Versions up to the committed ceiling only raise later
+    /// timestamps; higher ones wait for an entry to raise the ceiling. `idle` means that no entry
+    /// is in flight.
     async fn fix(&mut self, idle: bool) {
         self.fixes.append(&mut self.handle.queue.lock().fixes);
         if self.fixes.is_empty() {
@@ -526,8 +533,8 @@ impl Task {
         let term = match self.ready().await {
             Ok(term) => term,
             Err(error) => {
-                // Elected, and what was there before is still being applied: readers wait for that, though not
-                // for a leader that cannot commit.
+                // Readers wait while a new leader applies earlier entries, but at most one lease,
+                // in case it cannot commit.
                 let since = *self.waits_since.get_or_insert_with(Instant::now);
                 let begins = self.leads().is_ok_and(|term| self.state.applied().term < term);
                 match begins && since.elapsed() < self.environment.timing().lease() {
@@ -540,7 +547,7 @@ impl Task {
         self.waits_since = None;
         let (group, now) = (self.state.clock_and_ceiling(), self.now);
         if group.term != term {
-            // The ceiling is another leader's: what it stamps need not lie above.
+            // The ceiling is from another leader, whose timestamps may be below it.
             return self.refuse_fixes(&GroupError::NotLeader { leader: None });
         }
         self.stamps.committed_ceiling = self.stamps.committed_ceiling.max(group.ceiling);
@@ -552,15 +559,15 @@ impl Task {
             let version = match fix.wanted {
                 Wanted::At(version) => version,
                 Wanted::Newest => newest,
-                // By a clock that is ahead of this one it would take an entry, and all stamps along. One that was
-                // proposed long ago may soon be gone.
+                // A version from a faster clock would need an entry and push all timestamps ahead.
+                // An old one may soon fall below the GC threshold.
                 Wanted::From(version)
                     if version > now + CEILING_AHEAD / 2
                         || version + 2 * HybridTime::BOUND < now =>
                 {
                     newest
                 }
-                // What is acknowledged was applied here before, and so is at or below the group's clock.
+                // Acknowledged writes are applied here, so the group clock covers them.
                 Wanted::From(version) => version.max(group.clock).max(self.stamps.read),
             };
             if version > newest.max(self.furthest(now)) {
@@ -570,14 +577,14 @@ impl Task {
             if !Mutant::FixesNothing.is_in() {
                 self.stamps.last = self.stamps.last.max(version);
             }
-            // Else one reader after the other would come to the ceiling, and wait for an entry.
+            // Raise early, or readers would keep reaching the ceiling and waiting for an entry.
             let is_near = version.min(now) + CEILING_AHEAD / 2 > self.stamps.ceiling;
             self.raises |= is_near && !group.frozen;
             if version <= self.stamps.committed_ceiling {
                 self.stamps.read = self.stamps.read.max(version);
                 let _ = fix.answer.send(Ok(Stood { version, settled }));
             } else if group.frozen {
-                // Nothing can be promised for whoever leads next.
+                // A frozen group cannot raise the ceiling that binds the next leader.
                 let _ = fix.answer.send(Err(GroupError::NotLeader { leader: None }));
             } else if !fix.answer.is_closed() {
                 self.fixes.push(Fix { wanted: Wanted::At(version), ..fix });

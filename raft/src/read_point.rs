@@ -1,20 +1,18 @@
-//! Where a read's point in the log comes from: from openraft on the leader, by one question to the
-//! leader everywhere else.
+//! Obtains read indexes and fixed versions: locally on the leader, by a request to the leader
+//! elsewhere.
 //!
-//! Owns those questions, the order of their steps, and what a replica remembers of the answers. Does
-//! not gather reads into batches and does not look at the state (see `reader`).
+//! Also tracks past read indexes for bounded reads. `reader` batches and executes the reads.
 //!
-//! **A point is fresh from the moment of its question on.** The leader answers only from a check of
-//! its leadership that it made after it took the question, so everything that was acknowledged before
-//! the question was sent lies at or below the index. The asking replica notes both: the moment, by its
-//! own clock, and the index. Once it has applied so far, what it reads is never older than that
-//! moment, and that stays true whatever happens to the leader afterwards. No clocks of two nodes are
-//! ever compared.
+//! **A read index is fresh as of the time it was requested.** The leader confirms its leadership
+//! after receiving the request, so the index covers every write acknowledged before the request was
+//! sent. The replica records the index and the send time by its own clock. Once the index is
+//! applied, its state is at least that fresh, whatever happens to the leader. Clocks of different
+//! nodes are never compared.
 //!
-//! **A version is fixed with the index behind which nothing can have it.** The leader stamps above it
-//! from then on, and so does every later one; what it has stamped up to it stands in its log already.
-//! It has applied an entry of its own term by then, so nothing that it does not have can ever be
-//! committed below.
+//! **A fixed version comes with an index that covers all writes up to it.** This and all later
+//! leaders assign only higher timestamps, and entries with lower ones are already in the leader's
+//! log. The leader has applied an entry of its own term, so no entry that it lacks can commit below
+//! the index.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,18 +34,17 @@ use crate::proposer::{Proposer, Wanted};
 use crate::transport::{Address, Lane, Transport};
 use crate::types::{NodeId, ShardId, TypeConfig};
 
-/// Versions that this replica may have its leader fix at a time, each with a question of its own.
-/// Beyond it the answer is `Overloaded`.
+/// Concurrent requests to the leader to fix a version, per replica. Further ones fail with
+/// `Overloaded`.
 const FIXES_ASKED_MAX: usize = 256;
-/// How many leases a leader may take to fix a version: it may have to commit an entry for it.
+/// Timeout for fixing a version, in leases. The leader may need to commit an entry.
 const FIX_LEASES: u32 = 2;
-/// Answers whose index is not yet applied here: a replica that lags behind while it is read. Beyond
-/// it the newest replaces the one before it, so that neither the next to be reached nor the freshest
-/// is lost.
+/// Read indexes that a lagging replica tracks before applying them. Beyond it a new one replaces
+/// the newest, keeping both the next to be reached and the freshest.
 const NOTES_MAX: usize = 64;
-/// What a bound keeps in hand, as a part of it: clocks may run at rates that differ by so much.
+/// Divisor for the safety margin on staleness, which covers clock drift.
 const RATE_MARGIN: u32 = 100;
-/// When to come back after `Overloaded`.
+/// Retry delay after `Overloaded`.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// A version that is fixed for reads.
@@ -55,11 +52,11 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 pub struct Fixed {
     /// No later write gets a version at or below it, under any leader.
     pub version: u64,
-    /// Where everything with a version up to it stands in the log, or before.
+    /// A log index that covers all writes up to the version.
     pub(crate) index: u64,
 }
 
-/// One group's read points. Clones share it.
+/// A group's source of read indexes. Clones share state.
 #[derive(Clone)]
 pub(crate) struct ReadPoints(Arc<Inner>);
 
@@ -100,17 +97,18 @@ impl ReadPoints {
         &*self.0.environment
     }
 
-    /// Versions that the leader is being asked to fix.
+    /// Returns the number of in-flight requests to fix a version.
     pub(crate) fn fixing(&self) -> usize {
         FIXES_ASKED_MAX - self.0.fixes_asked.available_permits()
     }
 
-    /// Whether this replica takes itself for the leader: the way that is tried first, no promise.
+    /// Returns whether this replica believes it is the leader. Only a hint for which path to try
+    /// first.
     pub(crate) fn leads(&self) -> bool {
         self.0.leadership.leads().is_ok()
     }
 
-    /// The leader's own point, by a check that is made now. On another replica: who leads.
+    /// Confirms leadership and returns the read index. A non-leader fails with the known leader.
     pub(crate) async fn confirmed(&self) -> Result<(u64, ReadWay), GroupError> {
         self.0.leadership.leads()?;
         self.0.environment.exec().reach(Point::ReadAsked, self.0.leadership.own()).await;
@@ -137,8 +135,8 @@ impl ReadPoints {
         Ok((if Mutant::LeadsBehind.is_in() { 0 } else { index }, way))
     }
 
-    /// Of a leader with that defect whose lease is over: what it takes for committed. Not by a longer lease in
-    /// its question: openraft cuts that to the lease of the followers.
+    /// Returns the commit index despite an expired lease, under `Mutant::LeaseTooLong`. Passing a
+    /// longer lease would not work, because openraft caps it at the followers' lease.
     async fn trusted_too_long(&self) -> Option<u64> {
         let trust = self.0.environment.timing().lease() * 20;
         let is_trusted = Mutant::LeaseTooLong.is_in() && self.age(u64::MAX)?.0 < trust;
@@ -151,7 +149,7 @@ impl ReadPoints {
         committed.await.ok()
     }
 
-    /// The leader's point, asked for now, within one lease. News of another leader are followed.
+    /// Requests a read index from the leader, following leader changes for up to one lease.
     pub(crate) async fn asked(&self) -> Result<u64, GroupError> {
         if Mutant::FollowersDoNotAsk.is_in() {
             return Ok(0);
@@ -180,24 +178,25 @@ impl ReadPoints {
         }
     }
 
-    /// Fixes a version on the leader: stamps lie above it from now on. Where the leader has a say in
-    /// it, the caller has confirmed this leader after whoever wants it has asked, so that nothing can
-    /// have been acknowledged elsewhere under a higher one.
+    /// Fixes a version on the leader. If the leader chooses the version, the caller must have
+    /// confirmed leadership after the request arrived, so that no other leader can have
+    /// acknowledged a higher one.
     pub(crate) async fn fix(&self, wanted: Wanted) -> Result<Fixed, GroupError> {
         let term = self.0.leadership.leads()?;
         let stood = self.0.proposer.fix(wanted).await.map_err(|error| match error {
-            // Of the entry that raises the ceiling. Nothing was written: whoever reads asks elsewhere.
+            // This concerns the entry that raises the ceiling. No data was written, so the reader
+            // can retry elsewhere.
             GroupError::Unknown(_) => GroupError::NotLeader { leader: None },
             error => error,
         })?;
         let version = stood.version;
         if let Some(index) = stood.settled {
-            // Whoever leads by now stamps above the ceiling, and so above this version.
+            // Any later leader's timestamps exceed the ceiling, and thus this version.
             return Ok(Fixed { version, index });
         }
-        // The leader's core takes messages in order: behind every entry that was stamped before.
-        // Another leader may have cut this log meanwhile; entries that are gone here may come back
-        // under a third. Only as the leader of one term throughout, this replica has cut nothing.
+        // The Raft core handles messages in order, so it has appended every entry timestamped so
+        // far. Require unbroken leadership in this term: another leader may have truncated entries
+        // here that a third later commits.
         let own = self.0.leadership.own();
         let last = self.0.raft.with_raft_state(move |state| {
             let vote = state.vote_ref();
@@ -209,7 +208,7 @@ impl ReadPoints {
         Ok(Fixed { version, index })
     }
 
-    /// Has the leader fix a version.
+    /// Asks the leader to fix a version.
     pub(crate) async fn fix_asked(&self, version: Option<u64>) -> Result<Fixed, GroupError> {
         let leader = self.0.leadership.other_leader();
         let leader = leader.ok_or(GroupError::NotLeader { leader: None })?;
@@ -241,16 +240,16 @@ impl ReadPoints {
         let to = Address { node, shard: self.0.shard, replica: ReplicaId(replica) };
         let answer = self.0.transport.ask(to, Lane::Control, question.encode(), timeout).await;
         let answer = answer.ok().and_then(|bytes| Answer::decode(bytes).ok());
-        // Whoever leads by now, it is not known here that it does.
+        // Without a response, the current leader is unknown.
         answer.ok_or(GroupError::NotLeader { leader: None })
     }
 
-    /// Ends when another replica than this one is known to lead, or none.
+    /// Waits until `leader` is no longer the known leader.
     async fn leadership_leaves(&self, leader: (u64, NodeId)) {
         let mut leadership = self.0.leadership.clone();
         while leadership.other_leader() == Some(leader) {
             if !leadership.changed().await {
-                // The replica has stopped: whoever waits is told so elsewhere.
+                // The replica has stopped; the caller learns that elsewhere.
                 std::future::pending::<()>().await;
             }
         }
@@ -261,37 +260,37 @@ impl ReadPoints {
         self.0.notes.lock().take_down(asked, index);
     }
 
-    /// How old a state that holds everything up to `applied` may be.
+    /// Returns the maximum staleness of a state applied up to `applied`.
     pub(crate) fn age(&self, applied: u64) -> Option<Age> {
         let fresh = self.0.notes.lock().fresh(applied)?;
         Some(Age(fresh.elapsed()))
     }
 }
 
-/// How old a state may be, by the clock of this node.
+/// A state's maximum staleness, by this node's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Age(Duration);
 
 impl Age {
-    /// Whether it is within a bound, whatever the rates of the clocks that measure the two.
+    /// Returns whether the staleness is within `bound`, allowing for clock drift.
     pub(crate) fn is_within(self, bound: Duration) -> bool {
         self.told() <= bound || Mutant::IgnoresBounds.is_in()
     }
 
-    /// As it is told: no clock within the margin has seen more time pass.
+    /// Returns the staleness to report, including the drift margin.
     pub(crate) fn told(self) -> Duration {
         self.0 + self.0 / RATE_MARGIN
     }
 }
 
-/// Moments, and what was acknowledged before each: not before `index` is applied does one count.
-/// Rising in both.
+/// Request times and their read indexes, ascending in both. A sample counts only once its index is
+/// applied.
 #[derive(Debug, Default)]
 struct Notes(VecDeque<(Instant, u64)>);
 
 impl Notes {
     fn take_down(&mut self, asked: Instant, index: u64) {
-        // What is known for a later moment by an index as low says more.
+        // A sample with a later time and no higher index supersedes this one.
         let says_more = |note: &&(Instant, u64)| note.0 >= asked && note.1 <= index;
         if self.0.iter().any(|note| says_more(&note)) {
             return;
@@ -304,8 +303,7 @@ impl Notes {
         self.0.insert(place, (asked, index));
     }
 
-    /// The latest moment before which everything acknowledged is applied; what lies before it is
-    /// forgotten.
+    /// Returns the latest request time whose read index is applied, and drops older samples.
     fn fresh(&mut self, applied: u64) -> Option<Instant> {
         let reached = self.0.partition_point(|note| note.1 <= applied);
         self.0.drain(..reached.saturating_sub(1));
@@ -313,7 +311,7 @@ impl Notes {
     }
 }
 
-/// As a peer is told.
+/// Converts an error to a response for a peer.
 pub(crate) fn refusal_of(error: &GroupError) -> Answer {
     Answer::Refused(match error {
         GroupError::NotLeader { leader } => Refused::NotLeader(*leader),
@@ -321,7 +319,7 @@ pub(crate) fn refusal_of(error: &GroupError) -> Answer {
             Refused::Overloaded(retry_after.as_millis() as u64)
         }
         GroupError::ClockOutOfBound => Refused::ClockOutOfBound,
-        // It asks elsewhere, or again.
+        // The peer retries, here or elsewhere.
         _ => Refused::NotLeader(None),
     })
 }
@@ -333,7 +331,7 @@ fn refused(answer: Answer) -> GroupError {
             GroupError::Overloaded { retry_after: Duration::from_millis(ms) }
         }
         Answer::Refused(Refused::ClockOutOfBound) => GroupError::ClockOutOfBound,
-        // An answer to another question: it says nothing.
+        // A response of the wrong kind.
         _ => GroupError::NotLeader { leader: None },
     }
 }
@@ -362,7 +360,7 @@ mod tests {
         assert_eq!(notes.fresh(u64::MAX), None);
         notes.take_down(at(10), 5);
         notes.take_down(at(30), 9);
-        // Answered late, out of order.
+        // A late, out-of-order response.
         notes.take_down(at(20), 7);
         assert_eq!(notes.fresh(4), None);
         assert_eq!(notes.fresh(5), Some(at(10)));

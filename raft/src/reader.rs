@@ -1,9 +1,8 @@
-//! The way of a read: a point in the log that it must not be behind, a wait, one look at the state.
+//! Serves reads in batches: gets a read index, waits until it is applied, and reads the state.
 //!
-//! Owns the batching of reads. One check of the leader, or one question to it, serves every read that
-//! arrived before it was made, and no other: after a pause a deposed leader must not answer late
-//! comers from an old check. Peers' questions wait in the same batches as the leader's own reads.
-//! Where a point comes from is `read_point`'s business.
+//! A leadership check or read index request serves only the reads that arrived before it. Otherwise
+//! a paused and deposed leader could serve new reads from an old check. Peers' requests join the
+//! leader's own batches. `read_point` obtains the index.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,24 +24,23 @@ use crate::proposer::Wanted;
 use crate::read_point::{Age, Fixed, ReadPoints, refusal_of};
 use crate::state_machine::{ReadState, SharedState};
 
-/// Reads and peers' questions that may wait for one group: each holds a closure of about a kilobyte.
-/// Beyond it the answer is `Overloaded`.
+/// Queued reads and peer requests per group; each holds a closure of about 1 KB. Further ones fail
+/// with `Overloaded`.
 const READS_WAITING_MAX: usize = 8_192;
-/// Read points asked for at a time: the next batch need not wait for the heartbeats of the last.
+/// Concurrent batches, so that a batch need not wait for the previous one's heartbeat round.
 const BATCHES_UNDER_WAY_MAX: usize = 4;
-/// How long a replica that does not lead may take to apply what a read has to hold: a few
-/// heartbeats, by which it hears what is committed. Beyond it the answer is `TooStale`, and the
-/// leader can be asked.
+/// Time for a non-leader to apply the read index: a few heartbeats, which carry the commit index.
+/// After it the read fails with `TooStale` and can go to the leader.
 const CATCH_UP_MAX: Duration = Duration::from_millis(250);
 
-/// Batches whose version is being fixed: a leader that cannot commit answers none of them. Beyond it
-/// the answer is `Overloaded`.
+/// Batches waiting for a fixed version, which pile up on a leader that cannot commit. Further ones
+/// fail with `Overloaded`.
 const FIXES_UNDER_WAY_MAX: usize = 64;
-/// When to come back after `Overloaded`.
+/// Retry delay after `Overloaded`.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// After a read has waited in vain, others do not wait for so long, unless what it waited for has
-/// come: a replica that is far behind must not delay every read that meets it.
+/// Time for which reads fail fast after one timed out catching up, unless its index is applied
+/// first. Keeps a lagging replica from delaying every read.
 const LAG_KNOWN: Duration = Duration::from_secs(1);
 
 type Sender<T> = oneshot::Sender<Result<T, GroupError>>;
@@ -54,27 +52,27 @@ struct Waiting {
 
 enum Item {
     Read(Waiting),
-    /// A version to fix, the newest, for a read of this node.
+    /// Fixes the newest version for a local read.
     Fix(Sender<Fixed>),
-    /// The same from a version on, on the leader alone.
+    /// Fixes a version at or above this one. Leader only.
     FixFrom(u64, Sender<Fixed>),
-    /// The same for a read of a peer: it is not passed on.
+    /// Fixes the newest version for a peer. Never forwarded.
     FixForPeer(Sender<Fixed>),
-    /// A point for a peer's reads.
+    /// Gets a read index for a peer.
     PointForPeer(Sender<u64>),
-    /// The point alone, for bounded reads to come.
+    /// Gets a read index for future bounded reads.
     Refresh,
 }
 
 #[derive(Default)]
 struct Queue {
     waiting: Vec<Item>,
-    /// A refresh waits, or is under way.
+    /// Whether a refresh is queued or in flight.
     refreshing: bool,
     closed: bool,
 }
 
-/// The handle: hands reads to the task.
+/// The handle for submitting reads to the reader task.
 #[derive(Clone)]
 pub(crate) struct Reads {
     queue: Arc<Mutex<Queue>>,
@@ -84,12 +82,12 @@ pub(crate) struct Reads {
     looks: Looks,
     points: ReadPoints,
     fixing: Arc<Semaphore>,
-    /// What was not applied in time, and until when that is held against this replica.
+    /// The index that was not applied in time, and the time until which reads fail fast.
     lag: Arc<Mutex<Option<(u64, Instant)>>>,
 }
 
 impl Reads {
-    /// The handle, and the task to spawn.
+    /// Returns the handle and the task to spawn.
     pub(crate) fn new(
         points: ReadPoints,
         state: SharedState,
@@ -104,13 +102,13 @@ impl Reads {
         (handle.clone(), run(handle, stop))
     }
 
-    /// Reads that wait, and versions that are being fixed for some of them.
+    /// Returns the number of queued reads and of versions being fixed.
     pub(crate) fn waiting(&self) -> [u64; 2] {
         let fixing = FIXES_UNDER_WAY_MAX - self.fixing.available_permits();
         [self.queue.lock().waiting.len() as u64, (fixing + self.points.fixing()) as u64]
     }
 
-    /// Reads a state that holds everything acknowledged before this call began.
+    /// Reads a state that includes every write acknowledged before the call.
     pub(crate) async fn linearizable<T: Send + 'static>(
         &self,
         deadline: Instant,
@@ -120,7 +118,8 @@ impl Reads {
         self.ask_to_look(deadline, looks::look(answer, look), receiver).await
     }
 
-    /// The same for a look at single keys, which is called again where memory does not have them.
+    /// Like `linearizable`, for point lookups. Tries a cached read and calls the closure again on a
+    /// miss.
     pub(crate) async fn linearizable_at_keys<T: Send + 'static>(
         &self,
         deadline: Instant,
@@ -144,8 +143,8 @@ impl Reads {
         }
     }
 
-    /// Reads a state that is not older than `bound`, and says how old at most it was. Without a
-    /// question where what is known of the state is fresh enough.
+    /// Reads a state no older than `bound` and returns its maximum staleness. Skips the leader if
+    /// the state is known to be fresh enough.
     pub(crate) async fn bounded<T: Send + 'static>(
         &self,
         bound: Duration,
@@ -153,8 +152,8 @@ impl Reads {
         look: impl FnOnce(&ReadState) -> T + Send + 'static,
     ) -> Result<(T, Duration), GroupError> {
         if self.points.leads() {
-            // The check that confirms it is the note by which the view is judged: a pause between
-            // the two makes it old here as anywhere.
+            // Staleness counts from the leadership check, so a pause before the read ages the view
+            // on a leader too.
             let read = self.linearizable(deadline, self.judged(bound, look)).await?;
             return read.map_err(|_| GroupError::TooStale);
         }
@@ -167,7 +166,7 @@ impl Reads {
         match asked {
             Ok(Ok(read)) => Ok(read),
             Err(GroupError::Expired) if until == deadline => Err(GroupError::Expired),
-            // Whoever leads, it is out of this replica's reach.
+            // This replica cannot reach a leader in time.
             Ok(Err(_)) | Err(GroupError::Expired | GroupError::NotLeader { .. }) => {
                 Err(GroupError::TooStale)
             }
@@ -175,8 +174,8 @@ impl Reads {
         }
     }
 
-    /// Reads at once where what was learnt before says that the state is fresh enough; else hands
-    /// the look back.
+    /// Reads immediately if an earlier read index proves the state fresh enough; otherwise returns
+    /// the closure.
     async fn at_hand<T, L>(
         &self,
         bound: Duration,
@@ -202,7 +201,8 @@ impl Reads {
         Ok(read)
     }
 
-    /// A look that judges how old the very view is that it gets, and gives itself back if too old.
+    /// Wraps a closure to check the staleness of the actual view. Returns the closure unused if the
+    /// view is too old.
     fn judged<T, L>(
         &self,
         bound: Duration,
@@ -222,7 +222,7 @@ impl Reads {
         }
     }
 
-    /// Reads whatever this replica has, once it has applied `index` (0: at once).
+    /// Reads the local state once `index` is applied; 0 reads immediately.
     pub(crate) async fn local<T: Send + 'static>(
         &self,
         index: u64,
@@ -241,13 +241,12 @@ impl Reads {
         applied.map_err(|_| GroupError::TooStale)
     }
 
-    /// Waits until this replica has applied what was learnt from the leader. See [`Reads::caught_up`].
+    /// Waits until an index from the leader is applied. See [`Reads::caught_up`].
     pub(crate) async fn catches_up(&self, index: u64, deadline: Instant) -> Result<(), GroupError> {
         self.reached(index, self.catch_up(deadline)).await
     }
 
-    /// The same where what is waited for was learnt from the leader: a replica that does not lead
-    /// has only so long.
+    /// Reads once an index from the leader is applied. A non-leader waits only briefly.
     pub(crate) async fn caught_up<T: Send + 'static>(
         &self,
         index: u64,
@@ -261,8 +260,8 @@ impl Reads {
         if self.points.leads() { deadline } else { deadline.min(Instant::now() + CATCH_UP_MAX) }
     }
 
-    /// Fixes a version for reads; without one the newest: no lower than that of any write that was
-    /// acknowledged before this call began.
+    /// Fixes a version for reads. `None` fixes the newest, which covers every write acknowledged
+    /// before the call.
     pub(crate) async fn fix(&self, version: Option<u64>) -> Result<Fixed, GroupError> {
         match version {
             Some(at) if self.points.leads() => self.points.fix(Wanted::At(at)).await,
@@ -271,13 +270,13 @@ impl Reads {
         }
     }
 
-    /// Fixes a version, or the lowest above it that holds all that was acknowledged before this call
-    /// began. On the leader alone.
+    /// Fixes the lowest version at or above `version` that covers every write acknowledged before
+    /// the call. Leader only.
     pub(crate) async fn fix_from(&self, version: u64) -> Result<Fixed, GroupError> {
         self.ask(|answer| Item::FixFrom(version, answer)).await
     }
 
-    /// Whether a read has just waited in vain, and would again.
+    /// Returns whether a read recently timed out on an index that is still not applied.
     fn lags(&self) -> bool {
         let lag = *self.lag.lock();
         lag.is_some_and(|(index, until)| {
@@ -285,7 +284,7 @@ impl Reads {
         })
     }
 
-    /// Answers a peer's question for a point.
+    /// Handles a peer's read index request.
     pub(crate) async fn point_for_peer(&self) -> Answer {
         match self.ask(Item::PointForPeer).await {
             Ok(index) => Answer::ReadPoint { index },
@@ -293,7 +292,7 @@ impl Reads {
         }
     }
 
-    /// Answers a peer's question for a fixed version.
+    /// Handles a peer's request to fix a version.
     pub(crate) async fn fix_for_peer(&self, version: Option<u64>) -> Answer {
         let fixed = match version {
             Some(at) => self.points.fix(Wanted::At(at)).await,
@@ -311,7 +310,7 @@ impl Reads {
         receiver.await.unwrap_or(Err(GroupError::Stopped))
     }
 
-    /// Learns in the background how far the leader is, unless that is under way.
+    /// Requests a read index in the background, unless a refresh is in flight.
     fn refresh(&self) {
         let mut queue = self.queue.lock();
         if queue.closed || std::mem::replace(&mut queue.refreshing, true) {
@@ -362,7 +361,7 @@ async fn run(reads: Reads, stop: CancellationToken) {
     Batch::of(waiting).refuse(&GroupError::Stopped);
 }
 
-/// Everything in it arrived before its read point is asked for.
+/// Requests that all arrived before their read index is requested.
 #[derive(Default)]
 struct Batch {
     reads: Vec<Waiting>,
@@ -396,7 +395,7 @@ impl Batch {
         refuse_reads(batch.reads, error);
     }
 
-    /// What the leader alone answers.
+    /// Refuses the requests that only a leader can serve.
     fn refuse_for_leader(&mut self, error: &GroupError) {
         refuse_all(std::mem::take(&mut self.peers_fixes), error);
         let from = std::mem::take(&mut self.fixes_from);
@@ -412,7 +411,7 @@ fn refuse_reads(reads: Vec<Waiting>, error: &GroupError) {
 }
 
 fn refuse_all<T>(answers: Vec<Sender<T>>, error: &GroupError) {
-    // Whoever has given up waiting hears nothing, here and below.
+    // The caller may have timed out, here and below.
     answers.into_iter().for_each(|answer| drop(answer.send(Err(error.clone()))));
 }
 
@@ -423,13 +422,13 @@ fn answer_all<T: Clone>(answers: Vec<Sender<T>>, result: &Result<T, GroupError>)
 async fn serve(mut batch: Batch, reads: &Reads) {
     let refreshes = batch.refreshes;
     if !reads.points.environment().healthy() {
-        // A stale lease would be renewed by heartbeats that a stalled disk must not send.
+        // Renewing the lease needs heartbeats, which a node with a stalled disk must not send.
         batch.refuse(&GroupError::NotLeader { leader: None });
     } else {
         match reads.points.confirmed().await {
             Ok((index, way)) => serve_leading(batch, reads, index, way).await,
             Err(error @ GroupError::NotLeader { .. }) => {
-                // A question is never passed on: its sender asks whoever leads by now.
+                // Peer requests are never forwarded; the sender retries on the current leader.
                 batch.refuse_for_leader(&error);
                 serve_following(batch, reads).await;
             }
@@ -441,7 +440,7 @@ async fn serve(mut batch: Batch, reads: &Reads) {
     }
 }
 
-/// The leader has confirmed itself behind everything in the batch.
+/// Serves a batch on the leader, which confirmed its leadership after all requests arrived.
 async fn serve_leading(mut batch: Batch, reads: &Reads, index: u64, way: ReadWay) {
     answer_all(batch.peers_points, &Ok(index));
     batch.fixes.append(&mut batch.peers_fixes);
@@ -466,8 +465,9 @@ async fn serve_following(batch: Batch, reads: &Reads) {
     }
 }
 
-/// Fixes each version for those who wait for it; where this replica does not lead (`point`: how far the leader has
-/// committed), the newest. In a task of its own: it may take an entry, and no read waits for it.
+/// Fixes the requested versions. `point` is the leader's read index; a non-leader passes `None` and
+/// fixes the newest version. Runs in its own task, because it may need an entry and must not delay
+/// reads.
 fn fix_all(mut wanted: Vec<(Wanted, Vec<Sender<Fixed>>)>, reads: &Reads, point: Option<u64>) {
     wanted.retain(|(_, answers)| !answers.is_empty());
     if wanted.is_empty() {
@@ -482,7 +482,8 @@ fn fix_all(mut wanted: Vec<(Wanted, Vec<Sender<Fixed>>)>, reads: &Reads, point: 
         let reads = &own;
         let fix = |(wanted, mut answers): (Wanted, Vec<Sender<Fixed>>)| async move {
             if let (Some(point), Wanted::From(_)) = (point, wanted) {
-                // Another replica may have applied, and shown, what is committed and not applied here.
+                // Another replica may already have served committed writes that are not applied
+                // here.
                 let given_up = join_all(answers.iter_mut().map(Sender::closed));
                 tokio::select! {
                     () = reads.state.wait_for_index(point) => {}
@@ -501,7 +502,7 @@ fn fix_all(mut wanted: Vec<(Wanted, Vec<Sender<Fixed>>)>, reads: &Reads, point: 
     reads.exec.spawn("fix", Box::pin(fix));
 }
 
-/// Looks at the state once it holds everything up to a point.
+/// Runs the reads once the read index is applied.
 async fn look_all(batch: Vec<Waiting>, reads: &Reads, point: u64, way: ReadWay) {
     let Some(last_deadline) = batch.iter().map(|read| read.deadline).max() else { return };
     reads.points.environment().observer().read_points(way, batch.len());

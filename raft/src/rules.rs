@@ -1,10 +1,9 @@
-//! Owns how a group finds the position of a key that it holds: the entity rules of keyspaces, and the
-//! cluster's hash seed. Does not know where they come from, and does not know arcs.
+//! Maps stored keys to ring positions, using the keyspaces' entity rules and the cluster's hash
+//! seed.
 //!
-//! Apply needs none of it for a request, which carries its position. They are needed where keys are
-//! told apart without a request: what a split has left behind on each side, and what a merge brings. So
-//! they enter the group's own log with the command that needs them. A keyspace's rule is fixed for ever:
-//! what was once learnt stays true.
+//! Writes carry their position. The rules are needed only to find out-of-range keys after a split
+//! and to select keys in a merge, so those commands carry them into the log. A keyspace's rule
+//! never changes.
 
 use std::collections::BTreeMap;
 
@@ -26,27 +25,28 @@ const RULE_PREFIX: u8 = 3;
 pub struct Rules {
     /// The cluster's hash seed.
     pub hash_seed: u64,
-    /// By keyspace; the cluster's own is not among them.
+    /// Rules by keyspace, excluding the system keyspace.
     pub keyspaces: BTreeMap<u32, EntityRule>,
 }
 
 impl Rules {
-    /// Those of all keyspaces of a map. Whoever plans a split or a merge takes them from the records
-    /// *after* it has learnt the epoch that it plans on: then no keyspace is missing that may have keys
-    /// which an earlier split has left behind.
+    /// Returns the rules of all keyspaces in a shard map. The controller must read the map *after*
+    /// the epoch that it plans for, so that it includes every keyspace that may have out-of-range
+    /// keys.
     pub fn of(map: &ShardMap) -> Rules {
         let ours = map.keyspaces().filter(|keyspace| keyspace.id != SYSTEM_KEYSPACE);
         let keyspaces = ours.map(|keyspace| (keyspace.id.0, keyspace.rule)).collect();
         Rules { hash_seed: map.hash_seed(), keyspaces }
     }
 
-    /// Where a key stands on the ring; `None` for a keyspace whose rule is not known.
+    /// Returns a key's ring position; `None` if the keyspace's rule is unknown.
     pub fn position(&self, keyspace: u32, key: &[u8]) -> Option<u64> {
         let rule = self.keyspaces.get(&keyspace)?;
         Some(ring::position(self.hash_seed, keyspace, rule.entity(key)).0)
     }
 
-    /// Takes in what others know. The seed is one for all; that of no rules at all says nothing.
+    /// Adds the rules of `others`. The seed is cluster-wide, but that of an empty rule set is
+    /// ignored.
     pub(crate) fn learn(&mut self, others: &Rules) {
         if others.keyspaces.is_empty() {
             return;

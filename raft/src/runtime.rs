@@ -1,8 +1,7 @@
-//! openraft's async runtime: tokio, with a generator that a simulation can seed.
+//! Implements openraft's async runtime on tokio, with aligned ticks and a seedable RNG.
 //!
-//! Owns nothing else. openraft draws election timeouts and tick phases from its runtime's
-//! generator; in production that is the operating system's, in simulation the seeded one of the
-//! thread, so that one seed reproduces a run.
+//! openraft draws election timeouts and tick phases from the runtime's RNG. Production seeds it
+//! from the operating system. Simulation seeds it per thread, so that a seed reproduces a run.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -18,8 +17,8 @@ thread_local! {
     static SEEDED: RefCell<Option<SmallRng>> = const { RefCell::new(None) };
 }
 
-/// Makes every generator that openraft takes on this thread a function of `seed`; `None` goes back
-/// to the operating system's. For simulations, whose every task runs on one thread.
+/// Seeds every RNG that openraft creates on this thread; `None` restores operating system seeding.
+/// For simulations, which run on one thread.
 pub fn seed_thread(seed: Option<u64>) {
     SEEDED.with_borrow_mut(|slot| *slot = seed.map(SmallRng::seed_from_u64));
 }
@@ -28,12 +27,12 @@ tokio::task_local! {
     static TICKS: Ticks;
 }
 
-/// So many of openraft's ticks become one. A heartbeat leaves with the first tick after its interval. By default that is
-/// the sixth of openraft's, and the second of these, at the same moment.
+/// Number of openraft ticks coalesced into one. A heartbeat is sent on the first tick after its
+/// interval: by default openraft's sixth, which coincides with our second.
 const TICKS_IN_ONE: u32 = 3;
 
-/// The moments at which the replicas of a node look at their clocks: all at the same, so that a hundred
-/// quiet ones wake the node once, and what they send goes together.
+/// The tick schedule shared by a node's replicas, so that a hundred idle groups wake the node once
+/// and their messages are batched.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ticks {
     first: TokioInstant,
@@ -41,28 +40,28 @@ pub(crate) struct Ticks {
 }
 
 impl Ticks {
-    /// For a node that begins now, somewhere within the first one: no two nodes shall campaign at the same moment.
+    /// Creates a schedule with a random phase, so that nodes do not campaign simultaneously.
     pub(crate) fn new(heartbeat: Duration) -> Ticks {
-        // What openraft makes of it; were it something else, they would only not coincide.
+        // openraft's tick interval. A mismatch would only misalign the ticks.
         let openrafts = Duration::from_millis((heartbeat.as_millis() as u64 * 13 / 64).max(1));
         let every = openrafts * TICKS_IN_ONE;
         let phase = Runtime::thread_rng().random_range(Duration::ZERO..every);
         Ticks { first: TokioInstant::now() + phase, every }
     }
 
-    /// Runs what starts a replica's core: its ticks will be these.
+    /// Runs a future that starts a Raft core, which then uses this schedule.
     pub(crate) async fn over<F: Future>(self, start: F) -> F::Output {
         TICKS.scope(self, start).await
     }
 
-    /// The first tick at or after a moment. openraft skips those of its own that pass meanwhile.
+    /// Returns the first tick at or after `at`. openraft skips the ticks that it missed.
     fn next(&self, at: TokioInstant) -> TokioInstant {
         let (since, every) = ((at - self.first).as_nanos(), self.every.as_nanos());
         at + Duration::from_nanos((since.next_multiple_of(every) - since) as u64)
     }
 }
 
-/// See the module.
+/// The tokio runtime with aligned ticks and a seedable RNG.
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
 
@@ -96,7 +95,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        // openraft also sleeps for a microsecond here and there, where a tick would be far too long.
+        // openraft also has microsecond sleeps, which must not be rounded up to a tick.
         let is_tick = deadline > TokioInstant::now() + Duration::from_micros(100);
         let next = TICKS.try_with(|ticks| ticks.next(deadline)).ok().filter(|_| is_tick);
         TokioRuntime::sleep_until(next.unwrap_or(deadline))

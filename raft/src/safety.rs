@@ -1,6 +1,6 @@
-//! What log, state machine and received snapshots hold, in whatever order openraft asks: each test
-//! shows one way in which state could get behind its log, be replaced under somebody's hands, or
-//! end a group that only had to wait.
+//! Tests the log store, state machine and snapshots under any call order from openraft. Each test
+//! covers one way in which state could fall behind the purged log, be replaced while in use, or
+//! stop a group that should only wait.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -100,8 +100,8 @@ async fn a_position_up_to_which_the_log_may_be_purged_survives_a_crash() {
     fs = fs.crash(Loss::All);
     let purged;
     {
-        // At start openraft applies committed entries again, then asks for its snapshot, and may
-        // purge up to there.
+        // At startup openraft replays committed entries, asks for the current snapshot, and may
+        // purge up to it.
         let mut starting = machine(&engines(&fs), live, false);
         assert!(applied(&mut starting).await >= Some(5), "what was built is there");
         apply(&mut starting, 8..=9).await;
@@ -199,7 +199,7 @@ async fn an_append_that_finds_no_room_in_the_log_waits() {
     log.close();
 }
 
-/// A follower's side of transfers.
+/// The receiving side of snapshot transfers.
 struct Receiver {
     fs: Arc<FaultyFs>,
     slots: Arc<SnapshotSlots>,
@@ -248,10 +248,10 @@ async fn transfers_do_not_touch_each_others_files() {
     receiver.begin(1, 1).await.expect("a free slot");
     receiver.chunk(1).await.expect("the chunk of the manifest");
     let waiting = receiver.end(1).await.expect("whole");
-    // The next comes while the first waits for its install.
+    // The next transfer starts while the first waits to be installed.
     receiver.begin(2, 2).await.expect("a newer leader");
     receiver.manifest.verify(&*receiver.fs, &waiting.path).expect("as it was received");
-    // A leader that has been deposed does not push a newer one's aside; the newer one may.
+    // A deposed leader cannot preempt a newer leader's transfer; the newer leader can.
     receiver.begin(1, 3).await.expect_err("an older leader");
     receiver.chunk(3).await.expect_err("it was not begun");
     receiver.begin(2, 4).await.expect("the same leader, again");
@@ -286,7 +286,7 @@ async fn a_transfer_of_which_nothing_is_heard_gives_its_slot_back() {
     receiver.chunk(1).await.expect_err("forgotten");
 }
 
-/// A follower that keeps whoever sends it a snapshot waiting.
+/// A follower that stalls snapshot chunks.
 #[derive(Default)]
 struct Slow {
     goes_on: Arc<Notify>,
@@ -338,11 +338,11 @@ async fn the_log_behind_a_snapshot_is_kept_while_it_is_sent_and_a_little_longer(
     assert!(!snapshots.is_followed_by(2));
 }
 
-/// A follower that is away at first.
+/// A follower that starts offline.
 #[derive(Default)]
 struct Away {
     is_back: AtomicBool,
-    /// Other questions than whether it is there, and takes a snapshot.
+    /// Whether it received anything but snapshot offers and liveness probes.
     bothered: AtomicBool,
 }
 
@@ -367,7 +367,7 @@ async fn a_snapshot_for_a_dead_follower_is_neither_read_nor_kept_and_takes_no_sl
     let Receiver { fs, slots, snapshots, .. } = Receiver::new();
     let (follower, vote) = (Away::default(), Vote::new_committed(1, 7));
     let to = Address { node: NodeId(2), shard: ShardId(1), replica: ReplicaId(2) };
-    // Removes the directory.
+    // The executor must stay alive to remove the directory.
     let exec = exec();
     let dir = CheckpointDir::new(fs.clone(), exec.clone(), "/source".into(), None);
     let meta = SnapshotMeta::default();
@@ -398,7 +398,7 @@ async fn a_snapshot_for_which_the_log_grows_does_not_keep_to_its_pace() {
     let Receiver { fs, .. } = Receiver::new();
     let second = fs.open(Path::new("/source/second"), OpenMode::CreateNew);
     second.and_then(|file| file.write_at(CONTENT, 0)).expect("a healthy disk");
-    // A second for each byte.
+    // One byte per second.
     let slots = Arc::new(SnapshotSlots { rate: 1, ..SnapshotSlots::default() });
     slots.hurries.store(true, Ordering::SeqCst);
     let snapshots = Snapshots::new(fs.clone(), exec(), slots, Path::new("/shards/1"), 0);

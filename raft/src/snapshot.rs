@@ -1,8 +1,7 @@
-//! Snapshots: a checkpoint of the state travels as files, and is verified whole before it is used.
+//! Sends and receives snapshots as checkpoint files, which are fully verified before use.
 //!
-//! Owns sending and receiving, their slots and their bandwidth. The checkpoint itself, its manifest
-//! and the swap of directories are `storage::state::checkpoint`'s; when one is taken is the state
-//! machine's.
+//! Limits concurrent transfers and their bandwidth. `storage::state::checkpoint` implements
+//! manifests and the directory swap; the state machine creates the checkpoints.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,52 +24,51 @@ use crate::message::{Answer, Question};
 use crate::transport::{Address, Lane, Transport, TransportError};
 use crate::types::{SnapshotMeta, TypeConfig, Vote};
 
-/// Chunks that a transfer has unanswered: keeps the wire busy, and with all send slots at work on one
-/// peer stays within the bulk lane's 8 MiB: beyond it a chunk is refused, and the transfer ends.
+/// Unacknowledged chunks per transfer. Keeps the link busy, and stays within the bulk lane's 8 MiB
+/// with all send slots on one peer. The lane refuses chunks beyond that.
 const CHUNKS_IN_FLIGHT: usize = 3;
-/// An offer is answered from what the receiver knows.
+/// Timeout of an offer, which needs no slow work on the receiver.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a receiver is asked again that is away, or takes no snapshot now: at first, and after a while.
+/// Initial and maximum retry delay for a receiver that is offline or declines a snapshot.
 const OFFER_PAUSE: Duration = Duration::from_millis(100);
 const OFFER_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// A chunk is one write. Beyond it the receiver is asked again: its disk may be slow.
+/// Timeout of a chunk, which takes one write. The chunk is then resent, because the disk may just
+/// be slow.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Reserving room for a large shard takes its time, as do verifying it and swapping it in. Who installs it is asked again
-/// beyond this, for as long as it takes: a transfer that begins anew would take as long.
+/// Timeout for reserving space for a large shard, or verifying and installing it. Installation is
+/// polled again indefinitely, because a new transfer would take as long.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// So much time that a transfer has lost it catches up with.
+/// Maximum delay that a throttled transfer makes up by bursting.
 const PACE_BEHIND_MAX: Duration = Duration::from_secs(1);
-/// A transfer of which nothing was heard for so long is forgotten, its slot freed. For as long its sender tries to reach the
-/// receiver again.
+/// Idle time after which the receiver drops a transfer and frees its slot. The sender retries an
+/// unreachable receiver for as long.
 const TRANSFER_IDLE_MAX: Duration = Duration::from_secs(30);
-/// How often it is looked whether all chunks are written.
+/// Poll interval while waiting for chunk writes to finish.
 const WRITTEN_POLL: Duration = Duration::from_millis(2);
-/// For so long after its snapshot a follower finds the log behind it.
+/// Time for which the entries after a snapshot are retained once it is installed.
 const FOLLOWED_MAX: Duration = Duration::from_secs(10);
-/// A checkpoint is sent again, rather than made anew, within so long: a follower that refuses one
-/// asks ten times a second.
+/// Time for which a checkpoint is reused. A refused snapshot is retried ten times a second.
 pub(crate) const CHECKPOINT_FRESH: Duration = Duration::from_secs(10);
 
-/// Snapshots that a node sends at a time, and as many that it receives.
+/// Concurrent snapshots per node, in each direction.
 const SLOTS: usize = 2;
 
 const NO_RECEIVE_SLOT: &str = "all receive slots are taken";
 
-/// What all groups of a node share: at most so many snapshots at a time, so that repairs leave the
-/// disk and the network to the clients.
+/// Node-wide snapshot limits, so that repairs leave disk and network capacity for clients.
 pub(crate) struct SnapshotSlots {
     pub(crate) send: Arc<Semaphore>,
     pub(crate) receive: Arc<Semaphore>,
-    /// Bytes per second of one transfer, unless it hurries.
+    /// Bytes per second per throttled transfer.
     pub(crate) rate: u64,
-    /// The log is long, and goes on growing for those who are being sent snapshots.
+    /// Disables throttling while the log is far over budget and growing for snapshot receivers.
     pub(crate) hurries: AtomicBool,
-    /// Bytes of chunks that were taken by their receivers, since the node started.
+    /// Chunk bytes acknowledged since the node started.
     pub(crate) sent_bytes: AtomicU64,
 }
 
 impl SnapshotSlots {
-    /// How many are taken: to send, and to receive.
+    /// Returns the send and receive slots in use.
     pub(crate) fn taken(&self) -> [u64; 2] {
         [&self.send, &self.receive].map(|slots| (SLOTS - slots.available_permits()) as u64)
     }
@@ -88,31 +86,32 @@ impl Default for SnapshotSlots {
     }
 }
 
-/// What a snapshot is made of, besides its position.
+/// A snapshot's contents.
 #[derive(Debug, Clone)]
 pub(crate) enum SnapshotData {
-    /// Nothing to send: says only that the state is durable up to there, so the log may be purged.
+    /// No files. Only marks the state as durable up to the snapshot's position, so the log may be
+    /// purged.
     Durable,
     /// A checkpoint on this node, removed with its last handle.
     Checkpoint(Arc<CheckpointDir>),
-    /// Received, verified and synced; waits for its swap.
+    /// Received, verified and synced; ready to install.
     Received(Arc<CheckpointDir>),
 }
 
-/// A directory that lives as long as somebody sends from it, receives into it, or waits to install
-/// it; one that was swapped in is gone under this name.
+/// A directory being sent, received or installed. Deleted on drop, unless installation has renamed
+/// it.
 pub(crate) struct CheckpointDir {
     pub(crate) fs: Arc<dyn Fs>,
     exec: Arc<dyn Exec>,
     pub(crate) path: PathBuf,
-    /// The store that it is a checkpoint of. Weak: nobody who closes it waits for what is kept to be sent again.
+    /// The checkpointed store. Weak, so that a cached checkpoint does not keep it open.
     source: Option<Weak<dyn Engine>>,
-    /// Made by the first who sends it: reading a whole shard is not repeated for every attempt.
+    /// Computed by the first sender, so that retries do not read the whole shard again.
     manifest: OnceLock<Manifest>,
 }
 
 impl CheckpointDir {
-    /// `source`: the store that it becomes a checkpoint of.
+    /// Creates the handle. `source` is the store to be checkpointed.
     pub(crate) fn new(
         fs: Arc<dyn Fs>,
         exec: Arc<dyn Exec>,
@@ -122,15 +121,15 @@ impl CheckpointDir {
         Self { fs, exec, path, source, manifest: OnceLock::new() }
     }
 
-    /// About how many bytes its files have.
+    /// Returns the approximate size of the files.
     fn bytes(&self) -> std::io::Result<u64> {
         let names = self.fs.read_dir(&self.path)?;
         names.iter().map(|name| self.fs.open(&self.path.join(name), OpenMode::Read)?.len()).sum()
     }
 
-    /// What is sent, once it is known to be what was written: the receiver could only tell that it has what was
-    /// sent, and damage would go from one replica to all. The checksums are made before: what is damaged later does not
-    /// match them.
+    /// Returns the manifest after verifying the checkpoint. The receiver can only check the
+    /// transfer, so source corruption would otherwise spread to all replicas. Checksums are
+    /// computed first, so later corruption fails them.
     fn manifest(&self) -> Result<Manifest, coracle_storage::Error> {
         if let Some(manifest) = self.manifest.get() {
             return Ok(manifest.clone());
@@ -140,7 +139,8 @@ impl CheckpointDir {
             let closed = || coracle_storage::Error::Stopped { why: "the store was closed".into() };
             let source = source.upgrade().ok_or_else(closed)?;
             if let Err(error) = source.verify_checkpoint(&self.path) {
-                // Most of its files are still the store's own: it is to know.
+                // Most files are hard links into the store, so let the store detect the corruption
+                // too.
                 source.verify()?;
                 return Err(error);
             }
@@ -157,8 +157,7 @@ impl std::fmt::Debug for CheckpointDir {
 
 impl Drop for CheckpointDir {
     fn drop(&mut self) {
-        // Not here: whoever lets go may be an async thread. What a stop leaves, the next start
-        // removes.
+        // The drop may run on an async thread. The next start removes anything left by a shutdown.
         let (fs, path) = (self.fs.clone(), std::mem::take(&mut self.path));
         self.exec.blocking(Box::new(move || {
             if fs.exists(&path)
@@ -172,13 +171,13 @@ impl Drop for CheckpointDir {
 
 pub(crate) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
-/// One group's transfers.
+/// A group's snapshot transfers.
 pub(crate) struct Snapshots {
     fs: Arc<dyn Fs>,
     exec: Arc<dyn Exec>,
     slots: Arc<SnapshotSlots>,
-    /// Received snapshots are put together beside it, each under a name of its own: one that waits
-    /// for its install is not touched by the next.
+    /// The store's directory. Each incoming snapshot gets its own sibling directory, so it cannot
+    /// disturb one awaiting installation.
     live: PathBuf,
     received: AtomicU64,
     transfers: AtomicU64,
@@ -186,7 +185,7 @@ pub(crate) struct Snapshots {
     followed: Mutex<Followed>,
     /// See [`Snapshots::abandon`].
     abandoned: Mutex<BTreeMap<u64, u64>>,
-    /// What was sent last, and since when it is: it may be asked for again.
+    /// The last checkpoint sent and its send time, cached for retries.
     kept: Mutex<Option<(Instant, Arc<CheckpointDir>)>>,
 }
 
@@ -200,19 +199,20 @@ struct Receiving {
     _slot: OwnedSemaphorePermit,
 }
 
-/// By transfer.
+/// Snapshot receivers, by transfer id.
 type Followed = BTreeMap<u64, Follower>;
 
-/// A replica that is being sent a snapshot, or just was.
+/// A current or recent snapshot receiver.
 struct Follower {
     replica: u64,
-    /// Up to which entry the snapshot goes.
+    /// The snapshot's last index.
     index: u64,
-    /// When it had it.
+    /// When installation completed.
     had: Option<Instant>,
 }
 
-/// For as long as it lives, and for a while if the follower gets its snapshot, that follower wants the log behind it.
+/// A guard that retains the entries after a snapshot during its transfer, and briefly after a
+/// successful one.
 struct Follows<'a> {
     followed: &'a Mutex<Followed>,
     transfer: u64,
@@ -265,11 +265,11 @@ impl Snapshots {
         }
     }
 
-    /// Sends a snapshot and waits until it is installed. The error says why it was not.
+    /// Sends a snapshot and waits until it is installed.
     ///
-    /// The receiver is asked first: openraft tries again for as long as it is away, and each time a whole store would be
-    /// read for nothing. A checkpoint that cannot be sent now is let go of, since it holds files that the store has
-    /// replaced; the error comes when another one is of use.
+    /// Sends an offer first: openraft retries an offline receiver indefinitely, and each attempt
+    /// would read the whole store. If the transfer cannot start, drops the checkpoint, which pins
+    /// obsolete files, and fails only once a retry could succeed.
     pub(crate) async fn send(
         &self,
         transport: &dyn Transport,
@@ -305,7 +305,8 @@ impl Snapshots {
         let manifest = blocking(&*self.exec, move || source.manifest())
             .await?
             .map_err(|error| error.to_string())?;
-        // Others may have taken the receiver's slots meanwhile. A whole store is not read again for that.
+        // Other senders may have taken the receiver's slots. Wait for one rather than read the
+        // whole store again.
         let until = Instant::now() + began.elapsed();
         loop {
             let (meta, manifest) = (snapshot.meta.clone(), manifest.encode().into());
@@ -319,7 +320,7 @@ impl Snapshots {
             }
         }
         self.send_files(transport, to, transfer, &checkpoint, &manifest).await?;
-        // The rest is the receiver's work: meanwhile another follower can be sent one.
+        // Only the receiver has work left, so free the slot for another follower.
         drop(slot);
         let end = Question::SnapshotEnd { vote, transfer };
         match ask_until_answered(transport, to, end, INSTALL_TIMEOUT).await? {
@@ -331,7 +332,7 @@ impl Snapshots {
         }
     }
 
-    /// Sends the chunks of all files, at the slots' pace.
+    /// Sends the chunks of all files at the configured rate.
     async fn send_files(
         &self,
         transport: &dyn Transport,
@@ -348,7 +349,7 @@ impl Snapshots {
                     under_way.next().await.expect("some are under way")?;
                 }
                 let (offset, len) = entry.chunk(chunk).expect("a chunk that the manifest lists");
-                // The bytes before this one decide when it may leave.
+                // The bytes already sent determine when this chunk is due.
                 if !self.slots.hurries.load(Ordering::Relaxed) {
                     tokio::time::sleep_until(due).await;
                 }
@@ -368,7 +369,7 @@ impl Snapshots {
         Ok(())
     }
 
-    /// A receiver that takes a snapshot, and a slot to send it.
+    /// Checks that the receiver accepts a snapshot and acquires a send slot.
     async fn find_place(
         &self,
         transport: &dyn Transport,
@@ -381,7 +382,8 @@ impl Snapshots {
             match ask(transport, to, offer, OFFER_TIMEOUT).await {
                 Ok(Answer::SnapshotTaken) => {}
                 Ok(other) => return Err(refused(other)),
-                // An older program does not know the question. Another one, which it knows, tells that it is there.
+                // Older releases do not understand offers. Probe liveness with a request that they
+                // support.
                 Err(why) => {
                     let is_there = ask(transport, to, Question::MayLead, OFFER_TIMEOUT).await;
                     is_there.map_err(|_| why)?;
@@ -410,32 +412,34 @@ impl Snapshots {
         }
     }
 
-    /// From where on followers want the log that are being sent snapshots, or just were: without those entries they
-    /// would need another one. Who needs one anyway, since the log begins at `purged`, does not count.
+    /// Returns the lowest index after which current or recent snapshot receivers need the log.
+    /// Ignores those below `purged`, which need another snapshot anyway.
     pub(crate) fn followed(&self, purged: u64) -> Option<u64> {
         let followed = self.followed.lock();
         followed.values().map(|follower| follower.index).filter(|index| *index >= purged).min()
     }
 
-    /// Whether a replica is being sent a snapshot, or just was: how far it is behind says nothing yet.
+    /// Returns whether a replica is a current or recent snapshot receiver, whose lag is not
+    /// meaningful yet.
     pub(crate) fn is_followed_by(&self, replica: u64) -> bool {
         self.followed.lock().values().any(|follower| follower.replica == replica)
     }
 
-    /// Entries up to here are about to go, whether this replica has them or not: if it has not, it gets a snapshot.
+    /// Marks entries up to `upto` for purging regardless of this replica. If it lacks them, it gets
+    /// a snapshot.
     pub(crate) fn abandon(&self, replica: u64, upto: u64) {
         self.abandoned.lock().insert(replica, upto);
     }
 
-    /// Whether a replica that has everything up to `matched` is further behind than the log is to go back for it.
+    /// Returns whether a replica at `matched` needs entries that are no longer retained for it.
     pub(crate) fn is_abandoned(&self, replica: u64, matched: Option<u64>) -> bool {
         self.abandoned.lock().get(&replica).is_some_and(|upto| matched.unwrap_or(0) < *upto)
     }
 
-    /// Whether a snapshot of so many bytes would be taken now.
+    /// Checks whether a snapshot of this size would be accepted now.
     pub(crate) async fn would_take(&self, vote: Vote, bytes: u64) -> Result<(), String> {
         let is_free = match &*self.receiving.lock() {
-            // It gives way, and its slot is free then.
+            // Preempting the current transfer frees its slot.
             Some(other) => gives_way(other, &vote)?,
             None => false,
         };
@@ -447,8 +451,8 @@ impl Snapshots {
         room.map_err(|error| error.to_string())
     }
 
-    /// Begins to receive. A transfer under way gives way to one of the same or a newer leader, which
-    /// sends one at a time: it has given the older one up.
+    /// Starts receiving. Preempts a transfer from the same or an older leader: a leader sends one
+    /// at a time, so that one was abandoned.
     pub(crate) async fn begin(
         &self,
         vote: Vote,
@@ -489,12 +493,12 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Whether this transfer is under way, and has not ended.
+    /// Returns whether this transfer is being received.
     pub(crate) fn receives(&self, transfer: u64) -> bool {
         self.receiving.lock().as_ref().is_some_and(|receiving| receiving.transfer == transfer)
     }
 
-    /// Takes one chunk, in any order, also more than once.
+    /// Writes one chunk. Chunks may arrive out of order or repeatedly.
     pub(crate) async fn chunk(
         &self,
         transfer: u64,
@@ -514,7 +518,7 @@ impl Snapshots {
         written.await?.map_err(|error| error.to_string())
     }
 
-    /// Verifies what was received: the snapshot to install.
+    /// Verifies the received files and returns the snapshot to install.
     pub(crate) async fn end(&self, transfer: u64) -> Result<Snapshot, String> {
         let receiving = {
             let mut receiving = self.receiving.lock();
@@ -524,7 +528,7 @@ impl Snapshots {
             receiving.take().expect("it was there under the same lock")
         };
         let Receiving { meta, incoming, dir, .. } = receiving;
-        // One that was sent again may still be written. No more come.
+        // A resent chunk may still be being written. No new ones are accepted.
         while Arc::strong_count(&incoming) > 1 {
             tokio::time::sleep(WRITTEN_POLL).await;
         }
@@ -536,8 +540,7 @@ impl Snapshots {
         Ok(Snapshot { meta, snapshot: SnapshotData::Received(dir) })
     }
 
-    /// Gives up a transfer of which nothing was heard for too long, and frees its slot; and lets go
-    /// of a checkpoint that nobody has asked for lately.
+    /// Drops an idle incoming transfer, freeing its slot, and an expired cached checkpoint.
     pub(crate) fn forget_idle(&self) {
         let mut kept = self.kept.lock();
         if kept.as_ref().is_some_and(|(sent, _)| sent.elapsed() >= CHECKPOINT_FRESH) {
@@ -553,7 +556,7 @@ impl Snapshots {
     }
 }
 
-/// Whether a transfer under way ends for one of this leader.
+/// Checks that a leader with `vote` may preempt the current transfer.
 fn gives_way(other: &Receiving, vote: &Vote) -> Result<bool, String> {
     match vote.partial_cmp(&other.vote) {
         Some(std::cmp::Ordering::Greater | std::cmp::Ordering::Equal) => Ok(true),
@@ -571,8 +574,8 @@ async fn ask(
     Answer::decode(answer.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
 }
 
-/// As [`ask`], and again while the receiver is slow, or out of reach for a moment. It takes the same question twice; one
-/// that has restarted, or has given the transfer up, says so.
+/// Like [`ask`], but retries while the receiver is slow or briefly unreachable. The requests are
+/// idempotent; a receiver that restarted or dropped the transfer refuses them.
 async fn ask_until_answered(
     transport: &dyn Transport,
     to: Address,
@@ -609,7 +612,7 @@ fn read_chunk(fs: &dyn Fs, path: &Path, offset: u64, len: usize) -> std::io::Res
     Ok(data.into())
 }
 
-/// Runs `job` off the async threads and waits for what it returns.
+/// Runs `job` on a blocking thread and returns its result.
 pub(crate) async fn blocking<T: Send + 'static>(
     exec: &dyn Exec,
     job: impl FnOnce() -> T + Send + 'static,
@@ -617,7 +620,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     answered(job, |job| exec.blocking(job)).await
 }
 
-/// The same in the background: no request waits for it.
+/// Like `blocking`, for background work that no request waits for.
 pub(crate) async fn background<T: Send + 'static>(
     exec: &dyn Exec,
     job: impl FnOnce() -> T + Send + 'static,

@@ -1,8 +1,7 @@
-//! openraft's state machine over `apply` and one state store.
+//! Implements openraft's state machine on `apply` and one state store.
 //!
-//! Owns the order: entries are applied one batch at a time, each batch is written whole with the
-//! position that it reaches, and only then visible to reads and answered. What an entry does is
-//! `apply`'s business, what is durable is the store's.
+//! Entries are applied one batch at a time. Each batch is written atomically with its applied
+//! position, and only then becomes visible to reads and is acknowledged.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -33,10 +32,9 @@ use crate::types::{
 
 type Responder = ApplyResponder<TypeConfig>;
 
-/// Bytes of entries that one batch applies: bounds the memory of a batch and the time for which
-/// reads wait for it.
+/// Entry bytes per batch. Bounds its memory and the time that it blocks reads.
 const BATCH_BYTES_MAX: usize = 4 << 20;
-/// How often whoever cannot go on without room on the disk looks for it.
+/// Retry interval for work that is blocked on disk space.
 const ROOM_INTERVAL: Duration = Duration::from_secs(1);
 
 mod shared;
@@ -49,14 +47,14 @@ pub(crate) use shared::{SharedState, applied_bytes};
 pub struct StateMachine {
     parts: Parts,
     fs: Arc<dyn Fs>,
-    /// Numbers this replica's checkpoints.
+    /// Counter for naming checkpoints.
     checkpoints: u64,
-    /// Whoever sends it keeps it for a while (`Snapshots::kept`): else it would hold files that the
-    /// store has long replaced.
+    /// The latest checkpoint. Weak, so that it does not pin obsolete files; senders keep it alive
+    /// briefly (`Snapshots::kept`).
     pub(crate) recent: Option<(Instant, SnapshotMeta, Weak<CheckpointDir>)>,
 }
 
-/// What a state machine is made of.
+/// A state machine's dependencies.
 pub(crate) struct Parts {
     pub(crate) shared: SharedState,
     pub(crate) exec: Arc<dyn Exec>,
@@ -66,23 +64,23 @@ pub(crate) struct Parts {
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) replica: ReplicaId,
     pub(crate) births: Arc<Births>,
-    /// Ends with the group.
+    /// Cancelled when the group stops.
     pub(crate) stop: CancellationToken,
 }
 
-/// What a state machine and whoever starts it tell each other.
+/// Startup state shared between a state machine and the code that starts it.
 #[derive(Default)]
 pub(crate) struct Starting {
-    /// openraft has looked at what is there; before, nobody sends.
+    /// Whether openraft has finished recovery. No snapshot is sent before that.
     ended: AtomicBool,
-    /// An entry was met that waits for another group, or for room on the disk.
+    /// Whether replay reached an entry that waits for another group or for disk space.
     put_off: AtomicBool,
-    /// Where the state stood when its store was opened: so much is durable.
+    /// The position at which the store was opened, which is durable.
     durable: OnceLock<SnapshotMeta>,
 }
 
 impl Starting {
-    /// For another attempt with the same store.
+    /// Returns the state for another attempt on the same store.
     pub(crate) fn again(&self) -> Self {
         Self { durable: self.durable.clone(), ..Self::default() }
     }
@@ -135,7 +133,7 @@ impl StateMachine {
         blocking(&*self.parts.exec, job).await.map_err(io::Error::other)?
     }
 
-    /// The same of what cannot be left out: as long as the disk has no room for it, the group waits.
+    /// Runs a mandatory job, blocking the group and retrying while the disk is full.
     async fn run_with_room<T: Send + 'static>(
         &self,
         job: impl Fn(&SharedState) -> io::Result<T> + Clone + Send + 'static,
@@ -149,7 +147,8 @@ impl StateMachine {
         }
     }
 
-    /// Pauses before what found no room is tried again. A start waits for nobody: there it is put off.
+    /// Pauses before a retry on a full disk. Startup must not block, so there it defers the entry
+    /// and fails.
     async fn wait_for_room(&self, error: io::Error) -> io::Result<()> {
         tracing::warn!(live = %self.parts.live.display(), %error, "waiting for room");
         if !self.parts.starting.has_ended() {
@@ -162,7 +161,7 @@ impl StateMachine {
         }
     }
 
-    /// A checkpoint of the state as it is. Called between batches, so files and position agree.
+    /// Returns a current or recent checkpoint. Called between batches, so files and position agree.
     async fn checkpoint(&mut self) -> io::Result<(SnapshotMeta, Arc<CheckpointDir>)> {
         if Mutant::SnapshotBehindIndex.is_in()
             && let Some(dir) = self.recent.as_ref().and_then(|(_, _, dir)| dir.upgrade())
@@ -181,7 +180,7 @@ impl StateMachine {
         path.push(format!(".checkpoint-{}", self.checkpoints));
         let path = PathBuf::from(path);
         let (store, fs, target) = (self.parts.shared.store()?, self.fs.clone(), path.clone());
-        // What a failure leaves of it goes with the handle.
+        // Dropping the handle removes a partial checkpoint.
         let source = Some(Arc::downgrade(store.engine()));
         let dir = CheckpointDir::new(self.fs.clone(), self.parts.exec.clone(), path, source);
         let dir = Arc::new(dir);
@@ -198,7 +197,7 @@ impl StateMachine {
         Ok((meta, dir))
     }
 
-    /// Applies entries in order, and answers each as soon as it is.
+    /// Applies entries in order and replies to each as soon as it is applied.
     async fn apply_all(
         &mut self,
         entries: Vec<Entry>,
@@ -233,7 +232,7 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Sees to what the batch of an entry waits for, and writes it.
+    /// Performs the extra steps of a split, freeze or absorb entry and writes its batch.
     async fn reshape(&mut self, mut prepared: Prepared, entry: &Entry) -> io::Result<Vec<Replies>> {
         match prepared.wait.take() {
             Some(Wait::Child(child)) => {
@@ -262,26 +261,26 @@ impl StateMachine {
         }
     }
 
-    /// Takes a frozen neighbour in. Its keys come first: until the batch that makes them this group's is
-    /// durable, nothing here counts them as its own, so compaction is held back, and a crash takes all of
-    /// it again from the neighbour, which stays until every replica has it. The group serves meanwhile: the flush
-    /// comes with the purge of its log ([`crate::group::Group`]).
+    /// Absorbs a frozen neighbour. Its keys are copied first and count as out of range until the
+    /// absorb batch is durable, so compaction is paused. After a crash they are copied again; the
+    /// neighbour stays until every replica is done. The group serves before the flush, which comes
+    /// with the log purge ([`crate::group::Group`]).
     async fn absorb(&mut self, plan: &AbsorbShard, entry: Entry) -> io::Result<Vec<Replies>> {
-        // Nobody is sent what is from before: who takes it would come to this entry by the log.
+        // Never send an older checkpoint: its receiver would have to apply this entry.
         self.recent = None;
         let (births, own) = (&self.parts.births, self.parts.replica);
         let other = plan.replicas.get(&own.0).copied().map(ReplicaId).ok_or_else(|| {
             io::Error::other("this replica is no member of the group that takes another in")
         })?;
         let sealed = tokio::select! {
-            // The neighbour may never come: nobody else would end this.
+            // The neighbour may never freeze, so shutdown must interrupt the wait.
             () = self.parts.stop.cancelled() => return Err(io::Error::other("the replica is stopped")),
             sealed = births.sealed(ShardId(plan.other.shard), other, plan.merge) => sealed,
         };
         let sealed = Arc::new(sealed.map_err(io::Error::other)?);
         self.reach(Point::NeighbourFound).await;
         if self.parts.shared.merge_status().foreign_free.is_none() {
-            // An older key of the neighbour's arc, of before a split, would be found again.
+            // Stale keys that an earlier split left in the neighbour's arc would reappear.
             if !self.run_with_room(SharedState::drop_foreign).await? {
                 return Err(io::Error::other("keys outside the arc could not be dropped"));
             }
@@ -289,7 +288,7 @@ impl StateMachine {
         self.reach(Point::ForeignDropped).await;
         let (from, ingested) = (sealed.clone(), plan.clone());
         self.run_with_room(move |shared| {
-            // Before compaction, which makes room, is held.
+            // Check before pausing compaction, which frees space.
             shared.check_room_for(&from)?;
             shared.hold_compaction()?;
             shared.ingest(&from, &ingested)
@@ -302,10 +301,10 @@ impl StateMachine {
         Ok(replies)
     }
 
-    /// Writes the batch of a split, once the child of this replica is there.
+    /// Creates this replica's child, then writes the split's batch.
     async fn split(&self, prepared: Prepared, child: Child) -> io::Result<Vec<Replies>> {
         self.reach(Point::SplitJudged).await;
-        // One that is not a member any more has no child: none of its peers knows of one.
+        // A removed member gets no child: its peers would not know of it.
         let start = match child.replicas.get(&self.parts.replica.0) {
             Some(replica) => self.bear(&prepared, &child, ReplicaId(*replica)).await?,
             None => None,
@@ -315,14 +314,15 @@ impl StateMachine {
         if replies.is_ok() {
             self.reach(Point::SplitApplied).await;
         }
-        // Also where the parent is going away, and could not write its batch: the child is there, durably.
+        // Start the child even if the parent is stopping and failed to write its batch: the child
+        // is already durable.
         if let Some(start) = start {
             start();
         }
         replies
     }
 
-    /// Has the child of this replica made. As long as the disk has no room for it, the group waits.
+    /// Creates this replica's child, blocking the group while the disk is full.
     async fn bear(
         &self,
         prepared: &Prepared,
@@ -346,13 +346,13 @@ impl StateMachine {
         }
     }
 
-    /// Closes the live store, which takes until the last read has let go of it.
+    /// Closes the live store and waits for the last reader to release it.
     async fn close_store(&self) {
         let Some(store) = self.parts.shared.take_store() else { return };
         let open = store.engine().open_marker();
-        // The node stops where this is not done: then nobody waits for it either.
+        // Skipped if the node is stopping, when nothing waits for it.
         let _ = blocking(&*self.parts.exec, move || store.engine().end_compactions()).await;
-        // Those who still hold it are looks and flushes, which end.
+        // Only reads and flushes still hold it, and they finish.
         while open.strong_count() > 0 {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -403,12 +403,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> DurableBuilder {
         let exec = self.parts.exec.clone();
-        // Senders keep their own handle; this one would pin what compaction wants to drop, and be
-        // sent again although the log is about to be purged beyond it.
+        // Senders have their own handle. Reusing this checkpoint would pin obsolete files, and the
+        // log is about to be purged beyond it.
         self.recent = None;
         DurableBuilder {
             meta: self.meta(),
-            // Taken here, between batches; what is flushed later holds at least it.
+            // Captured between batches; the later flush includes at least this state.
             sealing: self.parts.shared.sealing(),
             exec,
             replica: self.parts.replica,
@@ -452,8 +452,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             return Ok(None);
         }
         if !self.parts.starting.has_ended() {
-            // openraft asks at start, only for the position, and may purge up to it. It has just applied committed
-            // entries again: those are not durable, and to flush them takes time, and room, which a full disk has not.
+            // At startup openraft needs only the position, and may purge up to it. The entries just
+            // replayed are not durable, and flushing them needs time and space that a full disk
+            // lacks.
             let meta = self.parts.starting.durable.get().expect("set at the beginning").clone();
             let snapshot = SnapshotData::Durable;
             let is_some = meta.last_log_id.is_some();
@@ -462,8 +463,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (meta, snapshot) = match self.checkpoint().await {
             Ok((meta, dir)) => (meta, SnapshotData::Checkpoint(dir)),
             Err(error) => {
-                // An error would end the group, for the sake of a follower. Without files nothing is
-                // sent, and the follower's leader asks again.
+                // An error would stop the group because of one follower. A snapshot without files
+                // is not sent, and openraft retries.
                 tracing::warn!(%error, live = %self.parts.live.display(), "a checkpoint was not made");
                 (self.meta(), SnapshotData::Durable)
             }
@@ -472,7 +473,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// The child's members: those of the parent, on the same nodes, under their own ids.
+/// Returns the parent's membership with the child's replica ids.
 fn child_membership(
     parent: &StoredMembership,
     replicas: &BTreeMap<u64, u64>,
@@ -485,7 +486,7 @@ fn child_membership(
     Ok(StoredMembership::new(Some(log_id(BIRTH)), members.map_err(io::Error::other)?))
 }
 
-/// Whether a request of an entry was applied under an earlier leader.
+/// Returns whether an entry has a duplicate of a write from an earlier term.
 fn repeats_an_earlier_term((replies, entry): (&Replies, &Entry)) -> bool {
     let term = position(&entry.log_id).term;
     cfg!(debug_assertions) && replies.0.iter().any(|reply| reply.duplicate && reply.term < term)
@@ -498,11 +499,11 @@ fn entry_bytes(entry: &Entry) -> usize {
     }
 }
 
-/// Makes the state durable up to a position, so that the log may be purged to there, and lets
-/// compaction drop what that state no longer needs.
+/// A snapshot builder that only flushes the state, so that the log can be purged and compaction can
+/// drop obsolete data.
 pub struct DurableBuilder {
     meta: SnapshotMeta,
-    /// Taken in the state machine's turn: a swap that comes later waits for it.
+    /// Captured between batches. A later store swap waits for it.
     sealing: io::Result<Sealing>,
     exec: Arc<dyn Exec>,
     replica: ReplicaId,
@@ -519,7 +520,8 @@ impl RaftSnapshotBuilder<TypeConfig> for DurableBuilder {
         self.exec.reach(Point::Flush, self.replica.0).await;
         let ended = blocking(&*self.exec, move || sealing.end()).await.map_err(io::Error::other)?;
         let absorbed = match ended {
-            // An error would end the group. One that ends nowhere changes nothing, and it is asked for again.
+            // An error would stop the group. An empty snapshot has no effect, and the flush is
+            // retried.
             Err(error) if lacks_room(&error) => {
                 tracing::warn!(replica = self.replica.0, %error, "the state is not flushed");
                 let (meta, snapshot) = (SnapshotMeta::default(), SnapshotData::Durable);
@@ -536,24 +538,24 @@ impl RaftSnapshotBuilder<TypeConfig> for DurableBuilder {
     }
 }
 
-/// Whether something failed for want of room on the disk alone: it may be tried again.
+/// Returns whether an error is due to a full disk and can be retried.
 fn lacks_room(error: &io::Error) -> bool {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<coracle_storage::Error>());
     matches!(inner, Some(coracle_storage::Error::Full { .. }))
 }
 
-/// Makes the state durable, and lets compaction go by `filter`, which was taken before.
+/// Flushes the state, then installs the compaction `filter` captured before the flush.
 fn flush(store: &ReplicaState, filter: FilterState) -> Result<(), coracle_storage::Error> {
     if !Mutant::PurgesBeyondFlush.is_in() {
         store.flush()?;
     }
-    // Only what is durable may decide what is dropped: a crash that replays must judge every
-    // condition as before.
+    // Only durable state may drive compaction: replay after a crash must evaluate every condition
+    // as before.
     store.filter().set(filter);
     Ok(())
 }
 
-/// Where a replica's store stands in the data directory.
+/// Returns the directory of a replica's store.
 pub(crate) fn store_dir(shards: &Path, replica: u64) -> PathBuf {
     shards.join(format!("{replica:016x}"))
 }

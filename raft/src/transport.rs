@@ -1,6 +1,6 @@
-//! The seam to the network: handed in by whoever hosts the groups.
+//! Defines the network interface that the node supplies to its groups.
 //!
-//! Owns nothing. Addresses, connections, framing and coalescing stand on the other side.
+//! The implementation handles addresses, connections, framing and coalescing.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,13 +12,13 @@ use coracle_storage::ReplicaId;
 use crate::message::Question;
 use crate::types::{NodeId, ShardId, position};
 
-/// Which of the connections to a node a message takes, so that a snapshot never holds up a
-/// heartbeat.
+/// The connection that a message uses. Separate lanes keep snapshots from delaying heartbeats.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Lane {
-    /// Votes and transfers of leadership.
+    /// Votes and leadership transfers.
     Control,
-    /// Heartbeats: as control, but they may wait a few milliseconds for those of other groups.
+    /// Heartbeats. Like control messages, but may wait a few milliseconds to be batched across
+    /// groups.
     Heartbeat,
     /// Entries.
     Appends,
@@ -26,32 +26,32 @@ pub enum Lane {
     Bulk,
 }
 
-/// Whom a message is for.
+/// A message's destination.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Address {
     /// The node that holds the replica.
     pub node: NodeId,
     /// The group.
     pub shard: ShardId,
-    /// The replica. A node that holds another one of this group answers "unreachable".
+    /// The replica. A node with a different replica of the group responds "unreachable".
     pub replica: ReplicaId,
 }
 
-/// The question was not answered.
+/// A request got no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
-    /// The question did not leave this node: nobody has heard it.
+    /// The request never left this node.
     #[error("not sent: {0}")]
     NotSent(String),
     /// The node is down, its queue is full, or it does not hold the replica.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// No answer within the time given; the question may have been heard.
+    /// The request timed out; it may have been received.
     #[error("no answer within {0:?}")]
     Timeout(Duration),
 }
 
-/// Of a question that brings entries: up to which index its leader knows them committed. `None` for any other.
+/// Returns the leader's commit index from an encoded append; `None` for other requests.
 pub fn append_committed(question: &Bytes) -> Option<u64> {
     match Question::decode(question.clone()) {
         Ok(Question::Append { request, .. }) => {
@@ -61,16 +61,15 @@ pub fn append_committed(question: &Bytes) -> Option<u64> {
     }
 }
 
-/// The answer to a question, whenever it comes.
+/// A future for an encoded response.
 pub type Answering = Pin<Box<dyn Future<Output = Result<Bytes, TransportError>> + Send>>;
 
-/// Carries encoded questions to other nodes.
+/// A carrier of encoded requests to other nodes.
 ///
-/// Questions of one lane to one node arrive in the order in which `ask` was called, or not at all.
-/// `ask` itself takes the question's place in that order; only the answer is awaited. Every answer
-/// is awaited no longer than `timeout`. What is in flight is bounded in bytes per lane; beyond the
-/// bound the answer is `Unreachable` at once.
+/// Requests on one lane to one node arrive in the order of the `ask` calls, or not at all. `ask`
+/// enqueues immediately; its future only awaits the response, for at most `timeout`. In-flight
+/// bytes are bounded per lane, and requests beyond the bound fail immediately.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends a question and returns its answer as a future.
+    /// Sends a request and returns a future for its response.
     fn ask(&self, to: Address, lane: Lane, question: Bytes, timeout: Duration) -> Answering;
 }

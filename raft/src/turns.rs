@@ -1,7 +1,6 @@
-//! Turns: what is done to the same thing is done one after the other, what is done to others at the
-//! same time.
+//! Provides an async lock per key.
 //!
-//! Owns who waits for whom. Does not know what is done.
+//! Work on the same key is serialized; work on different keys runs concurrently.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -9,11 +8,11 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
-/// Turns by name. Whoever needs several takes them in one order everywhere.
+/// Locks by key. Callers that need several must take them in a consistent order.
 #[derive(Debug)]
 pub(crate) struct Turns<K: Ord>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);
 
-/// Lasts until it is dropped.
+/// A guard that holds a key's lock until dropped.
 pub(crate) type Turn = OwnedMutexGuard<()>;
 
 impl<K: Ord> Default for Turns<K> {
@@ -23,11 +22,11 @@ impl<K: Ord> Default for Turns<K> {
 }
 
 impl<K: Ord> Turns<K> {
-    /// Waits for its turn, in the order of the calls.
+    /// Acquires a key's lock, in FIFO order.
     pub(crate) async fn take(&self, name: K) -> Turn {
         let turn = {
             let mut turns = self.0.lock();
-            // Bounded by what is under way.
+            // Remove unused locks to bound the map.
             turns.retain(|_, turn| turn.strong_count() > 0);
             match turns.get(&name).and_then(Weak::upgrade) {
                 Some(turn) => turn,

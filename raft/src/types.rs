@@ -1,7 +1,6 @@
-//! The names of things, and openraft's type configuration over them.
+//! Defines basic Raft types and openraft's type configuration.
 //!
-//! Owns ids and log positions. Does not know addresses: a replica names its node by id, and the
-//! transport finds the address.
+//! Replicas refer to nodes by id; the transport resolves addresses.
 
 use std::fmt;
 
@@ -13,7 +12,7 @@ pub use crate::position::Position;
 use crate::apply::Reply;
 use crate::runtime::Runtime;
 
-/// What a replica counts for.
+/// A member's role in its group.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Votes, and counts for the quorum.
@@ -22,15 +21,15 @@ pub enum Role {
     Learner,
 }
 
-/// A group member's place, as openraft's `Node`: only the node's id, never an address, so that a
-/// cluster may come back at new addresses without a membership change.
+/// A member's location, used as openraft's `Node`. It has no address, so a cluster can restart at
+/// new addresses without a membership change.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     /// The node that holds the replica.
     pub node: NodeId,
 }
 
-/// No node: openraft asks for a default, and nothing of ours uses it.
+/// A placeholder that openraft requires; we never use it.
 impl Default for Place {
     fn default() -> Self {
         Self { node: NodeId(0) }
@@ -60,7 +59,7 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// The answers to an entry's requests, in order; empty for entries without requests.
+/// The replies to an entry's writes, in order; empty if it has none.
 #[derive(Debug, Default)]
 pub struct Replies(pub Vec<Reply>);
 
@@ -96,7 +95,7 @@ pub(crate) fn position(id: &LogId) -> Position {
     Position { term: id.committed_leader_id().term, index: id.index() }
 }
 
-/// A log id as the shared log keeps it: term and index, big-endian.
+/// Encodes a log id for the shared log: term and index, big-endian.
 pub(crate) fn id_bytes(id: &LogId) -> [u8; 16] {
     let mut bytes = [0; 16];
     bytes[..8].copy_from_slice(&id.committed_leader_id().term.to_be_bytes());

@@ -1,15 +1,15 @@
-//! Reading bytes that came from a disk or a peer: every read is checked, nothing panics.
+//! Decodes primitives from disk or network bytes, with bounds checks and without panics.
 //!
-//! Owns the primitives. What the bytes mean stands with `message`, `entry` and `command`.
+//! `message`, `entry` and `command` define the formats.
 
 use bytes::{Buf, Bytes};
 
-/// The bytes end early, hold an unknown tag, or claim more than they have.
+/// Input that is truncated or has an unknown tag or invalid length.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("malformed bytes: {0}")]
 pub struct Malformed(pub &'static str);
 
-/// Reads front to back. Slices share the buffer.
+/// A sequential decoder. Returned slices share its buffer.
 pub(crate) struct Reader(Bytes);
 
 impl Reader {
@@ -37,7 +37,7 @@ impl Reader {
         }
     }
 
-    /// A length as 32 bits, then so many bytes.
+    /// Reads a byte string with a 32-bit length prefix.
     pub(crate) fn bytes(&mut self) -> Result<Bytes, Malformed> {
         let len = self.u32()? as usize;
         if len > self.0.len() {
@@ -46,7 +46,8 @@ impl Reader {
         Ok(self.0.split_to(len))
     }
 
-    /// A count whose items take at least `item_bytes_min` each: bounds what a reader may allocate.
+    /// Reads a count of items of at least `item_bytes_min` bytes each. Checking it against the
+    /// input bounds allocations.
     pub(crate) fn count(&mut self, item_bytes_min: usize) -> Result<usize, Malformed> {
         let count = self.u32()? as usize;
         if count.saturating_mul(item_bytes_min) > self.0.len() {
@@ -62,7 +63,7 @@ impl Reader {
         if self.bool()? { read(self).map(Some) } else { Ok(None) }
     }
 
-    /// Refuses bytes behind what was read.
+    /// Fails if unread bytes remain.
     pub(crate) fn end(self) -> Result<(), Malformed> {
         if self.0.is_empty() { Ok(()) } else { Err(Malformed("bytes behind the end")) }
     }

@@ -1,16 +1,18 @@
-//! Owns what a merge does to the replicated state of its two groups, the one that is frozen and the one that
-//! takes it in. Pure; the keys themselves, and the order of what is durable, are the state machine's.
+//! Applies merge commands to the replicated state of the frozen and the absorbing group. Pure: the
+//! state machine copies the keys and orders the flushes.
 //!
-//! **A frozen group** changes no more: neither keys nor clock, ceiling, pins or settings, whatever its log
-//! still brings, so that all of its replicas hold the same for whoever takes it in. Only a thaw ends that.
+//! **The frozen group** changes no keys, clock, version ceiling, pins or settings, whatever entries
+//! follow. All its replicas therefore present the same state to the absorbing group. Only a thaw
+//! ends this.
 //!
-//! **The group that takes it in** becomes what both were: the higher clock, ceiling, floor and thresholds of
-//! history, and the results, marks and pins of both. A pin that lies below the other's threshold is dropped:
-//! what it held there is gone already. Its clock passes the neighbour's ceiling, so that no version that was
-//! served of the neighbour's keys is given again.
+//! **The absorbing group** takes the higher clock, version ceiling, eviction watermark and GC
+//! thresholds, and the union of results, client watermarks and pins. A pin below the other group's
+//! GC threshold is dropped, because its data there is already gone. The clock moves past the
+//! neighbour's version ceiling, so no version at which the neighbour served reads is assigned
+//! again.
 //!
-//! The end of a merge raises the epoch on both sides, whether anything had happened there or not. So what
-//! was planned for it and comes late fails.
+//! Ending a merge raises the epoch on both sides, whether or not it had started there, so its
+//! delayed commands fail.
 
 use bytes::{BufMut, BytesMut};
 use coracle_storage::state::{Overlay, View};
@@ -25,20 +27,20 @@ use crate::wire::{Malformed, Reader};
 
 const FORMAT_VERSION: u8 = 1;
 
-/// How far a merge is. Part of the replicated state.
+/// Merge progress. Part of the replicated state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MergeState {
-    /// The merge under way, and whether this group takes the other in.
+    /// The id of the merge in progress, and whether this group is the absorbing side.
     pub merging: Option<(u64, bool)>,
-    /// For which merge it is frozen, and the index of the freeze.
+    /// The id of the merge that froze the group, and the index of the freeze entry.
     pub frozen: Option<(u64, u64)>,
-    /// By which merge it last took a neighbour in.
+    /// The id of the last merge in which the group absorbed a neighbour.
     pub absorbed: Option<u64>,
-    /// Whether the record in the store is older.
+    /// Whether the stored record is out of date.
     changed: bool,
 }
 
-/// A group that is taken in, as its frozen replica on this node holds it.
+/// The local frozen replica of the group being absorbed.
 pub struct Neighbour<'a> {
     /// Its replicated state.
     pub state: &'a GroupState,
@@ -89,7 +91,7 @@ fn done(state: &GroupState) -> Reshaped {
     Reshaped { descriptor, child: None, version: state.clock, place: 0 }
 }
 
-/// Announces a merge; the same again changes nothing.
+/// Announces a merge. Idempotent.
 pub(super) fn announce(
     state: &mut GroupState,
     plan: &AnnounceMerge,
@@ -100,7 +102,8 @@ pub(super) fn announce(
             return Err(NotReshaped::Merging);
         }
         planned(state, &plan.planned)?;
-        // They stay from here on, and the decision names them: of another one it could not be carried out.
+        // Membership is fixed from here on. The merge decision lists the replicas and could not be
+        // executed on an unlisted one.
         if plan.replicas != state.membership.replicas {
             return Err(NotReshaped::Replicas);
         }
@@ -111,7 +114,7 @@ pub(super) fn announce(
     Ok(done(state))
 }
 
-/// Freezes; the same again changes nothing.
+/// Freezes the group. Idempotent.
 pub(super) fn freeze(
     state: &mut GroupState,
     at: &Entry,
@@ -134,8 +137,8 @@ pub(super) fn freeze(
     Ok(Reshaped { place, ..done(state) })
 }
 
-/// Ends a group's part of a merge, on either side, also of one that it has never heard of. A frozen group
-/// serves again.
+/// Ends a merge on either side, even one never announced to this group. A frozen group resumes
+/// serving.
 pub(super) fn end(state: &mut GroupState, plan: &EndMerge) -> Result<Reshaped, NotReshaped> {
     let other = |merge: u64| merge != plan.merge;
     if state.merge.merging.is_some_and(|(merge, _)| other(merge))
@@ -153,7 +156,7 @@ pub(super) fn end(state: &mut GroupState, plan: &EndMerge) -> Result<Reshaped, N
     Ok(done(state))
 }
 
-/// Whether a group may take its neighbour in: what it will hold.
+/// Checks that the group may absorb its neighbour and returns the merged descriptor.
 pub(super) fn may_absorb(
     state: &GroupState,
     plan: &AbsorbShard,
@@ -174,7 +177,7 @@ pub(super) fn may_absorb(
     Ok(Descriptor { arc: Some((start, end)), epoch, ..own })
 }
 
-/// Takes the neighbour in: everything but its keys.
+/// Absorbs all of the neighbour's state except its keys.
 pub(super) fn absorb(
     overlay: &mut Overlay,
     state: &mut GroupState,
@@ -196,7 +199,8 @@ pub(super) fn absorb(
     state.dedup.unite(overlay, &other.dedup, neighbour.view, now_ms)?;
     state.history.unite(&other.history);
     state.kin.learn(&plan.rules);
-    // Above all that was served of its keys: the leader here goes on with stamps of its own.
+    // Exceed every version at which the neighbour served reads: this group's leader continues with
+    // its own timestamps.
     let version = at.stamp.max(state.clock.max(other.clock).max(other.ceiling) + 1);
     state.clock = version;
     state.ceiling = state.ceiling.max(other.ceiling);

@@ -1,30 +1,28 @@
-//! Owns what a delete-range does: which keys it meets, where it ends, what is kept of it. Does not
-//! choose the range or the limits (the leader does, before it proposes).
+//! Applies a delete-range: selects its keys, determines where it ends, and builds its result. The
+//! leader chooses the range and limits before proposing.
 //!
-//! # What may decide, and what may not
+//! # Determinism
 //!
-//! Every replica must come to the same keys, also one that has compacted more than another, or that
-//! applies again after a crash. Deleted and superseded versions are still there on one and gone on
-//! the other. So nothing here may count them: what ends a walk is the range's end, or the number of
-//! keys that are *live* at the request's version, not newer than its fence, and within the arc. Those
-//! are the same everywhere.
+//! Every replica must delete the same keys, regardless of compaction or replay. Deleted and
+//! superseded versions exist on some replicas only, so they must not be counted. The scan stops
+//! only at the end of the range or at the limit of keys that are *live* at the write's version, not
+//! newer than its fence, and inside the arc. These are the same on all replicas.
 //!
-//! What remains is the work: a walk passes whatever dead versions lie in the range, and no bound on
-//! them can stand here. The leader keeps it small instead. It looks at its own state before it
-//! proposes, and sets the end of the step to where it had passed as many versions as a step may; the
-//! entry then says that end to all. A replica that compacts later than the leader passes more, and
-//! is slower by that, never different. What is written between the look and the apply is passed, and
-//! counted by nothing where it lies above the fence: it is what the proposer's queue holds at most.
+//! Apply therefore cannot bound the dead versions that it skips; the leader does. Before proposing,
+//! it scans its own state and ends the step where the version budget runs out. The entry carries
+//! that end key. A replica that has compacted less is slower but gets the same result. Writes
+//! between the leader's scan and apply are skipped uncounted if they are above the fence; the
+//! proposer's queue bounds their size.
 //!
-//! Where a step has ended is part of its result: another leader, to which a retry comes, might have
-//! set another end.
+//! The end key is stored in the result, because another leader might choose a different one for a
+//! retry.
 //!
 //! # The fence
 //!
-//! A step names a version, and leaves alone what was written above it. It only happens at a version
-//! of its own above that: from then on the group gives no version up to the fence any more. So behind
-//! a step no key that it has passed is as old as its fence, ever: the same step, sent again or held
-//! up somewhere for however long, under whatever id, deletes nothing that was written since.
+//! A step carries a version, the fence, and ignores keys written above it. The step applies only at
+//! a higher version, after which the group never assigns a version at or below the fence. So no key
+//! in the covered range is ever again as old as the fence: a repeated or delayed step, under any
+//! id, deletes nothing written since.
 
 use bytes::Bytes;
 use coracle_storage::Mutant;
@@ -38,7 +36,7 @@ use crate::descriptor::Descriptor;
 const NOT_ALONE: &str = "a delete-range is a request of its own, without a condition";
 const NO_LIMIT: &str = "a delete-range of no keys at most";
 
-/// The delete-range that a sound request is, if it is one.
+/// Returns the delete-range of a valid write, if it has one.
 pub(super) fn of(request: &Request) -> Option<&DeleteRange> {
     request.operations.iter().find_map(|operation| match &operation.change {
         Change::DeleteRange(range) => Some(range),
@@ -46,7 +44,7 @@ pub(super) fn of(request: &Request) -> Option<&DeleteRange> {
     })
 }
 
-/// What is wrong with a delete-range whatever the state.
+/// Validates a delete-range independently of the state.
 pub(super) fn malformed(request: &Request) -> Option<&'static str> {
     let range = of(request)?;
     let alone = request.operations.len() == 1 && request.operations[0].condition.is_none();
@@ -59,13 +57,13 @@ pub(super) fn malformed(request: &Request) -> Option<&'static str> {
     }
 }
 
-/// Whether a delete-range names a fence that the version which it would get does not lie above. Never
-/// of one that was applied before: the group clock has passed its fence.
+/// Returns whether a delete-range's fence is at or above the version that it would get. Never true
+/// for a duplicate: the group clock has passed its fence.
 pub(super) fn is_ahead(request: &Request, version: u64) -> bool {
     of(request).is_some_and(|range| range.fence != NO_FENCE && range.fence >= version)
 }
 
-/// Judges a delete-range at its version and, if it stands, writes its delete markers.
+/// Evaluates a delete-range at its version and, if it succeeds, writes its tombstones.
 pub(super) fn judge(
     overlay: &mut Overlay,
     descriptor: &Descriptor,
@@ -74,7 +72,7 @@ pub(super) fn judge(
     version: u64,
 ) -> Result<Verdict, ApplyError> {
     let limit = range.limit as usize;
-    // Whether there is one more decides over all of them, or nothing at all.
+    // An atomic delete-range reads one extra key to detect that it exceeds the limit.
     let wanted = limit.saturating_add(usize::from(range.whole));
     let keys = live(overlay, descriptor, request, range, version, wanted)?;
     if range.whole && keys.len() > limit {
@@ -91,8 +89,8 @@ pub(super) fn judge(
     Ok(Verdict::RangeDeleted { deleted: keys.len() as u32, next, arc: descriptor.arc })
 }
 
-/// The first keys of the range that are live at the version, not newer than the fence, and the group's
-/// own.
+/// Returns the first keys of the range that are live at `version`, not newer than the fence, and
+/// inside the arc.
 fn live(
     overlay: &mut Overlay,
     descriptor: &Descriptor,
@@ -129,7 +127,7 @@ fn live(
     Ok(keys)
 }
 
-/// The first key behind a key.
+/// Returns the smallest key greater than `key`.
 fn behind(key: &Bytes) -> Bytes {
     let mut behind = Vec::with_capacity(key.len() + 1);
     behind.extend_from_slice(key);

@@ -1,16 +1,15 @@
-//! Owns what splits and merges do to a group's replicated state. Pure, as all of `apply`; what they do to
-//! files, and to the other group, is the state machine's and the host's.
+//! Applies splits to a group's replicated state and defines the types shared with merges. Pure: the
+//! state machine and the host handle files and the other group.
 //!
-//! # A split
+//! # Splits
 //!
-//! It happens only on the epoch and the membership that it was planned on, not between two
-//! configurations, with a replica of the child for each of the group's, at a position inside the arc.
-//! Else nothing changes.
+//! A split applies only at the planned epoch and membership, outside a joint configuration, with
+//! one child replica per parent replica, at a position inside the arc. Otherwise nothing changes.
 //!
-//! The child begins with all that the group had: clock, ceiling, history, pins, results, marks and floor.
-//! So whatever version was served of its keys is above no later one, a pinned version stays readable on
-//! both sides, and a retry of what was written before finds its result there. The group's arc ends where
-//! the child's begins, and both have a new epoch: whatever was routed by the old one looks again.
+//! The child inherits the clock, version ceiling, retention settings, pins, results and watermarks.
+//! So later versions exceed all that were served, pinned versions stay readable on both sides, and
+//! retries find their results. The parent's arc ends where the child's begins. Both get a new
+//! epoch, so requests with the old one are rerouted.
 
 use std::collections::BTreeSet;
 
@@ -19,65 +18,64 @@ use crate::command::{Planned, SplitShard};
 use crate::descriptor::Descriptor;
 use crate::position::Position;
 
-/// Where a group that was born of a split begins: term 0 is nobody's, so that whoever is elected first
-/// compares higher, and the log is purged up to there, so that whoever joins takes a snapshot.
+/// The initial log position of a split child. No leader has term 0, so the first elected leader's
+/// entries compare higher. The log is purged up to here, so new members need a snapshot.
 pub const BIRTH: Position = Position { term: 0, index: 1 };
 
-/// Who belongs to a group, as far as commands look at it. Not a record of its own: it follows from the
-/// membership.
+/// The membership as commands see it. Derived from the Raft membership, not stored separately.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
-    /// Where it stands in the log.
+    /// Log position of the membership entry.
     pub at: Position,
-    /// Between two sets of voters.
+    /// Whether this is a joint configuration.
     pub joint: bool,
     /// All members.
     pub replicas: BTreeSet<u64>,
 }
 
-/// What a command has made of a group.
+/// The result of a successful reshape command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reshaped {
-    /// What it holds now.
+    /// The group's new descriptor.
     pub descriptor: Descriptor,
-    /// Of a split: what the child holds.
+    /// For a split, the child's descriptor.
     pub child: Option<Descriptor>,
     /// The version of the change.
     pub version: u64,
-    /// Of a freeze, and of what takes a neighbour in: the index in the log; else 0.
+    /// For a freeze or absorb, the entry's index; otherwise 0.
     pub place: u64,
 }
 
-/// Why a command has changed nothing.
+/// The reason why a reshape command had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotReshaped {
-    /// It was planned on another epoch.
+    /// The command was planned for another epoch.
     Epoch {
-        /// The group's.
+        /// The group's current epoch.
         epoch: u64,
     },
-    /// It was planned on other members, or they are between two configurations.
+    /// The command was planned for another membership, or the group is in a joint configuration.
     Members,
-    /// The replicas that it names are not the members, or not one for each.
+    /// The listed replicas do not map one-to-one to the members.
     Replicas,
-    /// The position is not inside the arc, or is its first.
+    /// The position is outside the arc or at its start.
     Position,
     /// The child is the group itself, or the meta group.
     Child,
-    /// A merge is under way, and this is not part of it.
+    /// The command conflicts with a merge in progress.
     Merging,
 }
 
-/// A group that is born of another one.
+/// The group created by a split.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Child {
     /// Its replicated state.
     pub state: GroupState,
-    /// Its replica for each of the parent's.
+    /// Child replica ids, by parent replica id.
     pub replicas: std::collections::BTreeMap<u64, u64>,
 }
 
-/// Splits a group; its own state becomes the parent's. After a refusal it is as before.
+/// Splits a group; `state` becomes the parent's. A refusal leaves it unchanged.
 pub(super) fn split(
     state: &mut GroupState,
     at: &Entry,
@@ -117,7 +115,7 @@ pub(super) fn split(
     Ok((reshaped, Child { state: child, replicas: plan.replicas.clone() }))
 }
 
-/// Whether the group is still what a command was planned on.
+/// Checks that the group still has the epoch and membership that a command was planned for.
 pub(super) fn planned(state: &GroupState, planned: &Planned) -> Result<Descriptor, NotReshaped> {
     let descriptor = state.descriptor.clone().ok_or(NotReshaped::Epoch { epoch: 0 })?;
     if descriptor.epoch != planned.epoch {

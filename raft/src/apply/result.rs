@@ -1,5 +1,4 @@
-//! Owns what is kept of a judged request, and its bytes (FORMAT.md). Does not answer with it (see
-//! `apply`).
+//! Defines the stored result of a write and its encoding (FORMAT.md).
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -13,11 +12,11 @@ const VERDICT_INVALID: u8 = 3;
 const VERDICT_RANGE_DELETED: u8 = 4;
 const VERDICT_RANGE_TOO_LARGE: u8 = 5;
 
-/// Far above what an entry can hold; bounds what a damaged record may claim.
+/// Limit on the operation count in a corrupt record; far more than an entry can hold.
 const OPERATIONS_MAX: u32 = 1 << 21;
 
-/// What is kept of a judged request: what the state cannot tell again. Values are not: a failed
-/// condition's is read again, at the version at which it failed.
+/// The parts of a write's outcome that cannot be recomputed from the state. The value behind a
+/// failed condition is not stored: it is read again at the write's version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct StoredResult {
     pub(super) term: u64,
@@ -28,18 +27,18 @@ pub(super) struct StoredResult {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// The operations that incremented, by number, with what they left.
+    /// Success, with the index and new value of each increment.
     Applied {
         operations: u32,
         counters: Vec<(u32, i64)>,
     },
-    /// The operations whose condition failed, by number, with what they met.
+    /// The index of each operation whose condition failed, with the key's state.
     ConditionFailed {
         operations: u32,
         failed: Vec<(u32, Option<Met>)>,
     },
     Invalid(Invalid),
-    /// How far a delete-range went, and over which arc: neither follows from the request alone.
+    /// The end key and arc of a delete-range; neither follows from the request alone.
     RangeDeleted {
         deleted: u32,
         next: Bytes,
@@ -50,11 +49,11 @@ pub(super) enum Verdict {
     },
 }
 
-/// What a failed condition met, but for the value.
+/// The state of a key whose condition failed, without its value.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) struct Met {
     pub(super) version: u64,
-    /// 0: never.
+    /// Expiry version; 0 means never.
     pub(super) expires_at: u64,
 }
 
@@ -170,7 +169,7 @@ impl Met {
     }
 }
 
-/// The number of operations, and what is to be told of some of them.
+/// Decodes the operation count and a sparse list of per-operation details.
 fn get_details<T>(
     reader: &mut Reader,
     get: impl Fn(&mut Reader) -> Result<T, Malformed>,

@@ -1,5 +1,4 @@
-//! Owns a group's replicated state beside its records, and its bytes (FORMAT.md). Does not change
-//! it, but for the epoch (see `apply`).
+//! Loads and stores a group's replicated metadata (FORMAT.md).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,36 +17,39 @@ use crate::wire::{Malformed, Reader};
 
 const FORMAT_VERSION: u8 = 1;
 
-/// A group's replicated state beside its records. Loaded once, changed by `apply`, and stored
-/// into every batch before it is written; after an error it must be thrown away together with the
-/// batch.
+/// A group's replicated metadata. Loaded once, changed by `apply`, and stored in every write batch.
+/// After an error it must be discarded with the batch.
 ///
-/// Invariants: clock, ceiling, thresholds, floor and epoch never fall; `clock ≤ ceiling`.
+/// Invariants:
+/// - `clock`, `ceiling`, GC thresholds, eviction watermark and epoch never decrease
+/// - `clock ≤ ceiling`
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupState {
-    /// The group clock: no version that was given, and no stamp of an entry with requests, is
-    /// higher.
+    /// The group clock: at least every assigned version and the leader timestamp of every entry
+    /// with writes.
     pub clock: u64,
-    /// The highest version that any leader may have served: the next leader stamps above it.
+    /// The highest version at which any leader may have served reads. The next leader's timestamps
+    /// start above it.
     pub ceiling: u64,
-    /// Below which version of a keyspace what was superseded may be gone, and reads are refused.
+    /// Retention settings and pins, which determine each keyspace's GC threshold.
     pub history: History,
-    /// What the group holds; `None` until the first `Describe`, and then it serves nothing.
+    /// The shard's arc and epoch. `None` until the first `Describe`; until then the group serves
+    /// nothing.
     pub descriptor: Option<Descriptor>,
-    /// The memory of request ids.
+    /// Request deduplication state.
     pub dedup: Dedup,
-    /// The groups that it comes from.
+    /// The group's lineage and entity rules.
     pub(crate) kin: Kin,
-    /// How far a merge is.
+    /// Merge progress.
     pub merge: MergeState,
-    /// Who belongs to it, by the entry applied last. Set by whoever keeps that record.
+    /// The membership as of the last applied entry. Set by the state machine.
     pub membership: Membership,
-    /// The descriptor as it stands in the store.
+    /// The descriptor last written to the store.
     pub(crate) stored: Option<Descriptor>,
 }
 
 impl GroupState {
-    /// Reads the state that [`GroupState::store`] wrote; a store without one is a fresh group's.
+    /// Reads the state written by [`GroupState::store`]. An empty store yields a new group's state.
     pub fn load(overlay: &mut Overlay) -> Result<GroupState, ApplyError> {
         let mut number = |name, record| {
             record_of(overlay, name, record, |reader| {
@@ -117,13 +119,13 @@ impl GroupState {
         }
     }
 
-    /// A copy to judge the next batch on.
+    /// Returns a working copy for the next batch.
     pub(crate) fn for_next_batch(&self) -> GroupState {
         GroupState { dedup: self.dedup.for_next_batch(), ..self.clone() }
     }
 
-    /// Which keys of the store are the group's; `None` where it cannot tell any apart. Keys of a keyspace
-    /// whose rule is not known count as its own.
+    /// Returns a filter for the keys inside the arc, or `None` without an arc or entity rules. Keys
+    /// of a keyspace with an unknown rule count as inside.
     pub fn arc_filter(&self) -> Option<ArcFilter> {
         let rules = self.kin.rules().clone();
         let descriptor = self.descriptor.clone().filter(|descriptor| descriptor.arc.is_some())?;
@@ -136,17 +138,17 @@ impl GroupState {
         }))
     }
 
-    /// Whether it serves nothing: a neighbour is about to take it in.
+    /// Returns whether the group is frozen for a merge and serves nothing.
     pub(crate) fn is_frozen(&self) -> bool {
         self.merge.frozen.is_some()
     }
 
-    /// Whether it can tell keys apart at all: it has taken part in a split or a merge.
+    /// Returns whether the group has entity rules, which it gets with its first split or merge.
     pub(crate) fn can_tell_keys(&self) -> bool {
         !self.kin.rules().keyspaces.is_empty()
     }
 
-    /// The keyspaces whose keys it can tell apart.
+    /// Returns the keyspaces whose entity rules are known.
     pub(crate) fn known_keyspaces(&self) -> &BTreeMap<u32, EntityRule> {
         &self.kin.rules().keyspaces
     }
@@ -156,8 +158,8 @@ impl GroupState {
         arc(self) == arc(other)
     }
 
-    /// Of the samples that are the group's own: the position that halves their bytes best, where they are
-    /// of several entities, and the bytes.
+    /// Returns the position that best halves the bytes of the samples inside the arc, and their
+    /// total bytes. There is no position unless they span several entities.
     pub(crate) fn median(&self, samples: &[Sample], rules: &Rules) -> (Option<u64>, u64) {
         let mut by_position: BTreeMap<u64, u64> = BTreeMap::new();
         for sample in samples {
@@ -183,7 +185,7 @@ impl GroupState {
         (best.map(|(_, position)| position), bytes)
     }
 
-    /// Writes all of the state into the batch, whatever the store below holds.
+    /// Writes all records to the batch, changed or not.
     pub(crate) fn store_whole(&mut self, overlay: &mut Overlay) {
         self.history.touch();
         self.kin.touch();
@@ -192,10 +194,10 @@ impl GroupState {
         self.store(overlay);
     }
 
-    /// A membership entry was applied: the epoch rises, so that whatever was planned on the old
-    /// members fails.
+    /// Raises the epoch after a membership entry, so that commands planned for the old membership
+    /// fail.
     pub fn apply_membership(&mut self) {
-        // A frozen group stays as it was frozen.
+        // A frozen group must not change.
         if let Some(descriptor) = self.descriptor.as_mut().filter(|_| self.merge.frozen.is_none()) {
             descriptor.apply_membership();
         }

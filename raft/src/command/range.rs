@@ -1,5 +1,4 @@
-//! Owns a delete-range as it stands in an entry, and its bytes (FORMAT.md). Does not walk over keys
-//! (see `apply::range`).
+//! Defines the delete-range command and its encoding (FORMAT.md). `apply::range` executes it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_proto::entity::EntityRule;
@@ -9,36 +8,36 @@ use super::{DecodeError, put_bytes};
 use crate::rules::{get_rule, put_rule};
 use crate::wire::Reader;
 
-/// The bytes that are counted for each key that a delete-range may delete: a delete marker with a
-/// short key, and what it takes while its batch is built. So one entry deletes about ten thousand
-/// keys at most, and what waits for a group a few hundred thousand.
+/// Bytes charged per key that a delete-range may delete: a tombstone with a short key, plus batch
+/// overhead. Limits an entry to about ten thousand keys and a group's queue to a few hundred
+/// thousand.
 const KEY_WEIGHT_BYTES: usize = 100;
 
-/// A fence that stops at nothing: what one request does at once, its id keeps from happening again.
+/// Disables the fence. An atomic delete-range needs none, because its request id prevents repeats.
 pub const NO_FENCE: u64 = u64::MAX;
 
-/// The live keys from the operation's key on, in key order: they get delete markers of the request's
-/// version.
+/// A deletion of live keys in key order, starting at the operation's key. Tombstones get the
+/// write's version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeleteRange {
-    /// The first key behind the range; empty: to the last key of the keyspace.
+    /// Exclusive end key; empty means the end of the keyspace.
     pub end: Bytes,
-    /// Live keys that are deleted at most; at least 1.
+    /// Maximum number of live keys to delete; at least 1.
     pub limit: u32,
-    /// A key whose newest version lies above this one is not counted and not touched; it lies below
-    /// the request's own version. So a step is the same as none once another has passed its keys,
-    /// whatever was written since, and whenever it comes. [`NO_FENCE`]: there is no such version.
+    /// Keys with a newer version are neither counted nor deleted. Must be below the write's
+    /// version. A repeated or delayed step therefore has no effect on keys that were already
+    /// covered. [`NO_FENCE`] disables it.
     pub fence: u64,
-    /// All or nothing: where more than `limit` keys live in the range, nothing is deleted.
+    /// Whether the deletion is atomic: nothing is deleted if the range has more than `limit` live
+    /// keys.
     pub whole: bool,
-    /// How the position of each key is found, where they may be of several entities: a key outside
-    /// the group's arc is not counted and not touched. `None`: all keys are of the request's
-    /// position.
+    /// Maps keys to ring positions if the range spans entities; out-of-range keys are neither
+    /// counted nor deleted. `None` if all keys have the write's position.
     pub owned: Option<Owned>,
 }
 
-/// What places the keys of a keyspace; constants of it, which the request carries because apply
-/// knows no settings.
+/// The constants that map a keyspace's keys to the ring. The write carries them because apply reads
+/// no settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owned {
     /// The keyspace's entity rule.
@@ -48,7 +47,7 @@ pub struct Owned {
 }
 
 impl Owned {
-    /// Where a key stands on the ring.
+    /// Returns a key's ring position.
     pub fn position(&self, keyspace: u32, key: &[u8]) -> u64 {
         ring::position(self.hash_seed, keyspace, self.rule.entity(key)).0
     }

@@ -1,5 +1,5 @@
-//! Owns the commands that change what a group holds, and their bytes (FORMAT.md). Does not say what they
-//! do (see `apply::reshape`).
+//! Defines the split and merge commands and their encoding (FORMAT.md). See `apply::reshape` for
+//! their effects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,77 +10,77 @@ use crate::position::Position;
 use crate::rules::Rules;
 use crate::wire::{Malformed, Reader};
 
-/// Everything of the arc from a position on becomes a group of its own.
+/// A command that moves the arc from a position onward to a new group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitShard {
-    /// What the group was when this was planned.
+    /// The expected epoch and membership.
     pub planned: Planned,
     /// The child's first position.
     pub at: u64,
     /// The child's shard.
     pub child: u64,
-    /// The child's replica for each of the group's.
+    /// Child replica ids, by parent replica id.
     pub replicas: BTreeMap<u64, u64>,
-    /// Of all keyspaces.
+    /// Entity rules of all keyspaces.
     pub rules: Rules,
 }
 
 /// Announces a merge to one of its two groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AnnounceMerge {
-    /// What the group was when this was planned.
+    /// The expected epoch and membership.
     pub planned: Planned,
-    /// The merge.
+    /// The merge id.
     pub merge: u64,
-    /// Whether the group takes the other in, or is taken in.
+    /// Whether this group is the absorbing side.
     pub absorbs: bool,
     /// The group's replicas.
     pub replicas: BTreeSet<u64>,
-    /// Of all keyspaces.
+    /// Entity rules of all keyspaces.
     pub rules: Rules,
 }
 
-/// The group serves nothing from then on.
+/// A command that stops the group from serving.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FreezeShard {
-    /// What the group was when this was planned.
+    /// The expected epoch and membership.
     pub planned: Planned,
-    /// For which merge.
+    /// The merge id.
     pub merge: u64,
 }
 
-/// Ends a group's part of a merge: its epoch rises.
+/// A command that ends a merge on one group and raises its epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EndMerge {
-    /// The merge.
+    /// The merge id.
     pub merge: u64,
     /// The group's epoch.
     pub epoch: u64,
 }
 
-/// The group takes its frozen neighbour in.
+/// A command that absorbs the frozen neighbour.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AbsorbShard {
-    /// What the group was when this was planned.
+    /// The expected epoch and membership.
     pub planned: Planned,
-    /// The merge.
+    /// The merge id.
     pub merge: u64,
-    /// The neighbour, as it is frozen.
+    /// The frozen neighbour's descriptor.
     pub other: Descriptor,
-    /// The index of its freeze.
+    /// The index of the neighbour's freeze entry.
     pub frozen_at: u64,
-    /// The neighbour's replica on the node of each of the group's.
+    /// For each replica of this group, the neighbour's replica on the same node.
     pub replicas: BTreeMap<u64, u64>,
-    /// Of all keyspaces.
+    /// Entity rules of all keyspaces.
     pub rules: Rules,
 }
 
-/// What a group was when a command was planned: on anything else the command does nothing.
+/// The group state that a command was planned for. In any other state the command has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Planned {
-    /// Its epoch.
+    /// The group's epoch.
     pub epoch: u64,
-    /// Where its membership stood in the log.
+    /// Log position of the membership entry.
     pub membership: Position,
 }
 

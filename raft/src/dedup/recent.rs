@@ -1,9 +1,9 @@
-//! What is at hand of the clients that write at the moment, so that judging their writes needs no look
-//! into the store.
+//! Caches the dedup records of active clients, so that admitting their writes needs no store
+//! lookup.
 //!
-//! Owns nothing that the records do not say, so it is not replicated: a replica that has less at hand
-//! looks more, and comes to the same. Only the copy of a group's memory that the next batch is judged on
-//! has it: what is thrown away with a batch is missed by nobody.
+//! The cache is not replicated: a replica with fewer cached records reads the store and gets the
+//! same outcome. It moves into the working copy for each batch and can safely be discarded with the
+//! batch.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -12,19 +12,20 @@ use parking_lot::Mutex;
 
 use super::{DROP_STEP, Mark};
 
-/// Clients at hand: as many programs write to a group at the same time. Beyond it they go in turn.
+/// Cached clients, sized for a group's concurrent writers. Beyond it clients are evicted
+/// round-robin.
 const CLIENTS_MAX: usize = 1_024;
-/// Results at hand, of all clients: 400 KB, and up to four times that while clients keep room for what they had. Beyond it
-/// the client with most keeps its newest half: an overload leaves tens of thousands behind the slowest write, and the next
-/// write is newer than all of them.
+/// Cached results of all clients: 400 KB, up to four times that with spare capacity. Beyond it the
+/// client with the most keeps its newer half: overload leaves tens of thousands above the slowest
+/// write, and the next write is newer than all of them.
 const RESULTS_MAX: usize = 16_384;
-/// Results for which a client keeps room in any case: 1.5 KB.
+/// Capacity below which a client's result queue is not shrunk: 1.5 KB.
 const ROOM_MIN: usize = 64;
-/// Results of one client that are read for it: twice what our own has under way at a node, since the slowest of
-/// them, at any node, holds its mark down.
+/// Results loaded per client: twice the writes that our client has in flight to a node, because the
+/// slowest write on any node holds back its watermark.
 pub(super) const LEARNT_MAX: usize = 2_048;
 
-/// See the module.
+/// A group's dedup cache.
 #[derive(Debug, Default)]
 pub(crate) struct Recent(Mutex<Clients>);
 
@@ -32,25 +33,25 @@ pub(crate) struct Recent(Mutex<Clients>);
 struct Clients {
     /// By id.
     clients: BTreeMap<u64, Client>,
-    /// Of all clients.
+    /// Total number of cached results.
     results: usize,
-    /// The id from which on the next one goes.
+    /// The client id at which round-robin eviction resumes.
     next_out: u64,
-    /// Those that went with many results, each with what its mark must reach before they are read again: as many of
-    /// the client's writes, to whatever group, as there were results.
+    /// Clients evicted with many results, each with the watermark that it must reach before they
+    /// are reloaded: one write, to any group, per result.
     put_off: VecDeque<(u64, u64)>,
 }
 
 #[derive(Debug)]
 struct Client {
     mark: Mark,
-    /// Results with this sequence or a higher one are all here, and no others.
+    /// The cache has exactly the results with this sequence or a higher one.
     complete_from: u64,
-    /// In the order of their keys.
+    /// Sorted by key.
     results: VecDeque<Stored>,
 }
 
-/// Where a result stands, and what it takes.
+/// The key and size of a stored result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stored {
     pub(super) sequence: u64,
@@ -58,7 +59,7 @@ pub(super) struct Stored {
     pub(super) bytes: u64,
 }
 
-/// A copy has nothing at hand.
+/// A clone starts empty.
 impl Clone for Recent {
     fn clone(&self) -> Recent {
         Recent::default()
@@ -82,7 +83,7 @@ impl Recent {
         self.0.lock().clients.get(&client).map(|client| client.mark)
     }
 
-    /// Whether no result with this sequence is stored, for certain.
+    /// Returns whether the cache proves that no result with this sequence is stored.
     pub(super) fn lacks(&self, client: u64, sequence: u64) -> bool {
         self.0.lock().clients.get(&client).is_some_and(|client| {
             let at = client.results.partition_point(|known| known.sequence < sequence);
@@ -91,8 +92,8 @@ impl Recent {
         })
     }
 
-    /// Up to `max` stored results with a sequence in this range, which the mark has not dropped; `None`
-    /// where that is not at hand.
+    /// Returns up to `max` stored results in a sequence range, or `None` if the cache does not
+    /// cover it.
     pub(super) fn results(
         &self,
         client: u64,
@@ -109,8 +110,8 @@ impl Recent {
         Some(found.take(max).copied().collect())
     }
 
-    /// Whether a client's results are to be read for it, with its mark here. Not where the newest are at hand: its mark
-    /// will pass those that are not.
+    /// Returns whether to load a client's results at this watermark. False if its newest are
+    /// cached: the watermark will pass the others.
     pub(super) fn may_learn(&self, id: u64, mark: Mark) -> bool {
         let clients = self.0.lock();
         !clients.clients.contains_key(&id)
@@ -120,7 +121,7 @@ impl Recent {
                 .any(|(of, until)| *of == id && mark.lowest_unanswered < *until)
     }
 
-    /// What the records say of a client. `results`: all that the mark has not dropped, in order.
+    /// Caches a client's records. `results` must be all that have not been deleted, in order.
     pub(super) fn learn(&mut self, id: u64, mark: Mark, results: Vec<Stored>) {
         self.forget(id);
         let clients = self.0.get_mut();
@@ -139,7 +140,7 @@ impl Recent {
         }
     }
 
-    /// A result was stored that was not there.
+    /// Records a newly stored result.
     pub(super) fn store(&mut self, client: u64, stored: Stored) {
         let clients = self.0.get_mut();
         let Some(client) = clients.clients.get_mut(&client) else { return };
@@ -152,7 +153,7 @@ impl Recent {
         clients.trim();
     }
 
-    /// A result is not there any more.
+    /// Removes a deleted result.
     pub(super) fn forget_result(&mut self, client: u64, (sequence, birth_ms): (u64, u64)) {
         let clients = self.0.get_mut();
         let Some(client) = clients.clients.get_mut(&client) else { return };
@@ -174,18 +175,18 @@ impl Recent {
 }
 
 impl Client {
-    /// Where a result stands, or would.
+    /// Returns a result's index or insertion point.
     fn place(&self, sequence: u64, birth_ms: u64) -> usize {
         let key = (sequence, birth_ms);
         self.results.partition_point(|known| (known.sequence, known.birth_ms) < key)
     }
 
-    /// Leaves the newer half of its results, and says how many went.
+    /// Keeps the newer half of the results and returns the number removed.
     fn halve(&mut self) -> usize {
         let Some(Stored { sequence, .. }) = self.results.get(self.results.len() / 2) else {
             return 0;
         };
-        // What a sequence has, with whatever births, stays or goes as a whole.
+        // Results that share a sequence are kept or removed together.
         self.complete_from = sequence + 1;
         let older = self.place(self.complete_from, 0);
         let gone = self.results.drain(..older).len();
@@ -193,7 +194,7 @@ impl Client {
         gone
     }
 
-    /// Of memory that hardly anything is in any more, half.
+    /// Halves the capacity if it is mostly unused.
     fn give_back(&mut self) {
         let capacity = self.results.capacity();
         if capacity > ROOM_MIN && self.results.len() <= capacity / 4 {
@@ -219,7 +220,7 @@ impl Clients {
     }
 
     fn put_off(&mut self, id: u64, mark: Mark, results: usize) {
-        // Its mark rises by more before anybody looks.
+        // The watermark advances further than this before the next load anyway.
         if (results as u64) < DROP_STEP {
             return;
         }
@@ -255,7 +256,8 @@ mod tests {
         assert!(recent.may_learn(1, mark(max + 1)));
         assert!(recent.may_learn(2, mark(0)));
 
-        // A client more than there is room for: one has to go, and is read when its mark has risen by as much.
+        // One client too many: one is evicted, and reloaded once its watermark has advanced by its
+        // number of results.
         for id in 1..=CLIENTS_MAX as u64 + 1 {
             recent.learn(id, mark(0), results(0..if id == 1 { 100 } else { 0 }));
         }
@@ -264,7 +266,8 @@ mod tests {
         assert!(recent.lacks(2, 0) && recent.lacks(CLIENTS_MAX as u64 + 1, 0));
     }
 
-    /// Against a set of all that is stored: what is said is right, and the newest are known however many there are.
+    /// Compares with a model: every answer is correct, and the newest results stay cached at any
+    /// count.
     #[test]
     fn of_too_many_results_the_newest_are_at_hand() {
         let (mut recent, mut all) = (Recent::default(), std::collections::BTreeSet::new());
@@ -273,7 +276,7 @@ mod tests {
         recent.learn(2, mark(0), results(0..100));
         let count = 3 * RESULTS_MAX as u64;
         for at in 0..count {
-            // Nearly in order, and some twice, with other births.
+            // Nearly in order, with some sequences repeated at other creation times.
             let (sequence, birth_ms) = (at + random.random_range(0..50), random.random_range(1..3));
             if all.insert((sequence, birth_ms)) {
                 recent.store(1, Stored { sequence, birth_ms, bytes: 100 });

@@ -1,7 +1,7 @@
-//! Leadership that goes to another voter, by wish.
+//! Transfers leadership to another voter.
 //!
-//! Owns the check right before, and the wait behind it. Who is eligible by what the leader knows is
-//! `membership`'s choice.
+//! Checks the target before the transfer and waits for the result. `membership` selects the
+//! eligible voters.
 
 use std::time::Duration;
 
@@ -17,13 +17,13 @@ use crate::message::{Answer, Question};
 use crate::transport::{Address, Lane};
 use crate::types::{NodeId, Vote};
 
-/// A group whose other voters were not heard for this many leases has nobody to hand over to.
+/// Leases without contact to any other voter after which a transfer gives up.
 const PATIENCE_LEASES: u32 = 2;
 
 impl Group {
-    /// Hands leadership to the replica on `to`, or to the best voter. Checked right before: the
-    /// target votes, holds the whole log, and says itself that it can be elected. Returns once another
-    /// leader is known here.
+    /// Transfers leadership to the replica on `to`, or to the best voter. The target must be a
+    /// voter, have the whole log, and confirm that it can be elected. Returns once this replica
+    /// knows the new leader.
     pub async fn hand_over(
         &self,
         to: Option<NodeId>,
@@ -47,13 +47,13 @@ impl Group {
                 self.transfer(target).await?;
                 break;
             }
-            // A leader of a moment ago has not heard of anybody yet.
+            // A new leader has had no heartbeat responses yet.
             let alone = membership::is_alone(&status, self.replica, patience);
             if Instant::now() >= deadline || alone && entered.elapsed() >= patience {
                 return Err(GroupError::TooStale);
             }
             let look = deadline.min(Instant::now() + self.timing.heartbeat);
-            // In time or not, it is looked at again.
+            // The loop checks again after a change or a timeout.
             if let Ok(false) = tokio::time::timeout_at(look, leadership.changed()).await {
                 return Err(GroupError::Stopped);
             }
@@ -70,15 +70,15 @@ impl Group {
         }
     }
 
-    /// By then the target has campaigned, or another voter has.
+    /// Returns the time within which the target or another voter will have campaigned.
     fn transfer_max(&self) -> Duration {
         (self.timing.lease() + self.timing.election_max) * 2
     }
 
-    /// Asks a voter to take over. From then on openraft's leader takes no writes, serves no reads and sends no heartbeats, and
-    /// it has no way back. Where the target did not hear of it, or died, a third voter that is still being sent the log keeps
-    /// all others from being elected for as long as that takes. So this leader steps down after a while; it may be elected
-    /// again.
+    /// Starts a transfer. From then on openraft's leader irreversibly stops writes, reads and
+    /// heartbeats. If the target misses the request or dies, a third voter that is still catching
+    /// up blocks elections for as long as it receives entries. So this leader steps down after a
+    /// timeout; it may be re-elected.
     pub(super) async fn transfer(&self, target: u64) -> Result<(), GroupError> {
         let Ok(term) = self.leadership.leads() else { return Ok(()) };
         let asked = self.raft.trigger().transfer_leader(target).await;
@@ -92,7 +92,8 @@ impl Group {
             }
             tracing::warn!(term, target, "nobody has taken over: stepping down");
             let last = raft.with_raft_state(|state| state.log_ids.last().copied()).await;
-            // The vote that the target was to ask for. It gets it if it still does.
+            // Cast the vote that the target would have requested. A late request from it is still
+            // granted.
             let vote = Vote::new(term + 1, target);
             if let Ok(last_log_id) = last {
                 let asked = VoteRequest { vote, last_log_id, leadership_transfer: true };
@@ -107,9 +108,8 @@ impl Group {
         Ok(())
     }
 
-    /// The first of the eligible voters that says it can be elected. From the transfer on this leader
-    /// takes no writes: one that went to a node that has just restarted, and may not campaign yet, would
-    /// cost the group a whole election timeout.
+    /// Returns the first eligible voter that confirms it can be elected. Writes stop once the
+    /// transfer starts, so a target under vote embargo would cost a full election timeout.
     async fn willing_target(&self, to: Option<NodeId>) -> Option<u64> {
         let fresh = self.timing.heartbeat * 3;
         let eligible = || membership::transfer_targets(&self.status(), self.replica, to, fresh);
@@ -119,11 +119,12 @@ impl Group {
                 has_declined = true;
                 continue;
             }
-            // The log may have grown meanwhile; then it is looked at again soon.
+            // The log may have grown meanwhile; the caller then retries soon.
             return eligible().into_iter().map(|(id, _)| id).find(|id| *id == target);
         }
         if has_declined {
-            // Where all disks are full, each does for days, while the leader is busy with reads.
+            // If all disks are full, voters may decline for days while reads keep waking the
+            // caller.
             tokio::time::sleep(self.timing.heartbeat).await;
         }
         None

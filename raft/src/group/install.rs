@@ -1,7 +1,6 @@
-//! Installing a snapshot that has come: once, however often its sender asks whether it is done.
+//! Installs a received snapshot exactly once, however often the sender retries.
 //!
-//! Owns the installation under way. What was received is `snapshot`'s business, the swap of the stores the
-//! state machine's.
+//! `snapshot` receives the files, and the state machine swaps the stores.
 
 use std::sync::Arc;
 
@@ -19,16 +18,16 @@ type Installed = Result<Vote, String>;
 pub(super) struct Installs(Mutex<Option<Install>>);
 
 struct Install {
-    /// Of the leader that has sent it.
+    /// The sending leader's vote.
     vote: Vote,
     transfer: u64,
-    /// `None` while it goes on.
+    /// `None` while in progress.
     ended: watch::Receiver<Option<Installed>>,
 }
 
 impl Group {
-    /// Installs what a transfer has brought. That goes on when whoever asked waits no longer, or its connection breaks; who
-    /// asks again waits for the same.
+    /// Installs a transfer's snapshot. Continues if the sender times out or disconnects; a retry
+    /// waits for the same installation.
     pub(super) async fn install(self: &Arc<Self>, vote: Vote, transfer: u64) -> Answer {
         let mut ended = {
             let mut latest = self.installs.0.lock();
@@ -68,7 +67,7 @@ impl Group {
         let stop = self.stop.clone();
         let run = async move {
             if let Some(result) = stop.run_until_cancelled(install).await {
-                // Whoever asked may have gone.
+                // The sender may have disconnected.
                 let _ = end.send(Some(result));
             }
         };

@@ -1,17 +1,15 @@
-//! Who belongs to a group, and its changes: read replicas that come and go, voters that take the place
-//! of others.
+//! Reads and changes a group's membership: adds and removes learners, and replaces voters.
 //!
-//! Owns the conditions under which a change is proposed. Does not wait for a new member to catch up,
-//! and does not plan: whoever does names the epoch on which it did, so that one who was paused and
-//! wakes changes nothing.
+//! The controller plans changes and waits for new members to catch up. It passes the epoch that it
+//! planned for, so a controller that resumes after a pause changes nothing.
 //!
-//! What is committed is looked at first, by a read that a majority confirms: a leader that was deposed
-//! a moment ago must not say of a member that it has gone. Then openraft is asked, on the condition
-//! that the last membership in its log is still the one that was looked at, and that this replica
-//! still leads the same term. So there is one change at a time, and none upon a joint configuration.
+//! A change first reads the committed membership linearizably, so that a deposed leader cannot
+//! report a member as removed. It is then proposed on the condition that this is still the last
+//! membership in the log and that the replica still leads the same term. So changes run one at a
+//! time and never start from a joint configuration.
 //!
-//! Voters change through a joint configuration: two entries. A leader lost between the two leaves it
-//! behind, and nothing ends it by itself: [`Group::finish_change`] does.
+//! Voter changes use a joint configuration and take two entries. If the leader fails between them,
+//! the joint configuration remains until [`Group::finish_change`] ends it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +27,7 @@ use crate::lag::Lag;
 use crate::leadership::{GroupStatus, Standing};
 use crate::types::{NodeId, Place, Role, StoredMembership, TypeConfig};
 
-/// What shall become of the members.
+/// A requested membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Change {
     Add { replica: u64, node: NodeId },
@@ -38,24 +36,24 @@ enum Change {
     Finish,
 }
 
-/// How many entries a read replica may lack that becomes a voter: a majority may need it from then on,
-/// and so waits until it has them.
+/// Entries that a learner may lack when promoted. A quorum may then depend on it and must wait
+/// until it catches up.
 const PROMOTE_LAG_MAX: u64 = 1_000;
 
-/// Who belongs to a group, as a majority has confirmed it.
+/// A group's membership, confirmed by a quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Members {
     /// The group's epoch.
     pub epoch: u64,
-    /// Between two sets of voters: a change that is half done.
+    /// Whether the group is in a joint configuration.
     pub joint: bool,
-    /// By replica: its node, and what it counts for.
+    /// Node and role, by replica id.
     pub members: BTreeMap<u64, (NodeId, Role)>,
 }
 
 impl Group {
-    /// Who belongs to the group, confirmed by a majority: whoever goes by it does not act on the word
-    /// of a leader that was deposed. On the leader.
+    /// Returns the membership, confirmed by a quorum so that callers never act on a deposed
+    /// leader's view. Leader only.
     pub async fn members(&self, deadline: Instant) -> Result<Members, ChangeError> {
         let (epoch, stored) = self.confirmed(deadline).await?;
         let membership = stored.membership();
@@ -69,21 +67,20 @@ impl Group {
         &self,
         deadline: Instant,
     ) -> Result<(u64, Arc<StoredMembership>), ChangeError> {
-        // Any replica reads what a majority has confirmed; only the leader knows who follows how far.
+        // Any replica can read linearizably, but only the leader knows replication progress.
         self.leadership.leads().map_err(unchanged)?;
         let look = |state: &crate::state_machine::ReadState| {
             (state.held.as_ref().map(|known| known.epoch), state.membership.clone())
         };
         match self.reads.linearizable(deadline, look).await.map_err(unchanged)? {
             (Some(epoch), stored) => Ok((epoch, stored)),
-            // Its first leader is about to describe it.
+            // The first leader has not applied the descriptor yet.
             (None, _) => Err(ChangeError::UnderWay),
         }
     }
 
-    /// Takes a read replica in, without waiting for it to catch up (see [`Group::lags`]). Its id
-    /// must be new: it never was one of another log. On the leader. Returns the group's epoch
-    /// behind the change; one that is in already is no error.
+    /// Adds a learner without waiting for it to catch up (see [`Group::lags`]). Its id must never
+    /// have been used with another log. Returns the resulting epoch. Leader only; idempotent.
     pub async fn add_learner(
         &self,
         replica: ReplicaId,
@@ -94,8 +91,8 @@ impl Group {
         self.change(Change::Add { replica: replica.0, node }, epoch, deadline).await
     }
 
-    /// Ends a read replica's membership; it is not told. On the leader. Returns the group's epoch
-    /// behind the change; one that is gone already is no error.
+    /// Removes a learner without notifying it. Returns the resulting epoch. Leader only;
+    /// idempotent.
     pub async fn remove_learner(
         &self,
         replica: ReplicaId,
@@ -105,12 +102,13 @@ impl Group {
         self.change(Change::Remove { replica: replica.0 }, epoch, deadline).await
     }
 
-    /// Makes a read replica a voter, ends the membership of a voter, or both: the one takes the other's
-    /// place. The one that goes is not told. Refused while the read replica lacks more than a few
-    /// entries, while fewer than a majority of the voters to be are heard, and while too many clocks would
-    /// contradict each other ([`Clock::may_vote`](crate::clock::Clock::may_vote)): the change would stop
-    /// the group. On the leader, which does not go itself: it hands over first. Returns the group's
-    /// epoch behind the change; done already is no error.
+    /// Promotes a learner, removes a voter without notifying it, or both. Returns the resulting
+    /// epoch. Leader only; idempotent. The leader cannot remove itself and must transfer leadership
+    /// first.
+    ///
+    /// Refused if the change would stall the group: the learner lags by more than a few entries, no
+    /// majority of the new voters is reachable, or too many clocks would disagree
+    /// ([`Clock::may_vote`](crate::clock::Clock::may_vote)).
     pub async fn change_voters(
         &self,
         add: Option<ReplicaId>,
@@ -122,14 +120,13 @@ impl Group {
         self.change(Change::Voters { add, remove }, epoch, deadline).await
     }
 
-    /// Ends a change of voters that a lost leader left half done, towards what it was to become. On
-    /// the leader, at whatever epoch: what it does was decided before. Returns the group's epoch
-    /// behind it; nothing to end is no error.
+    /// Completes a joint configuration left by a failed leader, if any, and returns the resulting
+    /// epoch. Leader only. Needs no epoch, because the change was already decided.
     pub async fn finish_change(&self, deadline: Instant) -> Result<u64, ChangeError> {
         self.change(Change::Finish, 0, deadline).await
     }
 
-    /// On the leader: how far each member is behind; empty elsewhere.
+    /// Returns each member's replication lag; empty on a non-leader.
     pub fn lags(&self) -> BTreeMap<u64, Lag> {
         let status = self.status();
         let (Standing::Leader, Some(last)) = (status.state, status.last_index) else {
@@ -138,14 +135,14 @@ impl Group {
         let (now, growth) = (Instant::now(), self.growth.lock());
         let lag = |(id, member): (&u64, &crate::leadership::Member)| {
             let matched = member.matched.map(|at| at.index);
-            // Its own log is what it is measured by.
+            // Lag is measured against the leader's own log.
             let own = *id == self.replica.0;
             (*id, if own { Lag::default() } else { growth.lag(now, last, matched) })
         };
         status.members.iter().map(lag).collect()
     }
 
-    /// Takes down how far the log is, and its followers, where this replica leads.
+    /// Samples the last log index and the followers' progress, if this replica leads.
     pub(crate) fn sample_growth(&self) {
         let status = self.status();
         match (status.state, status.last_index) {
@@ -159,7 +156,7 @@ impl Group {
         }
     }
 
-    /// What openraft is asked for; an error when the group could not stand it now.
+    /// Builds the openraft change. Fails if it would stall the group.
     fn proposal(
         &self,
         stored: &StoredMembership,
@@ -203,7 +200,7 @@ impl Group {
         let (known, stored) = self.confirmed(deadline).await?;
         let (joint, finish) = (is_joint(&stored), change == Change::Finish);
         let merge = self.merge_status();
-        // A merge counts on the members as they are.
+        // A merge requires stable membership.
         let merges = merge.merging.is_some() || merge.frozen.is_some();
         if (joint || merges) && !finish {
             return Err(ChangeError::UnderWay);
@@ -212,7 +209,8 @@ impl Group {
             return Ok(known);
         }
         if matches!(change, Change::Add { .. }) && self.may_send_what_it_took() {
-            // It would be sent an entry that only those can apply who were there; the purge is under way.
+            // The learner would receive the absorb entry, which only the original members can
+            // apply. The purge is in progress.
             return Err(ChangeError::UnderWay);
         }
         if !finish && known != epoch {
@@ -225,10 +223,10 @@ impl Group {
                 committed_leader_id: openraft::vote::leader_id_std::CommittedLeaderId::new(term),
             },
         ];
-        // A voter that is replaced does not stay as a read replica.
+        // A replaced voter is not retained as a learner.
         let asked = self.raft.change_membership_if(change, false, conditions);
         match tokio::time::timeout_at(deadline, asked).await {
-            // The entry is applied here by now.
+            // The entry has been applied locally.
             Ok(Ok(_)) => Ok(self.descriptor().map_or(known, |descriptor| descriptor.epoch)),
             Ok(Err(error)) => Err(refusal(error)),
             Err(_) => Err(ChangeError::Unknown("it was proposed, and is not applied yet".into())),
@@ -240,7 +238,7 @@ fn is_joint(stored: &StoredMembership) -> bool {
     stored.membership().get_joint_config().len() > 1
 }
 
-/// Whether the members are as the change would leave them; an error when it must not be made.
+/// Returns whether the membership already reflects the change. Fails if the change is invalid.
 fn is_done(stored: &StoredMembership, change: Change) -> Result<bool, ChangeError> {
     let membership = stored.membership();
     let votes = |replica: u64| membership.voter_ids().any(|id| id == replica);
@@ -283,7 +281,7 @@ fn is_done(stored: &StoredMembership, change: Change) -> Result<bool, ChangeErro
     }
 }
 
-/// Whether a group that this replica leads goes on at once with these voters.
+/// Checks that the group can commit without delay with these voters.
 fn check_voters(
     status: &GroupStatus,
     own: ReplicaId,
@@ -309,7 +307,7 @@ fn check_voters(
         **id == own.0 || heard.is_some_and(|heard| heard <= fresh)
     };
     if let Some(add) = add.filter(|add| !heard(&add)) {
-        // In a quiet group a dead one lacks nothing.
+        // In an idle group a dead replica shows no lag.
         return refused(format!("replica {add} is not heard: it is not ready to vote"));
     }
     let (heard, all) = (voters.iter().filter(heard).count(), voters.len());
@@ -319,7 +317,7 @@ fn check_voters(
     Ok(())
 }
 
-/// Before anything was proposed.
+/// Converts an error that occurred before anything was proposed.
 pub(super) fn unchanged(error: GroupError) -> ChangeError {
     match error {
         GroupError::NotLeader { leader } => ChangeError::NotLeader { leader },
@@ -336,7 +334,7 @@ fn refusal(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Change
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
             ChangeError::Unknown("another leader was elected meanwhile".to_owned())
         }
-        // Another membership is in the log: of a change that is not committed, or was made since.
+        // The log has a newer membership entry, committed or not.
         RaftError::APIError(_) => ChangeError::UnderWay,
         RaftError::Fatal(fatal) => ChangeError::Unknown(fatal.to_string()),
     }

@@ -1,21 +1,22 @@
-//! Merging a group R into its left neighbour L: the calls of whoever carries it out. All on the leaders of
-//! the two groups, each on the epoch that it was planned on.
+//! Provides the controller's calls for merging a group R into its left neighbour L. Each runs on a
+//! group's leader, at the planned epoch.
 //!
-//! 1. [`Group::prepare_merge`] on L (`absorbs`), then on R: both refuse splits and changes of members
-//!    from then on, and the replicas of both drop what earlier splits have left behind, and say so
-//!    ([`MergeStatus::foreign_free`]): before all of them have, nobody may freeze R, since L's would do it
-//!    while both groups stand still, and R's would be read for the sake of keys that are not R's.
-//! 2. [`Group::freeze`] on R: from its apply on a replica of R serves nothing, also after a crash, and says
-//!    so ([`MergeStatus::frozen`]).
-//! 3. The controller decides, once, in the records: absorb or cancel.
-//! 4. [`Group::absorb`] on L, when every replica of R is frozen; each replica of L takes what its node's
-//!    replica of R holds, and says when that is durable ([`MergeStatus::absorbed`]). Or
-//!    [`Group::thaw`] on R and [`Group::end_merge`] on L, whatever had happened there: both raise the
-//!    epoch, so that whatever comes late fails.
+//! 1. [`Group::prepare_merge`] on L (`absorbs`), then on R. Both now refuse splits and membership
+//!    changes. Their replicas drop out-of-range keys and report it ([`MergeStatus::foreign_free`]).
+//!    R must not be frozen before all have: L would drop them while both groups are blocked, and
+//!    R's would be read needlessly.
+//! 2. [`Group::freeze`] on R. A replica that has applied it serves nothing, even after a crash, and
+//!    reports it ([`MergeStatus::frozen`]).
+//! 3. The controller records its decision once: absorb or cancel.
+//! 4. [`Group::absorb`] on L, once every replica of R is frozen. Each replica of L copies its
+//!    node's replica of R and reports when that is durable ([`MergeStatus::absorbed`]). To cancel
+//!    at any stage, [`Group::thaw`] on R and [`Group::end_merge`] on L; both raise the epoch, so
+//!    delayed commands fail.
+//! 5. Once every replica of L reports absorbed, R is destroyed and [`Group::end_merge`] on L ends
+//!    the merge.
 //!
-//!    Both stand still until that is done, for as long as reading and writing R takes: so R may be no larger
-//!    than [`MERGE_BYTES_MAX`], and remember no more than [`crate::dedup::MERGE_MEMORY_MAX`].
-//! 5. When every replica of L says absorbed, R is destroyed; [`Group::end_merge`] on L ends it.
+//! Both groups are blocked while step 4 copies R, so its size is limited to [`MERGE_BYTES_MAX`] and
+//! its dedup table to [`crate::dedup::MERGE_MEMORY_MAX`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,48 +34,48 @@ pub use crate::merge_status::{Absorbed, Frozen, MergeStatus};
 use crate::rules::Rules;
 use crate::types::ShardId;
 
-/// What a group may take that is taken in, in bytes. While it is copied neither of the two serves anything:
-/// some seconds, on a disk that reads and writes 100 MB a second.
+/// Maximum size of an absorbed group. Neither group serves during the copy: a few seconds on a 100
+/// MB/s disk.
 pub const MERGE_BYTES_MAX: u64 = 256 << 20;
 
-/// A merge as it is announced to one of its two groups.
+/// The announcement of a merge to one of its groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PrepareMerge {
-    /// The merge: never used before, another one with each attempt of an operation.
+    /// The merge id, unique to each attempt of an operation.
     pub merge: u64,
     /// This group's epoch.
     pub epoch: u64,
     /// The other group.
     pub other: ShardId,
-    /// Whether this one takes the other in (L), or is taken in (R).
+    /// Whether this group is the absorbing side (L) or the absorbed one (R).
     pub absorbs: bool,
-    /// This group's replicas, all that the map knows: it stays as it is from then on, so that the decision
-    /// finds what it names.
+    /// All of this group's replicas in the shard map. Membership is fixed from then on, so it still
+    /// matches the merge decision.
     pub replicas: BTreeSet<ReplicaId>,
-    /// The rules of all keyspaces, read after the epoch was: see [`Rules::of`].
+    /// Entity rules of all keyspaces, read after the epoch: see [`Rules::of`].
     pub rules: Rules,
 }
 
-/// The decision to take a frozen neighbour in.
+/// The decision to absorb a frozen neighbour.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MergePlan {
-    /// The merge.
+    /// The merge id.
     pub merge: u64,
     /// L's epoch.
     pub epoch: u64,
-    /// R as it is frozen: its arc begins where L's ends.
+    /// R's frozen descriptor. Its arc begins where L's ends.
     pub other: Descriptor,
     /// The index of R's freeze ([`Frozen::index`]).
     pub frozen_at: u64,
     /// For each replica of L, that of R on the same node.
     pub replicas: BTreeMap<ReplicaId, ReplicaId>,
-    /// The rules of all keyspaces, read after the freeze was seen.
+    /// Entity rules of all keyspaces, read after observing the freeze.
     pub rules: Rules,
 }
 
 impl Group {
-    /// Announces a merge: no split and no change of members from then on. Returns the epoch, which
-    /// stays. Refused where it is known already that it would be too much. Done already is no error.
+    /// Announces a merge, blocking splits and membership changes. Returns the unchanged epoch.
+    /// Refused if the merge is already known to be too large. Idempotent.
     pub async fn prepare_merge(
         &self,
         plan: PrepareMerge,
@@ -94,8 +95,8 @@ impl Group {
         Ok(reshaped.descriptor.epoch)
     }
 
-    /// Freezes the group (R). Fails where the epoch is another by the time that it is applied, and where
-    /// what would be taken in is too much. Done already is no error.
+    /// Freezes the group (R). Fails if the epoch differs at apply time or the group is too large to
+    /// absorb. Idempotent.
     pub async fn freeze(
         &self,
         merge: u64,
@@ -114,7 +115,7 @@ impl Group {
         Ok(Frozen { merge, index: reshaped.place })
     }
 
-    /// Ends R's part of a merge that is cancelled: the epoch rises, frozen or not. Returns it.
+    /// Cancels the merge on R, frozen or not. Raises the epoch and returns it.
     pub async fn thaw(
         &self,
         merge: u64,
@@ -126,8 +127,8 @@ impl Group {
         Ok(reshaped.descriptor.epoch)
     }
 
-    /// Takes the frozen neighbour in (L). Returns what L holds from then on. Nothing is decided here: the
-    /// records have said so before, and every replica of R is frozen.
+    /// Absorbs the frozen neighbour into L and returns L's new descriptor. The decision must
+    /// already be recorded, and every replica of R frozen.
     pub async fn absorb(
         &self,
         plan: MergePlan,
@@ -148,7 +149,7 @@ impl Group {
         Ok(reshaped.descriptor)
     }
 
-    /// Ends L's part of a merge, cancelled or done: the epoch rises. Returns it.
+    /// Ends a completed or cancelled merge on L. Raises the epoch and returns it.
     pub async fn end_merge(
         &self,
         merge: u64,
@@ -160,7 +161,7 @@ impl Group {
         Ok(self.reshape(end, deadline).await?.descriptor.epoch)
     }
 
-    /// How far a merge is on this replica.
+    /// Returns this replica's merge progress.
     pub fn merge_status(&self) -> MergeStatus {
         let mut status = self.state.merge_status();
         if let Some(absorbed) = &mut status.absorbed {
@@ -183,8 +184,9 @@ impl Group {
         self.state.sealed(merge)
     }
 
-    /// Looks at the neighbour on this node: once the command is in the log, every replica waits for its
-    /// own, and does nothing else. Returns the highest version that was served of its keys.
+    /// Validates the local neighbour before proposing, because the entry blocks every replica until
+    /// its neighbour is available. Returns the highest version at which the neighbour may have
+    /// served reads.
     async fn check_neighbour(
         &self,
         plan: &MergePlan,
@@ -215,7 +217,7 @@ impl Group {
     }
 }
 
-/// How much a merge would have to carry, by one replica of a group.
+/// The amount of data that a merge would copy, as one replica measures it.
 struct Size {
     shard: ShardId,
     bytes: u64,
@@ -227,7 +229,7 @@ impl Size {
     fn may_be_announced(&self, absorbs: bool) -> Result<(), String> {
         match absorbs {
             true if !self.remembered.has_room_for_another() => Err(self.remembers_too_much()),
-            // What it takes is not known before other groups' keys are gone.
+            // The size is unknown until out-of-range keys are dropped.
             false if self.is_foreign_free => self.may_be_frozen(),
             _ => Ok(()),
         }

@@ -1,5 +1,5 @@
-//! What a group keeps of its past: settings taken over, versions pinned, and what nobody can read any
-//! more reclaimed. Owns the calls; what they mean is `history`'s.
+//! Provides a group's retention calls: keyspace settings, pins and garbage collection. `history`
+//! defines their semantics.
 
 use std::io;
 use std::ops::Range;
@@ -16,53 +16,53 @@ use crate::history::{Pin, Pinned, Settings};
 use crate::leadership::Standing;
 use crate::snapshot::background;
 
-/// What a store took, in bytes, before and after everything in it was rewritten.
+/// A store's size before and after a full compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reclaimed {
-    /// Before.
+    /// Bytes before.
     pub before: u64,
-    /// After.
+    /// Bytes after.
     pub after: u64,
 }
 
 impl Group {
-    /// The lowest version of a keyspace that may be read, as far as this replica has applied.
+    /// Returns a keyspace's GC threshold as applied on this replica.
     pub fn threshold(&self, keyspace: u32) -> u64 {
         self.state.history().threshold(keyspace)
     }
 
-    /// The same, and what the replica serves: a frozen one nothing. Never behind a view that was read before.
+    /// Returns the GC threshold and the descriptor, which is `None` while frozen. Never older than
+    /// a previously read view.
     pub fn kept(&self, keyspace: u32) -> (u64, Option<Descriptor>) {
         self.state.kept(keyspace)
     }
 
-    /// Of which revision a keyspace's settings are in this replica; 0: none.
+    /// Returns the applied revision of a keyspace's settings; 0 if there are none.
     pub fn settings_revision(&self, keyspace: u32) -> u64 {
         self.state.history().revision(keyspace)
     }
 
-    /// Hands settings to the group; of a keyspace that it has newer ones of, they change nothing. On
-    /// the leader.
+    /// Replicates keyspace settings. Outdated revisions have no effect. Leader only.
     pub async fn adopt(&self, settings: Vec<Settings>) -> Result<(), GroupError> {
         self.proposer.own(Command::Settings(settings)).await.map(drop)
     }
 
-    /// Keeps a version of a keyspace readable for a time. On the leader. An unknown outcome may be
-    /// asked for again: a pin is shared by all who want it.
+    /// Keeps a version of a keyspace readable for a time. Leader only. Safe to retry after an
+    /// unknown outcome, because pins are shared.
     pub async fn pin(&self, pin: Pin) -> Result<Pinned, GroupError> {
         let replies = self.proposer.own(Command::Pin(pin)).await?;
         match replies.0.into_iter().next().map(|reply| reply.outcome) {
             Some(Outcome::Pinned(pinned)) => Ok(pinned),
-            // Frozen: another group holds its keys soon, or it does again.
+            // The group is frozen; it will soon be absorbed or thawed.
             Some(Outcome::StaleRoute { .. }) => Err(GroupError::TooStale),
             other => panic!("apply answers a pin with what became of it, not {other:?}"),
         }
     }
 
-    /// Rewrites this replica's store without what nobody can read any more: superseded versions,
-    /// deletes, expired values. Takes as long as reading and writing all of it does, and goes on when
-    /// the caller gives up; a replica that is stopped, or replaced by a snapshot, ends it. Where this replica leads, the group clock moves first: an idle group's
-    /// stands still, and nothing grows old by it.
+    /// Compacts the whole store, dropping superseded versions, tombstones and expired values that
+    /// can no longer be read. Continues if the caller gives up; ends early if the replica stops or
+    /// installs a snapshot. A leader first advances the group clock, because data in an idle group
+    /// does not age.
     pub async fn reclaim(self: &Arc<Self>) -> Result<Reclaimed, GroupError> {
         if self.status().state == Standing::Leader {
             self.adopt(Vec::new()).await?;
@@ -80,18 +80,18 @@ impl Group {
         Ok(Reclaimed { before, after })
     }
 
-    /// Moves the group clock, by which things grow old. On the leader.
+    /// Advances the group clock so that data ages. Leader only.
     pub(crate) async fn grow_older(&self) -> Result<(), GroupError> {
         self.adopt(Vec::new()).await
     }
 
-    /// Ranges of this replica's store that are worth rewriting.
+    /// Returns the key ranges of the store that are worth compacting.
     pub(crate) async fn garbage(&self) -> Result<Vec<Range<Vec<u8>>>, GroupError> {
         let state = self.state.clone();
         self.in_background(move || state.garbage()).await
     }
 
-    /// Rewrites one of them.
+    /// Compacts one such range.
     pub(crate) async fn rewrite_range(&self, range: Range<Vec<u8>>) -> Result<(), GroupError> {
         let state = self.state.clone();
         self.in_background(move || state.rewrite_range(range)).await

@@ -1,12 +1,13 @@
-//! Purging a replica's log: behind a flush, and up to where the group has taken its neighbour in.
+//! Purges a replica's log after flushes and merges.
 //!
-//! Owns the order: never beyond what is durable. How many entries are kept is the host's decision.
+//! A purge never passes the durable state. The host decides how many entries to retain.
 //!
-//! **What was taken in is not in the log.** The entry that does it only says so, and a replica that meets it
-//! takes the keys from the neighbour on its own node. Whoever joins later has none: it must never be sent that
-//! entry. So every replica purges its log up to there, as any of them may lead next, and says that it has taken
-//! the neighbour in only then; until all have, the members stay as they are. What is lost of a purge in a crash
-//! is done again before the embargo ends. A group that was born of a split begins with such a log.
+//! **Absorbed data is not in the log.** A replica that applies the absorb entry copies the keys
+//! from the neighbour on its own node. A later member has no such neighbour and must never receive
+//! that entry. Any replica may become leader, so each purges its log through the entry before
+//! reporting the merge as absorbed, and membership stays fixed until all have. A purge lost in a
+//! crash is repeated before the vote embargo ends. A split child starts with a log purged in the
+//! same way.
 
 use std::time::Duration;
 
@@ -19,50 +20,52 @@ use crate::group::Group;
 use crate::snapshot::blocking;
 use crate::types::TypeConfig;
 
-/// How long a flush may take before the next replica's turn comes; it goes on meanwhile.
+/// Wait for a flush before moving on to the next replica. The flush continues.
 const FLUSH_MAX: Duration = Duration::from_secs(60);
-/// How often a flush is asked for until it is seen to be done.
+/// Interval at which a flush is requested again until it completes.
 const FLUSH_RETRY: Duration = Duration::from_secs(1);
-/// Between the flushes of a group's replicas that have taken a neighbour in: longer than most of them take.
+/// Stagger between the flushes of a group's replicas after a merge; longer than most flushes take.
 const FLUSH_APART: Duration = Duration::from_millis(100);
-/// How often a purge is asked for until it is seen to be done.
+/// Interval at which a purge is requested again until it completes.
 const PURGE_RETRY: Duration = Duration::from_secs(1);
 
-/// What stays in a log of what is durable.
+/// The flushed entries that a purge retains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Keep {
-    /// So many entries, which a follower that was away for a moment may still want; and what is behind a snapshot that
-    /// a follower is being sent: else it would need another one as soon as it has it.
+    /// This many entries, for briefly disconnected followers, plus all after a snapshot in flight,
+    /// whose receiver would otherwise need another one.
     Last(u64),
     /// Nothing.
     Nothing,
 }
 
-/// How a replica's log is freed.
+/// Options for purging a replica's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Purge {
     pub(crate) keep: Keep,
-    /// The state is made durable before. Without room on the disk for that, what is durable already has to do.
+    /// Whether to flush first. Without disk space for that, only entries flushed earlier are
+    /// purged.
     pub(crate) flushes: bool,
-    /// Which followers keep it.
+    /// The followers that may hold back the purge.
     pub(crate) waits_for: WaitsFor,
 }
 
-/// Whose progress a leader's purge waits for.
+/// The followers that a leader's purge waits for.
 ///
-/// openraft purges nothing that it is sending, and to one who answers, and is slow for good, it always is.
+/// openraft never purges entries that it is sending, and it is always sending to a reachable but
+/// permanently slow follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WaitsFor {
-    /// Everybody who answers.
+    /// All reachable followers.
     All,
-    /// The others, who are far behind, get a snapshot.
+    /// Followers that are catching up. Others that are far behind get a snapshot.
     ThoseWhoCatchUp,
-    /// Whoever is far behind gets one.
+    /// None. Every follower that is far behind gets a snapshot.
     Nobody,
 }
 
 impl Group {
-    /// Frees the log behind what is durable.
+    /// Purges log entries that the durable state covers.
     pub(crate) async fn compact(&self, purge: Purge) -> Result<(), GroupError> {
         let given_up = self.given_up(purge.waits_for);
         let wanted =
@@ -83,36 +86,37 @@ impl Group {
         Ok(())
     }
 
-    /// The members who get a snapshot instead of the log.
+    /// Returns the members that will get a snapshot instead of the log.
     fn given_up(&self, waits_for: WaitsFor) -> Vec<u64> {
         if waits_for == WaitsFor::All {
             return Vec::new();
         }
         let (mut lags, hurry) = (self.lags(), waits_for == WaitsFor::Nobody);
-        // Behind a large snapshot a replica lacks more than ever. Before it has had time to make up for that, another
-        // one would bring it no further.
+        // Lag peaks right after a large snapshot. Sending another before the replica has had time
+        // to catch up would not help.
         lags.retain(|replica, _| hurry || !self.snapshots.is_followed_by(*replica));
         self.stragglers.lock().look(Instant::now(), &lags, hurry)
     }
 
-    /// On the leader: up to which entry all have the log to whom it is being sent. A purge beyond that would wait for them,
-    /// and as soon as a connection breaks they would get a snapshot instead.
+    /// Returns the lowest matched index of the followers that are receiving entries. A purge beyond
+    /// it would wait for them, and force a snapshot as soon as a connection broke. Leader only.
     fn read_by_followers(&self, given_up: &[u64]) -> Option<u64> {
         let purged = self.leadership.applied_and_purged().1;
         self.growth.lock().read(Instant::now(), purged, given_up)
     }
 
-    /// The node's log is short enough: nobody is behind for too long.
+    /// Resets straggler tracking once the node's log is short enough.
     pub(crate) fn forget_stragglers(&self) {
         self.stragglers.lock().forget();
     }
 
-    /// From where on followers want its log, to whom it sends a snapshot.
+    /// Returns the index after which snapshot receivers need the log.
     pub(crate) fn followed(&self) -> Option<u64> {
         self.snapshots.followed(self.leadership.applied_and_purged().1)
     }
 
-    /// Makes the state durable, and purges the log up to what is named then, at most all of it. Returns up to where.
+    /// Flushes the state and purges up to the index that `upto` chooses, at most the durable index.
+    /// Returns that index.
     async fn flush_and_purge(
         &self,
         upto: impl FnOnce(u64) -> u64 + Send,
@@ -129,7 +133,8 @@ impl Group {
         let until = Instant::now() + FLUSH_MAX;
         loop {
             let built = async {
-                // Again and again: openraft drops the wish while it builds an earlier snapshot.
+                // Repeated because openraft ignores the trigger while it builds an earlier
+                // snapshot.
                 self.raft.trigger().snapshot().await.map_err(stopped)?;
                 while !reached(&progress.borrow_watched()) {
                     progress.changed().await.map_err(|_| GroupError::Stopped)?;
@@ -148,7 +153,7 @@ impl Group {
                 }
             }
         }
-        // Never beyond what a flush made durable: a crash replays from there.
+        // Never purge beyond the durable index: recovery replays from there.
         let state = self.state.clone();
         let durable = blocking(&*self.environment.exec, move || state.durable_index()).await;
         let durable = durable.map_err(|_| GroupError::Stopped)?.unwrap_or(0);
@@ -156,7 +161,7 @@ impl Group {
         self.purge(upto(durable).min(durable)).await
     }
 
-    /// Purges the log up to an entry, at most to where the state was flushed. Returns the entry.
+    /// Purges the log up to `upto`, at most to the flushed index. Returns `upto`.
     async fn purge(&self, upto: u64) -> Result<u64, GroupError> {
         if upto > 0 {
             self.raft.trigger().purge_log(upto).await.map_err(|_| GroupError::Stopped)?;
@@ -164,17 +169,18 @@ impl Group {
         Ok(upto)
     }
 
-    /// Whether a flush by [`Group::compact`] would wait for another group of the node.
+    /// Returns whether a flush by [`Group::compact`] would wait for another group on the node.
     pub(crate) fn is_busy(&self) -> bool {
         self.state.is_busy()
     }
 
-    /// Whether the log still holds the entry with which the group took over what it had not written itself.
+    /// Returns whether the log still has the entry at which the group inherited another group's
+    /// data.
     pub(super) fn may_send_what_it_took(&self) -> bool {
         self.leadership.applied_and_purged().1 < self.state.taken_over_at()
     }
 
-    /// Purges the log up to where the group has taken something over, each time that it has.
+    /// Purges the log through each entry at which the group inherits another group's data.
     pub(super) async fn purge_what_came_before(&self) {
         let mut leadership = self.leadership.clone();
         loop {
@@ -184,7 +190,8 @@ impl Group {
                 self.state.takes_over_after(place).await;
                 continue;
             }
-            // Seen to be applied: before, the state machine is still busy with it.
+            // Wait until openraft reports the entry as applied; until then the state machine is
+            // busy with it.
             if applied < place {
                 if !leadership.changed().await {
                     return;
@@ -192,13 +199,13 @@ impl Group {
                 continue;
             }
             if self.state.merge_status().absorbed.is_some_and(|absorbed| !absorbed.flushed) {
-                // One replica after the other: the disks of the others are free.
+                // Stagger the replicas so that the others' disks stay free.
                 let before = self.status().members.range(..self.replica().0).count() as u32;
                 tokio::time::sleep(FLUSH_APART * before).await;
             }
             match self.flush_and_purge(|_| place).await {
                 Ok(_) => {}
-                // Nothing answers any more, nor will: without this the loop would not even pause.
+                // Every further call would fail immediately, and the loop would spin.
                 Err(GroupError::Stopped) => return,
                 Err(error) => {
                     tracing::warn!(shard = %self.shard, %error, "the log is not purged of what was taken in");
@@ -208,8 +215,8 @@ impl Group {
             let done =
                 async { while seen.applied_and_purged().1 < place && seen.changed().await {} };
             if tokio::time::timeout(PURGE_RETRY, done).await.is_err() && self.leads() {
-                // openraft puts off what a follower may still be sent, and looks again when one makes
-                // progress: in a quiet group none does.
+                // openraft defers purging entries that it may still send, and rechecks only on
+                // follower progress. An idle group has none.
                 let _ = self.proposer.own(Command::Advance).await;
             }
             if leadership.status().failed.is_some() {

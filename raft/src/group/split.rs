@@ -1,5 +1,5 @@
-//! Splitting a group: the leader's call. What it does to a state is `apply`'s, how the child comes to be on
-//! each node is the host's.
+//! Proposes splits and finds split points. `apply` changes the state, and the host creates the
+//! child on each node.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,55 +19,54 @@ use crate::snapshot::{background, blocking};
 use crate::state_machine::SharedState;
 use crate::types::{ShardId, position};
 
-/// A split as it was planned.
+/// The parameters of a split.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitPlan {
     /// The parent's epoch.
     pub epoch: u64,
-    /// The first position of the child: inside the parent's arc, and not its first.
+    /// The child's first position: inside the parent's arc, after its start.
     pub at: u64,
-    /// The child's shard, which was never used before.
+    /// The child's shard id, never used before.
     pub child: ShardId,
-    /// For each replica of the parent, voters and read replicas, that of the child on the same node,
-    /// which was never used before.
+    /// For each voter and learner of the parent, an unused id for the child's replica on the same
+    /// node.
     pub replicas: BTreeMap<ReplicaId, ReplicaId>,
-    /// The rules of all keyspaces: see [`Rules::of`].
+    /// Entity rules of all keyspaces: see [`Rules::of`].
     pub rules: Rules,
 }
 
 /// A split that was applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Split {
-    /// What the parent holds from now on.
+    /// The parent's new descriptor.
     pub parent: Descriptor,
-    /// What the child holds.
+    /// The child's descriptor.
     pub child: Descriptor,
-    /// The version of the split: every earlier one is the parent's.
+    /// The version of the split. The parent assigned all earlier versions.
     pub version: u64,
 }
 
-/// Where an arc might be split.
+/// Statistics for choosing a split point.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SplitPoints {
-    /// The position with half of the bytes on each side; `None` where there are too few keys, or all of
-    /// them are of one entity.
+    /// The position that halves the bytes; `None` if there are too few keys or only one entity.
     pub by_size: Option<u64>,
-    /// What the arc's own keys take, about.
+    /// Approximate size of the keys inside the arc.
     pub bytes: u64,
-    /// How often each part of the arc was met lately, on this replica; in order.
+    /// Recent load on this replica per part of the arc, in order.
     pub load: Vec<LoadBucket>,
 }
 
 impl Group {
-    /// Splits the group: everything from a position on becomes a group of its own, with replicas on the
-    /// same nodes. On the leader, on the epoch and the very membership that it was planned on, else
-    /// nothing changes. An unknown outcome shows in the group's epoch.
+    /// Moves the arc from a position onward to a new group with replicas on the same nodes. Leader
+    /// only. Has no effect unless epoch and membership match the plan. After an unknown outcome,
+    /// check the group's epoch.
     pub async fn split(&self, plan: SplitPlan, deadline: Instant) -> Result<Split, ChangeError> {
         let Ok(_one) = self.changing.try_lock() else {
             return Err(ChangeError::UnderWay);
         };
-        // Where the child's store was not made ahead, reads and writes wait while it is, and that begins with a flush: a
-        // small one, when this is done before.
+        // Without a prepared child store, reads and writes wait for a checkpoint, which starts with
+        // a flush. Flushing now keeps that one small.
         let state = self.state.clone();
         let flushed = blocking(&*self.environment.exec, move || state.seal()).await;
         flushed
@@ -82,8 +81,8 @@ impl Group {
         Ok(Split { parent: reshaped.descriptor, child, version: reshaped.version })
     }
 
-    /// The membership of the epoch that a command was planned on, confirmed by a majority. On the leader,
-    /// which changes no members meanwhile.
+    /// Checks the planned epoch and returns it with the quorum-confirmed membership position.
+    /// Leader only; the caller excludes membership changes.
     pub(super) async fn planned(
         &self,
         epoch: u64,
@@ -98,7 +97,7 @@ impl Group {
         Ok(Planned { epoch, membership })
     }
 
-    /// Proposes a command that changes what the group holds, and waits for its end.
+    /// Proposes a reshape command and waits for its result.
     pub(super) async fn reshape(
         &self,
         command: Command,
@@ -107,7 +106,7 @@ impl Group {
         self.reshape_above(0, command, deadline).await
     }
 
-    /// The same, stamped above a version that is no more to be given by this group.
+    /// Like `reshape`, with a leader timestamp above `version`.
     pub(super) async fn reshape_above(
         &self,
         version: u64,
@@ -129,8 +128,8 @@ impl Group {
         }
     }
 
-    /// Where this group's arc might be split, as far as this replica knows. By the rules of all keyspaces:
-    /// of one that is lacking no key counts.
+    /// Returns this replica's statistics for choosing a split point. Keyspaces missing from `rules`
+    /// are ignored.
     pub async fn split_points(&self, rules: Rules) -> Result<SplitPoints, GroupError> {
         let state = self.state.clone();
         let sampled = blocking(&*self.environment.exec, move || state.median(&rules));
@@ -141,34 +140,34 @@ impl Group {
         Ok(SplitPoints { by_size, bytes, load })
     }
 
-    /// Reads at these positions were served here.
+    /// Records reads served at these positions.
     pub fn count_reads(&self, positions: impl IntoIterator<Item = u64>) {
         if let Some(arc) = self.descriptor().and_then(|descriptor| descriptor.arc) {
             positions.into_iter().for_each(|position| self.load.read(arc, position));
         }
     }
 
-    /// Lets what was counted long ago weigh less.
+    /// Decays the load histogram.
     pub(crate) fn fade_load(&self) {
         self.load.fade();
     }
 
-    /// Whether this replica may hold keys outside its arc, which a split has left behind.
+    /// Returns whether this replica may have out-of-range keys.
     pub(crate) fn is_untidy(&self) -> bool {
         self.state.is_untidy()
     }
 
-    /// What this replica writes, and has written.
+    /// Returns the replica's applied state.
     pub(crate) fn state(&self) -> &SharedState {
         &self.state
     }
 
-    /// Tells one store of this replica from the next, which a snapshot brought.
+    /// Returns an id of the store that changes when a snapshot replaces it.
     pub(crate) fn store_name(&self) -> usize {
         self.state.store_marker().as_ptr().addr()
     }
 
-    /// Drops keys outside the arc. Blocks a thread for as long as rewriting the store takes.
+    /// Drops out-of-range keys. Occupies a thread for a full compaction.
     pub(crate) async fn drop_foreign(&self) -> Result<bool, GroupError> {
         let (exec, state) = (&*self.environment.exec, self.state.clone());
         let rewritten = background(exec, move || state.rewrite()).await;
@@ -180,7 +179,7 @@ impl Group {
     }
 }
 
-/// Why the group would not do it.
+/// Converts a refused reshape to an error.
 fn refusal(refused: NotReshaped) -> ChangeError {
     let why = match refused {
         NotReshaped::Epoch { epoch } => return ChangeError::EpochPassed { epoch },

@@ -1,7 +1,6 @@
-//! How a replica's core comes to run: openraft over the replica's log and state.
+//! Configures openraft and starts it on a replica's log and state.
 //!
-//! Owns openraft's settings, and that a start waits for nobody. What is applied on the way is the state
-//! machine's business.
+//! Starting never waits for another group.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,20 +19,20 @@ use crate::network::Networks;
 use crate::state_machine::{self, SharedState, Starting, StateMachine};
 use crate::types::ShardId;
 
-/// What a group is started with.
+/// The parameters for starting a group.
 pub(crate) struct Start {
     pub(crate) shard: ShardId,
     pub(crate) replica: ReplicaId,
     pub(crate) live: PathBuf,
     pub(crate) state: SharedState,
     pub(crate) initial: Descriptor,
-    /// True when the replica was there before this process.
+    /// Whether the replica existed before this process started.
     pub(crate) restarted: bool,
 }
 
-/// Starts openraft over the replica's log and state. What is known to be committed is applied before this
-/// returns, unless something of it waits for another group of this node: then that, and what follows, is
-/// applied once a leader says again that it is committed, and the node serves its other groups meanwhile.
+/// Starts openraft and replays the entries known to be committed. If an entry would wait for
+/// another local group, replay stops there and resumes once a leader reports it as committed again.
+/// The node serves its other groups meanwhile.
 pub(super) async fn start_core(
     start: &Start,
     environment: &Environment,
@@ -63,7 +62,7 @@ pub(super) async fn start_core(
                 starting.end();
                 return Ok(raft);
             }
-            // Once: nothing is applied on the second way.
+            // Happens at most once: the second attempt replays nothing.
             Err(_) if starting.has_put_off() => {
                 log = log.forgetting_what_is_committed();
                 starting = Arc::new(starting.again());
@@ -81,22 +80,22 @@ pub(super) fn config(timing: &Timing, may_elect: bool) -> Config {
         election_timeout_max: ms(timing.election_max),
         enable_elect: may_elect,
         enable_pre_vote: Some(true),
-        // A leader cut off from its followers' answers must not keep a healthy quorum waiting.
+        // A leader that gets no responses must not keep a healthy quorum from electing another.
         quorum_loss_probe_interval: Some(ms(timing.election_max) * 2),
         max_payload_entries: 512,
         // Bounds openraft's own queues; bytes are bounded by the proposer and the transport.
         api_channel_size: Some(4_096),
         notification_channel_size: Some(4_096),
         state_machine_channel_size: Some(256),
-        // When to flush and what to purge is the host's decision, by bytes.
+        // The host schedules flushes and purges by size.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1_024,
         // A leader that restarts into its own term could give one log id to two entries.
         enable_leader_restore: Some(false),
-        // Without it a follower that has lost what it acknowledged ends its leader: openraft takes that for a
-        // broken invariant. It is begun with anew instead. That it counts for nothing until then, and what
-        // becomes of a node that has lost something, is the server's `identity`'s business.
+        // Otherwise openraft stops the leader when a follower has lost acknowledged entries. With
+        // it, replication to that follower starts over. The server's `identity` keeps such a node
+        // out of quorums and decides how it recovers.
         allow_log_reversion: Some(true),
         ..Config::default()
     }

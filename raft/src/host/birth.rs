@@ -1,13 +1,13 @@
-//! How the child of a split comes to be on this node: a checkpoint of its parent with other records, made ahead
-//! (`expected`) or here, then a place in the log.
+//! Creates a split child on this node: checkpoints the parent, here or in advance (`expected`),
+//! rewrites the metadata, and registers the child in the log.
 //!
-//! Owns these steps and their order (`Point::SPLIT`). A crash before the log knows the child leaves a
-//! directory that the next start removes, and the parent, whose own batch is not written yet, makes it
-//! anew; from then on the child is there, and a split that is applied again leaves it alone. One that was
-//! destroyed meanwhile is remembered by its id, and stays so.
+//! `Point::SPLIT` lists the steps. A crash before registration leaves a directory that the next
+//! start removes; the parent's batch is not written yet, so it recreates the child. After
+//! registration, replaying the split leaves the child alone. A child destroyed in the meantime is
+//! remembered by id and not recreated.
 //!
-//! The parent serves nobody meanwhile, and most of the time goes into making a store and opening it. So that is done
-//! ahead where it can be, and only once: it stays open.
+//! The parent is blocked meanwhile, mostly by creating and opening the store. So the store is
+//! prepared in advance if possible and stays open.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,20 +31,21 @@ use crate::state_machine::{SharedState, applied_bytes, store_dir};
 use crate::turns::Turn;
 use crate::types::{ShardId, StoredMembership, id_bytes, log_id};
 
-/// How long the parent's leader tries to have its child lead on the same node: the other replicas apply
-/// the split a heartbeat later. Then the child's own timeouts decide.
+/// Time for which the child campaigns on the node of the parent's leader; other replicas apply the
+/// split a heartbeat later. Then normal election timeouts take over.
 const CAMPAIGN_MAX: Duration = Duration::from_secs(3);
-/// After the first try, when the others are about to be born: the child's clients wait. Doubled after each, up to
-/// the longest: a campaign that comes before the votes of the last one are synced begins all over.
+/// Initial pause between campaigns, short because the child's clients are waiting. Doubles up to
+/// the maximum, because a campaign restarts the election if the previous votes are not synced yet.
 const CAMPAIGN_PAUSE_MIN: Duration = Duration::from_millis(5);
 const CAMPAIGN_PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// Where a node's directory went back in time, the child may have been here before, under the same id, and have
-/// acknowledged what it would now be without. Whoever ends the parent (`lost`) need not know of it yet.
+/// After a data directory rollback, the child may have existed here under the same id and
+/// acknowledged entries that it would now lack. The caller that quarantines the parent (`lost`) may
+/// not know of the child yet.
 const PARENT_LOST: &str = "its parent was lost while it was made";
 
-/// A child that is there and does not run yet. Holds its turns: nobody makes, opens or removes it
-/// meanwhile.
+/// A created child that is not running yet. Holds its locks, so it cannot be created, opened or
+/// destroyed concurrently.
 struct Newborn {
     replica: ReplicaId,
     of: ReplicaId,
@@ -77,7 +78,7 @@ impl Nursery for Host {
     }
 }
 
-/// How often a neighbour is looked at that is not frozen here yet.
+/// Poll interval while waiting for the local neighbour to freeze.
 const SEALED_POLL: Duration = Duration::from_millis(5);
 
 impl Host {
@@ -92,8 +93,8 @@ impl Host {
             if let Some(sealed) = group.as_ref().and_then(|group| group.sealed(merge)) {
                 return Ok(sealed);
             }
-            // Being opened, or still applying what comes before the freeze: it does not take long. Not
-            // there, or broken: this replica cannot go on, and is made anew elsewhere.
+            // A neighbour that is opening or catching up will freeze soon. If it is absent or
+            // damaged, this replica cannot continue and is replaced.
             if self.condition(replica) != Condition::Runs {
                 let why = format!("replica {} of {shard}, to be taken in, is not here", replica.0);
                 return Err(Error::invalid(why));
@@ -115,7 +116,7 @@ impl Host {
             self.turns.take(Key::Replica(replica)).await,
         ];
         if let Some(running) = self.group(shard) {
-            // A plan that names a shard for the second time would leave the arc to nobody.
+            // A plan that reuses a shard id would leave the arc without an owner.
             let start = |held: &Descriptor| held.arc.map(|(start, _)| start);
             let held = running.descriptor();
             if held.as_ref().is_some_and(|held| start(held) != start(descriptor)) {
@@ -145,7 +146,7 @@ impl Host {
         Ok(Some(Newborn { replica, of, descriptor, live, state, _turns: turns }))
     }
 
-    /// Whether the log knows a replica, or remembers that it was destroyed, or has lost it, whose state is kept.
+    /// Returns whether a replica is in the log, was destroyed, or has only its state left.
     pub(super) fn is_or_was_here(&self, replica: ReplicaId) -> Result<bool, Error> {
         if self.is_kept(replica) {
             return Ok(true);
@@ -157,9 +158,9 @@ impl Host {
         }
     }
 
-    /// Makes the child's store in `live`: durable there when this returns, and open. It is a checkpoint of the
-    /// parent's, and a restart takes it for nothing until it is flushed as the child's: nobody ever finds there
-    /// what is still the parent's.
+    /// Creates and opens the child's store in `live`; durable when it returns. A restart discards
+    /// the checkpoint until the child's metadata is flushed, so it is never opened with the
+    /// parent's.
     async fn make_store(&self, birth: Birth, live: &Path) -> Result<SharedState, Error> {
         let Birth { descriptor, replica, state, membership, of, store } = birth;
         let child = match self.take_expected(replica).await? {
@@ -215,8 +216,8 @@ impl Host {
     }
 }
 
-/// Campaigns until somebody leads: all of the child's replicas are equal, and its clients are where the
-/// parent's leader is.
+/// Campaigns until the child has a leader. Its replicas are identical, and its clients are
+/// connected to the parent's leader.
 async fn lead_at_once(child: &Arc<Group>) {
     let until = tokio::time::Instant::now() + CAMPAIGN_MAX;
     let mut pause = CAMPAIGN_PAUSE_MIN;
@@ -227,7 +228,7 @@ async fn lead_at_once(child: &Arc<Group>) {
     }
 }
 
-/// Makes a child's store in `live` of all that its parent holds, and opens it. A restart takes it for nothing.
+/// Checkpoints the parent into `live` and opens it. A restart discards this store.
 pub(super) fn copy_store(
     engines: &dyn Engines,
     parent: &ReplicaState,
@@ -239,7 +240,7 @@ pub(super) fn copy_store(
     ReplicaState::open(engines, live, OpenState { create: false })
 }
 
-/// What makes a checkpoint of the parent the child's.
+/// Writes the metadata that turns the parent's checkpoint into the child's store.
 fn write_records(
     store: &ReplicaState,
     descriptor: &Descriptor,

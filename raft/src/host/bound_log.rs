@@ -1,6 +1,7 @@
-//! Keeping the shared log within its budget, and what a full disk leaves of that.
+//! Keeps the shared log within its budget and the available disk space.
 //!
-//! Owns when which replica is flushed, and what stays of its log. How full the log is says `log_budget`.
+//! Decides when to flush each replica and how much of its log to retain. `log_budget` classifies
+//! the log's size.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,27 +18,28 @@ use crate::group::{Group, Keep, Purge, WaitsFor};
 /// Space that must stay free after a flush that releases log segments: the stores' own margin. With
 /// a larger one, a nearly full node could not free its log.
 const FLUSH_MARGIN: u64 = 4 << 20;
-/// Between two flushes of one replica that free the log.
+/// Minimum interval between flushes of one replica to free log space.
 const FLUSH_PAUSE: Duration = Duration::from_secs(5);
-/// A replica with unflushed state is flushed at least this often: a crash then replays no more than
-/// this, and versions beyond the history are reclaimed soon after.
+/// Maximum interval between flushes of a replica with unflushed state. Bounds replay after a crash
+/// and lets compaction reclaim old versions soon.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(300);
-/// For each so many groups of a node one is flushed a second, at most: however many there are, each has its turn in about a
+/// Groups per additional flush each second, so that any number of groups is covered in about a
 /// minute.
 const GROUPS_FOR_EACH: usize = 64;
-/// A disk of which this part is free has much room left.
+/// A disk has ample space if at least one part in this many is free.
 const ROOMY_PART: u64 = 4;
-/// What a store needs on the disk to be opened, and besides what it flushes.
+/// Free space that a store needs to open, or in addition to the data that it flushes.
 const STORE_ROOM: u64 = 16 << 20;
 
-/// When each replica was flushed, which segment was the oldest that it kept then, and whether it was let keep anything.
+/// Per replica: the time of its last flush, its oldest segment then, and whether it was allowed to
+/// retain entries.
 type Flushed = BTreeMap<ReplicaId, (Instant, u64, bool)>;
 
 impl Host {
-    /// Keeps the shared log within its budget: flushes the replica that holds its oldest unflushed
-    /// entries, and lets the log free what is behind them. And flushes every replica now and then, so
-    /// that compaction learns what has left the history. One that waits for another group is passed by.
-    /// Few a second, so that they do not all write at once.
+    /// Keeps the shared log within budget by flushing and purging the replica with the oldest
+    /// entries. Also flushes every replica periodically, so that compaction sees current GC
+    /// thresholds. Skips replicas that wait for another group, and flushes few per second to spread
+    /// the I/O.
     pub(super) async fn bound_log(self: Arc<Self>) {
         let mut flushed = Flushed::new();
         loop {
@@ -58,15 +60,15 @@ impl Host {
             }
             self.flush_due(&groups, kept, &mut flushed).await;
             let there: BTreeSet<ReplicaId> = groups.iter().map(|group| group.replica()).collect();
-            // Those that do not run are told of now and then.
+            // Keep recent entries of stopped replicas to rate-limit the error about them.
             flushed.retain(|replica, (at, ..)| {
                 there.contains(replica) || at.elapsed() <= FLUSH_INTERVAL
             });
         }
     }
 
-    /// Lets the replica that holds the log's oldest segment go on from a later one, if the log is over its budget. False
-    /// where nobody has anything to give now.
+    /// Flushes and purges the replica that pins the oldest segment, if the log is over budget.
+    /// Returns false if no replica can free anything now.
     async fn free_oldest(&self, groups: &[Arc<Group>], kept: u64, flushed: &mut Flushed) -> bool {
         let roomy = self.space().is_some_and(|it| it.free_bytes >= it.total_bytes / ROOMY_PART);
         let fill = || self.log_budget.fill(&self.environment.log.stats(), roomy);
@@ -75,7 +77,7 @@ impl Host {
         if !is_far_over {
             groups.iter().for_each(|group| group.forget_stragglers());
         }
-        // One at a time: what its purge frees is seen at the next look.
+        // One replica per call: the next call sees how much its purge freed.
         for pin in self.environment.log.pinners() {
             let fill = fill();
             if fill == Fill::Within {
@@ -86,7 +88,7 @@ impl Host {
                 at.elapsed() < FLUSH_PAUSE && !(*kept && fill == Fill::Brimful)
             });
             match lately {
-                // It had nothing to give: what it keeps is all there is. The next one may have.
+                // Its last purge freed nothing, so try the next replica.
                 Some((_, segment, _)) if *segment == pin.oldest_segment => continue,
                 Some(_) => break,
                 None => {}
@@ -101,7 +103,8 @@ impl Host {
             }
             let keep = match fill {
                 Fill::Within | Fill::Over => Keep::Last(kept),
-                // Who sends a snapshot holds the log: the others would give up theirs for nothing.
+                // A snapshot in flight pins the log, so purging other groups further would free
+                // nothing.
                 Fill::FarOver if groups.iter().any(|group| group.followed().is_some()) => {
                     Keep::Last(kept)
                 }
@@ -115,7 +118,7 @@ impl Host {
                 Fill::FarOver => WaitsFor::ThoseWhoCatchUp,
                 Fill::Brimful => WaitsFor::Nobody,
             };
-            // A flush that finds no room would end the node.
+            // A flush that runs out of space would stop the node.
             let needed = group.unflushed_bytes() + FLUSH_MARGIN;
             let flushes = self.space().is_some_and(|space| space.free_bytes >= needed);
             free_log(group, Purge { keep, flushes, waits_for }).await;
@@ -124,7 +127,7 @@ impl Host {
         false
     }
 
-    /// Flushes replicas that have not been for long.
+    /// Flushes replicas whose periodic flush is due.
     async fn flush_due(&self, groups: &[Arc<Group>], kept: u64, flushed: &mut Flushed) {
         let space = self.space();
         let may_flush = |group: &&Arc<Group>| {
@@ -141,7 +144,7 @@ impl Host {
         }
     }
 
-    /// Whether the disk has room for so much, and what a store writes beside it.
+    /// Returns whether the disk has space for `bytes` plus a store's overhead.
     pub(super) fn has_room(&self, bytes: u64) -> bool {
         has_room(self.space(), bytes)
     }
@@ -156,13 +159,13 @@ fn has_room(space: Option<Space>, bytes: u64) -> bool {
     space.is_some_and(|space| space.free_bytes >= needed)
 }
 
-/// How many replicas of a node with so many groups may be flushed in one turn.
+/// Returns the number of replicas that may be flushed per round.
 fn at_once(groups: usize) -> usize {
     1 + groups / GROUPS_FOR_EACH
 }
 
-/// Those that have not been flushed for too long, the longest first, and at most so many: else a few busy ones would keep
-/// all others from their turn.
+/// Returns up to `most` replicas that are due for a flush, longest-waiting first so that busy ones
+/// cannot starve the rest.
 fn due(
     replicas: impl Iterator<Item = ReplicaId>,
     flushed: &Flushed,

@@ -1,8 +1,8 @@
-//! Children whose splits are about to come: their stores are made while the parents serve.
+//! Prepares a child's store before a split, while the parent keeps serving.
 //!
-//! Owns these stores until the split, which then has nothing left to write but what changed of late, and what makes the
-//! store the child's own. Nothing depends on them. Where there is none, or it lacks something, the split makes the
-//! child by itself; where no split comes it is removed, at the latest by the next start.
+//! The split then writes only the latest batches and the child's metadata. This is only an
+//! optimization: if the store is missing or incomplete, the split creates one. An unused store is
+//! removed, at the latest on the next start.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,20 +18,20 @@ use crate::snapshot::background;
 use crate::state_machine::{SharedState, store_dir};
 use crate::types::ShardId;
 
-/// How long a split may take to come: it is ordered as soon as all replicas are ready. Until then its child keeps files
-/// that the parent may have replaced.
+/// Lifetime of an unused prepared store; the split is proposed as soon as all replicas are ready.
+/// The store pins files that the parent may have replaced.
 const EXPECTED_MAX: Duration = Duration::from_secs(10);
 
-/// A child's store.
+/// A prepared child store.
 pub(super) struct Expected {
     store: ReplicaState,
-    /// Whose it is as yet.
+    /// The state that the store was copied from.
     parent: SharedState,
 }
 
 impl Host {
-    /// Makes the store of a replica that a split of this shard is to bring. Does nothing where it is made already. Goes on
-    /// when the caller gives up waiting: the split waits for it, or finds it done.
+    /// Prepares the store for a child replica of this shard. Idempotent. Continues if the caller
+    /// gives up; the split waits for it.
     pub async fn expect_child(
         self: &Arc<Self>,
         shard: ShardId,
@@ -68,7 +68,7 @@ impl Host {
             };
             let copied = copied().inspect_err(|_| {
                 parent.keep_no_more(child);
-                // What is left of it would keep files of the parent's until the next start.
+                // A partial checkpoint would pin the parent's files until the next start.
                 let _ = make_room(&*engines, &dir);
             });
             copied.map(|store| Expected { store, parent })
@@ -76,7 +76,7 @@ impl Host {
         let made = background(&*self.environment.exec, make).await.map_err(Error::invalid)??;
         {
             let mut expected = self.expected.lock();
-            // Whoever stops the node has closed all stores.
+            // Shutdown has already closed the other stores.
             if self.environment.stop.is_cancelled() {
                 return Err(Error::invalid("the node is stopping"));
             }
@@ -86,8 +86,8 @@ impl Host {
         Ok(())
     }
 
-    /// The store of a child whose parent is at its split: as far as the parent, and in nobody else's hands. `None` where
-    /// none was made, or it could not follow. Whoever asks has the child's turn.
+    /// Takes the prepared store and brings it up to the parent's applied index. Returns `None` if
+    /// there is none or it cannot catch up. The caller holds the child's lock.
     pub(super) async fn take_expected(
         &self,
         child: ReplicaId,
@@ -104,7 +104,7 @@ impl Host {
         self.off_thread(move || brought().map_err(|error| Error::io(&dir, error))).await
     }
 
-    /// The split has come, or does not come any more.
+    /// Discards the prepared store if no split has used it.
     async fn expect_no_more(&self, child: ReplicaId) {
         let _turn = self.turns.take(Key::Replica(child)).await;
         if let Err(error) = self.remove_expected(child).await {
@@ -112,8 +112,7 @@ impl Host {
         }
     }
 
-    /// Removes the store of a child, if one was made ahead, because no split will take it. Whoever asks has the
-    /// child's turn.
+    /// Removes a child's prepared store, if any. The caller holds the child's lock.
     pub(super) async fn remove_expected(&self, child: ReplicaId) -> Result<(), Error> {
         let Some(Expected { store, parent }) = self.expected.lock().remove(&child) else {
             return Ok(());

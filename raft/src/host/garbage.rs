@@ -1,7 +1,7 @@
-//! Reclaiming what nobody can read any more, without being asked: what has expired, was deleted or overwritten.
+//! Reclaims expired, deleted and overwritten data in the background.
 //!
-//! Owns when a replica's store is looked at, and that an idle group grows older. Where a store holds garbage, and how it
-//! goes, is the store's business.
+//! Schedules garbage scans and advances the clocks of idle groups. The store finds and compacts the
+//! garbage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,28 +13,29 @@ use tokio::time::Instant;
 use super::Host;
 use crate::group::Group;
 
-/// How often a replica is looked for that is due.
+/// Interval between checks for a replica that is due.
 const TURN_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two looks at a replica, at least.
+/// Minimum interval between garbage scans of a replica.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
-/// And for each so many bytes of its store another second: a look reads a hundredth of them, and the disk has others to
-/// serve.
+/// Store bytes per additional second between scans. A scan reads 1% of the store and competes for
+/// the disk.
 const LOOKED_AT_A_SECOND: u64 = 64 << 20;
-/// How often the clock of a group moves in which nothing happens: each time costs all replicas an entry and a flush.
+/// Interval at which an idle group's clock is advanced. Each advance costs every replica an entry
+/// and a flush.
 const AGE_INTERVAL: Duration = Duration::from_secs(600);
-/// How long the others of the node wait for that.
+/// Timeout of that advance, which delays the node's other groups.
 const AGE_MAX: Duration = Duration::from_secs(1);
 
-/// What is remembered of a replica.
+/// A replica's scan schedule.
 struct Looked {
     at: Instant,
-    /// When its group was last seen to do anything, and up to which entry.
+    /// The time of the group's last observed activity, and its applied index then.
     active: Instant,
     applied: u64,
 }
 
 impl Host {
-    /// One replica at a time; between two ranges of a store, whoever has asked for one to be rewritten has his turn.
+    /// Collects garbage one replica at a time, yielding to manual compactions between ranges.
     pub(super) async fn clear_garbage(self: Arc<Self>) {
         let mut looked: BTreeMap<ReplicaId, Looked> = BTreeMap::new();
         loop {
@@ -52,7 +53,7 @@ impl Host {
                     (looked.applied, looked.active) = (applied, now);
                 } else if looked.active.elapsed() >= AGE_INTERVAL && group.leads() {
                     looked.active = now;
-                    // Without a majority it would wait. It is tried again as long as nothing happens.
+                    // This would block without a quorum. It is retried while the group stays idle.
                     let _ = tokio::time::timeout(AGE_MAX, group.grow_older()).await;
                 }
             }
@@ -63,7 +64,7 @@ impl Host {
                     && merge.merging.is_none()
                     && merge.frozen.is_none()
             };
-            // The one that has waited for longest.
+            // Pick the replica that has waited longest.
             let due = groups.iter().filter(is_due).min_by_key(|group| looked[&group.replica()].at);
             let Some(group) = due else { continue };
             self.clear(group).await;
@@ -86,7 +87,7 @@ impl Host {
         for range in ranges {
             let Ok(_turn) = self.reclaiming.clone().try_lock_owned() else { return };
             if let Err(error) = group.rewrite_range(range).await {
-                // The disk may be full, or the replica be going: what is left is found again.
+                // The disk may be full or the replica stopping. The next scan finds the rest.
                 tracing::info!(shard = %group.shard(), %error, "garbage stays for now");
                 return;
             }

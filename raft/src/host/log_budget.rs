@@ -1,40 +1,42 @@
-//! How much of the disk and of memory the shared log may take, and how many entries stay in it for
-//! followers that were away. Owns the arithmetic; who is flushed, the host decides.
+//! Compares the shared log with its disk and memory budgets, and computes how many entries to
+//! retain for lagging followers.
 
 use coracle_storage::Log;
 use coracle_storage::log::LogStats;
 
-/// Entries that stay in a group's log behind its last flush: a follower that was away for a moment
-/// catches up from them, without a snapshot.
+/// Flushed entries retained per group, so that a briefly disconnected follower catches up without a
+/// snapshot.
 const KEPT_ENTRIES_MAX: u64 = 10_000;
-/// All kept entries together take at most this part of the memory for the index: the rest is for
-/// those that are not flushed yet.
+/// Retained entries use at most one part in this many of the index memory. The rest is for
+/// unflushed entries.
 const KEPT_SHARE: u64 = 2;
 
-/// Beyond either, the replica that holds the log's oldest entries is flushed, and its log purged.
+/// Limits of the shared log. Beyond either, the replica with the oldest entries is flushed and its
+/// log purged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogBudget {
     /// Bytes of the log on disk.
     pub disk_bytes: u64,
-    /// Bytes of memory for what the log knows of its entries, without their payloads.
+    /// Bytes of memory for the entry index, excluding payloads.
     pub index_bytes: u64,
 }
 
-/// How full the log is.
+/// The log's size relative to its budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fill {
     Within,
     Over,
-    /// Kept entries go as well: who wants them takes a snapshot. Only what is behind one that is being sent stays, and
-    /// it is sent as fast as can be.
+    /// Retained entries are purged too, and followers that need them get a snapshot. Only entries
+    /// after a snapshot in flight stay, and it is sent unthrottled.
     FarOver,
-    /// That goes too.
+    /// Entries after a snapshot in flight are purged too.
     Brimful,
 }
 
 impl LogBudget {
-    /// `roomy`: the disk has much room left. Then the log may grow on for those who are being sent a snapshot: that of
-    /// a large replica takes long, and without the log behind it they would need another one, and never catch up.
+    /// Classifies the log's size. With ample disk space (`roomy`) the log may keep growing for
+    /// snapshot receivers: a large snapshot takes long, and without the following entries they
+    /// would never catch up.
     pub(super) fn fill(&self, log: &LogStats, roomy: bool) -> Fill {
         let of = |used: u64, budget: u64, brim: u64| match used {
             used if used <= budget => Fill::Within,
@@ -42,14 +44,14 @@ impl LogBudget {
             used if used <= budget.saturating_mul(brim) => Fill::FarOver,
             _ => Fill::Brimful,
         };
-        // Memory is shorter than disks are, unless they are full.
+        // Disk use may overshoot more than memory, unless the disk is full.
         let brim = match (log.full, roomy) {
             (true, _) => 2,
             (false, false) => 4,
             (false, true) => u64::MAX,
         };
         let used = of(log.bytes_on_disk, self.disk_bytes, brim);
-        // Whatever a full disk has to give is needed there. The last segment never goes.
+        // A full disk needs every segment that can be freed. The last one never can.
         let wanted = match log.segments {
             2.. if log.waits_for_room => Fill::Brimful,
             2.. if log.full => Fill::FarOver,
@@ -58,7 +60,7 @@ impl LogBudget {
         used.max(of(log.index_bytes, self.index_bytes, 2)).max(wanted)
     }
 
-    /// Entries that each of so many groups keeps behind its last flush.
+    /// Returns the number of flushed entries that each of `groups` groups retains.
     pub(super) fn kept(&self, groups: usize) -> u64 {
         let all = self.index_bytes / KEPT_SHARE / Log::ENTRY_INDEX_BYTES;
         (all / (groups as u64).max(1)).min(KEPT_ENTRIES_MAX)

@@ -1,7 +1,8 @@
-//! Replicas that must not run though all of their bytes are sound: their node's directory went back in time.
+//! Quarantines replicas that are intact but must not run, because the data directory was rolled
+//! back.
 //!
-//! Owns that such a replica takes part in nothing. From outside it is a damaged one, and is taken out and made anew
-//! under a fresh id like any other. When that is so is the server's `identity`'s to say.
+//! Such a replica takes no part in Raft. It is reported as damaged and replaced under a new id. The
+//! server's `identity` detects the rollback.
 
 use std::sync::Arc;
 
@@ -13,14 +14,15 @@ use crate::group::Group;
 use crate::snapshot::blocking;
 
 impl Host {
-    /// Ends these replicas, as far as they run. Those that are still to be opened never do.
+    /// Stops these replicas and prevents unopened ones from starting.
     pub async fn lose(&self, replicas: &[ReplicaId], why: &str) {
         let is_here = |replica: &&ReplicaId| {
             !matches!(self.environment.log.state(**replica), Err(Error::UnknownReplica(_)))
         };
         let here: Vec<ReplicaId> = replicas.iter().filter(is_here).copied().collect();
         let ended: Vec<Arc<Group>> = {
-            // Held until both is done: none of them may begin in between, nor be missed and made anew under its id.
+            // Hold the lock over both steps, so that none can start in between, or appear absent
+            // and be recreated under its id.
             let mut groups = self.groups.write();
             here.iter().for_each(|replica| self.does_not_run(*replica, why));
             let is_lost = |group: &Arc<Group>| here.contains(&group.replica());
@@ -28,7 +30,7 @@ impl Host {
             groups.retain(|_, group| !is_lost(group));
             ended
         };
-        // All at once: none may vote while it waits for another.
+        // Stop them concurrently, so that none votes while waiting for another.
         let end = ended.iter().map(|group| async move {
             group.shutdown().await;
             if let Err(error) = group.close().await {
@@ -38,7 +40,7 @@ impl Host {
         join_all(end).await;
     }
 
-    /// All replicas that have a store here, with those that a split is just making.
+    /// Returns all replicas with a local store, including split children being created.
     pub async fn stores(&self) -> Vec<ReplicaId> {
         let (engines, shards) = (self.environment.engines.clone(), self.shards.clone());
         let names = blocking(&*self.environment.exec, move || engines.fs().read_dir(&shards)).await;
@@ -46,7 +48,7 @@ impl Host {
         names.iter().filter_map(|name| u64::from_str_radix(name, 16).ok().map(ReplicaId)).collect()
     }
 
-    /// The newest batch of the node's log that is durable.
+    /// Returns the number of the log's newest durable batch.
     pub fn log_end(&self) -> u64 {
         self.environment.log.durable_batch()
     }

@@ -1,7 +1,7 @@
-//! What a node finds when it starts: which of its replicas run, which do not, and what is removed.
+//! Opens a node's replicas at startup and handles incomplete or damaged ones.
 //!
-//! Owns how a store says whose it is, and when a directory may go that the log knows nothing of. What is
-//! applied on the way is the group's business.
+//! Also records which shard a store belongs to, and decides when a directory unknown to the log may
+//! be deleted.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -20,21 +20,19 @@ use crate::state_machine::{SharedState, applied_bytes, store_dir};
 use crate::types::log_id;
 use crate::wire::Reader;
 
-/// The local record of what a replica was created as.
+/// The local record of a replica's initial descriptor.
 pub(super) const HOME: MetaName = MetaName(0x80);
 
 impl Host {
-    /// Starts every replica that the data directory holds whole; none of them waits for another one, as one
-    /// may that takes its neighbour in: the others serve meanwhile. What the log knows and the
-    /// directory does not (or the reverse) is the trace of a creation or destruction that a crash
-    /// cut short: it never took part in anything, and is removed. Once, before any replica is
-    /// created or destroyed.
+    /// Starts every intact replica, concurrently so that one waiting for a merge neighbour blocks
+    /// no other. Removes the leftovers of creations and destructions that a crash interrupted. Call
+    /// it once, before creating or destroying any replica.
     pub async fn open_all(&self, recovery: &Recovery) -> Result<(), Error> {
         let (engines, shards) = (self.environment.engines.clone(), self.shards.clone());
         let settle = move || {
             let fs = engines.fs();
             let made = fs.create_dir_all(&shards).and_then(|()| match shards.parent() {
-                // Else a power cut could take all stores with their directory's name.
+                // Otherwise a power loss could drop the directory entry, and all stores with it.
                 Some(parent) => fs.sync_dir(parent),
                 None => Ok(()),
             });
@@ -43,7 +41,7 @@ impl Host {
         };
         let names = blocking(&*self.environment.exec, settle).await.map_err(Error::invalid)??;
         let damaged: Vec<ReplicaId> = recovery.recovering.iter().map(|d| d.replica).collect();
-        // Then it may have lost replicas of which it says nothing.
+        // A damaged log may have lost replicas without a trace.
         let may_have_lost = recovery.lossy || !damaged.is_empty();
         let mut whole = Vec::new();
         let mut missing: BTreeSet<ReplicaId> = recovery.replicas.iter().copied().collect();
@@ -70,11 +68,11 @@ impl Host {
                 self.remove_unknown(replica, self.shards.join(&name)).await?;
             }
         }
-        // Before any is opened: those that open may ask for one of these.
+        // Mark these first: an opening replica may look one of them up.
         for replica in missing {
             self.does_not_run(replica, "its log is here, its state is not");
         }
-        // Now that what was cut short is gone: a parent makes its child anew as soon as it runs.
+        // Open only after the cleanup, because a parent recreates its child as soon as it runs.
         let opened = whole.into_iter().map(|replica| async move {
             // The node serves its other replicas.
             if let Err(error) = self.open(replica).await {
@@ -85,7 +83,8 @@ impl Host {
         Ok(())
     }
 
-    /// Without room on the disk nobody can tell whether a replica is well: it is opened once there is some.
+    /// Handles a failed open. On a full disk the replica may be intact, so it is retried once space
+    /// is free.
     fn did_not_open(&self, replica: ReplicaId, error: &Error) {
         if matches!(error, Error::Full { .. }) || !self.has_room(0) {
             tracing::error!(replica = replica.0, %error, "a replica waits for room on the disk");
@@ -95,12 +94,12 @@ impl Host {
         }
     }
 
-    /// Opens those that found no room at the start.
+    /// Opens the replicas that lacked disk space at startup.
     pub(super) async fn open_what_waits_for_room(&self) {
         let waiting: Vec<ReplicaId> = self.without_room.lock().iter().copied().collect();
         for replica in waiting {
             let _turn = self.turns.take(Key::Replica(replica)).await;
-            // Destroyed meanwhile, or there is still no room.
+            // The disk is still full, or the replica was destroyed meanwhile.
             if !self.has_room(0) || !self.without_room.lock().remove(&replica) {
                 continue;
             }
@@ -121,10 +120,10 @@ impl Host {
         self.failed.lock().push((replica, format!("replica {}: {why}", replica.0)));
     }
 
-    /// A directory that the log does not know: its creation was cut short, and it is removed, unless
-    /// something was applied to it, or that cannot be seen. Then the log has lost it: it does not run,
-    /// and its state stays for whoever has to look. Only where the log is whole: what a replica has voted and
-    /// acknowledged is in its state only once that was flushed.
+    /// Removes a directory unknown to the log as an interrupted creation. If it has applied entries
+    /// or cannot be read, the log has lost the replica: it is marked as failed and kept for
+    /// inspection. Requires an intact log, because the state shows a replica's activity only after
+    /// a flush.
     async fn remove_unknown(&self, replica: ReplicaId, dir: PathBuf) -> Result<(), Error> {
         let engines = self.environment.engines.clone();
         let removed = blocking(&*self.environment.exec, move || {
@@ -162,11 +161,11 @@ impl Host {
     }
 }
 
-/// Removes what stands in the place of a replica that the log does not know: one whose creation has failed. Refuses
-/// where it may have taken part in something.
+/// Removes the leftovers of a failed creation from the directory of a replica unknown to the log.
+/// Fails if the replica may have been active.
 pub(super) fn make_room(engines: &dyn Engines, dir: &Path) -> Result<(), Error> {
     let fs = engines.fs();
-    // What a birth has left that failed on the way is still the parent's.
+    // A failed child creation leaves a copy of the parent's state.
     let was_never_made = checkpoint::is_making(&*fs, dir)?;
     if !was_never_made && !never_took_part(engines, dir) {
         let why = format!("{}: the log has lost the replica of this state", dir.display());
@@ -176,8 +175,8 @@ pub(super) fn make_room(engines: &dyn Engines, dir: &Path) -> Result<(), Error> 
     if was_never_made { checkpoint::made(&*fs, dir) } else { Ok(()) }
 }
 
-/// Whether a directory is no store, or one to which nothing was ever applied by itself: a new one, or what a
-/// split has made. What cannot be seen may hold something.
+/// Returns whether a directory has no store, or a new or split-off store that never applied an
+/// entry. False if it cannot be read.
 fn never_took_part(engines: &dyn Engines, dir: &Path) -> bool {
     match ReplicaState::open(engines, dir, OpenState { create: false }) {
         Ok(store) => {

@@ -1,7 +1,6 @@
-//! How a replica leaves its node: stopped, closed, out of the log, off the disk, in this order.
+//! Destroys a replica: stops it, closes its store, removes it from the log, then deletes its files.
 //!
-//! Owns that this is done once at a time for one replica, and holds up no other. Does not know why a
-//! replica goes.
+//! Concurrent requests for a replica share one destruction, which blocks no other replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -17,25 +16,25 @@ use crate::snapshot::blocking;
 use crate::state_machine::store_dir;
 use crate::types::ShardId;
 
-/// Ids of destroyed replicas that a node remembers at least, the newest. An order to make one that comes late is of
-/// minutes ago, when the newest were made.
+/// Number of newest destroyed replica ids that a node always remembers. A delayed create command is
+/// only minutes old, so it refers to one of these.
 const REMEMBERED: usize = 1_024;
-/// How often the others are forgotten. Each is remembered for at least so long.
+/// Interval at which older ids are forgotten, and the minimum time that each is remembered.
 const FORGET_INTERVAL: Duration = Duration::from_secs(3_600);
 
 type Answer = oneshot::Sender<Result<(), Arc<Error>>>;
 
-/// The destructions under way, and who waits for each.
+/// Destructions in progress and their waiters.
 #[derive(Default)]
 pub(super) struct Destroying(Mutex<BTreeMap<ReplicaId, Vec<Answer>>>);
 
 impl Destroying {
-    /// Joins a destruction. True for the first one, which carries it out.
+    /// Registers a waiter. Returns true for the first, which runs the destruction.
     fn join(&self, replica: ReplicaId, answer: Answer) -> bool {
         let mut destroying = self.0.lock();
         let first = !destroying.contains_key(&replica);
         let waiting = destroying.entry(replica).or_default();
-        // Bounded by who still waits.
+        // Drop cancelled waiters to bound the list.
         waiting.retain(|answer| !answer.is_closed());
         waiting.push(answer);
         first
@@ -46,7 +45,7 @@ impl Destroying {
     }
 }
 
-/// Ends a destruction, once, also where its task is torn down: nobody waits for it in vain.
+/// A guard that releases a destruction's waiters, even if its task is dropped.
 struct Ending {
     host: Arc<Host>,
     replica: ReplicaId,
@@ -62,7 +61,7 @@ impl Ending {
 impl Drop for Ending {
     fn drop(&mut self) {
         for answer in self.host.destroying.end(self.replica) {
-            // Without a result the drop of the answer tells.
+            // Without a result, dropping the sender wakes the waiter.
             if let Some(result) = &self.result {
                 let _ = answer.send(result.clone());
             }
@@ -71,9 +70,9 @@ impl Drop for Ending {
 }
 
 impl Host {
-    /// Stops a replica and removes all of it, whether it runs or not. Its id is remembered, also
-    /// where it was never made: it never comes back. Done already is no error. Goes on when the
-    /// caller gives up waiting; whoever asks again meanwhile waits for the same.
+    /// Stops and deletes a replica, running or not. Records its id, even if it was never created,
+    /// so that it cannot return. Idempotent. Continues if the caller gives up; concurrent calls
+    /// wait for the same destruction.
     pub async fn destroy(
         self: &Arc<Self>,
         shard: ShardId,
@@ -111,7 +110,7 @@ impl Host {
         let log = &self.environment.log;
         if !log.was_destroyed(replica)? {
             if matches!(log.state(replica), Err(Error::UnknownReplica(_))) {
-                // Never made. A late question to make it must find that it is gone.
+                // Never created. A delayed create command must find it destroyed.
                 let (done, created) = oneshot::channel();
                 log.create(replica, told(done));
                 ended(created.await)?;
@@ -122,11 +121,11 @@ impl Host {
         }
         self.failed.lock().retain(|(failed, _)| *failed != replica);
         self.without_room.lock().remove(&replica);
-        // A crash before this: the next start knows from the log that it goes.
+        // After a crash here, the next start sees the destroy record and deletes the directory.
         self.remove_dir(store_dir(&self.shards, replica.0)).await
     }
 
-    /// Forgets replicas that were destroyed long ago: each takes room in the log, for ever.
+    /// Forgets long-destroyed replicas, whose records would otherwise use log space forever.
     pub(super) async fn forget_destroyed(self: Arc<Self>) {
         let mut seen = BTreeSet::new();
         loop {
@@ -136,7 +135,7 @@ impl Host {
             }
             let destroyed = self.environment.log.destroyed();
             for replica in forgettable(&destroyed, &seen) {
-                // One that is not forgotten now is next time.
+                // A failure is retried in the next round.
                 self.environment.log.forget(replica, Box::new(|_| {}));
             }
             seen = destroyed.into_iter().collect();
@@ -150,7 +149,8 @@ impl Host {
     }
 }
 
-/// Of the destroyed replicas, by rising id, those that were there at the last look and are not of the newest.
+/// Returns the ids in `destroyed` (ascending) that were seen in the previous round and are not
+/// among the newest.
 fn forgettable(destroyed: &[ReplicaId], seen: &BTreeSet<ReplicaId>) -> Vec<ReplicaId> {
     let old = &destroyed[..destroyed.len().saturating_sub(REMEMBERED)];
     old.iter().filter(|replica| seen.contains(replica)).copied().collect()

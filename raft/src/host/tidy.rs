@@ -1,6 +1,6 @@
-//! Clearing away what splits leave behind: keys that a replica still stores and its group holds no more.
+//! Schedules the removal of out-of-range keys after splits.
 //!
-//! Owns when that is done. Nobody reads such keys; they take room, and make a shard look larger than it is.
+//! These keys are never read, but they use disk space and inflate the shard's size.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,25 +12,26 @@ use tokio::time::Instant;
 use super::Host;
 use crate::group::Group;
 
-/// How often a replica is looked for that has something to clear away.
+/// Interval between checks for a replica that needs cleanup.
 const TIDY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long nothing may have changed for a replica. Splits come in series, and while one is applied its shard
-/// serves nobody: the disk is left to them.
+/// Quiet period before cleanup. Splits come in series and block their shard, so they get the disk
+/// first.
 const QUIET: Duration = Duration::from_secs(5);
-/// Until one whose rewriting failed is tried again.
+/// Retry delay after a failed cleanup.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
-/// What is rewritten in a second at the least. The replicas of a group begin one after the other by it, so that
-/// not all of them rewrite their stores at once.
+/// Assumed minimum compaction rate. Used to stagger a group's replicas so that they do not all
+/// compact at once.
 const REWRITTEN_A_SECOND: u64 = 32 << 20;
-/// What a store takes more while it is rewritten, step by step, at most: one step, and what others still read of the last.
+/// Maximum extra space for a stepwise compaction: one step, plus files of the previous step that
+/// readers still hold.
 const REWRITTEN_AT_ONCE: u64 = 1 << 30;
-/// What is left free on the disk: the log goes on growing meanwhile.
+/// Disk space left free for the log, which keeps growing.
 const ROOM_LEFT: u64 = 256 << 20;
 
 impl Host {
-    /// One replica at a time, and none while somebody rewrites one for other reasons, nor where the disk
-    /// has no room for it. A replica that cannot tell its keys apart waits for the next split or
-    /// merge, which tells it how; one that failed is tried again after a while.
+    /// Cleans one replica at a time, unless another compaction is running or disk space is short. A
+    /// replica that lacks entity rules waits for the next split or merge to supply them. Failures
+    /// are retried later.
     pub(super) async fn tidy(self: Arc<Self>) {
         let mut tried: BTreeSet<Tried> = BTreeSet::new();
         let mut failed: BTreeMap<ReplicaId, Instant> = BTreeMap::new();
@@ -53,7 +54,7 @@ impl Host {
             for name in &untidy {
                 since.entry(*name).or_insert_with(Instant::now);
             }
-            // Somebody waits for those of a merge.
+            // Merges wait for cleanup, so their replicas go first.
             let merging = |group: &&Arc<Group>| group.merge_status().merging.is_some();
             let is_due = |group: &&Arc<Group>| {
                 let waited = since.get(&name(group)).map(Instant::elapsed);
@@ -82,14 +83,14 @@ impl Host {
         }
     }
 
-    /// Whether the disk holds what is rewritten at once a second time, and [`ROOM_LEFT`] besides.
+    /// Returns whether the disk has space for a compaction's output plus [`ROOM_LEFT`].
     fn has_room_for(&self, bytes: u64) -> bool {
         let space = self.environment.engines.fs().space(&self.shards);
         space.is_ok_and(|space| space.free_bytes >= bytes.min(REWRITTEN_AT_ONCE) + ROOM_LEFT)
     }
 }
 
-/// How long a replica leaves it to those of its group that come before it.
+/// Returns the delay that lets the group's lower-numbered replicas go first.
 fn turn(group: &Group) -> Duration {
     let before = group.status().members.range(..group.replica().0).count() as u32;
     TIDY_INTERVAL.max(Duration::from_secs(group.state_bytes() / REWRITTEN_A_SECOND)) * before

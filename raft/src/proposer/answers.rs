@@ -1,4 +1,4 @@
-//! What the callers of an entry are told, and when.
+//! Waits for a proposed entry and replies to its callers.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::error::{GroupError, Outcome};
 use crate::leadership::Leadership;
 use crate::types::Replies;
 
-/// An entry that openraft has taken.
+/// An entry submitted to openraft.
 pub(super) struct Proposed {
     pub(super) receiver: openraft::alias::OneshotReceiverOf<
         crate::types::TypeConfig,
@@ -20,7 +20,7 @@ pub(super) struct Proposed {
     pub(super) lease: Duration,
 }
 
-/// Waits until the entry is applied, or until it is certain or doubtful that it is not.
+/// Waits until the entry is applied, is refused, or has an unknown outcome.
 pub(super) async fn applied(proposed: Result<Proposed, GroupError>) -> Result<Replies, GroupError> {
     use openraft::errors::ClientWriteError;
     let Proposed { mut receiver, leadership, lease } = proposed?;
@@ -28,7 +28,7 @@ pub(super) async fn applied(proposed: Result<Proposed, GroupError>) -> Result<Re
     let answer = loop {
         match tokio::time::timeout(patience, &mut receiver).await {
             Ok(answer) => break answer,
-            // Whoever waits here finds out sooner from the next leader, which knows by the request id.
+            // The caller learns the outcome sooner by retrying the request id on the next leader.
             Err(_) if leadership.has_lost_its_majority(lease) => {
                 return Err(GroupError::Unknown("the leader has lost its majority".to_owned()));
             }
@@ -61,7 +61,7 @@ pub(super) fn answer_all(
                 "apply gives every request of an entry exactly one reply"
             );
             for ((answer, queued), reply) in answers.into_iter().zip(replies.0) {
-                // A caller whose deadline passed is gone; it knows its outcome as unknown.
+                // The caller may have timed out, with an unknown outcome.
                 let _ = answer.send(Ok(Written { reply, queued, replicated }));
             }
         }

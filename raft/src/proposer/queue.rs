@@ -1,6 +1,6 @@
-//! What waits for a group's next entry.
+//! Queues writes and commands for a group's next entry.
 //!
-//! Owns its bounds, and what fits one entry. When that is proposed is the task's business.
+//! Bounds the queue and the size of an entry. The proposer task decides when to propose.
 
 use std::collections::VecDeque;
 
@@ -12,14 +12,14 @@ use crate::command::{Command, Request};
 use crate::error::GroupError;
 use crate::types::Replies;
 
-/// Bytes of writes that may wait for one group. A proposal that waits for more than this stands
-/// behind several seconds of disk; beyond it the answer is `Overloaded`, not applied.
+/// Queued write bytes per group, worth several seconds of disk time. Further writes fail with
+/// `Overloaded` and are not applied.
 pub(super) const QUEUE_BYTES_MAX: usize = 16 << 20;
-/// What an item without a request counts for.
+/// Bytes charged for an item that is not a write.
 pub(super) const SMALL: usize = 64;
-/// Bytes of one entry: what one message to a follower carries at a time.
+/// Bytes per entry; equals the size of one append message.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// Requests of one entry: bounds the time that one apply takes.
+/// Writes per entry; bounds the time to apply it.
 pub(super) const ENTRY_REQUESTS_MAX: usize = 1_024;
 
 pub(super) struct Waiting {
@@ -32,18 +32,18 @@ pub(super) struct Waiting {
 
 pub(super) enum Item {
     Write(Waiting),
-    /// Entries that carry no request: the group's own. Stamped above a version; 0: above what is usual.
+    /// An internal command, with a version that its timestamp must exceed (0 for none).
     Own(Command, u64, oneshot::Sender<Result<Replies, GroupError>>),
 }
 
-/// A version to fix for reads: later stamps lie above it.
+/// A request to fix a version, which later timestamps will exceed.
 pub(super) struct Fix {
     pub(super) wanted: Wanted,
     pub(super) answer: oneshot::Sender<Result<Stood, GroupError>>,
 }
 
 impl Fix {
-    /// The version that it cannot do without.
+    /// Returns the lowest acceptable version.
     pub(super) fn at_least(&self) -> u64 {
         match self.wanted {
             Wanted::At(version) | Wanted::From(version) => version,
@@ -55,36 +55,36 @@ impl Fix {
 #[derive(Default)]
 pub(super) struct Queue {
     pub(super) items: VecDeque<Item>,
-    /// Beside the line: most of them need no entry, and so wait for none.
+    /// Queued separately, because most need no entry and should not wait for one.
     pub(super) fixes: Vec<Fix>,
     pub(super) bytes: usize,
     pub(super) closed: bool,
-    /// The next entry fills up, until so many writes wait; 0: it does not.
+    /// Number of writes that ends the batching delay; 0 if there is no delay.
     pub(super) enough: usize,
 }
 
 impl Queue {
-    /// The first one wakes the task, and the last one that it waits for. The others find it on its way: it takes all
-    /// that waits, or is woken by the end of an entry.
+    /// Adds an item and returns whether to wake the task: for the first item, and when the batch is
+    /// full. Otherwise the task is already due to run, at the latest when an entry completes.
     pub(super) fn add(&mut self, item: Item) -> bool {
         self.items.push_back(item);
         self.items.len() == 1 || self.is_enough()
     }
 
-    /// Whether writes wait for others to come along.
+    /// Returns whether queued writes are in a batching delay.
     pub(super) fn fills_up(&self) -> bool {
         self.enough > 0 && !self.items.is_empty()
     }
 
     pub(super) fn is_enough(&self) -> bool {
-        // Nobody else comes with an entry of the group's own.
+        // Internal commands are not batched.
         let stands_alone = matches!(self.items.front(), Some(Item::Own(..)));
         let is_full = self.items.len() >= self.enough || self.bytes >= ENTRY_BYTES_MAX;
         self.enough > 0 && (is_full || stands_alone)
     }
 
-    /// Refuses the writes in front whose deadline has passed, and forgets the group's own items there whose callers gave
-    /// up: none of them ever becomes part of an entry. What stands behind a write with more time waits on.
+    /// Removes expired writes and abandoned internal commands from the front, so they are never
+    /// proposed. Stops at the first unexpired write.
     pub(super) fn expire(&mut self, now: Instant) {
         let mut own = Vec::new();
         let passes = |item: &mut Item| match item {
@@ -95,24 +95,25 @@ impl Queue {
             match item {
                 Item::Write(waiting) => {
                     self.bytes -= waiting.bytes;
-                    // Its caller may be gone.
+                    // The caller may have timed out.
                     let _ = waiting.answer.send(Err(GroupError::Expired));
                 }
                 Item::Own(.., ref answer) if answer.is_closed() => self.bytes -= SMALL,
-                // The writes behind it may have expired all the same.
+                // Keep it, but continue: later writes may have expired.
                 Item::Own(..) => own.push(item),
             }
         }
         own.into_iter().rev().for_each(|item| self.items.push_front(item));
     }
 
-    /// The next writes that fit one entry, or one item of another kind alone.
+    /// Dequeues the writes that fit one entry, or a single internal command.
     pub(super) fn take(&mut self) -> Vec<Item> {
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while let Some(item) = self.items.front() {
             let size = match item {
                 Item::Write(waiting) => waiting.bytes,
-                // Its caller knows the outcome as unknown, and may have asked for something else since.
+                // The caller gave up with an unknown outcome and may have issued another command
+                // since.
                 Item::Own(.., answer) if answer.is_closed() => {
                     self.bytes -= SMALL;
                     self.items.pop_front();
@@ -151,7 +152,7 @@ mod tests {
         queue.add(Item::Write(Waiting { request, bytes, deadline: now, queued: now, answer }))
     }
 
-    /// An item of the group's own, for as long as somebody holds what is returned.
+    /// Queues an internal command, which stays valid while the returned receiver lives.
     fn own(queue: &mut Queue) -> (bool, oneshot::Receiver<Result<Replies, GroupError>>) {
         let (answer, caller) = oneshot::channel();
         queue.bytes += SMALL;
@@ -165,7 +166,7 @@ mod tests {
         assert!(queue.is_enough());
         assert_eq!((queue.take().len(), queue.bytes), (3, 0));
 
-        // One of the group's own stands in front: nobody else comes with it.
+        // An internal command at the front is not batched.
         let (wakes, _caller) = own(&mut queue);
         assert!(wakes && queue.is_enough());
         assert!(write(&mut queue));

@@ -1,8 +1,7 @@
-//! What reads, writes and the host see of a replica's state: one store, what was replicated beside it, and
-//! the order in which batches become visible.
+//! Shares a replica's store and replicated metadata between apply, reads and the host.
 //!
-//! Owns that a view and the descriptor that holds for it belong together. When entries are applied, and
-//! what must be there before a batch is written, is the state machine's.
+//! Batches become visible atomically, so a view always matches its descriptor. The state machine
+//! decides when to apply and write them.
 
 use std::io;
 use std::ops::Range;
@@ -26,7 +25,7 @@ use crate::history::History;
 use crate::rules::Rules;
 use crate::types::{Entry, LogId, Position, Replies, StoredMembership, position};
 
-/// Entries that are looked at for the median: a percent of error, and some milliseconds.
+/// Keys sampled to find the median: about 1% error, in a few milliseconds.
 const SAMPLES_MAX: usize = 20_000;
 
 mod ahead;
@@ -38,29 +37,30 @@ pub(crate) use merge::Sealing;
 use merge::{Durable, foreign_free_from};
 pub use view::ReadState;
 
-/// What reads, writes and the host see of a replica's state.
+/// A shared handle to a replica's applied state.
 #[derive(Clone)]
 pub(crate) struct SharedState(pub(super) Arc<Shared>);
 
 pub(super) struct Shared {
-    /// What reads and apply work on, paired: held over the store's writes, so only by blocking work.
+    /// The store and its metadata. Locked during store writes, so only blocking threads may take
+    /// it.
     pub(super) current: RwLock<Current>,
-    /// The same as of the last batch, for async tasks: never held over a write. Changed only while `current` is
-    /// held: it is never behind a view that was taken before.
+    /// A summary as of the last batch, for async tasks; never locked during a write. Updated under
+    /// `current`, so it is never older than an earlier view.
     seen: RwLock<Seen>,
     applied: watch::Sender<Position>,
     /// See [`SharedState::taken_over_at`].
     taken_over_at: watch::Sender<u64>,
-    /// Whether the store was closed for good. Held over the whole swap of a store: whoever closes
-    /// it waits for that, and no swap comes later.
+    /// Whether the store is permanently closed. Locked throughout a swap, so closing waits for it
+    /// and prevents later swaps.
     closed: Mutex<bool>,
-    /// Whether the state machine is busy with another group of the node, for as long as that takes.
+    /// Whether the state machine is waiting on another local group, for an unbounded time.
     busy: AtomicBool,
-    /// Whether the disk had no room for the last flush.
+    /// Whether the last flush failed for lack of disk space.
     lacks_room: AtomicBool,
 }
 
-/// For as long as it lives, the state machine is busy with another group.
+/// A guard that marks the state machine as waiting on another group.
 pub(super) struct Busy(SharedState);
 
 impl Busy {
@@ -77,7 +77,7 @@ impl Drop for Busy {
 }
 
 struct Seen {
-    /// What memory has of the store; `None` once that is about to be closed.
+    /// The handle for cached reads; `None` once the store is closing.
     at_hand: Option<AtHand>,
     position: Position,
     membership: Arc<StoredMembership>,
@@ -86,9 +86,9 @@ struct Seen {
     ceiling: u64,
     descriptor: Option<Descriptor>,
     history: History,
-    /// Weak: a look at figures must not keep a store open that is to be swapped.
+    /// Weak, so that statistics do not keep a store open during a swap.
     engine: Weak<dyn Engine>,
-    /// Cannot be upgraded any more once that store is closed.
+    /// Expires when the store is closed.
     open: Weak<()>,
     foreign_free: Option<u64>,
     can_tell: bool,
@@ -98,30 +98,30 @@ struct Seen {
 }
 
 pub(super) struct Current {
-    /// `None` while a snapshot is swapped in, and once it was closed for good.
+    /// `None` during a snapshot swap and after closing.
     pub(super) store: Option<ReplicaState>,
     group: GroupState,
     pub(super) last_applied: Option<LogId>,
     pub(super) membership: Arc<StoredMembership>,
     durable: Durable,
-    /// Of this store, not of the group: the epoch at which no key outside the arc was left.
+    /// The epoch at which this store had no out-of-range keys. Not replicated.
     foreign_free: Option<u64>,
-    /// What is kept for the store of a child that is made ahead of its split.
+    /// The batches retained for a prepared child store.
     later: Option<Later>,
 }
 
-/// A group's clock and the highest ceiling, as replicated.
+/// A group's replicated clock and version ceiling.
 pub(crate) struct ClockAndCeiling {
     pub(crate) clock: u64,
     pub(crate) ceiling: u64,
-    /// Of the entry that was applied last.
+    /// Term of the last applied entry.
     pub(crate) term: u64,
-    /// It takes no entry that would raise the ceiling.
+    /// Whether the group is frozen and cannot raise the ceiling.
     pub(crate) frozen: bool,
 }
 
 impl SharedState {
-    /// Opens a store and reads what was durable of it.
+    /// Loads the durable state from a store.
     pub(crate) fn open(store: ReplicaState) -> io::Result<Self> {
         let current = Current::load(store)?;
         let at = current.last_applied.as_ref().map(position).unwrap_or_default();
@@ -134,12 +134,12 @@ impl SharedState {
         Ok(Self(Arc::new(shared)))
     }
 
-    /// Whether the disk had no room for the last flush.
+    /// Returns whether the last flush failed for lack of disk space.
     pub(crate) fn lacks_room(&self) -> bool {
         self.0.lacks_room.load(Ordering::Acquire)
     }
 
-    /// Whether a flush would wait for another group of the node: a birth, or what is taken in.
+    /// Returns whether a flush would wait for a split or merge with another local group.
     pub(crate) fn is_busy(&self) -> bool {
         self.0.busy.load(Ordering::Acquire)
     }
@@ -157,7 +157,7 @@ impl SharedState {
     pub(crate) async fn wait_for_term(&self, term: u64, at_most: Duration) {
         let mut applied = self.0.applied.subscribe();
         let reached = applied.wait_for(|applied| applied.term >= term);
-        // Not reached in time: the caller looks again and decides.
+        // After a timeout, the caller checks the term again.
         let _ = tokio::time::timeout(at_most, reached).await;
     }
 
@@ -175,20 +175,19 @@ impl SharedState {
         self.0.seen.read().descriptor.clone()
     }
 
-    /// The lowest version of a keyspace that is still whole, and what the group serves: a frozen one nothing.
+    /// Returns a keyspace's GC threshold and the descriptor, which is `None` while frozen.
     pub(crate) fn kept(&self, keyspace: u32) -> (u64, Option<Descriptor>) {
         let seen = self.0.seen.read();
         let descriptor = seen.descriptor.clone().filter(|_| seen.merge.frozen.is_none());
         (seen.history.threshold(keyspace), descriptor)
     }
 
-    /// What the group keeps of the past, as of the last batch.
+    /// Returns the retention state as of the last batch.
     pub(crate) fn history(&self) -> History {
         self.0.seen.read().history.clone()
     }
 
-    /// Makes the state durable, and rewrites all of the store without what it needs no more. Blocks
-    /// for as long as that takes. Returns the bytes before and after.
+    /// Flushes and compacts the whole store. Returns its size before and after. Blocks.
     pub(crate) fn reclaim(&self) -> io::Result<(u64, u64)> {
         let store = self.store()?;
         self.seal()?;
@@ -197,66 +196,64 @@ impl SharedState {
         Ok((before, store.engine().approximate_bytes()))
     }
 
-    /// Ranges that are worth a [`SharedState::rewrite_range`]. Blocks.
+    /// Returns the ranges that are worth a [`SharedState::rewrite_range`]. Blocks.
     pub(crate) fn garbage(&self) -> io::Result<Vec<Range<Vec<u8>>>> {
         self.store()?.garbage().map_err(io::Error::other)
     }
 
-    /// Rewrites a part of the store without what it needs no more. Blocks for some seconds.
+    /// Compacts a range of the store. Blocks for a few seconds.
     pub(crate) fn rewrite_range(&self, range: Range<Vec<u8>>) -> io::Result<()> {
         self.store()?.compact(Some(range)).map_err(io::Error::other)
     }
 
-    /// The position with half of the bytes on each side, and the bytes, by a look at some keys. Blocks.
+    /// Estimates the position that halves the bytes, and the total bytes, by sampling. Blocks.
     pub(crate) fn median(&self, rules: &Rules) -> io::Result<(Option<u64>, u64)> {
         let (store, group) = {
             let current = self.0.current.read();
             (current.store.clone().ok_or_else(no_store)?, current.group.clone())
         };
-        // What was written since the last flush counts too.
+        // Flush so that the sample includes recent writes.
         store.flush().map_err(io::Error::other)?;
         let samples = store.sample(SAMPLES_MAX).map_err(io::Error::other)?;
         Ok(group.median(&samples, rules))
     }
 
-    /// What a crash would have to replay; 0 when everything is durable.
+    /// Returns the bytes that recovery would replay; 0 if the state is fully durable.
     pub(crate) fn unflushed_bytes(&self) -> u64 {
         self.engine().map_or(0, |engine| engine.unflushed_bytes())
     }
 
-    /// Cannot be upgraded any more once the store is closed.
+    /// Returns a marker that expires when the store is closed.
     pub(crate) fn store_marker(&self) -> Weak<()> {
         self.0.seen.read().open.clone()
     }
 
-    /// Ends what rewrites the store: whoever waits for its end has no use for that. Blocks for a
-    /// moment.
+    /// Cancels compactions so that they do not delay closing. Blocks briefly.
     pub(crate) fn end_compactions(&self) {
         if let Some(engine) = self.engine() {
             engine.end_compactions();
         }
     }
 
-    /// Lets go of the store for good, and waits for a swap that is under way: no later one opens it
-    /// again. Others may hold it for a moment still, see [`SharedState::store_marker`]. Blocks.
+    /// Releases the store permanently, after any swap in progress. Other handles may remain
+    /// briefly, see [`SharedState::store_marker`]. Blocks.
     pub(crate) fn close(&self) {
         self.end_compactions();
         *self.0.closed.lock() = true;
         if let Some(store) = self.take_store() {
-            // Of a store that was swapped in meanwhile.
+            // Another store may have been swapped in meanwhile.
             store.engine().end_compactions();
         }
     }
 
-    /// From now on nobody reads the store, or finds it here.
+    /// Removes the store, so that no new read can use it.
     pub(super) fn take_store(&self) -> Option<ReplicaState> {
         let mut current = self.0.current.write();
         self.0.seen.write().at_hand = None;
         current.store.take()
     }
 
-    /// Puts another store, which `open` opens, in the place of the one that was closed for it.
-    /// Blocks.
+    /// Replaces the closed store with the one that `open` returns. Blocks.
     pub(super) fn swap(&self, open: impl FnOnce() -> io::Result<Current>) -> io::Result<()> {
         let closed = self.0.closed.lock();
         if *closed {
@@ -275,8 +272,8 @@ impl SharedState {
         Ok(())
     }
 
-    /// Notices what has failed in the background, and damage. Of anything but damage the store's own factory hears, and
-    /// ends the node.
+    /// Checks for background errors and corruption. For errors other than corruption, the engine
+    /// factory's handler stops the node.
     pub(crate) fn check_store(&self) -> Result<(), coracle_storage::Error> {
         self.engine().map_or(Ok(()), |engine| engine.health())
     }
@@ -289,7 +286,7 @@ impl SharedState {
         self.0.seen.read().engine.upgrade()
     }
 
-    /// Up to which index the state survives a crash. Blocks while a batch is written.
+    /// Returns the last index whose state survives a crash. Blocks while a batch is written.
     pub(crate) fn durable_index(&self) -> Option<u64> {
         let applied = self.store().ok()?.applied_bytes()?;
         applied_from(applied).ok().flatten().map(|id| id.index())
@@ -299,8 +296,7 @@ impl SharedState {
         self.0.current.read().store.clone().ok_or_else(no_store)
     }
 
-    /// Entries are applied in order, each once. (That none is left out is checked where they are read
-    /// from the log.)
+    /// Asserts that entries are applied in order and only once. The log reader checks for gaps.
     fn check_order(&self, entries: &[Entry]) {
         let mut before = self.0.current.read().last_applied;
         for entry in entries {
@@ -313,9 +309,8 @@ impl SharedState {
         }
     }
 
-    /// Applies entries as one batch, or as several where what they write is more than one should
-    /// hold: a small entry may delete many keys. Stops before the batch of an entry for which something
-    /// else must be done first, and hands it back.
+    /// Applies entries in one batch, or several if their output is large: a small entry may delete
+    /// many keys. Stops at a batch that needs extra steps and returns it unwritten.
     pub(super) fn apply_batch(
         &self,
         mut entries: &[Entry],
@@ -332,17 +327,17 @@ impl SharedState {
         Ok((replies, None))
     }
 
-    /// Judges the first of these entries, at least one, as one batch. An entry that changes what the
-    /// group holds is a batch of its own.
+    /// Evaluates a non-empty prefix of `entries` into one batch. A split, freeze or absorb gets its
+    /// own batch.
     fn prepare(
         &self,
         entries: &[Entry],
         neighbour: Option<&Neighbour<'_>>,
     ) -> io::Result<Prepared> {
-        // Only the state machine writes, one batch at a time, so what is read here stays true.
+        // Only the state machine writes, one batch at a time, so this copy stays current.
         let (store, mut group, mut membership) = {
             let current = self.0.current.read();
-            // The state machine swaps and applies in turn.
+            // Swaps never overlap with apply.
             let store = current.store.clone().ok_or_else(no_store)?;
             let (group, membership) = (current.group.for_next_batch(), current.membership.clone());
             (store, group, membership)
@@ -382,7 +377,7 @@ impl SharedState {
         if group.is_frozen() && !was_frozen {
             wait = Some(Wait::Seal);
         }
-        // A split leaves foreign keys behind; who takes a neighbour in takes only what is its own.
+        // A split leaves out-of-range keys. A merge copies only keys inside the arc.
         let splits = matches!(wait, Some(Wait::Child(_)));
         group.store(&mut overlay);
         overlay.put_meta(MetaName::APPLIED, applied_bytes(&last));
@@ -393,12 +388,12 @@ impl SharedState {
         Ok(Prepared { store, group, membership, last, batch, replies, splits, wait })
     }
 
-    /// Writes a batch; then it is visible.
+    /// Writes a batch and makes it visible.
     pub(super) fn commit(&self, prepared: Prepared) -> io::Result<Vec<Replies>> {
         let Prepared { store, group, membership, last, batch, replies, splits, wait } = prepared;
         assert!(wait.is_none(), "what a batch waits for is there before it is written");
         {
-            // Written under the lock: a read sees the batch and the descriptor that it left, or
+            // Write under the lock, so that a read sees both the batch and its descriptor, or
             // neither.
             let mut current = self.0.current.write();
             if current.store.is_none() {
@@ -406,7 +401,7 @@ impl SharedState {
             }
             current.later.take_if(|later| !later.keep(last, &batch));
             store.write(batch).map_err(io::Error::other)?;
-            // Only this: they may have been dropped since the batch was judged.
+            // Reset only on a split: a cleanup may have finished since the batch was prepared.
             if splits {
                 current.foreign_free = None;
             }
@@ -414,7 +409,7 @@ impl SharedState {
                 current.group.merge.merging.is_some() && group.merge.merging.is_none();
             current.group = group;
             if ends_a_merge && current.owns_all_that_is_durable() {
-                // It came to nothing. Else the flush sees to it that makes what was taken in durable.
+                // The merge was cancelled. After an absorb, the flush resumes compaction instead.
                 store.filter().hold(false);
             }
             current.membership = membership;
@@ -428,7 +423,7 @@ impl SharedState {
     }
 }
 
-/// A batch that was judged and is not written yet.
+/// A batch that is evaluated but not yet written.
 pub(super) struct Prepared {
     pub(super) store: ReplicaState,
     group: GroupState,
@@ -436,19 +431,19 @@ pub(super) struct Prepared {
     last: LogId,
     batch: Batch,
     replies: Vec<Replies>,
-    /// Whether it leaves foreign keys behind.
+    /// Whether the batch leaves out-of-range keys.
     splits: bool,
-    /// What must be there before it is written, or done right after.
+    /// An extra step required before or right after the write.
     pub(super) wait: Option<Wait>,
 }
 
-/// What a batch waits for.
+/// An extra step that a batch requires.
 pub(super) enum Wait {
-    /// The child of a split.
+    /// Create the split's child first.
     Child(Box<Child>),
-    /// Its own flush: only then may the group be said to be frozen.
+    /// Flush afterwards; only then may the group be reported as frozen.
     Seal,
-    /// The keys of a neighbour; then the entry is judged again.
+    /// Copy the neighbour's keys, then evaluate the entry again.
     Neighbour(Box<AbsorbShard>),
 }
 
@@ -459,7 +454,7 @@ fn stands_alone(entry: &Entry) -> bool {
     }
 }
 
-/// What commands look at of a membership.
+/// Extracts the parts of a membership that commands check.
 fn members(stored: &StoredMembership) -> Membership {
     let membership = stored.membership();
     Membership {
@@ -495,7 +490,7 @@ impl Current {
         self.group.kin.lineage().place().index
     }
 
-    /// What compaction may go by once all this is durable.
+    /// Returns the compaction filter state to install once this state is durable.
     pub(super) fn filter(&self) -> FilterState {
         FilterState {
             clock: self.group.clock,
@@ -525,7 +520,7 @@ impl Current {
         let (store, later) = (Some(store), None);
         let mut loaded =
             Self { store, group, last_applied, membership, foreign_free, durable, later };
-        // What is there before the first batch has survived.
+        // Freshly loaded state is durable.
         loaded.durable = loaded.once_durable();
         if loaded.may_be_taking_in()
             && let Some(store) = &loaded.store
@@ -546,7 +541,7 @@ pub(crate) fn applied_bytes(id: &LogId) -> Bytes {
     bytes.freeze()
 }
 
-/// The entry that was applied to a store last.
+/// Returns the last entry applied to a store.
 fn stands_at(store: &ReplicaState) -> io::Result<Option<LogId>> {
     let applied = store.meta(MetaName::APPLIED).map_err(io::Error::other)?;
     Ok(applied.map(applied_from).transpose()?.flatten())

@@ -1,7 +1,7 @@
-//! What a replica goes on writing while the store of its next child is made from a checkpoint of its own.
+//! Retains the batches that a parent writes while its child's store is prepared from a checkpoint.
 //!
-//! Owns which batches are kept for that, and brings the child's store to where the replica stands. When a child is
-//! expected, and what becomes of it, is the host's business.
+//! Replaying them brings that store up to the parent's applied index. The host manages the store's
+//! lifetime.
 
 use std::io;
 
@@ -11,22 +11,22 @@ use coracle_storage::{Mutant, ReplicaId};
 use super::{SharedState, no_store, stands_at};
 use crate::types::LogId;
 
-/// Bytes that are kept for a child. A store is made within some tenths of a second; beyond, nothing is kept any
-/// more, and the split makes its child by itself.
+/// Backlog bytes per child; preparing a store takes a few hundred milliseconds. Beyond it the
+/// backlog is dropped and the split creates a new store.
 const LATER_BYTES_MAX: u64 = 8 << 20;
 
 /// Batches that a child's store may lack.
 pub(super) struct Later {
     child: ReplicaId,
-    /// The entry before them.
+    /// The last entry before the backlog.
     behind: Option<LogId>,
-    /// Each with the entry that it reaches, in order.
+    /// Batches in order, each with its last log id.
     batches: Vec<(LogId, Batch)>,
     bytes: u64,
 }
 
 impl Later {
-    /// Takes a copy of a batch; false when that would be too much.
+    /// Copies a batch into the backlog; returns false if that exceeds the limit.
     pub(super) fn keep(&mut self, last: LogId, batch: &Batch) -> bool {
         self.bytes += batch.bytes();
         if self.bytes > LATER_BYTES_MAX {
@@ -38,8 +38,7 @@ impl Later {
 }
 
 impl SharedState {
-    /// Keeps for a child what is written from now on, and nothing for another one. Returns the store of which
-    /// the child's is to be a checkpoint.
+    /// Starts a backlog for `child`, replacing any other. Returns the store to checkpoint.
     pub(crate) fn keep_for(&self, child: ReplicaId) -> io::Result<ReplicaState> {
         let mut current = self.0.current.write();
         let store = current.store.clone().ok_or_else(no_store)?;
@@ -48,28 +47,28 @@ impl SharedState {
         Ok(store)
     }
 
-    /// Keeps nothing for that child any more.
+    /// Drops the backlog of `child`.
     pub(crate) fn keep_no_more(&self, child: ReplicaId) {
         let mut current = self.0.current.write();
         current.later.take_if(|later| later.child == child);
     }
 
-    /// Writes to `store`, a checkpoint that was taken since [`SharedState::keep_for`], what it lacks of what is
-    /// applied here. False when not all of that was kept: then the store is worth nothing. Blocks.
+    /// Replays the backlog into `store`, a checkpoint taken after [`SharedState::keep_for`].
+    /// Returns false if the backlog is incomplete, which makes the store unusable. Blocks.
     pub(crate) fn bring_along(&self, child: ReplicaId, store: &ReplicaState) -> io::Result<bool> {
         let has = stands_at(store)?;
         let batches = {
             let mut current = self.0.current.write();
             let now = current.last_applied;
             let later = current.later.as_mut();
-            // Whoever took some of them before, for another store, has left a gap.
+            // An earlier replay into another store leaves a gap.
             let Some(later) = later.filter(|it| it.child == child && it.behind <= has) else {
                 return Ok(false);
             };
             (later.behind, later.bytes) = (now, 0);
             std::mem::take(&mut later.batches)
         };
-        // The checkpoint was taken a little after the first of them was kept.
+        // The checkpoint may already contain the first batches.
         let lost = usize::from(Mutant::LosesWhatCameMeanwhile.is_in() && batches.len() > 1);
         for (_, batch) in batches.into_iter().filter(|(last, _)| has < Some(*last)).skip(lost) {
             store.write(batch).map_err(io::Error::other)?;
@@ -77,7 +76,7 @@ impl SharedState {
         Ok(true)
     }
 
-    /// Whether a store holds what was applied here up to the last entry, and nothing later.
+    /// Returns whether `store` is at exactly this replica's applied position.
     pub(crate) fn is_as_far(&self, store: &ReplicaState) -> io::Result<bool> {
         Ok(stands_at(store)? == self.0.current.read().last_applied)
     }

@@ -1,8 +1,8 @@
-//! What a merge needs of a replica's state: how far it is, the keys of the one in the other, and that no key
-//! outside the arc is left.
+//! Implements the storage side of merges: progress, copying the neighbour's keys, and dropping
+//! out-of-range keys.
 //!
-//! Owns what of it is durable, and when compaction is held. In which order it happens is the state machine's
-//! business.
+//! Tracks which progress is durable and when compaction is paused. The state machine orders the
+//! steps.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -21,27 +21,27 @@ use crate::state_machine::flush;
 use crate::types::{Entry, Replies};
 use crate::wire::{Malformed, Reader};
 
-/// Bytes of a neighbour's keys that are written at a time.
+/// Bytes per write batch when copying a neighbour's keys.
 const INGEST_BATCH_BYTES: usize = 1 << 20;
 
-/// A store without keys outside the arc that its group had.
+/// A store compacted to the arc in `group`.
 pub(crate) struct Rewritten {
     store: ReplicaState,
     group: GroupState,
-    /// How often compaction had been held when that began.
+    /// The compaction filter's pause count when the compaction began.
     holds: u64,
 }
 
-/// A flush to come, and what it will have made durable.
+/// A pending flush and the state that it will make durable.
 pub(crate) struct Sealing {
     shared: SharedState,
-    /// Nobody closes it before this is dropped.
+    /// Keeps the store open.
     store: ReplicaState,
     filter: FilterState,
     durable: Durable,
 }
 
-/// What of a merge survives a crash of this replica.
+/// The merge progress that survives a crash of this replica.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Durable {
     frozen: Option<(u64, u64)>,
@@ -50,15 +50,15 @@ pub(super) struct Durable {
 }
 
 impl Current {
-    /// What would survive, were all of this flushed.
+    /// Returns the progress that a flush would make durable.
     pub(super) fn once_durable(&self) -> Durable {
         let merge = self.group.merge;
         let foreign_free = self.foreign_free;
         Durable { frozen: merge.frozen, absorbed: merge.absorbed, foreign_free }
     }
 
-    /// Takes note of what a flush has made durable. One that began before the state changed may end after one
-    /// that began later: it says nothing of what is now.
+    /// Records a completed flush. Flushes may finish out of order, so values that have changed
+    /// since are ignored.
     fn note_flushed(&mut self, flushed: Durable) {
         let (now, durable) = (self.once_durable(), &mut self.durable);
         if flushed.frozen == now.frozen {
@@ -72,15 +72,15 @@ impl Current {
         }
     }
 
-    /// Whether compaction may go by what is flushed: no key of a neighbour is here that this does not count as the
-    /// group's own.
+    /// Returns whether compaction may resume: the durable arc covers all keys copied from a
+    /// neighbour.
     pub(super) fn owns_all_that_is_durable(&self) -> bool {
         self.durable.absorbed == self.group.merge.absorbed && !self.may_be_taking_in()
     }
 
-    /// Whether keys of a neighbour may be here that are not counted as the group's own yet: a crash came
-    /// before the batch that makes them so was durable. Only a replica that is free of foreign keys, durably,
-    /// takes in what it must not lose.
+    /// Returns whether the store may have a neighbour's keys that are still outside the arc, as
+    /// after a crash before the absorb batch was durable. Only a replica that is durably free of
+    /// out-of-range keys starts copying.
     pub(super) fn may_be_taking_in(&self) -> bool {
         let merge = self.group.merge;
         let takes_in = |(of, absorbs)| absorbs && merge.absorbed != Some(of);
@@ -89,7 +89,7 @@ impl Current {
 }
 
 impl Sealing {
-    /// Flushes. Says whether a neighbour that was taken in is durable from now on. Blocks.
+    /// Flushes, and returns whether this made an absorb durable. Blocks.
     pub(crate) fn end(self) -> io::Result<bool> {
         let flushed = flush(&self.store, self.filter);
         let lacks_room = matches!(flushed, Err(coracle_storage::Error::Full { .. }));
@@ -97,7 +97,7 @@ impl Sealing {
         flushed.map_err(io::Error::other)?;
         let mut current = self.shared.0.current.write();
         if current.store.is_none() {
-            // It is about to be closed.
+            // The store is closing.
             return Ok(false);
         }
         let before = current.durable.absorbed;
@@ -111,7 +111,7 @@ impl Sealing {
 }
 
 impl SharedState {
-    /// How far a merge is on this replica.
+    /// Returns this replica's merge progress.
     pub(crate) fn merge_status(&self) -> MergeStatus {
         let seen = self.0.seen.read();
         let durable = seen.durable;
@@ -128,24 +128,25 @@ impl SharedState {
         }
     }
 
-    /// The index in the log at which the group last took over what it had not written itself; 0: never.
+    /// Returns the log index at which the group last inherited another group's data; 0 if it never
+    /// did.
     pub(crate) fn taken_over_at(&self) -> u64 {
         *self.0.taken_over_at.borrow()
     }
 
-    /// Waits until the group takes something over behind `index`.
+    /// Waits until the group inherits data after `index`.
     pub(crate) async fn takes_over_after(&self, index: u64) {
         let mut at = self.0.taken_over_at.subscribe();
-        // The sender lives in `self`, so the wait can only end by that.
+        // The sender lives in `self`, so the wait cannot fail.
         let _ = at.wait_for(|at| *at > index).await;
     }
 
-    /// Makes all of it durable, and lets compaction and the merge's controller go by it.
+    /// Flushes the state and publishes it as durable to compaction and the controller.
     pub(crate) fn seal(&self) -> io::Result<()> {
         self.sealing()?.end().map(|_| ())
     }
 
-    /// The same for later, with what there is now.
+    /// Captures the current state for a later flush.
     pub(crate) fn sealing(&self) -> io::Result<Sealing> {
         let current = self.0.current.read();
         let store = current.store.clone().ok_or_else(no_store)?;
@@ -153,7 +154,7 @@ impl SharedState {
         Ok(Sealing { shared: self.clone(), store, filter, durable })
     }
 
-    /// This replica as whoever takes its group in needs it, once it is frozen for that merge.
+    /// Returns this replica's state for the absorbing group, if it is frozen for `merge`.
     pub(crate) fn sealed(&self, merge: u64) -> Option<Sealed> {
         let current = self.0.current.read();
         let frozen = current.group.merge.frozen.is_some_and(|(by, _)| by == merge);
@@ -161,13 +162,14 @@ impl SharedState {
         Some(Sealed { state: current.group.clone(), store })
     }
 
-    /// Refuses to take a neighbour in for which the disk has no room: all of it would stay in memory.
+    /// Fails if the disk has no space for the neighbour's data, which would otherwise all stay in
+    /// memory.
     pub(in crate::state_machine) fn check_room_for(&self, sealed: &Sealed) -> io::Result<()> {
         let bytes = sealed.store.engine().approximate_bytes();
         self.store()?.engine().check_room_for(bytes).map_err(io::Error::other)
     }
 
-    /// Writes the keys of a neighbour's arc, and no others. What is written twice is the same.
+    /// Copies the keys inside the neighbour's arc. Idempotent.
     pub(in crate::state_machine) fn ingest(
         &self,
         sealed: &Sealed,
@@ -187,7 +189,8 @@ impl SharedState {
             if prefix != now {
                 prefix = now.to_vec();
                 let (keyspace, user_key) = key::decode_prefix(now).ok_or_else(not_data)?;
-                // A program of the first release sends no rules of deleted keyspaces. What is left of those nobody reads.
+                // The first release sends no rules for deleted keyspaces. Their remaining keys are
+                // never read.
                 let position = plan.rules.position(keyspace, &user_key);
                 own = position.is_some_and(|position| plan.other.owns(keyspace, position));
             }
@@ -201,18 +204,18 @@ impl SharedState {
             }
         }
         store.write(batch).map_err(io::Error::other)?;
-        // No entry brings these keys: the store of a child that is being made ahead may lack some.
+        // These writes bypass the backlog, so a prepared child store may lack them.
         self.0.current.write().later = None;
         Ok(())
     }
 
-    /// Holds compaction back until the neighbour's keys are this group's, durably (see [`Sealing::end`]).
+    /// Pauses compaction until the merged arc is durable (see [`Sealing::end`]).
     pub(in crate::state_machine) fn hold_compaction(&self) -> io::Result<()> {
         self.store()?.filter().hold(true);
         Ok(())
     }
 
-    /// Applies the entry that takes a neighbour in, whose keys are in the store.
+    /// Applies the absorb entry after the neighbour's keys are copied.
     pub(in crate::state_machine) fn absorb(
         &self,
         entry: &Entry,
@@ -224,22 +227,22 @@ impl SharedState {
         self.commit(prepared)
     }
 
-    /// Whether keys outside the arc may be here, and can be told apart.
+    /// Returns whether out-of-range keys may exist and can be identified.
     pub(crate) fn is_untidy(&self) -> bool {
         let seen = self.0.seen.read();
-        // One that is frozen is being read, and goes.
+        // A frozen replica is being copied and will be destroyed.
         seen.foreign_free.is_none() && seen.can_tell && seen.merge.frozen.is_none()
     }
 
-    /// Drops keys outside the arc, and remembers that none is left. False where keys of a keyspace are here
-    /// whose rule the group does not know, unless a merge is under way: it has brought the rules of all that
-    /// there can be foreign keys of. Blocks for as long as rewriting all of the store takes.
+    /// Drops out-of-range keys and records that none remain. Returns false if a stored keyspace has
+    /// no known rule, except during a merge, which supplies all relevant rules. Blocks for a full
+    /// compaction.
     pub(crate) fn drop_foreign(&self) -> io::Result<bool> {
         let rewritten = self.rewrite()?;
         self.is_free_of_foreign(&rewritten)
     }
 
-    /// The first and longest part of [`SharedState::drop_foreign`], which holds no lock.
+    /// Runs the compaction of [`SharedState::drop_foreign`], without holding a lock.
     pub(crate) fn rewrite(&self) -> io::Result<Rewritten> {
         let (store, group) = {
             let current = self.0.current.read();
@@ -248,14 +251,14 @@ impl SharedState {
         self.seal()?;
         let holds = store.filter().holds();
         if store.filter().state().paused {
-            // It would drop nothing, and say that nothing is left.
+            // A paused filter would drop nothing, yet the store would be marked as clean.
             return Err(io::Error::other("what was taken in is not durable yet"));
         }
         store.compact(None).map_err(io::Error::other)?;
         Ok(Rewritten { store, group, holds })
     }
 
-    /// The rest of it.
+    /// Marks the store as free of out-of-range keys, if the compaction is still valid.
     pub(crate) fn is_free_of_foreign(&self, rewritten: &Rewritten) -> io::Result<bool> {
         let Rewritten { store, group, holds } = rewritten;
         let all_known = group.merge.merging.is_some();
@@ -266,13 +269,13 @@ impl SharedState {
         }
         let epoch = group.descriptor.as_ref().map_or(0, |descriptor| descriptor.epoch);
         {
-            // Under the lock: no batch changes the arc meanwhile.
+            // The lock keeps batches from changing the arc.
             let mut current = self.0.current.write();
             if current.store.is_none() || !current.group.has_the_arc_of(group) {
                 return Ok(false);
             }
             if store.filter().holds() != *holds {
-                // A neighbour's keys have begun to come in before the last file was rewritten.
+                // Copying a neighbour's keys began before the compaction finished.
                 return Ok(false);
             }
             let mut overlay = store.overlay();
@@ -281,7 +284,7 @@ impl SharedState {
             current.foreign_free = Some(epoch);
             *self.0.seen.write() = current.seen();
         }
-        // A merge is decided by it, so it has to be there after a crash too.
+        // Merge decisions rely on this record, so it must survive a crash.
         store.flush().map_err(io::Error::other)?;
         let mut current = self.0.current.write();
         if current.store.is_some() && current.foreign_free == Some(epoch) {
@@ -291,7 +294,7 @@ impl SharedState {
         Ok(true)
     }
 
-    /// How many requests the group remembers.
+    /// Returns the size of the dedup table.
     pub(crate) fn remembered(&self) -> Remembered {
         self.0.seen.read().remembered
     }
@@ -334,7 +337,8 @@ mod tests {
     const AT: u64 = 1 << 63;
     const KEYSPACE: u32 = 1;
 
-    /// A store that was left by a crash, as `merge` says, with a key on each side of the arc's end.
+    /// Returns a store as left by a crash in this merge state, with one key inside the arc and one
+    /// outside.
     fn left_behind(merging: Option<(u64, bool)>, absorbed: Option<u64>) -> SharedState {
         made((merging, absorbed), Some(4), &FaultyFs::new(0))
     }
@@ -398,7 +402,7 @@ mod tests {
         let state = left_behind(Some((7, true)), None);
         assert!(state.drop_foreign().is_err(), "they may be a neighbour's, half taken in");
         assert_eq!(keys(&state), 2);
-        // The merge has ended, and a split was applied, before what was taken in was flushed.
+        // The merge ended and a split was applied before the absorbed data was flushed.
         {
             let mut current = state.0.current.write();
             (current.group.merge.merging, current.group.merge.absorbed) = (None, Some(7));
@@ -471,7 +475,7 @@ mod tests {
     fn that_no_foreign_key_is_left_is_not_said_of_keys_that_came_in_since() {
         let state = made((Some((7, true)), None), None, &FaultyFs::new(0));
         let rewritten = state.rewrite().expect("a healthy disk");
-        // Another task meanwhile: the neighbour is found, and its keys are written.
+        // Concurrently, the state machine starts copying the neighbour's keys.
         state.hold_compaction().expect("open");
         assert!(!state.is_free_of_foreign(&rewritten).expect("a healthy disk"));
         assert_eq!(state.merge_status().foreign_free, None);

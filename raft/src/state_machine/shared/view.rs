@@ -1,7 +1,7 @@
-//! A consistent look at a replica's state, as reads have it.
+//! Provides consistent views of a replica's state for reads.
 //!
-//! Owns what a view can say of itself: what it holds, since when, and whether compaction has taken something
-//! from under it. Does not decide who may read it.
+//! A view carries its descriptor and applied position, and can detect that compaction has removed
+//! data from it.
 
 use std::sync::Arc;
 
@@ -13,40 +13,40 @@ use crate::error::GroupError;
 use crate::history::History;
 use crate::types::{Position, StoredMembership, position};
 
-/// A consistent look at a replica's state.
+/// A consistent view of a replica's state.
 pub struct ReadState {
-    /// Keys and versions. Of other records single ones, as they are when they are asked for.
+    /// The reader of keys and versions. Other records support only point lookups, which see the
+    /// latest state.
     pub reader: Reader<'static>,
-    /// Which arc this very view holds; `None` before the group was described, and while it is frozen: then it
-    /// serves nothing.
+    /// The descriptor of this view. `None` if the group has none yet or is frozen; it then serves
+    /// nothing.
     pub descriptor: Option<Descriptor>,
-    /// The same, frozen or not.
+    /// The descriptor, even while frozen.
     pub(crate) held: Option<Descriptor>,
-    /// Up to which entry.
+    /// The last applied entry.
     pub position: Position,
-    /// The group clock: the highest version that is in it.
+    /// The group clock: the highest version in the view.
     pub clock: u64,
     history: History,
     filter: Arc<Filter>,
-    /// Who belongs to the group, by this very view.
+    /// The membership as of this view.
     pub(crate) membership: Arc<StoredMembership>,
 }
 
 impl ReadState {
-    /// The lowest version that may be read in a keyspace: what was superseded below may be gone.
+    /// Returns a keyspace's GC threshold.
     pub fn threshold(&self, keyspace: u32) -> u64 {
         self.history.threshold(keyspace)
     }
 
-    /// Whether the view still shows all that it did when it was taken. A compaction goes by what is
-    /// flushed meanwhile, not by views: of a keyspace with a short history it may drop what was the
-    /// newest version here. To be asked after the newest state was looked at; a look at a fixed
-    /// version compares that with the threshold instead. And once a split is flushed, what went to the
-    /// child is dropped, also from under a view of before.
+    /// Returns whether the view is still complete. Compaction follows the flushed state and ignores
+    /// open views. With short retention it may drop a version that is the newest in this view, and
+    /// after a split it drops the child's keys. Call this after reading the newest state; a read at
+    /// a fixed version checks the GC threshold instead.
     pub fn is_whole(&self, keyspace: u32) -> bool {
         let filter = self.filter.state();
         let arc = self.descriptor.as_ref().and_then(|descriptor| descriptor.arc);
-        // While it is paused it drops nothing, and its extent may be that of before a merge.
+        // A paused filter drops nothing, and its extent may predate a merge.
         let has_its_keys = filter.paused
             || filter.arc.is_none()
             || match (filter.extent, arc) {
@@ -57,15 +57,15 @@ impl ReadState {
     }
 }
 
-/// Whether all of an arc is in another one. What was kept when a split was flushed is more than what is
-/// left after the next one.
+/// Returns whether `kept` contains `arc`. The flushed arc is larger than the view's after a further
+/// split.
 fn covers(kept: (u64, u64), arc: (u64, u64)) -> bool {
     let last = |(_, end): (u64, u64)| end.wrapping_sub(1);
     kept.0 <= arc.0 && last(arc) <= last(kept)
 }
 
 impl SharedState {
-    /// A view of the state together with the descriptor that holds for it.
+    /// Returns a view of the state with its matching descriptor.
     pub(crate) fn read(&self) -> Result<ReadState, GroupError> {
         let current = self.0.current.read();
         let store = current.store.as_ref().ok_or(GroupError::TooStale)?;
@@ -82,14 +82,14 @@ impl SharedState {
         })
     }
 
-    /// The same of what memory has, which waits for no write and may be asked for anywhere; `None` where the store is
-    /// about to be closed. `seeks_max`: see [`AtHand::reader`].
+    /// Returns a view for cached reads, or `None` if the store is closing. Never waits for a write,
+    /// so async tasks may call it. For `seeks_max`, see [`AtHand::reader`].
     ///
     /// [`AtHand::reader`]: coracle_storage::state::AtHand::reader
     pub(crate) fn at_hand(&self, seeks_max: u32) -> Option<ReadState> {
         let seen = self.0.seen.read();
-        // Asked for after all else is known: rows of later batches count, which have higher versions than this clock; an
-        // earlier one must not be missing.
+        // Create the reader last: it may see rows of later batches, whose versions exceed this
+        // clock, but must not miss an earlier batch.
         let reader = seen.at_hand.as_ref()?.reader(seen.clock, seeks_max);
         Some(ReadState {
             reader,
