@@ -1,6 +1,6 @@
-//! Owns what a node takes on: requests and bytes in flight, open scans, and each request's deadline.
-//! Does not queue: beyond a limit the answer is `OVERLOADED` at once, and the caller's back-off is the
-//! queue.
+//! Admission control: limits requests and bytes in flight and open scans, and sets each request's
+//! deadline. Nothing is queued: over a limit the node returns `OVERLOADED` immediately and relies
+//! on the caller's backoff.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -13,50 +13,49 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 
-/// When to come back after `OVERLOADED`: longer than most requests take, shorter than any timeout.
+/// Retry delay sent with `OVERLOADED`: longer than most requests take, shorter than any timeout.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// tonic drops a request at its `grpc-timeout` and says `CANCELLED`, which tells nothing of a write; a client on a
-/// pipeline gives up as late. So ours ends earlier by this, or by a tenth of the timeout where that is less: the
-/// caller still hears whether the write was *not applied*, or may be.
+/// Time reserved for the response, capped at a tenth of the timeout. At `grpc-timeout` tonic drops
+/// the request with `CANCELLED`, which gives no outcome for a write, and a pipeline client gives up
+/// at the same time. Ending earlier lets the caller learn whether the write may have been applied.
 const ANSWER_MARGIN: Duration = Duration::from_millis(20);
-/// Scans that a node has open for clients at a time, whether they are read or not: each has a task and a
-/// stream. Beyond: `OVERLOADED`.
+/// Maximum number of open scans per node, active or idle: each holds a task and a stream. Further
+/// scans get `OVERLOADED`.
 const SCANS_OPEN_MAX: usize = 256;
-/// What an open scan pins when its reader has stopped: a page in the connection's buffer, and one
-/// behind it. All of them together may pin half of the byte budget; a node with a small budget
-/// therefore has fewer open.
+/// Memory held by a scan whose reader has stalled: one page in the connection's buffer and the next
+/// one. All scans together may hold half of the byte budget, so a small budget allows fewer scans.
 const SCAN_PINNED_BYTES: u64 = 2 * SCAN_PAGE_BYTES as u64;
-/// The header of callers that follow leaders by themselves, and of tests.
+/// Header that disables forwarding. Set by callers that track leaders themselves, and by tests.
 pub const NO_FORWARD: &str = "coracle-no-forward";
 
-/// Who asks.
+/// Source of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     /// A caller of the public services.
     Client,
-    /// Another node that has taken the request on; it is not passed on again.
+    /// Another node that forwarded the request; it is not forwarded again.
     Peer,
-    /// This node itself: the cluster's own records are open to it.
+    /// This node itself, which may access the cluster's records.
     Node,
 }
 
-/// How a request is worked on.
+/// Deadline, origin and routing options of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Call {
-    /// When the caller stops waiting, or the node gives up.
+    /// Time at which the caller or the node gives up.
     pub deadline: Instant,
-    /// When the caller stops waiting, where it has said so: a scan may take many deadlines.
+    /// The caller's overall deadline, if it set one. A scan can span many per-page deadlines.
     pub ends: Option<Instant>,
-    /// Who asks.
+    /// Source of the request.
     pub origin: Origin,
-    /// Whether the request may go on to the node that leads the shard.
+    /// Whether the request may be forwarded to the shard's leader.
     pub may_forward: bool,
-    /// What it needs of every node that it passes, see [`features`].
+    /// Features required of every node on the request's path; see [`features`].
     pub needs: u64,
 }
 
 impl Call {
-    /// A client's request, from its metadata.
+    /// Builds the context of a client request from its gRPC metadata.
     pub fn from_metadata(metadata: &MetadataMap) -> Result<Call, Fault> {
         let asked = match metadata.get("grpc-timeout") {
             Some(text) => Some(text.to_str().ok().and_then(parse_timeout).ok_or_else(|| {
@@ -81,34 +80,34 @@ impl Call {
         Ok(Call { may_forward, needs, ..Call::client(asked) })
     }
 
-    /// A client's request that may take so long, or as long as any may.
+    /// Builds the context of a client request. `None` selects the maximum timeout.
     pub fn client(asked: Option<Duration>) -> Call {
         let now = Instant::now();
-        // Beyond what can be added nobody waits.
+        // A timeout that overflows counts as none.
         let ends = asked.and_then(|asked| now.checked_add(asked));
         let deadline = now + limits::deadline(asked);
         Call { deadline, ends, origin: Origin::Client, may_forward: true, needs: 0 }
     }
 
-    /// The same for the next page of a scan: each has a deadline of its own.
+    /// Returns the context for a scan's next page, which has its own deadline.
     pub fn next_page(self) -> Call {
         let capped = Instant::now() + limits::DEADLINE_MAX;
         Call { deadline: self.ends.map_or(capped, |ends| ends.min(capped)), ..self }
     }
 
-    /// One operation of a client's pipeline; 0 is as long as any may take.
+    /// Returns the context for one pipelined operation. 0 selects the maximum timeout.
     pub fn pipelined(self, timeout_ms: u64) -> Call {
         let asked = (timeout_ms > 0).then(|| with_margin(Duration::from_millis(timeout_ms)));
         let Call { origin, may_forward, needs, .. } = self;
         Call { origin, may_forward, needs, ..Call::client(asked) }
     }
 
-    /// The same, where the operation needs features besides those of its stream.
+    /// Adds the operation's required features to those of its stream.
     pub fn needing(self, needs: u64) -> Call {
         Call { needs: self.needs | needs, ..self }
     }
 
-    /// What another node has passed on.
+    /// Builds the context of a request forwarded by another node.
     pub fn forwarded(timeout_ms: u64) -> Call {
         Call {
             origin: Origin::Peer,
@@ -117,23 +116,23 @@ impl Call {
         }
     }
 
-    /// The node's own request.
+    /// Builds the context of an internal request.
     pub fn own(timeout: Duration) -> Call {
         Call { origin: Origin::Node, ..Call::client(Some(timeout)) }
     }
 
-    /// How long the caller still waits.
+    /// Returns the time left until the deadline.
     pub fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 }
 
-/// What is left for the work when the answer is to come in time.
+/// Subtracts the time reserved for the response.
 fn with_margin(asked: Duration) -> Duration {
     asked - (asked / 10).min(ANSWER_MARGIN)
 }
 
-/// `grpc-timeout`: at most eight digits and a unit.
+/// Parses `grpc-timeout`: at most eight digits and a unit.
 fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -151,9 +150,10 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     })
 }
 
-/// Counts what the node works on.
+/// Counters and limits for the work in flight on a node.
 ///
-/// Invariant: the counters are the sums over all permits, charges and seats that are alive.
+/// Invariant: `requests`, `bytes` and `scans` are the sums over all live permits, reservations and
+/// scan slots.
 pub struct Admission {
     requests_max: usize,
     bytes_max: u64,
@@ -166,8 +166,8 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Limits of a node (`limits.requests_in_flight`, `limits.request_bytes_in_flight`), and the
-    /// signal from which on it leaves to others what goes on for long.
+    /// Takes `limits.requests_in_flight`, `limits.request_bytes_in_flight`, and the shutdown signal
+    /// after which long-running requests are left to other nodes.
     pub fn new(requests_max: usize, bytes_max: u64, ending: CancellationToken) -> Arc<Admission> {
         let affordable = usize::try_from(bytes_max / 2 / SCAN_PINNED_BYTES).unwrap_or(usize::MAX);
         Arc::new(Admission {
@@ -182,25 +182,25 @@ impl Admission {
         })
     }
 
-    /// Whether the node has just started again, and its replicas have not all caught up: whoever can
-    /// ask another node should.
+    /// Returns whether replicas are still catching up after a restart. Callers should then prefer
+    /// another node.
     pub fn is_starting(&self) -> bool {
         self.starting.load(Ordering::Acquire)
     }
 
-    /// The node says so of itself.
+    /// Sets whether replicas are still catching up after a restart.
     pub fn set_starting(&self, starting: bool) {
         self.starting.store(starting, Ordering::Release);
     }
 
-    /// Takes a request of so many bytes on, until the permit is dropped. So does a node that ends: what reaches it late
-    /// has nowhere else to go, and is passed on to whoever leads by then.
+    /// Admits a request of `bytes` until the permit is dropped. Also succeeds during shutdown: a
+    /// late request has nowhere else to go and is forwarded to the new leader.
     pub fn admit(self: &Arc<Self>, bytes: u64) -> Result<Permit, Fault> {
         self.admit_all(1, bytes)
     }
 
-    /// The same for a part of what goes on for long: a scan's page, a step of a delete-range. A node that ends leaves the
-    /// next ones to another, which goes on with the token of the last.
+    /// Admits one part of a long-running request: a scan page or a delete-range step. Rejects
+    /// clients during shutdown; they resume on another node with their last token.
     pub fn admit_part(self: &Arc<Self>, bytes: u64, origin: Origin) -> Result<Permit, Fault> {
         if origin == Origin::Client && self.ending.is_cancelled() {
             return Err(Fault::new(Reason::Draining, "this node is shutting down"));
@@ -208,7 +208,7 @@ impl Admission {
         self.admit(bytes)
     }
 
-    /// The same as [`admit`](Self::admit) for so many requests, which are served as one.
+    /// Like [`admit`](Self::admit), for several requests that are served as one batch.
     pub fn admit_all(self: &Arc<Self>, requests: usize, bytes: u64) -> Result<Permit, Fault> {
         let add = |now: usize| Some(now + requests).filter(|sum| *sum <= self.requests_max);
         let added = self.requests.fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
@@ -218,8 +218,8 @@ impl Admission {
         Ok(permit)
     }
 
-    /// Takes a place among the open scans, until the seat is dropped. A node that has just started takes
-    /// none of a client: another serves it at once.
+    /// Reserves a scan slot until the guard is dropped. A node that is still catching up rejects
+    /// client scans, which another node can serve immediately.
     pub fn open_scan(self: &Arc<Self>, origin: Origin) -> Result<Seat, Fault> {
         if origin == Origin::Client && self.is_starting() {
             let message = "this node has just started, and has not caught up yet: ask another";
@@ -232,42 +232,42 @@ impl Admission {
         Ok(Seat { admission: self.clone() })
     }
 
-    /// Counts bytes that are held already, whatever the limit: what they go over it, new requests do
-    /// not get.
+    /// Accounts for bytes that are already allocated, even over the limit. New requests get
+    /// correspondingly less.
     pub fn hold(self: &Arc<Self>, bytes: u64) -> Charge {
         self.bytes.fetch_add(bytes, Ordering::AcqRel);
         Charge { admission: self.clone(), bytes }
     }
 
-    /// Requests and bytes being worked on.
+    /// Returns the requests and bytes in flight.
     pub fn in_flight(&self) -> (usize, u64) {
         (self.requests.load(Ordering::Acquire), self.bytes.load(Ordering::Acquire))
     }
 
-    /// Scans that are open.
+    /// Returns the number of open scans.
     pub fn scans_open(&self) -> usize {
         self.scans.load(Ordering::Acquire)
     }
 
-    /// How many may be.
+    /// Returns the limit on open scans.
     pub fn scans_max(&self) -> usize {
         self.scans_max
     }
 
-    /// Cancelled when the node is about to end: streams end then.
+    /// Returns the token that is cancelled when shutdown ends streams.
     pub fn ending(&self) -> &CancellationToken {
         &self.ending
     }
 }
 
-/// Bytes that are held; dropping it gives them back.
+/// Reservation in the byte budget, released on drop.
 pub struct Charge {
     admission: Arc<Admission>,
     bytes: u64,
 }
 
 impl Charge {
-    /// So many bytes are held from now on; fewer than before always may be.
+    /// Resizes the reservation. Shrinking always succeeds.
     pub fn set(&mut self, bytes: u64) -> Result<(), Fault> {
         let Some(more) = bytes.checked_sub(self.bytes) else {
             self.admission.bytes.fetch_sub(self.bytes - bytes, Ordering::AcqRel);
@@ -289,19 +289,19 @@ impl Drop for Charge {
     }
 }
 
-/// One request being worked on, or several as one; dropping it makes room.
+/// Admission of one request or batch, released on drop.
 pub struct Permit {
     requests: usize,
     charge: Charge,
 }
 
 impl Permit {
-    /// Adds bytes to the request: what its answer holds.
+    /// Adds the response's bytes to the reservation.
     pub fn charge(&mut self, bytes: u64) -> Result<(), Fault> {
         self.charge.set(self.charge.bytes.saturating_add(bytes))
     }
 
-    /// Ends the request; its answer, of so many bytes, is held until it is taken.
+    /// Ends the request, and reserves `answer_bytes` until the response is consumed.
     pub fn end(self, answer_bytes: u64) -> Charge {
         self.charge.admission.hold(answer_bytes)
     }
@@ -313,7 +313,7 @@ impl Drop for Permit {
     }
 }
 
-/// A place among the open scans.
+/// Slot of one open scan, released on drop.
 pub struct Seat {
     admission: Arc<Admission>,
 }

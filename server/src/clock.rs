@@ -1,5 +1,5 @@
-//! Owns wall time: the seam for it, how far this node's clock lies from those of its peers, and the time that
-//! shards go by. Does not set clocks, and measures no durations (the runtime's clock does).
+//! Provides wall time, this node's clock offset from its peers, and cluster time. Durations are
+//! measured with the runtime's monotonic clock instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,9 +17,9 @@ mod tests;
 
 use carried::{Carried, millis};
 
-/// The seam for wall time. The simulation's may jump, drift and stand still.
+/// Source of wall time. In simulation it can jump, drift or stop.
 pub trait Clock: Send + Sync + 'static {
-    /// Milliseconds since 1970.
+    /// Returns milliseconds since the Unix epoch.
     fn now_ms(&self) -> u64;
 }
 
@@ -31,57 +31,56 @@ impl Clock for RealClock {
     fn now_ms(&self) -> u64 {
         #[allow(clippy::disallowed_methods, reason = "this is the seam")]
         let now = std::time::SystemTime::now();
-        // Before 1970 means that it was never set: 0 is then as far out of bound as can be.
+        // A time before 1970 means that the clock was never set; 0 is far out of bounds, as
+        // intended.
         now.duration_since(std::time::UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
     }
 }
 
-/// Samples kept of each peer, at most.
+/// Maximum number of samples kept per peer.
 const SAMPLES_MAX: usize = 8;
 
-/// For so long the sample counts that shows the latest time. What was held up on its way, or by a process that had to
-/// wait for a processor, makes a clock look behind; one that was set back is believed after this.
+/// Window within which the sample with the latest time wins. Network and scheduling delays make a
+/// clock look behind. A clock that really was set back shows after this window.
 const SAMPLE_BEST: Duration = Duration::from_secs(1);
 
-/// How long a sample counts. Longer than peers are silent between heartbeats by orders; short enough
-/// that a peer that is gone does not vote on the time for long, and that drift since then (50 ppm)
-/// stays far below a millisecond.
+/// Lifetime of a sample. Orders of magnitude above the heartbeat interval, yet short enough that a
+/// dead peer soon stops counting and drift (50 ppm) stays below a millisecond.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// How long the median is used before all clocks are gone through again. The wall clock is compared with it each
-/// time: a jump of it shows at once, one of a peer after this.
+/// Lifetime of the cached median. Every check compares the wall clock with it, so a local jump
+/// shows immediately and a peer's jump after this time.
 const MEDIAN_AGE_MAX: Duration = Duration::from_millis(100);
 
-/// By what part of the time that passes two clocks may drift apart that nobody sets right: 100 ppm, twice what
-/// quartz does.
+/// Divisor for the drift allowed between two unsynchronized clocks: 100 ppm, twice that of quartz.
 const DRIFT: u32 = 10_000;
 
-/// How far ahead of this node's time the clock of a shard must be to be carried. Two leaders differ by two bounds at
-/// most, and a reader takes a shard ahead by another one, which must not add up from leader to leader.
+/// Lead over this node's time from which a shard's clock advances cluster time. Two leaders differ
+/// by at most two bounds, and a reader can push a shard one bound further; that must not accumulate
+/// from leader to leader.
 const CARRIED_FROM_MS: u64 = 4 * CLOCK_BOUND.as_millis() as u64;
 
-/// What the wall clocks of the peers say, and so how far this node's clock is off, and what time it is for
-/// the shards.
+/// Samples of the peers' wall clocks, from which this node's offset and cluster time are derived.
 ///
-/// A sample is a peer's wall time at an instant of the runtime's clock. It ages by that clock alone,
-/// so a jump of this node's wall clock shows at once, before any peer has spoken again.
+/// A sample is a peer's wall time at a monotonic instant. It is extrapolated with the monotonic
+/// clock only, so a jump of the local wall clock shows without a new sample.
 ///
-/// The judge is the median of the clocks that count, this node's own included: while most are
-/// right, a wrong clock finds itself wrong and does not talk the others out of theirs. Where two halves
-/// contradict each other, that half is right which is much nearer to the time on which they last agreed, as this
-/// node's monotonic clock has gone on from there. Else nobody can know which of them is wrong: the median lies half
-/// way, and both refuse when they are twice the bound apart.
+/// The reference is the median of the voting clocks, including this node's. While most are correct,
+/// only the node with the wrong clock finds itself out of bounds. If the clocks split into two
+/// halves, the half that is much closer to the last agreed time, extrapolated monotonically, wins.
+/// Otherwise the median is the midpoint, and both halves refuse writes once they are two bounds
+/// apart.
 ///
-/// Once it is known on which nodes replicas vote, only the clocks of those count ([`PeerClocks::set_judges`]). So new nodes
-/// stop no cluster, however many they are, and none of them gets a vote while it could change that
-/// ([`PeerClocks::may_judge`]).
+/// Once the shard map is known, only clocks of nodes with a voter count
+/// ([`PeerClocks::set_judges`]). No number of new nodes can then stop a cluster, and none gets a
+/// voter while that could tip the median ([`PeerClocks::may_judge`]).
 ///
-/// A node that hears nobody takes writes. If it never heard anybody, it goes by its own clock, which then counts as agreed
-/// on: a second one that contradicts it is the wrong one. If it was cut off, it goes by what was agreed before,
-/// unless its own clock still says the same.
+/// A node without recent samples accepts writes. If it never had a sample, its own clock counts as
+/// the agreed time, so a second node that disagrees is the wrong one. If it was partitioned away
+/// and its clock jumps, it keeps using the last agreed time.
 ///
-/// **The shards' time** is the wall clock's, or what shards were stamped with before, whichever is later (decision
-/// 56). It goes on when the wall clock is set back.
+/// **Cluster time** is the later of wall time and the extrapolated timestamps that shards already
+/// have (DECISIONS.md, "Sick nodes"). It keeps advancing when the wall clock is set back.
 pub struct PeerClocks {
     clock: Arc<dyn Clock>,
     known: Mutex<Known>,
@@ -93,12 +92,12 @@ struct Known {
     /// `None`: all clocks count.
     judges: Option<Judges>,
     median: Option<Median>,
-    /// The last median that was no half way between two halves that contradict each other; of a node that stamps, and never
-    /// heard another one, what its own clock shows.
+    /// Last conclusive median. On a node that assigns timestamps and never had a peer sample, its
+    /// own time.
     agreed: Option<(Instant, u64)>,
-    /// When this node was first to stamp anything.
+    /// When this node first needed a leader timestamp.
     began: Option<Instant>,
-    /// The latest time that a shard was seen to be stamped with, and when that was.
+    /// Highest leader timestamp observed on any shard, and when it was observed.
     stamped: Option<(Instant, u64)>,
     carried: Carried,
 }
@@ -106,7 +105,7 @@ struct Known {
 /// The nodes whose clocks count.
 #[derive(Debug)]
 struct Judges {
-    /// Of the shard map that says so.
+    /// Epoch of the shard map that this set comes from.
     epoch: u64,
     /// Whether this node is one of them.
     own: bool,
@@ -115,18 +114,18 @@ struct Judges {
 
 #[derive(Clone, Copy, Debug)]
 struct Sample {
-    /// When it was taken.
+    /// Time of receipt.
     at: Instant,
-    /// What the peer's clock showed when it was sent.
+    /// The peer's wall time when it sent the message.
     wall_ms: u64,
 }
 
-/// Of the clocks of this node and at least one other.
+/// Median of the voting clocks; needs a sample of at least one peer.
 #[derive(Clone, Copy, Debug)]
 struct Median {
     at: Instant,
     wall_ms: u64,
-    /// Whether it says who is wrong: else it lies half way between two.
+    /// False if it is only the midpoint between two halves that disagree.
     decides: bool,
 }
 
@@ -138,24 +137,24 @@ struct Median {
     offset_ms.unsigned_abs(), if *offset_ms < 0 { "behind" } else { "ahead of" }, bound.as_millis()
 )]
 pub struct OutOfBound {
-    /// Positive: ahead.
+    /// Offset from the median; positive if ahead.
     pub offset_ms: i64,
-    /// What is allowed, either way.
+    /// Maximum offset in either direction.
     pub bound: Duration,
 }
 
 impl PeerClocks {
-    /// Knows no peer yet.
+    /// Creates a tracker without samples.
     pub fn new(clock: Arc<dyn Clock>) -> PeerClocks {
         PeerClocks { clock, known: Mutex::default() }
     }
 
-    /// This node's wall time.
+    /// Returns this node's wall time.
     pub fn now_ms(&self) -> u64 {
         self.clock.now_ms()
     }
 
-    /// A peer's clock showed `wall_ms` when it sent what arrived just now.
+    /// Records the wall time in a message just received from `peer`.
     pub fn record(&self, peer: NodeId, wall_ms: u64) {
         self.record_at(Instant::now(), peer, wall_ms);
     }
@@ -164,7 +163,7 @@ impl PeerClocks {
         let mut known = self.known.lock();
         let samples = known.peers.entry(peer).or_default();
         let is_new = samples.last().is_none_or(|last| last.age(at) > SAMPLE_AGE_MAX);
-        // So each shows an earlier time than the one before it, and the last is the newest.
+        // Keeps the samples in arrival order with decreasing extrapolated times.
         samples.retain(|old| old.age(at) <= SAMPLE_BEST && old.shows_ms(at) > wall_ms);
         samples.truncate(SAMPLES_MAX - 1);
         samples.push(Sample { at, wall_ms });
@@ -173,8 +172,8 @@ impl PeerClocks {
         }
     }
 
-    /// By the shard map of this epoch, replicas on these nodes vote. Only their clocks count from now on. Costs nothing
-    /// for an epoch that is known.
+    /// Restricts the median to the nodes that hold a voter in the shard map of `epoch`. Does
+    /// nothing for a known epoch.
     pub fn set_judges(&self, epoch: u64, own: NodeId, voters: impl FnOnce() -> BTreeSet<NodeId>) {
         let mut known = self.known.lock();
         if known.judges.as_ref().is_some_and(|judges| judges.epoch >= epoch) {
@@ -185,8 +184,9 @@ impl PeerClocks {
         known.median = None;
     }
 
-    /// Whether a first replica on this node may vote, which lets its clock count. Not where those that contradict the median
-    /// would then be half of all or more: they could stop the cluster, or lead it by their time.
+    /// Returns whether `node` may get its first voter, which makes its clock count. False if half
+    /// or more of the clocks would then disagree with the median: they could stop the cluster or
+    /// impose their time.
     pub fn may_judge(&self, node: NodeId) -> bool {
         self.may_judge_at(Instant::now(), node)
     }
@@ -208,22 +208,23 @@ impl PeerClocks {
         2 * judges.iter().filter(|ahead| agrees(**ahead)).count() > judges.len() + 1
     }
 
-    /// The peer is no longer a member of the cluster.
+    /// Drops the samples of a peer that left the cluster.
     pub fn forget(&self, peer: NodeId) {
         let mut known = self.known.lock();
         known.peers.remove(&peer);
         known.median = None;
     }
 
-    /// Whether this peer's clock was heard lately, and still counts for a while.
+    /// Returns whether this peer has a sample that stays valid for some time yet.
     pub fn knows(&self, peer: NodeId) -> bool {
         let (now, known) = (Instant::now(), self.known.lock());
         let last = known.peers.get(&peer).and_then(|samples| samples.last());
         last.is_some_and(|last| last.age(now) <= SAMPLE_AGE_MAX / 2)
     }
 
-    /// Whether this node, which is to stamp something, has just begun to, and has heard no other yet: where there are
-    /// others, it is too early to trust itself. It may have run for long before it had anything to stamp.
+    /// Returns whether this node only recently began to need timestamps and has no peer sample yet.
+    /// In a multi-node cluster it must not trust its clock then. The wait starts at the first call,
+    /// because the node may have run for long without leading.
     pub fn is_new_and_alone(&self) -> bool {
         self.is_new_and_alone_at(Instant::now())
     }
@@ -235,8 +236,8 @@ impl PeerClocks {
         has_others && known.is_alone() && now.saturating_duration_since(began) < SAMPLE_AGE_MAX
     }
 
-    /// How far each peer's clock is ahead of this node's, in milliseconds. Peers that have not been
-    /// heard lately are left out.
+    /// Returns how many milliseconds each peer's clock is ahead of this node's. Omits peers without
+    /// a recent sample.
     pub fn offsets(&self) -> Vec<(NodeId, i64)> {
         self.offsets_at(Instant::now())
     }
@@ -245,7 +246,7 @@ impl PeerClocks {
         self.known.lock().offsets(now, self.clock.now_ms()).collect()
     }
 
-    /// How far this node's clock is ahead of the median of all clocks, in milliseconds.
+    /// Returns how many milliseconds this node's clock is ahead of the median.
     pub fn offset_ms(&self) -> i64 {
         self.offset_ms_at(Instant::now())
     }
@@ -255,12 +256,12 @@ impl PeerClocks {
         known.offset(now, wall_ms).0
     }
 
-    /// Refuses while this node's clock is further than `bound` from the median of all clocks.
+    /// Fails if this node's clock is more than `bound` from the median.
     pub fn check(&self, bound: Duration) -> Result<(), OutOfBound> {
         within(self.offset_ms(), bound)
     }
 
-    /// What time it is for the shards, as well as this node knows, also where its own clock is wrong.
+    /// Returns the best estimate of cluster time, even if the local clock is wrong.
     pub fn shards_ms(&self) -> u64 {
         self.shards_ms_at(Instant::now())
     }
@@ -270,8 +271,9 @@ impl PeerClocks {
         known.shards_ms(now, wall_ms)
     }
 
-    /// The shards' time for a stamp. Refuses as [`PeerClocks::check`] does, by the same look at the wall clock.
-    /// The time is carried on from here, whatever becomes of the wall clock.
+    /// Returns cluster time for a leader timestamp. Fails like [`PeerClocks::check`], based on the
+    /// same clock reading. Cluster time advances from this value even if the wall clock is set
+    /// back.
     pub fn stamp_ms(&self, bound: Duration) -> Result<u64, OutOfBound> {
         self.stamp_ms_at(Instant::now(), bound)
     }
@@ -289,7 +291,7 @@ impl PeerClocks {
         Ok(stamp_ms)
     }
 
-    /// The clock of a shard has come to this time.
+    /// Records that a shard's clock has reached `ms`.
     pub fn reached(&self, ms: u64) {
         self.reached_at(Instant::now(), ms);
     }
@@ -302,8 +304,8 @@ impl PeerClocks {
         }
     }
 
-    /// The shards' time, where it is further ahead of the clocks than those may differ: what other nodes must be
-    /// told. 0 where it is not.
+    /// Returns cluster time, for gossip, if it leads wall time by more than the clock bound;
+    /// otherwise 0.
     pub fn ahead_ms(&self) -> u64 {
         let (now, mut known) = (Instant::now(), self.known.lock());
         let (carried_ms, wall_ms) = (known.carried.ms_at(now), self.clock.now_ms());
@@ -311,7 +313,7 @@ impl PeerClocks {
         if carried_ms > clocks_ms.saturating_add(millis(CLOCK_BOUND)) { carried_ms } else { 0 }
     }
 
-    /// Another node says so of itself.
+    /// Records the cluster time that a peer gossiped.
     pub fn heard_ahead(&self, ms: u64) {
         self.known.lock().carried.raise(Instant::now(), ms);
     }
@@ -327,7 +329,7 @@ impl Known {
         self.judges.as_ref().is_none_or(|judges| judges.own)
     }
 
-    /// Whether no other clock that counts was ever heard.
+    /// Returns whether no peer with a voting clock has ever been sampled.
     fn is_alone(&self) -> bool {
         !self.peers.keys().any(|peer| self.counts(*peer))
     }
@@ -341,7 +343,7 @@ impl Known {
         self.peers.iter().filter_map(move |(peer, samples)| Some((*peer, offset(samples)?)))
     }
 
-    /// How far this node's clock is ahead of the median, and whether that says that it is wrong.
+    /// Returns this node's offset from the median, and whether the median is conclusive.
     fn offset(&mut self, now: Instant, own_ms: u64) -> (i64, bool) {
         let is_fresh = |median: &Median| now.saturating_duration_since(median.at) < MEDIAN_AGE_MAX;
         if !self.median.as_ref().is_some_and(is_fresh) {
@@ -353,7 +355,7 @@ impl Known {
         })
     }
 
-    /// Goes through all clocks that count. `None` where no other is known.
+    /// Computes the median of the voting clocks. Returns `None` without a recent peer sample.
     fn judge(&mut self, now: Instant, own_ms: u64) -> Option<Median> {
         let counted = self.offsets(now, own_ms).filter(|(peer, _)| self.counts(*peer));
         let mut offsets: Vec<i64> = counted.map(|(_, offset)| offset).collect();
@@ -379,13 +381,15 @@ impl Known {
         };
         let wall_ms = own_ms.saturating_add_signed(right.unwrap_or_else(|| midpoint(low, high)));
         if agree || right.is_some() {
-            // Also while they contradict each other: else drift would make it doubtful who is right after a while.
+            // Refresh it during a disagreement too, or the drift allowance would eventually make
+            // the result inconclusive.
             self.agreed = Some((now, wall_ms));
         }
         Some(Median { at: now, wall_ms, decides: agree || right.is_some() })
     }
 
-    /// What the clocks say: this node's own, unless the others say that it is wrong, or it has jumped since it was cut off.
+    /// Returns the best estimate of wall time: the local clock, unless it is outvoted or has jumped
+    /// during a partition.
     fn clocks_ms(&mut self, now: Instant, own_ms: u64) -> u64 {
         let (offset, decides) = self.offset(now, own_ms);
         if self.median.is_none() {
@@ -396,14 +400,16 @@ impl Known {
         }
         let median_ms = own_ms.saturating_add_signed(offset.saturating_neg());
         if self.is_in_use(now, median_ms) {
-            // Others stamp by it, and may be set right before this node hears of that.
+            // Other leaders use this time, and their clocks may be corrected before this node
+            // notices.
             self.carried.raise(now, median_ms);
         }
         median_ms
     }
 
-    /// Where this node hears none of the others any more, and its clock has jumped since: what they agreed on with it, by
-    /// the monotonic clock. It may lead shards that have no other voter, and once it is back its stamps count for all.
+    /// Returns the last agreed time, extrapolated, if this node is partitioned and its clock has
+    /// jumped since. It may lead single-voter shards, whose timestamps affect the whole cluster
+    /// once it reconnects.
     fn cut_off_ms(&self, now: Instant, own_ms: u64) -> Option<u64> {
         let (since, agreed_ms) = self.agreed.filter(|_| !self.is_alone())?;
         let passed = now.saturating_duration_since(since);
@@ -419,14 +425,14 @@ impl Known {
         }
     }
 
-    /// What shards would be stamped with now, had their time just gone on since this node saw it.
+    /// Extrapolates the highest observed leader timestamp to `now`.
     fn stamped_ms(&self, now: Instant) -> u64 {
         let passed = |since| millis(now.saturating_duration_since(since));
         self.stamped.map_or(0, |(since, ms)| ms.saturating_add(passed(since)))
     }
 
-    /// Whether shards may go by a time that most clocks show. Where those are of new nodes it is only told, and taken
-    /// along it would end what lives for a limited time.
+    /// Returns whether shards may already be using the time `ms`. If only new nodes' clocks show
+    /// it, it is reported but not adopted: that would expire keys with a TTL early.
     fn is_in_use(&self, now: Instant, ms: u64) -> bool {
         ms <= self.stamped_ms(now).saturating_add(CARRIED_FROM_MS)
     }
@@ -457,7 +463,7 @@ impl Sample {
         now.saturating_duration_since(self.at)
     }
 
-    /// What the peer's clock shows by now, or less.
+    /// Returns a lower bound of the peer's current wall time.
     fn shows_ms(&self, now: Instant) -> u64 {
         self.wall_ms.saturating_add(millis(self.age(now)))
     }
@@ -468,7 +474,7 @@ fn difference(left: u64, right: u64) -> i64 {
     difference.clamp(i128::from(i64::MIN), i128::from(i64::MAX)) as i64
 }
 
-/// The middle two; of an odd number, the middle one twice.
+/// Returns the two middle values; they are equal for an odd count.
 fn middle(values: &mut [i64]) -> (i64, i64) {
     assert!(!values.is_empty(), "the node's own clock is always there");
     values.sort_unstable();

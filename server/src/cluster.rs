@@ -1,14 +1,13 @@
-//! How nodes become a cluster, and how the cluster's records become replicas.
+//! The controller: bootstraps a cluster and reconciles its replicas with the cluster's records.
 //!
-//! Owns init, joining, the making of first replicas, the ways of replicas and leaders (`replicas`,
-//! `leaders`), the operations that ask for them (`elastic`, `operations`), what begins them unasked
-//! (`survey`, `knowledge`, `balance`), and the spreading of the shard map and of the keyspaces' settings (`keyspaces`). Does not carry messages (`transport`).
+//! This file dispatches cluster commands, admits joining nodes, creates initial replicas and
+//! distributes the shard map.
 //!
-//! **Init** writes its plan to the data directory first: run again after a crash it goes on with the
-//! same cluster id and the same node ids. **Replicas** are made only while their shard is *forming*;
-//! when all of a shard's first replicas have been made, or a majority and no more for a while, the meta
-//! group's leader ends that with a conditional write, and from then on a replica id is never made again: a
-//! node that lost it must not come back empty under the same id.
+//! **Init** first writes its plan to the data directory, so a rerun after a crash uses the same
+//! cluster id and node ids. **Initial replicas** are created only while their shard is *forming*.
+//! The controller clears that flag with a conditional write once all of them exist, or a majority
+//! exists and creation has stalled. From then on their ids are never created again: a lost replica
+//! must not come back empty under the same id.
 
 #[cfg(test)]
 mod testing;
@@ -55,15 +54,15 @@ use crate::load::Loads;
 use crate::map::MapCache;
 use crate::records::{Records, RecordsError};
 
-/// Making a replica syncs a few files.
+/// Timeout of a cluster command. Creating a replica syncs a few files.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a change that somebody waits for may take to reach the nodes; one that is down answers at
-/// once, one that hangs must not hold the caller up for long.
+/// Timeout for publishing a change while a caller waits. A dead node fails immediately; a hung one
+/// must not delay the caller for long.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
-/// First replicas are waited for until none was made for so long. Then a shard stands with the majority that is there,
-/// and the others are made anew as any that is lost: a node that dies during init may never come back.
+/// Time without a new initial replica after which a shard forms with just a majority. A node that
+/// dies during init may never return; its replicas are then repaired like any lost replica.
 const FORMING_PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Between two looks at what is to be made or sent.
+/// Interval between checks for replicas to create and maps to send.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
 /// A command that takes this long to fail indicates a stalled node. A faster failure may concern one shard only.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
@@ -72,22 +71,23 @@ pub use found::{InitError, InitOptions, gather, join_when_alone};
 pub use knowledge::{BalancingSet, Knowledge};
 pub use points::{Holding, Point};
 
-/// Whom a command goes to.
+/// Recipient of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
-    /// A member.
+    /// A cluster member.
     Node(NodeId),
-    /// Whoever listens there: a node that has no id yet.
+    /// The peer address of a node that has no id yet.
     Address(String),
 }
 
-/// Why a command has no answer.
+/// Transport failure of a command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
 pub struct NotAnswered {
-    /// For people.
+    /// Human-readable cause.
     pub why: String,
-    /// The other node may have heard it, and done it. Else it never left this one.
+    /// True if the peer may have received and executed the command; false if it never left this
+    /// node.
     pub was_sent: bool,
 }
 
@@ -97,9 +97,10 @@ impl From<NotAnswered> for String {
     }
 }
 
-/// The way to other nodes, as far as commands need it.
+/// The part of the peer transport that cluster commands need.
 pub trait Commands: Send + Sync + 'static {
-    /// Asks and waits for the answer. An error is the transport's, not the other node's.
+    /// Sends a command and waits for the reply. `Err` is a transport failure, not the peer's
+    /// refusal.
     fn command(
         &self,
         to: Target,
@@ -107,40 +108,40 @@ pub trait Commands: Send + Sync + 'static {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<peer::CommandDone, NotAnswered>>;
 
-    /// This node, as it introduces itself.
+    /// Returns this node's handshake details.
     fn own(&self) -> peer::KnownNode;
 
-    /// The nodes of the cluster that this node has heard of, itself included.
+    /// Returns the known cluster members, including this node.
     fn known(&self) -> Vec<peer::KnownNode>;
 
-    /// Since a node was last heard; zero for this one, `None` for one that was not heard yet.
+    /// Returns the time since the last contact: zero for this node, `None` if there was none yet.
     fn silence(&self, node: NodeId) -> Option<Duration>;
 
-    /// Breaks with a node that was taken out of the cluster, for good.
+    /// Permanently disconnects a node that was removed from the cluster.
     fn forget(&self, node: NodeId);
 
-    /// Nodes without a cluster that this node has heard of, itself included as long as it is one.
+    /// Returns the known nodes without a cluster, including this node while it has none.
     fn strangers(&self) -> Vec<peer::KnownNode>;
 
-    /// The members of a cluster that this node has heard of, as long as it is in none.
+    /// Returns the members of any cluster that this node has discovered while it has none itself.
     fn hosts(&self) -> Vec<peer::KnownNode>;
 }
 
-/// What a node is told of its cluster, once: kept in its data directory.
+/// Cluster identity and init plan of this node, stored in its data directory.
 pub trait Membership: Send + Sync + 'static {
-    /// The cluster id and node id, once the node is in.
+    /// Returns the cluster id and node id once the node has joined.
     fn identity(&self) -> Option<(String, NodeId)>;
-    /// Takes the node into a cluster, durably; done already with the same values is no error.
+    /// Durably makes the node a cluster member. Idempotent for the same values.
     fn adopt(&self, adopt: &peer::Adopt) -> Result<(), String>;
-    /// The plan of an init that this node began, if any; durable.
+    /// Returns the stored plan of an init that this node started, if any.
     fn plan(&self) -> Option<Bytes>;
-    /// Keeps the plan of an init.
+    /// Durably stores an init plan.
     fn keep_plan(&self, plan: &[u8]) -> Result<(), String>;
-    /// Forgets the plan: another init was first.
+    /// Deletes the plan, because its init has finished or lost to another one.
     fn drop_plan(&self);
 }
 
-/// See the module.
+/// Control plane of one node. Its control loops act only while the node leads the meta group.
 pub struct Cluster {
     /// Creates and hosts replicas.
     pub host: Arc<Host>,
@@ -148,25 +149,25 @@ pub struct Cluster {
     pub records: Arc<Records>,
     /// The cached map.
     pub map: Arc<MapCache>,
-    /// The way to other nodes.
+    /// Transport to other nodes.
     pub commands: Arc<dyn Commands>,
-    /// This node's own place.
+    /// This node's cluster identity.
     pub membership: Arc<dyn Membership>,
-    /// Which replicas were made: only as long as this node leads.
+    /// Initial replicas created so far. Cleared when this node loses meta leadership.
     pub made: Mutex<BTreeSet<u64>>,
-    /// Which start of each node has which epoch of the map: likewise.
+    /// Start count and map epoch that each node last acknowledged. Cleared likewise.
     pub told: Mutex<BTreeMap<u64, (u64, u64)>>,
-    /// What is known beside the records: likewise.
+    /// Observed state of nodes and shards. Cleared likewise.
     pub knowledge: Mutex<Knowledge>,
-    /// The points between any two steps.
+    /// Failpoints between control plane steps.
     pub holding: Holding,
-    /// When this node started.
+    /// Start time of this node.
     pub started: Instant,
-    /// What each replica of this node has to do.
+    /// Request rates of the local replicas.
     pub loads: Arc<Loads>,
-    /// The data directory's file system.
+    /// Returns free and total space of the data directory's file system.
     pub space: Arc<dyn Fn() -> Option<Space> + Send + Sync>,
-    /// So many bytes of it are to stay free.
+    /// Bytes of that file system that must stay free.
     pub disk_reserve: u64,
 }
 
@@ -186,7 +187,7 @@ impl Cluster {
         self.records.write_first(map, ids).await
     }
 
-    /// Answers another node's command.
+    /// Handles a command from another node.
     pub async fn answer(&self, command: Kind) -> peer::CommandDone {
         let result = match command {
             Kind::Adopt(adopt) => self.membership.adopt(&adopt).map(|()| Bytes::new()),
@@ -239,7 +240,7 @@ impl Cluster {
         self.map.update_from_proto(&map).map_err(|error| error.to_string())
     }
 
-    /// Lets a node in: it gets a new id. A repeated question gets the same one.
+    /// Admits a node under a new id. A retry gets the same id.
     async fn join(&self, join: peer::Join) -> peer::CommandDone {
         let Some(from) = join.from else {
             return refused("the question does not say who asks".to_owned());
@@ -277,10 +278,11 @@ impl Cluster {
         }
     }
 
-    /// Follows the records where this node holds them, and where it leads makes them come true.
+    /// Refreshes the cached map from the local meta replica. On the controller, also creates
+    /// initial replicas and distributes the map.
     pub async fn reconcile(&self, stop: CancellationToken) {
         let (mut telling, mut on_the_way) = (FuturesUnordered::new(), BTreeSet::new());
-        // How many replicas were made, and since when it is as many.
+        // Number of replicas created, and when it last changed.
         let mut made = (0, Instant::now());
         loop {
             let mut pause = std::pin::pin!(tokio::time::sleep(RECONCILE_INTERVAL));
@@ -315,8 +317,8 @@ impl Cluster {
             }
             self.make_replicas(&snapshot.map, made.1.elapsed() >= FORMING_PAUSE_MAX).await;
             self.refresh_addresses(&snapshot.map).await;
-            // One at a time to each: to a node that is far away, or hangs, the same map is not sent again while
-            // it is on its way.
+            // At most one map in flight per node, so that a distant or hung node gets no
+            // duplicates.
             let behind = self.behind(&snapshot.map).into_iter();
             let behind: Vec<_> = behind.filter(|(node, _)| on_the_way.insert(*node)).collect();
             telling.extend(self.tell(&snapshot.map, behind, COMMAND_TIMEOUT));
@@ -332,7 +334,7 @@ impl Cluster {
         }
     }
 
-    /// Makes the first replicas of shards that are forming; see [`Cluster::make_first`].
+    /// Creates the initial replicas of forming shards; see [`Cluster::make_first`].
     async fn make_replicas(&self, map: &v1::ShardMap, is_late: bool) {
         let (mut whole, mut stalled) = (BTreeSet::new(), BTreeSet::new());
         for shard in map.shards.iter().filter(|shard| shard.forming) {
@@ -356,8 +358,8 @@ impl Cluster {
         }
     }
 
-    /// Makes a shard's first replicas and forms its group. The error says which is not there; once it `is_late`, a
-    /// majority will do.
+    /// Creates a shard's initial replicas and initializes its group. The error lists missing
+    /// replicas. If `is_late`, a majority suffices.
     async fn make_first(
         &self,
         shard: &v1::Shard,
@@ -366,7 +368,7 @@ impl Cluster {
     ) -> Result<(), String> {
         let Some(first) = shard.replicas.first() else { return Ok(()) };
         let (mut there, mut missing) = (Vec::new(), Vec::new());
-        // The one that forms the group comes last, so that the others can already vote.
+        // The initializing replica comes last, so that the others can already vote.
         for replica in shard.replicas[1..].iter().chain([first]) {
             if !self.made.lock().contains(&replica.id) {
                 let create = create_command(shard, replica, replica.id == first.id);
@@ -416,7 +418,7 @@ impl Cluster {
         if answer.error.is_empty() { Ok(()) } else { Err(answer.error) }
     }
 
-    /// Nodes that came back at other addresses are entered under them.
+    /// Records the new addresses of nodes that restarted elsewhere.
     async fn refresh_addresses(&self, map: &v1::ShardMap) {
         let known = self.commands.known();
         let moved = |node: &v1::Node| {
@@ -448,8 +450,8 @@ impl Cluster {
         }
     }
 
-    /// Lets every node that answers know the map at once: whoever asks one of them next finds there what
-    /// was just changed. Those that do not answer hear of it when they are back.
+    /// Pushes the map to all reachable nodes, so that the caller's next request sees the change on
+    /// any of them. Unreachable nodes get it when they return.
     async fn publish(&self, map: &v1::ShardMap) {
         if let Err(error) = self.map.update_from_proto(map) {
             tracing::error!(%error, "the cluster's map is not one");
@@ -462,8 +464,8 @@ impl Cluster {
         futures_util::future::join_all(self.tell(map, self.behind(map), within)).await;
     }
 
-    /// The nodes that have not acknowledged this epoch since they started, each with its start: one that was
-    /// told just before it stopped may not have kept it.
+    /// Returns id and start count of the nodes that have not acknowledged this epoch since they
+    /// started. A node may have lost a map that it received just before stopping.
     fn behind(&self, map: &v1::ShardMap) -> Vec<(u64, u64)> {
         let own = self.membership.identity().map(|(_, node)| node.0);
         let known = self.commands.known().into_iter();
@@ -474,7 +476,7 @@ impl Cluster {
         nodes.filter(|(id, start)| told.get(id) != Some(&(*start, map.epoch))).collect()
     }
 
-    /// Sends the map to these. Each answers with its id, in time or not.
+    /// Sends the map to `nodes`. Each future yields its node id, even on failure.
     fn tell<'a>(
         &'a self,
         map: &v1::ShardMap,
@@ -491,7 +493,7 @@ impl Cluster {
             async move {
                 if asked.await.is_ok_and(|done| done.error.is_empty()) {
                     let mut told = self.told.lock();
-                    // An older map may be on its way still.
+                    // An older map may still be in flight.
                     let known = told.entry(id).or_default();
                     *known = (start, epoch).max(*known);
                 }

@@ -1,6 +1,6 @@
-//! Owns the node's settings: one validated struct, laid together from flags, environment, file and
-//! defaults, with the origin of each. Does not read files or the environment (its caller hands them
-//! in), and does not hold what belongs to the whole cluster (keyspaces and shards live in Raft).
+//! Builds a node's validated settings from flags, environment, file and defaults, and records the
+//! origin of each. The caller reads the file and the environment. Cluster-wide state such as
+//! keyspaces and shards is stored in Raft instead.
 
 mod check;
 mod handles;
@@ -26,7 +26,7 @@ pub use value::Address;
 use source::{Found, Layers};
 use value::Value;
 
-/// A node's settings. Every value is within what its key allows, and they fit to each other.
+/// A node's settings, validated individually and against each other.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// `[node]`
@@ -52,15 +52,15 @@ pub struct Config {
 /// This node.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// Identity, log and shards.
+    /// Directory for the identity, log and shards.
     pub data_dir: PathBuf,
     /// The failure domain.
     pub zone: String,
-    /// How long everything is served after the node was told to stop.
+    /// How long the node keeps serving after a stop request.
     pub stop_delay: Duration,
 }
 
-/// Where the node listens. Port 0 means any free one.
+/// Listener addresses. Port 0 selects a free port.
 #[derive(Clone, Debug)]
 pub struct Listen {
     /// gRPC for clients.
@@ -69,21 +69,21 @@ pub struct Listen {
     pub peer: SocketAddr,
     /// Metrics and health.
     pub http: SocketAddr,
-    /// What clients are told to dial; `None`: see [`Listen::client_address`].
+    /// Address advertised to clients; for `None` see [`Listen::client_address`].
     pub advertise_client: Option<Address>,
-    /// What nodes are told to dial; `None`: see [`Listen::peer_address`].
+    /// Address advertised to other nodes; for `None` see [`Listen::peer_address`].
     pub advertise_peer: Option<Address>,
     /// Whether it may listen beyond loopback without encryption.
     pub insecure: bool,
 }
 
 impl Listen {
-    /// What clients are told to dial, once it is known where the listener is `bound`.
+    /// Returns the address advertised to clients, by default `bound`.
     pub fn client_address(&self, bound: SocketAddr) -> Address {
         self.advertise_client.clone().unwrap_or_else(|| bound.into())
     }
 
-    /// What nodes are told to dial, once it is known where the listener is `bound`.
+    /// Returns the address advertised to other nodes, by default `bound`.
     pub fn peer_address(&self, bound: SocketAddr) -> Address {
         self.advertise_peer.clone().unwrap_or_else(|| bound.into())
     }
@@ -92,66 +92,66 @@ impl Listen {
 /// How the node finds its cluster.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    /// Peer addresses to ask. May contain the node's own.
+    /// Peer addresses of the seed nodes. May include this node's.
     pub join: Vec<Address>,
 }
 
-/// Raft's times.
+/// Raft timing.
 #[derive(Clone, Debug)]
 pub struct Raft {
-    /// Between two heartbeats of a leader.
+    /// Interval between a leader's heartbeats.
     pub heartbeat_interval: Duration,
-    /// The least that a follower waits after the lease.
+    /// Minimum wait before a follower campaigns, after the lease ends.
     pub election_timeout_min: Duration,
-    /// The most that it waits, and the lease: at least five heartbeats.
+    /// Maximum of that wait, and the lease duration: at least five heartbeats.
     pub election_timeout_max: Duration,
 }
 
 /// Memory and disk, in bytes.
 #[derive(Clone, Debug)]
 pub struct Storage {
-    /// Caches and write buffers of all shards, entries of the log in memory and their index.
+    /// Budget for all shards' caches and write buffers, the log cache and the log index.
     pub memory_budget: u64,
-    /// One segment of the log.
+    /// Size of one log segment.
     pub log_segment_bytes: u64,
-    /// The log, before it is shortened by force.
+    /// Log size above which truncation is forced.
     pub log_bytes_target: u64,
     /// Free space below which writes are refused.
     pub disk_reserve_bytes: u64,
 }
 
-/// What the node holds at a time.
+/// Limits on concurrent work.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// Connections on the client listener.
     pub connections: usize,
-    /// How old one of them gets; `None`: as old as its client likes.
+    /// Maximum age of a client connection; `None` is unlimited.
     pub connection_age: Option<Duration>,
-    /// Requests being worked on.
+    /// Requests in flight.
     pub requests_in_flight: usize,
-    /// Their keys and values, in bytes.
+    /// Key and value bytes of the requests in flight.
     pub request_bytes_in_flight: u64,
 }
 
 /// Logs.
 #[derive(Clone, Debug)]
 pub struct Observability {
-    /// How log lines look.
+    /// Format of log lines.
     pub log_format: LogFormat,
-    /// In the subscriber's own language.
+    /// Filter in `tracing-subscriber` syntax.
     pub log_filter: String,
-    /// Slower requests are logged; `None`: none is.
+    /// Threshold of the slow-request log; `None` disables it.
     pub slow_request: Option<Duration>,
 }
 
-/// How log lines look.
+/// Format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
     /// Text on a terminal, JSON otherwise.
     Auto,
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For machines.
+    /// One JSON object per line.
     Json,
 }
 
@@ -160,19 +160,19 @@ pub enum LogFormat {
 pub struct Test {
     /// Faults may be injected from outside.
     pub fault_injection: bool,
-    /// Nothing is kept.
+    /// Whether all data is kept in memory only.
     pub in_memory: bool,
-    /// A wait between any two steps of work on the cluster; zero: none.
+    /// Delay at each control-plane failpoint; zero disables it.
     pub hold_steps: Duration,
-    /// A node that is told to stop does so at once.
+    /// Whether the node stops immediately, without draining.
     pub skip_drain: bool,
-    /// The defect that is in.
+    /// Name of the injected defect.
     pub mutant: String,
 }
 
 impl Config {
-    /// Lays the sources over each other and checks everything. On failure it returns every problem
-    /// that it finds, in the order of the sources, and never an empty list.
+    /// Merges and validates the sources. On failure returns every problem found, in source order;
+    /// the list is never empty.
     pub fn load(sources: &Sources) -> Result<Config, Vec<Problem>> {
         let mut layers = Layers::read(sources);
         let unfit = check::check(&layers, sources.memory_bytes);
@@ -206,8 +206,8 @@ impl Config {
                 memory_budget: take.number("storage.memory_budget"),
                 log_segment_bytes: take.number("storage.log_segment_bytes"),
                 log_bytes_target: take.number("storage.log_bytes_target"),
-                // With less the log would end before the node refuses writes: they would hang, and so would the deletes
-                // that make room.
+                // With a smaller reserve the log would run out of space before the node refuses
+                // writes. They would hang, as would the deletes that free space.
                 disk_reserve_bytes: take
                     .number("storage.disk_reserve_bytes")
                     .max(take.number("storage.log_segment_bytes")),
@@ -241,18 +241,18 @@ impl Config {
         })
     }
 
-    /// A file with every key, commented out: `docs/coracle.toml`.
+    /// Returns a sample file with every key commented out: `docs/coracle.toml`.
     pub fn sample() -> String {
         show::sample()
     }
 
-    /// The settings as a file that could be loaded again. `origin` says behind each where it came
-    /// from; `diff_default` leaves out what is as it would be anyway.
+    /// Renders the settings as a loadable file. `origin` appends each value's source;
+    /// `diff_default` omits default values.
     pub fn show(&self, origin: bool, diff_default: bool) -> String {
         show::show(|name| &self.found[name], self.memory_bytes, origin, diff_default)
     }
 
-    /// All about one key, or what it may have been meant to be.
+    /// Describes one key, or suggests a similar one.
     pub fn explain(key: &str) -> Result<String, Box<Problem>> {
         match key::find(key) {
             Some(key) => Ok(show::explain(key)),
@@ -260,18 +260,18 @@ impl Config {
         }
     }
 
-    /// Where the value of this key came from; `None` for an unknown key.
+    /// Returns the source of a key's value; `None` for an unknown key.
     pub fn origin(&self, key: &str) -> Option<&Origin> {
         self.found.get(key).map(|found| &found.origin)
     }
 
-    /// The names of all keys, for completion.
+    /// Returns all key names, for shell completion.
     pub fn keys() -> impl Iterator<Item = &'static str> {
         key::KEYS.iter().map(|key| key.name)
     }
 }
 
-/// Takes `key=value` apart, as `--set` has it.
+/// Splits the `key=value` argument of `--set`.
 pub fn split_set(text: &str) -> Result<(String, String), Box<Problem>> {
     match text.split_once('=') {
         Some((key, value)) => Ok((key.trim().to_owned(), value.trim().to_owned())),
@@ -286,8 +286,8 @@ pub fn split_set(text: &str) -> Result<(String, String), Box<Problem>> {
     }
 }
 
-/// Reads checked values back out. That a name has the kind that is asked for is a fact of the table:
-/// any load shows it.
+/// Typed access to validated values. A type mismatch is a bug in the key table and panics on every
+/// load.
 struct Take<'a>(&'a BTreeMap<&'static str, Found>);
 
 impl Take<'_> {

@@ -1,28 +1,26 @@
-//! Owns a delete-range over the shards of a keyspace: which arcs are under way, the steps on them, the
-//! token that goes on. Does not delete on a shard (see `router`).
+//! Coordinates a delete-range across the shards of a keyspace: the arcs in progress, their steps,
+//! and the resume token. `router` executes each step.
 //!
-//! **One version.** A call that comes without a token deletes nothing: it fixes a version on all shards
-//! (see `fence`), and answers once, with a token that holds it. Every step is of a call that came with
-//! a token, and leaves alone what was written above its version. So a caller that has lost its node may
-//! go on at another, by the token, or anew when it has got none: what the lost one still does, however
-//! late, it does under a version that lies below all that is written once the token was out. Were the
-//! version fixed by the call that begins with the steps, one that is held up before it could fix one
-//! above what was written after another had finished, and delete it.
+//! **Fence.** A call without a token deletes nothing. It fixes a version on all shards (see
+//! `fence`) and returns a token that contains it. Only calls with a token run steps, and steps skip
+//! keys written above that version. A caller that loses its node can therefore resume elsewhere, or
+//! restart if it has no token: late steps of the lost coordinator cannot touch anything written
+//! after the token was returned. If one call both fixed the version and deleted, a delayed
+//! coordinator could fix its version after another had finished, and delete newer writes.
 //!
-//! **Steps.** Each is a logical write of its own on one shard, with a request id of its own, which it
-//! keeps over its retries: so it is counted once. An answer whose step is unknown to the end is left in
-//! the token as not done; to go over it again does no harm.
+//! **Steps.** Each step is one logical write on one shard and keeps its request id across retries,
+//! so it is counted once. A step whose outcome stays unknown remains in the token; repeating it is
+//! harmless.
 //!
-//! **Changes on the way.** The token names arcs of the ring, and a step says which arc its group held
-//! when it was applied. So a split or a move in between leaves nothing out: what a step has not covered
-//! is asked of whoever holds it then.
+//! **Splits and moves.** The token lists arcs of the ring, and each step reports its group's arc at
+//! apply time. The part that a step did not cover goes to the current owner, so no key is missed.
 //!
-//! **What it promises.** Every key that existed when the call began and was not written since is gone
-//! when it is done. A key that is written before the token was answered may be deleted or not. What is
-//! written after stays, also between a call that broke off and the one that goes on with its token.
+//! **Guarantees.** On completion, every key that existed at the start and was not written since is
+//! deleted. A key written before the first token was returned may or may not be deleted. Later
+//! writes survive, including those between an interrupted call and its resumption.
 //!
-//! **Slow readers.** It works on a round that somebody waits for, and only then is it a request in
-//! flight. When nobody asks for long, it gives its request ids back ([`DeleteRange::rest`]).
+//! **Slow readers.** A round runs, and counts as a request in flight, only while the caller waits
+//! for it. An idle delete-range releases its request ids ([`DeleteRange::rest`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,37 +47,37 @@ mod rounds;
 
 pub use rounds::{IDLE_MAX, REST_AFTER, Rounds, open};
 
-/// Arcs that one delete-range is under way in at a time: their leaders are many nodes' disks, and one
-/// caller shall not take all of what each can do. Beyond: they follow in ring order.
+/// Maximum arcs that one delete-range processes concurrently, so that one caller cannot saturate
+/// all leaders' disks. The rest follow in ring order.
 const LANES_AT_A_TIME: usize = 16;
-/// How far ahead of this node's clock a token's version may be: a leader fixes none that is further ahead of its own
-/// than a quarter of it, and two clocks differ by at most half of it.
+/// Maximum lead of a token's version over this node's clock. A leader fixes versions at most a
+/// quarter of this ahead of its own clock, and two clocks differ by at most half of it.
 const VERSION_AHEAD_MS: u64 = 4 * limits::CLOCK_BOUND.as_millis() as u64;
-/// After a round in which every step failed, where the refusals name no other time.
+/// Backoff after a round in which every step failed, unless the error specifies a delay.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A delete-range under way. Holds nothing on any shard: dropping it begins no further step.
+/// A delete-range in progress. It holds no state on any shard; dropping it stops further steps.
 pub struct DeleteRange {
     router: Arc<Router>,
     request: v1::DeleteRangeRequest,
     call: Call,
     token: DeleteToken,
-    /// Steps that may have been applied, with the lane as it was sent: only the same step may go
-    /// again under its id.
+    /// Steps that may have been applied, with the lane as sent. Only an identical step may reuse a
+    /// request id.
     open: BTreeMap<u64, (Lane, Issued)>,
     deleted: u64,
-    /// The last applied step's.
+    /// Version of the last applied step.
     version: u64,
     served: Option<v1::Served>,
-    /// Of the steps since the last progress.
+    /// Log positions of the steps since the last progress response.
     steps: Vec<v1::Served>,
-    /// Something may have been deleted: a failure says no more than that.
+    /// Whether keys may have been deleted; errors then have an unknown outcome.
     may_have_deleted: bool,
     done: bool,
 }
 
 impl DeleteRange {
-    /// Checks a delete-range and takes it on. Nothing is deleted yet.
+    /// Validates and admits a delete-range. Deletes nothing yet.
     pub async fn begin(
         router: Arc<Router>,
         request: v1::DeleteRangeRequest,
@@ -89,7 +87,7 @@ impl DeleteRange {
             let message = "the steps of a delete-range have ids of their own: leave it out";
             return Err(Fault::invalid("request_id", message));
         }
-        // A node that ends would not come to its second step.
+        // A node that is shutting down would not reach the second step.
         router.admission().admit_part(request.encoded_len() as u64, call.origin)?;
         let token = match begun(&router, &request, &call) {
             Err(Fault { reason: Reason::UnknownKeyspace | Reason::StaleRoute, .. }) => {
@@ -113,8 +111,8 @@ impl DeleteRange {
         })
     }
 
-    /// The next progress; `None` behind the last. After an error it is over here; the token of the
-    /// last progress goes on anywhere.
+    /// Returns the next progress response, or `None` after the last. An error ends this call; the
+    /// last token resumes it on any node.
     pub async fn next_round(&mut self) -> Result<Option<v1::DeleteRangeResponse>, Fault> {
         let round = self.until_progress().await;
         round.map_err(|fault| match self.may_have_deleted {
@@ -127,7 +125,7 @@ impl DeleteRange {
         if self.done {
             return Ok(None);
         }
-        // While this node shuts down another one goes on, by the token of the last progress.
+        // During shutdown the caller resumes on another node with its last token.
         let held = (self.request.encoded_len() + self.token_bytes()) as u64;
         let _permit = self.router.admission().admit_part(held, self.call.origin)?;
         let call = self.call.next_page();
@@ -143,11 +141,11 @@ impl DeleteRange {
         if self.token.version == 0 && !self.token.is_done() {
             self.token.version = fence::fix(&self.router, &self.token, &call).await?;
             let first = self.progress();
-            // The caller has it before anything is deleted under it.
+            // The caller must have the token before anything is deleted under its version.
             self.done = true;
             return Ok(Some(first));
         }
-        // Else the steps would be refused until the time is up.
+        // Otherwise the steps would be rejected until the deadline.
         let furthest = self.router.now_ms() + VERSION_AHEAD_MS;
         if HybridTime(self.token.version).ms() > furthest {
             let message = "the token's version lies ahead of every clock";
@@ -166,8 +164,8 @@ impl DeleteRange {
         Ok(Some(self.progress()))
     }
 
-    /// Gives back what is held between rounds. A step that may have been applied goes again under
-    /// another id, to no effect but on the count.
+    /// Releases the request ids held between rounds. A step that may have been applied is repeated
+    /// under a new id, which affects only the count.
     pub fn rest(&mut self) {
         self.open.clear();
     }
@@ -178,7 +176,7 @@ impl DeleteRange {
 
     fn progress(&mut self) -> v1::DeleteRangeResponse {
         self.done = self.token.is_done();
-        // Nothing can be in the range: no version was fixed.
+        // No version is fixed for an empty range.
         let has_token = self.token.version > 0;
         v1::DeleteRangeResponse {
             deleted: self.deleted,
@@ -190,7 +188,7 @@ impl DeleteRange {
         }
     }
 
-    /// One step on each arc under way. Gives the last fault when none was applied.
+    /// Runs one step on each active arc. Returns the last error if no step was applied.
     async fn round(&mut self, call: &Call) -> Result<Option<Fault>, Fault> {
         let token = &mut self.token;
         let map = self.router.current_map()?;
@@ -218,7 +216,7 @@ impl DeleteRange {
                 v1::DeleteRangeRequest {
                     request_id: Some(issued.id),
                     resume_token: only.encode(),
-                    // Whoever holds the lane's beginning; the router looks for it anew on every attempt.
+                    // The router looks up the owner of the lane's start on every attempt.
                     only_shard: None,
                     ..self.request.clone()
                 },
@@ -250,25 +248,25 @@ impl DeleteRange {
         Ok(failed.filter(|_| !applied))
     }
 
-    /// An applied step: its lane goes on from where it has come to.
+    /// Advances a lane past an applied step.
     fn take(&mut self, start: u64, step: v1::DeleteRangeResponse) -> Result<(), Fault> {
         let left = DeleteToken::decode(&step.resume_token).map_err(|_| mismatched())?;
         let sent = self.open.remove(&start).map(|(lane, _)| lane);
         self.deleted += step.deleted;
         (self.version, self.served) = (step.version, step.served);
         self.steps.extend(step.served);
-        // A lane that was united with its neighbour meanwhile covers more than this step did: it goes
-        // over it again, to no effect.
+        // A lane that was merged with its neighbour meanwhile covers more than this step did. It is
+        // not advanced; repeating the step is harmless.
         if sent.is_some_and(|sent| self.token.lanes.contains(&sent)) {
             self.token.replace(start, left.lanes);
         }
         Ok(())
     }
 
-    /// A failed step that may be tried again, within the time of the round or by the token.
+    /// Returns `Ok` if a failed step can be retried, in this round or through the token.
     fn tolerate(&mut self, start: u64, fault: Fault) -> Result<Fault, Fault> {
         if fault.reason == Reason::RetryWindowPassed {
-            // Applied or not, what is left is deleted under another id.
+            // Whatever the outcome, the remaining keys are deleted under a new id.
             self.open.remove(&start);
             return Ok(fault);
         }
@@ -279,8 +277,8 @@ impl DeleteRange {
     }
 }
 
-/// Where a request stands: at its token, or before its first step. That of an atomic one only says
-/// whether any key can be in it.
+/// Returns the request's token, or an initial one. For an atomic request it only indicates whether
+/// the range is empty.
 fn begun(
     router: &Router,
     request: &v1::DeleteRangeRequest,

@@ -1,5 +1,5 @@
-//! Owns the way from what a group refuses to what a caller is told: reason, outcome, facts. Does not
-//! decide whether to try again (see [`crate::router`]).
+//! Converts group errors into API errors with reason, outcome and metadata. [`crate::router`]
+//! decides about retries.
 
 use std::time::Duration;
 
@@ -9,12 +9,13 @@ use coracle_raft::descriptor::Descriptor;
 use coracle_raft::error::GroupError;
 use coracle_storage::Error as StorageError;
 
-/// When to come back to a shard without a leader: about half an election.
+/// Retry delay for a leaderless shard: about half an election.
 const NO_QUORUM_RETRY: Duration = Duration::from_millis(200);
-/// When to come back to a leader whose clock strays: it is judged again with every heartbeat.
+/// Retry delay for a leader whose clock is out of bounds; the clock is rechecked with every
+/// heartbeat.
 const CLOCK_RETRY: Duration = Duration::from_millis(250);
 
-/// A leader as somebody knows it.
+/// A leader hint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leader {
     /// Its node.
@@ -23,7 +24,7 @@ pub struct Leader {
     pub term: u64,
 }
 
-/// This replica does not lead; the leader where it is known, with its address.
+/// Builds a `NOT_LEADER` error, with the leader and its address if known.
 pub fn not_leader(map: Option<&ShardMap>, shard: ShardId, leader: Option<Leader>) -> Fault {
     let fault =
         about(Fault::new(Reason::NotLeader, "this node does not lead the shard"), map, shard);
@@ -37,20 +38,20 @@ pub fn not_leader(map: Option<&ShardMap>, shard: ShardId, leader: Option<Leader>
     }
 }
 
-/// The leader that a `NOT_LEADER` names.
+/// Extracts the leader hint from a `NOT_LEADER` error.
 pub fn leader_of(fault: &Fault) -> Option<Leader> {
     let node = NodeId(fault.number(metadata::LEADER_NODE)?);
     Some(Leader { node, term: fault.number(metadata::LEADER_TERM)? })
 }
 
-/// The shard has no leader that could be found.
+/// Builds the error for a shard whose leader cannot be found.
 pub fn no_quorum(map: Option<&ShardMap>, shard: ShardId) -> Fault {
     let message = "the shard has no leader, or its leader no majority";
     about(Fault::new(Reason::NoQuorum, message), map, shard).with_retry_after(NO_QUORUM_RETRY)
 }
 
-/// The route is of another epoch, or the shard does not hold the key. `descriptor` is the group's own
-/// word, where this node has it; otherwise the map's stands for it.
+/// Builds a `STALE_ROUTE` error. The epoch comes from the local replica's `descriptor` if given,
+/// otherwise from the shard map.
 pub fn stale_route(
     map: Option<&ShardMap>,
     shard: ShardId,
@@ -64,20 +65,20 @@ pub fn stale_route(
     }
 }
 
-/// The deadline passed before anything was proposed or read.
+/// Builds the error for a deadline that passed before anything was proposed or read.
 pub fn expired() -> Fault {
     let message = "the deadline passed before anything was proposed or read";
     Fault::new(Reason::DeadlineNotApplied, message)
 }
 
-/// The write may have been applied.
+/// Builds the error for a write that may have been applied.
 pub fn unknown(why: impl std::fmt::Display) -> Fault {
     let message = format!("the write may have been applied, ask with the same request id: {why}");
     Fault::new(Reason::OutcomeUnknown, message)
 }
 
-/// What a group of this node refused. `leader` is by the replica's own status, where node and term
-/// were read together: a pair of two moments would be believed by everybody for a whole term.
+/// Converts a local group's error. The node and term in `leader` must come from one status reading:
+/// all nodes would trust a mismatched pair for a whole term.
 pub fn of_group(
     map: Option<&ShardMap>,
     shard: ShardId,
@@ -100,23 +101,23 @@ pub fn of_group(
     }
 }
 
-/// Why a look at a group's state came to nothing.
+/// Reason why a local replica could not serve a request.
 #[derive(Debug)]
 pub(crate) enum Refusal {
-    /// The group refused.
+    /// The group returned an error.
     Group(GroupError),
-    /// The view does not hold what was asked for, or not under the epoch that was named.
+    /// The view does not own the key, or is at a different epoch.
     Stale(Option<Descriptor>),
-    /// What lies below this version may be gone.
+    /// Versions below `oldest` may have been garbage-collected.
     Gone { oldest: u64 },
-    /// Compaction went on while it was looked, and may have dropped what was the newest then.
+    /// A concurrent compaction may have dropped the version that was newest when the read began.
     Overtaken,
-    /// Anything that does not depend on the group.
+    /// An error unrelated to the group.
     Told(Box<Fault>),
 }
 
 impl Refusal {
-    /// As the caller is told.
+    /// Converts this into an API error.
     pub(crate) fn fault(
         self,
         map: Option<&ShardMap>,
@@ -165,7 +166,7 @@ impl From<StorageError> for Refusal {
     }
 }
 
-/// Adds where it happened.
+/// Attaches the shard id and epochs.
 fn about(fault: Fault, map: Option<&ShardMap>, shard: ShardId) -> Fault {
     let fault = fault.with(metadata::SHARD, shard);
     let Some(map) = map else { return fault };

@@ -1,9 +1,12 @@
-//! What a node keeps of itself in its data directory, beside the log and the shards.
+//! Manages the small metadata files of a data directory, next to the log and the shards.
 //!
-//! Owns the files `IDENTITY` (through `identity`), `PEERS`, `MAP` (the cached shard map, so that a
-//! cluster that starts anew routes before its meta group leads), `INIT` (the plan of an init that was
-//! begun here), `JOIN` (the number under which this node asks to be let in), `SALT` (the number that keeps clients' bytes from passing for log records) and
-//! `SEEN` (what this node remembers of the others' starts).
+//! - `IDENTITY`, `PEERS`: see `identity`.
+//! - `MAP`: cached shard map, so that a restarted cluster can route before the meta group has a
+//!   leader.
+//! - `INIT`: plan of a bootstrap that began on this node.
+//! - `JOIN`: nonce of this node's join request.
+//! - `SALT`: prevents client data from being mistaken for log records.
+//! - `SEEN`: start histories of the other nodes.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -24,7 +27,7 @@ use crate::identity::{
     Starts,
 };
 
-/// Who this node is, once it is in a cluster.
+/// Identity of this node within its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Own {
     /// The cluster.
@@ -33,7 +36,7 @@ pub struct Own {
     pub node: NodeId,
     /// Seed of the position hash.
     pub hash_seed: u64,
-    /// Which start of the node this is.
+    /// Number of this start of the node.
     pub start_count: u64,
 }
 
@@ -46,19 +49,19 @@ pub struct Home {
     identity: Mutex<Option<Identity>>,
     peers: Mutex<Peers>,
     own: watch::Sender<Option<Own>>,
-    /// The replicas that this start found.
+    /// Replicas found at startup.
     found: Mutex<Vec<ReplicaId>>,
     seen: Mutex<Seen>,
-    /// As the identity has them: whoever asks must not wait for the disk.
+    /// Copy of the identity's start history, so that readers never wait for disk I/O.
     starts: Mutex<Starts>,
-    /// Replicas that are lost, whether that is written down yet or not.
+    /// Lost replicas, including those not yet persisted as lost.
     lost: Mutex<BTreeSet<ReplicaId>>,
-    /// The epoch of the shard map that this start has found; 0 where there is none.
+    /// Epoch of the shard map found at startup; 0 if there was none.
     found_epoch: u64,
 }
 
 impl Home {
-    /// Opens the directory; an existing node's start counter is raised and synced.
+    /// Opens the directory. For an existing node, increments and syncs the start count.
     pub fn open(fs: Arc<dyn Fs>, dir: &Path, locking: Locking) -> Result<Arc<Self>, Error> {
         let (fresh, identity) = match Identity::open(fs.clone(), dir, locking)? {
             Opened::Fresh(fresh) => (Some(fresh), None),
@@ -90,12 +93,12 @@ impl Home {
         &self.dir
     }
 
-    /// Who this node is; `None` before init or join.
+    /// Returns this node's identity; `None` before bootstrap or join.
     pub fn own(&self) -> Option<Own> {
         self.own.borrow().clone()
     }
 
-    /// Tells when the node is taken into a cluster, and when it counts on from another start.
+    /// Subscribes to identity changes: joining a cluster, or a jump of the start count.
     pub fn watch_own(&self) -> watch::Receiver<Option<Own>> {
         self.own.subscribe()
     }
@@ -107,13 +110,14 @@ impl Home {
         joined.expect("the sender lives in self").clone().expect("waited for")
     }
 
-    /// This start has opened its log, which ends at `log_end`, and found these replicas. Blocks on the disk.
+    /// Records that this start opened a log ending at `log_end`, with the replicas `found`. Blocks
+    /// on disk I/O.
     pub fn begin(&self, incarnation: u64, log_end: u64, found: &[ReplicaId]) -> Result<(), Error> {
         *self.found.lock() = found.to_vec();
         self.change(|own| own.begin(incarnation, log_end))
     }
 
-    /// The replicas that this start has found.
+    /// Returns the replicas found at startup.
     pub fn found(&self) -> Vec<ReplicaId> {
         self.found.lock().clone()
     }
@@ -126,7 +130,7 @@ impl Home {
         changed
     }
 
-    /// What is known of this node's starts.
+    /// Returns this node's start history.
     pub fn starts(&self) -> Starts {
         let mut starts = self.starts.lock().clone();
         let lost = self.lost.lock();
@@ -139,23 +143,23 @@ impl Home {
         starts
     }
 
-    /// These replicas are lost from now on, also for whoever is about to open them. [`lose`](Self::lose) keeps that for
-    /// the next start: a disk may take long.
+    /// Marks replicas as lost in memory, so that they are not opened while [`lose`](Self::lose)
+    /// waits for the disk to persist that.
     pub fn begin_to_lose(&self, replicas: &[ReplicaId]) {
         self.lost.lock().extend(replicas);
     }
 
-    /// Compares with what another node remembers of this one.
+    /// Checks for a rollback against a peer's record of this node's starts.
     pub fn judge(&self, remembered: &[Start]) -> Option<RolledBack> {
         self.starts.lock().judge(remembered)
     }
 
-    /// Whether the directory is a copy, and it is not known yet whether it is whole.
+    /// Returns whether the directory is a copy that is not yet verified as complete.
     pub fn is_doubtful(&self) -> bool {
         self.starts.lock().is_doubtful
     }
 
-    /// The copy is whole. Blocks on the disk.
+    /// Records that the copy is complete. Blocks on disk I/O.
     pub fn clear_doubt(&self) -> Result<(), Error> {
         let was_doubtful = self.is_doubtful();
         self.change(Identity::clear_doubt)?;
@@ -165,7 +169,7 @@ impl Home {
         Ok(())
     }
 
-    /// The directory was rolled back: these replicas are lost. Blocks on the disk.
+    /// Records that the directory was rolled back and `replicas` are lost. Blocks on disk I/O.
     pub fn lose(&self, newest: u64, replicas: &[ReplicaId]) -> Result<(), Error> {
         self.change(|identity| {
             identity.lose(newest, replicas, self.found_epoch)?;
@@ -176,20 +180,22 @@ impl Home {
         Ok(())
     }
 
-    /// Another process is this node: the directory is not started again. Blocks on the disk.
+    /// Prevents further starts from this directory, because another process has its identity.
+    /// Blocks on disk I/O.
     pub fn refuse(&self, why: &str) -> Result<(), Error> {
         self.identity.lock().as_ref().map_or(Ok(()), |own| own.refuse(why))
     }
 
-    /// The node has ended in order: a copy of the directory is as good as itself. Blocks on the disk.
+    /// Records a clean shutdown, after which a copy of the directory is equivalent to it. Blocks on
+    /// disk I/O.
     pub fn note_stop(&self) {
         if let Err(error) = self.change(Identity::note_stop) {
-            // Only a copy that is made now has to be confirmed by the others.
+            // The only consequence is that a copy made now needs verification by the peers.
             tracing::warn!(%error, "the end of this start could not be written down");
         }
     }
 
-    /// The other nodes of the cluster, as this one knew it last, without those that have left it.
+    /// Returns the other current members of the cluster, as last known.
     pub fn others(&self) -> BTreeSet<NodeId> {
         let Some(own) = self.own() else { return BTreeSet::new() };
         let others: BTreeSet<NodeId> = match self.map() {
@@ -205,12 +211,12 @@ impl Home {
         others.into_iter().filter(|node| *node != own.node).collect()
     }
 
-    /// What this node remembers of the others' starts.
+    /// Returns the recorded start histories of the other nodes.
     pub fn seen(&self) -> Seen {
         self.seen.lock().clone()
     }
 
-    /// Keeps that for the next start. Blocks on the disk.
+    /// Persists the other nodes' start histories. Blocks on disk I/O.
     pub fn keep_seen(&self, seen: Seen) {
         let mut kept = self.seen.lock();
         if *kept == seen {
@@ -224,7 +230,7 @@ impl Home {
         }
     }
 
-    /// The nodes that this one has met before.
+    /// Returns the known peers.
     pub fn known(&self) -> Vec<peer::KnownNode> {
         let known = |(node, peer): (NodeId, &Peer)| peer::KnownNode {
             node: node.0,
@@ -238,7 +244,7 @@ impl Home {
         self.peers.lock().iter().map(known).collect()
     }
 
-    /// Remembers a node beyond a restart. Blocks on the disk.
+    /// Persists a peer. Blocks on disk I/O.
     pub fn remember(&self, known: &peer::KnownNode) {
         let peer = Peer {
             peer_address: known.peer_address.clone(),
@@ -253,7 +259,8 @@ impl Home {
         }
     }
 
-    /// A node has left the cluster: the next start does not look for it. Blocks on the disk.
+    /// Removes a node that left the cluster, so that the next start does not dial it. Blocks on
+    /// disk I/O.
     pub fn forget(&self, node: NodeId) {
         let mut peers = self.peers.lock();
         if peers.forget(node) {
@@ -263,21 +270,22 @@ impl Home {
 
     fn save(&self, peers: &Peers) {
         if self.is_doubtful() {
-            // Those that the copy was made with tell who was started again since, after a restart too.
+            // Keep the start counts from the time of the copy, across restarts too: they show which
+            // peers have restarted since.
             return;
         }
         if let Err(error) = peers.save(&*self.fs, &self.dir) {
-            // They will be heard of again; only a whole cluster at new addresses would miss them.
+            // Gossip supplies them again, unless the whole cluster moves to new addresses.
             tracing::warn!(%error, "the known nodes could not be written");
         }
     }
 
-    /// The map of before the restart.
+    /// Reads the persisted shard map.
     pub fn map(&self) -> Option<v1::ShardMap> {
         v1::ShardMap::decode(&*self.read("MAP")?).ok()
     }
 
-    /// Keeps a map for the next start. Blocks on the disk.
+    /// Persists a shard map for the next start. Blocks on disk I/O.
     pub fn keep_map(&self, map: &v1::ShardMap) {
         if let Err(error) = self.write("MAP", &map.encode_to_vec()) {
             tracing::warn!(error, "the shard map could not be kept for the next start");
@@ -288,7 +296,8 @@ impl Home {
         }
     }
 
-    /// The salt of the node's log; `fresh` becomes it on the first start. Durable when it returns.
+    /// Returns the log's salt, initializing it with `fresh` on the first start. Durable when it
+    /// returns.
     pub fn salt(&self, fresh: u64) -> Result<u64, String> {
         let path = self.dir.join("SALT");
         let is_there = |path: &Path| {
@@ -306,7 +315,7 @@ impl Home {
         let begun = is_there(&log)?
             && !self.fs.read_dir(&log).map_err(|error| error.to_string())?.is_empty();
         if begun {
-            // Another salt would make every record of the log look torn.
+            // With a different salt every log record would look torn.
             return Err(format!(
                 "{}: gone, but the log that it belongs to is there. Put the file back, or remove the whole data directory and start it as a new node",
                 self.path("SALT")
@@ -316,8 +325,8 @@ impl Home {
         Ok(fresh)
     }
 
-    /// The number under which this node asks to be let in; `fresh` becomes it when it first asks. The
-    /// same after a restart, so that a cluster that has let it in already knows it again.
+    /// Returns the join nonce, initializing it with `fresh`. It survives restarts, so a cluster
+    /// that already admitted this node recognizes it.
     pub fn join_nonce(&self, fresh: u64) -> Result<u64, String> {
         let kept = self.read("JOIN").and_then(|bytes| bytes.try_into().ok());
         if let Some(kept) = kept {
@@ -345,8 +354,8 @@ impl Home {
     }
 }
 
-/// Whether a cluster's init is over. Whoever came to one of the plan's addresses later would be taken for the node of then,
-/// and would have forgotten what that one promised.
+/// Returns whether bootstrap is complete. The plan must then be dropped: a new process at one of
+/// its addresses would get the original node's identity without its Raft state.
 fn stands(map: &v1::ShardMap) -> bool {
     map.epoch > 1 && map.shards.iter().all(|shard| !shard.forming)
 }
@@ -388,7 +397,7 @@ impl Membership for Home {
 
     fn plan(&self) -> Option<Bytes> {
         let plan = self.read("INIT")?;
-        // The first release left it there for good.
+        // The first release never removed the file.
         let is_over = self.map().is_some_and(|map| stands(&map));
         (!is_over).then(|| plan.into())
     }

@@ -1,8 +1,7 @@
-//! Owns the HTTP listener: `/metrics`, `/livez`, `/readyz`. Does not judge the node's health (whoever
-//! implements [`Probe`] does), and serves no data.
+//! Serves `/metrics`, `/livez` and `/readyz` over HTTP, from the results of a [`Probe`].
 //!
-//! `/livez` says whether a restart would help: the node's own threads and disk. Losing the quorum is
-//! not its matter, or losing it would restart nodes. `/readyz` says whether to send requests here.
+//! `/livez` fails if a restart would help. It covers the node's own threads and disk; quorum loss
+//! must not restart nodes. `/readyz` reports whether to send requests to this node.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -23,43 +22,43 @@ use tokio_util::sync::CancellationToken;
 
 use crate::net::{Listener, Stream};
 
-/// Scrapers and probes are few; what is more waits in the system's backlog. Beyond any sane number,
-/// so that a leak of connections shows in time and takes no memory.
+/// Maximum HTTP connections; further ones wait in the listen backlog. Far above what scrapers and
+/// probes need, yet low enough to expose a connection leak before it costs memory.
 const CONNECTIONS_MAX: usize = 256;
 
-/// For the headers of a request, also of a further one on the same connection: longer than scrapers
-/// wait between two scrapes.
+/// Timeout for request headers, also on a reused connection: longer than usual scrape intervals.
 const HEADERS_WAIT_MAX: Duration = Duration::from_secs(90);
 
-/// Nobody needs a connection for longer; one that reads nothing does not keep its place for ever.
+/// Maximum connection age, so that a client that never reads cannot hold a slot forever.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(600);
 
-/// For an answer that is on its way when the connection has to end.
+/// Time allowed for a response in flight when its connection must close.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// After an error of the listener itself, as when the process is out of descriptors.
+/// Backoff after an accept error, such as running out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Looks at the node. Called for every request, on the async threads: must answer at once.
+/// Source of health and metrics. Called on the async threads for every request, so it must not
+/// block.
 pub trait Probe: Send + Sync + 'static {
-    /// Whether the process works. The error says what does not.
+    /// Checks liveness. The error describes the failure.
     fn live(&self) -> Result<(), String>;
 
-    /// Whether requests should be sent here: ready when every check is.
+    /// Runs the readiness checks. The node is ready if all pass.
     fn ready(&self) -> Vec<Check>;
 
-    /// All metrics, in OpenMetrics' text form.
+    /// Renders all metrics in the OpenMetrics text format.
     fn metrics(&self) -> String;
 }
 
-/// One condition of being ready.
+/// Result of one readiness check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
-    /// In a word: `joined`, `disk`.
+    /// Short name, such as `joined` or `disk`.
     pub name: &'static str,
-    /// Whether it holds.
+    /// Whether the check passed.
     pub ok: bool,
-    /// What was found.
+    /// Human-readable detail.
     pub detail: String,
 }
 
@@ -97,10 +96,10 @@ pub async fn serve(
             }
         }
     }
-    // Closed before the wait: nobody new comes in while the last answers go out.
+    // Close the listener first, so that no connection arrives while the last responses are sent.
     drop(listener);
     let all = slots.acquire_many(CONNECTIONS_MAX as u32);
-    // Connections end by themselves within the same time; beyond it they belong to `exec`.
+    // Connections close themselves within the same time; `exec` cleans up any that remain.
     let _ = tokio::time::timeout(GRACE, all).await;
 }
 
@@ -112,7 +111,7 @@ async fn connection(stream: Box<dyn Stream>, router: Router, stop: CancellationT
     let mut serving = std::pin::pin!(serving);
     let end = stop.run_until_cancelled(tokio::time::sleep(CONNECTION_AGE_MAX));
     tokio::select! {
-        // Errors are the other end's: it went away, or does not speak HTTP.
+        // Errors mean that the client disconnected or does not speak HTTP.
         _ = serving.as_mut() => return,
         _ = end => {}
     }
@@ -158,7 +157,7 @@ async fn readyz(State(probe): State<Arc<dyn Probe>>, RawQuery(query): RawQuery) 
     )
 }
 
-/// The checks that fail, or all of them, and the verdict in the last line.
+/// Lists the failed checks (all checks if `verbose`), followed by the overall result.
 fn verdict(checks: &[Check], ready: bool, verbose: bool) -> String {
     let mut out = String::new();
     for check in checks.iter().filter(|check| verbose || !check.ok) {

@@ -1,6 +1,5 @@
-//! Owns who this node is, on its disk: `IDENTITY`, the known nodes in `PEERS`, and that one process at
-//! a time uses the directory. Does not own what else lies in the directory, nor decide whom to ask for
-//! an identity.
+//! Persists the node's identity (`IDENTITY`) and known peers (`PEERS`), and locks the data
+//! directory against other processes.
 
 mod file;
 mod peers;
@@ -27,9 +26,8 @@ const LOCK: &str = "LOCK";
 /// The newest format that this program reads, and the one that it writes.
 pub const FORMAT: u32 = 1;
 
-/// What may lie in a directory that is not a node's yet: what an interrupted start leaves, the plan of
-/// an init or the number of a join that were begun here (they come before the identity), and what
-/// `mkfs` puts into a mount point.
+/// Files allowed in a directory without an identity: leftovers of an interrupted start, the
+/// bootstrap plan and join nonce (both precede the identity), and what `mkfs` creates.
 const HARMLESS: [&str; 10] = [
     LOCK,
     PROBE,
@@ -43,21 +41,21 @@ const HARMLESS: [&str; 10] = [
     "lost+found",
 ];
 
-/// Written and removed to see whether the directory takes files at all.
+/// Temporary file that tests whether the directory is writable.
 const PROBE: &str = "PROBE";
 
-/// What only a node that has an identity makes.
+/// Files that only a node with an identity creates.
 const GROWN: [&str; 7] = ["log", "shards", "MAP", "SALT", "STARTS", "SEEN", "REFUSED"];
 
-/// Names one cluster among all: 128 random bits, written as a UUID.
+/// Unique id of a cluster: 128 random bits, formatted as a UUID.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(String);
 
 impl ClusterId {
-    /// A new one.
+    /// Generates a random id.
     pub fn generate(rng: &mut impl Rng) -> ClusterId {
         let mut bits: u128 = rng.random();
-        // Version 4 and the usual variant, so that tools take it for what it looks like.
+        // Set the version 4 and variant bits, so that tools accept it as a UUID.
         bits = bits & !(0xf << 76) | 0x4 << 76;
         bits = bits & !(0x3 << 62) | 0x2 << 62;
         let hex = format!("{bits:032x}");
@@ -65,7 +63,7 @@ impl ClusterId {
         ClusterId(parts.join("-"))
     }
 
-    /// Reads one; `None` when it is none.
+    /// Parses an id; returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<ClusterId> {
         let dash = |at: usize| matches!(at, 8 | 13 | 18 | 23);
         let fits = |(at, byte): (usize, u8)| match dash(at) {
@@ -76,7 +74,7 @@ impl ClusterId {
         whole.then(|| ClusterId(text.to_owned()))
     }
 
-    /// As it is written.
+    /// Returns the text form.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -88,10 +86,10 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// Why a node does not start on a directory. Each says how to mend it.
+/// Reason why a node cannot start on a directory. Each message includes the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Something else lies there.
+    /// The directory contains unrelated files.
     #[error(
         "{} is not a data directory of Coracle: it holds {found}, and no IDENTITY; \
          name an empty or new directory with --data-dir", dir.display()
@@ -99,10 +97,10 @@ pub enum Error {
     NotOurs {
         /// The directory.
         dir: PathBuf,
-        /// Some of what lies there.
+        /// Some of the file names.
         found: String,
     },
-    /// There is data, but nothing says whose.
+    /// The directory contains node data but no identity.
     #[error(
         "{} holds {found} but no IDENTITY: the node that it belonged to cannot be told. \
          Bring IDENTITY back from where the directory was copied from, or start this node empty in a \
@@ -111,10 +109,10 @@ pub enum Error {
     Beheaded {
         /// The directory.
         dir: PathBuf,
-        /// What lies there.
+        /// Names of the files found.
         found: String,
     },
-    /// The bytes are not what was written.
+    /// A file is corrupt.
     #[error(
         "{} is damaged: {why}. Start this node empty in a new directory: its cluster rebuilds its \
          replicas{aside}", file.display(),
@@ -123,10 +121,10 @@ pub enum Error {
     Damaged {
         /// The file.
         file: PathBuf,
-        /// What does not hold.
+        /// The failed check.
         why: String,
     },
-    /// A newer program wrote it.
+    /// A newer release wrote the file.
     #[error(
         "{} has format {found}, this program reads up to {FORMAT}: start the newer release that \
          wrote it", file.display()
@@ -137,7 +135,7 @@ pub enum Error {
         /// Its format.
         found: u32,
     },
-    /// The directory is of another cluster.
+    /// The directory belongs to another cluster.
     #[error(
         "{} belongs to cluster {found}, not to {wanted}: --data-dir or --join is wrong. A node \
          never changes its cluster; to join this one, start it in an empty directory", dir.display()
@@ -145,12 +143,12 @@ pub enum Error {
     OtherCluster {
         /// The directory.
         dir: PathBuf,
-        /// Whose it is.
+        /// Cluster id on disk.
         found: ClusterId,
-        /// Whose it should be.
+        /// Expected cluster id.
         wanted: ClusterId,
     },
-    /// The directory is of another node.
+    /// The directory belongs to another node.
     #[error(
         "{} belongs to node n{}, not to n{wanted}: --data-dir is wrong, or the directory was copied. \
          A copy must never run; start n{wanted} in its own directory",
@@ -159,12 +157,12 @@ pub enum Error {
     OtherNode {
         /// The directory.
         dir: PathBuf,
-        /// Whose it is.
+        /// Node id on disk.
         found: NodeId,
-        /// Whose it should be.
+        /// Expected node id.
         wanted: NodeId,
     },
-    /// The directory's node runs elsewhere, on another one.
+    /// The same node is running from another directory.
     #[error(
         "{} must not be started: {why}. Remove it; in an empty directory this process becomes a node of its own. If \
          that other process and its directory are gone for good, remove only {}: the node then starts here, and is \
@@ -173,10 +171,10 @@ pub enum Error {
     Refused {
         /// The directory.
         dir: PathBuf,
-        /// Where its node runs.
+        /// Evidence of the other process.
         why: String,
     },
-    /// Another process runs on it.
+    /// Another process holds the directory's lock.
     #[error(
         "{} is in use by {}: stop it first, or give this node a directory of its own \
          with --data-dir", dir.display(),
@@ -185,32 +183,32 @@ pub enum Error {
     InUse {
         /// The directory.
         dir: PathBuf,
-        /// The other's process id, where it left it.
+        /// Process id of the lock holder, if recorded.
         holder: Option<String>,
     },
-    /// No room.
+    /// The disk is full.
     #[error("{}: the disk is full: make room (a node needs some even to start)", path.display())]
     Full {
-        /// What could not be written.
+        /// Path that could not be written.
         path: PathBuf,
     },
-    /// No right to write.
+    /// No write permission, or a read-only file system.
     #[error(
         "{} cannot be written ({source}): give the directory to the user that runs the node \
          (chown), or remount it writable", path.display()
     )]
     ReadOnly {
-        /// What could not be written.
+        /// Path that could not be written.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Anything else that the system refused.
+    /// Any other I/O error.
     #[error("{}: {source}", path.display())]
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying error.
         source: io::Error,
     },
 }
@@ -232,31 +230,31 @@ impl Error {
 /// Whether the directory is locked against other processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Locking {
-    /// With the system's file lock, which ends with the process however that ends.
+    /// An OS file lock, released however the process exits.
     Process,
-    /// Not at all: the simulation's files are seen by one node only.
+    /// No lock: simulated files are visible to one node only.
     None,
 }
 
-/// What a directory is.
+/// Result of opening a data directory.
 #[derive(Debug)]
 pub enum Opened {
-    /// Nobody's yet.
+    /// The directory has no identity yet.
     Fresh(Fresh),
-    /// A node's, which has just begun another start.
+    /// The directory has an identity, whose start count was just incremented.
     Existing(Identity),
 }
 
-/// A directory that takes files, is locked, and waits for an identity.
+/// A writable, locked directory without an identity.
 #[derive(Debug)]
 pub struct Fresh {
     home: Home,
 }
 
-/// Who this node is. Holds the directory's lock.
+/// The node's persistent identity. Holds the directory's lock.
 ///
-/// Invariant: the start count on disk, synced, is at least [`Identity::start_count`]; so no two runs
-/// of a node on one directory ever show the same one. Whether it is the right directory, `starts` knows.
+/// Invariant: the synced start count on disk is at least [`Identity::start_count`], so two runs on
+/// one directory never share a count. `starts` detects copied directories.
 #[derive(Debug)]
 pub struct Identity {
     home: Home,
@@ -267,7 +265,7 @@ pub struct Identity {
     starts: Starts,
 }
 
-/// The directory and what keeps others out of it.
+/// A directory and its lock.
 struct Home {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
@@ -282,12 +280,12 @@ impl fmt::Debug for Home {
 }
 
 impl Identity {
-    /// Opens a node's directory, and makes it where there is none. An existing node's start counter
-    /// is raised and synced before anything else is done with it.
+    /// Opens or creates a data directory. For an existing node, first increments and syncs the
+    /// start count.
     pub fn open(fs: Arc<dyn Fs>, dir: &Path, locking: Locking) -> Result<Opened, Error> {
         make_dir(&*fs, dir).map_err(|error| Error::io(dir, error))?;
         let names = fs.read_dir(dir).map_err(|error| Error::io(dir, error))?;
-        // Before the first file is put there: somebody else's directory stays as it was.
+        // Check before creating any file, to leave an unrelated directory untouched.
         let existing = names.iter().any(|name| name == IDENTITY);
         if !existing {
             refuse_foreign(dir, &names)?;
@@ -297,7 +295,7 @@ impl Identity {
             Locking::None => None,
         };
         let home = Home { fs, dir: dir.to_owned(), lock };
-        // Looked at again under the lock: another process may just have given it an identity.
+        // Check again under the lock: another process may just have written an identity.
         if !is_there(&*home.fs, &dir.join(IDENTITY))? {
             home.probe()?;
             return Ok(Opened::Fresh(Fresh { home }));
@@ -306,7 +304,7 @@ impl Identity {
         let mut identity = Identity::read(home)?;
         if identity.starts.tell_a_copy(identity.start_count, identity.home.origin()) {
             identity.starts.is_doubtful = true;
-            // Before IDENTITY is written anew, which makes it this directory's own.
+            // Persist this first: rewriting IDENTITY erases the evidence of the copy.
             identity.starts.save(&*identity.home.fs, dir)?;
         }
         identity.start_count = identity.start_count.max(identity.starts.own.start_count) + 1;
@@ -361,7 +359,7 @@ impl Identity {
         self.hash_seed
     }
 
-    /// Which start of this node this is, from 1.
+    /// Returns the number of this start, from 1.
     pub fn start_count(&self) -> u64 {
         self.start_count
     }
@@ -371,7 +369,7 @@ impl Identity {
         &self.home.dir
     }
 
-    /// Refuses to be a node that the caller does not mean; `None` means any.
+    /// Checks that the directory belongs to the given cluster and node; `None` matches any.
     pub fn expect(&self, cluster: Option<&ClusterId>, node: Option<NodeId>) -> Result<(), Error> {
         let dir = &self.home.dir;
         if let Some(wanted) = cluster.filter(|wanted| **wanted != self.cluster_id) {
@@ -386,7 +384,7 @@ impl Identity {
 }
 
 impl Fresh {
-    /// Gives the directory to a node, durably: when it returns, every later start is that node's.
+    /// Assigns an identity to the directory. Durable when it returns.
     pub fn adopt(
         self,
         cluster_id: ClusterId,
@@ -402,7 +400,7 @@ impl Fresh {
 }
 
 impl Home {
-    /// A node that cannot keep an identity had better know before it asks for one.
+    /// Checks that the directory is writable before the node requests an identity.
     fn probe(&self) -> Result<(), Error> {
         let path = self.dir.join(PROBE);
         let attempt = || {
@@ -419,8 +417,8 @@ impl Home {
     }
 }
 
-/// Makes the directory with those above it, durably: a synced IDENTITY is worth nothing in a directory
-/// whose own name a power cut takes away.
+/// Creates the directory and its ancestors durably. Otherwise a power loss could drop the directory
+/// entry, and the synced IDENTITY with it.
 fn make_dir(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
     let missing: Vec<&Path> =
         dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !fs.exists(dir)).collect();
@@ -432,7 +430,8 @@ fn make_dir(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A disk that does not tell is an error: nothing is begun anew for that.
+/// Returns whether `path` exists. An I/O error must not count as "missing", which would
+/// reinitialize state.
 fn is_there(fs: &dyn Fs, path: &Path) -> Result<bool, Error> {
     fs.try_exists(path).map_err(|error| Error::io(path, error))
 }
@@ -454,7 +453,7 @@ fn refuse_foreign(dir: &Path, names: &[String]) -> Result<(), Error> {
     }
 }
 
-/// Takes the lock, and leaves the process id for whoever comes next.
+/// Takes the lock and records the process id for error messages.
 #[allow(clippy::disallowed_methods, reason = "the lock is the system's; the simulation takes none")]
 fn lock(dir: &Path) -> Result<std::fs::File, Error> {
     let path = dir.join(LOCK);
@@ -465,7 +464,7 @@ fn lock(dir: &Path) -> Result<std::fs::File, Error> {
         Ok(()) => {}
         Err(std::fs::TryLockError::WouldBlock) => {
             let mut holder = String::new();
-            // Only for the message: whatever cannot be read is left out.
+            // The id is only for the message, so read errors are ignored.
             let read = io::Read::read_to_string(&mut io::Read::take(&mut file, 32), &mut holder);
             let holder = read.ok().map(|_| holder.trim().to_owned());
             let holder =

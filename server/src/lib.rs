@@ -1,4 +1,4 @@
-//! Names the rooms of a node, in the order in which they use each other. Holds no code.
+//! Lists the server's modules in dependency order.
 #![doc = include_str!("../README.md")]
 
 pub mod config;

@@ -1,7 +1,7 @@
-//! How much each replica of this node has to do: keys read and written a second, of late.
+//! Tracks the recent read and write rates of each local replica, in keys per second.
 //!
-//! Owns the counting and the decay. Does not know who leads: the rates of a shard's replicas, added up,
-//! stay the same when leadership moves, because all decay alike.
+//! All rates decay at the same speed, so their sum over a shard's replicas is unaffected by a
+//! leadership change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,21 +12,21 @@ use coracle_proto::shard_map::ShardId;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
-/// What was counted so long ago counts for a third still: a burst moves nothing, a minute does.
+/// Time constant of the exponential decay. A burst barely moves the rate; a minute of load does.
 const DECAY: Duration = Duration::from_secs(30);
-/// Looks that follow each other sooner find the same.
+/// Minimum interval between rate updates.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Keys a second.
+/// Rates in keys per second.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Rates {
-    /// Read.
+    /// Keys read.
     pub reads: u64,
-    /// Written, deletes among them.
+    /// Keys written or deleted.
     pub writes: u64,
 }
 
-/// See the module.
+/// Load counters of all local replicas.
 #[derive(Debug, Default)]
 pub struct Loads {
     shards: RwLock<BTreeMap<ShardId, Arc<Load>>>,
@@ -48,12 +48,12 @@ struct Past {
 }
 
 impl Loads {
-    /// Nothing was done yet.
+    /// Creates an empty tracker.
     pub fn new() -> Arc<Self> {
         Arc::default()
     }
 
-    /// So many keys of a shard were read by the replica here, so many written through it.
+    /// Counts keys read from and written through the local replica of `shard`.
     pub fn count(&self, shard: ShardId, reads: u64, writes: u64) {
         let known = self.shards.read().get(&shard).cloned();
         let load = known.unwrap_or_else(|| self.shards.write().entry(shard).or_default().clone());
@@ -61,13 +61,13 @@ impl Loads {
         load.writes.fetch_add(writes, Ordering::Relaxed);
     }
 
-    /// What the replica of a shard has had to do lately.
+    /// Returns the recent rates of the local replica of `shard`.
     pub fn rates(&self, shard: ShardId) -> Rates {
         let load = self.shards.read().get(&shard).cloned();
         load.map_or(Rates::default(), |load| load.rates(Instant::now()))
     }
 
-    /// Of shards that have no replica here any more nothing is remembered.
+    /// Drops the counters of shards without a local replica.
     pub fn retain(&self, here: impl Fn(ShardId) -> bool) {
         if self.shards.read().keys().any(|shard| !here(*shard)) {
             self.shards.write().retain(|shard, _| here(*shard));

@@ -1,5 +1,5 @@
-//! Owns the node's copy of the shard map: what requests are routed by, also without quorum. Does not
-//! fetch it (see [`MapSource`]) and decides nothing: every group checks arc and epoch again.
+//! Caches the shard map for routing, which works without a quorum. A [`MapSource`] fetches newer
+//! maps. A stale cache is safe, because every group rechecks arc and epoch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,31 +14,32 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// For so long a node passes on that a shard has a new leader: some heartbeats, of which one may be lost.
+/// How long a node gossips a leader change: several heartbeats, since one may be lost.
 const NEWS_FRESH: Duration = Duration::from_secs(1);
-/// So many at a time, a few bytes each: more than a node leads. Of those beyond, nodes hear when they ask.
+/// Maximum leader changes gossiped at once, a few bytes each: more shards than one node leads.
+/// Nodes learn the rest from redirects.
 const NEWS_MAX: usize = 1_024;
 
-/// Where a newer map comes from.
+/// Source of newer shard maps.
 pub trait MapSource: Send + Sync + 'static {
-    /// Looks for a newer map and puts what it finds into the cache. Ends also without success: the
-    /// caller looks at the cache again and goes by what it holds.
+    /// Tries to fetch a newer map into the cache. Also completes on failure; the caller uses
+    /// whatever the cache then holds.
     fn refresh(&self) -> BoxFuture<'static, ()>;
 }
 
-/// The cached map and those who follow it.
+/// The cached shard map and its subscribers.
 ///
 /// Invariants:
-/// - the epoch never falls, and neither does the term of a shard's leader;
-/// - readers never wait: a change is made beside the map that they hold.
+/// - neither the epoch nor a shard's leader term ever decreases;
+/// - readers never block: updates are copy-on-write.
 #[derive(Default)]
 pub struct MapCache {
     /// `None` before init.
     map: ArcSwapOption<ShardMap>,
-    /// One change at a time, each on top of the one before.
+    /// Serializes updates.
     changing: Mutex<()>,
     changes: watch::Sender<u64>,
-    /// Leaders that are new here, by the time.
+    /// Recent leader changes, newest first.
     news: Mutex<VecDeque<(Instant, Elected)>>,
 }
 
@@ -53,8 +54,8 @@ impl MapCache {
         self.map.load_full()
     }
 
-    /// Takes a map in: a higher epoch replaces what is here, and of each shard the leader with the
-    /// higher term stands. True when anything changed.
+    /// Merges a map into the cache: the higher epoch wins, and per shard the leader with the higher
+    /// term. Returns whether anything changed.
     pub fn update(&self, map: ShardMap) -> Result<bool, ShardMapError> {
         let _changing = self.changing.lock();
         let Some(current) = self.map.load_full() else {
@@ -69,19 +70,19 @@ impl MapCache {
         Ok(changed)
     }
 
-    /// [`MapCache::update`] with a map as it travels, checked first.
+    /// Validates a map in wire format and passes it to [`MapCache::update`].
     pub fn update_from_proto(&self, map: &v1::ShardMap) -> Result<(), ShardMapError> {
         self.update(ShardMap::from_proto(map)?).map(drop)
     }
 
-    /// Takes a leader hint from a group's own status. True when it was news.
+    /// Records a leader hint from a group's status. Returns whether it was new.
     pub fn observe_leader(&self, shard: ShardId, term: u64, node: NodeId) -> bool {
         self.observe_leaders(&[Elected { shard: shard.0, term, node: node.0 }])
     }
 
-    /// The same of several, from gossip: true when any was news.
+    /// Records leader hints from gossip. Returns whether any was new.
     pub fn observe_leaders(&self, leaders: &[Elected]) -> bool {
-        // Nearly all hints are old news: found without the lock and without a copy.
+        // Nearly all hints are already known; detect that without locking or copying.
         let is_news = |map: &ShardMap, hint: &Elected| {
             let shard = map.shard(ShardId(hint.shard));
             shard.is_some_and(|shard| shard.is_news(NodeId(hint.node), hint.term))
@@ -110,8 +111,8 @@ impl MapCache {
         is_changed
     }
 
-    /// The leaders that this node has heard of a moment ago. Passed on with heartbeats, they are known soon to
-    /// nodes that hold no replica of the shard, too, and to the clients that follow those.
+    /// Returns the recent leader changes. Heartbeats carry them, so nodes without a replica of the
+    /// shard, and their clients, learn of them quickly.
     pub fn leader_news(&self) -> Vec<Elected> {
         let mut news = self.news.lock();
         while news.back().is_some_and(|(at, _)| at.elapsed() >= NEWS_FRESH) {
@@ -125,17 +126,16 @@ impl MapCache {
         self.map.load().as_ref().map_or(0, |map| map.epoch().0)
     }
 
-    /// Waits until there is a map of a later epoch, though not for longer than `at_most`.
+    /// Waits up to `at_most` for a map with an epoch above `epoch`.
     pub async fn wait_beyond(&self, epoch: u64, at_most: Duration) {
         let mut changes = self.watch();
         // The sender lives in `self`.
         let newer = async { while self.epoch() <= epoch && changes.changed().await.is_ok() {} };
-        // Without one the caller goes by what is here.
+        // On timeout the caller uses the cached map.
         let _ = tokio::time::timeout(at_most, newer).await;
     }
 
-    /// Counts changes, leader hints among them. Changes that come faster than they are looked at
-    /// melt into one.
+    /// Subscribes to a counter of changes, including leader hints. Rapid changes are coalesced.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }

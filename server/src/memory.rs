@@ -1,5 +1,5 @@
-//! Where a node's memory goes: how the budget is divided, and what each part uses now. What keeps to
-//! its share is in `storage`; requests under way have a limit of their own (see `admission`).
+//! Divides the memory budget and reports each part's usage. `storage` enforces the shares; requests
+//! in flight have a separate limit (see `admission`).
 
 use coracle_storage::Log;
 use coracle_storage::fs::Fs;
@@ -8,11 +8,11 @@ use coracle_storage::state::Engines;
 use crate::config;
 use crate::metrics::Metrics;
 
-/// Entries of the log kept in memory for followers that read its end: an eighth of the budget. More
-/// than this is of no use: who is further behind reads from the disk.
+/// Cap on the log cache, which gets an eighth of the budget. It serves followers near the log's
+/// tail; those further behind are served from disk, so more would not help.
 const LOG_CACHE_BYTES_MAX: u64 = 128 << 20;
-/// The index of the log's entries: an eighth. At some hundred bytes an entry this is a million
-/// entries, which no log of the usual size has; then its size on disk is what bounds it.
+/// Cap on the log index, which gets an eighth of the budget. At roughly 100 bytes per entry it
+/// covers a million entries; a typical log reaches its disk limit first.
 const LOG_INDEX_BYTES_MAX: u64 = 128 << 20;
 
 /// How `storage.memory_budget` is divided.
@@ -22,12 +22,12 @@ pub(crate) struct Shares {
     pub(crate) state_bytes: u64,
     /// Payloads of the log's newest entries.
     pub(crate) log_cache_bytes: u64,
-    /// What the log knows of each entry.
+    /// Index of the log's entries.
     pub(crate) log_index_bytes: u64,
 }
 
 impl Shares {
-    /// The shares of a budget; together they are the budget.
+    /// Splits `budget` into shares that add up to it.
     pub(crate) fn of(budget: u64) -> Shares {
         let log_cache_bytes = (budget / 8).min(LOG_CACHE_BYTES_MAX);
         let log_index_bytes = (budget / 8).min(LOG_INDEX_BYTES_MAX);
@@ -36,8 +36,7 @@ impl Shares {
     }
 }
 
-/// Sets the gauges of memory to what is used now. The process's own figure is read from `fs`: only the
-/// real one has it.
+/// Updates the memory gauges. The resident size is available only if `fs` is the real file system.
 pub(crate) fn observe(
     metrics: &Metrics,
     fs: &dyn Fs,

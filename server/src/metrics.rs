@@ -1,9 +1,9 @@
-//! Owns every metric of a node: declared once, in the table below, which yields the registry, the typed
-//! handles and `docs/metrics.md`. Does not measure anything itself, but for the uptime.
+//! Declares all metrics in one table, which generates the registry, the typed handles and
+//! `docs/metrics.md`.
 //!
-//! One registry per node: many nodes live in one process in the simulation. Handles are cheap to clone;
-//! who counts often takes its own once ([`Metrics::method`], [`Family::with`]) and never looks a series
-//! up by name again. No label ever holds a key, a client or a request id.
+//! Each node has its own registry, because the simulation runs many nodes in one process. Handles
+//! are cheap to clone; hot paths fetch theirs once ([`Metrics::method`], [`Family::with`]) to avoid
+//! lookups by name. Labels never contain a key, client id or request id.
 
 mod family;
 mod page;
@@ -22,28 +22,28 @@ use tokio::time::Instant;
 pub use family::Family;
 pub use page::page;
 
-/// A gauge of whole things.
+/// An integer gauge.
 pub type Gauge = prometheus_client::metrics::gauge::Gauge;
-/// A gauge of seconds and other fractions.
+/// A floating-point gauge.
 pub type GaugeF64 = prometheus_client::metrics::gauge::Gauge<f64, std::sync::atomic::AtomicU64>;
 
-/// What a metric is.
+/// Type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Only rises; its name ends in `_total`.
     Counter,
     /// Rises and falls.
     Gauge,
-    /// Counts by size, in seconds.
+    /// Distribution of durations, in seconds.
     Histogram,
 }
 
 /// One metric, as the table declares it.
 #[derive(Clone, Copy, Debug)]
 pub struct Spec {
-    /// As it is scraped.
+    /// Exported name.
     pub name: &'static str,
-    /// What it is.
+    /// Metric type.
     pub kind: Kind,
     /// The names of its labels.
     pub labels: &'static [&'static str],
@@ -51,13 +51,13 @@ pub struct Spec {
     pub help: &'static str,
 }
 
-/// 100 µs to 10 s: below it nothing that is synced ends, above it every deadline has passed.
+/// Histogram buckets from 100 µs, faster than any sync, to 10 s, by which requests have timed out.
 const SECONDS: [f64; 16] = [
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
     5.0, 10.0,
 ];
 
-/// What stands in the table: how it is made, and what that is called.
+/// A metric type that the table can declare and construct.
 trait Metric {
     const KIND: Kind;
     type Labels;
@@ -113,7 +113,7 @@ impl<M: Metric<Labels = Unlabelled> + Clone, const N: usize> Metric for Family<M
     }
 }
 
-/// Makes table, struct and registration of one list, so that no metric can be in one of them only.
+/// Generates the table, the struct and the registration from one list, so that they cannot diverge.
 macro_rules! metrics {
     ($($area:literal { $($field:ident: $type:ty, $name:literal, $labels:expr, $help:literal;)* })*) => {
         /// Every metric, by area.
@@ -136,7 +136,7 @@ macro_rules! metrics {
                 let mut registry = Registry::default();
                 $($(
                     let $field = <$type as Metric>::make($labels);
-                    // The encoder adds a counter's ending itself.
+                    // The encoder appends `_total` itself.
                     let name = $name.strip_suffix("_total").unwrap_or($name);
                     registry.register(name, $help, $field.clone());
                 )*)*
@@ -233,7 +233,7 @@ metrics! {
     }
 }
 
-/// What the labels hold: closed sets, all of them, so that the number of series is bounded.
+/// Values of each label. All are closed sets, which bounds the number of series.
 const LABELS: &[(&str, &str)] = &[
     ("code", "gRPC code: `OK`, `UNAVAILABLE`, …"),
     ("consistency", "`linearizable`, `session`, `bounded`, `any`; empty for writes and the rest"),
@@ -259,12 +259,12 @@ const LABELS: &[(&str, &str)] = &[
     ("zone", "this node's failure domain"),
 ];
 
-/// What runs here.
+/// Build information.
 #[derive(Clone, Debug, Default)]
 pub struct Build {
     /// The program's version.
     pub version: String,
-    /// Commit, where it is known.
+    /// Git commit, if known.
     pub git: String,
     /// RocksDB's version.
     pub rocksdb: String,
@@ -272,28 +272,27 @@ pub struct Build {
     pub engine: String,
 }
 
-/// A part of a request's way, in the order of the way.
+/// Stages of a request, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// Waiting for a turn on its pipeline, which has so many at a time, since its message was read. Gets that take it
-    /// together wait once.
+    /// Waiting for a pipeline slot after the message was read. A batch of gets counts once.
     Admission,
-    /// Waiting for the shard's queue.
+    /// Waiting in the shard's proposal queue.
     Queue,
-    /// From the queue into an entry and to the log.
+    /// Building the entry and submitting it to the log.
     Propose,
     /// The log's write and sync.
     LogSync,
-    /// Until a majority has it.
+    /// Replicating to a majority.
     Replicate,
-    /// Into the state.
+    /// Applying to the state machine.
     Apply,
     /// Reading the state.
     Read,
 }
 
 impl Stage {
-    /// All of them.
+    /// All stages.
     pub const ALL: [Stage; 7] = [
         Stage::Admission,
         Stage::Queue,
@@ -304,7 +303,7 @@ impl Stage {
         Stage::Read,
     ];
 
-    /// As in labels and in the slow-request log.
+    /// Returns the name used in labels and in the slow-request log.
     pub const fn as_str(self) -> &'static str {
         match self {
             Stage::Admission => "admission",
@@ -318,20 +317,20 @@ impl Stage {
     }
 }
 
-/// How a replica knew that its state is fresh enough for a read.
+/// Way in which a replica established that its state is fresh enough for a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReadServed {
-    /// It leads, and its lease has not passed.
+    /// Leader with a valid lease.
     Lease,
-    /// It leads, and a round of heartbeats said so.
+    /// Leader, confirmed by a round of heartbeats.
     Heartbeats,
-    /// It has asked the leader how far it must have applied.
+    /// Read index obtained from the leader.
     Asked,
-    /// An earlier answer of the leader was young enough for a bounded read.
+    /// An earlier read index was recent enough for a bounded read.
     Bounded,
-    /// It has applied what the session has seen.
+    /// The replica has applied the session mark.
     Session,
-    /// Nothing was asked for.
+    /// No freshness was required.
     Any,
 }
 
@@ -362,24 +361,24 @@ impl ReadServed {
 pub struct Reads([Counter; ReadServed::ALL.len()]);
 
 impl Reads {
-    /// So many were served in this way.
+    /// Counts `reads` served in the way `how`.
     pub fn count(&self, how: ReadServed, reads: u64) {
         self.0[how as usize].inc_by(reads);
     }
 }
 
-/// How a read was asked for.
+/// Consistency label of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Consistency {
-    /// It was no read.
+    /// Not a read.
     None,
-    /// Newest.
+    /// The latest state.
     Linearizable,
-    /// Not behind the token.
+    /// Not behind the session mark.
     Session,
-    /// Not older than.
+    /// Bounded staleness.
     Bounded,
-    /// Whatever is there.
+    /// Unbounded staleness.
     Any,
 }
 
@@ -404,8 +403,8 @@ impl Consistency {
 }
 
 impl Metrics {
-    /// All metrics of one node, at zero. What is counted by stage and by shard appears when it is
-    /// first touched, except the stages and the ways of reads, which are always shown.
+    /// Creates a node's metrics at zero. Labelled series appear on first use, except for stage
+    /// durations and read counters, which always exist.
     pub fn new(build: &Build) -> Arc<Metrics> {
         let metrics = Metrics::register();
         let Build { version, git, rocksdb, engine } = build;
@@ -417,12 +416,12 @@ impl Metrics {
         Arc::new(metrics)
     }
 
-    /// The node has an identity.
+    /// Publishes the node's id and zone.
     pub fn identify(&self, node: &str, zone: &str) {
         self.node_info.with([node, zone]).set(1);
     }
 
-    /// The handles of one gRPC method, to be kept by whoever serves it.
+    /// Returns the handles of one gRPC method, for the caller to keep.
     pub fn method(&self, method: &'static str) -> Method {
         Method {
             ok: self.requests.with([method, "OK", ""]),
@@ -437,12 +436,12 @@ impl Metrics {
         }
     }
 
-    /// The handles of the counters of reads, to be kept.
+    /// Returns the handles of the read counters, for the caller to keep.
     pub fn reads(&self) -> Reads {
         Reads(ReadServed::ALL.map(|how| self.reads.with([how.as_str()])))
     }
 
-    /// The handles of all stages, to be kept.
+    /// Returns the handles of all stages, for the caller to keep.
     pub fn stages(&self) -> Stages {
         Stages(Stage::ALL.map(|stage| Timed {
             duration: self.stage_duration_seconds.with([stage.as_str()]),
@@ -450,7 +449,7 @@ impl Metrics {
         }))
     }
 
-    /// Everything in OpenMetrics' text form.
+    /// Renders all metrics in the OpenMetrics text format.
     pub fn render(&self) -> String {
         self.uptime_seconds.set(self.started.elapsed().as_secs_f64());
         let mut out = String::with_capacity(16 << 10);
@@ -476,7 +475,7 @@ pub struct Method {
     in_flight: Gauge,
 }
 
-/// A series that appears when it is first used: a `Put` has no consistency, and no series for one.
+/// A series created on first use, so that `Put`, for example, has none per consistency level.
 #[derive(Clone, Debug)]
 struct OnFirstUse {
     family: Family<Histogram, 2>,
@@ -491,24 +490,24 @@ impl OnFirstUse {
 }
 
 impl Method {
-    /// So many requests have come in; they count as in flight until the guard is dropped.
+    /// Counts `requests` as in flight until the guard is dropped.
     pub fn begin(&self, requests: usize) -> InFlight {
         self.in_flight.inc_by(requests as i64);
         InFlight(self.in_flight.clone(), requests)
     }
 
-    /// A request was answered well.
+    /// Records a successful request.
     pub fn succeed(&self, consistency: Consistency, took: Duration) {
         self.ok.inc();
         self.durations[consistency as usize].get().observe(took.as_secs_f64());
     }
 
-    /// A request failed for one of our reasons.
+    /// Records a request that failed with `reason`.
     pub fn fail(&self, reason: Reason, consistency: Consistency, took: Duration) {
         self.fail_foreign(code_name(reason.code()), reason.as_str(), consistency, took);
     }
 
-    /// A request was given up by its caller before it was answered.
+    /// Records a request that its caller cancelled.
     pub fn cancel(&self, consistency: Consistency, took: Duration) {
         self.fail_foreign("CANCELLED", "", consistency, took);
     }
@@ -519,7 +518,7 @@ impl Method {
     }
 }
 
-/// Requests being worked on.
+/// Guard that counts requests as in flight.
 #[derive(Debug)]
 pub struct InFlight(Gauge, usize);
 
@@ -540,18 +539,18 @@ struct Timed {
 }
 
 impl Stages {
-    /// A stage took this long.
+    /// Records the duration of a stage.
     pub fn observe(&self, stage: Stage, took: Duration) {
         self.0[stage as usize].duration.observe(took.as_secs_f64());
     }
 
-    /// A request's deadline had passed when it came to this stage.
+    /// Records a request that reached `stage` after its deadline.
     pub fn drop_late(&self, stage: Stage) {
         self.0[stage as usize].dropped.inc();
     }
 }
 
-/// As gRPC writes it, not as Rust does.
+/// Returns the canonical gRPC name of a status code.
 fn code_name(code: tonic::Code) -> &'static str {
     use tonic::Code;
     match code {

@@ -1,7 +1,7 @@
-//! The seam to the network: all sockets of a node.
+//! Abstracts all of a node's sockets, and implements them over TCP.
 //!
-//! Owns connecting and listening, and their real side over TCP. Does not know what travels: frames
-//! stand in `transport`, gRPC and HTTP above their own listeners. The simulation hands in another.
+//! The simulation supplies its own implementation. Framing is in `transport`; gRPC and HTTP run on
+//! their own listeners.
 
 use std::io;
 
@@ -18,35 +18,35 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// Where connections come from and go to. Addresses are `host:port`.
+/// The network part of the env. Addresses are `host:port`.
 pub trait Net: Send + Sync + 'static {
-    /// Connects. Bounded by the caller: a network that answers nothing keeps this waiting.
+    /// Connects to `address`. The caller must apply a timeout.
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>>;
 
     /// Listens; port 0 takes a free one.
     fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>>;
 
-    /// All addresses that `host:port` stands for: a name may be that of several machines. Bounded by the caller.
+    /// Resolves `host:port` to all of its addresses. The caller must apply a timeout.
     fn resolve(&self, address: &str) -> BoxFuture<'static, io::Result<Vec<String>>> {
         let itself = vec![address.to_owned()];
         Box::pin(std::future::ready(Ok(itself)))
     }
 }
 
-/// A connection that came in, and its other end's address.
+/// An accepted connection and its remote address.
 pub type Accepted = (Box<dyn Stream>, String);
 
 /// One listening socket; dropping it closes it.
 pub trait Listener: Send {
-    /// The next connection. Cancel safe. An error is of that one connection, or passes when the
-    /// system has descriptors again: the listener stays open.
+    /// Accepts the next connection. Cancel safe. Errors affect one connection or are transient,
+    /// such as descriptor exhaustion; the listener stays open.
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Accepted>>;
 
     /// The address bound, with the port that the system chose.
     fn local_address(&self) -> String;
 }
 
-/// TCP, as the system has it. Names are resolved anew for every connection.
+/// The operating system's TCP. Names are resolved again for every connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealNet;
 
@@ -89,10 +89,11 @@ impl Net for RealNet {
 }
 
 fn tune(stream: &TcpStream) -> io::Result<()> {
-    // Frames are written whole, and answers are waited for: nothing is gained by delay.
+    // Frames are written whole and callers wait for responses, so Nagle's algorithm only adds
+    // latency.
     stream.set_nodelay(true)?;
-    // The first tries to send again what was lost come at equal intervals, not each after twice the time: a link
-    // that comes back after a second is used again soon. Where the system can't, it goes on without.
+    // Use linear instead of exponential backoff for the first retransmissions, to recover quickly
+    // from a short outage. Best effort.
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(stream).set_tcp_thin_linear_timeouts(true);
     Ok(())

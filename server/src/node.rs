@@ -1,8 +1,8 @@
-//! A node: builds and joins everything, from its seams to its listeners.
+//! Assembles a node from its env and settings, and orders its startup and shutdown.
 //!
-//! Owns the order of starting and stopping. A node listens first, so that its own address is known;
-//! then it either is in a cluster already, or answers only operators and other nodes until it is
-//! taken into one (`init` or `join`); then its log and its groups start, and it serves.
+//! A node binds its listeners first, so that its addresses are known. Until it is in a cluster
+//! (through `init` or `join`), it answers only operators and other nodes. It then opens its log and
+//! groups and serves clients.
 
 mod emptying;
 mod front;
@@ -62,9 +62,9 @@ use front::{Front, Room};
 use health::NodeHealth;
 use member::{Answers, CommandsOverTransport, KeyspacesOfCluster, Member, OpenLog};
 
-/// What a node is made of: every seam, and the settings.
+/// The env and settings from which a node is built.
 pub struct Parts {
-    /// Settings, checked.
+    /// Validated settings.
     pub config: Config,
     /// Sockets.
     pub net: Arc<dyn Net>,
@@ -80,11 +80,11 @@ pub struct Parts {
     pub locking: Locking,
     /// Source of all randomness of the node.
     pub seed: u64,
-    /// Ends the process: the log or a store has failed, or another process has this identity.
+    /// Terminates the process when the log or a store fails, or another process has this identity.
     pub on_fatal: Arc<dyn Fn(String) + Send + Sync>,
 }
 
-/// Where a node listens.
+/// Addresses of a node's listeners.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Addresses {
     /// gRPC for clients.
@@ -95,7 +95,7 @@ pub struct Addresses {
     pub http: String,
 }
 
-/// What all rooms of a node share.
+/// State shared by all parts of a node.
 pub struct Shared {
     pub(crate) parts: Parts,
     pub(crate) home: Arc<Home>,
@@ -103,20 +103,21 @@ pub struct Shared {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) neighbours: Arc<Neighbours>,
     pub(crate) transport: PeerTransport,
-    /// Cancelled when the node was told to stop: it is not ready any more, and gives its leaderships away.
+    /// Cancelled on a stop request: the node reports not ready and transfers its leaderships.
     pub(crate) leaving: CancellationToken,
-    /// Cancelled when it lets no client in any more: connections and streams end.
+    /// Cancelled when the node stops accepting clients and closes connections and streams.
     pub(crate) ending: CancellationToken,
-    /// Cancelled when it leaves to other nodes what goes on for long, once its clients know that they are to go.
+    /// Cancelled after clients have received GOAWAY: long-running requests must resume on other
+    /// nodes.
     pub(crate) yielding: CancellationToken,
     /// Cancelled when the node ends.
     pub(crate) stop: CancellationToken,
     member: watch::Sender<Option<Arc<Member>>>,
-    /// The log of a data directory that is a copy, as long as it is not known whether that is whole.
+    /// Log of a copied data directory, parked until the copy is verified.
     doubtful: Mutex<Option<OpenLog>>,
     rng: Mutex<StdRng>,
     began: Instant,
-    /// One init at a time: two would write two plans.
+    /// Serializes bootstraps; concurrent ones would write two plans.
     init: tokio::sync::Mutex<()>,
 }
 
@@ -155,7 +156,7 @@ impl Shared {
             metrics: Metrics::new(&Build {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 engine: if in_memory { "memory" } else { "rocksdb" }.to_owned(),
-                // Set where packages and images are built.
+                // Set by package and image builds.
                 git: option_env!("CORACLE_GIT").unwrap_or_default().to_owned(),
                 rocksdb: coracle_storage::state::ROCKSDB_VERSION.to_owned(),
             }),
@@ -188,7 +189,8 @@ impl Shared {
         Arc::new(CommandsOverTransport(self.transport.clone()))
     }
 
-    /// As long as this node is in no cluster: the others that `init` would make one with. They have no ids yet.
+    /// Lists the nodes that `init` would bootstrap a cluster with; they have no ids yet. Empty once
+    /// this node is in a cluster.
     fn strangers(&self) -> Vec<v1::PeerStatus> {
         if self.home.own().is_some() {
             return Vec::new();
@@ -200,7 +202,7 @@ impl Shared {
         others.into_iter().map(status).collect()
     }
 
-    /// A random number; `what` names its use in the trace.
+    /// Draws a random number; `what` labels it in the trace.
     pub(crate) fn draw(&self, what: &'static str) -> u64 {
         let drawn = self.rng.lock().random();
         tracing::trace!(what, drawn, "a number was drawn");
@@ -216,7 +218,7 @@ impl Operator for Shared {
         deadline: Instant,
     ) -> Result<(v1::ShardMap, Vec<String>), InitError> {
         let _one = self.init.lock().await;
-        // A map beyond its first epoch: the cluster stands, whatever plan is left.
+        // A map past its first epoch means that the cluster exists, even if a plan remains.
         if let Some(map) = self.map.current().filter(|map| map.epoch().0 > 1) {
             if map.all_shards().all(|shard| !shard.forming) {
                 cluster::Membership::drop_plan(&*self.home);
@@ -310,7 +312,7 @@ fn damages(member: &Member) -> Vec<String> {
         let file = damage.file.display();
         format!("replica {}: {file} at {}: {}", damage.replica.0, damage.offset, damage.why)
     };
-    // One that was removed since is no concern of anybody's.
+    // Skip replicas that have been removed since.
     let is_there = |damage: &&coracle_storage::log::Damage| {
         !member.log.was_destroyed(damage.replica).unwrap_or(false)
     };
@@ -335,13 +337,13 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node. Returns when it listens; whether it serves, its health says.
+    /// Starts a node. Returns once it listens; the health checks report when it serves.
     pub async fn start(parts: Parts) -> Result<Node, String> {
         let config = parts.config.clone();
         let dir: &Path = &config.node.data_dir;
         let open = || Home::open(parts.fs.clone(), dir, parts.locking);
         let home = match open() {
-            // Even a start writes something.
+            // Even startup needs some free space.
             Err(identity::Error::Full { .. })
                 if Log::yield_to_start(&*parts.fs, &dir.join("log")) =>
             {
@@ -378,12 +380,13 @@ impl Node {
         let own = shared.home.own();
         let log = own.map(|own| member::open_log(own.start_count, &shared)).transpose();
         let log = log.inspect_err(|_| shared.stop.cancel())?;
-        // Before any replica runs: whoever remembers more than this directory holds says so before they vote.
+        // Connect before any replica runs, so that peers can report a rollback before the replicas
+        // vote.
         let answers = Arc::new(Answers(shared.clone()));
         shared.transport.start(peer, answers, shared.neighbours.clone());
         exec.spawn("count on", Box::pin(shared.clone().count_on()));
         if shared.home.is_doubtful() && !shared.home.others().is_empty() {
-            // The others have to be heard first.
+            // The peers must verify the copy first.
             *shared.doubtful.lock() = log;
         } else if let Some(log) = log {
             let begun = Member::resume(log, &shared).await;
@@ -402,40 +405,40 @@ impl Node {
         Ok(Node { shared, front, addresses })
     }
 
-    /// Where it listens.
+    /// Returns the listeners' addresses.
     pub fn addresses(&self) -> &Addresses {
         &self.addresses
     }
 
-    /// Whether it is in a cluster, and where it stands.
+    /// Returns the node's membership and status.
     pub fn status(&self) -> v1::NodeStatusResponse {
         self.shared.status()
     }
 
-    /// Waits until the node is as good as before its restart: its replicas may be elected, and have caught
-    /// up; half a minute at most. At once where it is in no cluster yet.
+    /// Waits up to 30 s until the replicas have caught up after a restart and can be elected.
+    /// Returns immediately if the node is not in a cluster.
     pub async fn ready(&self) {
         if let Some(member) = self.shared.member() {
             member.starting.done().await;
         }
     }
 
-    /// Whether the process works, as `/livez` says it; the error says what does not.
+    /// Checks liveness, as `/livez` does. The error describes the failure.
     pub fn live(&self) -> Result<(), String> {
         NodeHealth(self.shared.clone()).live()
     }
 
-    /// The groups of the node, once it is in a cluster: for harnesses.
+    /// Returns the node's groups once it is in a cluster. For test harnesses.
     pub fn host(&self) -> Option<Arc<Host>> {
         self.shared.member().map(|member| member.host.clone())
     }
 
-    /// The shard map as the node knows it: for harnesses.
+    /// Returns the cached shard map. For test harnesses.
     pub fn map(&self) -> Option<Arc<ShardMap>> {
         self.shared.member().and_then(|member| member.cluster.map.current())
     }
 
-    /// Stops at once. Nothing is lost: the log holds what was acknowledged.
+    /// Stops immediately. Acknowledged writes are safe in the log.
     pub async fn stop(&self) {
         self.shared.stop.cancel();
         if let Some(member) = self.shared.member.send_replace(None) {
@@ -446,7 +449,7 @@ impl Node {
         if let Some((log, _)) = self.shared.doubtful.lock().take() {
             log.close();
         }
-        // From here on this node acknowledges nothing: a copy of the directory lacks nothing.
+        // The node acknowledges nothing from here on, so a copy of the directory is complete.
         self.shared.keep_starts();
         self.shared.home.note_stop();
     }
@@ -487,20 +490,21 @@ fn settings(home: &Home, config: &Config, addresses: &Addresses, rng: &mut StdRn
     }
 }
 
-/// While the log is replayed: whoever asks can ask another node. Behind `TOO_STALE` clients of the first release don't, when
-/// they ask for a map or for a change of the cluster.
+/// Builds the error that sends clients to another node during log replay. It is not `TOO_STALE`, on
+/// which first-release clients do not retry shard map and admin requests elsewhere.
 fn still_starting() -> Fault {
     Fault::new(Reason::NotLeader, "this node has just started, and replays its log: ask another")
 }
 
-/// The same routes; every other method says why not, instead of that it does not exist.
+/// Makes all methods outside `routes` fail with `why` instead of `UNIMPLEMENTED`.
 fn refusing(routes: Routes, why: fn() -> Fault) -> Routes {
     let refuse = async move || tonic::Status::from(why()).into_http::<axum::body::Body>();
     Routes::from(routes.into_axum_router().fallback(refuse))
 }
 
 impl Shared {
-    /// The node's life: alone until it is taken into a cluster, then a member until it stops. `common` is served in both.
+    /// Runs the node: waits until it is in a cluster, then acts as a member until it stops. The
+    /// `common` routes are served in both phases.
     async fn live(self: Arc<Self>, front: &Front, common: Routes) {
         let member = match self.member() {
             Some(member) => member,
@@ -515,7 +519,8 @@ impl Shared {
         self.remember_starts().await;
     }
 
-    /// The node is a member from now on: first for clients, so that whoever hears of it is served.
+    /// Activates membership. Installs the client routes first, so that any client that learns of
+    /// the node is served.
     fn enter(self: &Arc<Self>, member: Arc<Member>, front: &Front, common: Routes) {
         let keyspaces = Arc::new(KeyspacesOfCluster(member.cluster.clone()));
         let limit = MESSAGE_BYTES_MAX;
@@ -535,10 +540,10 @@ impl Shared {
         self.member.send_replace(Some(member));
     }
 
-    /// Answers operators and other nodes, and waits to be taken into a cluster.
+    /// Serves operators and other nodes until this node is in a cluster.
     async fn live_alone(self: Arc<Self>, front: &Front, common: Routes) -> Option<Arc<Member>> {
         let admin = AdminServiceServer::new(Admin(self.clone()));
-        // One whose data directory is a copy has a cluster, and waits to hear whether the copy is whole.
+        // A node on a copied directory has a cluster, but waits for the copy to be verified.
         let why = if self.home.own().is_some() { still_starting } else { not_initialized };
         front.serve(refusing(common.clone().add_service(admin), why));
         let ended = self.stop.child_token();

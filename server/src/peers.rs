@@ -1,8 +1,8 @@
-//! What a node hears of the others, and says of itself: facts with every heartbeat.
+//! Exchanges disk and clock status with the other nodes on every heartbeat, and acts on it.
 //!
-//! Owns the disks' and clocks' part of them. A leader refuses writes other than deletes while no majority of
-//! voters has its reserve free (`room`): met before disks are full, because a full disk can neither flush
-//! nor compact its way out.
+//! A leader accepts only deletes while no majority of voters has its disk reserve free (`room`).
+//! This takes effect before disks are full, because a full disk can neither flush nor compact to
+//! recover.
 
 pub(crate) mod doubts;
 mod room;
@@ -39,22 +39,22 @@ use crate::router::WriteGate;
 use crate::transport::PeerEvents;
 use doubts::Doubts;
 
-/// How long a look at the file system holds.
+/// How long a free-space reading is cached.
 const SPACE_FRESH: Duration = Duration::from_secs(1);
-/// Between two looks at what a node with a nearly full disk leads.
+/// Interval at which a node with a nearly full disk checks for leaderships to transfer.
 const YIELD_INTERVAL: Duration = Duration::from_secs(1);
-/// So many of them are left to the meta group's leader, who knows best who shall lead.
+/// Intervals to wait first for the controller, which can choose better leaders.
 const YIELD_AFTER: usize = 5;
-/// Groups that hand over at a time.
+/// Maximum concurrent leadership transfers.
 const YIELD_AT_A_TIME: usize = 32;
 
-/// See the module.
+/// Disk, clock and rollback state shared between this node and its peers.
 pub struct Neighbours {
     fs: Arc<dyn Fs>,
     exec: Arc<dyn Exec>,
     dir: PathBuf,
     reserve_bytes: u64,
-    /// The clocks of all.
+    /// Clock samples of all nodes.
     pub clocks: Arc<PeerClocks>,
     map: Arc<MapCache>,
     home: Arc<Home>,
@@ -67,7 +67,7 @@ pub struct Neighbours {
 }
 
 impl Neighbours {
-    /// `on_superseded` ends the node: another process has its identity.
+    /// Creates the state. `on_superseded` stops the node if another process has its identity.
     pub fn new(
         (fs, exec): (Arc<dyn Fs>, Arc<dyn Exec>),
         reserve_bytes: u64,
@@ -95,18 +95,18 @@ impl Neighbours {
         })
     }
 
-    /// The groups that campaign when a peer is lost.
+    /// Registers the host, whose groups campaign when a peer is lost.
     pub fn set_host(&self, host: Arc<Host>) {
         // Once per node; a second call would be the same host.
         let _ = self.host.set(host);
     }
 
-    /// What others remember of this node, and what follows from it.
+    /// Returns the rollback detector.
     pub(crate) fn doubts(&self) -> &Arc<Doubts> {
         &self.doubts
     }
 
-    /// The data directory's file system, as of a moment ago.
+    /// Returns the cached space reading of the data directory's file system.
     pub fn space(&self) -> Option<Space> {
         let mut space = self.space.lock();
         if let Some((at, known)) = *space
@@ -119,7 +119,7 @@ impl Neighbours {
         Some(found)
     }
 
-    /// So much is to stay free.
+    /// Returns the disk space to keep free.
     pub fn reserve_bytes(&self) -> u64 {
         self.reserve_bytes
     }
@@ -134,7 +134,7 @@ impl Neighbours {
         space.is_some_and(|space| room::is_nearly_full(space.free_bytes, self.reserve_bytes))
     }
 
-    /// The voters of a shard, and how their disks are.
+    /// Returns the disk state of each voter of `shard`.
     fn disks(&self, shard: ShardId) -> Vec<(NodeId, Disk)> {
         let own = self.home.own().map(|own| own.node);
         let full = self.full.lock();
@@ -152,8 +152,8 @@ impl Neighbours {
         shard.iter().flat_map(|shard| shard.voters()).map(|it| (it.node, disk(it.node))).collect()
     }
 
-    /// Whether a replica here takes a question of its leader, as far as the disk goes: one that is nearly full is
-    /// spared entries that others can write without it.
+    /// Returns whether disk space allows the local replica to accept a message. A nearly full node
+    /// rejects entries that its group can commit without it.
     pub fn takes(&self, shard: ShardId, question: &Bytes) -> bool {
         if !self.is_nearly_full() {
             return true;
@@ -167,7 +167,8 @@ impl Neighbours {
             || self.stalled.lock().stalls(Instant::now(), shard)
     }
 
-    /// Shards that are led here and commit nothing, though entries wait: of interest only where a disk is full.
+    /// Returns the shards led by this node that have pending entries but commit nothing. Tracked
+    /// only while a peer's disk is full.
     fn stalled(&self) -> Vec<u64> {
         let waiting = || {
             let is_any_full = self.full.lock().values().any(|full| *full);
@@ -186,7 +187,7 @@ impl Neighbours {
 
 impl PeerEvents for Neighbours {
     fn lost(&self, node: NodeId) {
-        // What it said of its disk is no longer so, and a majority may do without it.
+        // Its disk status is now stale, and a majority may exist without it.
         self.full.lock().remove(&node);
         if let Some(host) = self.host.get() {
             host.peer_lost(node);
@@ -270,8 +271,8 @@ impl WriteGate for Neighbours {
 }
 
 impl Neighbours {
-    /// A leader writes all that its shard takes: on a nearly full disk it leaves that to the next one, which the
-    /// meta group's leader is about to choose, or this one itself (`yield_leads`).
+    /// Refuses writes on a leader with a nearly full disk, since a leader must store every entry.
+    /// The controller or `yield_leads` will soon transfer the leadership.
     fn check_own(&self, shard: ShardId) -> Result<(), Fault> {
         let leads = || self.host.get()?.group(shard).map(|group| group.leads());
         if !self.is_nearly_full() || leads() != Some(true) {
@@ -281,8 +282,8 @@ impl Neighbours {
         Err(Fault::new(Reason::NotLeader, message).with(metadata::SHARD, shard))
     }
 
-    /// Hands over what this node still leads once its disk has been nearly full for a while: the meta group may have no
-    /// leader, or one of the first release, which does not care for disks.
+    /// Transfers remaining leaderships once the disk has been nearly full for a while. The meta
+    /// group may have no leader, or a first-release one that ignores disk space.
     pub(crate) async fn yield_leads(self: Arc<Self>, stop: CancellationToken) {
         let mut rounds = 0;
         loop {
@@ -307,15 +308,15 @@ impl Neighbours {
     }
 }
 
-/// The stamps' clock: the node's, as long as it agrees with the others.
+/// Source of leader timestamps; fails while this node's clock is out of bounds.
 pub struct StampClock {
     neighbours: Arc<Neighbours>,
-    /// What was said last: once, and not for every write.
+    /// Last logged state, so that only changes are logged.
     strays: AtomicBool,
 }
 
 impl StampClock {
-    /// Right, as far as is known.
+    /// Creates the clock, initially assumed to be within bounds.
     pub fn new(neighbours: Arc<Neighbours>) -> StampClock {
         StampClock { neighbours, strays: AtomicBool::new(false) }
     }
@@ -347,7 +348,7 @@ impl coracle_raft::clock::Clock for StampClock {
             None => !home.known().is_empty(),
         };
         if clocks.is_new_and_alone() && has_others() {
-            // A shard without other voters could be led by the one clock that is wrong.
+            // A single-voter shard could be led by the one node whose clock is wrong.
             return Err(GroupError::NotLeader { leader: None });
         }
         self.judged(clocks.stamp_ms(CLOCK_BOUND))
@@ -370,7 +371,8 @@ impl coracle_raft::clock::Clock for StampClock {
     }
 }
 
-/// Whether a cluster has more than one node. Those that have left say nothing of clocks any more.
+/// Returns whether the cluster has more than one node. Removed nodes send no clock samples and do
+/// not count.
 fn has_others(map: &ShardMap) -> bool {
     let has_left = |state| matches!(state, NodeState::Gone | NodeState::Decommissioned);
     map.nodes().filter(|node| !has_left(node.state)).nth(1).is_some()

@@ -1,22 +1,22 @@
-//! Where replicas and leaders stand: pure functions from nodes, shards and settings to a plan.
+//! Places replicas and leaders: pure functions from nodes, shards and settings to a plan.
 //!
-//! Owns every choice of a place. Knows no clock, no network and no records: the same input gives the same
-//! plan, a plan that was carried out gives an empty one, and what cannot be done is said
-//! ([`model::Stall`]), never a panic.
+//! The same input gives the same plan, and replanning after a plan was executed gives an empty one.
+//! Unreachable goals are reported as a [`model::Stall`], never as a panic.
 //!
-//! What is better than what, the first that differs decides:
+//! Objectives, in priority order:
 //!
-//! 1. every shard has its replicas, on distinct nodes that may hold them;
-//! 2. each shard stands in as many zones as it can, and as evenly in them;
-//! 3. every node has its share of replicas by weight, rounded down or up; beyond that they are as the
-//!    weights as can be;
+//! 1. every shard has all its replicas, on distinct eligible nodes;
+//! 2. each shard is spread evenly over as many zones as possible;
+//! 3. every node has its weighted share of replicas, rounded down or up, and otherwise as close to
+//!    it as possible;
 //! 4. the fewest replicas are copied;
-//! 5. bytes are even, at no more copies, or, where one node has far too many, with some; then load, where
-//!    that leaves bytes even (`even`);
-//! 6. leaders: preferred zones, then counts with the fewest transfers, or loads (`leaders`).
+//! 5. bytes are balanced, with extra copies only if a node is far above its share; then load, as
+//!    long as bytes stay balanced (`even`);
+//! 6. leaders are in preferred zones, then balanced by count with the fewest transfers, or by load
+//!    (`leaders`).
 //!
-//! 1 to 4 are solved exactly (`flow`), unless a disk's limit stands in the way. With
-//! [`model::Goal::Repair`] 4 comes before 2. [`check`] verifies any plan by other means.
+//! 1 to 4 are solved exactly (`flow`) unless a disk limit interferes. With [`model::Goal::Repair`],
+//! 4 precedes 2. [`check`] verifies plans independently.
 
 pub mod model;
 pub mod learners;
@@ -43,8 +43,8 @@ pub struct Candidate {
     pub zone: String,
 }
 
-/// For each shard of a new cluster the nodes that hold it; the first of each forms the group, and so leads
-/// it first. A plan from nothing: see the module for what holds.
+/// Returns the nodes of each shard of a new cluster, by the objectives above. The first node of
+/// each initializes the group and is its first leader.
 pub fn place(candidates: &[Candidate], shards: usize, replicas: usize) -> Vec<Vec<NodeId>> {
     assert!(!candidates.is_empty(), "a cluster has at least one node");
     let node = |candidate: &Candidate| NodeView {

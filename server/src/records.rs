@@ -1,18 +1,19 @@
-//! The cluster's own records: ordinary versioned keys of the system keyspace in the meta group.
+//! Reads and conditionally updates the cluster's records: versioned keys of the system keyspace in
+//! the meta group.
 //!
-//! Owns their keys, their encoding and their conditional changes. Works on the replica of this node,
-//! which must lead: whoever wants a change elsewhere asks the leader's node (`cluster`).
+//! Updates use the local replica, which must be the leader. Other nodes send their requests to the
+//! controller.
 //!
 //! | key | value |
 //! |---|---|
 //! | `map` | `coracle.v1.ShardMap`: shards, nodes, keyspaces, and the map's epoch |
 //! | `ids` | `coracle.peer.v1.IdCounters`: the next id of each kind |
 //!
-//! | `leaving` | `coracle.peer.v1.LeavingReplicas`: replicas that are out of the map, and not yet gone |
-//! | `operations` | `coracle.peer.v1.Operations`: work on replicas, and how balancing is set |
+//! | `leaving` | `coracle.peer.v1.LeavingReplicas`: replicas out of the map but not yet destroyed |
+//! | `operations` | `coracle.peer.v1.Operations`: operations and balancer settings |
 //!
-//! They change together, in one batch, conditional on the version of `map` that was read: two
-//! controllers never overwrite each other, and an epoch names one map for ever.
+//! All four change in one batch, conditional on the version of `map` that was read. So controllers
+//! never overwrite each other, and an epoch identifies exactly one map.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,9 +37,9 @@ pub mod operations;
 
 pub use operations::Operations;
 
-/// A change takes one round of the meta group; during an election it waits for the next leader.
+/// Timeout of an update: one Raft round, plus possibly an election.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Conflicts with other controllers before a change is given up.
+/// Conflicts with concurrent updates before an update fails.
 const CONFLICTS_MAX: usize = 16;
 
 const MAP: &[u8] = b"map";
@@ -53,15 +54,16 @@ pub struct Snapshot {
     pub map: v1::ShardMap,
     /// The next ids.
     pub ids: peer::IdCounters,
-    /// Replicas that are out of the map, and not yet gone.
+    /// Replicas that are out of the map but not yet destroyed.
     pub leaving: Vec<peer::LeavingReplica>,
-    /// Work on replicas.
+    /// Operations and balancer settings.
     pub operations: Operations,
     pub(crate) version: u64,
 }
 
 impl Snapshot {
-    /// The lowest id under which a shard may still come: that of a child that is being made, or the next.
+    /// Returns the lowest shard id that may still appear: that of a pending split's child, or the
+    /// next unassigned one.
     fn first_new_shard(&self) -> u64 {
         let splits = self.operations.active().filter_map(|operation| operation.split.as_ref());
         let under_way = splits.filter(|split| split.step() == v1::SplitStep::Split);
@@ -69,7 +71,7 @@ impl Snapshot {
     }
 }
 
-/// Why the records did not change.
+/// Failure to read or update the records.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum RecordsError {
     /// This node does not hold, or does not lead, the meta group.
@@ -78,21 +80,21 @@ pub enum RecordsError {
     /// There is no map yet.
     #[error("the cluster has no map yet")]
     NoMap,
-    /// The change makes no sense on the records as they are.
+    /// The change does not apply to the current records.
     #[error("{0}")]
     Refused(String),
-    /// What would come of it is no shard map: every node would refuse it.
+    /// The result would be an invalid shard map, which every node would reject.
     #[error("{0}")]
     Invalid(String),
-    /// The meta group could not be read, or took nothing.
+    /// The meta group could not be read, or rejected the write.
     #[error("the meta group: {0}")]
     Unavailable(String),
-    /// The change was asked for, and may have been made, or may still be.
+    /// The write was proposed, and its outcome is unknown.
     #[error("the meta group has not answered: {0}")]
     Unknown(String),
 }
 
-/// See the module.
+/// Access to the records through the local meta replica.
 pub struct Records {
     host: Arc<Host>,
     clock: Arc<dyn Clock>,
@@ -101,18 +103,18 @@ pub struct Records {
 }
 
 impl Records {
-    /// `client` is the random id under which this start of the node writes records.
+    /// Creates the accessor. `client` is the random client id for writes until the node restarts.
     pub fn new(host: Arc<Host>, clock: Arc<dyn Clock>, client: u64) -> Self {
         Self { host, clock, client, sequence: AtomicU64::new(1) }
     }
 
-    /// A number that no other request of an operator has, on whatever node and after whatever start; never 0.
+    /// Returns a nonzero id for an operator's request, unique across nodes and restarts.
     pub(crate) fn new_request(&self) -> u64 {
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
         self.client.wrapping_add(sequence).max(1)
     }
 
-    /// The wall clock, in milliseconds.
+    /// Returns the wall clock in milliseconds.
     pub(crate) fn now_ms(&self) -> u64 {
         self.clock.now_ms()
     }
@@ -121,18 +123,17 @@ impl Records {
         self.host.group(META_SHARD).ok_or(RecordsError::NotLeader)
     }
 
-    /// What this node's replica of the meta group has, however old; `None` without one, or without a
-    /// map in it.
+    /// Reads the possibly stale local records. Returns `None` without a meta replica or a map.
     pub async fn local(&self) -> Option<Snapshot> {
         let group = self.group().ok()?;
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         group.read_local(0, deadline, read).await.ok()?.ok()
     }
 
-    /// The newest records. On the leader's node.
+    /// Reads the latest records. Works only on the meta group's leader.
     pub async fn load(&self) -> Result<Snapshot, RecordsError> {
         let group = self.group()?;
-        // Whoever acts on the newest records does so as the leader: others are sent to it.
+        // Only the leader may act on the latest records; other nodes redirect to it.
         if group.status().state != Standing::Leader {
             return Err(RecordsError::NotLeader);
         }
@@ -140,8 +141,8 @@ impl Records {
         group.read(deadline, read).await.map_err(unavailable)?
     }
 
-    /// Changes the records: `change` gets them as they are and returns whether anything is to be
-    /// written. It is called again when somebody else was faster. The map's epoch is raised here.
+    /// Updates the records and raises the map epoch. `change` edits the current records and returns
+    /// whether to write them. It runs again after a conflict.
     pub async fn change(
         &self,
         mut change: impl FnMut(&mut v1::ShardMap, &mut peer::IdCounters) -> Result<bool, String> + Send,
@@ -149,7 +150,7 @@ impl Records {
         self.change_all(|snapshot| change(&mut snapshot.map, &mut snapshot.ids)).await
     }
 
-    /// [`Records::change`], of all records.
+    /// Like [`Records::change`], with access to all records.
     pub async fn change_all(
         &self,
         mut change: impl FnMut(&mut Snapshot) -> Result<bool, String> + Send,
@@ -163,7 +164,7 @@ impl Records {
             }
             snapshot.map.epoch += 1;
             snapshot.map.new_shards_from = snapshot.first_new_shard();
-            // A map that the nodes do not take up would end every later change too.
+            // An invalid map would block every later update too.
             ShardMap::check_new(&snapshot.map)
                 .map_err(|error| RecordsError::Invalid(error.to_string()))?;
             if self.write(&snapshot, condition).await? {
@@ -173,7 +174,7 @@ impl Records {
         Err(RecordsError::Unavailable("others keep changing the records".to_owned()))
     }
 
-    /// Writes the first map of a new cluster; one that is there stays.
+    /// Writes the first map of a new cluster, unless one exists.
     pub async fn write_first(
         &self,
         map: v1::ShardMap,
@@ -185,8 +186,8 @@ impl Records {
         self.write(&snapshot, Condition::IfAbsent).await.map(drop)
     }
 
-    /// False when the condition failed. A retry carries the same request id, so that an attempt whose
-    /// answer was lost is found, not repeated.
+    /// Writes all records; returns false if the condition failed. Retries reuse the request id, so
+    /// they are deduplicated.
     async fn write(&self, snapshot: &Snapshot, condition: Condition) -> Result<bool, RecordsError> {
         let put = |key: &'static [u8], value: Vec<u8>, condition| Operation {
             key: Bytes::from_static(key),
@@ -228,7 +229,7 @@ impl Records {
                     continue;
                 }
                 Err(GroupError::Unknown(why)) => return Err(RecordsError::Unknown(why)),
-                // Of the attempts before it this says nothing.
+                // This error says nothing about earlier attempts.
                 Err(error) => return Err(lost.map_or(unavailable(error), RecordsError::Unknown)),
             };
             return match reply.outcome {

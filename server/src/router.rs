@@ -1,9 +1,9 @@
-//! Owns the way of a request on this node: to the group here, one hop on, or back with a reason. Does
-//! not decide what follows a failure (see `attempts`) or what an operation asks for (see `plan`).
+//! Routes a request: to a local replica, to another node, or back with an error. `plan` validates
+//! and locates it; `attempts` decides about retries.
 //!
-//! A request enters the cluster at one node, which alone may pass it on and try again, until its
-//! deadline and always under the same request id. Where it is passed on to, it is served or refused,
-//! never passed on: stale maps cannot send it in circles.
+//! Only the node at which a request enters the cluster forwards and retries it, until its deadline
+//! and always with the same request id. The receiver never forwards it again, so stale shard maps
+//! cannot cause loops.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,18 +61,18 @@ use steps::{Step, Steps};
 pub(crate) use together::Gets;
 use whom::{Trail, Whom, leader_in, leads, reads_here, whom};
 
-/// How long a look for a newer map may take.
+/// Timeout for refreshing the shard map.
 const REFRESH_MAX: Duration = Duration::from_secs(1);
-/// Shards that one `BatchGet` reads at a time.
+/// Maximum shards that one `BatchGet` reads concurrently.
 const PARTS_AT_A_TIME: usize = 32;
-/// How often a `BatchGet` is divided anew because shards have changed hands meanwhile.
+/// Maximum times that a `BatchGet` is partitioned by shard while ownership keeps changing.
 const DIVISIONS_MAX: usize = 3;
 
-/// How far ahead of this node's time a version may be read at: two clocks differ by two bounds at most, and a leader
-/// follows a reader by one more.
+/// Maximum lead of a read's version over this node's time. Two clocks differ by at most two bounds,
+/// and a reader can push a leader one bound further.
 const VERSION_AHEAD_MS: u64 = 4 * limits::CLOCK_BOUND.as_millis() as u64;
 
-/// Why a forwarded request has no answer.
+/// Reason why a forwarded request got no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ForwardError {
     /// It did not leave this node.
@@ -81,9 +81,9 @@ pub enum ForwardError {
     Lost(String),
 }
 
-/// The way of a request to another node.
+/// Transport for forwarded requests.
 pub trait Forwarder: Send + Sync + 'static {
-    /// Hands an encoded `PipelineRequest` to a node and waits for the encoded `PipelineResponse`.
+    /// Sends an encoded `PipelineRequest` to a node and waits for the encoded `PipelineResponse`.
     fn forward(
         &self,
         to: NodeId,
@@ -92,91 +92,91 @@ pub trait Forwarder: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Bytes, ForwardError>>;
 }
 
-/// Whether a shard takes writes at the moment.
+/// Check of whether a shard currently accepts writes.
 pub trait WriteGate: Send + Sync + 'static {
-    /// Refuses (`DISK_FULL`) while no majority of the shard's voters has room on its disk; what only deletes
-    /// goes through.
+    /// Fails with `DISK_FULL` while no majority of the shard's voters has free space. Pure deletes
+    /// always pass.
     fn check(&self, shard: ShardId, only_deletes: bool) -> Result<(), Fault>;
 }
 
-/// What a router is made of.
+/// Dependencies of a router.
 pub struct Parts {
     /// This node.
     pub node: NodeId,
     /// The cached map.
     pub map: Arc<MapCache>,
-    /// Where a newer one comes from.
+    /// Source of newer shard maps.
     pub source: Arc<dyn MapSource>,
     /// The groups of this node.
     pub host: Arc<Host>,
-    /// The way to the others.
+    /// Transport to the other nodes.
     pub forwarder: Arc<dyn Forwarder>,
-    /// What time it is for the shards.
+    /// Source of cluster time.
     pub clock: Arc<dyn Clock>,
     /// Refuses writes when disks are full.
     pub gate: Arc<dyn WriteGate>,
-    /// Ids of writes that come without one.
+    /// Generator of request ids for writes that have none.
     pub ids: Arc<RequestIds>,
-    /// What the node takes on.
+    /// Admission control.
     pub admission: Arc<Admission>,
-    /// Where things are counted.
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
-    /// What each replica here has to do.
+    /// Load counters of the local replicas.
     pub loads: Arc<Loads>,
     /// Requests that take longer are logged (`observability.slow_request`).
     pub slow: Duration,
 }
 
-/// See the module.
+/// Entry point of a node's data plane.
 pub struct Router {
     parts: Parts,
     stages: Stages,
     reads: Reads,
     slow_log: SlowLog,
-    /// One look for a newer map at a time; holds when the last one began.
+    /// Serializes shard map refreshes; holds the start time of the last one.
     refreshing: tokio::sync::Mutex<Option<Instant>>,
 }
 
 impl Router {
-    /// A router over its parts.
+    /// Creates a router.
     pub fn new(parts: Parts) -> Arc<Router> {
         let (stages, reads) = (parts.metrics.stages(), parts.metrics.reads());
         let (slow_log, refreshing) = (SlowLog::default(), tokio::sync::Mutex::default());
         Arc::new(Router { parts, stages, reads, slow_log, refreshing })
     }
 
-    /// This node.
+    /// Returns this node's id.
     pub fn node(&self) -> NodeId {
         self.parts.node
     }
 
-    /// The cached map.
+    /// Returns the shard map cache.
     pub fn map(&self) -> &Arc<MapCache> {
         &self.parts.map
     }
 
-    /// What the node takes on.
+    /// Returns the node's admission control.
     pub fn admission(&self) -> &Arc<Admission> {
         &self.parts.admission
     }
 
-    /// Where things are counted.
+    /// Returns the node's metrics.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.parts.metrics
     }
 
-    /// Ids of writes that come without one.
+    /// Returns the generator of request ids.
     pub(crate) fn ids(&self) -> &Arc<RequestIds> {
         &self.parts.ids
     }
 
-    /// What time it is for the shards, in milliseconds since 1970.
+    /// Returns cluster time in milliseconds since the Unix epoch.
     pub fn now_ms(&self) -> u64 {
         self.parts.clock.now_ms()
     }
 
-    /// Refuses to read at a version that no shard can have given yet. Where this node cannot judge that, the
-    /// shard's leader does.
+    /// Rejects a read at a version that no shard can have assigned yet. If this node's clock is out
+    /// of bounds, the check is left to the shard's leader.
     pub fn check_past(&self, read: &v1::ReadOptions) -> Result<(), Fault> {
         let version_ms = HybridTime(read.at_version).ms();
         let ahead_ms = version_ms.saturating_sub(self.now_ms());
@@ -188,16 +188,16 @@ impl Router {
         Err(Fault::invalid("read.at_version", message))
     }
 
-    /// The newest version by the node's clock; 0 where that strays from those of the others.
+    /// Returns the highest version at this node's current time, or 0 if its clock is out of bounds.
     pub(crate) fn newest_version(&self) -> u64 {
         let clock = &self.parts.clock;
         clock.check().map_or(0, |()| HybridTime::last_of_ms(clock.now_ms()).0)
     }
 
-    /// Serves one operation, here or elsewhere.
+    /// Serves one operation, locally or by forwarding.
     ///
-    /// What seldom happens is boxed, here and below: an operation's future has room for all that may
-    /// happen to it, and is made, moved and freed once for each operation.
+    /// Rare paths are boxed, here and in the callees. A future is as large as its largest state,
+    /// and one is created, moved and freed per operation.
     pub async fn execute(&self, mut operation: Operation, call: &Call) -> Result<Answer, Fault> {
         let (began, name) = (Instant::now(), name_of(&operation));
         let mut steps = Steps::default();
@@ -208,14 +208,14 @@ impl Router {
             }
             _ => {}
         }
-        // All of a key that a log ever shows.
+        // Logs show only a key's length.
         let key_bytes = plan::first_key(&operation).map_or(0, |(_, key)| key.len());
         let result = match &mut operation {
             Operation::BatchGet(request) => {
                 Box::pin(self.batch_get(request, call, &mut steps)).await
             }
             _ => {
-                // Held until the write is answered: the mark of later ones stays below it.
+                // Held until the write completes, so that the client watermark cannot pass it.
                 let issued = self.with_id(&mut operation);
                 self.on_shard(&operation, call, issued.is_some(), &mut steps).await
             }
@@ -225,7 +225,7 @@ impl Router {
         result
     }
 
-    /// Gives a write that came without a request id one of this node's.
+    /// Assigns a request id to a write that has none.
     fn with_id(&self, operation: &mut Operation) -> Option<Issued> {
         plan::request_id(operation).filter(|id| id.is_none())?;
         let map = self.parts.map.current();
@@ -235,7 +235,7 @@ impl Router {
         Some(issued)
     }
 
-    /// Logs a request that took long.
+    /// Logs the request if it was slow.
     fn note_slow(
         &self,
         name: &str,
@@ -256,7 +256,7 @@ impl Router {
         }
     }
 
-    /// Serves what another node has passed on: an encoded `PipelineRequest`.
+    /// Serves an encoded `PipelineRequest` forwarded by another node.
     pub fn serve_forwarded(
         self: &Arc<Self>,
         from: NodeId,
@@ -275,8 +275,8 @@ impl Router {
         })
     }
 
-    /// Takes an operation on, serves it, and hands back what its answer holds: for as long as the
-    /// permit lives, the answer's bytes count.
+    /// Admits and serves an operation. The response's bytes count against the budget until the
+    /// returned permit is dropped.
     pub async fn admitted(
         &self,
         bytes: u64,
@@ -291,15 +291,15 @@ impl Router {
         })?;
         let write = is_write(&operation);
         let answer = self.execute(operation, call).await?;
-        // An applied write is answered whatever it costs: its answer is the only proof of it.
+        // Return an applied write's response even over budget: it is the caller's only proof.
         match permit.charge(answer_bytes(&answer)) {
             Err(fault) if !write => Err(fault),
             _ => Ok((answer, permit)),
         }
     }
 
-    /// Looks for a newer map. Who comes while another look is under way waits for the next one:
-    /// what was written before the question is then found.
+    /// Refreshes the shard map. A caller that arrives during a refresh waits for the next one, so
+    /// it sees every change made before its call.
     pub async fn refresh(&self, deadline: Instant) {
         let asked = Instant::now();
         let look = async {
@@ -309,17 +309,17 @@ impl Router {
                 self.parts.source.refresh().await;
             }
         };
-        // In time or not, the caller goes by what the cache holds then.
+        // On timeout the caller uses the cached map.
         let _ = tokio::time::timeout_at(deadline.min(asked + REFRESH_MAX), look).await;
     }
 
-    /// The cached map, or the reason why there is none.
+    /// Returns the cached shard map, or `NOT_INITIALIZED`.
     pub fn current_map(&self) -> Result<Arc<ShardMap>, Fault> {
         let message = "the cluster has not been made yet: run `coracle init`";
         self.parts.map.current().ok_or_else(|| Fault::new(Reason::NotInitialized, message))
     }
 
-    /// Keys of any shards, answered in the caller's order.
+    /// Reads keys from any shards and returns them in request order.
     async fn batch_get(
         &self,
         request: &v1::BatchGetRequest,
@@ -327,7 +327,7 @@ impl Router {
         steps: &mut Steps,
     ) -> Result<Answer, Fault> {
         limits::check_batch_get(&request.keys)?;
-        // What is wrong with it is wrong for every shard.
+        // Invalid read options are invalid for every shard.
         plan::freshness(request.read.as_ref(), (META_SHARD, 0), None)?;
         for _ in 1..DIVISIONS_MAX {
             match self.batch_get_once(request, call, steps).await {
@@ -370,7 +370,7 @@ impl Router {
         let mut bytes = 0;
         while let Some(part) = answers.next().await {
             let (places, answer, its_steps) = part?;
-            // The part that comes last is the one that was waited for.
+            // Keep the trace of the slowest part.
             *steps = its_steps;
             bytes += answer_bytes(&answer) as usize;
             limits::check_batch_get_answer(bytes)?;
@@ -385,7 +385,7 @@ impl Router {
         Ok(Answer::BatchGet(v1::BatchGetResponse { items }))
     }
 
-    /// Serves an operation of one shard, trying again for as long as that may help.
+    /// Serves a single-shard operation, with retries.
     async fn on_shard(
         &self,
         operation: &Operation,
@@ -404,7 +404,8 @@ impl Router {
             };
             let shard = fault.number(metadata::SHARD).map(ShardId);
             let learned = self.learn(&fault, &mut trail);
-            // Here nothing will come of it. A client that knows the routes asks another replica at once.
+            // A leader without a quorum fails fast, so that a routing client tries another replica
+            // immediately.
             let (retries, left) = match route_named && self.leads_in_vain(shard) {
                 true => (false, Duration::ZERO),
                 false => (retries, call.left()),
@@ -427,15 +428,14 @@ impl Router {
         }
     }
 
-    /// Takes from a fault who leads, and who does not answer or knows nobody. True when the next attempt
-    /// goes to a leader that this request has not heard of.
+    /// Updates the known leader and the node to avoid from an error. Returns whether the next
+    /// attempt goes to a leader that is new to this request.
     fn learn(&self, fault: &Fault, trail: &mut Trail) -> bool {
         let in_vain =
             matches!(fault.reason, Reason::Unreachable | Reason::Draining | Reason::NotLeader);
         trail.avoid = fault.number(metadata::NODE).map(NodeId).filter(|_| in_vain);
         trail.follow = None;
-        // The replica here is too far behind, or finds no leader to vouch for it: the leader itself
-        // is asked.
+        // The local replica lags too far or cannot get a read index, so go to the leader.
         trail.behind |= matches!(fault.reason, Reason::TooStale | Reason::NotLeader);
         let Some(leader) = fault::leader_of(fault) else {
             return false;
@@ -450,7 +450,7 @@ impl Router {
         news
     }
 
-    /// Waits, though not longer than until another leader of the shard is known.
+    /// Sleeps for `pause`, or until a new leader of the shard is known.
     async fn pause(&self, shard: Option<ShardId>, pause: Duration) {
         if pause.is_zero() {
             return;
@@ -472,8 +472,8 @@ impl Router {
         tokio::select! { () = told => {}, () = heard => {}, () = tokio::time::sleep(pause) => {} }
     }
 
-    /// Asks the shard that the map names; and the one that holds the key by now, where a group here
-    /// knows better than the map.
+    /// Tries the shard from the shard map, then the key's new owner if a local replica is ahead of
+    /// the map.
     async fn attempt(
         &self,
         operation: &Operation,
@@ -506,12 +506,13 @@ impl Router {
         }
         let (map, plan) = self.plan(held, operation, call).await?;
         let group = self.parts.host.group(plan.shard);
-        // Most requests come to the leader: no more is asked of the group than that it leads.
+        // Fast path: most requests arrive at the leader, so skip reading the full group status.
         if let Some(group) = group.as_deref().filter(|group| trail.term == 0 && group.leads()) {
             return self.serve_here(&map, group, plan, call, steps).await;
         }
         let status = group.as_deref().map(Group::status);
-        // A replica that has not heard from its leader since the node started would only wait.
+        // After a restart, a replica that has had no contact with its leader would only block the
+        // read.
         let waits = self.parts.admission.is_starting() && !plan.takes_anything();
         let is_known = map.shard(plan.shard).is_some();
         let passed_on = plan.is_for_leader() && call.may_forward && is_known;
@@ -561,8 +562,8 @@ impl Router {
         served
     }
 
-    /// Plans by the cached map; where that does not know the keyspace or the named shard, or the two
-    /// contradict each other, by a newer one if there is one.
+    /// Resolves an operation against the cached shard map. Refreshes the map and tries once more if
+    /// the keyspace is unknown or the route disagrees with it.
     async fn plan(
         &self,
         held: Option<Held>,
@@ -575,7 +576,7 @@ impl Router {
             let epoch = map.shard(plan.shard).map(|shard| shard.epoch.0);
             let epoch = descriptor.as_ref().map(|descriptor| descriptor.epoch).or(epoch);
             plan::check_epoch(&map, &plan, epoch)?;
-            // The group's own word is above the map's.
+            // The replica's descriptor overrides the shard map.
             let owned = descriptor.is_some_and(|descriptor| match plan.position {
                 Some(position) => descriptor.owns(plan.keyspace.0, position),
                 None => true,
@@ -608,12 +609,12 @@ fn is_write(operation: &Operation) -> bool {
         | Operation::BatchGet(_)
         | Operation::Scan(_)
         | Operation::FixVersion(_)
-        // Asked for again it is the same pin.
+        // Pinning is idempotent.
         | Operation::PinVersion(_) => false,
     }
 }
 
-/// As in logs.
+/// Returns the operation's name for logs.
 fn name_of(operation: &Operation) -> &'static str {
     match operation {
         Operation::Get(_) => "get",
@@ -628,7 +629,7 @@ fn name_of(operation: &Operation) -> &'static str {
     }
 }
 
-/// A peer's answer that does not fit the question.
+/// Builds the error for a peer's response of the wrong kind.
 pub(crate) fn mismatched() -> Fault {
     Fault::new(Reason::Internal, "an answer does not fit its question")
         .with_outcome(Outcome::Unknown)

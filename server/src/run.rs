@@ -1,7 +1,7 @@
-//! A node on the real seams: the operating system's files, sockets, clock and threads.
+//! Runs a node on the real env: the operating system's files, sockets, clock and threads.
 //!
-//! Owns their choice, and the end of the process when the node can't go on. Everything else is
-//! `node`, which a simulation starts on seams of its own.
+//! Also terminates the process on a fatal error. Everything else is in `node`, which the simulation
+//! starts with its own env.
 
 use std::fmt;
 use std::sync::{Arc, mpsc};
@@ -23,13 +23,14 @@ use crate::memory::Shares;
 use crate::net::RealNet;
 use crate::node::{Addresses, Node, Parts};
 
-/// Blocking jobs at a time: reads of the state, applies, flushes. More would only queue at the disk.
+/// Maximum concurrent blocking jobs (reads, applies, flushes). More would only queue at the disk.
 const BLOCKING_MAX: usize = 32;
-/// Stores that a node has room for, whatever it has now: shards are made, split and moved while it runs.
+/// Minimum number of stores to budget file descriptors for, since shards are created, split and
+/// moved at run time.
 const STORES_MIN: u64 = 32;
-/// RocksDB goes no lower.
+/// RocksDB's minimum for open files.
 const STORE_FILES_MIN: u64 = 20;
-/// After a fatal error the process has so long to say so; then it ends, whatever hangs.
+/// Time to report a fatal error before the process aborts, even if something hangs.
 const LAST_WORDS: Duration = Duration::from_secs(2);
 
 /// Why a node did not start.
@@ -53,14 +54,13 @@ pub struct RunningNode {
     skip_drain: bool,
 }
 
-/// What this machine, or the container that the process runs in, has of memory; `None` where it does
-/// not say.
+/// Returns the memory of the machine or container, or `None` if it is unavailable.
 pub fn machine_memory_bytes() -> Option<u64> {
     crate::config::memory_bytes(&RealFs)
 }
 
-/// Raises the soft limit of file handles to the hard one, which is what the process may have anyway: shells and some
-/// containers begin with 1,024, for programs that know no others.
+/// Raises the soft file descriptor limit to the hard limit. Shells and some containers default to
+/// 1,024 for the sake of legacy programs.
 fn raise_handles() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, ..limit };
@@ -72,7 +72,8 @@ fn raise_handles() {
     }
 }
 
-/// Open files of one store, so that all of them together have half of what the process may open.
+/// Returns the open-file limit per store, so that all stores together use half of the process's
+/// limit.
 fn files_of_a_store(handles_max: u64, stores: u64) -> u32 {
     let each = handles_max / 2 / stores.max(STORES_MIN);
     each.clamp(STORE_FILES_MIN, u64::from(StateOptions::default().open_files_max)) as u32
@@ -101,7 +102,7 @@ pub async fn run(config: Config) -> Result<RunningNode, StartError> {
     let open_files_max = files_of_a_store(handles_max, stores as u64);
     let memory = StateOptions { memory_bytes, open_files_max, seed, ..StateOptions::default() };
     let (fs, engines): (Arc<dyn Fs>, _) = if config.test.in_memory {
-        // The same code on a file system and a RocksDB environment that end with the process.
+        // Run the same code on an in-memory file system and RocksDB environment.
         let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(seed));
         (fs.clone(), RocksEngines::in_memory(&memory, fs, store_fatal))
     } else {
@@ -127,7 +128,7 @@ pub async fn run(config: Config) -> Result<RunningNode, StartError> {
     Ok(RunningNode { node, exec, fatal, stop_delay, skip_drain })
 }
 
-/// For the rest of the process.
+/// Enables the named defect for the lifetime of the process.
 fn put_in(mutant: &str) -> Result<(), StartError> {
     match Mutant::named(mutant) {
         _ if mutant == Mutant::None.name() => Ok(()),
@@ -141,7 +142,7 @@ fn put_in(mutant: &str) -> Result<(), StartError> {
 }
 
 impl RunningNode {
-    /// Where it listens.
+    /// Returns the listeners' addresses.
     pub fn addresses(&self) -> &Addresses {
         self.node.addresses()
     }
@@ -151,29 +152,29 @@ impl RunningNode {
         self.node.ready().await;
     }
 
-    /// Returns when the node has stopped by itself: its disk failed, or another process has its
-    /// identity.
+    /// Waits for a fatal error: the disk failed, or another process has this node's identity.
     pub async fn stopped(&self) {
         let mut fatal = self.fatal.clone();
         // The sender lives in the node's callbacks, and the node in self.
         let _ = fatal.wait_for(Option::is_some).await;
     }
 
-    /// Whether the process works; the error says what does not.
+    /// Checks liveness. The error describes the failure.
     pub fn live(&self) -> Result<(), String> {
         self.node.live()
     }
 
-    /// `node.stop_delay`: how long the node serves on when it is told to stop.
+    /// Returns `node.stop_delay`: how long the node keeps serving after a stop request.
     pub fn stop_delay(&self) -> Duration {
         self.stop_delay
     }
 
-    /// Gives all leaderships away, serves on for [`stop_delay`](Self::stop_delay), finishes requests under way, and
-    /// stops; `within` later regardless. With `test.skip_drain` it does nothing of that: the process can only end.
+    /// Transfers all leaderships, serves for [`stop_delay`](Self::stop_delay), finishes requests in
+    /// flight, and stops, at most `within` after that delay. With `test.skip_drain` it returns
+    /// immediately, and the caller must exit.
     pub async fn drain_and_stop(&self, within: Duration) {
         let within = self.stop_delay + within;
-        // A disk that hangs keeps whoever waits for it.
+        // A hung disk could block shutdown forever.
         let _ends = end_process_after(within + LAST_WORDS);
         if self.skip_drain {
             return;
@@ -186,7 +187,8 @@ impl RunningNode {
     }
 }
 
-/// Ends the process unless what is returned is dropped before; also when the disk hangs and nothing that waits for it would ever return.
+/// Aborts the process after `within` unless the returned guard is dropped first. Works even if the
+/// disk hangs.
 #[allow(clippy::disallowed_methods, reason = "the runtime may be what hangs")]
 fn end_process_after(within: Duration) -> mpsc::Sender<()> {
     let (alive, dropped) = mpsc::channel();

@@ -1,30 +1,30 @@
-//! Owns a scan over the shards of a keyspace: one version, one order, pages that can be resumed. Does
-//! not read a shard (see `router`) or order keys (see `merge`).
+//! Coordinates a scan across the shards of a keyspace: one version, one key order, resumable pages.
+//! `router` reads each shard and `merge` orders the keys.
 //!
-//! **One version.** The node that merges proposes the newest by its own clock. Every shard's leader fixes it,
-//! unless that lacks something that was acknowledged before: then the lowest that does not. The
-//! highest is the scan's, once the arcs that the groups themselves named tile the ring. Each shard is
-//! read at it: nearly always at once, with the first question. So a scan holds every write
-//! acknowledged before it began. Of two concurrent writes on different shards it may show the later
-//! without the earlier.
+//! **One version.** The coordinator proposes a version from its own clock. Each shard's leader
+//! fixes it, or the lowest higher version that covers all acknowledged writes. Once the arcs
+//! reported by the groups tile the ring, the highest version becomes the scan's, and every shard is
+//! read at it, nearly always within that first request. A scan thus includes every write
+//! acknowledged before it began. Of two concurrent writes on different shards, it may show only the
+//! later one.
 //!
-//! **Changes on the way.** Pages name the epoch at which their shard was asked. When a shard has
-//! changed since, all are asked again, at the same version, and the scan goes on behind the last key
-//! that was handed out: nothing is missing and nothing comes twice.
+//! **Splits and moves.** Page requests carry their shard's epoch. If a shard has changed, the scan
+//! reopens all shards at the same version and continues after the last key returned, without gaps
+//! or duplicates.
 //!
-//! **Long gaps.** A page ends after [`PAGE_TIME`], with what was found or empty, and its token stands behind
-//! the last key up to which all shards have looked: a run of deleted keys, however long, is passed in
-//! steps, and a reader whose node dies in the midst of it goes on from the last of them.
+//! **Long gaps.** A page ends after [`PAGE_TIME`], even if empty, and its token advances to the
+//! last key that all shards have examined. Any run of deleted keys is thus crossed in steps, and a
+//! reader whose node fails resumes from the last step.
 //!
-//! **Slow readers.** A scan works only on a page that somebody waits for, and on the one behind it once its reader
-//! has come back ([`Scan::read_ahead`]); only then is it a request in flight. What it has read ahead counts in the
-//! node's budget, and is dropped when nobody asks for
-//! long ([`Scan::rest`]): it is read again behind the last key that was handed out. Nothing of the store,
-//! no iterator and no view, outlives a page; so a scan pins no file and no log. One that nobody reads for
-//! [`IDLE_MAX`] is ended, and its token resumes it.
+//! **Slow readers.** A scan counts as a request in flight only while it builds a requested page, or
+//! prefetches one for a returning reader ([`Scan::read_ahead`]). Prefetched data counts against the
+//! byte budget; an idle scan drops it ([`Scan::rest`]) and rereads it later. No iterator or view
+//! outlives a page, so a scan retains no file or log. After [`IDLE_MAX`] without a read the scan
+//! ends, and its token resumes it.
 //!
-//! **Long scans** over several shards pin their version (see `pin`), for ten minutes at most. Beyond,
-//! and where one shard holds all of it, a scan that the history passes ends with `VERSION_GONE`.
+//! **Long scans** over several shards pin their version (see `pin`) for at most ten minutes. After
+//! that, or on a single shard, a scan fails with `VERSION_GONE` once the GC threshold passes its
+//! version.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,48 +54,48 @@ use merge::{ENTRY_OVERHEAD_BYTES, Merge, OutOfOrder};
 pub use pages::{IDLE_MAX, NewPins, Pages, Pins, REST_AFTER, open};
 pub use pin::pins;
 
-/// Keys and values that one scan reads ahead over all its shards; half of it more where pages meet.
-/// With small entries it takes twice that in memory, and as much again on its way. Many shards get
-/// smaller pages, down to [`PAGE_BYTES_MIN`].
+/// Key and value bytes that a scan prefetches across all shards; up to 50 % more while pages
+/// overlap. Small entries take twice that in memory, and as much again in transit. With many
+/// shards, pages shrink down to [`PAGE_BYTES_MIN`].
 const AHEAD_BYTES: usize = 2 << 20;
-/// Keys of a scan that takes what the first pages bring, most often. Where they do not bring all, one lane after
-/// the other is asked; with more keys, all that run low are, together.
+/// Key limit up to which the first pages usually complete a scan. Such a scan refills only empty
+/// lanes; a longer one refills all low lanes together.
 const SHORT: u64 = 128;
-/// How long one page looks for keys. Beyond, and after at least one page of every lane that holds
-/// nothing, it ends: well within what a client waits before it asks another
-/// node, so that no gap is too long to be passed, and far above what a page costs.
+/// Time after which a page ends, provided that every empty lane was read at least once. Far above
+/// the cost of a normal page, and well below a client's failover timeout, so any gap can be
+/// crossed.
 pub const PAGE_TIME: Duration = Duration::from_millis(250);
-/// How long a scan lays its lanes out anew before one page. Beyond: the last fault; its token still
-/// resumes it.
+/// How long one page retries after stale routes. The last error is then returned; the token stays
+/// valid.
 const LAYOUTS_TIME: Duration = Duration::from_secs(1);
-/// After the second layout; doubled after each, up to the longest. Over before that when a newer map comes: a split
-/// takes a moment to come to it.
+/// Backoff from the second stale route on, doubling up to the maximum. A newer shard map ends it
+/// early; a split takes a moment to reach the map.
 const LAYOUT_PAUSE_MIN: Duration = Duration::from_millis(10);
 const LAYOUT_PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// A scan under way. Holds no iterator and no version: dropping it costs nothing.
+/// A scan in progress. It holds no iterator or pin, so dropping it is free.
 pub struct Scan {
     router: Arc<Router>,
     request: v1::ScanRequest,
     call: Call,
-    /// Where the scan stands: behind the last page that was made.
+    /// Scan position after the last page built.
     token: ScanToken,
-    /// That page, while nobody has asked for it, and where the scan stood before.
+    /// The prefetched page, and the scan position before it.
     made: Option<(v1::ScanResponse, ScanToken)>,
     shape: Shape,
     page_bytes: usize,
-    /// At which all is read, once it is known: before the first page is.
+    /// The scan's version, published as soon as it is fixed, before the first page completes.
     version: watch::Sender<Option<u64>>,
-    /// What the lanes hold, and the page that was made ahead.
+    /// Reservation for the lanes' buffers and the prefetched page.
     ahead: Charge,
     done: bool,
     _seat: Seat,
 }
 
 enum Shape {
-    /// One shard holds all of it: its pages are the scan's.
+    /// The range is on one shard, whose pages are returned unchanged.
     One,
-    /// All shards; `None` before they are laid out.
+    /// The range spans all shards; `None` until the lanes are opened.
     All(Option<Lanes>),
 }
 
@@ -103,23 +103,23 @@ struct Lanes {
     merge: Merge,
     lanes: Vec<Lane>,
     page_bytes: u32,
-    /// So few keys are left that a lane need not be asked before it has none.
+    /// Whether so few keys remain that only empty lanes are refilled.
     short: bool,
-    /// Where pages were read that came since the last one that was made: what a session has seen by that.
+    /// Log positions of the shard pages received since the last merged page, for the session mark.
     steps: Vec<v1::Served>,
 }
 
-/// One shard's part.
+/// Scan cursor on one shard.
 struct Lane {
     shard: u64,
     epoch: u64,
     token: ScanToken,
-    /// How many keys the next page may have; 0: as many as fit.
+    /// Entry limit of the next page; 0 selects the default.
     entries: u32,
 }
 
 impl Scan {
-    /// Checks a scan and takes it on. Nothing is read yet.
+    /// Validates and admits a scan. Reads nothing yet.
     pub async fn begin(
         router: Arc<Router>,
         request: v1::ScanRequest,
@@ -148,7 +148,7 @@ impl Scan {
             0 => SCAN_PAGE_BYTES,
             asked => asked.clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES),
         };
-        // A node that ends would not come to its second page.
+        // A node that is shutting down would not reach the second page.
         router.admission().admit_part(0, call.origin)?;
         let (seat, ahead) =
             (router.admission().open_scan(call.origin)?, router.admission().hold(0));
@@ -168,8 +168,8 @@ impl Scan {
         })
     }
 
-    /// The next page; `None` behind the last one. After an error the scan is over here; the token of
-    /// the last page resumes it anywhere.
+    /// Returns the next page, or `None` after the last. An error ends this call; the last page's
+    /// token resumes it on any node.
     pub async fn next_page(&mut self) -> Result<Option<v1::ScanResponse>, Fault> {
         if self.done {
             return Ok(None);
@@ -189,8 +189,9 @@ impl Scan {
         page.map(Some)
     }
 
-    /// Makes the next page before it is asked for. False where that has failed, for want of room or else: then, and when it
-    /// is given up midway, the scan must [`Scan::rest`], and whoever asks has the page made again.
+    /// Prefetches the next page. Returns false on any failure, including an exhausted budget. After
+    /// failure or cancellation the caller must call [`Scan::rest`]; the page is then rebuilt on
+    /// demand.
     pub async fn read_ahead(&mut self) -> bool {
         if self.done || self.made.is_some() {
             return true;
@@ -212,7 +213,7 @@ impl Scan {
         }
     }
 
-    /// Drops what was read ahead, and gives its charge back. The next page reads it again.
+    /// Drops prefetched data and releases its reservation. The next page rereads it.
     pub fn rest(&mut self) {
         if let Some((_, before)) = self.made.take() {
             self.token = before;
@@ -223,12 +224,12 @@ impl Scan {
         self.ahead.set(0).expect("holding less is always allowed");
     }
 
-    /// The version at which all is read, as soon as it is known.
+    /// Subscribes to the scan's version.
     pub fn version(&self) -> watch::Receiver<Option<u64>> {
         self.version.subscribe()
     }
 
-    /// Whether its version is pinned when it takes long: a scan of one entity never is.
+    /// Returns whether the version is pinned if the scan takes long. Single-shard scans never pin.
     fn pinnable(&self) -> bool {
         matches!(self.shape, Shape::All(_))
     }
@@ -264,8 +265,8 @@ impl Scan {
                         return Err(fault);
                     }
                     self.router.refresh(call.deadline).await;
-                    // Most often a shard's members have changed, and all is well with its next epoch: so
-                    // not before the second.
+                    // The first retry does not wait: usually only a shard's membership changed, and
+                    // its new epoch works.
                     self.router.map().wait_beyond(epoch, pause).await;
                     pause = (pause * 2).clamp(LAYOUT_PAUSE_MIN, LAYOUT_PAUSE_MAX);
                 }
@@ -293,7 +294,7 @@ impl Scan {
         let page_entries = page_entries(&self.request);
         let most = most.map_or(page_entries, |left| left.min(page_entries));
         let (mut entries, mut bytes) = (Vec::with_capacity(lanes.merge.held().min(most)), 0);
-        // Whether all that the lanes are known to hold is in the page.
+        // Whether the page contains every entry that can be emitted so far.
         let drained = loop {
             if entries.len() >= most || bytes >= self.page_bytes {
                 break false;
@@ -311,7 +312,7 @@ impl Scan {
             }
         };
         self.ahead.set(lanes.merge.held_bytes() as u64)?;
-        // What the merge still holds is behind the token.
+        // Entries still buffered in the merge come after the token.
         let looked = lanes.merge.frontier().filter(|_| drained).cloned();
         if let Some(last) = looked.or_else(|| entries.last().map(|last| last.key.clone())) {
             self.token = self.token.advance(last, entries.len() as u64);
@@ -328,7 +329,7 @@ impl Scan {
 }
 
 impl Lanes {
-    /// Asks the lanes that hold little for their next pages.
+    /// Fetches the next page of each lane that is running low.
     async fn feed(
         &mut self,
         router: &Arc<Router>,
@@ -356,7 +357,7 @@ impl Lanes {
         Ok(())
     }
 
-    /// Takes a lane's next page in.
+    /// Adds a lane's next page to the merge.
     fn bring(&mut self, at: usize, page: v1::ScanResponse) -> Result<(), Fault> {
         let lane = &mut self.lanes[at];
         (lane.token, lane.entries) = (position_of(&page)?, 0);
@@ -366,7 +367,8 @@ impl Lanes {
     }
 }
 
-/// Fixes the scan's version on every shard of the ring. Each that takes what is proposed has its first page read.
+/// Fixes the scan's version on every shard. Shards that accept the proposed version also return
+/// their first page.
 async fn fix(
     router: &Arc<Router>,
     token: &ScanToken,
@@ -384,7 +386,7 @@ async fn fix(
     Ok((if token.version > 0 { token.version } else { highest }, fixed))
 }
 
-/// Lays out a lane for each shard, with its first page. `token`: with the version that was fixed.
+/// Opens one lane per shard, with its first page. `token` carries the fixed version.
 async fn lay_out(
     router: &Arc<Router>,
     token: &ScanToken,
@@ -393,8 +395,8 @@ async fn lay_out(
     call: &Call,
 ) -> Result<Lanes, Fault> {
     let (count, left, version) = (fixed.len(), token.remaining, token.version);
-    // Where one shard chose a higher version than the others, their leaders read once more. A follower would first have
-    // to hear of all that its leader has.
+    // If one shard chose a higher version, the other shards' leaders read again. A follower would
+    // first have to catch up with its leader.
     let is_read =
         |(_, fixed): &Fixed| fixed.page.as_ref().is_some_and(|page| page.version == version);
     let (mut read, others): (Vec<Fixed>, Vec<Fixed>) = fixed.into_iter().partition(is_read);
@@ -428,7 +430,7 @@ async fn lay_out(
     Ok(lanes)
 }
 
-/// What is asked of one of so many lanes, whose arc is so long.
+/// Builds the first page request for one of `lanes` lanes, whose arc has the given `length`.
 fn first_page(
     token: &ScanToken,
     request: &v1::ScanRequest,
@@ -443,13 +445,14 @@ fn first_page(
     }
 }
 
-/// What a page of each of so many lanes may have.
+/// Returns the page size per lane.
 fn lane_page_bytes(lanes: usize) -> u32 {
     (AHEAD_BYTES / lanes).clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES) as u32
 }
 
-/// How many of the next `left` keys an arc holds, nearly always: entities lie where their hashes are. Keys that
-/// stand together, as those of one entity, come with the pages behind. `length` 0: the whole ring.
+/// Estimates a likely upper bound of how many of the next `left` keys fall in an arc, given that
+/// entities are hashed uniformly. Later pages fetch clustered keys, such as those of one entity. A
+/// `length` of 0 is the whole ring.
 fn share(left: u64, length: u64) -> u32 {
     let part = if length == 0 { 1.0 } else { length as f64 / 2_f64.powi(64) };
     let mean = left as f64 * part;
@@ -467,12 +470,12 @@ async fn ask_page(
     }
 }
 
-/// Where a page leaves its scan.
+/// Decodes the scan position after a page.
 fn position_of(page: &v1::ScanResponse) -> Result<ScanToken, Fault> {
     ScanToken::decode(&page.resume_token).map_err(|_| mismatched())
 }
 
-/// A shard has answered with keys that are not its own, or not in order.
+/// Builds the error for a shard that returned out-of-range or unordered keys.
 fn broken(_: OutOfOrder) -> Fault {
     let message =
         "two shards gave the same key, or one gave its keys out of order or went no further";

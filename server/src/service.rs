@@ -1,4 +1,4 @@
-//! Names the public services of a node. Holds no code.
+//! Lists a node's public gRPC services.
 
 pub mod ending;
 pub mod admin;

@@ -1,5 +1,5 @@
-//! Owns fixing one version on several shards: the questions, and whether the answers are of the whole
-//! ring. Does not choose the version, and does not try again when shards have changed.
+//! Fixes a version on several shards and checks that they cover the ring. The caller chooses the
+//! version and retries if shards change.
 
 use std::sync::Arc;
 
@@ -15,13 +15,13 @@ use crate::admission::Call;
 use crate::fault;
 use crate::router::{Router, mismatched};
 
-/// Shards that are asked at a time.
+/// Maximum concurrent shard requests.
 pub(crate) const ASKED_AT_A_TIME: usize = 32;
 
-/// What a shard has fixed: its id, and its answer.
+/// A shard's id and its response.
 pub(crate) type Fixed = (u64, v1::FixVersionResponse);
 
-/// Puts its question to each shard. The answers come in ring order.
+/// Sends each request to its shard. Returns the responses in ring order.
 pub(crate) async fn fix(
     router: &Arc<Router>,
     questions: Vec<v1::FixVersionRequest>,
@@ -40,7 +40,8 @@ pub(crate) async fn fix(
     Ok(fixed)
 }
 
-/// Puts a question to every shard of the ring. `STALE_ROUTE` when the arcs that they name do not tile it.
+/// Sends a request to every shard. Fails with `STALE_ROUTE` if the reported arcs do not tile the
+/// ring.
 pub(crate) async fn fix_on_ring(
     router: &Arc<Router>,
     question: impl Fn(&ShardMap, &Shard) -> v1::FixVersionRequest,

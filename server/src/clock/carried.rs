@@ -1,26 +1,26 @@
-//! Owns the time that shards were stamped with, for as long as it is ahead of what clocks show. Reads no clock.
+//! Extrapolates cluster time while it is ahead of the wall clocks.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Carried time passes slower than real time by this part of it, until the clocks have caught up: 64 hours give one
-/// hour back, and no time to live is wrong by more.
+/// Divisor by which extrapolated time runs slow until the wall clocks catch up: it loses one hour
+/// in 64, which also bounds the error of any TTL.
 const GIVEN_BACK: u32 = 64;
 
-/// A moment, and what it was called then. Goes on with the runtime's clock, whatever wall clocks do.
+/// A timestamp anchored at a monotonic instant. It advances independently of wall clocks.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Carried(Option<(Instant, u64)>);
 
 impl Carried {
-    /// Milliseconds since 1970; 0 where nothing is carried.
+    /// Returns milliseconds since the Unix epoch, or 0 if unset.
     pub(super) fn ms_at(self, now: Instant) -> u64 {
         let Some((since, ms)) = self.0 else { return 0 };
         let passed = now.saturating_duration_since(since);
         ms.saturating_add(millis(passed - passed / GIVEN_BACK))
     }
 
-    /// It was later already. What is earlier changes nothing.
+    /// Advances the time to `ms`; never moves it back.
     pub(super) fn raise(&mut self, now: Instant, ms: u64) {
         if ms > self.ms_at(now) {
             self.0 = Some((now, ms));

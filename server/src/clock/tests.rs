@@ -1,4 +1,4 @@
-//! Clocks that the test moves, at instants that it names.
+//! Tests clock offsets and cluster time with manual clocks and explicit instants.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,7 +7,7 @@ use super::*;
 const BOUND: Duration = Duration::from_millis(500);
 const START: u64 = 1_700_000_000_000;
 
-/// A wall clock that the test moves.
+/// A wall clock that the test sets.
 struct Hand(AtomicU64);
 
 impl Clock for Hand {
@@ -102,7 +102,7 @@ fn what_was_held_up_on_its_way_makes_no_clock_wrong() {
         clocks.record_at(start, NodeId(peer), START);
     }
     assert_eq!(clocks.offset_ms_at(start), 0);
-    // This process had no processor for 800 ms. Then it reads what both have sent meanwhile, in one go.
+    // The process is descheduled for 800 ms, then reads the backlog from both peers at once.
     hand.0.store(START + 800, Ordering::SeqCst);
     for sent_ms in (50..=700).step_by(50) {
         for peer in [2, 3] {
@@ -110,7 +110,7 @@ fn what_was_held_up_on_its_way_makes_no_clock_wrong() {
         }
     }
     assert_eq!(clocks.offset_ms_at(at(800)), 0);
-    // One whose clock was set back is believed.
+    // A clock that really was set back is detected.
     hand.0.store(START + 2_000, Ordering::SeqCst);
     clocks.record_at(at(2_000), NodeId(2), START - 5_000);
     assert_eq!(clocks.offsets_at(at(2_000)), [(NodeId(2), -7_000), (NodeId(3), -100)]);
@@ -118,7 +118,7 @@ fn what_was_held_up_on_its_way_makes_no_clock_wrong() {
     assert_eq!(clocks.offsets_at(at(2_000)), [(NodeId(3), -100)]);
 }
 
-/// A clock, and what its node has heard of one peer, at `now`.
+/// Returns a clock and a tracker with one peer sample taken at `now`.
 fn pair(peer_ms: i64) -> (Arc<Hand>, PeerClocks, Instant) {
     let (hand, clocks) = clocks();
     let now = Instant::now();
@@ -163,7 +163,7 @@ fn of_two_that_never_agreed_or_drift_apart_nobody_knows() {
     let (hand, clocks, start) = pair(0);
     for minute in 1..=400 {
         let now = start + Duration::from_secs(60 * minute);
-        // This one at the machine's own rate, the other 100 ppm faster.
+        // The local clock runs at the monotonic rate, the peer's 100 ppm faster.
         hand.0.store(START + 60_000 * minute, Ordering::SeqCst);
         clocks.record_at(now, NodeId(2), START + 60_006 * minute);
         assert_eq!(clocks.offset_ms_at(now), -3 * minute as i64, "minute {minute}");
@@ -177,7 +177,7 @@ fn a_second_node_with_a_wrong_clock_stops_no_cluster_of_one() {
         let (hand, clocks) = clocks();
         let start = Instant::now();
         assert_eq!(clocks.stamp_ms_at(start, BOUND), Ok(START));
-        // Nobody writes for a day. Each leader looks at its clock four times a second.
+        // No writes for a day. Leaders still check their clock four times a second.
         let now = start + day;
         hand.0.store(START + 86_400_000, Ordering::SeqCst);
         assert_eq!(clocks.offset_ms_at(now), 0);
@@ -197,7 +197,7 @@ fn new_nodes_have_no_say_before_they_vote_and_no_vote_while_they_are_too_many() 
     for wrong_ms in [-86_400_000, -2_000, 2_000, 86_400_000] {
         let now = Instant::now();
         let wrong = START.saturating_add_signed(wrong_ms);
-        // Also behind a restart, when nothing is known of before.
+        // This also holds after a restart, without a previously agreed time.
         let (_, clocks) = self::clocks();
         clocks.set_judges(1, NodeId(1), || nodes(&[1]));
         for peer in [2, 3] {
@@ -206,7 +206,7 @@ fn new_nodes_have_no_say_before_they_vote_and_no_vote_while_they_are_too_many() 
         }
         assert_eq!(clocks.stamp_ms_at(now, BOUND), Ok(START), "{wrong_ms} ms");
 
-        // A new node finds itself wrong, although another one agrees with it.
+        // A new node detects its own offset even though another new node agrees with it.
         let (hand, clocks) = self::clocks();
         hand.0.store(wrong, Ordering::SeqCst);
         clocks.set_judges(1, NodeId(2), || nodes(&[1]));
@@ -215,7 +215,7 @@ fn new_nodes_have_no_say_before_they_vote_and_no_vote_while_they_are_too_many() 
         assert_eq!(clocks.offset_ms_at(now), wrong_ms);
         clocks.stamp_ms_at(now, BOUND).expect_err("the others go by another time");
 
-        // Of four it may be one, of six it may not be the third.
+        // One wrong clock in four is allowed, three in six are not.
         let (_, clocks) = self::clocks();
         clocks.set_judges(1, NodeId(1), || nodes(&[1, 2, 3]));
         for (peer, ms) in (2..=7).zip([START, START, wrong, wrong, wrong, START]) {
@@ -253,12 +253,12 @@ fn new_nodes_with_wrong_clocks_take_no_shard_along() {
     let (hand, clocks, start) = outvoted();
     assert_eq!(set_right(&hand, &clocks, start), Ok(START + 64_000));
 
-    // Both have gone again.
+    // Both peers have disappeared.
     let (hand, clocks, start) = outvoted();
     hand.0.store(START + 60_000, Ordering::SeqCst);
     assert_eq!(clocks.stamp_ms_at(start + Duration::from_secs(60), BOUND), Ok(START + 60_000));
 
-    // A shard was stamped by such clocks: its time goes on.
+    // A shard already has a timestamp from the wrong clocks, so cluster time continues from it.
     let (hand, clocks, start) = outvoted();
     clocks.reached_at(start, WRONG_MS - 900);
     assert_eq!(set_right(&hand, &clocks, start), Ok(WRONG_MS + 63_000));
@@ -276,7 +276,7 @@ fn a_clock_that_jumps_while_its_node_is_cut_off_takes_no_shard_along() {
         hand.0.store((START + 60_000).saturating_add_signed(jump_ms), Ordering::SeqCst);
         assert_eq!(clocks.stamp_ms_at(now, BOUND), Ok(START + 60_000), "{jump_ms} ms");
         assert_eq!(clocks.shards_ms_at(now), START + 60_000);
-        // The others are gone for good: its own clock is all there is.
+        // The peers were removed, so only the local clock remains.
         clocks.forget(NodeId(2));
         clocks.forget(NodeId(3));
         let own_ms = (START + 60_000).saturating_add_signed(jump_ms);
@@ -328,7 +328,7 @@ fn the_clock_of_a_shard_is_carried_on_where_no_reader_can_have_brought_it_there(
     clocks.reached_at(now, START + 7_200_000);
     assert_eq!(clocks.shards_ms_at(now), START + 7_200_000);
     assert_eq!(clocks.shards_ms_at(now + Duration::from_secs(64)), START + 7_263_000);
-    // The machine's clock was behind all the time: no more is carried than had passed.
+    // The local clock was behind all along; correcting it does not add the lead twice.
     hand.0.store(START + 7_201_000, Ordering::SeqCst);
     assert_eq!(clocks.shards_ms_at(now), START + 7_201_000);
 }

@@ -1,8 +1,7 @@
-//! The way of a question to the meta group's leader, from any node: asked again until it is answered, or time runs
-//! out.
+//! Forwards a request from any node to the controller, retrying until the deadline.
 //!
-//! Owns who is asked next, and what is then known of a change. What is asked again must be able to be: it names
-//! what shall be, or carries an id by which the leader knows it (`peer::Elastic::request`).
+//! Requests must be safe to retry: they either state a desired result or carry an id that the
+//! controller deduplicates by (`peer::Elastic::request`).
 
 use bytes::Bytes;
 use coracle_proto::peer;
@@ -15,8 +14,8 @@ use tokio::time::Instant;
 use super::{COMMAND_TIMEOUT, Cluster, NotAnswered, RECONCILE_INTERVAL, Target};
 
 impl Cluster {
-    /// Has the meta group's leader do something, wherever it is, until it says that it is done, or
-    /// why it never will be. Of a change that may have been made the error says so.
+    /// Retries a command on the controller until it succeeds or fails permanently. The error says
+    /// if the change may have been applied.
     pub(super) async fn by_meta_leader(
         &self,
         kind: Kind,
@@ -26,8 +25,8 @@ impl Cluster {
         let mut open = Open { changes: changes(&kind), unknown: false };
         loop {
             let own = self.membership.identity().map(|(_, node)| node);
-            // A node without a replica of the meta group may know no leader, or one of long ago: any
-            // that votes there tells.
+            // Without a meta replica, this node's leader hint may be missing or stale. Any meta
+            // voter can redirect.
             let known = ask.take().or_else(|| self.meta_leader().filter(|_| failed % 2 == 0));
             let leader = known.or_else(|| self.meta_voter(failed));
             failed += 1;
@@ -40,7 +39,7 @@ impl Cluster {
                     _ => Ok(self.answer(kind.clone()).await),
                 }
             };
-            // Whoever asked is told in time, though the answer may still come.
+            // Reply to the caller by its deadline, even if the command is still in flight.
             let left = deadline.saturating_duration_since(Instant::now()).max(RECONCILE_INTERVAL);
             let answer = tokio::time::timeout(left, asked).await.unwrap_or_else(|_| {
                 Err(NotAnswered { why: "no answer in time".to_owned(), was_sent: true })
@@ -66,28 +65,29 @@ impl Cluster {
         voters.get(number % voters.len().max(1)).copied()
     }
 
-    /// The meta group's leader, as this node's replica or its map knows it.
+    /// Returns the meta group's leader according to the local replica or the cached map.
     pub fn meta_leader(&self) -> Option<NodeId> {
         let here = self.host.group(META_SHARD).and_then(|group| group.status().leader);
         here.or_else(|| self.map.current()?.shard(META_SHARD)?.leader)
     }
 }
 
-/// Whether a question changes anything.
+/// Returns whether a command changes state.
 fn changes(kind: &Kind) -> bool {
     let Kind::Elastic(asked) = kind else { return true };
     !matches!(asked.kind, Some(Elastic::Plan(_) | Elastic::Operations(_)))
 }
 
-/// What is known of a question that was asked, perhaps several times.
+/// Outcome of a command across its attempts.
 struct Open {
     changes: bool,
-    /// Some time it may have been heard, and nobody has said what came of it.
+    /// An attempt may have been delivered, and its outcome is unknown.
     unknown: bool,
 }
 
 impl Open {
-    /// A refusal with what is known of the change: the last one says nothing of those that were lost before it.
+    /// Marks a refusal as outcome-unknown if any attempt may have been applied. The last refusal
+    /// says nothing about earlier lost replies.
     fn settle(&mut self, refused: peer::CommandDone) -> peer::CommandDone {
         self.unknown |= self.changes && refused.unknown;
         if !self.unknown {

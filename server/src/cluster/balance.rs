@@ -1,9 +1,8 @@
-//! What the cluster does of its own accord: it empties nodes that leave or are lost, makes voters that
-//! lack, and with automatic balancing spreads replicas.
+//! Starts automatic operations: empties decommissioned or lost nodes, replaces missing voters and,
+//! if enabled, rebalances replicas.
 //!
-//! Owns the planner's view of the records and of what is known beside them (`knowledge`), and the rules by
-//! which operations begin by themselves. The choice of moves is `placement`'s, what becomes of them
-//! `operations`'.
+//! Builds the planner's view from the records and the observed state. `placement` chooses the
+//! moves; `operations` executes them.
 
 mod past;
 mod relief;
@@ -26,19 +25,20 @@ use crate::placement::model::{
 use crate::records::operations::{has_ended, is_active};
 use crate::records::{Operations, Snapshot};
 
-/// Before what failed is tried again; doubled each time...
+/// Initial backoff after a failed operation; doubles with each failure.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// ...up to this.
+/// Maximum backoff after a failed operation.
 const AGAIN_MAX: Duration = Duration::from_secs(600);
-/// Leaders alone move for load no more often: loads are told by half a minute's past.
+/// Minimum interval between leader-only rebalances: reported load covers the last 30 s.
 const LEADERS_EVERY: Duration = Duration::from_secs(30);
-/// What is enough free room on a disk however large it is...
+/// Free space that suffices on a disk of any size, subject to [`FREE_SHARDS`].
 const FREE_ENOUGH: u64 = 8 << 30;
-/// ...if it is so many times the largest shard: rewriting takes as much, and a snapshot that comes in.
+/// Minimum of that free space, in multiples of the largest shard: one for a full compaction, one
+/// for an incoming snapshot.
 const FREE_SHARDS: u64 = 2;
 
-/// The records as the planner sees them. A voter that its node has lost is none. `raised`: read replicas
-/// that are there may become voters, and so stand in no voter's way.
+/// Builds the planner's view, without lost voters. If `raised`, caught-up read replicas may be
+/// promoted, so they do not block a voter from their node.
 pub(super) fn view(snapshot: &Snapshot, known: &Knowledge, now: Instant, raised: bool) -> View {
     let nodes = snapshot.map.nodes.iter().map(|node| NodeView {
         id: NodeId(node.id),
@@ -72,7 +72,7 @@ pub(super) fn view(snapshot: &Snapshot, known: &Knowledge, now: Instant, raised:
     View { epoch: Epoch(snapshot.map.epoch), nodes, shards }
 }
 
-/// A weight as it is recorded.
+/// Converts a recorded weight, where 0 means the default.
 pub(super) fn weight(recorded: u32) -> u16 {
     match recorded {
         0 => WEIGHT_ONE,
@@ -99,7 +99,7 @@ pub(super) fn settings(snapshot: &Snapshot, known: &Knowledge, goal: Goal) -> Se
     }
 }
 
-/// A plan, by the records and what is known.
+/// Plans from the records and the observed state.
 pub(super) fn planned(snapshot: &Snapshot, known: &Knowledge, goal: Goal, now: Instant) -> Plan {
     let settings = settings(snapshot, known, goal);
     let made = plan_within(&view(snapshot, known, now, false), &settings, threshold(snapshot));
@@ -108,7 +108,7 @@ pub(super) fn planned(snapshot: &Snapshot, known: &Knowledge, goal: Goal, now: I
             |stall: &Stall| matches!(stall, Stall::TooFewNodes { .. } | Stall::NotEmptied { .. });
         plan.stalls.iter().filter(|stall| short(stall)).count()
     };
-    // Where voters find no place, read replicas are raised.
+    // Promote read replicas only if no other node can take a voter.
     if goal == Goal::Balance || is_short(&made) == 0 {
         return made;
     }
@@ -123,7 +123,7 @@ fn threshold(snapshot: &Snapshot) -> u64 {
     u64::from(snapshot.operations.threshold)
 }
 
-/// What would move for balance if disks had room, and what they lack.
+/// Reports the balancing moves that full disks prevent.
 fn held_up(view: &View, settings: &Settings, made: &Plan) -> Option<Stall> {
     let largest = view.shards.iter().map(|shard| shard.bytes).max().unwrap_or(0);
     let is_tight = |node: &&NodeView| {
@@ -150,8 +150,7 @@ fn held_up(view: &View, settings: &Settings, made: &Plan) -> Option<Stall> {
     })
 }
 
-/// A plan that leaves alone what is even within a threshold, in thousandths of a node's share: then only
-/// what must move does.
+/// Plans, but only repairs if the imbalance is within `threshold` thousandths of a node's share.
 pub(super) fn plan_within(view: &View, settings: &Settings, threshold: u64) -> Plan {
     let mut made = placement::plan(view, settings);
     made.stalls.extend(held_up(view, settings, &made));
@@ -181,7 +180,7 @@ pub(super) fn transfers_of(plan: &Plan) -> Vec<v1::PlannedTransfer> {
     transfers.collect()
 }
 
-/// A plan as people see it.
+/// Converts a plan for the API.
 pub(super) fn told(snapshot: &Snapshot, view: &View, plan: &Plan) -> v1::RebalancePlan {
     let mut nodes: BTreeMap<u64, v1::PlannedNode> = BTreeMap::new();
     for node in &view.nodes {
@@ -223,8 +222,8 @@ pub(super) fn told(snapshot: &Snapshot, view: &View, plan: &Plan) -> v1::Rebalan
     }
 }
 
-/// What the records shall have by themselves: work of nodes that go, of voters that lack, of balance.
-/// True when anything changed.
+/// Records automatic operations for departing nodes, missing voters and balance. Returns whether
+/// anything changed.
 pub(super) fn act(snapshot: &mut Snapshot, known: &Knowledge, now: Instant, now_ms: u64) -> bool {
     let mut changed = end_needless(snapshot, known);
     let leaving: Vec<(u64, OperationKind)> = snapshot
@@ -253,14 +252,14 @@ pub(super) fn act(snapshot: &mut Snapshot, known: &Knowledge, now: Instant, now_
     changed
 }
 
-/// What is mended is chosen by this. Operations that begin meanwhile change nothing of it, so it is found out once,
-/// for however many nodes.
+/// Inputs of repair decisions. Starting an operation does not change them, so they are computed
+/// once for all nodes.
 struct Mending<'a> {
     known: &'a Knowledge,
     now: Instant,
-    /// Shards whose members can change, and of which nothing moves.
+    /// Shards that can change membership and have no running move.
     free: BTreeSet<u64>,
-    /// Shards that something lost is made anew of, begun or not: who only leaves waits for that.
+    /// Shards with a pending or running repair move. Decommissioning waits for these.
     repaired: BTreeSet<u64>,
     plan: OnceCell<Plan>,
 }
@@ -283,13 +282,14 @@ impl<'a> Mending<'a> {
         Mending { known, now, free, repaired, plan: OnceCell::new() }
     }
 
-    /// Moves that mend.
+    /// Returns the repair plan, computed on first use.
     fn plan(&self, snapshot: &Snapshot) -> &Plan {
         self.plan.get_or_init(|| planned(snapshot, self.known, Goal::Repair, self.now))
     }
 }
 
-/// A node that was to be emptied because it was lost, or had no room, and is there by now, keeps what it has room for.
+/// Cancels repair moves off a node that was lost or full, as far as it is back and has space for
+/// them.
 fn end_needless(snapshot: &mut Snapshot, known: &Knowledge) -> bool {
     let is_gone = |node: u64| {
         let node = snapshot.map.nodes.iter().find(|known| known.id == node);
@@ -309,7 +309,8 @@ fn end_needless(snapshot: &mut Snapshot, known: &Knowledge) -> bool {
             changed = true;
             continue;
         }
-        // What is on its way goes on: else it would begin again with the next few bytes, and never end.
+        // Let running moves finish. Otherwise the next few bytes written would restart them,
+        // endlessly.
         let running = operation.moves.iter().filter(|it| it.state() == OperationState::Running);
         let goes = running.fold(0_u64, |sum, step| sum.saturating_add(step.bytes));
         let mut lacking = if known.full.contains(&node) { lacking.saturating_sub(goes) } else { 0 };
@@ -326,13 +327,13 @@ fn end_needless(snapshot: &mut Snapshot, known: &Knowledge) -> bool {
     changed
 }
 
-/// Shards of which a move has failed in an operation.
+/// Returns the shards with a failed move in an operation.
 fn failed_in(operation: &v1::ClusterOperation) -> BTreeSet<u64> {
     let failed = operation.moves.iter().filter(|step| step.state() == OperationState::Failed);
     failed.map(|step| step.shard).collect()
 }
 
-/// Whether all that is left of an operation waits for majorities: it may do so for ever.
+/// Returns whether all remaining moves wait for a quorum, which may never return.
 fn is_stuck(snapshot: &Snapshot, known: &Knowledge, operation: &v1::ClusterOperation) -> bool {
     let shard = |id: u64| snapshot.map.shards.iter().find(|shard| shard.id == id);
     let mut open = operation.moves.iter().filter(|step| !has_ended(step.state())).peekable();
@@ -340,7 +341,7 @@ fn is_stuck(snapshot: &Snapshot, known: &Knowledge, operation: &v1::ClusterOpera
         && open.all(|step| shard(step.shard).is_some_and(|shard| !known.has_majority(shard)))
 }
 
-/// Voters that their nodes have lost go, and come anew under fresh ids, as those do that lack.
+/// Replaces lost voters and adds missing ones, under fresh ids.
 fn fill_up(snapshot: &mut Snapshot, mending: &Mending<'_>, now_ms: u64) -> bool {
     let (known, now) = (mending.known, mending.now);
     let lost = lost_voters(snapshot, known, now);
@@ -361,7 +362,7 @@ fn fill_up(snapshot: &mut Snapshot, mending: &Mending<'_>, now_ms: u64) -> bool 
     let active = snapshot.operations.active().find(fills);
     let failures = may_begin(&snapshot.operations, kind, 0, now_ms);
     let last = last_ended(&snapshot.operations, kind, 0).filter(|_| failures.is_none());
-    // What has failed is tried again later. Nothing else waits for it.
+    // Shards with a failed move back off without delaying the others.
     let ends = active.filter(|active| !is_stuck(snapshot, known, active));
     let rests: BTreeSet<u64> = ends.into_iter().chain(last).flat_map(failed_in).collect();
     if active.is_none() && failures.is_none() && rests.is_empty() {
@@ -388,17 +389,18 @@ fn fill_up(snapshot: &mut Snapshot, mending: &Mending<'_>, now_ms: u64) -> bool 
     };
     let (fills, mut moves) = (fills(mending.plan(snapshot)), Vec::new());
     for goes in lost {
-        // Others that are lost have their places still: one at a time.
+        // Other lost voters still occupy their nodes: replace one at a time.
         let has_room = |fill: &&v1::PlannedMove| {
             let mut others = lost_of(goes.shard).filter(|other| other.node != goes.from_node);
             fill.shard == goes.shard && others.all(|other| other.node != fill.to_node)
         };
         match elsewhere.iter().chain(&fills).find(has_room).copied() {
-            // Another node has its successor before it goes; its own has room for one only then.
+            // On another node the replacement is added first. On the same node the lost voter must
+            // be removed first.
             Some(fill) if fill.to_node != goes.from_node => {
                 moves.push(v1::PlannedMove { from_node: goes.from_node, ..fill });
             }
-            // Until another one can come, one that votes all the same is better than none.
+            // Keep a damaged replica that still votes until a replacement can be placed.
             None if lost_of(goes.shard).any(|lost| known.damaged_voting.contains(&lost.id)) => {}
             fill => moves.extend([Some(goes), fill].into_iter().flatten()),
         }
@@ -412,7 +414,7 @@ fn fill_up(snapshot: &mut Snapshot, mending: &Mending<'_>, now_ms: u64) -> bool 
     begin(snapshot, Work { kind, moves, failures, ..Work::default() }, now_ms)
 }
 
-/// Voters that nodes have lost, which are up themselves, and that their groups can do without.
+/// Returns removals of lost voters on live nodes whose groups have a quorum without them.
 fn lost_voters(snapshot: &Snapshot, known: &Knowledge, now: Instant) -> Vec<v1::PlannedMove> {
     if known.damaged.is_empty() {
         return Vec::new();
@@ -425,7 +427,7 @@ fn lost_voters(snapshot: &Snapshot, known: &Knowledge, now: Instant) -> Vec<v1::
                 known.damaged.contains_key(&voter.id) && !known.damaged_voting.contains(&voter.id);
             !is_out && !known.silent.contains_key(&voter.node)
         };
-        // Without it there is a majority now, and of those that stay.
+        // The other voters must be a majority both before and after the removal.
         let can_go = |lost: &v1::Replica| {
             let others = voters.iter().filter(|voter| voter.id != lost.id && votes(voter));
             2 * others.count() > voters.len()
@@ -444,7 +446,7 @@ fn lost_voters(snapshot: &Snapshot, known: &Knowledge, now: Instant) -> Vec<v1::
     snapshot.map.shards.iter().filter_map(one).collect()
 }
 
-/// Replicas and leaders by the balancer's own plan; leaders alone only for load, and not too often.
+/// Starts an automatic rebalance. Leader-only rebalances need load and are rate-limited.
 fn balance(snapshot: &mut Snapshot, known: &Knowledge, now: Instant, now_ms: u64) -> bool {
     let kind = OperationKind::Balance;
     let Some(failures) = may_begin(&snapshot.operations, kind, 0, now_ms) else {
@@ -461,7 +463,7 @@ fn balance(snapshot: &mut Snapshot, known: &Knowledge, now: Instant, now_ms: u64
         if transfers.is_empty() || !is_busy || is_early {
             return false;
         }
-        // Of those before it nothing can be undone: they would only push others out.
+        // Earlier leader-only rebalances have nothing to undo and would crowd the history.
         snapshot
             .operations
             .list
@@ -470,7 +472,7 @@ fn balance(snapshot: &mut Snapshot, known: &Knowledge, now: Instant, now_ms: u64
     begin(snapshot, Work { kind, moves, transfers, failures, ..Work::default() }, now_ms)
 }
 
-/// The last of its kind that has ended.
+/// Returns the last finished operation of this kind and node.
 fn last_ended(
     operations: &Operations,
     kind: OperationKind,
@@ -482,7 +484,7 @@ fn last_ended(
     operations.list.iter().rev().find(same)
 }
 
-/// How often the same has failed before, where it was long enough ago; `None`: it is to wait.
+/// Returns the number of consecutive failures, or `None` during the backoff.
 fn may_begin(operations: &Operations, kind: OperationKind, node: u64, now_ms: u64) -> Option<u32> {
     let last = last_ended(operations, kind, node);
     let Some(failed) = last.filter(|last| last.state() == OperationState::Failed) else {
@@ -493,14 +495,14 @@ fn may_begin(operations: &Operations, kind: OperationKind, node: u64, now_ms: u6
     (now_ms >= failed.ended_ms.saturating_add(wait)).then(|| failed.failures.saturating_add(1))
 }
 
-/// Begins it. One that is tried again takes the place of the one that failed.
+/// Starts an operation. A retry replaces its failed predecessor in the history.
 fn begin(snapshot: &mut Snapshot, work: Work, now_ms: u64) -> bool {
     let (kind, node, failures) = (work.kind, work.node, work.failures);
     if work.moves.is_empty() && work.transfers.is_empty() {
         return false;
     }
     let mends = kind == OperationKind::Repair;
-    // Others make way before it can begin: it does so as soon as they have ended.
+    // Record the preemption even if the repair cannot start until the preempted operations end.
     let has_way = mends
         && operations::check_room(&snapshot.operations, kind).is_ok()
         && operations::give_way(&mut snapshot.operations, kind, &work.moves);
@@ -521,7 +523,7 @@ fn begin(snapshot: &mut Snapshot, work: Work, now_ms: u64) -> bool {
     }
 }
 
-/// Sees to it that an operation empties a node, and has something to do. True when anything changed.
+/// Starts or extends the operation that empties a node. Returns whether anything changed.
 fn work_on_node(
     snapshot: &mut Snapshot,
     mending: &Mending<'_>,
@@ -537,7 +539,7 @@ fn work_on_node(
         !has_ended(step.state()) && shard.is_some_and(|shard| mending.known.has_majority(shard))
     };
     let is_busy = active.is_some_and(|known| known.moves.iter().any(is_under_way));
-    // Shards that could not change when it began do not wait for all others; those that have failed do.
+    // Initially blocked shards are added as soon as possible. Failed ones wait for all other moves.
     let named = |operation: &v1::ClusterOperation| -> BTreeSet<u64> {
         let named = operation.moves.iter();
         let named = named.filter(|step| !has_ended(step.state())).map(|step| step.shard);
@@ -555,7 +557,7 @@ fn work_on_node(
     };
     let waits = |shard: &v1::Shard| on_node(shard) && is_open(shard.id);
     let is_due = snapshot.map.shards.iter().any(waits);
-    // A node that leaves has its operation also where nothing can be done yet.
+    // A decommission gets its operation even if nothing can move yet.
     if !is_due && (is_busy || kind == OperationKind::Repair) {
         return false;
     }
@@ -569,7 +571,7 @@ fn work_on_node(
     let Some(id) = active else {
         let work = Work { kind, node, moves: its, failures, ..Work::default() };
         return match kind {
-            // Goes on until its node is empty, and waits where nothing can be moved yet.
+            // Runs until the node is empty, waiting while nothing can move.
             OperationKind::Decommission => operations::begin(snapshot, work, now_ms).is_ok(),
             _ => begin(snapshot, work, now_ms),
         };
@@ -585,7 +587,7 @@ fn work_on_node(
     operation.map(|operation| operation.message = message).is_some()
 }
 
-/// What the balancer does, as people see it.
+/// Returns the balancer's status for the API.
 pub(super) fn balancing(snapshot: &Snapshot, known: &Knowledge, now: Instant) -> v1::Balancing {
     let operations = &snapshot.operations;
     let mut reasons = Vec::new();

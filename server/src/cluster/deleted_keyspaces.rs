@@ -1,8 +1,8 @@
-//! Deleting keyspaces: what the meta group's records say of it.
+//! Records the deletion of keyspaces in the shard map.
 //!
-//! Owns the two changes of the map. The first gives a keyspace the name of a deleted one, so that its own is free and
-//! no client finds it; the second takes it out, once its keys are gone (see `node::emptying`). What the map does not
-//! hold any more is never reached again, because no id is given twice.
+//! Deletion takes two changes. The first renames the keyspace, which frees its name and hides it
+//! from clients. The second removes it once its keys are gone (see `node::emptying`). Ids are never
+//! reused, so a removed keyspace stays unreachable.
 
 use bytes::Bytes;
 use coracle_proto::reason::Reason;
@@ -19,7 +19,7 @@ use super::{Cluster, PUBLISH_TIMEOUT, done, refused};
 use crate::records::RecordsError;
 
 impl Cluster {
-    /// Deletes a keyspace, from any node: asks the meta group's leader.
+    /// Deletes a keyspace through the controller. Callable on any node.
     pub async fn delete_keyspace(
         &self,
         request: v1::DeleteKeyspaceRequest,
@@ -48,8 +48,9 @@ impl Cluster {
         self.keyspace_changed(map, deleted, request.validate_only, why).await
     }
 
-    /// Has all nodes that are heard know which keyspaces are deleted. One that does not would write to the old keyspace what is
-    /// meant for a new one of the same name, and that would be deleted. The refusal is none for good: it is asked again.
+    /// Ensures that all reachable nodes know which keyspaces are deleted. A stale node would send
+    /// writes for a new keyspace to the deleted one of the same name, where they would be lost. The
+    /// error is retryable.
     pub(super) async fn spread_deletions(&self) -> Result<(), peer::CommandDone> {
         let map = self.records.load().await.map_err(|error| done(Err(error), self))?.map;
         if map.keyspaces.iter().all(|there| there.revision != REVISION_DELETED) {
@@ -68,7 +69,7 @@ impl Cluster {
         }
     }
 
-    /// Takes a deleted keyspace, whose keys are gone, out of the map. On the meta group's leader.
+    /// Removes a deleted, emptied keyspace from the map. Runs on the controller.
     pub(crate) async fn forget_keyspace(&self, id: KeyspaceId) -> Result<(), RecordsError> {
         let name = Keyspace::deleted_name(id);
         let changed = self.records.change(|map, _| {
@@ -82,7 +83,8 @@ impl Cluster {
     }
 }
 
-/// Gives the keyspace that is asked for the name of a deleted one; how it was, or `None` where it had been deleted.
+/// Renames the requested keyspace to mark it deleted. Returns its previous state, or `None` if it
+/// was already deleted.
 fn delete(
     map: &mut v1::ShardMap,
     next_id: u32,
@@ -96,14 +98,14 @@ fn delete(
         let lives =
             |there: &v1::Keyspace| there.id == id.0 && there.name != Keyspace::deleted_name(id);
         return match request.id {
-            // It was deleted before: whoever asks again may not have heard so.
+            // Already deleted: this may be a retry after a lost reply.
             1.. if request.id < next_id && !map.keyspaces.iter().any(lives) => Ok(None),
             _ => Err(Reason::UnknownKeyspace.as_str().to_owned()),
         };
     };
     let known = there.clone();
     there.name = Keyspace::deleted_name(KeyspaceId(there.id));
-    // Groups drop its old versions soon, and its settings for those of a new keyspace where they have no room.
+    // Groups soon drop its old versions, and evict its settings if a new keyspace needs the slot.
     (there.history_ms, there.revision) = (0, REVISION_DELETED);
     Ok(Some(known))
 }

@@ -1,8 +1,6 @@
-//! What operators ask of replicas and nodes, as the meta group's leader answers it.
+//! Validates and answers operators' requests about replicas and nodes, on the controller.
 //!
-//! Owns the way of a question to that leader, which requests make sense, and their answers. What then
-//! happens is recorded as an operation (`operations`); what happens without anybody asking is
-//! `balance`'s.
+//! The resulting work is recorded as an operation. Automatic operations start in the balancer.
 
 use bytes::Bytes;
 use coracle_proto::reason::Reason;
@@ -24,7 +22,7 @@ use crate::placement::model::{Goal, Stall};
 use crate::records::operations::is_active;
 use crate::records::{RecordsError, Snapshot};
 
-/// Why a request is refused; the reason is of the closed list.
+/// Reason code and message of a refused request.
 pub(super) type Refusal = (Reason, String);
 
 pub(super) fn conflict(why: impl Into<String>) -> Refusal {
@@ -32,7 +30,7 @@ pub(super) fn conflict(why: impl Into<String>) -> Refusal {
 }
 
 impl Cluster {
-    /// Has the meta group's leader answer an operator, from any node.
+    /// Sends an operator's request to the controller. Callable on any node.
     pub async fn elastic(
         &self,
         asked: Asked,
@@ -270,8 +268,8 @@ impl Cluster {
         encode(&v1::SetNodeWeightResponse { node })
     }
 
-    /// Changes the records; returns the operation that the change names. A request that has changed them before
-    /// does so no more: whoever asks may not have heard the answer.
+    /// Applies `change` to the records and returns the operation that it names. Deduplicates by
+    /// `request`, since the caller may retry after a lost reply.
     pub(super) async fn change_elastic(
         &self,
         request: u64,
@@ -308,7 +306,7 @@ impl Cluster {
     }
 }
 
-/// A refusal as it goes through the records, which know texts only.
+/// Encodes a refusal as a string, the only error type of a records change.
 fn packed((reason, why): Refusal) -> String {
     format!("{}\n{why}", reason.as_str())
 }
@@ -322,7 +320,7 @@ fn unknown_node(id: u64) -> peer::CommandDone {
     refused_for(Reason::UnknownNode, &format!("there is no n{id}"))
 }
 
-/// Shares of two nodes are compared without rounding: weights have 16 bits.
+/// Checks that a weight fits 16 bits, which lets shares be compared exactly.
 fn check_weight(asked: &v1::NodeWeight) -> Result<(), peer::CommandDone> {
     match asked.weight {
         1..=0xffff => Ok(()),
@@ -343,7 +341,7 @@ fn find_node(snapshot: &Snapshot, id: u64) -> Option<&v1::Node> {
     snapshot.map.nodes.iter().find(|node| node.id == id)
 }
 
-/// Enters a node's new state, where it may follow on the old one.
+/// Records a node's new state if the transition is allowed.
 fn set_node_state(
     snapshot: &mut Snapshot,
     request: &v1::SetNodeStateRequest,
@@ -384,7 +382,7 @@ fn set_node_state(
     Ok(())
 }
 
-/// Begins what takes back an operation that has ended.
+/// Starts the operation that undoes a finished one.
 fn begin_undo(
     snapshot: &mut Snapshot,
     found: &v1::ClusterOperation,
@@ -406,7 +404,7 @@ fn begin_undo(
         };
         return Err(conflict(format!("operation {} {why}", found.id)));
     }
-    // Else the balancer would do it all again.
+    // Otherwise the balancer would redo the moves.
     snapshot.operations.manual = true;
     operations::begin(snapshot, work, now_ms).map_err(conflict)
 }
@@ -444,7 +442,7 @@ pub(super) fn control(
     };
     if found.kind() == OperationKind::Decommission && request.control() == OperationControl::Cancel
     {
-        // Else it would begin again; and below.
+        // Otherwise the operation would restart. The same holds for balancing below.
         let nodes = snapshot
             .map
             .nodes

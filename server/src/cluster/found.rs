@@ -1,6 +1,7 @@
-//! How a cluster begins, and how a node comes in: init in its two halves, and joining.
+//! Bootstraps a cluster and lets new nodes join it.
 //!
-//! Owns the plan of a new cluster. What is kept afterwards, and what is made of it, is `super`'s.
+//! Init has two phases: plan the cluster and adopt its nodes, then form the meta group and write
+//! the first shard map.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,30 +27,30 @@ use super::{
 };
 use crate::placement::{Candidate, place};
 
-/// Shards that a new cluster gets: enough to spread over dozens of nodes before the first split.
+/// Default shard count: enough to spread over dozens of nodes before the first split.
 const SHARDS_DEFAULT: u32 = 16;
-/// Voters of a shard: survives one node.
+/// Default voters per shard: tolerates the loss of one node.
 const REPLICAS_DEFAULT: u32 = 3;
-/// A node that a cluster is to be made with answers within this, or is left out.
+/// Probe timeout. A node that misses it is left out of the new cluster.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A node that is to be added is waited for so long: less than whoever passes the question on waits.
+/// Wait for an added node to join. Shorter than the forwarding node's timeout.
 const ADD_TIMEOUT: Duration = Duration::from_secs(3);
-/// A node without cluster asks again after so long.
+/// Interval between join attempts of a node without a cluster.
 const JOIN_INTERVAL: Duration = Duration::from_millis(300);
 
-/// What init was asked for.
+/// Options of init.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct InitOptions {
     /// 0 means 16.
     pub shards: u32,
     /// 0 means 3.
     pub replicas: u32,
-    /// Waits for so many nodes; 0 takes those that are known.
+    /// Number of nodes to wait for; 0 uses the nodes known now.
     pub nodes: u32,
 }
 
-/// The first half of init, on a node that may have no cluster yet: plans, and takes every node in.
-/// The second half is [`Cluster::found`].
+/// Runs the first phase of init, on a node that may have no cluster yet: plans the cluster and
+/// adopts every node. The second phase is [`Cluster::found`].
 pub async fn gather(
     commands: &dyn Commands,
     membership: &dyn Membership,
@@ -63,7 +64,7 @@ pub async fn gather(
                 InitError::Failed(format!("the plan of an earlier init: {error}"))
             })?;
             if identity.is_some_and(|(cluster, _)| cluster != plan.cluster_id) {
-                // It has joined another cluster since.
+                // This node has since joined another cluster.
                 membership.drop_plan();
                 return Err(InitError::Already);
             }
@@ -102,8 +103,8 @@ pub async fn gather(
     Ok(plan)
 }
 
-/// The plan of an init that was cut short, from whoever it was asked at: any node can finish it. The error tells who
-/// does not answer.
+/// Fetches the plan of an interrupted init from the node that started it, so that any node can
+/// finish it. The error lists unreachable nodes.
 async fn unfinished(
     commands: &dyn Commands,
     fits: impl Fn(&v1::ShardMap) -> bool,
@@ -147,7 +148,7 @@ async fn first_nodes(
         let mut known = commands.strangers();
         known.sort_by(|a, b| a.peer_address.cmp(&b.peer_address));
         known.dedup_by(|a, b| a.peer_address == b.peer_address);
-        // One that greeted a moment ago and is gone would be in the plan for good.
+        // Probe first: a node that died after its handshake would stay in the plan forever.
         let answers = known.iter().map(|node| is_there(commands, node));
         let answers = futures_util::future::join_all(answers).await;
         let there: Vec<_> = known.into_iter().zip(answers).filter(|(_, there)| *there).collect();
@@ -174,8 +175,8 @@ async fn adopt_all(
     deadline: Instant,
 ) -> Result<(), InitError> {
     let own = commands.own().peer_address;
-    // In the order of the addresses, the same on whichever node init runs: of two inits at once the
-    // first adoption decides, and the other one stops before it has touched anything.
+    // Every init adopts in address order. Of two concurrent inits, the first adoption picks the
+    // winner, and the loser stops before changing anything.
     let mut nodes: Vec<_> = plan.nodes.iter().collect();
     nodes.sort_by(|a, b| a.peer_address.cmp(&b.peer_address));
     for (n, node) in nodes.into_iter().enumerate() {
@@ -203,7 +204,7 @@ async fn adopt_all(
     Ok(())
 }
 
-/// When the very first node refuses, it is in another cluster: this plan comes to nothing.
+/// Drops the plan if the very first node refused, since that node is in another cluster.
 fn refused_adoption(membership: &dyn Membership, n: usize, error: String) -> InitError {
     if n == 0 {
         membership.drop_plan();
@@ -212,8 +213,8 @@ fn refused_adoption(membership: &dyn Membership, n: usize, error: String) -> Ini
 }
 
 impl Cluster {
-    /// The second half of init, on the node that gathered: forms the meta group, writes the first
-    /// map, and waits until every shard was made. Returns the map, and warnings.
+    /// Runs the second phase of init, on the same node: forms the meta group, writes the first map
+    /// and waits for all shards to form. Returns the map and warnings.
     pub async fn found(
         &self,
         plan: &v1::ShardMap,
@@ -229,7 +230,7 @@ impl Cluster {
             let map = self.map.current();
             let formed = map.as_ref().is_some_and(|map| map.all_shards().all(|s| !s.forming));
             if let (true, Some(map)) = (formed, map) {
-                // Run again, it would take in whoever stands at the addresses of then.
+                // Rerunning the plan would adopt whatever nodes then have these addresses.
                 self.membership.drop_plan();
                 return Ok((map.to_proto(), warnings(plan, &options)));
             }
@@ -237,7 +238,7 @@ impl Cluster {
         }
     }
 
-    /// Makes the meta group's replicas, and forms it.
+    /// Creates the meta group's replicas and initializes it.
     async fn form_meta(&self, plan: &v1::ShardMap, deadline: Instant) -> Result<(), InitError> {
         let meta = plan.shards.iter().find(|shard| shard.id == META_SHARD.0);
         let meta =
@@ -257,7 +258,7 @@ impl Cluster {
         let holders: Vec<NodeId> = holders.collect();
         loop {
             let leader = self.host.group(META_SHARD).and_then(|group| group.status().leader);
-            // A node without a replica of the meta group does not know who leads it: all are asked.
+            // Without a local meta replica the leader is unknown, so try all replicas.
             let asked = leader.map_or_else(|| holders.clone(), |leader| vec![leader]);
             let mut why = "it has no replicas".to_owned();
             for node in asked {
@@ -284,8 +285,8 @@ impl Cluster {
 }
 
 impl Cluster {
-    /// Takes in a node that was started without the seeds of a cluster. It only has to be met by a member:
-    /// then it asks to be let in by itself ([`join_when_alone`]).
+    /// Adds a node that was started without seed addresses. Once a member contacts it, it asks to
+    /// join ([`join_when_alone`]).
     pub(super) async fn add_node_here(
         &self,
         asked: Result<v1::AddNodeRequest, peer::CommandDone>,
@@ -301,7 +302,7 @@ impl Cluster {
             let is_here = |node: &&v1::Node| {
                 let has_left =
                     matches!(node.state(), v1::NodeState::Gone | v1::NodeState::Decommissioned);
-                // It may call itself otherwise than the operator does.
+                // The node may advertise a different address than the operator gave.
                 !before.contains(&node.id) || (node.peer_address == address && !has_left)
             };
             if let Some(node) = nodes.iter().find(is_here) {
@@ -322,7 +323,7 @@ impl Cluster {
     }
 }
 
-/// Asks the members that this node meets to be let in, until one does.
+/// Sends join requests to discovered members until one admits this node.
 pub async fn join_when_alone(
     commands: &dyn Commands,
     membership: &dyn Membership,
@@ -352,16 +353,16 @@ pub async fn join_when_alone(
     }
 }
 
-/// Why a cluster was not made.
+/// Failure of init.
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {
-    /// It is one already.
+    /// The cluster is already initialized.
     #[error("this node belongs to a cluster already")]
     Already,
-    /// Time ran out; run again, it goes on where it stopped.
+    /// The deadline passed. Running init again resumes it.
     #[error("time ran out while waiting {0}; run init again on this node, it goes on from there")]
     TimedOut(String),
-    /// Something refused.
+    /// A step was refused.
     #[error("{0}")]
     Failed(String),
 }
@@ -374,7 +375,7 @@ async fn pause(deadline: Instant, what: &str) -> Result<(), InitError> {
     Ok(())
 }
 
-/// The plan of a new cluster: ids by the order of the nodes, arcs of equal length.
+/// Builds the first shard map: node ids in list order, arcs of equal length.
 fn first_map(
     nodes: Vec<peer::KnownNode>,
     options: &InitOptions,
@@ -447,7 +448,7 @@ fn default_keyspace() -> v1::Keyspace {
     }
 }
 
-/// Voters of a shard, as many as were asked for and can be.
+/// Returns the requested voters per shard, capped at the limit.
 fn replicas(options: &InitOptions) -> u32 {
     match options.replicas {
         0 => REPLICAS_DEFAULT,

@@ -1,7 +1,6 @@
-//! Which shard is split by itself, and where: what is large, and what has much to do for long.
+//! Chooses large or persistently hot shards for automatic splits, and their split points.
 //!
-//! Owns the choice, and how long is long. Asks nobody. A shard that is busy because of one key, or one
-//! entity, is left alone: no split helps it.
+//! A shard that is hot because of a single key or entity is left alone: no split would help.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,31 +12,31 @@ use v1::SplitBy;
 use super::knowledge::Knowledge;
 use crate::records::Snapshot;
 
-/// Between two looks.
+/// Interval between checks.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a shard has to be busy before it is split.
+/// Time for which a shard must be hot before it is split.
 const BUSY_FOR: Duration = Duration::from_secs(60);
-/// Before what could not be split is looked at again.
+/// Backoff after a shard could not be split.
 const AGAIN_AFTER: Duration = Duration::from_secs(300);
-/// A busy shard has so many times the mean of all to do.
+/// Minimum load of a hot shard, in multiples of the mean shard load.
 const BUSY_MEANS: u64 = 2;
-/// It is split only where nodes differ: its leader's has so many hundredths of a node's mean to do.
+/// Load that a hot shard's leader node must exceed, in percent of the mean node load.
 const UNEVEN_PERCENT: u64 = 120;
-/// The larger part of a split by load has at most so many hundredths of it.
+/// Maximum percentage of the load on either side of a load-based split.
 const PART_MAX_PERCENT: u128 = 80;
 
-/// What a controller remembers of shards that grow.
+/// The controller's in-memory state for automatic splits.
 #[derive(Debug, Default)]
 pub(super) struct Growing {
     looked: Option<Instant>,
-    /// By shard: since when it is busy.
+    /// Time at which each hot shard became hot.
     busy: BTreeMap<u64, Instant>,
-    /// By shard: why it was not split, and when.
+    /// Reason and time of each shard's last refused split.
     refused: BTreeMap<u64, (String, Instant)>,
 }
 
 impl Growing {
-    /// The next shard that is to be split, and by what.
+    /// Returns the next shard to split, and the criterion.
     pub(super) fn next(
         &mut self,
         snapshot: &Snapshot,
@@ -56,7 +55,7 @@ impl Growing {
         let is_shard = |id: &u64| snapshot.map.shards.iter().any(|shard| shard.id == *id);
         self.refused
             .retain(|shard, (_, at)| is_shard(shard) && now.duration_since(*at) < AGAIN_AFTER);
-        // One at a time: what one split makes of loads and sizes is seen before the next.
+        // One at a time, so that the next decision sees the new loads and sizes.
         let idle = snapshot.operations.active().next().is_none();
         if snapshot.operations.manual || !idle || !known.has_settled(snapshot, now) {
             return None;
@@ -78,18 +77,18 @@ impl Growing {
         is_large.then(|| (large.clone(), SplitBy::Size))
     }
 
-    /// It was not split.
+    /// Notes that a shard could not be split.
     pub(super) fn refused(&mut self, shard: u64, why: String, now: Instant) {
         self.refused.insert(shard, (why, now));
     }
 
-    /// What would be split and is not.
+    /// Returns why each split candidate was not split.
     pub(super) fn reasons(&self) -> BTreeMap<u64, String> {
         self.refused.iter().map(|(shard, (why, _))| (*shard, why.clone())).collect()
     }
 }
 
-/// Shards with much to do, beside others and by themselves, on nodes that have more to do than others.
+/// Returns the shards with high absolute and relative load whose leader nodes are overloaded.
 fn busy(snapshot: &Snapshot, known: &Knowledge) -> Vec<u64> {
     let shards: Vec<(u64, u64)> = snapshot
         .map
@@ -100,7 +99,7 @@ fn busy(snapshot: &Snapshot, known: &Knowledge) -> Vec<u64> {
         .collect();
     let all: u64 = shards.iter().fold(0, |sum: u64, (_, load)| sum.saturating_add(*load));
     let mut nodes: BTreeMap<u64, u64> = BTreeMap::new();
-    // One that is dead for long, though nobody has called it gone, has no part in it.
+    // Unreachable nodes must not lower the mean, even if they are not marked gone.
     let serving = snapshot.map.nodes.iter().filter(|node| {
         node.state() == v1::NodeState::Active && !known.silent.contains_key(&node.id)
     });
@@ -123,7 +122,7 @@ fn busy(snapshot: &Snapshot, known: &Knowledge) -> Vec<u64> {
     busy.map(|(shard, _)| *shard).collect()
 }
 
-/// Where to split, or why not.
+/// Returns the split point, or why there is none.
 pub(super) fn position(
     shard: &v1::Shard,
     points: &peer::SplitPoints,
@@ -141,7 +140,7 @@ pub(super) fn position(
     }
 }
 
-/// The beginning of a part with as much to do before it as behind it, about.
+/// Returns the bucket boundary that best halves the load.
 fn by_load(shard: &v1::Shard, buckets: &[peer::LoadBucket]) -> Result<u64, String> {
     let load = |bucket: &peer::LoadBucket| u128::from(bucket.reads) + u128::from(bucket.writes);
     let all: u128 = buckets.iter().map(load).sum();

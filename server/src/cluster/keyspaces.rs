@@ -1,7 +1,7 @@
-//! Keyspaces: how they come into the records, and their settings from there into the groups.
+//! Creates and updates keyspaces, and propagates their settings to the groups.
 //!
-//! Owns creating and changing them through the meta group's leader, and handing settings to the groups
-//! that this node leads. A group goes by what stands in its own log; nothing there looks at the map.
+//! The controller changes the records. Each node then proposes the settings to the groups that it
+//! leads, because apply reads only the group's own log, never the map.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,11 +24,11 @@ use tokio_util::sync::CancellationToken;
 use super::{Cluster, RECONCILE_INTERVAL, done, refused};
 use crate::records::RecordsError;
 
-/// How long one group may take to adopt settings: one without a quorum must not hold up the others.
+/// Timeout for a group to adopt settings, so that one without a quorum does not block the others.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Cluster {
-    /// Creates a keyspace, from any node: asks the meta group's leader.
+    /// Creates a keyspace through the controller. Callable on any node.
     pub async fn create_keyspace(
         &self,
         request: v1::CreateKeyspaceRequest,
@@ -38,7 +38,7 @@ impl Cluster {
         keyspace_of(self.by_meta_leader(kind, deadline).await?)
     }
 
-    /// Changes a keyspace's settings, from any node: asks the meta group's leader.
+    /// Updates a keyspace's settings through the controller. Callable on any node.
     pub async fn update_keyspace(
         &self,
         request: v1::UpdateKeyspaceRequest,
@@ -70,7 +70,7 @@ impl Cluster {
                 revision: 1,
             };
             if let Some(there) = map.keyspaces.iter().find(|there| there.name == request.name) {
-                // The caller may not have heard that it succeeded.
+                // This may be a retry after a lost reply.
                 let (id, revision) = (there.id, there.revision);
                 if (v1::Keyspace { id, revision, ..keyspace }) == *there {
                     created = Some(there.clone());
@@ -117,7 +117,8 @@ impl Cluster {
         self.keyspace_changed(map, updated, request.validate_only, why).await
     }
 
-    /// The answer to a change. `why` is said where the change itself refused, by its reason.
+    /// Builds the reply to a keyspace change. `why` is the message if the change itself was
+    /// refused.
     pub(super) async fn keyspace_changed(
         &self,
         changed: Result<v1::ShardMap, RecordsError>,
@@ -127,7 +128,7 @@ impl Cluster {
     ) -> peer::CommandDone {
         match changed {
             Ok(map) => {
-                // What was only checked is in no record, and must not be in any cached map.
+                // A validate-only change is not recorded and must not reach any cached map.
                 if !validate_only {
                     self.publish(&map).await;
                 }
@@ -146,9 +147,9 @@ impl Cluster {
         }
     }
 
-    /// Hands the keyspaces' settings to every group that this node leads and that lacks them.
+    /// Proposes missing keyspace settings to every group that this node leads.
     pub async fn settle_keyspaces(&self, stop: CancellationToken) {
-        // In which term a group was found to have all that a map of this epoch holds.
+        // Term and map epoch at which each group was last found up to date.
         let mut settled: BTreeMap<ShardId, (u64, u64)> = BTreeMap::new();
         loop {
             tokio::select! {
@@ -169,7 +170,7 @@ impl Cluster {
                 if lacking.is_empty() {
                     settled.insert(group.shard(), looked);
                 } else {
-                    // In time or not, it is looked at again.
+                    // The next round checks again, whatever the outcome.
                     adopting.push(tokio::time::timeout(ADOPT_TIMEOUT, group.adopt(lacking)));
                 }
             }
@@ -178,7 +179,7 @@ impl Cluster {
     }
 }
 
-/// Not the cluster's own, nor one that is deleted.
+/// Returns false for the system keyspace and for deleted ones.
 fn may_change(keyspace: &v1::Keyspace) -> bool {
     keyspace.name != SYSTEM_KEYSPACE_NAME && !keyspace.name.starts_with(DELETED_KEYSPACE_PREFIX)
 }
@@ -187,7 +188,7 @@ pub(super) fn keyspace_of(body: Bytes) -> Result<v1::Keyspace, peer::CommandDone
     v1::Keyspace::decode(body).map_err(|error| refused(error.to_string()))
 }
 
-/// The settings that a map has and a group lacks.
+/// Returns the settings that are newer in the map than in the group.
 fn lacking(group: &Group, map: &ShardMap) -> Vec<Settings> {
     let newer =
         map.keyspaces().filter(|known| known.revision > group.settings_revision(known.id.0));
@@ -199,7 +200,7 @@ fn lacking(group: &Group, map: &ShardMap) -> Vec<Settings> {
     settings.collect()
 }
 
-/// The history that a request asks for.
+/// Returns the requested history retention, if any.
 fn asked_history(has_history: bool, history_ms: u64) -> Option<u64> {
     (has_history || history_ms > 0).then_some(history_ms)
 }

@@ -1,7 +1,7 @@
-//! What a leader of the meta group knows beside the records: who is silent, how full disks are, how large
-//! and how busy shards are, which replicas are lost.
+//! Holds the controller's observed state: node liveness, disk usage, shard sizes and loads, lost
+//! replicas.
 //!
-//! Owns its keeping. Asks nobody (see `super::survey`), decides nothing (see `super::balance`).
+//! Node reports update it; the balancer reads it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,84 +15,84 @@ use super::members::{is_lost_role, votes_damaged};
 use crate::placement::model::{Disk, Duty};
 use crate::records::{Operations, Snapshot};
 
-/// How long the nodes of a cluster must have been the same, and all heard, before replicas move for
-/// balance: nodes join one after the other, and restart.
+/// Time for which the node set must be unchanged before rebalancing, since nodes join and restart
+/// one by one. All nodes must also be reachable.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
-/// A node that was not heard for so long is asked for nothing: it takes no replicas, and leads nothing.
+/// Time without contact after which a node is unreachable and gets no replicas or leaderships.
 pub(super) const SILENT: Duration = Duration::from_secs(5);
-/// A voter that its node says is damaged or not there is replaced after so long: nodes and this one may
-/// have different maps for a moment.
+/// Time for which a voter must be reported damaged or absent before it is replaced. Its node's map
+/// may briefly differ from the controller's.
 const LOST_AFTER: Duration = Duration::from_secs(10);
-/// A node whose disk was under its reserve takes replicas again when so much more of it is free, as a part of
-/// the reserve: else it would be full, and have room, in turns.
+/// Hysteresis against flapping: a full node takes replicas again once its free space exceeds the
+/// reserve by the reserve divided by this.
 const ROOM_PART: u64 = 4;
 
-/// How balancing is set, for those who watch; all 0 on nodes that do not lead the meta group.
+/// Balancer settings for metrics. All zero on nodes other than the controller.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct BalancingSet {
-    /// Operations under way.
+    /// Number of active operations.
     pub active: usize,
-    /// It moves replicas by itself.
+    /// Whether automatic balancing is on.
     pub automatic: bool,
-    /// The size at which a shard is split by itself.
+    /// Size threshold of automatic splits.
     pub split_bytes: u64,
-    /// The keys a second from which one is.
+    /// Load threshold of automatic splits, in keys per second.
     pub split_load: u64,
 }
 
-/// See the module. Forgotten by one that leads no more.
+/// Observed state of the cluster. Reset when this node loses meta leadership.
 #[derive(Debug, Clone, Default)]
 pub struct Knowledge {
-    /// How balancing is set.
+    /// Balancer settings.
     pub(super) set: BalancingSet,
-    /// By node: since when it is silent.
+    /// Unreachable nodes, and since when.
     pub(super) silent: BTreeMap<u64, Instant>,
-    /// By node: its disk, as it last said.
+    /// Last reported disk usage of each node.
     pub(super) disks: BTreeMap<u64, Disk>,
-    /// Nodes whose disks are under their reserve.
+    /// Nodes whose free disk space is below the reserve.
     pub(super) full: BTreeSet<u64>,
-    /// Replicas that leave, and that their groups have let go: what is left to do is their nodes' alone.
+    /// Leaving replicas that their groups have removed. Only their files remain to be deleted.
     pub(super) let_go: BTreeSet<u64>,
-    /// By shard: what its leader says a copy takes, in bytes.
+    /// Size of each shard in bytes, as reported by its leader.
     pub(super) bytes: BTreeMap<u64, u64>,
-    /// Shards whose leaders say that they hold nothing of what is others' since a split.
+    /// Shards whose leaders report no out-of-range keys.
     pub(super) tidy: BTreeSet<u64>,
-    /// By shard and node: keys read and written a second by the replica there.
+    /// Keys read and written per second, by shard and node.
     pub(super) loads: BTreeMap<(u64, u64), u64>,
-    /// By shard: who leads it.
+    /// Leader node of each shard.
     pub(super) leaders: BTreeMap<u64, u64>,
-    /// Shards whose leaders were asked to hand over, or whose members may be others by now, until somebody
-    /// has looked.
+    /// Shards to check again because their leader or membership may have changed.
     pub(super) handed_over: BTreeSet<u64>,
-    /// By shard: why it is not split by itself, though it is large or busy.
+    /// Reason why each large or hot shard is not split automatically.
     pub(super) unsplit: BTreeMap<u64, String>,
-    /// By replica: since when its node says that it is damaged, not there, or has stopped.
+    /// Replicas reported as damaged, absent or stopped, and since when.
     pub(super) damaged: BTreeMap<u64, Instant>,
-    /// Those of them that vote all the same.
+    /// Damaged replicas that still vote.
     pub(super) damaged_voting: BTreeSet<u64>,
-    /// By node: the replicas of which it said so last.
+    /// Lost replicas in each node's last report.
     pub(super) said_lost: BTreeMap<u64, BTreeSet<u64>>,
-    /// Where no replica comes for now: nodes, and shards with nodes.
+    /// Nodes and (shard, node) pairs that get no new replicas for now.
     pub(super) avoided_nodes: BTreeSet<u64>,
     pub(super) avoided_places: BTreeSet<(u64, u64)>,
-    /// The nodes, and since when they are the same.
+    /// The node ids, and when they last changed.
     pub(super) nodes: Option<(Vec<u64>, Instant)>,
-    /// By node: when it last said how it is.
+    /// Time of each node's last report.
     pub(super) reported: BTreeMap<u64, Instant>,
-    /// By node: since when it answers, and has yet to open its replicas.
+    /// Nodes that respond but have not opened their replicas yet, and since when.
     pub(super) starting: BTreeMap<u64, Instant>,
-    /// By node: when anybody who has said so last heard it, or may have, before a start.
+    /// Latest time at which any reporting node had, or before a restart may have had, contact with
+    /// each node.
     pub(super) heard: BTreeMap<u64, Instant>,
 }
 
-/// How long ago a node heard another at the latest: one that was not heard since it started may have been
-/// right before.
+/// Returns a lower bound on the time since the last contact. Without contact since this node
+/// started, there may have been some just before.
 pub(super) fn last_heard(silence: Option<Duration>, up: Duration) -> Duration {
     silence.unwrap_or(up)
 }
 
 impl Knowledge {
-    /// What a node says of itself. Returns who leads which of its shards, where it is that node.
+    /// Applies a node's report. Returns the term of each shard that the node leads.
     pub(super) fn learn(
         &mut self,
         node: u64,
@@ -141,7 +141,7 @@ impl Knowledge {
                 };
             }
         }
-        // A node that has just started says so of a replica that a split is still to bring, until it knows better.
+        // A freshly started node may briefly report the child of a pending split as absent.
         let before = self.said_lost.insert(node, lost.clone()).unwrap_or_default();
         for replica in before.difference(&lost) {
             self.damaged.remove(replica);
@@ -149,7 +149,7 @@ impl Knowledge {
         leads
     }
 
-    /// How balancing is set, and how much is under way.
+    /// Copies the balancer settings and the number of active operations.
     pub(super) fn note(&mut self, operations: &Operations) {
         self.set = BalancingSet {
             active: operations.active().count(),
@@ -159,19 +159,19 @@ impl Knowledge {
         };
     }
 
-    /// What is known of nodes and shards that are there no more goes.
+    /// Drops the state of nodes and shards that have left the map.
     pub(super) fn follow(&mut self, map: &v1::ShardMap) {
-        // Looked up, not searched for: there may be thousands, several times a second.
+        // Use sets: there may be thousands of entries, several times a second.
         let nodes: BTreeSet<u64> = map.nodes.iter().map(|node| node.id).collect();
         let shards: BTreeSet<u64> = map.shards.iter().map(|shard| shard.id).collect();
         let is_node = |id: &u64| nodes.contains(id);
         let is_shard = |id: &u64| shards.contains(id);
-        // What a node said of its replicas before it fell silent was of its end, or will be said again.
+        // An unreachable node's last report either reflected its shutdown or will be repeated.
         let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
         let replicas = replicas.filter(|replica| !self.silent.contains_key(&replica.node));
         let replicas: BTreeSet<u64> = replicas.map(|replica| replica.id).collect();
         self.disks.retain(|node, _| is_node(node));
-        // One that does not answer takes nothing anyway, and says how full it is when it is back.
+        // An unreachable node takes no replicas anyway, and reports its disk when it returns.
         self.full.retain(|node| is_node(node) && !self.silent.contains_key(node));
         self.reported.retain(|node, _| is_node(node));
         self.heard.retain(|node, _| is_node(node));
@@ -184,27 +184,27 @@ impl Knowledge {
         self.damaged_voting.retain(|replica| replicas.contains(replica));
     }
 
-    /// Whether a node that was last heard so long ago is there. One that opens its replicas for long, or ends each time
-    /// before it has, serves nobody: it counts as silent until it has said how it is.
+    /// Returns whether a node counts as reachable. One that is slow to open its replicas, or
+    /// crash-loops before that, serves nothing and counts as unreachable until it reports.
     pub(super) fn hears(&self, node: u64, silence: Option<Duration>, now: Instant) -> bool {
         let since = self.starting.get(&node);
         silence.is_some_and(|silence| silence < SILENT)
             && since.is_none_or(|since| now.duration_since(*since) < SILENT)
     }
 
-    /// What a shard has to do, whoever of its replicas does it: so it stays the same when leaders change.
+    /// Returns a shard's load summed over its replicas, so that leader changes do not affect it.
     pub(super) fn load(&self, shard: u64) -> u64 {
         let its = self.loads.range((shard, 0)..=(shard, u64::MAX));
         its.fold(0, |sum, (_, load)| sum.saturating_add(*load))
     }
 
-    /// Whether a node has given up, itself, on a replica that it should hold.
+    /// Returns whether a replica has been reported lost for long enough to replace it.
     pub(super) fn is_lost(&self, replica: u64, now: Instant) -> bool {
         let since = self.damaged.get(&replica);
         since.is_some_and(|since| now.duration_since(*since) >= LOST_AFTER)
     }
 
-    /// Whether a node will not come back.
+    /// Returns whether a node counts as permanently lost.
     pub(super) fn lost(&self, node: &v1::Node, operations: &Operations, now: Instant) -> bool {
         let down_after = Duration::from_millis(operations.down_after_ms());
         let silent = self.silent.get(&node.id);
@@ -222,21 +222,21 @@ impl Knowledge {
         }
     }
 
-    /// Whether replicas may come to a node, as far as its disk and what went wrong there lately say.
+    /// Returns whether a node's disk space and recent failures allow new replicas.
     pub(super) fn takes(&self, node: u64) -> bool {
         !self.full.contains(&node) && !self.avoided_nodes.contains(&node)
     }
 
-    /// Places, by shard and node, without room for the read replicas that these nodes are to give away. They stay there:
-    /// two disks that are nearly full would else fill each other up in turns.
+    /// Returns the (shard, node) pairs without space for the read replicas that the `left` nodes
+    /// shed. Without this check, two nearly full disks would fill each other in turn.
     pub(super) fn tight(&self, map: &v1::ShardMap, left: &BTreeSet<u64>) -> BTreeSet<(u64, u64)> {
         let goes = |replica: &v1::Replica| {
             replica.role() == v1::ReplicaRole::Learner && left.contains(&replica.node)
         };
         let shards = map.shards.iter().filter(|shard| shard.replicas.iter().any(goes));
         let is_tight = |shard: u64, disk: &Disk| {
-            // One whose leader has not said yet how large it is fits nowhere, and nothing does where the reserve is not
-            // known: nodes of the first release don't tell.
+            // A shard of unknown size fits nowhere. Nothing fits on a node with an unknown reserve;
+            // the first release does not report it.
             let bytes = self.bytes.get(&shard).copied().unwrap_or(u64::MAX);
             let used = disk.used.saturating_add(bytes);
             disk.reserve == 0 || Disk { used, ..*disk }.lacking() > 0
@@ -248,17 +248,18 @@ impl Knowledge {
         tight.collect()
     }
 
-    /// Whether a node answers, and has said how it is: only what it has no room for has to go from there.
+    /// Returns whether a node is reachable and has reported. Such a node sheds only replicas that
+    /// do not fit.
     pub(super) fn is_there(&self, node: u64) -> bool {
         self.reported.contains_key(&node) && !self.silent.contains_key(&node)
     }
 
-    /// Whether a majority of a shard's voters are on nodes that are heard: else its members can't change.
+    /// Returns whether a majority of a shard's voters is reachable, as membership changes require.
     pub(super) fn has_majority(&self, shard: &v1::Shard) -> bool {
         has_majority(shard, &self.silent.keys().copied().collect())
     }
 
-    /// Replicas that leave, where nothing is left to do but for nodes that do not answer.
+    /// Returns the leaving replicas that only await deletion on unreachable nodes.
     pub(super) fn left_behind(&self, leaving: &[peer::LeavingReplica]) -> BTreeSet<u64> {
         let is_idle = |leaving: &&peer::LeavingReplica| {
             self.let_go.contains(&leaving.replica) && self.silent.contains_key(&leaving.node)
@@ -266,10 +267,10 @@ impl Knowledge {
         leaving.iter().filter(is_idle).map(|leaving| leaving.replica).collect()
     }
 
-    /// Since when nodes are silent: since anybody last heard them, or may have, not only since this node
-    /// began to look (`began`): a grace goes on under a new leader of the meta group. Only once all that are
-    /// not silent have said whom they have heard. What others that are silent have heard nobody knows, up to
-    /// when they were last heard themselves; so news of them takes a moment back.
+    /// Backdates each node's outage from this controller's first observation (`began`) to the last
+    /// possible contact with any node, so that the grace period survives a change of controller.
+    /// Applies only once all reachable nodes have reported. Another unreachable node may have had
+    /// contact until it dropped out itself, so news of it can move the start forward.
     pub(super) fn silent_since(
         &self,
         map: &v1::ShardMap,
@@ -290,7 +291,8 @@ impl Knowledge {
             .map(|node| node.id)
             .collect();
         let since = |(node, began): (&u64, &Instant)| {
-            // Its own last moment, and those of others that may have heard it until then.
+            // The node's own last contact, and that of other unreachable nodes that may have
+            // reached it until then.
             let moments = std::iter::once(node).chain(&ears).map(|ear| self.heard.get(ear));
             let last = moments.map(|heard| heard.copied().unwrap_or(*began)).max();
             (*node, last.map_or(*began, |last| last.min(*began)))
@@ -298,8 +300,8 @@ impl Knowledge {
         began.iter().map(since).collect()
     }
 
-    /// Nodes that balancing reckons with: not those that are gone, nor those that are lost and have no voters
-    /// any more, whether anybody has called them gone or not.
+    /// Returns the nodes that balancing waits for: all but removed nodes and lost nodes without
+    /// voters.
     fn expected<'a>(
         &'a self,
         snapshot: &'a Snapshot,
@@ -312,7 +314,7 @@ impl Knowledge {
         })
     }
 
-    /// Nodes that are not heard, though they should be.
+    /// Returns the expected nodes that are unreachable.
     pub(super) fn missed<'a>(
         &'a self,
         snapshot: &'a Snapshot,
@@ -322,8 +324,9 @@ impl Knowledge {
         expected.filter(move |node| self.silent.contains_key(node))
     }
 
-    /// The nodes are what they were for a while, all of them are heard and have said how they are, none
-    /// has lost a replica, and the size of every shard is known: else what is known last would look large.
+    /// Returns whether the cluster is stable enough to balance: the node set is unchanged for a
+    /// while, all nodes are reachable and have reported, no replica is lost, and all shard sizes
+    /// are known. Partial sizes would look like imbalance.
     pub(super) fn has_settled(&self, snapshot: &Snapshot, now: Instant) -> bool {
         let since = self.nodes.as_ref().map(|(_, since)| *since);
         let sized = |shard: &v1::Shard| shard.forming || self.bytes.contains_key(&shard.id);
@@ -335,13 +338,14 @@ impl Knowledge {
     }
 }
 
-/// Whether a voter is on a node, by the map. Read replicas that no other node can take wait for theirs for ever.
+/// Returns whether the map has a voter on a node. Read replicas do not count: they stay forever if
+/// no other node can take them.
 fn votes(map: &v1::ShardMap, node: u64) -> bool {
     let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
     replicas.any(|replica| replica.node == node && replica.role() == v1::ReplicaRole::Voter)
 }
 
-/// Whether a majority of a shard's voters are on none of these nodes.
+/// Returns whether a majority of a shard's voters is outside `silent`.
 pub(super) fn has_majority(shard: &v1::Shard, silent: &BTreeSet<u64>) -> bool {
     let voters = shard.replicas.iter().filter(|replica| replica.role() == v1::ReplicaRole::Voter);
     let (heard, all) = voters.fold((0, 0), |(heard, all), voter| {
@@ -371,7 +375,7 @@ mod tests {
 
     #[test]
     fn a_new_controller_goes_on_with_the_grace_of_a_silent_node() {
-        // n4 is down. n1, n2 and n3 are there, and n3 has started a minute ago.
+        // n4 is down. n1 to n3 are up; n3 started a minute ago.
         let (map, now) = (map(4), Instant::now() + 1_000 * SECOND);
         let (mut known, began) = (Knowledge::default(), BTreeMap::from([(4, now)]));
         known.learn(1, &heard(&[(2, SECOND), (4, 70 * SECOND)]), now);
@@ -410,7 +414,7 @@ mod tests {
         let (mut known, now) = (Knowledge::default(), Instant::now());
         known.learn(1, &report(&[7, 8]), now);
         known.learn(2, &report(&[9]), now + SECOND);
-        // A split is to bring the one: its node has only found out now.
+        // The node has now learned that a pending split will create replica 7.
         known.learn(1, &report(&[8]), now + 2 * SECOND);
         let lost = |replica| known.is_lost(replica, now + 12 * SECOND);
         assert_eq!([7, 8, 9].map(lost), [false, true, true]);
@@ -468,7 +472,7 @@ mod tests {
 
     #[test]
     fn what_a_silent_node_may_have_heard_counts_until_it_says_what_it_did() {
-        // Only n2 hears n3, and led. It falls silent; n1 leads, and n4 is there.
+        // Only n2, the former controller, reaches n3. n2 drops out; n1 takes over, and n4 is up.
         let (map, now) = (map(4), Instant::now() + 1_000 * SECOND);
         let (mut known, operations) = (Knowledge::default(), Operations::default());
         let mut began = BTreeMap::from([(3, now - 5 * SECOND), (2, now)]);
@@ -478,13 +482,13 @@ mod tests {
         assert_eq!(known.silent[&3], now - 5 * SECOND, "n2 may have heard it until then");
         assert_eq!(known.silent[&2], now - 5 * SECOND);
         assert!(!known.lost(&map.nodes[2], &operations, now));
-        // Both are silent for longer: so is n3's grace.
+        // Both stay unreachable, and n3's grace period keeps running.
         began.insert(3, now);
         let later = now + 200 * SECOND;
         known.learn(1, &heard(&[(2, 205 * SECOND), (3, 600 * SECOND)]), later);
         known.learn(4, &heard(&[(2, 206 * SECOND), (3, 600 * SECOND)]), later);
         assert_eq!(known.silent_since(&map, &began)[&3], now - 5 * SECOND);
-        // It was cut off, and has heard it all the time.
+        // n2 was only partitioned, and reached n3 all along.
         began.remove(&2);
         known.learn(2, &heard(&[(1, SECOND), (3, SECOND)]), later);
         assert_eq!(known.silent_since(&map, &began)[&3], now, "as this one began to look");
@@ -492,7 +496,7 @@ mod tests {
 
     #[test]
     fn a_node_that_starts_again_may_have_heard_others_until_it_did() {
-        // As before, but n2 has only been restarted, a second ago: it was away for three.
+        // As above, but n2 only restarted a second ago, after three seconds down.
         let (map, now) = (map(4), Instant::now() + 1_000 * SECOND);
         let (mut known, began) = (Knowledge::default(), BTreeMap::from([(3, now)]));
         known.learn(1, &heard(&[(2, SECOND), (3, 400 * SECOND)]), now);

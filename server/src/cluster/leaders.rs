@@ -1,7 +1,6 @@
-//! Leaderships that go elsewhere: away from nodes that are drained, to where an operation wants them.
+//! Transfers leadership off draining or full nodes, and as operations request.
 //!
-//! Owns the asking of leaders to hand over, a few at a time. Whom a leader hands to, where nobody says,
-//! is its own choice (`coracle_raft`'s `membership`).
+//! Only a few groups transfer at a time. Without a target, a leader chooses its own successor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,23 +16,23 @@ use super::knowledge::Knowledge;
 use super::operations;
 use crate::records::Snapshot;
 
-/// Between two looks at who shall hand over.
+/// Interval between checks for due transfers.
 const SPREAD_INTERVAL: Duration = Duration::from_millis(200);
-/// Groups that hand over at a time: each of them serves nobody for the length of an election.
+/// Concurrent transfers. Each makes its group unavailable for one election.
 const AT_A_TIME: usize = 4;
-/// Of those on full disks: they soon serve no writes anyway.
+/// Concurrent transfers off full nodes, which would soon stop serving writes anyway.
 const FULL_AT_A_TIME: usize = 32;
-/// A leader that could not hand over is asked again no sooner.
+/// Minimum interval between transfer requests for one shard.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// How often a leadership of a plan is asked for.
+/// Attempts per planned transfer.
 const TRIES_MAX: u32 = 5;
 
-/// Who was asked lately.
+/// Recent transfer requests.
 #[derive(Debug, Default)]
 pub(super) struct Asked {
-    /// By shard.
+    /// Time of the last request, by shard.
     lately: BTreeMap<u64, Instant>,
-    /// By shard and the node that shall lead: how often.
+    /// Attempts, by shard and target node.
     tries: BTreeMap<(u64, u64), u32>,
     /// Cleared once no leader has to leave its node.
     failures: Failures,
@@ -61,7 +60,7 @@ impl Asked {
 }
 
 impl Cluster {
-    /// Has leaders hand over again and again, where this node leads the meta group.
+    /// Runs the leadership transfer loop while this node is the controller.
     pub(super) async fn spread_leaders(&self, stop: &CancellationToken) {
         let mut asked = Asked::default();
         loop {
@@ -81,7 +80,7 @@ impl Cluster {
         }
     }
 
-    /// Asks those leaders that shall lead no more, and those that an operation names.
+    /// Requests one round of transfers: off unfit nodes, and those of operations.
     async fn spread_once(&self, snapshot: &Snapshot, asked: &mut Asked) {
         let known = self.knowledge.lock().clone();
         let mut wanted = hand_overs(snapshot, &known, &asked.failures);
@@ -92,7 +91,7 @@ impl Cluster {
         let leader = |due: &v1::PlannedTransfer| known.leaders.get(&due.shard).copied();
         let (done, open): (Vec<_>, Vec<_>) =
             transfers.into_iter().partition(|due| leader(due) == Some(due.to_node));
-        // Whoever leads by now.
+        // The leader may have changed since the plan.
         let from = |due: &v1::PlannedTransfer| leader(due).unwrap_or(due.from_node);
         wanted.extend(open.iter().map(|due| (due.shard, from(due), due.to_node)));
         let now = Instant::now();
@@ -114,7 +113,7 @@ impl Cluster {
         for due in open {
             let tries = asked.tries.entry((due.shard, due.to_node)).or_default();
             *tries += u32::from(wanted.iter().any(|(shard, _, _)| *shard == due.shard));
-            // Where it does not work, the next plan says so again.
+            // Give up; the next plan will propose the transfer again.
             if *tries > TRIES_MAX {
                 over.push(due);
             }
@@ -135,21 +134,21 @@ impl Cluster {
     }
 }
 
-/// How many of these hand over next.
+/// Returns how many of these transfers to request now.
 fn at_a_time(wanted: &[(u64, u64, u64)], known: &Knowledge) -> usize {
     let full = wanted.iter().take_while(|(_, from, _)| known.full.contains(from)).count();
     full.clamp(AT_A_TIME, FULL_AT_A_TIME)
 }
 
-/// How little a node is fit to lead; 0: it may. One that is to lead nothing leads rather than one whose disk is
-/// full: a leader writes all that its shard takes.
+/// Ranks how unfit a node is to lead; 0 is fit. A full disk is worse than draining, because a
+/// leader must store every write.
 fn unfit(node: &v1::Node, known: &Knowledge) -> u8 {
     let leaves = matches!(node.state(), NodeState::Draining | NodeState::Decommissioning);
     2 * u8::from(known.full.contains(&node.id)) + u8::from(leaves)
 }
 
-/// The shards whose leaders shall go, and whither: to a voter whose node is heard and fitter to lead. Where
-/// there is none, the leader stays: handing over among those that are as unfit only costs elections.
+/// Returns (shard, from, to) for leaders that have a reachable, fitter voter. Transfers between
+/// equally unfit nodes would only cost elections.
 fn hand_overs(snapshot: &Snapshot, known: &Knowledge, failures: &Failures) -> Vec<(u64, u64, u64)> {
     let nodes = snapshot.map.nodes.iter();
     let unfit: BTreeMap<u64, u8> = nodes.map(|node| (node.id, unfit(node, known))).collect();
@@ -179,7 +178,7 @@ fn hand_overs(snapshot: &Snapshot, known: &Knowledge, failures: &Failures) -> Ve
             wanted.push((shard.id, leader, to));
         }
     }
-    // The meta group's last: whoever leads it does all this.
+    // The meta group goes last, because its leader runs this loop.
     wanted.sort_by_key(|(shard, from, _)| (*shard == META_SHARD.0, !known.full.contains(from)));
     if wanted.len() > 1 {
         wanted.retain(|(shard, _, _)| *shard != META_SHARD.0);

@@ -1,7 +1,6 @@
-//! A group's members: what its leader tells of them, and the changes that it is asked for.
+//! Executes the controller's membership commands and reports replica status.
 //!
-//! Owns the answer of a node to `ChangeMembers`, `HandOver` and `DestroyReplica`. Does not plan (see
-//! `super::replicas`).
+//! Handles `ChangeMembers`, `HandOver`, `DestroyReplica` and `Probe`.
 
 use std::time::Duration;
 
@@ -20,26 +19,25 @@ use tokio::time::Instant;
 
 use super::{COMMAND_TIMEOUT, Cluster, PUBLISH_TIMEOUT, Target, refused};
 
-/// How a node calls a replica that is there and does not run, or only as far as its files are whole.
+/// Reported role of a replica that exists but does not run, or runs with damaged files.
 pub(super) const DAMAGED: &str = "recovering";
-/// How it calls one that is not there.
+/// Reported role of a replica that is missing.
 pub(super) const ABSENT: &str = "absent";
 
-/// How it calls one that was running, and has stopped.
+/// Reported role of a replica that ran and has stopped.
 pub(super) const STOPPED: &str = "stopped";
 
-/// Whether a replica that its node calls so does not come back by itself.
+/// Returns whether a replica with this role will not recover on its own.
 pub(super) fn is_lost_role(role: &str) -> bool {
     [DAMAGED, ABSENT, STOPPED].contains(&role)
 }
 
-/// Whether a replica that is lost votes all the same: only its files are damaged. Of one that does not run no
-/// term is known.
+/// Returns whether a damaged replica still votes. One that does not run reports no term.
 pub(super) fn votes_damaged(status: &v1::GroupStatus) -> bool {
     status.role == DAMAGED && status.term > 0
 }
 
-/// The members of a group, as its leader on this node sees them; none where another leads.
+/// Returns the local leader's view of a group's members; empty on a follower.
 pub(super) fn member_statuses(group: &Group) -> Vec<v1::MemberStatus> {
     let (status, lags) = (group.status(), group.lags());
     let one = |(id, lag): (u64, coracle_raft::lag::Lag)| {
@@ -70,14 +68,14 @@ fn role(role: Role) -> v1::ReplicaRole {
 }
 
 impl Cluster {
-    /// Changes a group's members, or only looks, where this node leads it. The answer tells of the
-    /// group as a majority has confirmed it behind the change.
+    /// Changes or just reads the membership of a group that this node leads. Replies with the
+    /// resulting membership, confirmed by a quorum.
     pub(super) async fn change_members(&self, asked: peer::ChangeMembers) -> peer::CommandDone {
         let shard = ShardId(asked.shard);
         let Some(group) = self.host.group(shard) else {
             return refused(format!("shard {shard} has no replica on this node"));
         };
-        // Its end comes before that of whoever waits for the answer.
+        // Expire before the caller's timeout.
         let deadline = Instant::now() + COMMAND_TIMEOUT * 3 / 4;
         let (replica, node) = (ReplicaId(asked.replica), NodeId(asked.node));
         let changed = match asked.change() {
@@ -92,7 +90,7 @@ impl Cluster {
                 let some = |id: u64| (id != 0).then_some(ReplicaId(id));
                 let (comes, goes) = (some(asked.replica), some(asked.remove));
                 if comes.is_none() && group.is_damaged() {
-                    // From it nobody could get what the next one needs.
+                    // A damaged leader could not send the replacement a snapshot.
                     return refused(format!("the leader of {shard} is damaged itself"));
                 }
                 group.change_voters(comes, goes, asked.epoch, deadline).await
@@ -107,7 +105,7 @@ impl Cluster {
             Ok(members) => members,
             Err(error) => return not_changed(&error),
         };
-        // How far each is, from a look of its own; who they are, from the one that was confirmed.
+        // Progress comes from the leader's current status, membership from the confirmed read.
         let far = member_statuses(&group);
         let member = |(id, (node, is)): (u64, (NodeId, Role))| {
             let known = far.iter().find(|member| member.replica == id).copied();
@@ -136,7 +134,7 @@ impl Cluster {
         peer::CommandDone { body: status.encode_to_vec().into(), ..Default::default() }
     }
 
-    /// Hands a shard over, where this node leads it; another leader already is no error.
+    /// Transfers a shard's leadership. Succeeds if this node no longer leads it.
     pub(super) async fn hand_over_here(&self, asked: peer::HandOver) -> Result<(), String> {
         let shard = ShardId(asked.shard);
         let Some(group) = self.host.group(shard) else {
@@ -163,7 +161,7 @@ impl Cluster {
         if answer.error.is_empty() { Ok(()) } else { Err(answer.error) }
     }
 
-    /// Has a node remove a replica for ever.
+    /// Asks a node to destroy a replica permanently.
     pub(super) async fn tell_destroy(
         &self,
         node: u64,
@@ -174,13 +172,13 @@ impl Cluster {
         }
         let target = Target::Node(NodeId(node));
         let kind = Kind::DestroyReplica(destroy);
-        // What a slow disk takes long for goes on there, and other shards do not wait for it here.
+        // On a slow disk the deletion continues in the background, so other shards need not wait.
         let answer = self.commands.command(target, kind, PUBLISH_TIMEOUT).await?;
         if answer.error.is_empty() { Ok(()) } else { Err(answer.error) }
     }
 
-    /// Removes a replica of this node for ever. It goes on where that takes longer than the caller
-    /// waits, who asks again.
+    /// Destroys a local replica permanently. After a timeout the deletion continues and the caller
+    /// retries.
     pub(super) async fn destroy_here(&self, asked: peer::DestroyReplica) -> Result<(), String> {
         let (shard, replica) = (ShardId(asked.shard), ReplicaId(asked.replica));
         let destroyed = self.host.destroy(shard, replica);
@@ -190,8 +188,7 @@ impl Cluster {
         }
     }
 
-    /// Asks a replica's node how it is. A node that is just starting, or that does not answer in time, says
-    /// nothing.
+    /// Fetches a replica's status. Returns `None` if its node is starting or times out.
     pub(super) async fn probe(
         &self,
         shard: u64,
@@ -211,7 +208,7 @@ impl Cluster {
         (status.replica == replica.id).then_some(status)
     }
 
-    /// Says how a replica of this node is, or the node, where that is asked for.
+    /// Replies with the requested replica status, node report or init plan.
     pub(super) fn answer_probe(&self, probe: peer::Probe) -> peer::CommandDone {
         if probe.node {
             let body = self.report().encode_to_vec().into();

@@ -1,14 +1,12 @@
-//! Operations: work on replicas that goes on by itself, whoever leads the meta group.
+//! Advances operations: recorded work on replicas that survives a change of controller.
 //!
-//! Owns what the records of operations make of the map, and the map of them: which move begins, which is
-//! done, which is given up, when an operation ends. Pure functions of the records: they stand in one
-//! batch with the map, so that a controller that dies leaves nothing that the next one does not see.
-//! Does not touch a group (see `super::replicas`) and does not plan (see `super::balance`).
+//! Pure functions of the records decide when moves start, finish or fail, and when an operation
+//! ends. Operations are written in one batch with the map, so the next controller sees all
+//! progress. The balancer plans the moves; replica reconciliation changes the groups.
 //!
-//! A move *begins* by entering a joining replica that will vote, and names the voter whose place it
-//! takes; it is *done* when the map, which copies what the group says, has the new voter and not the old
-//! one. A replica that vanishes from the map before it votes was given up by `super::replicas`: the move
-//! begins again, a few times.
+//! A move *starts* by recording a joining replica and the voter that it replaces. It is *done* when
+//! the map, which follows the group, has the new voter and not the old one. If the replica is
+//! abandoned before it votes, the move is retried a few times.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,46 +18,46 @@ use super::knowledge::has_majority;
 use crate::records::operations::{has_ended, is_active};
 use crate::records::{Operations, Snapshot};
 
-/// Operations under way: each that moves replicas by a plan has the cluster to itself, the others are
-/// few. Beyond it: `CONFLICT`.
+/// Maximum active operations; more get `CONFLICT`. Cluster-wide plans run alone, and other
+/// operations are few.
 const ACTIVE_MAX: usize = 4;
-/// So many more that mend: one for each node that is lost or leaves.
+/// Additional slots for repairs and decommissions, one per lost or departing node.
 const MENDING_MAX: usize = 16;
-/// Moves of one operation, and as many transfers; the records keep all operations in one value. What a plan has beyond it, the
-/// next plan has again.
+/// Maximum moves, and transfers, per operation, since all operations share one value. The next plan
+/// picks up the rest.
 pub(super) const MOVES_MAX: usize = 2_048;
-/// How often a move is begun before it is given up.
+/// Attempts before a move fails.
 const ATTEMPTS_MAX: u32 = 3;
-/// Moves to one node at a time: each is a snapshot that it takes in.
+/// Concurrent moves to one node. Each sends it a snapshot.
 const MOVES_TO_A_NODE: usize = 2;
-/// Replicas that a shard has while nothing moves: one that moves is there twice for a while, and a map with more than
-/// [`REPLICAS_MAX`] is refused as a whole.
+/// Maximum replicas of a shard at rest. A move needs one more, and a map with more than
+/// [`REPLICAS_MAX`] is rejected entirely.
 pub(super) const STANDING_MAX: usize = REPLICAS_MAX - 1;
-/// Why others' work on a shard ends before it has begun.
+/// Message of work that a repair preempted.
 const MENDED_FIRST: &str = "its shard is mended first";
 
-/// What is known beside the records of whether a move can go on.
+/// Observed node state that decides whether a move can proceed.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Reach {
-    /// Nodes that are not heard.
+    /// Unreachable nodes.
     pub(super) silent: BTreeSet<u64>,
-    /// Nodes to which nothing begins to move, and why not.
+    /// Nodes to which no move may start, with the reason.
     pub(super) closed: BTreeMap<u64, &'static str>,
-    /// Nodes that will not come back.
+    /// Permanently lost nodes.
     pub(super) lost: BTreeSet<u64>,
 }
 
 impl Reach {
-    /// Whether a move that has begun may end, as far as nodes go. One that can't takes nothing of anybody, and no
-    /// place from others.
+    /// Returns whether a running move's nodes let it finish. A blocked move uses no resources and
+    /// does not count against concurrency limits.
     fn goes_on(&self, map: &v1::ShardMap, step: &v1::OperationMove) -> bool {
         let shard = map.shards.iter().find(|shard| shard.id == step.shard);
         !self.silent.contains(&step.to_node)
             && shard.is_some_and(|shard| has_majority(shard, &self.silent))
     }
 
-    /// Whether a node has fallen silent a moment ago. Nothing begins to move there: once it is back it would take in
-    /// all of that at once.
+    /// Returns whether a node became unreachable only recently. No move to it starts, or it would
+    /// get all their snapshots at once on its return.
     fn may_be_back(&self, node: u64) -> bool {
         self.silent.contains(&node)
             && !self.closed.contains_key(&node)
@@ -67,25 +65,24 @@ impl Reach {
     }
 }
 
-/// What an operation is begun with.
+/// Parameters of a new operation.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Work {
     pub(super) kind: OperationKind,
     pub(super) node: u64,
     pub(super) undoes: u64,
-    /// How often the same has failed, one after the other.
+    /// Consecutive earlier failures of the same work.
     pub(super) failures: u32,
     pub(super) moves: Vec<v1::PlannedMove>,
     pub(super) transfers: Vec<v1::PlannedTransfer>,
 }
 
-/// Moves replicas by a plan of the whole cluster: two such plans would undo each other.
+/// Returns whether this kind follows a cluster-wide plan. Two such plans would undo each other.
 fn has_the_cluster(kind: OperationKind) -> bool {
     matches!(kind, OperationKind::Rebalance | OperationKind::Balance | OperationKind::Undo)
 }
 
-/// What goes first; the lowest does. Shards that have lost a replica go before those whose node only leaves, and
-/// these before all that is only better.
+/// Returns the priority, lowest first: repairs, decommissions, then optimizations.
 fn rank(kind: OperationKind) -> u8 {
     match kind {
         OperationKind::Repair => 0,
@@ -94,12 +91,12 @@ fn rank(kind: OperationKind) -> u8 {
     }
 }
 
-/// Mends what is broken, or must be.
+/// Returns whether this kind is a repair or a decommission.
 fn mends(kind: OperationKind) -> bool {
     rank(kind) < 2
 }
 
-/// Whether another operation may begin beside those under way. However many nodes leave, what is lost is mended.
+/// Checks the limit on active operations. Decommissions never use up the slots of repairs.
 pub(super) fn check_room(operations: &Operations, kind: OperationKind) -> Result<(), String> {
     let limit = ACTIVE_MAX + usize::from(mends(kind)) * MENDING_MAX;
     let counts = |other: &&v1::ClusterOperation| {
@@ -112,9 +109,9 @@ pub(super) fn check_room(operations: &Operations, kind: OperationKind) -> Result
     }
 }
 
-/// Enters a new operation; the error is for whoever asked for it. What mends takes shards from
-/// operations that have not begun to move them, and leaves alone those that are being moved; anything
-/// else is refused where another operation moves the same.
+/// Records a new operation; the error is for the requester. Repairs and decommissions preempt
+/// pending moves and skip shards with running ones. Other kinds are refused if their shards are
+/// busy.
 pub(super) fn begin(snapshot: &mut Snapshot, work: Work, now_ms: u64) -> Result<u64, String> {
     let operations = &snapshot.operations;
     let active: Vec<&v1::ClusterOperation> = operations.active().collect();
@@ -145,7 +142,7 @@ pub(super) fn begin(snapshot: &mut Snapshot, work: Work, now_ms: u64) -> Result<
         }
     }
     if work.kind == OperationKind::Repair && moves.is_empty() {
-        // It would end at once, and begin again, each time with another map for everybody.
+        // An empty repair would end and restart endlessly, publishing a new map each time.
         return Err("nothing of it can be moved yet".to_owned());
     }
     let id = operations.last_id + 1;
@@ -167,9 +164,8 @@ pub(super) fn begin(snapshot: &mut Snapshot, work: Work, now_ms: u64) -> Result<
     Ok(id)
 }
 
-/// Ends what others would do, and have not begun, to shards that are mended by an operation of this kind. A merge is
-/// taken back as long as it only gathers replicas; a split that has not begun waits by itself. True when anything
-/// changed.
+/// Cancels pending lower-priority moves of these shards, and merges that are still colocating
+/// replicas. A pending split waits on its own. Returns whether anything changed.
 pub(super) fn give_way(
     operations: &mut Operations,
     kind: OperationKind,
@@ -200,8 +196,7 @@ pub(super) fn give_way(
     changed
 }
 
-/// Gives an operation that goes on until its node is empty more to do. False when nothing has
-/// changed.
+/// Adds moves to a running repair or decommission. Returns whether anything changed.
 pub(super) fn extend(snapshot: &mut Snapshot, id: u64, moves: &[v1::PlannedMove]) -> bool {
     let kind = snapshot.operations.find(id).map(v1::ClusterOperation::kind).unwrap_or_default();
     let has_way = give_way(&mut snapshot.operations, kind, moves);
@@ -219,7 +214,8 @@ pub(super) fn extend(snapshot: &mut Snapshot, id: u64, moves: &[v1::PlannedMove]
     let Some(operation) = operation.filter(|_| !new.is_empty()) else {
         return has_way;
     };
-    // What ended is counted; kept, it would grow with every round. What has failed is told when all has ended.
+    // Finished moves are only counted, to bound the record. Failed ones are kept for the final
+    // message.
     operation.moves.retain(|step| match step.state() {
         OperationState::Failed => open > 0 && new.iter().all(|again| again.shard != step.shard),
         state => !has_ended(state),
@@ -230,7 +226,7 @@ pub(super) fn extend(snapshot: &mut Snapshot, id: u64, moves: &[v1::PlannedMove]
     true
 }
 
-/// A planned move as an operation keeps it: with the replica that goes.
+/// Converts a planned move to its recorded form, resolving the source replica.
 pub(super) fn entered(
     map: &v1::ShardMap,
     planned: &v1::PlannedMove,
@@ -262,10 +258,10 @@ pub(super) fn entered(
     })
 }
 
-/// Takes operations as far as the map says they are, and begins what has room and can be reached. True when
-/// anything changed.
+/// Updates operations from the map and starts moves as limits and reachability allow. Returns
+/// whether anything changed.
 pub(super) fn advance(snapshot: &mut Snapshot, reach: &Reach, now_ms: u64) -> bool {
-    // Most of the time there is nothing: it is looked at several times a second.
+    // Fast path: this runs several times a second.
     if snapshot.operations.active().next().is_none() {
         return false;
     }
@@ -286,7 +282,7 @@ pub(super) fn advance(snapshot: &mut Snapshot, reach: &Reach, now_ms: u64) -> bo
     map_changed || before != (snapshot.operations.clone(), snapshot.ids)
 }
 
-/// What has become of the moves that were begun. True when the map was changed.
+/// Updates an operation's moves from the map. Returns whether the map changed.
 fn follow(snapshot: &mut Snapshot, operation: &mut v1::ClusterOperation) -> bool {
     let (cancelling, mut map_changed) = (operation.cancelling, false);
     for step in &mut operation.moves {
@@ -309,8 +305,9 @@ fn follow(snapshot: &mut Snapshot, operation: &mut v1::ClusterOperation) -> bool
     map_changed
 }
 
-/// A replica that does not vote yet leaves, one that was to go stays. Should the group have let it vote
-/// meanwhile, the map will hear of it, and it stays. True when there was anything to take back.
+/// Rolls a move back: the joining replica leaves and the source stays. If the group has promoted
+/// the new replica meanwhile, the map learns that later and keeps it. Returns whether anything
+/// changed.
 fn take_back(snapshot: &mut Snapshot, step: &v1::OperationMove) -> bool {
     let Snapshot { map, leaving, .. } = snapshot;
     let Some(shard) = map.shards.iter_mut().find(|shard| shard.id == step.shard) else {
@@ -329,7 +326,7 @@ fn take_back(snapshot: &mut Snapshot, step: &v1::OperationMove) -> bool {
     leaving.len() > before || stays.is_some()
 }
 
-/// True when the map was changed.
+/// Updates one running move. Returns whether the map changed.
 fn follow_one(snapshot: &mut Snapshot, step: &mut v1::OperationMove, cancelling: bool) -> bool {
     let shard = snapshot.map.shards.iter().find(|shard| shard.id == step.shard);
     let find = |id: u64| shard.and_then(|shard| shard.replicas.iter().find(|r| r.id == id));
@@ -343,7 +340,7 @@ fn follow_one(snapshot: &mut Snapshot, step: &mut v1::OperationMove, cancelling:
         _ if cancelling && (lost || step.to_node == 0) => {
             (OperationState::Cancelled, String::new())
         }
-        // A group's only voter can't go before another votes.
+        // A sole voter can be removed only after its replacement votes.
         (true, Some(goes)) if !goes.goes && step.to_node != 0 => {
             let goes = goes.id;
             let shards = snapshot.map.shards.iter_mut().filter(|shard| shard.id == step.shard);
@@ -372,11 +369,11 @@ fn follow_one(snapshot: &mut Snapshot, step: &mut v1::OperationMove, cancelling:
     false
 }
 
-/// Begins moves as far as there is room: what mends goes first, then the older operation.
+/// Starts moves up to the concurrency limit: repairs first, then older operations.
 fn start_moves(snapshot: &mut Snapshot, reach: &Reach) {
     let mut room = snapshot.operations.moves_at_a_time() as usize;
     let mut taking: BTreeMap<u64, usize> = BTreeMap::new();
-    // One move of a shard after the other: its voters change one at a time, and not while it is split or merged.
+    // A shard's voters change one at a time, and never during a split or merge.
     let shards = snapshot.map.shards.iter().map(|shard| shard.id);
     let mut moving: BTreeSet<u64> =
         shards.filter(|shard| snapshot.operations.is_reshaped(*shard)).collect();
@@ -415,7 +412,7 @@ fn start_moves(snapshot: &mut Snapshot, reach: &Reach) {
         if shard.is_some_and(|shard| !has_majority(shard, &reach.silent)) {
             moving.insert(step.shard);
             if mends(kind) {
-                // It is planned again when its members can change; what else there is to mend does not wait.
+                // Replanned once the shard has a quorum, so that other repairs need not wait.
                 step.state = OperationState::Cancelled.into();
                 step.message = format!("no majority of s{} answers", step.shard);
             }
@@ -437,8 +434,8 @@ fn start_moves(snapshot: &mut Snapshot, reach: &Reach) {
     snapshot.operations.list = list;
 }
 
-/// Shards with an even number of voters. Of two neither can go, where one was enough before: where a cluster of one node
-/// grows, no shard is to wait with two until all others have as many.
+/// Returns the shards with an even number of voters, which get their next voter first. Two voters
+/// must both be up, so a growing one-node cluster should leave that state quickly.
 fn evenly_voted(map: &v1::ShardMap) -> BTreeSet<u64> {
     let voters = |shard: &v1::Shard| {
         shard.replicas.iter().filter(|it| it.role() == v1::ReplicaRole::Voter).count()
@@ -447,7 +444,7 @@ fn evenly_voted(map: &v1::ShardMap) -> BTreeSet<u64> {
     even.map(|shard| shard.id).collect()
 }
 
-/// Enters what begins a move. False when it has to wait; the error says why it never can.
+/// Records the start of a move. Returns false if it must wait, and an error if it can never start.
 fn start_one(
     snapshot: &mut Snapshot,
     step: &mut v1::OperationMove,
@@ -493,7 +490,8 @@ fn start_one(
             goes: false,
         };
         match here {
-            // A read replica holds all that it takes: it is raised, and another read replica may come.
+            // A read replica already has the data: promote it. A new read replica may be added
+            // later.
             Some(replica) if replica.role() == v1::ReplicaRole::Learner && !replica.joining => {
                 *replica = comes;
             }
@@ -519,9 +517,9 @@ fn start_one(
     Ok(true)
 }
 
-/// Ends what has nothing left to do.
+/// Ends an operation that has no work left.
 fn end(snapshot: &mut Snapshot, operation: &mut v1::ClusterOperation, reach: &Reach, now_ms: u64) {
-    // Splits and merges end by themselves (`super::reshape`).
+    // Splits and merges end through their own steps.
     let reshapes = operation.split.is_some() || operation.merge.is_some();
     if reshapes || operation.moves.iter().any(|step| !has_ended(step.state())) {
         return;
@@ -531,7 +529,7 @@ fn end(snapshot: &mut Snapshot, operation: &mut v1::ClusterOperation, reach: &Re
     let state = if operation.cancelling {
         OperationState::Cancelled
     } else if operation.kind() == OperationKind::Decommission {
-        // Files that a lost node has yet to remove are nobody's concern: it was switched off a little early.
+        // Do not wait for a lost node to delete its files: it was just switched off early.
         let is_over = match reach.lost.contains(&operation.node) {
             true => !holds(&snapshot.map, operation.node),
             false => is_empty(snapshot, operation.node),
@@ -557,18 +555,18 @@ fn end(snapshot: &mut Snapshot, operation: &mut v1::ClusterOperation, reach: &Re
     operation.ended_ms = now_ms;
 }
 
-/// Whether a replica is on a node, by the map.
+/// Returns whether the map has a replica on a node.
 pub(super) fn holds(map: &v1::ShardMap, node: u64) -> bool {
     let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
     replicas.any(|replica| replica.node == node)
 }
 
-/// Whether a node holds nothing, and nothing of it is left to remove.
+/// Returns whether a node has no replicas, not even leaving ones.
 fn is_empty(snapshot: &Snapshot, node: u64) -> bool {
     !holds(&snapshot.map, node) && snapshot.leaving.iter().all(|leaving| leaving.node != node)
 }
 
-/// The leaderships that are to move next: of operations whose replicas have moved.
+/// Returns the transfers of operations whose moves have all ended.
 pub(super) fn due_transfers(snapshot: &Snapshot) -> Vec<v1::PlannedTransfer> {
     let operations = snapshot.operations.active().filter(|operation| {
         operation.state() == OperationState::Running
@@ -577,7 +575,7 @@ pub(super) fn due_transfers(snapshot: &Snapshot) -> Vec<v1::PlannedTransfer> {
     operations.flat_map(|operation| operation.transfers.iter().copied()).collect()
 }
 
-/// These have moved, or were given up. False when no operation names them.
+/// Removes completed or abandoned transfers. Returns whether any operation had them.
 pub(super) fn forget_transfers(snapshot: &mut Snapshot, over: &[v1::PlannedTransfer]) -> bool {
     let before = snapshot.operations.clone();
     for operation in &mut snapshot.operations.list {
@@ -586,7 +584,7 @@ pub(super) fn forget_transfers(snapshot: &mut Snapshot, over: &[v1::PlannedTrans
     before != snapshot.operations
 }
 
-/// The moves that take back what an operation did, the last first.
+/// Returns the moves that undo an operation, in reverse order.
 pub(super) fn reversed(operation: &v1::ClusterOperation) -> Work {
     let done = operation.moves.iter().filter(|step| step.state() == OperationState::Done);
     let moves = done.rev().map(|step| v1::PlannedMove {

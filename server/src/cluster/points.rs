@@ -1,8 +1,7 @@
-//! The points at which work on the cluster can be cut short: between any two of its steps.
+//! Pauses at failpoints between control plane steps.
 //!
-//! Owns the wait at each of them that tests ask for (`test.hold_steps`): a harness sees in the log which one was
-//! reached, and ends whichever process it likes while nothing else happens. Their list is `Point::WORK`. Decides
-//! nothing.
+//! With `test.hold_steps` set, a harness sees each failpoint in the log and can kill any process
+//! during the pause. `Point::WORK` lists them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,33 +9,34 @@ use std::time::Duration;
 use coracle_storage::Exec;
 pub use coracle_storage::Point;
 
-/// Waits at every point, where tests want that.
+/// Optional pause at every control plane failpoint.
 #[derive(Clone)]
 pub struct Holding {
     pause: Duration,
     exec: Arc<dyn Exec>,
 }
 
-/// While tests hold steps, nodes that are silent are given up sooner: what follows is to be met too.
+/// Grace period of unreachable nodes while failpoints pause. Short, so that tests also reach the
+/// steps after it.
 const HELD_PATIENCE: Duration = Duration::from_secs(5);
 
 impl Holding {
-    /// Waits for so long; zero: not at all. The exec is told of every point in any case.
+    /// Creates failpoints that wait for `pause`, which may be zero. `exec` is always notified.
     pub fn new(pause: Duration, exec: Arc<dyn Exec>) -> Holding {
         Holding { pause, exec }
     }
 
-    /// How long one waits for a node that is silent, where that is usually so long.
+    /// Returns the grace period for an unreachable node, shortened if failpoints pause.
     pub(super) fn patience(&self, usual: Duration) -> Duration {
         if self.pause.is_zero() { usual } else { usual.min(HELD_PATIENCE) }
     }
 
-    /// In milliseconds.
+    /// Returns the pause in milliseconds.
     pub(super) fn ms(&self) -> u64 {
         u64::try_from(self.pause.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Tells that a point was reached, and waits. `shard` and `replica` are 0 where it is about none.
+    /// Reports a failpoint and pauses. `shard` and `replica` are 0 if not applicable.
     pub(super) async fn at(&self, point: impl Into<Option<Point>>, shard: u64, replica: u64) {
         let Some(point) = point.into() else { return };
         self.exec.reach(point, shard).await;

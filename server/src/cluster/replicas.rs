@@ -1,27 +1,24 @@
-//! How replicas come to shards and go: the setting of read replicas and the moves of operations, made
-//! true step by step.
+//! Reconciles replicas with the read replica settings and the moves of operations.
 //!
-//! Owns the work of the meta group's leader: it records what shall be, then does one step after the
-//! other (`step`), each first in the records or idempotent where it is done, so that whoever leads
-//! the meta group next goes on from what it finds. Groups know best who belongs to them: the map
-//! copies their epochs and, once a change is whole, who votes.
+//! The controller records the desired state, then takes one step at a time. Each step is recorded
+//! first or idempotent, so the next controller can resume. Groups are the authority on membership:
+//! the map copies their epochs and, once a change is complete, their voters.
 //!
-//! A read replica is *recorded* as joining, under a fresh id; *made* on its node; *taken in* by its
-//! group; and when it holds nearly all that the leader holds, *settled*: from then on it is read
-//! from. One that goes is taken out of the map first, where the record `leaving` remembers it; then
-//! its group lets it go, its node removes it, and the record forgets it.
+//! A read replica is *recorded* as joining under a fresh id, *created* on its node, *added* to its
+//! group, and marked *readable* once it has caught up. A departing replica first moves from the map
+//! to the `leaving` record. Then its group removes it, its node destroys it, and the record drops
+//! it.
 //!
-//! A voter comes as a read replica does, and when it has caught up its group lets it vote, in the place
-//! of the one that it replaces, in one change; a change that a lost leader left half done is ended
-//! before anything else. The one that went is then what any replica is that leaves.
+//! A voter joins like a read replica. Once it has caught up, one membership change swaps it for the
+//! voter that it replaces, which then leaves like any replica. A joint configuration left by a
+//! failed leader is finished before anything else.
 //!
-//! One whose node answers and cannot make it, or of which nothing moves, is given up after a while
-//! (`patience`), and another place is tried. One that its node has lost, to damage, goes the same way,
-//! and comes anew under a fresh id.
+//! A replica that its node cannot create, or that makes no progress, is abandoned after a while and
+//! placed elsewhere. A damaged replica is replaced the same way, under a fresh id.
 //!
-//! From a change of a group's members until the map has the group's epoch, routes of before are refused
-//! to writes: so a group's turn ends with the change, the epoch is recorded at once, and no shard waits
-//! for another one's nodes to hear of it. Reads of keys go by the arc alone.
+//! Between a membership change and the map update, writes with the old epoch are refused. So a
+//! shard's turn ends with the change, the epoch is recorded immediately, and no shard waits for
+//! another's map to be published. Key reads check only the arc.
 
 mod patience;
 mod enter;
@@ -54,48 +51,48 @@ use super::operations::{self, Reach};
 use super::{COMMAND_TIMEOUT, Cluster, PUBLISH_TIMEOUT, Target, create_command};
 use crate::records::{Operations, RecordsError, Snapshot};
 
-/// Between two looks at what is to be done.
+/// Interval between reconciliation rounds.
 const TEND_INTERVAL: Duration = Duration::from_millis(200);
-/// Between two looks at what is to be begun: each may make a plan of the whole cluster...
+/// Minimum interval between balancer runs, each of which may plan the whole cluster.
 const ACT_INTERVAL: Duration = Duration::from_secs(1);
-/// ...and so it is at least so many times what the last one took: a large cluster's takes long.
+/// Minimum of that interval in multiples of the last run's duration: large clusters plan slowly.
 const ACT_TIMES: u32 = 20;
-/// A replica that is joining is given up when its node is silent for so long: another node may do.
+/// Time for which a joining replica's node may be unreachable before another node is tried.
 const GRACE: Duration = Duration::from_secs(60);
-/// A replica has caught up when it lacks nothing older than this...
+/// Maximum replication lag of a caught-up replica.
 const CAUGHT_UP_LAG: Duration = Duration::from_millis(500);
-/// ...and no more than this, because a leader that has just been elected knows no ages.
+/// Maximum lag in entries. Needed because a newly elected leader knows no entry ages.
 const CAUGHT_UP_ENTRIES: u64 = 1_000;
 
-/// What a controller remembers, only as long as it leads the meta group.
+/// In-memory reconciliation state. Reset when this node loses meta leadership.
 #[derive(Default)]
 struct Tending {
-    /// Replicas that their nodes say they have made.
+    /// Replicas whose creation was acknowledged.
     made: BTreeSet<u64>,
-    /// By shard: who leads it, as somebody said.
+    /// Last reported leader of each shard.
     leaders: BTreeMap<u64, NodeId>,
-    /// By shard: when it was last worked on.
+    /// Start of each shard's last turn.
     worked: BTreeMap<u64, Instant>,
-    /// Shards whose turn has not ended.
+    /// Shards with a turn in flight.
     under_way: BTreeSet<u64>,
-    /// By node: since when it was not heard here.
+    /// Nodes unreachable from this node, and since when.
     unheard: BTreeMap<u64, Instant>,
-    /// By node: since when it is silent, by what all have heard.
+    /// The same nodes, backdated with other nodes' reports.
     silent: BTreeMap<u64, Instant>,
-    /// By shard: how often it was asked in vain, and nobody named its leader.
+    /// Consecutive failed requests without a leader hint, by shard.
     failed: BTreeMap<u64, usize>,
-    /// Replicas that leave, and that their groups have let go.
+    /// Leaving replicas that their groups have removed.
     let_go: BTreeSet<u64>,
     patience: Patience,
-    /// When the records were last looked at for what is to be begun, and how long that took.
+    /// Start and duration of the last balancer run.
     acted: Option<(Instant, Duration)>,
 }
 
-/// One shard's turn.
+/// Input of one shard's reconciliation turn.
 struct Job {
     shard: v1::Shard,
     leaving: Vec<peer::LeavingReplica>,
-    /// Who is asked; nobody where no majority of its voters is heard: their leader could confirm nothing.
+    /// Presumed leader. `None` without a reachable quorum, since a leader could confirm nothing.
     ask: Option<NodeId>,
     made: BTreeSet<u64>,
     homes: BTreeMap<u64, Home>,
@@ -104,29 +101,30 @@ struct Job {
     stuck: BTreeSet<u64>,
 }
 
-/// What came of it.
+/// Result of one shard's turn.
 #[derive(Default)]
 struct Outcome {
     shard: u64,
     made: Vec<u64>,
-    /// Replicas that their nodes refused to make.
+    /// Replicas that their nodes refused to create.
     refused: Vec<u64>,
-    /// Up to where replicas hold their log.
+    /// Matched log index of each replica.
     held: Vec<(u64, u64)>,
-    /// Nodes on which a replica of the shard was given up, and whether it had been there.
+    /// Nodes on which a replica was abandoned, and whether it was lost rather than stuck.
     gave_up: Vec<(u64, bool)>,
     leader: Option<NodeId>,
-    /// Replicas that leave, and are no members any more.
+    /// Leaving replicas that are no longer members.
     let_go: Vec<u64>,
     changes: Vec<Change>,
 }
 
 impl Cluster {
-    /// Has replicas and leaders come and go, where this node leads the meta group.
+    /// Runs the control loops, which act while this node leads the meta group.
     pub async fn tend_replicas(&self, stop: CancellationToken) {
         let (survey, spread) = (self.survey(&stop), self.spread_leaders(&stop));
         let (tend, reshape) = (self.tend_all(&stop), self.reshape_all(&stop));
-        // Each at its own pace: a node that hangs, or an election, holds up nothing else.
+        // The loops are independent, so a hung node or an election in one does not delay the
+        // others.
         futures_util::future::join4(tend, survey, spread, reshape).await;
     }
 
@@ -145,7 +143,7 @@ impl Cluster {
             let act = async {
                 match leads {
                     true => self.tend(&mut tending, &mut turns).await,
-                    // Nothing is cut off between two steps.
+                    // Let in-flight turns finish instead of cancelling them between steps.
                     false => turns.end().await,
                 }
             };
@@ -190,22 +188,23 @@ impl Cluster {
                 biased;
                 Some(outcome) = working.next(), if !working.is_empty() => tending.learn(outcome),
                 Some(()) = telling.next(), if !telling.is_empty() => continue,
-                // A node that hangs holds up its own shards only. Where tests hold steps, nothing else happens.
+                // A hung node delays only its own shards. Nothing else may run while a failpoint
+                // pauses.
                 () = &mut over, if self.holding.ms() == 0 => return,
             };
-            // What others have come to by now goes into the same record.
+            // Batch the other finished turns into the same write.
             while let Some(Some(outcome)) = working.next().now_or_never() {
                 changes.extend(tending.learn(outcome));
             }
             if let Some(map) = self.record(&changes).await {
                 self.hold_at_changes(&changes).await;
-                // A node that hangs holds up no other shard's record.
+                // Publish concurrently, so that a hung node does not delay other shards' changes.
                 telling.push(async move { self.publish(&map).await }.boxed());
             }
         }
     }
 
-    /// Records which replicas shall come and go. Returns the records as they are then.
+    /// Records the replicas to add and remove. Returns the updated records.
     async fn record_plan(
         &self,
         snapshot: Snapshot,
@@ -251,7 +250,7 @@ impl Cluster {
         Ok(entered)
     }
 
-    /// Looks at a shard's group and does what comes next to each of its read replicas.
+    /// Reads a group's membership and takes the next step for each of its replicas.
     async fn work_on(&self, job: Job) -> Outcome {
         let shard = &job.shard;
         let mut outcome = Outcome { shard: shard.id, ..Outcome::default() };
@@ -309,9 +308,9 @@ impl Cluster {
                 tracing::info!(shard = shard.id, replica, node, ?step, why, "not done yet");
             }
             match step {
-                // The map is to have the group's new epoch before anything else is done.
+                // The map must get the group's new epoch before any other step.
                 Step::Add | Step::Remove | Step::Promote | Step::Retire => break,
-                // Its own node's affair: it holds up no other replica.
+                // A failure on this node does not block the other replicas.
                 Step::Make if taken.is_err() => outcome.refused.push(replica),
                 _ => {}
             }
@@ -344,7 +343,7 @@ impl Cluster {
             Step::Make | Step::Destroy if job.silent.contains(&node) => {}
             Step::Make => {
                 let made = v1::Replica { id: replica, node, ..Default::default() };
-                // The epoch of a description that its own log will overtake.
+                // The replica's log will supersede this descriptor's epoch.
                 self.tell_create(node, create_command(&job.shard, &made, false)).await?;
                 outcome.made.push(replica);
             }
@@ -365,17 +364,17 @@ impl Cluster {
                     _ => (0, replica),
                 };
                 if group.epoch != job.shard.epoch {
-                    // It was decided upon other members: the map hears of these first.
+                    // The step is based on a stale membership: update the map first.
                     return Ok(());
                 }
                 let voters = group.members.iter().filter(|m| m.role() == v1::ReplicaRole::Voter);
                 let is_alone = voters.count() == 1 && comes != 0;
                 if goes == group.replica && !is_alone {
-                    // It leads: another shall, and then it goes.
+                    // The leader must transfer leadership before it is removed.
                     let hand_over = peer::HandOver { shard, to_node: 0 };
                     return self.tell_hand_over(ask, hand_over).await;
                 }
-                // An only voter goes when the other votes.
+                // A sole voter is removed only after its replacement votes.
                 let goes = if is_alone { 0 } else { goes };
                 let change = MemberChange::Voters;
                 let asked = peer::ChangeMembers { replica: comes, remove: goes, ..changed(change) };
@@ -399,8 +398,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether a replica is lost. Its node has said so for long; or its leader has not heard it for long, and its
-    /// node answers, and says that it does not run there.
+    /// Returns whether a replica is lost: its node has long reported so, or its leader has lost
+    /// contact and a probe confirms that it does not run.
     async fn is_lost(&self, job: &Job, recorded: Recorded, member: &v1::MemberStatus) -> bool {
         let expected = matches!(recorded, Recorded::Joining | Recorded::Present);
         if expected && self.knowledge.lock().is_lost(member.replica, Instant::now()) {
@@ -416,7 +415,7 @@ impl Cluster {
         told.is_some_and(|told| is_lost_role(&told.role))
     }
 
-    /// Asks whoever leads a group. The error names who leads instead, where that is known.
+    /// Sends a membership command to a group's leader. The error carries a leader hint, if any.
     async fn ask_leader(
         &self,
         node: NodeId,
@@ -438,7 +437,7 @@ impl Cluster {
         v1::GroupStatus::decode(told.body).map_err(|error| (error.to_string(), None))
     }
 
-    /// Records changes. Returns the map that is to be told, if there were any.
+    /// Records changes. Returns the map to publish, if there were any.
     async fn record(&self, changes: &[Change]) -> Option<v1::ShardMap> {
         if changes.is_empty() {
             return None;
@@ -475,7 +474,7 @@ impl Job {
         next(Seen { recorded, member, home, made, lost, stuck, becomes_voter })
     }
 
-    /// The voter whose place a replica shall take; 0 means none.
+    /// Returns the voter that a replica replaces, or 0.
     fn replaced_by(&self, replica: u64) -> u64 {
         let replica = self.shard.replicas.iter().find(|known| known.id == replica);
         replica.map_or(0, |replica| replica.replaces)
@@ -491,7 +490,7 @@ impl Job {
 }
 
 impl Tending {
-    /// Remembers what came of a shard's turn. Returns what is to be recorded.
+    /// Absorbs the result of a shard's turn. Returns the changes to record.
     fn learn(&mut self, outcome: Outcome) -> Vec<Change> {
         let (now, shard) = (Instant::now(), outcome.shard);
         self.under_way.remove(&shard);
@@ -518,8 +517,8 @@ impl Tending {
         outcome.changes
     }
 
-    /// Whether it is time to look for what is to be begun. Not before nodes have said how they are: a controller that
-    /// has just been elected does not know whose disk is full.
+    /// Returns whether the balancer is due. A new controller waits for node reports, to learn which
+    /// disks are full.
     fn acts(&self, known: &Knowledge, now: Instant) -> bool {
         let is_early = self.acted.is_some_and(|(at, took)| {
             now.duration_since(at) < ACT_INTERVAL.max(took.saturating_mul(ACT_TIMES))
@@ -527,7 +526,7 @@ impl Tending {
         !is_early && !known.reported.is_empty()
     }
 
-    /// What has left for good is remembered no more.
+    /// Drops replicas that are no longer in the `leaving` record.
     fn forget_gone(&mut self, leaving: &[peer::LeavingReplica]) {
         let leaving: BTreeSet<u64> = leaving.iter().map(|leaving| leaving.replica).collect();
         self.let_go.retain(|replica| leaving.contains(replica));
@@ -544,7 +543,7 @@ impl Tending {
     }
 }
 
-/// What can be done though a group cannot be asked: nobody waits for a node that does not come back.
+/// Withdraws joining replicas that are stuck or on dead nodes, which needs no reply from the group.
 fn given_up(job: &Job, outcome: &mut Outcome) {
     for (replica, node, recorded) in concerned(job, &v1::GroupStatus::default()) {
         if job.next(replica, node, recorded, Membership::NotAsked, false) == Step::Withdraw {
@@ -557,8 +556,8 @@ fn given_up(job: &Job, outcome: &mut Outcome) {
     }
 }
 
-/// The replicas of a shard of which something may have to be done: those that leave first, because one
-/// that comes may want their place.
+/// Returns the replicas that may need a step. Leaving ones come first, since a joining one may need
+/// their node.
 fn concerned(job: &Job, group: &v1::GroupStatus) -> Vec<(u64, u64, Recorded)> {
     let leaving =
         job.leaving.iter().map(|leaving| (leaving.replica, leaving.node, Recorded::Leaving));
@@ -581,7 +580,7 @@ fn concerned(job: &Job, group: &v1::GroupStatus) -> Vec<(u64, u64, Recorded)> {
     known.into_iter().chain(strays).collect()
 }
 
-/// What the map has to learn of who votes, from what a majority of the group has confirmed.
+/// Returns the map change needed to match the group's quorum-confirmed voters.
 fn voters_changed(shard: &v1::Shard, group: &v1::GroupStatus) -> Option<Change> {
     if group.joint || group.epoch < shard.epoch {
         return None;
@@ -604,7 +603,7 @@ fn membership(member: &v1::MemberStatus) -> Membership {
     }
     let near = member.lag_entries <= CAUGHT_UP_ENTRIES
         && u128::from(member.lag_ms) <= CAUGHT_UP_LAG.as_millis();
-    // Of one that was not heard yet nothing is known.
+    // The lag of a learner that has never responded is unknown.
     Membership::Learner { caught_up: member.matched_index > 0 && near }
 }
 
@@ -622,7 +621,7 @@ mod tests {
         tending.acted = Some((now, Duration::ZERO));
         assert!(!tending.acts(&known, now), "a moment ago");
         assert!(tending.acts(&known, now + ACT_INTERVAL));
-        // Of a large cluster it would else keep a processor busy.
+        // Otherwise planning a large cluster would occupy a whole core.
         tending.acted = Some((now, ACT_INTERVAL));
         assert!(!tending.acts(&known, now + 19 * ACT_INTERVAL));
         assert!(tending.acts(&known, now + 20 * ACT_INTERVAL));

@@ -1,18 +1,17 @@
-//! Splits and merges as operations: what happens next, and what it makes of the records.
+//! Decides the steps of split and merge operations.
 //!
-//! Owns their steps, as pure functions of the records and of what replicas say of themselves. A step is
-//! recorded (`enter`) before it is done, and each can be done again: whoever leads the meta group next
-//! decides the same from the same. Does not ask anybody (see `super::reshaping`).
+//! The decisions are pure functions of the records and of replica statuses. Each step is idempotent
+//! and recorded before it runs, so every controller decides alike.
 //!
-//! A replica tells of states that a majority has agreed upon, of now or of before. So what one says that is
-//! past an epoch settles what became of an order that was planned on it: done, or never any more.
+//! A replica reports only committed state, possibly stale. So any replica past an epoch settles the
+//! outcome of a command planned at that epoch: it was applied, or never will be.
 //!
-//! A **split** waits until nothing of its shard moves, gets ids for the child, and has the group split. Then
-//! the map has both, in one change. A **merge** first gathers the right one's replicas where the left one's
-//! are, announces itself, freezes the right one for half a second at most, and is then decided, by one change
-//! of the records: absorb, or cancel. What is cancelled raises both epochs, so that a late order fails, and
-//! is tried again a few times. Groups know each attempt as a merge of its own: who was paused in one cannot
-//! take the next one back.
+//! A **split** waits until its shard has no moves, allocates the child's ids and splits the group.
+//! One change then puts both shards in the map. A **merge** colocates the right shard's replicas
+//! with the left's, prepares both groups and freezes the right one for at most 500 ms. One change
+//! of the records then decides: absorb or cancel. A cancel raises both epochs to fence delayed
+//! commands, and the merge is retried a few times. Each attempt has its own merge id, so a
+//! controller paused in one attempt cannot cancel the next.
 
 mod merge;
 mod hold;
@@ -34,65 +33,65 @@ use super::members::is_lost_role;
 use crate::records::Snapshot;
 use crate::records::operations::has_ended;
 
-/// How long the right one of a merge may serve nothing before it is cancelled.
+/// Time for which the right shard may be frozen before the merge is cancelled.
 pub(super) const FREEZE_MAX_MS: u64 = 500;
-/// How often a split or a merge is begun before it is given up.
+/// Attempts before a split or merge fails.
 const ATTEMPTS_MAX: u32 = 5;
-/// Before a merge that was cancelled by itself is tried again; doubled each time.
+/// Base backoff after a merge attempt was cancelled automatically; doubles each time.
 const AGAIN_AFTER_MS: u64 = 1_000;
-/// How long both of a merge may take until they can freeze, before that is cancelled: neither is mended
-/// meanwhile, and nothing else is begun by itself. What they drop by then stays dropped.
+/// Time limit for both shards to get ready to freeze, since their repairs and other automatic
+/// operations wait meanwhile. Cleanup done so far is kept.
 const PREPARE_MAX_MS: u64 = 10 * 60_000;
-/// How long a merge may wait for others' work on its shards before it fails, for the same reason.
+/// Time limit for a merge to wait for other work on its shards, for the same reason.
 const GATHER_MAX_MS: u64 = 60 * 60_000;
-/// How many entries a replica may lack that is to freeze within [`FREEZE_MAX_MS`].
+/// Maximum lag in entries of a replica that must freeze within [`FREEZE_MAX_MS`].
 const LAG_MAX: u64 = 1_000;
-/// The longest pause between two splits or merges on a node, and how long one waits for it at most: others may go on and
-/// on. As many as there may be at a time have their turns meanwhile.
+/// Maximum pause between reshapes on a node, and maximum wait for one, which prevents starvation.
+/// The wait covers a turn for every concurrent reshape.
 pub(super) const PAUSE_MAX_MS: u64 = 10_000;
 const PAUSE_WAIT_MAX_MS: u64 = 5 * 60_000;
-/// What whoever asked is told meanwhile.
+/// Status message during that wait.
 const PAUSES: &str = "splits and merges on a node come one by one, some seconds apart";
-/// Bits of a merge's id that tell its attempts apart.
+/// Bits of a merge id that hold the attempt number.
 const ATTEMPT_BITS: u32 = 8;
 const _: () = assert!(ATTEMPTS_MAX < 1 << ATTEMPT_BITS);
 
-/// What replicas and nodes say.
+/// Observed state of an operation's replicas and nodes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Seen {
-    /// By replica.
+    /// Status by replica id.
     pub(super) replicas: BTreeMap<u64, v1::GroupStatus>,
-    /// Nodes that are not heard.
+    /// Unreachable nodes.
     pub(super) silent: BTreeSet<u64>,
-    /// Nodes that do not come back.
+    /// Permanently lost nodes.
     pub(super) lost: BTreeSet<u64>,
-    /// Nodes whose disks are under their reserve.
+    /// Nodes whose free disk space is below the reserve.
     pub(super) full: BTreeSet<u64>,
-    /// Replicas that leave, where nothing is left to do but for nodes that do not answer.
+    /// Leaving replicas that only await deletion on unreachable nodes.
     pub(super) left_behind: BTreeSet<u64>,
-    /// The node that leads a group and has refused the last order to it.
+    /// Leader node that refused the last command.
     pub(super) refused_by: Option<u64>,
     /// Wall clock.
     pub(super) now_ms: u64,
-    /// How long a test holds each step.
+    /// Pause at each failpoint, in tests.
     pub(super) hold_ms: u64,
 }
 
 impl Seen {
-    /// The furthest that any replica of a shard has come.
+    /// Returns the status of a shard's most advanced replica.
     pub(super) fn shard(&self, shard: u64) -> Option<&v1::GroupStatus> {
         let its = self.replicas.values().filter(|status| status.shard == shard && status.epoch > 0);
         its.max_by_key(|status| (status.epoch, status.applied_index))
     }
 
-    /// Who leads a shard, by its own word; of several the one of the highest term.
+    /// Returns the status of the self-reported leader with the highest term.
     fn leading(&self, shard: u64) -> Option<&v1::GroupStatus> {
         let is_leader = |it: &&v1::GroupStatus| it.role == "leader" && it.leader_node != 0;
         let its = self.replicas.values().filter(|it| it.shard == shard).filter(is_leader);
         its.max_by_key(|status| status.term)
     }
 
-    /// Its node.
+    /// Returns the node of a shard's leader.
     pub(super) fn leader(&self, shard: u64) -> Option<u64> {
         self.leading(shard).map(|status| status.leader_node)
     }
@@ -101,69 +100,69 @@ impl Seen {
         self.replicas.get(&replica.id)
     }
 
-    /// Its node says that it does not run there any more.
+    /// Returns whether a replica is reported as lost.
     fn is_broken(&self, replica: &v1::Replica) -> bool {
         self.of(replica).is_some_and(|status| is_lost_role(&status.role))
     }
 }
 
-/// What happens next.
+/// Next action of a split or merge.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Next {
-    /// Nothing, before something else has happened.
+    /// Wait, for the given reason.
     Wait(String),
-    /// Nothing, for a moment.
+    /// Poll again shortly.
     Look,
-    /// A group's leader is told.
+    /// Send a command to a group's leader.
     Ask(Box<peer::Reshape>),
-    /// Another node is to lead a shard.
+    /// Transfer a shard's leadership.
     HandOver {
         /// The shard.
         shard: u64,
-        /// Who leads it.
+        /// Current leader node.
         from: u64,
-        /// Who shall.
+        /// Target node.
         to: u64,
     },
-    /// The records change.
+    /// Change the records.
     Enter(Entry),
 }
 
 /// A change of the records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Entry {
-    /// The child gets its ids, though these replicas are yet to be removed by nodes that do not answer.
+    /// Allocates the child's ids, ignoring these replicas that await deletion on unreachable nodes.
     PlanSplit { left_behind: BTreeSet<u64> },
-    /// The group has split: the map has both. The child is led where its parent is, most likely.
+    /// Puts both halves in the map. The parent's leader node most likely leads the child too.
     Split { epoch: u64, child_epoch: u64, leader: Option<u64> },
-    /// It was planned on an epoch that has passed: the group has come to this one.
+    /// Replans the split: the group has moved on to this epoch.
     SplitAgain { epoch: u64 },
-    /// Replicas of the right one move; read replicas that are in the way go.
+    /// Moves the right shard's voters and withdraws read replicas that are not colocated.
     Gather { moves: Vec<(u64, u64)>, withdraw: Vec<(u64, u64, u64)> },
-    /// Both are told of the merge.
+    /// Starts preparing both groups.
     Prepare,
-    /// The right one freezes, for so long at most.
+    /// Starts freezing the right shard, for at most `for_ms`.
     Freeze { for_ms: u64 },
-    /// It is decided: it is taken in.
+    /// Commits to the merge.
     Absorb { frozen_at: u64, epoch: u64 },
-    /// The left one has taken it in: the map has one.
+    /// Puts the merged shard in the map, after the left group absorbed the right.
     Taken { epoch: u64 },
-    /// All replicas hold it.
+    /// Notes that the absorbed data is durable on all replicas.
     Flushed,
-    /// The left one knows that it is over.
+    /// Notes that the left group has ended the merge.
     Ended { epoch: u64 },
-    /// It is decided: both go on.
+    /// Aborts this attempt.
     Cancel { why: String },
-    /// Both do.
+    /// Notes that both groups have rolled back, at these epochs.
     Back { left: u64, right: u64 },
-    /// It is over.
+    /// Ends the operation.
     End { state: OperationState, message: String },
-    /// It is to be cancelled, because a group refuses it.
+    /// Requests cancellation because a group keeps refusing.
     GiveUp { why: String },
 }
 
-/// What a change of the records follows on. On anything else it is void: another controller was faster, and
-/// what was seen tells nothing of where it has come to.
+/// Step and attempt that a change of the records requires. On a mismatch another controller was
+/// faster, and the observations behind the change are stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct On {
     step: i32,
@@ -192,7 +191,7 @@ fn wait(why: impl Into<String>) -> Next {
     Next::Wait(why.into())
 }
 
-/// The replicas that are asked before it is decided what happens next.
+/// Returns the replicas to probe before the next decision.
 pub(super) fn asked(
     snapshot: &Snapshot,
     operation: &v1::ClusterOperation,
@@ -216,7 +215,7 @@ pub(super) fn asked(
     }
 }
 
-/// Decides.
+/// Decides the next action.
 pub(super) fn next(snapshot: &Snapshot, operation: &v1::ClusterOperation, seen: &Seen) -> Next {
     match (&operation.split, &operation.merge) {
         (Some(split), _) => split_next(snapshot, operation, split, seen),
@@ -229,8 +228,8 @@ fn find(snapshot: &Snapshot, id: u64) -> Option<&v1::Shard> {
     snapshot.map.shards.iter().find(|shard| shard.id == id)
 }
 
-/// Whether replicas of a shard come or go. One that was left behind on a node that does not answer is its
-/// group's no more, and nobody waits for that node.
+/// Returns whether a shard has joining or leaving replicas. Former members on unreachable nodes do
+/// not count.
 fn moves(snapshot: &Snapshot, shard: &v1::Shard, left_behind: &BTreeSet<u64>) -> bool {
     let changes = |replica: &v1::Replica| replica.joining || replica.becomes_voter || replica.goes;
     let leaves = |leaving: &peer::LeavingReplica| {
@@ -239,9 +238,9 @@ fn moves(snapshot: &Snapshot, shard: &v1::Shard, left_behind: &BTreeSet<u64>) ->
     shard.forming || shard.replicas.iter().any(changes) || snapshot.leaving.iter().any(leaves)
 }
 
-/// Whether an operation has yet to wait, because one of its nodes splits or merges other shards, or has just done so:
-/// stores have been made and files are compacted, clients ask for new routes. In a series of them that would never be over,
-/// and every request be slow.
+/// Returns whether an operation must wait because one of its nodes is reshaping other shards or
+/// just did. A reshape creates stores and triggers compactions and route refreshes; an unbroken
+/// series would slow every request.
 fn pauses(snapshot: &Snapshot, operation: &v1::ClusterOperation, now_ms: u64) -> bool {
     let Some(shard) = shard_of(snapshot, operation) else { return false };
     let pause_ms = snapshot.operations.split_pause_ms();
@@ -268,7 +267,7 @@ fn pauses(snapshot: &Snapshot, operation: &v1::ClusterOperation, now_ms: u64) ->
         && others.any(|other| other.replicas.iter().any(|replica| on(replica.node)))
 }
 
-/// The shard that is split, or takes another one in.
+/// Returns the parent of a split or the left shard of a merge.
 fn shard_of<'a>(snapshot: &'a Snapshot, known: &v1::ClusterOperation) -> Option<&'a v1::Shard> {
     match (&known.split, &known.merge) {
         (Some(split), _) => find(snapshot, split.shard),
@@ -276,7 +275,7 @@ fn shard_of<'a>(snapshot: &'a Snapshot, known: &v1::ClusterOperation) -> Option<
     }
 }
 
-/// Whether a position is inside an arc, and not its first.
+/// Returns whether a position is inside an arc and after its start.
 pub(super) fn is_inside(shard: &v1::Shard, at: u64) -> bool {
     at > shard.start && (shard.end == 0 || at < shard.end)
 }
@@ -303,7 +302,7 @@ fn split_next(
             () if operation.cancelling => cancelled(),
             () if is_paused(operation) => wait("paused"),
             () if !is_inside(shard, split.at) => failed("the position is not in its arc any more"),
-            // What mends goes first, begun or not.
+            // Repairs go first, even pending ones.
             () if moves(snapshot, shard, &seen.left_behind)
                 || snapshot.operations.will_move(shard.id) =>
             {
@@ -320,7 +319,7 @@ fn split_next(
         return wait(format!("s{} does not answer", split.shard));
     };
     if group.epoch > split.epoch && group.end == split.at {
-        // Any of the child's replicas knows what it began with.
+        // Any replica of the child knows its initial epoch.
         return match seen.shard(split.child) {
             Some(child) => Next::Enter(Entry::Split {
                 epoch: group.epoch,
@@ -334,7 +333,7 @@ fn split_next(
         return Next::Enter(Entry::SplitAgain { epoch: group.epoch });
     }
     let order = match operation.cancelling {
-        // Raises the epoch: whatever was asked for before fails from then on.
+        // Raises the epoch, which fences earlier commands.
         true => order(operation, split.shard, ReshapeStep::Thaw, split.epoch),
         false => {
             let pair = |child: &v1::Replica| peer::ReplicaPair {
@@ -362,7 +361,7 @@ fn order(
     peer::Reshape { shard, step, epoch, operation, ..Default::default() }
 }
 
-/// How groups know an attempt of an operation: never used before, and rising.
+/// Returns the unique, increasing id under which groups know this attempt.
 fn attempt(operation: &v1::ClusterOperation) -> u64 {
     operation.id << ATTEMPT_BITS | u64::from(On::of(operation).attempts)
 }

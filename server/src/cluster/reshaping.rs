@@ -1,7 +1,7 @@
-//! Carries splits and merges out: asks replicas how they are, tells leaders what comes next.
+//! Executes splits and merges on the controller.
 //!
-//! Owns the loop of the meta group's leader; a node's answer to its orders (`orders`), and what operators ask
-//! (`operator`), or the cluster by itself (`unasked`). What happens next is decided in `reshape`.
+//! Each turn probes the replicas, asks the pure decision functions for the next action, and sends
+//! the command or records the change.
 
 mod orders;
 mod operator;
@@ -29,58 +29,58 @@ use super::{COMMAND_TIMEOUT, Cluster, PUBLISH_TIMEOUT, Target};
 use crate::records::Snapshot;
 use crate::records::operations::has_ended;
 
-/// Between two looks at what is to be done.
+/// Interval between reconciliation rounds.
 const RESHAPE_INTERVAL: Duration = Duration::from_millis(100);
-/// Between two looks at one that has just begun something: routes of before are refused meanwhile.
+/// Poll interval within a step. Short, because stale routes are refused meanwhile.
 const SOON: Duration = Duration::from_millis(10);
-/// How long a split waits for each of its children's stores to be made ahead: most often a fifth of it.
+/// Wait for each node to prepare the child's store. It usually takes a fifth of this.
 const EXPECT_MAX: Duration = Duration::from_millis(500);
-/// An operation's turn: then others have theirs.
+/// Time slice of one operation.
 const TURN: Duration = Duration::from_secs(2);
-/// A replica of a shard that serves nothing is not waited for longer.
+/// Probe timeout while a shard is frozen.
 const FREEZE_PROBE_TIMEOUT: Duration = Duration::from_millis(150);
-/// How often a group may refuse an order, outright, before the operation is given up.
+/// Outright refusals by a group before the operation is cancelled.
 const REFUSALS_MAX: u32 = 20;
-/// Hops to whoever leads.
+/// Maximum hops to find a leader.
 const HOPS_MAX: usize = 3;
 
-/// What a controller remembers, only as long as it leads the meta group.
+/// In-memory reshape state. Reset when this node loses meta leadership.
 #[derive(Default)]
 struct Reshaping {
     unasked: Unasked,
     /// By operation.
     orders: BTreeMap<u64, Orders>,
-    /// Operations whose turn has not ended, and [`ORPHANS`].
+    /// Operations with a turn in flight, and [`ORPHANS`].
     under_way: BTreeSet<u64>,
 }
 
-/// Stands for the removal of replicas that belong to no shard; operations count from 1.
+/// Pseudo operation id for destroying replicas whose shard is gone. Real ids start at 1.
 const ORPHANS: u64 = 0;
 
-/// The turn of an operation: ends with its id, and what became of its orders.
+/// One turn of an operation. Yields its id and command history.
 type Turn<'a> = BoxFuture<'a, (u64, Orders)>;
 
-/// What became of the orders of an operation.
+/// Command history of an operation.
 #[derive(Debug, Clone, Copy, Default)]
 struct Orders {
-    /// How many were given, which finds another node where nobody leads.
+    /// Commands sent. Rotates the target while no leader is known.
     given: usize,
-    /// How often a group has refused one, since a step was last taken.
+    /// Refusals since the last recorded step.
     refusals: u32,
-    /// The node that refused the last one.
+    /// Node that refused the last command.
     refused_by: Option<u64>,
 }
 
-/// Why an order was not carried out.
+/// Failure of a reshape command.
 struct NotDone {
     why: String,
-    /// The group understood it, and will not: by whom it was led.
+    /// The leader node, if the group refused outright.
     refused_by: Option<u64>,
 }
 
 impl Cluster {
-    /// Carries splits and merges on again and again, where this node leads the meta group. Each at its own pace: one whose
-    /// nodes hang holds up no other, which may have frozen a shard.
+    /// Runs splits and merges while this node is the controller. They advance independently, so a
+    /// hung node in one cannot delay another that has frozen a shard.
     pub(super) async fn reshape_all(&self, stop: &CancellationToken) {
         let (mut memory, mut turns) = (Reshaping::default(), FuturesUnordered::new());
         loop {
@@ -92,7 +92,7 @@ impl Cluster {
                         memory.under_way.remove(&id);
                         memory.orders.insert(id, orders);
                     }
-                    // Where tests hold steps, nothing else happens.
+                    // Nothing else may run while a failpoint pauses.
                     () = &mut pause, if self.holding.ms() == 0 || turns.is_empty() => break,
                 }
             }
@@ -131,7 +131,7 @@ impl Cluster {
         turns
     }
 
-    /// Replicas of shards that the map has no more: their nodes are told, as often as it takes.
+    /// Destroys the replicas of shards that have left the map. Failures are retried next round.
     async fn remove_orphans(&self, snapshot: &Snapshot) {
         let known = self.knowledge.lock().clone();
         let is_orphan = |leaving: &&peer::LeavingReplica| {
@@ -168,7 +168,7 @@ impl Cluster {
         }
     }
 
-    /// Has a node destroy a replica, unless another one there may still need its files.
+    /// Destroys a replica unless the absorbing replica on its node may still need the files.
     async fn remove_orphan(&self, snapshot: &Snapshot, leaving: &peer::LeavingReplica) -> bool {
         if let Some(needed_by) = reshape::needed_by(snapshot, leaving) {
             let status = self.probe(leaving.taken_by, *needed_by, PUBLISH_TIMEOUT).await;
@@ -185,7 +185,7 @@ impl Cluster {
         told.is_ok()
     }
 
-    /// One operation's turn: as far as it goes. Returns what became of its orders.
+    /// Advances an operation as far as possible. Returns its updated command history.
     async fn turn(&self, id: u64, mut orders: Orders) -> Orders {
         let until = Instant::now() + TURN;
         while Instant::now() < until {
@@ -210,7 +210,7 @@ impl Cluster {
                 Next::Enter(entry) => {
                     tracing::info!(operation = id, ?entry, "a shard is reshaped");
                     (orders.refusals, orders.refused_by) = (0, None);
-                    // Planned again when the map has heard who its members are.
+                    // Replan only after the map has the new membership.
                     let again = matches!(entry, Entry::SplitAgain { .. });
                     if !self.enter(operation, &entry).await || again {
                         break;
@@ -223,7 +223,7 @@ impl Cluster {
                         self.say(id, &why).await;
                         break;
                     }
-                    // It leads as soon as it says so.
+                    // Give the new leader time to report its role.
                     tokio::time::sleep(SOON).await;
                 }
                 Next::Ask(order) => {
@@ -249,8 +249,8 @@ impl Cluster {
         orders
     }
 
-    /// Has the stores of a split's children made ahead, while their parents serve. Where that fails, or takes long, the
-    /// split makes them itself, and the shard waits for it.
+    /// Prepares the child's stores while the parent still serves. If that fails or is slow, the
+    /// split creates them and blocks the shard meanwhile.
     async fn expect_children(&self, snapshot: &Snapshot, split: &peer::Reshape) {
         let Some(shard) = snapshot.map.shards.iter().find(|known| known.id == split.shard) else {
             return;
@@ -263,8 +263,8 @@ impl Cluster {
             ..Default::default()
         };
         let nodes = shard.replicas.iter().map(|replica| replica.node);
-        // One after the other: it keeps a disk busy, and meanwhile the others are a majority. Whoever is not ready in
-        // time goes on making it, and the split finds what is there.
+        // One node at a time: the work loads a disk, and the other replicas remain a quorum. A slow
+        // node continues in the background, and the split reuses its progress.
         for node in nodes.filter(|node| !silent.contains_key(node)) {
             let told = self.tell_reshape(NodeId(node), expect.clone());
             if let Ok(Err(NotDone { why, .. })) = tokio::time::timeout(EXPECT_MAX, told).await {
@@ -273,7 +273,7 @@ impl Cluster {
         }
     }
 
-    /// Gives an order, between the points around it.
+    /// Sends a command between its failpoints.
     async fn give(
         &self,
         operation: &v1::ClusterOperation,
@@ -289,7 +289,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Records why it does not go on, once.
+    /// Records why an operation is waiting, if the message changed.
     async fn say(&self, id: u64, why: &str) {
         let said = self.records.change_all(|snapshot| {
             let mut list = snapshot.operations.list.iter_mut();
@@ -312,7 +312,7 @@ impl Cluster {
             Ok(snapshot) if entered => {
                 self.hold_behind(operation, entry, &snapshot).await;
                 let own = self.map.update_from_proto(&snapshot.map);
-                // Where epochs have risen routes of before are refused: who asks next is to find the new.
+                // Publish raised epochs immediately, because stale routes are refused.
                 let epochs = match entry {
                     Entry::Split { .. } | Entry::Taken { .. } => true,
                     Entry::Back { .. } | Entry::Ended { .. } => true,
@@ -336,7 +336,7 @@ impl Cluster {
         }
     }
 
-    /// Behind what was recorded.
+    /// Reaches the failpoints of a recorded change.
     async fn hold_behind(&self, known: &v1::ClusterOperation, entry: &Entry, now: &Snapshot) {
         let split = known.split.as_ref().map(|split| split.shard);
         let merge = known.merge.as_ref().map(|merge| merge.left);
@@ -347,7 +347,7 @@ impl Cluster {
         self.holding.at(ended.then_some(Point::OperationEnded), shard, 0).await;
     }
 
-    /// What the replicas say that matter for the operation's step.
+    /// Probes the replicas that the operation's current step depends on.
     async fn seen(
         &self,
         snapshot: &Snapshot,
@@ -378,7 +378,7 @@ impl Cluster {
         }
     }
 
-    /// Whoever may lead a shard, where none of its replicas says so.
+    /// Guesses a shard's leader when no replica reports being one.
     fn whom(&self, snapshot: &Snapshot, shard: u64, orders: usize) -> Option<NodeId> {
         let known = self.knowledge.lock().leaders.get(&shard).copied();
         let shard = snapshot.map.shards.iter().find(|known| known.id == shard)?;
@@ -388,7 +388,7 @@ impl Cluster {
         known.filter(|_| orders.is_multiple_of(2)).or(any).map(NodeId)
     }
 
-    /// Has a group's leader do it, wherever it is.
+    /// Sends a command to a group's leader, following redirects.
     async fn tell_reshape(&self, to: NodeId, order: peer::Reshape) -> Result<Bytes, NotDone> {
         let not_done = |why: String| NotDone { why, refused_by: None };
         let mut to = to;
@@ -413,7 +413,7 @@ impl Cluster {
         Err(not_done("nobody leads the group for long".to_owned()))
     }
 
-    /// Where a shard might be split, by its leader.
+    /// Fetches candidate split points from a shard's leader.
     async fn split_points(
         &self,
         snapshot: &Snapshot,
@@ -435,9 +435,9 @@ impl Cluster {
     }
 }
 
-/// The rules of keyspaces, out of the records: read after the epoch that the order names. Of those that were deleted shards
-/// still store delete markers and old versions, which a merge copies: it needs a rule for them too. Any will do, since
-/// nobody reads them.
+/// Attaches the keyspaces' entity rules, read after the command's epoch. A merge also copies
+/// tombstones and old versions of deleted keyspaces, so these need a rule too. Any rule works,
+/// since they are never read.
 fn with_rules(order: peer::Reshape, snapshot: &Snapshot) -> peer::Reshape {
     let there: BTreeSet<u32> = snapshot.map.keyspaces.iter().map(|it| it.id).collect();
     let ids = DEFAULT_KEYSPACE.0 + 1..snapshot.ids.next_keyspace;

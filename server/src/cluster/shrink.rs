@@ -1,8 +1,7 @@
-//! Which neighbours become one by themselves: small and idle for long, and more than anybody asked for.
+//! Chooses adjacent shards for automatic merges once they have long been small and idle.
 //!
-//! Owns the choice, and how long is long. Asks nobody. It takes back what `grow` has done when it is
-//! needed no more: below the number of shards that the cluster was made with, and its operators split
-//! off, nothing is merged.
+//! This reverts automatic splits that are no longer needed. The shard count never falls below the
+//! initial count plus operators' splits.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,34 +15,34 @@ use super::reshape::{are_neighbours, begin_merge, by_itself};
 use crate::records::operations::has_ended;
 use crate::records::{Operations, Snapshot};
 
-/// Between two looks.
+/// Interval between checks.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long two shards have to be small and idle: the hours of a day come and go, and a split that is
-/// needed again costs more than a shard that is there.
+/// Time for which two shards must be small and idle. Load varies over the day, and splitting again
+/// costs more than a spare shard.
 const QUIET_FOR: Duration = Duration::from_secs(3_600);
-/// Before two that could not be merged are looked at again.
+/// Initial backoff after a pair could not be merged.
 const AGAIN_AFTER: Duration = Duration::from_secs(3_600);
-/// The longest of these: it is doubled with each merge of the two that was begun and did not end well.
+/// Maximum backoff. It doubles with each failed or cancelled merge of the pair.
 const AGAIN_MAX: Duration = Duration::from_secs(24 * 3_600);
-/// Both together are at most such a part of what is split, in bytes and in what there is to do: what was
-/// merged must not be split at once.
+/// Divisor of the split thresholds that limits a pair's combined size and load, so that the result
+/// is not split again immediately.
 const PART: u64 = 4;
 
-/// Two neighbours.
+/// Two adjacent shards.
 type Pair = (u64, u64);
 
-/// What a controller remembers of shards that shrink.
+/// The controller's in-memory state for automatic merges.
 #[derive(Debug, Default)]
 pub(super) struct Shrinking {
     looked: Option<Instant>,
-    /// Since when they are small and idle.
+    /// Time at which each pair became small and idle.
     quiet: BTreeMap<Pair, Instant>,
-    /// When they were not merged.
+    /// Time of each pair's last refused merge.
     refused: BTreeMap<Pair, Instant>,
 }
 
 impl Shrinking {
-    /// The next two that are to be merged.
+    /// Returns the next pair to merge.
     pub(super) fn next(
         &mut self,
         snapshot: &Snapshot,
@@ -61,7 +60,7 @@ impl Shrinking {
         }
         self.refused
             .retain(|pair, at| small.contains_key(pair) && now.duration_since(*at) < AGAIN_AFTER);
-        // One at a time, as splits.
+        // One at a time, like splits.
         let idle = snapshot.operations.active().next().is_none();
         if snapshot.operations.manual || !idle || !known.has_settled(snapshot, now) {
             return None;
@@ -76,15 +75,15 @@ impl Shrinking {
         smallest.min_by_key(|(_, bytes)| *bytes).map(|(pair, _)| pair)
     }
 
-    /// They were not merged.
+    /// Notes that a pair could not be merged.
     pub(super) fn refused(&mut self, pair: Pair, now: Instant) {
         self.refused.insert(pair, now);
     }
 }
 
-/// How often merges of the two that were begun by themselves have failed, or were cancelled, one after the
-/// other, where the last was long enough ago; `None`: they are to wait. By the records: whoever leads next
-/// knows as well, and an operator who cancels one is heeded for a while.
+/// Returns the number of consecutive failed or cancelled automatic merges of a pair, or `None`
+/// during the backoff. Uses the records, so the backoff survives a change of controller and
+/// respects an operator's cancel.
 pub(super) fn may_begin(operations: &Operations, pair: Pair, now_ms: u64) -> Option<u32> {
     let same = |known: &&v1::ClusterOperation| {
         let merge = known.merge.as_ref();
@@ -103,7 +102,7 @@ pub(super) fn may_begin(operations: &Operations, pair: Pair, now_ms: u64) -> Opt
     is_over.then(|| last.failures.saturating_add(1))
 }
 
-/// Enters the merge of two by itself; the error says why not.
+/// Records an automatic merge, or returns why it cannot start.
 pub(super) fn begin(snapshot: &mut Snapshot, pair: Pair, now_ms: u64) -> Result<u64, String> {
     let failures = may_begin(&snapshot.operations, pair, now_ms);
     let failures = failures.ok_or("a merge of the two was given up not long ago")?;
@@ -114,18 +113,18 @@ pub(super) fn begin(snapshot: &mut Snapshot, pair: Pair, now_ms: u64) -> Result<
     Ok(id)
 }
 
-/// Neighbours that are small and idle together, and how large; none as long as there are no more shards
-/// than were asked for.
+/// Returns the small, idle pairs with their sizes. Empty unless there are more shards than
+/// requested.
 fn small(snapshot: &Snapshot, known: &Knowledge) -> BTreeMap<Pair, u64> {
     let ring: Vec<&v1::Shard> = snapshot.map.shards.iter().filter(|shard| shard.id != 0).collect();
     let asked_for = snapshot.operations.shards_asked;
-    // Nobody knows, in a cluster that is older than the record.
+    // The requested count is unknown in clusters that predate the field.
     if asked_for == 0 || ring.len() as u64 <= asked_for {
         return BTreeMap::new();
     }
     let most_bytes = (snapshot.operations.split_bytes() / PART).min(MERGE_BYTES_MAX);
     let most_load = snapshot.operations.split_load() / PART;
-    // A merge copies one of them on all nodes.
+    // A merge copies one shard on every node.
     let has_room = |shard: &v1::Shard| {
         shard.replicas.iter().all(|replica| !known.full.contains(&replica.node))
     };
@@ -134,7 +133,7 @@ fn small(snapshot: &Snapshot, known: &Knowledge) -> BTreeMap<Pair, u64> {
         .filter(|pair| are_neighbours(pair[0], pair[1]) && has_room(pair[0]) && has_room(pair[1]));
     let together = pairs.filter_map(|pair| {
         let (left, right) = (pair[0].id, pair[1].id);
-        // What nobody has told is not small.
+        // An unknown size does not count as small.
         let bytes = known.bytes.get(&left)?.saturating_add(*known.bytes.get(&right)?);
         let load = known.load(left).saturating_add(known.load(right));
         (bytes <= most_bytes && load <= most_load).then_some(((left, right), bytes))

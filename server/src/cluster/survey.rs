@@ -1,6 +1,6 @@
-//! How nodes are: the meta group's leader asks each, about once a second.
+//! Polls every node for a status report about once a second, and builds this node's report.
 //!
-//! Owns the asking, and a node's answer. What is made of it is `knowledge`'s.
+//! The reports update the controller's observed state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,11 +22,11 @@ use super::knowledge::{BalancingSet, last_heard};
 use super::members::{ABSENT, DAMAGED, STOPPED, member_statuses};
 use super::{Cluster, PUBLISH_TIMEOUT, Target};
 
-/// Between two rounds of asking.
+/// Interval between polls.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Cluster {
-    /// Asks all nodes again and again, where this node leads the meta group.
+    /// Polls all nodes while this node is the controller.
     pub(super) async fn survey(&self, stop: &CancellationToken) {
         loop {
             tokio::select! {
@@ -42,13 +42,13 @@ impl Cluster {
         }
     }
 
-    /// Whether this node leads the meta group.
+    /// Returns whether this node leads the meta group.
     pub(crate) fn leads_meta(&self) -> bool {
         let group = self.host.group(META_SHARD);
         group.is_some_and(|group| group.status().state == Standing::Leader)
     }
 
-    /// How balancing is set, where this node leads the meta group.
+    /// Returns the balancer settings if this node is the controller.
     pub fn balancing_set(&self) -> BalancingSet {
         self.knowledge.lock().set
     }
@@ -66,7 +66,7 @@ impl Cluster {
                 }
             };
             let report = match answer.body.is_empty() {
-                // It is starting. One that has too much to do says so.
+                // The node is starting. An overloaded node would return an error.
                 true if answer.error.is_empty() => None,
                 true => return None,
                 false => Some(peer::NodeReport::decode(answer.body).ok()?),
@@ -96,7 +96,7 @@ impl Cluster {
         }
     }
 
-    /// How this node is.
+    /// Builds this node's report.
     pub(super) fn report(&self) -> peer::NodeReport {
         let space = (self.space)();
         let replicas = self.replica_statuses(false);
@@ -116,8 +116,8 @@ impl Cluster {
         }
     }
 
-    /// The replicas of this node: those that run, and those of the map that do not.
-    /// `members`: with what leaders know of the others.
+    /// Returns the statuses of running replicas and of those that should run here but do not. With
+    /// `members`, leaders include their members' progress.
     pub fn replica_statuses(&self, members: bool) -> Vec<v1::GroupStatus> {
         let groups = self.host.groups();
         self.loads.retain(|shard| groups.iter().any(|group| group.shard() == shard));
@@ -125,7 +125,7 @@ impl Cluster {
         running.chain(self.lost()).collect()
     }
 
-    /// How a replica of this node is.
+    /// Returns the status of a local replica.
     pub(super) fn replica_status(&self, group: &Group, members: bool) -> v1::GroupStatus {
         let (status, rates) = (group.status(), self.loads.rates(group.shard()));
         let (held, merge) = (group.descriptor(), group.merge_status());
@@ -164,9 +164,8 @@ impl Cluster {
         }
     }
 
-    /// Replicas of the map that are on this node and do not run: as far as it can tell of which shard
-    /// they are. One that is not there at all is told of where it votes: others may just be made, or
-    /// removed.
+    /// Returns the replicas that the map places here but that do not run. Only voters are reported
+    /// absent: learners may be in the middle of creation or removal.
     fn lost(&self) -> Vec<v1::GroupStatus> {
         let own = self.membership.identity().map(|(_, node)| node);
         let (Some(map), Some(own)) = (self.map.current(), own) else { return Vec::new() };
@@ -188,8 +187,8 @@ impl Cluster {
         map.all_shards().filter_map(here).collect()
     }
 
-    /// Whether a split brings a shard's replica to this node: the shard that it was a part of has yet to pass it here, and
-    /// holds its arc until then.
+    /// Returns whether a pending split will create this shard's local replica: the local parent has
+    /// not applied the split and still covers the arc.
     pub(super) fn is_to_come(&self, shard: &Shard) -> bool {
         let holds = |group: &Arc<Group>| {
             let (held, arc) = (group.descriptor(), shard.arc.as_ref());

@@ -1,5 +1,4 @@
-//! A controller on a node that holds only the meta group, with other nodes that are made up. Finds work that waits
-//! for a node that hangs.
+//! Runs a real controller against fake peers, to find work that a hung node blocks.
 
 #![allow(clippy::disallowed_methods, reason = "its host runs on the real seams")]
 
@@ -25,9 +24,9 @@ use v1::ReplicaRole;
 
 use super::*;
 
-/// The node that is heard, says how its shard is, and does nothing that it is told.
+/// Node that is reachable and answers probes, but hangs on all other commands.
 const HANGS: u64 = 2;
-/// Where s2 begins.
+/// Start of the arc of s2.
 const HALF: u64 = 1 << 63;
 
 struct WallClock;
@@ -43,7 +42,7 @@ impl Clock for WallClock {
     }
 }
 
-/// A group of one replica asks nobody, and nobody looks at where its time goes.
+/// Stub transport, observer and identity for a single-replica group.
 struct Alone;
 
 impl Transport for Alone {
@@ -79,18 +78,18 @@ impl Membership for Alone {
     fn drop_plan(&self) {}
 }
 
-/// The other nodes do at once what they are told, but for one.
+/// Fake peers. All but one execute commands immediately.
 struct Others {
-    /// As the leader of s2 on n3 sees it.
+    /// Status of s2 according to its leader on n3.
     group: Mutex<v1::GroupStatus>,
     /// The split of s2, once it is done.
     split: Mutex<Option<peer::Reshape>>,
-    /// Maps that were sent to the node that hangs.
+    /// Number of maps sent to the hung node.
     maps: AtomicUsize,
 }
 
 impl Others {
-    /// How a replica is: s1 is led by n2, all else by n3.
+    /// Returns a replica's status. n2 leads s1; n3 leads all other shards.
     fn replica(&self, probe: peer::Probe) -> v1::GroupStatus {
         let split = self.split.lock();
         let at = split.as_ref().filter(|_| probe.shard == 2).map(|split| split.at);
@@ -175,7 +174,8 @@ impl Commands for Others {
     }
 }
 
-/// The meta group on n1, s1 on n2, s2 on n3. Both are to get a read replica on n4.
+/// Places the meta group on n1, s1 on n2 and s2 on n3. Both shards have a read replica joining on
+/// n4.
 fn first_map() -> v1::ShardMap {
     let voter = |id: u64, node: u64| testing::voter(id, node);
     let joins = |id: u64| v1::Replica {
@@ -202,7 +202,7 @@ fn first_map() -> v1::ShardMap {
     v1::ShardMap { replicas: 1, read_replicas, ..testing::records(shards.into_iter(), 4).map }
 }
 
-/// Leads the meta group, and has this map.
+/// Starts a controller with this map.
 async fn start(map: v1::ShardMap) -> (Cluster, Arc<Others>) {
     let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
     let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(1));
@@ -275,7 +275,7 @@ async fn a_node_that_hangs_holds_up_only_its_own_shards() {
             sleep(RECONCILE_INTERVAL).await
         }
     };
-    // The node takes five seconds for each question, and a replica needs several turns.
+    // Each command to the hung node takes five seconds, and a replica needs several turns.
     let settled = timeout(Duration::from_secs(8), settled);
     tokio::select! {
         () = cluster.tend_replicas(CancellationToken::new()) => panic!("nobody stops it"),
@@ -302,7 +302,7 @@ async fn a_split_that_hangs_holds_up_no_other() {
         begin(1, HALF / 2).await;
         sleep(Duration::from_secs(1)).await;
         begin(2, HALF + HALF / 2).await;
-        // The order to n2 takes five seconds.
+        // The command to n2 takes five seconds.
         let split = async {
             while shards().await < 4 {
                 sleep(RECONCILE_INTERVAL).await
@@ -331,7 +331,7 @@ async fn what_a_split_is_still_to_bring_is_not_lost() {
         statuses.filter(|it| it.role == members::ABSENT).map(|it| it.shard).collect()
     };
     assert_eq!(absent(), [1, 2]);
-    // Here s1 has not heard that s2 was split off.
+    // The local replica of s1 has not applied the split that created s2.
     let whole = v1::Shard { end: 0, ..map.shards[1].clone() };
     let create = create_command(&whole, &whole.replicas[0], true);
     cluster.create(create).await.expect("a new replica");

@@ -1,4 +1,4 @@
-//! Owns the rules between settings. A rule is left out when one of its settings could not be read.
+//! Validates settings against each other. A rule is skipped if one of its settings failed to parse.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,23 +8,24 @@ use super::problem::{Code, Origin, Problem};
 use super::source::{Found, Layers};
 use super::value::{Value, show_bytes, show_ms};
 
-/// The lease of a leader is the longest election timeout, and must outlast some lost heartbeats: with
-/// fewer than five, one slow disk write deposes a healthy leader.
+/// Minimum heartbeats per lease (the maximum election timeout). With fewer, one slow disk write
+/// deposes a healthy leader.
 const HEARTBEATS_PER_LEASE: u32 = 5;
 
-/// Waiting less than two heartbeats would take a late one for a dead leader.
+/// Minimum heartbeats per election timeout. With fewer, a late heartbeat looks like a dead leader.
 const HEARTBEATS_PER_ELECTION: u32 = 2;
 
-/// What budgets may take of the memory. The rest is for the log's cache, messages on their way, and
-/// the page cache that RocksDB leans on.
+/// Maximum share of memory for the budgets. The rest is for the log cache, messages in flight, and
+/// the page cache that RocksDB relies on.
 const MEMORY_PERCENT_MAX: u64 = 70;
 
-/// With fewer segments, the oldest can hardly be freed before the next is begun.
+/// Minimum log size in segments. With fewer, the oldest can rarely be deleted before the next is
+/// needed.
 const SEGMENTS_MIN: u64 = 4;
 
 const LISTENERS: [&str; 3] = ["listen.client", "listen.peer", "listen.http"];
 
-/// Everything that does not fit together.
+/// Returns all conflicts between settings.
 pub(super) fn check(layers: &Layers, memory_bytes: Option<u64>) -> Vec<Problem> {
     let mut problems = Vec::new();
     problems.extend(lease(layers));
@@ -41,7 +42,8 @@ pub(super) fn check(layers: &Layers, memory_bytes: Option<u64>) -> Vec<Problem> 
     problems
 }
 
-/// The first of these that somebody set; a default is never what has to be mended first.
+/// Returns the origin of the first explicitly set value: users should fix that before changing a
+/// default.
 fn blamed(found: &[&Found]) -> Origin {
     let set = found.iter().find(|found| found.origin != Origin::Default);
     set.map_or(Origin::Default, |found| found.origin.clone())
@@ -187,7 +189,7 @@ fn insecure(layers: &Layers, name: &str) -> Option<Problem> {
     })
 }
 
-/// Unset, it is the listener's address, which must then be one that can be dialled.
+/// Checks that the advertised address, by default the listener's, can be dialled.
 fn advertise(layers: &Layers, name: &str, listener: &str) -> Option<Problem> {
     let advertised = layers.sound(name)?;
     let (listened, address) = socket(layers, listener)?;

@@ -1,5 +1,4 @@
-//! Owns finding out how many file handles the process has open, and how many it may. Does not raise the
-//! limit (see `run`), nor decide who goes without.
+//! Reads the process's file descriptor count and limit. `run` raises the limit.
 
 use std::path::Path;
 
@@ -7,7 +6,7 @@ use coracle_storage::Fs;
 
 use super::memory::read;
 
-/// The file handles of this process: files, connections and listeners.
+/// File descriptor usage of this process: files, connections and listeners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Handles {
     /// In use.
@@ -16,11 +15,11 @@ pub struct Handles {
     pub max: u64,
 }
 
-/// What the system says of this process. `None` where it does not tell. `fs` must be the real one: it
-/// reads `/proc`.
+/// Returns the current usage, or `None` if it is unavailable. `fs` must be the real file system,
+/// because this reads `/proc`.
 pub fn handles(fs: &dyn Fs) -> Option<Handles> {
     let max = soft_limit(&read(fs, Path::new("/proc/self/limits"))?)?;
-    // One of them is the look itself.
+    // Exclude the descriptor used to list the directory.
     let open = fs.read_dir(Path::new("/proc/self/fd")).ok()?.len().saturating_sub(1);
     Some(Handles { open: open as u64, max })
 }

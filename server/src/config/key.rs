@@ -1,5 +1,5 @@
-//! Owns the table of all settings: name, kind, default, doc. The sample file, `explain`, the strictness
-//! of every source and the defaults come from it. Does not read values.
+//! Declares every setting with its name, type, default and documentation. The sample file,
+//! `explain`, the defaults and the rejection of unknown keys all derive from this table.
 
 use std::time::Duration;
 
@@ -16,15 +16,14 @@ pub(super) struct Key {
     pub(super) doc: &'static str,
 }
 
-/// What holds when nobody says anything.
+/// Default of a setting.
 #[derive(Debug)]
 pub(super) enum Preset {
     /// Written as on a command line.
     Fixed(&'static str),
-    /// A share of the memory that the process may use, kept within bounds; `unknown` where the
-    /// machine does not tell.
+    /// A clamped share of the process's memory limit, or `unknown` if the limit is unavailable.
     MemoryShare { percent: u64, min: u64, max: u64, unknown: u64 },
-    /// Derived at run time, as these words say.
+    /// Derived at run time; the text describes how.
     Unset(&'static str),
 }
 
@@ -37,12 +36,12 @@ impl Key {
         self.name.split_once('.').expect("every name of the table has a section").1
     }
 
-    /// The environment variable that sets it.
+    /// Returns the environment variable for this setting.
     pub(super) fn env_name(&self) -> String {
         format!("CORACLE__{}", self.name.replace('.', "__").to_ascii_uppercase())
     }
 
-    /// The default on a machine with this much memory.
+    /// Returns the default for a machine with `memory_bytes` of memory.
     pub(super) fn default(&self, memory_bytes: Option<u64>) -> Value {
         match &self.preset {
             Preset::Fixed(text) => {
@@ -50,14 +49,14 @@ impl Key {
             }
             Preset::MemoryShare { percent, min, max, unknown } => {
                 let share = memory_bytes.map_or(*unknown, |memory| percent_of(memory, *percent));
-                // Whole MiB: it is printed.
+                // Round to whole MiB, because the value is printed.
                 Value::Bytes(share.clamp(*min, *max) >> 20 << 20)
             }
             Preset::Unset(_) => Value::Unset,
         }
     }
 
-    /// The default in words that hold on every machine.
+    /// Describes the default independently of the machine.
     pub(super) fn default_words(&self) -> String {
         match &self.preset {
             Preset::Fixed(_) => self.default(None).to_string(),
@@ -67,18 +66,18 @@ impl Key {
     }
 }
 
-/// Rounded down. Exact for every size: the product is taken in 128 bits.
+/// Computes a percentage, rounded down. Multiplies in 128 bits to avoid overflow.
 pub(super) fn percent_of(amount: u64, percent: u64) -> u64 {
     let share = u128::from(amount) * u128::from(percent) / 100;
     u64::try_from(share).unwrap_or(u64::MAX)
 }
 
-/// The key of that name.
+/// Looks up a key by name.
 pub(super) fn find(name: &str) -> Option<&'static Key> {
     KEYS.iter().find(|key| key.name == name)
 }
 
-/// The sections in their order, each with what it is about.
+/// Section names and descriptions, in file order.
 pub(super) const SECTIONS: &[(&str, &str)] = &[
     ("node", "This node."),
     ("listen", "Where it listens, and what it tells others to dial."),

@@ -1,15 +1,15 @@
-//! Owns finding out how much memory the process may use (the machine's, or its control group's where
-//! that is less), and how much it does. Does not decide what to do with it.
+//! Reads the process's memory limit (the lower of the machine's memory and the cgroup limit) and
+//! its resident size.
 
 use std::path::Path;
 
 use coracle_storage::{Fs, OpenMode};
 
-/// Longest of the kernel's files that is looked at; the interesting lines stand at the start.
+/// Maximum bytes read from a kernel file; the relevant lines come first.
 const FILE_BYTES_MAX: usize = 16 << 10;
 
-/// The memory that this process may use, in bytes. `None` where the system does not tell. `fs` must be
-/// the real one: it reads `/proc` and `/sys`.
+/// Returns the process's memory limit in bytes, or `None` if it is unavailable. `fs` must be the
+/// real file system, because this reads `/proc` and `/sys`.
 pub fn memory_bytes(fs: &dyn Fs) -> Option<u64> {
     let read = |path: &str| read(fs, Path::new(path));
     let machine = read("/proc/meminfo").and_then(|text| kilobytes(&text, "MemTotal:"));
@@ -18,13 +18,13 @@ pub fn memory_bytes(fs: &dyn Fs) -> Option<u64> {
     machine.into_iter().chain(limits).min()
 }
 
-/// The memory of this process that is resident, in bytes. `None` where the system does not tell. `fs`
-/// must be the real one: it reads `/proc`.
+/// Returns the process's resident size in bytes, or `None` if it is unavailable. `fs` must be the
+/// real file system, because this reads `/proc`.
 pub fn resident_bytes(fs: &dyn Fs) -> Option<u64> {
     kilobytes(&read(fs, Path::new("/proc/self/status"))?, "VmRSS:")
 }
 
-/// The kernel's files say that they are empty: read until they end instead.
+/// Reads a kernel file to its end; such files report a size of zero.
 pub(super) fn read(fs: &dyn Fs, path: &Path) -> Option<String> {
     let file = fs.open(path, OpenMode::Read).ok()?;
     let mut content = vec![0; FILE_BYTES_MAX];
@@ -39,9 +39,8 @@ fn kilobytes(text: &str, name: &str) -> Option<u64> {
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// The files that may hold a limit: of the process's own group and of every group above it, version 2
-/// (`0::/a/b`) and version 1 (`4:memory:/a/b`). Inside a container the group's path is often that of
-/// the host, so that only the topmost file exists.
+/// Lists the limit files of the process's cgroup and its ancestors, for v2 (`0::/a/b`) and v1
+/// (`4:memory:/a/b`). In a container the path is often the host's, so only the topmost file exists.
 fn group_limits(cgroup: &str) -> Vec<String> {
     let mut files = Vec::new();
     for line in cgroup.lines() {
@@ -70,7 +69,8 @@ fn group_limits(cgroup: &str) -> Vec<String> {
     files
 }
 
-/// A number of bytes; `max`, or version 1's huge number, means none (the machine's memory is less).
+/// Parses a limit. `max` means unlimited, as does v1's huge number, which exceeds the machine's
+/// memory.
 fn limit_bytes(text: &str) -> Option<u64> {
     text.trim().parse().ok()
 }

@@ -1,39 +1,39 @@
-//! Owns what is said about a bad setting: what is wrong, where it came from, what is allowed, how to
-//! mend it. Does not find the problems.
+//! Formats configuration errors: the cause, the value's origin, the allowed values and a suggested
+//! fix.
 
 use std::fmt;
 
-/// What kind of mistake it is. Printed, and stable: scripts and searches hold on to it.
+/// Error category. The printed form is stable, because scripts and searches rely on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
     /// The file is not TOML.
     Syntax,
     /// There is no such key or section.
     UnknownKey,
-    /// A number where a text stands, and the like.
+    /// Wrong type, such as a number instead of a string.
     Type,
     /// A duration or size without its unit.
     Unit,
-    /// Of the right type, but not understood.
+    /// Right type, invalid format.
     Form,
     /// Too small or too large.
     Range,
-    /// Raft's times do not fit to each other.
+    /// Inconsistent Raft timing.
     RaftTiming,
     /// Two listeners on one port.
     PortsClash,
-    /// It would listen beyond this machine without protection.
+    /// An unprotected listener on a non-loopback address.
     Insecure,
-    /// Others could not dial what the node says of itself.
+    /// The advertised address cannot be dialled.
     Advertise,
-    /// The budgets take more memory than there is to take.
+    /// The budgets exceed the available memory.
     Memory,
-    /// The log's sizes do not fit to each other.
+    /// Inconsistent log sizes.
     LogSizes,
 }
 
 impl Code {
-    /// As printed.
+    /// Returns the printed form.
     pub fn as_str(self) -> &'static str {
         match self {
             Code::Syntax => "SYNTAX",
@@ -52,18 +52,18 @@ impl Code {
     }
 }
 
-/// Where a value came from.
+/// Source of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// Nobody said anything; computed from the machine where the default is a share of it.
+    /// Not set. Some defaults depend on the machine's memory.
     Default,
     /// The file.
     File {
         /// Its path as it was given.
         path: String,
-        /// From 1.
+        /// Line number, 1-based.
         line: usize,
-        /// In characters, from 1.
+        /// Column in characters, 1-based.
         column: usize,
     },
     /// An environment variable.
@@ -71,7 +71,7 @@ pub enum Origin {
         /// Its name.
         name: String,
     },
-    /// What a command was asked about.
+    /// A positional argument of a command.
     Argument,
     /// The command line.
     Flag {
@@ -97,37 +97,37 @@ impl fmt::Display for Origin {
 pub struct Excerpt {
     /// The whole line.
     pub line: String,
-    /// Characters before the part that is meant.
+    /// Characters before the highlighted span.
     pub before: usize,
-    /// Characters of that part, within the line.
+    /// Length of the span in characters, within the line.
     pub len: usize,
 }
 
-/// One thing that is wrong with the settings.
+/// One configuration error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// The kind of mistake.
+    /// Error category.
     pub code: Code,
-    /// What is wrong, beginning with the key where there is one.
+    /// Description of the error, starting with the key if there is one.
     pub what: String,
     /// Where the value came from.
     pub origin: Origin,
     /// The file's line.
     pub excerpt: Option<Excerpt>,
-    /// What is allowed instead. Empty when that says nothing.
+    /// Allowed values; empty if not applicable.
     pub allowed: String,
-    /// How to mend it.
+    /// Suggested fix.
     pub mend: String,
 }
 
 impl fmt::Display for Problem {
-    /// Several lines, the last without its end.
+    /// Writes several lines, without a trailing newline.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "error[{}]: {}\n  --> {}", self.code.as_str(), self.what, self.origin)?;
         if let (Some(excerpt), Origin::File { line, .. }) = (&self.excerpt, &self.origin) {
             let margin = " ".repeat(line.to_string().len());
             let (before, marks) = (" ".repeat(excerpt.before), "^".repeat(excerpt.len.max(1)));
-            // Tabs would move the marks away from what they mark.
+            // Tabs would misalign the carets.
             let text = excerpt.line.replace('\t', " ");
             write!(f, "\n {margin} |\n {line} | {text}\n {margin} | {before}{marks}")?;
         }
@@ -140,7 +140,7 @@ impl fmt::Display for Problem {
 
 impl std::error::Error for Problem {}
 
-/// What is wrong with a value, before it is known where the value stands.
+/// Error in a value, before its origin is attached.
 #[derive(Clone, Debug)]
 pub(super) struct Fault {
     pub(super) code: Code,

@@ -1,5 +1,4 @@
-//! Owns how settings are told to people: the sample file, `config show`, `config explain`. Does not
-//! read settings.
+//! Renders settings for users: the sample file, `config show` and `config explain`.
 
 use std::fmt::Write;
 
@@ -10,7 +9,7 @@ use super::value::Value;
 /// Columns of the sample file's comments.
 const COLUMNS: usize = 100;
 
-/// A file with every key, its doc and its default, all commented out.
+/// Renders a file with every key, its documentation and its default, all commented out.
 pub(super) fn sample() -> String {
     let mut out = String::from(
         "# Coracle: every setting with its default. Generated from the program's own table:\n\
@@ -35,7 +34,7 @@ pub(super) fn sample() -> String {
     out
 }
 
-/// The default, or what could stand there when it is derived.
+/// Returns the default, or an example if the default is derived.
 fn example(key: &Key) -> String {
     match (&key.preset, key.default(None)) {
         // As on a machine with 16 GiB.
@@ -66,8 +65,8 @@ fn wrap(text: &str, columns: usize) -> Vec<String> {
     lines
 }
 
-/// The settings as a file that could be loaded again. `origin` says behind each where it came from;
-/// `diff_default` leaves out what is as it would be anyway.
+/// Renders the settings as a loadable file. `origin` appends each value's source; `diff_default`
+/// omits default values.
 pub(super) fn show<'a>(
     found: impl Fn(&str) -> &'a Found,
     memory_bytes: Option<u64>,
@@ -105,7 +104,7 @@ fn line(key: &Key, found: &Found) -> String {
     }
 }
 
-/// All about one key.
+/// Describes one key.
 pub(super) fn explain(key: &Key) -> String {
     let mut out = format!("{}\n\n", key.name);
     for line in wrap(key.doc, COLUMNS - 2) {

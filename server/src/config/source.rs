@@ -1,6 +1,5 @@
-//! Owns the sources of settings and how they are laid over each other: flag over environment over file
-//! over default. Strict: every source may only name what the table of keys has. Does not judge
-//! settings against each other.
+//! Merges the sources of settings in order of precedence: flag, environment, file, default. An
+//! unknown key is an error in every source.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -13,19 +12,20 @@ use super::problem::{Code, Excerpt, Fault, Origin, Problem};
 use super::suggest;
 use super::value::{Raw, Value};
 
-/// Environment variables that begin with it are settings; a wrong one is a mistake.
+/// Prefix of environment variables that are settings. An unknown variable with it is an error.
 const ENV_PREFIX: &str = "CORACLE__";
 
-/// Everything that settings come from. Handed in whole: nothing here reads a file or the environment.
+/// All sources of settings, supplied by the caller. This module reads neither files nor the
+/// environment.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
-    /// The file, where there is one.
+    /// The configuration file, if any.
     pub file: Option<SourceFile>,
-    /// The environment. Variables that do not begin with `CORACLE__` are not looked at.
+    /// The environment. Variables without the prefix `CORACLE__` are ignored.
     pub env: BTreeMap<String, String>,
-    /// `--set key=value`, in their order: of two for one key the later one holds.
+    /// `--set key=value` arguments in order; the last one for a key wins.
     pub set: Vec<(String, String)>,
-    /// Flags that have a name of their own. They beat `--set`.
+    /// Dedicated flags, which override `--set`.
     pub flags: Vec<Flag>,
     /// Memory that the process may use; see [`super::memory_bytes`]. `None`: not known.
     pub memory_bytes: Option<u64>,
@@ -34,13 +34,13 @@ pub struct Sources {
 /// A configuration file.
 #[derive(Clone, Debug)]
 pub struct SourceFile {
-    /// As problems shall name it.
+    /// Path shown in error messages.
     pub path: String,
     /// Its whole text.
     pub text: String,
 }
 
-/// A flag that stands for a key.
+/// A dedicated flag for one key.
 #[derive(Clone, Debug)]
 pub struct Flag {
     /// As it was typed: `--data-dir`.
@@ -61,13 +61,13 @@ pub(super) struct Found {
 /// The settings while they are being read.
 pub(super) struct Layers {
     found: BTreeMap<&'static str, Found>,
-    /// Keys that somebody set to something unreadable: rules about them would only confuse.
+    /// Keys whose value failed to parse. Cross-checks skip them to avoid follow-on errors.
     spoiled: BTreeSet<&'static str>,
     pub(super) problems: Vec<Problem>,
 }
 
 impl Layers {
-    /// Reads all sources, from the weakest to the strongest.
+    /// Reads all sources, from lowest to highest precedence.
     pub(super) fn read(sources: &Sources) -> Layers {
         let mut layers =
             Layers { found: BTreeMap::new(), spoiled: BTreeSet::new(), problems: Vec::new() };
@@ -94,7 +94,7 @@ impl Layers {
         layers
     }
 
-    /// What holds for this key, unless it was set to something unreadable.
+    /// Returns the key's effective value, unless it failed to parse.
     pub(super) fn sound(&self, name: &str) -> Option<&Found> {
         (!self.spoiled.contains(name)).then(|| &self.found[name])
     }
@@ -134,7 +134,8 @@ impl Layers {
     fn read_file(&mut self, file: &SourceFile) {
         let (document, errors) = DeTable::parse_recoverable(&file.text);
         if !errors.is_empty() {
-            // What the parser made of the rest is a guess: only its own errors are reported.
+            // After a syntax error the recovered document is unreliable, so report only the
+            // parser's errors.
             self.problems.extend(errors.iter().map(|error| {
                 let place = Place::of(file, error.span().unwrap_or(0..0));
                 Problem {
@@ -149,7 +150,7 @@ impl Layers {
             return;
         }
         let mut sections: Vec<_> = document.get_ref().iter().collect();
-        // As in the file, so that problems come in its order.
+        // Report problems in file order.
         sections.sort_by_key(|(name, _)| name.span().start);
         for (name, section) in sections {
             self.read_section(file, name, section.get_ref());
@@ -216,7 +217,7 @@ fn raw<'a>(value: &'a DeValue<'_>) -> Raw<'a> {
     }
 }
 
-/// A place in the file.
+/// A location in the file.
 struct Place {
     origin: Origin,
     excerpt: Excerpt,
@@ -245,7 +246,7 @@ impl Place {
     }
 }
 
-/// A key that the table does not have.
+/// Builds the error for an unknown key.
 pub(super) fn unknown_key(name: &str, origin: Origin, excerpt: Option<Excerpt>) -> Problem {
     let mend = match suggest::nearest_key(name, KEYS.iter().map(|key| key.name)) {
         Some(key) => format!("did you mean {key}?"),

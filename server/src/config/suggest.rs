@@ -1,19 +1,19 @@
-//! Owns "did you mean": the nearest of the known words. Does not know what the words mean.
+//! Finds the closest known word for "did you mean" hints.
 
-/// The known word that `wrong` most likely stands for, if any is near.
+/// Returns the known word closest to `wrong`, if one is close enough.
 pub(super) fn nearest<'a>(wrong: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let wrong = wrong.to_ascii_lowercase();
     let near = known.filter_map(|word| {
         let distance = distance(&wrong, word);
-        // A third of the letters: beyond it, two short words always "resemble" each other.
+        // Allow edits to a third of the letters; with more, any two short words match.
         (distance <= wrong.chars().count().max(word.chars().count()) / 3)
             .then_some((distance, word))
     });
     near.min_by_key(|(distance, _)| *distance).map(|(_, word)| word)
 }
 
-/// The known key (`section.name`) that `wrong` most likely stands for: a typing error, the right name
-/// in the wrong section, or a part of the name.
+/// Returns the likely intended key (`section.name`). Handles typos, a wrong section and partial
+/// names.
 pub(super) fn nearest_key<'a>(
     wrong: &str,
     known: impl Iterator<Item = &'a str> + Clone,
@@ -31,7 +31,7 @@ pub(super) fn nearest_key<'a>(
     by_name.next().or_else(|| by_part.next())
 }
 
-/// Levenshtein's, with a swap of neighbours as one step.
+/// Computes the Levenshtein distance, counting an adjacent transposition as one edit.
 fn distance(left: &str, right: &str) -> usize {
     let (left, right): (Vec<char>, Vec<char>) = (left.chars().collect(), right.chars().collect());
     let mut before: Vec<usize> = Vec::new();

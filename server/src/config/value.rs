@@ -1,5 +1,4 @@
-//! Owns the kinds of settings: how each is written, what it allows, how it is shown. Does not know
-//! which settings there are, nor where a value came from.
+//! Parses, range-checks and formats each type of setting value.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -7,7 +6,7 @@ use std::time::Duration;
 
 use super::problem::{Code, Fault};
 
-/// A place that others can dial: a name or an IP address, and a port.
+/// A dialable address: a host name or IP address, and a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address {
     host: String,
@@ -15,7 +14,7 @@ pub struct Address {
 }
 
 impl Address {
-    /// Reads `name:7400`, `10.0.0.1:7400` or `[::1]:7400`. The error says what is wrong, in words.
+    /// Parses `name:7400`, `10.0.0.1:7400` or `[::1]:7400`. The error is a human-readable message.
     pub fn parse(text: &str) -> Result<Address, String> {
         let Some((host, port)) = text.rsplit_once(':') else {
             return Err("it has no port".to_owned());
@@ -50,7 +49,7 @@ impl Address {
         self.port
     }
 
-    /// The IP address, when it is one and no name.
+    /// Returns the IP address, or `None` for a host name.
     pub fn ip(&self) -> Option<IpAddr> {
         self.host.parse().ok()
     }
@@ -71,12 +70,12 @@ impl fmt::Display for Address {
     }
 }
 
-/// How a setting is written and what it allows.
+/// Type and allowed range of a setting.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
     /// A directory.
     Directory,
-    /// A short name that travels in labels and on command lines.
+    /// A short name for use in labels and on command lines.
     Name,
     /// Directives `level` or `target=level`, separated by commas.
     LogFilter,
@@ -88,7 +87,7 @@ pub(super) enum Kind {
     Span(Duration, Duration),
     /// An IP address and a port to bind; port 0 takes a free one.
     Listen,
-    /// A place to dial.
+    /// An address to dial.
     Address,
     Addresses,
 }
@@ -108,17 +107,17 @@ pub(super) enum Value {
     Unset,
 }
 
-/// A value as somebody wrote it.
+/// An unparsed value.
 #[derive(Clone, Debug)]
 pub(super) enum Raw<'a> {
-    /// A variable's or a flag's: its kind is not to be seen from how it is written.
+    /// Untyped text from an environment variable or flag.
     Word(&'a str),
-    /// The file's: typed.
+    /// A string from the file, where values are typed.
     Text(&'a str),
     Number(String),
     Bool(bool),
     List(Vec<Raw<'a>>),
-    /// Something that no setting is: a date, a table.
+    /// A TOML type that no setting uses: a date or a table.
     Other(&'static str),
 }
 
@@ -139,11 +138,11 @@ const SIZE_UNITS: [(&str, u64); 5] =
 
 const TIME_UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
-/// The longest name of a zone: it stands in every answer about nodes and in metric labels.
+/// Maximum length of a zone name, which appears in every node listing and in metric labels.
 const NAME_BYTES_MAX: usize = 64;
 
 impl Kind {
-    /// Reads a value, or says what is wrong with it.
+    /// Parses and validates a value.
     pub(super) fn read(&self, raw: &Raw<'_>) -> Result<Value, Fault> {
         match (self, raw) {
             (Kind::Bool, Raw::Bool(bool)) => Ok(Value::Bool(*bool)),
@@ -223,7 +222,7 @@ impl Kind {
         Fault::new(Code::Type, format!("{raw} is not {}", self.noun()), form)
     }
 
-    /// What it is, with its article.
+    /// Names the type, with its article.
     pub(super) fn noun(&self) -> &'static str {
         match self {
             Kind::Directory => "a directory",
@@ -240,7 +239,7 @@ impl Kind {
         }
     }
 
-    /// What it allows, in words.
+    /// Describes the allowed values.
     pub(super) fn allowed(&self) -> String {
         match self {
             Kind::Directory => {
@@ -276,10 +275,10 @@ const SIZE_EXAMPLE: &str =
 const TIME_EXAMPLE: &str = "write a whole number and ms, s, m or h, for example \"80ms\"";
 
 impl fmt::Display for Value {
-    /// As in the file.
+    /// Formats the value as TOML.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // toml's own writer, for what needs escaping.
+            // Let the `toml` crate handle escaping.
             Value::Text(text) => write!(f, "{}", toml::Value::from(text.as_str())),
             Value::Bool(bool) => write!(f, "{bool}"),
             Value::Count(count) => write!(f, "{count}"),
@@ -314,7 +313,7 @@ fn show(amount: u64, units: &[(&str, u64)], zero: &str) -> String {
     }
 }
 
-/// A whole number with one of these units.
+/// Parses an integer followed by one of `units`.
 fn measure(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, Fault> {
     let text = text.trim();
     let end = text.find(|char: char| !char.is_ascii_digit()).unwrap_or(text.len());
@@ -327,7 +326,7 @@ fn measure(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, Faul
         return Err(form(example.to_owned()));
     }
     let Some((_, factor)) = units.iter().find(|(name, _)| *name == unit) else {
-        // "64MB", "64mib", "150MS": say what was likely meant.
+        // Suggest the intended unit for "64MB", "64mib" or "150MS".
         let start = |name: &str| name.bytes().next().map(|byte| byte.to_ascii_lowercase());
         let meant = units
             .iter()
@@ -408,8 +407,8 @@ fn is_name(text: &str) -> bool {
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
-/// The subscriber reads a lone word that is no level as a target at full detail; here it is far more
-/// likely a level with a typing error.
+/// Validates a log filter. `tracing-subscriber` treats an unknown bare word as a target at trace
+/// level, but it is far more likely a misspelled level.
 fn log_filter(text: &str) -> Result<(), Fault> {
     for directive in text.split(',').map(str::trim) {
         let level = directive.rsplit_once('=').map_or(directive, |(_, level)| level);

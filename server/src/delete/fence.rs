@@ -1,9 +1,9 @@
-//! Owns the version up to which a delete-range deletes: one for all of its shards, fixed on each before
-//! the first step. Does not delete.
+//! Chooses the fence of a delete-range: the one version up to which it deletes, fixed on every
+//! shard before the first step.
 //!
-//! Every shard's leader is asked for a version that holds all that was acknowledged before; the highest
-//! is the call's, and is then fixed on the others as well. So what was acknowledged before the call lies
-//! at or below it, and what is written once it is told lies above, on every shard.
+//! Each shard's leader fixes a version that covers all acknowledged writes. The highest becomes the
+//! fence and is then fixed on the other shards. On every shard, writes acknowledged before the call
+//! are at or below it, and writes after it is returned are above it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +18,12 @@ use crate::fault;
 use crate::router::{Router, mismatched};
 use crate::versions::{self, Fixed};
 
-/// How often the shards are asked anew when they have changed meanwhile. Beyond: the last fault.
+/// Maximum attempts while shards keep changing; the last error is then returned.
 const ASKED_MAX: u32 = 8;
-/// Before they are asked again: a split takes about so long to come to the map.
+/// Backoff unit between attempts: about the time a split takes to reach the shard map.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The version under which a delete-range that is about to begin goes through what its token names.
+/// Fixes and returns the fence version for the arcs in `token`.
 pub(super) async fn fix(
     router: &Arc<Router>,
     token: &DeleteToken,
@@ -53,7 +53,7 @@ async fn fixed(router: &Arc<Router>, token: &DeleteToken, call: &Call) -> Result
     };
     let version = newest.iter().map(|(_, fixed)| fixed.version).max();
     let version = version.filter(|version| *version > 0).ok_or_else(mismatched)?;
-    // At the epochs that the first answers named: no shard is left out.
+    // Use the epochs from the first responses, so that a split cannot hide a shard.
     let behind = newest.iter().filter(|(_, fixed)| fixed.version < version);
     let question = |(shard, fixed): &Fixed| {
         let route = Some(v1::Route { shard: *shard, shard_epoch: fixed.epoch });
@@ -63,7 +63,7 @@ async fn fixed(router: &Arc<Router>, token: &DeleteToken, call: &Call) -> Result
     Ok(version)
 }
 
-/// Asks the shard that holds an arc, all of it.
+/// Fixes a version on the shard that owns the whole of `arc`.
 async fn fix_on_arc(router: &Arc<Router>, arc: ring::Arc, call: &Call) -> Result<Fixed, Fault> {
     let map = router.current_map()?;
     let shard = map.locate(arc.start()).id;

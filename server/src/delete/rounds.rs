@@ -1,6 +1,6 @@
-//! Owns the task behind a delete-range that a client reads as a stream: it makes a round of steps when
-//! the reader asks for one, gives back what it holds when the reader stops, and ends when it stops for
-//! long. A stream that nobody polls runs nothing: hence a task. Does not step (see [`DeleteRange`]).
+//! Runs a [`DeleteRange`] as a task behind a client stream. The task runs a round on demand,
+//! releases resources when the reader stalls, and ends after a long stall. A stream that is not
+//! polled could not run these timers.
 
 use std::time::Duration;
 
@@ -12,16 +12,16 @@ use tokio::time::timeout;
 
 use super::DeleteRange;
 
-/// How long a reader may stop before the request ids of its open steps are given back: longer than the
-/// way to any client and back, and far below the age at which results are forgotten.
+/// Idle time after which the request ids of open steps are released: longer than any client round
+/// trip, far shorter than results are retained.
 pub const REST_AFTER: Duration = Duration::from_secs(1);
-/// How long a reader may stop before its delete-range is over here. What is left of it then is a task
-/// and a token; a minute is far beyond any client that works. The token goes on.
+/// Idle time after which the delete-range ends on this node; its token stays valid. By then it
+/// holds only a task and a token, and no working client pauses for a minute.
 pub const IDLE_MAX: Duration = Duration::from_secs(60);
 
 type Round = Result<Option<v1::DeleteRangeResponse>, Fault>;
 
-/// The reader's end of a delete-range. Dropping it begins no further step.
+/// The reader's handle to a delete-range. Dropping it stops further steps.
 pub struct Rounds {
     asks: mpsc::Sender<oneshot::Sender<Round>>,
     may_have_deleted: bool,
@@ -36,7 +36,7 @@ pub fn open(delete: DeleteRange, exec: &dyn Exec) -> Rounds {
 }
 
 impl Rounds {
-    /// The progress of the next round; `None` behind the last one and after an error.
+    /// Returns the next round's progress; `None` after the last round or an error.
     pub async fn next(&mut self) -> Round {
         if self.over {
             return Ok(None);
@@ -47,7 +47,7 @@ impl Rounds {
                 let fault = Fault::new(Reason::Draining, "this node is shutting down");
                 Err(fault.with_outcome(Outcome::Unknown))
             }),
-            // Between rounds: what came of the last one was told.
+            // The task ended between rounds, so the caller has the last round's result.
             Err(_) => {
                 let message = "nobody has asked for the next progress for long: its token goes on";
                 let fault = Fault::new(Reason::Overloaded, message);
@@ -61,7 +61,7 @@ impl Rounds {
     }
 }
 
-/// Makes rounds as they are asked for, until the last or until the reader is gone.
+/// Runs rounds on demand until the range is done or the reader is gone.
 async fn run(mut delete: DeleteRange, mut asked: mpsc::Receiver<oneshot::Sender<Round>>) {
     loop {
         let answer = match timeout(REST_AFTER, asked.recv()).await {
@@ -80,7 +80,7 @@ async fn run(mut delete: DeleteRange, mut asked: mpsc::Receiver<oneshot::Sender<
             () = answer.closed() => return,
         };
         let is_over = !matches!(round, Ok(Some(_)));
-        // A round that nobody is told of is over; its token is with nobody.
+        // Stop if the result cannot be delivered: the caller never gets this round's token.
         if answer.send(round).is_err() || is_over {
             return;
         }

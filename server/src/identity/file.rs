@@ -1,5 +1,5 @@
-//! Owns the form of the directory's small files: `key = value` lines that people can read, and a
-//! checksum as the last. Does not know what the values mean.
+//! Reads and writes the data directory's metadata files: human-readable `key = value` lines
+//! followed by a checksum.
 //!
 //! ```text
 //! # What the file is.
@@ -8,16 +8,16 @@
 //! crc = 9ae0daaf
 //! ```
 //!
-//! The first line, `format` and the last line stay as they are in every later format, so that every
-//! release can tell damage from a file that is newer than itself. The checksum is the CRC32 (IEEE) of
-//! all bytes before its line, in eight hexadecimal digits.
+//! The first line, `format` and the last line are the same in all future formats, so every release
+//! can distinguish corruption from a newer file. The checksum is the CRC32 (IEEE) of all preceding
+//! lines, as eight hexadecimal digits.
 
 use std::fmt::{Display, Write};
 use std::path::{Path, PathBuf};
 
 use super::{Error, FORMAT};
 
-/// Writes one.
+/// Writer of a metadata file.
 pub(super) struct Fields(String);
 
 impl Fields {
@@ -38,7 +38,7 @@ impl Fields {
     }
 }
 
-/// Reads one: its fields in their order, all of them, nothing else.
+/// Strict reader of a metadata file: all fields must be present and in order, with no others.
 pub(super) struct Reader<'a> {
     path: PathBuf,
     fields: std::iter::Peekable<std::vec::IntoIter<(&'a str, &'a str)>>,
@@ -54,7 +54,7 @@ impl<'a> Reader<'a> {
         };
         let body_len = text.trim_end_matches('\n').rfind('\n').map_or(0, |at| at + 1);
         let (body, last) = text.split_at(body_len);
-        // Exactly as it is written: a byte more or less is damage, too.
+        // Compare exactly: an extra or missing byte is corruption too.
         if last != format!("crc = {:08x}\n", crc32fast::hash(body.as_bytes())) {
             return damaged("its checksum does not match");
         }

@@ -1,6 +1,6 @@
-//! Owns the nodes that this node has met, in the file `PEERS`: where they are and which start of theirs
-//! it was. So a cluster that comes back at new addresses finds itself. Does not dial anybody, nor refuse
-//! anybody (a rolled-back or copied directory shows in the handshake: see `transport`).
+//! Persists the known nodes' addresses and start counts in `PEERS`, so that a cluster can reconnect
+//! after restarting at new addresses. The handshake in `transport` detects copied or rolled-back
+//! directories.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,7 +14,7 @@ use super::{Error, is_there};
 
 const PEERS: &str = "PEERS";
 
-/// A node as others know it.
+/// Addresses and zone of a known node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     /// Its peer listener, `host:port`.
@@ -25,7 +25,7 @@ pub struct Peer {
     pub http_address: String,
     /// Its failure domain.
     pub zone: String,
-    /// Which of its starts said so: a later one's word holds.
+    /// The start that reported these values; a later start overrides them.
     pub start_count: u64,
 }
 
@@ -36,7 +36,7 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Reads the directory's `PEERS`; none means none known.
+    /// Reads `PEERS`. A missing file means no known nodes.
     pub fn load(fs: &dyn Fs, dir: &Path) -> Result<Peers, Error> {
         let path = dir.join(PEERS);
         if !is_there(fs, &path)? {
@@ -54,8 +54,7 @@ impl Peers {
         Ok(Peers { known })
     }
 
-    /// Writes them as one step: after a crash there are the old ones or these. Durable when it
-    /// returns.
+    /// Writes the file atomically. Durable when it returns.
     pub fn save(&self, fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
         let mut fields = Fields::new("The nodes that this node has met. Written by the node.");
         for (node, peer) in &self.known {
@@ -76,30 +75,30 @@ impl Peers {
         write_file_atomic(fs, &path, &fields.finish()).map_err(|error| Error::io(&path, error))
     }
 
-    /// That node, if it is known.
+    /// Looks up a node.
     pub fn get(&self, node: NodeId) -> Option<&Peer> {
         self.known.get(&node)
     }
 
-    /// All of them, by id.
+    /// Iterates over the nodes in id order.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
         self.known.iter().map(|(node, peer)| (*node, peer))
     }
 
-    /// A node was met, or was told of: the later start's word holds. True when that is news, and worth
-    /// saving.
+    /// Records a node if it is new or has a higher start count. Returns whether there is a change
+    /// to save.
     pub fn hear(&mut self, node: NodeId, peer: Peer) -> bool {
         let later = self.known.get(&node).is_none_or(|known| peer.start_count > known.start_count);
         later && self.put(node, peer)
     }
 
-    /// The node has left the cluster. Its id is never given again, so nothing is lost with it.
+    /// Removes a node that left the cluster. This is safe because node ids are never reused.
     pub fn forget(&mut self, node: NodeId) -> bool {
         self.known.remove(&node).is_some()
     }
 
     fn put(&mut self, node: NodeId, peer: Peer) -> bool {
-        // What comes from the network must not be able to write lines of its own.
+        // Prevent values from the network from injecting fields or lines.
         let fits = [&peer.peer_address, &peer.client_address, &peer.http_address, &peer.zone]
             .into_iter()
             .all(|word| is_word(word));
@@ -113,7 +112,7 @@ impl Peers {
 /// The longest host name, and a port.
 const WORD_BYTES_MAX: usize = 256 + 6;
 
-/// May be empty, but never ends a field or a line.
+/// Returns whether `text` fits in one field: possibly empty, without spaces or line breaks.
 fn is_word(text: &str) -> bool {
     text.len() <= WORD_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic())
 }

@@ -1,19 +1,19 @@
-//! Owns what a data directory knows of its node's starts, in the file `STARTS`: by it, and by what other nodes
-//! remember, a node tells whether its directory is the one that it last ran on, or an older or a second one. Does not
-//! ask anybody, nor decide what becomes of the node.
+//! Keeps the node's start history in `STARTS`. Comparing it with the peers' records shows whether
+//! the node runs on its latest data directory, or on an older or duplicate one.
 //!
 //! # Why
 //!
-//! A node that forgets what it acknowledged votes for leaders that lack it, and a start count alone does not show that:
-//! a copy counts on like its original. Two things do.
+//! A node that forgets acknowledged entries can vote for a leader that lacks them. The start count
+//! alone cannot reveal this, because a copy continues counting like the original. Two mechanisms
+//! can:
 //!
-//! - *Other nodes remember* of each start its incarnation, and up to which batch its log was durable; every message
-//!   tells that, so whoever got an acknowledgement knows of a batch behind it. A directory whose starts were others, or
-//!   whose log ended earlier, was rolled back. This finds every kind of copy, also a disk's snapshot, as long as
-//!   somebody is there who remembers.
-//! - *Files can't be copied unseen*: the time at which IDENTITY came into being can't be set. A directory that was
-//!   copied while its node ran, or after it was killed, is found without anybody's help, and does nothing before all
-//!   others have said that it lacks nothing. Where its node had stopped in order, a copy is as good as the original.
+//! - *Peers record* each start's incarnation and last durable log batch. Every message carries that
+//!   batch, so the receiver of an acknowledgement knows a batch that covers it. A directory with
+//!   different starts or a shorter log was rolled back. This detects any copy, including a disk
+//!   snapshot, as long as a peer with the record is reachable.
+//! - *File creation time* cannot be set by copy tools. That of IDENTITY reveals, without any peer,
+//!   a copy of a running or killed node. Such a copy stays inactive until all peers confirm that it
+//!   is complete. A copy made after a clean shutdown is equivalent to the original.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -26,36 +26,37 @@ use super::file::{Fields, Reader};
 use super::{Error, Home, Identity, is_there};
 
 const STARTS: &str = "STARTS";
-/// Says why no node starts here.
+/// Marker file that blocks startup and contains the reason.
 const REFUSED: &str = "REFUSED";
-/// Earlier starts that are kept: others remember fewer, and judge older ones by the next one that is here.
+/// Maximum number of earlier starts kept. Peers keep fewer; an older start is checked against the
+/// next one kept here.
 const STARTS_MAX: usize = 64;
 
 /// One start of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Start {
-    /// Its number.
+    /// Sequence number of the start.
     pub start_count: u64,
-    /// Drawn for its process; 0 where it is not known.
+    /// Random id of the process; 0 if unknown.
     pub incarnation: u64,
-    /// Up to which batch its log was durable; 0 where it is not known.
+    /// Last durable log batch; 0 if unknown.
     pub log_end: u64,
 }
 
-/// How a file came into being: no copy of it has the same.
+/// File metadata that a copy does not preserve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// When it was made, in nanoseconds since 1970; 0 where the file system does not say.
+    /// Creation time in nanoseconds since the Unix epoch; 0 if the file system has none.
     pub born_ns: u64,
-    /// Its number in the file system.
+    /// Inode number.
     pub inode: u64,
-    /// When it was last changed in any way, in nanoseconds since 1970.
+    /// `ctime` in nanoseconds since the Unix epoch.
     pub changed_ns: u64,
 }
 
 impl Origin {
-    /// Whether this is another file. Some file systems give a file a new number with every mount, and a change of
-    /// its owner is a change: both have to differ where nothing better is known.
+    /// Returns whether `other` is a different file. Without creation times, both inode and `ctime`
+    /// must differ: some file systems renumber inodes on mount, and `chown` changes `ctime`.
     fn is_another(self, other: Origin) -> bool {
         match (self.born_ns, other.born_ns) {
             (0, _) | (_, 0) => self.inode != other.inode && self.changed_ns != other.changed_ns,
@@ -64,38 +65,39 @@ impl Origin {
     }
 }
 
-/// Others remember something that this directory lacks.
+/// Evidence that this directory lacks state that a peer has recorded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RolledBack {
-    /// What.
+    /// Description of the missing state.
     pub why: String,
-    /// The newest start that is remembered, other than this one.
+    /// Highest start count in the peer's record, excluding this process.
     pub newest: u64,
 }
 
-/// See the module.
+/// Start history and rollback state of a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Starts {
-    /// The start that wrote this. Its log's end is known only to the next one.
+    /// The start that wrote this file. Only the next start knows where its log ended.
     pub own: Start,
-    /// Those before it, in their order.
+    /// Earlier starts, oldest first.
     pub ended: Vec<Start>,
-    /// IDENTITY's, as that start wrote it.
+    /// Fingerprint of IDENTITY as written by that start.
     pub origin: Option<Origin>,
-    /// That start ended in order: nothing was acknowledged after this was written.
+    /// Whether that start shut down cleanly, acknowledging nothing after this file was written.
     pub stopped: bool,
-    /// The directory is a copy of which nobody knows yet whether it is whole.
+    /// Whether the directory is a copy that is not yet verified as complete.
     pub is_doubtful: bool,
-    /// What others remember of earlier starts counts no more: all that was of them is lost, and known to be.
+    /// Peers' records of starts below this count are ignored: their state is already known to be
+    /// lost.
     pub lost_before: u64,
     /// Replicas that must not run any more.
     pub lost: Vec<ReplicaId>,
-    /// The shard map that the directory held when they were lost had this epoch: it may be older than they are.
+    /// Epoch of the shard map on disk when they were lost. That map may predate the replicas.
     pub lost_epoch: u64,
 }
 
 impl Starts {
-    /// Reads the directory's `STARTS`; without one, nothing is known.
+    /// Reads `STARTS`. A missing file means an empty history.
     pub fn load(fs: &dyn Fs, dir: &Path) -> Result<Starts, Error> {
         let path = dir.join(STARTS);
         if !is_there(fs, &path)? {
@@ -127,7 +129,7 @@ impl Starts {
         Ok(starts)
     }
 
-    /// Writes them as one step. Durable when it returns.
+    /// Writes the file atomically. Durable when it returns.
     pub fn save(&self, fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
         let mut fields = Fields::new(
             "The starts of this node, by which a copy of the directory is known. Written by the node.",
@@ -149,17 +151,19 @@ impl Starts {
         write_file_atomic(fs, &path, &fields.finish()).map_err(|error| Error::io(&path, error))
     }
 
-    /// Whether the directory was copied while its node ran, or was killed. `start_count` and `origin` are IDENTITY's:
-    /// when an older program has written that since, nothing can be told.
+    /// Returns whether the directory is a copy of a running or killed node. `start_count` and
+    /// `origin` come from IDENTITY. If an older release has rewritten that file, a copy cannot be
+    /// detected.
     pub fn tell_a_copy(&self, start_count: u64, origin: Option<Origin>) -> bool {
         let noted = self.own.start_count == start_count && !self.stopped;
         noted && self.origin.zip(origin).is_some_and(|(noted, is)| noted.is_another(is))
     }
 
-    /// A start has opened the log, which ends at `log_end`: there the one before it ended.
+    /// Records a new start. The opened log ends at `log_end`, which is where the previous start
+    /// ended.
     pub fn begin(&mut self, start_count: u64, incarnation: u64, log_end: u64) {
         if self.own.start_count == 0 {
-            // This is the first one, or somebody has removed the file, to go on with what the disk holds.
+            // This is the first start, or an operator removed the file to accept the data on disk.
             self.lost_before = start_count;
         } else {
             self.ended.push(Start { log_end, ..self.own });
@@ -170,8 +174,8 @@ impl Starts {
         self.stopped = false;
     }
 
-    /// What others remember shows that the directory was rolled back: it counts on as start `start_count`, and these
-    /// replicas never run again.
+    /// Records a rollback: the node continues as start `start_count`, and `replicas` never run
+    /// again.
     fn lose(&mut self, start_count: u64, replicas: &[ReplicaId]) {
         self.own.start_count = start_count;
         self.lost_before = start_count;
@@ -181,7 +185,7 @@ impl Starts {
         self.lost.extend(new);
     }
 
-    /// Compares with what another node remembers of this one.
+    /// Checks for a rollback against a peer's record of this node's starts.
     pub fn judge(&self, remembered: &[Start]) -> Option<RolledBack> {
         if self.own.start_count == 0 || Mutant::TrustsOldDisks.is_in() {
             return None;
@@ -205,8 +209,9 @@ impl Starts {
         if number == self.own.start_count {
             return None;
         }
-        // What was durable then is so at the end of every later start. One that is not here did nothing, or was an
-        // older program's; the last one that is here ended where this one began.
+        // A durable batch is still durable at the end of every later start. A start missing from
+        // the history did nothing or ran an older release; the last recorded one ended where the
+        // current one began.
         let later = self.ended.iter().find(|here| here.start_count >= number);
         let here = later.or(self.ended.last())?;
         if is_another(here) {
@@ -220,18 +225,19 @@ impl Starts {
 }
 
 impl Identity {
-    /// The node's starts.
+    /// Returns the node's start history.
     pub fn starts(&self) -> &Starts {
         &self.starts
     }
 
-    /// This start has opened the log, which ends at `log_end`. To be called before anybody hears of it.
+    /// Records that this start opened a log ending at `log_end`. Must be called before contacting
+    /// any peer.
     pub fn begin(&mut self, incarnation: u64, log_end: u64) -> Result<(), Error> {
         self.starts.begin(self.start_count, incarnation, log_end);
         self.starts.origin = self.home.origin();
         match self.save_starts() {
-            // A node with a full disk has to start all the same. To the next start it is as if an older program had run:
-            // only others tell a copy that is made meanwhile.
+            // A node must start even on a full disk. The next start treats this one like a run of
+            // an older release: only peers can detect a copy made meanwhile.
             Err(Error::Full { path }) => {
                 tracing::warn!(path = %path.display(), "no room to write down that this start has begun");
                 Ok(())
@@ -240,13 +246,13 @@ impl Identity {
         }
     }
 
-    /// The node has ended in order.
+    /// Records a clean shutdown.
     pub fn note_stop(&mut self) -> Result<(), Error> {
         self.starts.stopped = true;
         self.save_starts()
     }
 
-    /// The directory is a copy, but a whole one.
+    /// Records that the copied directory is complete.
     pub fn clear_doubt(&mut self) -> Result<(), Error> {
         if !self.starts.is_doubtful {
             return Ok(());
@@ -255,8 +261,8 @@ impl Identity {
         self.save_starts()
     }
 
-    /// The directory was rolled back: these replicas never run again, and the node counts on from the newest start
-    /// that anybody remembers. `map_epoch` is that of the shard map which this start has found.
+    /// Records a rollback: `replicas` never run again, and the start count moves past `newest`, the
+    /// highest that peers know. `map_epoch` is the epoch of the shard map found at startup.
     pub fn lose(
         &mut self,
         newest: u64,
@@ -266,8 +272,8 @@ impl Identity {
         self.start_count = self.start_count.max(newest + 1);
         self.starts.lose(self.start_count, replicas);
         self.starts.lost_epoch = map_epoch;
-        // Before IDENTITY: a crash in between must not leave a start that is past all doubts. And without the origin, or
-        // the new IDENTITY would look like a copy after one.
+        // Write STARTS before IDENTITY, so that a crash in between cannot hide the rollback. Omit
+        // the fingerprint, or after a crash the new IDENTITY would look like a copy.
         self.starts.origin = None;
         self.save_starts()?;
         self.write()?;
@@ -275,7 +281,8 @@ impl Identity {
         self.save_starts()
     }
 
-    /// Another process is this node: no start goes on with this directory, until somebody removes the file.
+    /// Blocks startup from this directory until an operator removes the marker file, because
+    /// another process has this identity.
     pub fn refuse(&self, why: &str) -> Result<(), Error> {
         let path = self.home.dir.join(REFUSED);
         write_file_atomic(&*self.home.fs, &path, why.as_bytes())
@@ -299,7 +306,7 @@ impl Home {
         Err(Error::Refused { dir: self.dir.clone(), why })
     }
 
-    /// IDENTITY's; none in a simulation, whose files nobody copies.
+    /// Returns the fingerprint of IDENTITY; `None` in simulation, where files are never copied.
     #[allow(
         clippy::disallowed_methods,
         reason = "only the system knows how a file came into being"
@@ -327,14 +334,14 @@ fn parse(line: &str) -> Option<Start> {
     Some(Start { start_count, incarnation, log_end })
 }
 
-/// What this node remembers of the others, in the file `SEEN`: so that a restart does not make it forget.
+/// Start histories of the other nodes, persisted in `SEEN` across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seen(pub Vec<(NodeId, Start)>);
 
 impl Seen {
     const FILE: &str = "SEEN";
 
-    /// Reads it. Damage is no reason not to start: then nothing is remembered.
+    /// Reads the file. Corruption does not prevent startup; the result is then empty.
     pub fn load(fs: &dyn Fs, dir: &Path) -> Seen {
         let path = dir.join(Seen::FILE);
         let read = || {
@@ -357,7 +364,7 @@ impl Seen {
         })
     }
 
-    /// Writes it as one step.
+    /// Writes the file atomically.
     pub fn save(&self, fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
         let mut fields = Fields::new("The starts of other nodes, as this one heard of them.");
         for (node, Start { start_count, incarnation, log_end }) in &self.0 {
@@ -375,7 +382,7 @@ mod tests {
 
     use super::*;
 
-    /// A directory, as far as it matters here.
+    /// Model of a data directory.
     #[derive(Clone, Default)]
     struct Directory {
         starts: Starts,
@@ -395,7 +402,7 @@ mod tests {
         }
     }
 
-    /// What another node remembers: as the transport does it.
+    /// Updates a peer's record the way the transport does.
     fn note(memory: &mut Vec<Start>, told: Start) {
         memory.retain(|start| start.start_count != told.start_count);
         memory.push(told);
@@ -426,7 +433,7 @@ mod tests {
             let more =
                 |told: &Start| told.start_count > copy.start_count || told.log_end > copy.log_end;
             let lacks = memory.iter().any(more);
-            // It may be started again and again before it meets anybody, and its log grows.
+            // The copy may restart several times and grow its log before it meets a peer.
             for _ in 0..rng.random_range(1..9) {
                 copy.start(rng);
                 copy.log_end += rng.random_range(0..9);
@@ -434,7 +441,7 @@ mod tests {
             let judged = copy.starts.judge(&memory);
             assert_eq!(judged.is_some(), lacks, "seed {seed}: {memory:?}, {:?}", copy.starts);
             found[usize::from(lacks)] += 1;
-            // Once that is known, it is over.
+            // A recorded rollback is not reported again.
             if let Some(RolledBack { newest, .. }) = judged {
                 copy.start_count = copy.start_count.max(newest + 1);
                 copy.starts.lose(copy.start_count, &[ReplicaId(7)]);
@@ -454,7 +461,7 @@ mod tests {
         let starts =
             Starts { own: start(6, 60, 0), ended: vec![start(5, 50, 10)], ..Starts::default() };
         let newest = |remembered: &[Start]| starts.judge(remembered).map(|lacks| lacks.newest);
-        // Whoever is greeted knows this very start.
+        // After a handshake the peer knows the current start too.
         assert_eq!(newest(&[start(5, 50, 20), start(6, 60, 20)]), Some(5));
         assert_eq!(newest(&[start(5, 50, 10), start(6, 61, 0)]), Some(6));
         assert_eq!(newest(&[start(5, 50, 10), start(6, 60, 90)]), None);
@@ -481,13 +488,13 @@ mod tests {
         let unborn = Starts { origin: Some(Origin { born_ns: 0, ..noted }), ..starts.clone() };
         for (starts, start_count, is, copied) in [
             (&starts, 3, noted, false),
-            // Another owner, or another mount.
+            // After a `chown` or a remount.
             (&starts, 3, Origin { changed_ns: 9, inode: 9, ..noted }, false),
             (&starts, 3, Origin { born_ns: 9, ..noted }, true),
             (&unborn, 3, Origin { changed_ns: 9, ..noted }, false),
             (&unborn, 3, Origin { inode: 9, ..noted }, false),
             (&unborn, 3, Origin { changed_ns: 9, inode: 9, ..noted }, true),
-            // An older program has started since.
+            // An older release has run since.
             (&starts, 4, Origin { born_ns: 9, ..noted }, false),
             (&Starts { stopped: true, ..starts.clone() }, 3, Origin { born_ns: 9, ..noted }, false),
         ] {

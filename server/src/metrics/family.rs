@@ -1,5 +1,5 @@
-//! Owns a metric's series by their label values, in order: what is scraped looks the same from run to
-//! run (the library's own keeps them in a hash map). Does not know which metrics there are.
+//! Keeps a metric's series sorted by label values, so that scrape output is deterministic. The
+//! library's own family uses a hash map.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,8 +22,8 @@ impl<M: Clone, const N: usize> Family<M, N> {
         Family { labels, new, series: Arc::default() }
     }
 
-    /// The series with these label values, made when it is not there. To be kept where it is used
-    /// often.
+    /// Returns the series with these label values, creating it if needed. Hot paths should keep the
+    /// handle.
     pub fn with(&self, values: [impl AsRef<str>; N]) -> M {
         let values = values.map(|value| value.as_ref().to_owned());
         if let Some(found) = self.series.read().get(&values) {
@@ -32,12 +32,12 @@ impl<M: Clone, const N: usize> Family<M, N> {
         self.series.write().entry(values).or_insert_with(self.new).clone()
     }
 
-    /// All that it told about is looked at anew.
+    /// Removes all series.
     pub fn clear(&self) {
         self.series.write().clear();
     }
 
-    /// What it told about is gone (a peer that left, a shard that moved away).
+    /// Removes one series, for example of a removed peer or a moved shard.
     pub fn remove(&self, values: [impl AsRef<str>; N]) {
         self.series.write().remove(&values.map(|value| value.as_ref().to_owned()));
     }

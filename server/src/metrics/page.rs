@@ -1,10 +1,10 @@
-//! Owns `docs/metrics.md`: the table of metrics as a page. Does not know what is measured.
+//! Generates `docs/metrics.md` from the metric table.
 
 use std::fmt::Write;
 
 use super::{Kind, LABELS, TABLE};
 
-/// The page, whole.
+/// Renders the page.
 pub fn page() -> String {
     let mut out = String::from(
         "# Metrics\n\n\
@@ -50,7 +50,7 @@ mod tests {
         for spec in TABLE.iter().flat_map(|(_, specs)| *specs) {
             let name = spec.name;
             assert!(names.insert(name), "{name} stands twice");
-            // What every process has is named as Prometheus' own libraries do.
+            // Process metrics use the standard Prometheus names.
             assert!(name.starts_with("coracle_") || name.starts_with("process_"), "{name}");
             assert_eq!(name.ends_with("_total"), spec.kind == Kind::Counter, "{name}");
             if spec.kind == Kind::Histogram {

@@ -1,5 +1,5 @@
-//! Owns the choice of free addresses on this machine, for whoever starts servers on it. Does not hold them: a
-//! server that starts later may still find one taken, and says so.
+//! Picks free local addresses for starting servers. They are not reserved, so a later bind can
+//! still fail.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -8,17 +8,17 @@ use std::ops::Range;
 use rand::{Rng, RngExt};
 use socket2::{Domain, Socket, Type};
 
-/// Below what the kernel gives to outgoing connections: one of those could take a port between its choice and its
-/// use, or while its server is down.
+/// Ports below the ephemeral range. An outgoing connection could otherwise take a port before its
+/// server binds it, or while the server is down.
 pub const QUIET_PORTS: Range<u16> = 10_000..32_000;
 
-/// Tries before giving up: most ports are free on any sane machine.
+/// Maximum attempts; normally most ports are free.
 const TRIES_MAX: usize = 1_000;
 
-/// Whether nobody listens at an address.
+/// Returns whether `address` has no listener.
 ///
-/// Looks without listening itself. A process that is started elsewhere in this one has a copy of every socket for a
-/// moment, and one that listened would keep the address from the very server that it was chosen for.
+/// Binds without listening. A child process spawned concurrently briefly inherits every socket, and
+/// a listening one would block the server that the address is meant for.
 pub fn is_free(address: SocketAddr) -> bool {
     let look = || -> io::Result<()> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
@@ -28,7 +28,7 @@ pub fn is_free(address: SocketAddr) -> bool {
     look().is_ok()
 }
 
-/// So many addresses of a host at which nobody listens, in rising order.
+/// Returns `count` free addresses of `host`, in ascending order.
 pub fn free_addresses(
     host: IpAddr,
     ports: Range<u16>,
@@ -76,7 +76,7 @@ mod tests {
         assert!(!is_free(held.local_addr().unwrap()));
     }
 
-    /// Processes are started all the while, each with a copy of the sockets that are open just then.
+    /// Spawns processes continuously; each briefly inherits the open sockets.
     #[test]
     fn a_look_never_keeps_an_address_from_who_listens_next() {
         let starts = std::thread::spawn(|| {

@@ -1,7 +1,8 @@
-//! What follows the deletion of a keyspace: its keys are deleted on every shard, then it leaves the map.
+//! Deletes the keys of a deleted keyspace on every shard, then removes the keyspace from the shard
+//! map.
 //!
-//! Owns that work, on the node that leads the meta group. The map holds what is still to be done, so the next leader
-//! goes on. Deletes by the same steps as a client's delete-range (see `delete`).
+//! Runs on the meta group's leader. The shard map lists the pending keyspaces, so a new leader
+//! resumes the work. Uses the same steps as a client's delete-range (see `delete`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,16 +21,16 @@ use crate::cluster::Cluster;
 use crate::delete::DeleteRange;
 use crate::router::Router;
 
-/// Between two looks at the map, and after a failure.
+/// Interval for polling the shard map and for retries.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// From when a keyspace is seen to be deleted to when its keys are: a node that had an older map may have let a write in
-/// until then.
+/// Delay between seeing a keyspace deleted and deleting its keys. Until then, a write admitted
+/// under an older shard map may still arrive.
 const WRITES_END: Duration = DEADLINE_MAX.saturating_mul(2);
 
 /// A deleted keyspace.
 struct Emptying {
     since: Instant,
-    /// How far its delete-range has come; empty before it has begun.
+    /// Resume token of its delete-range; empty before the first round.
     token: Bytes,
 }
 
@@ -65,7 +66,7 @@ pub(super) async fn run(cluster: Arc<Cluster>, router: Arc<Router>, stop: Cancel
     }
 }
 
-/// Deletes all keys of a keyspace, from where the token says.
+/// Deletes all keys of a keyspace, resuming from `token`.
 async fn empty(router: &Arc<Router>, keyspace: &Keyspace, token: &mut Bytes) -> Result<(), Fault> {
     loop {
         let request = v1::DeleteRangeRequest {

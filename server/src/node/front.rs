@@ -1,7 +1,8 @@
-//! The client listener: accepts connections, serves them, and ends them in good order.
+//! Accepts, serves and gracefully closes client connections, and enforces their count and age
+//! limits.
 //!
-//! Owns the listener, the limits of connections, and each connection's age. What is served changes in a node's life (while
-//! it starts, as long as it has no cluster, as a member): connections outlive the change.
+//! The routes change as the node starts, waits for a cluster and becomes a member. Connections
+//! survive these changes.
 
 mod connection;
 mod room;
@@ -33,46 +34,47 @@ use connection::{Calls, Connection};
 use room::Place;
 pub(super) use room::{Room, spare};
 
-/// After an error of the listener itself, as when the process is out of file handles.
+/// Backoff after an accept error, such as running out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// A connection that is silent for so long is asked whether it lives.
+/// Idle time after which a connection is pinged.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
-/// And ended when it does not answer within this.
+/// Wait for the ping response before the connection is closed.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Largest HTTP/2 frame of requests. A pipeline's batch of puts comes in fewer than by default, each of which costs both
-/// sides a system call.
+/// Maximum HTTP/2 frame size for requests. Above the default, because each frame of a pipelined
+/// batch costs both sides a system call.
 const FRAME: u32 = 64 << 10;
-/// What a stream may send before it is read: a pipeline whose caller takes no answers is not read on.
+/// Flow-control window of a stream. A pipeline is not read while its caller consumes no responses.
 const STREAM_WINDOW: u32 = 1 << 20;
-/// The same of all streams of a connection. So many may stand still before the others on it have to wait, until the node
-/// gives them up.
+/// Flow-control window of a connection. It takes eight stalled streams to block the others, until
+/// the node aborts them.
 const CONNECTION_WINDOW: u32 = 8 * STREAM_WINDOW;
 
-/// How long a connection that is to go waits for a moment without calls. Short, because a node that stops waits too.
+/// How long a closing connection waits for a moment without calls. Short, because shutdown waits
+/// for it.
 pub(super) const PATIENCE: Duration = Duration::from_secs(1);
-/// Calls that go on until their connection ends, by the last part of their path.
+/// Path suffixes of the calls that last as long as their connection.
 const LASTING: [&str; 3] = ["/Pipeline", "/WatchMap", "/Watch"];
 
-/// What is served right now.
+/// The current routes.
 type Served = Arc<ArcSwap<axum::Router>>;
 
-/// The listener's limits, and what ends it.
+/// The listener's limits and shutdown signal.
 pub(super) struct Settings {
     pub(super) room: Room,
-    /// `limits.connection_age`, and the seed of what each connection gets more or less.
+    /// `limits.connection_age`, and the seed for its per-connection jitter.
     pub(super) age: Option<(Duration, u64)>,
-    /// Cancelled when the listener is to close, and connections are to go.
+    /// Cancelled to close the listener and drain the connections.
     pub(super) ending: CancellationToken,
 }
 
-/// What all connections are served by.
+/// Handle to the client listener.
 pub(super) struct Front {
     served: Served,
     room: Room,
 }
 
 impl Front {
-    /// Serves `routes` first; and the task that accepts.
+    /// Returns the handle, initially serving `routes`, and the accept task.
     pub(super) fn new(
         listener: Box<dyn Listener>,
         settings: Settings,
@@ -84,7 +86,7 @@ impl Front {
         (front, accept(listener, settings, exec, served))
     }
 
-    /// From now on requests get these, also on connections that stand. What is under way is finished as it began.
+    /// Replaces the routes, also on existing connections. Calls in flight finish on the old ones.
     pub(super) fn serve(&self, routes: Routes) {
         self.served.store(Arc::new(routes.prepare().into_axum_router()));
     }
@@ -105,14 +107,15 @@ async fn accept(
     let mut ages = age.map(|(age, seed)| (age, StdRng::seed_from_u64(seed)));
     loop {
         let Some(accepted) = ending.run_until_cancelled(listener.accept()).await else {
-            // With this the listener closes.
+            // Returning drops and closes the listener.
             return;
         };
         match accepted {
             Ok((stream, _)) => {
-                // Without a place it is closed here, and its client asks another node at once.
+                // Over the limit, close the connection so that the client tries another node
+                // immediately.
                 let Some(place) = room.enter() else { continue };
-                // Clients that came together do not go together.
+                // Jitter keeps clients that connected together from reconnecting together.
                 let age =
                     ages.as_mut().map(|(age, random)| age.mul_f64(random.random_range(0.9..1.1)));
                 let connection = serve(stream, place, served.clone(), age, ending.clone());
@@ -126,10 +129,11 @@ async fn accept(
     }
 }
 
-/// Serves one connection until its client closes it, or until it has been told to go and its calls have ended.
+/// Serves one connection until the client closes it, or until its calls finish after GOAWAY.
 ///
-/// Each has a server of its own: tonic tells connections to go (GOAWAY) only when their server ends, or at an age that is
-/// the same for all. With an age and a grace it tells them nothing, and cuts.
+/// Each connection has its own tonic server, because tonic sends GOAWAY only on server shutdown or
+/// at one age shared by all connections. With both an age and a grace period, it closes without
+/// GOAWAY.
 async fn serve(
     stream: Box<dyn Stream>,
     place: Place,
@@ -157,7 +161,7 @@ async fn serve(
     }
 }
 
-/// Serves each request by what is served when it comes.
+/// Service that dispatches each request to the routes current at its arrival.
 #[derive(Clone)]
 struct Current {
     served: Served,
@@ -178,7 +182,7 @@ impl Service<Request<Body>> for Current {
         let open = (!lasts).then(|| self.calls.begin());
         let serving = axum::Router::clone(&self.served.load()).call(request);
         Box::pin(async move {
-            // Under way until the last of its answer has gone to the connection.
+            // The call is in flight until its whole response is handed to the connection.
             let held = move |frame| {
                 let _until_dropped = &open;
                 frame

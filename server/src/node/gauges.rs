@@ -1,4 +1,4 @@
-//! What is read off the node when somebody asks for its metrics, instead of being counted on the way.
+//! Samples the metrics that are computed at scrape time.
 
 use coracle_raft::leadership::Standing;
 use coracle_storage::fs::{Fs, Space};
@@ -8,7 +8,7 @@ use crate::clock::PeerClocks;
 use crate::config;
 use crate::metrics::Metrics;
 
-/// Sets the gauges of the process itself; `fs`: see [`config::handles`].
+/// Updates the process gauges. For `fs` see [`config::handles`].
 pub(super) fn process(metrics: &Metrics, fs: &dyn Fs) {
     if let Some(handles) = config::handles(fs) {
         let gauge = |number| i64::try_from(number).unwrap_or(i64::MAX);
@@ -17,7 +17,7 @@ pub(super) fn process(metrics: &Metrics, fs: &dyn Fs) {
     }
 }
 
-/// Sets every other gauge to what is so now.
+/// Updates all other gauges.
 pub(super) fn collect(
     metrics: &Metrics,
     member: &Member,
@@ -26,7 +26,7 @@ pub(super) fn collect(
 ) {
     let groups = member.host.groups();
     let (mut led, mut orphaned) = (0, 0);
-    // Of groups that are led elsewhere by now nothing is left.
+    // Drop the series of groups that this node no longer leads or hosts.
     metrics.replica_lag_entries.clear();
     metrics.replica_lag_seconds.clear();
     metrics.shard_reads_per_second.clear();
@@ -54,7 +54,7 @@ pub(super) fn collect(
     metrics.raft_groups.set(groups.len() as i64);
     metrics.raft_leaders.set(led);
     metrics.raft_groups_without_leader.set(orphaned);
-    // Counted where it happens, and only brought here: what others took meanwhile is there next time.
+    // Mirror the host's counter; bytes sent meanwhile appear in the next scrape.
     let sent = member.host.snapshot_bytes_sent();
     metrics.snapshot_sent_bytes.inc_by(sent.saturating_sub(metrics.snapshot_sent_bytes.get()));
     metrics.log_size_bytes.set(member.log.stats().bytes_on_disk as i64);

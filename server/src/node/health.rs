@@ -1,6 +1,7 @@
-//! What a node says of its health, over HTTP and over gRPC: the same, from one look.
+//! Evaluates the node's health for both HTTP and gRPC.
 //!
-//! Owns the judgement. *Alive* says whether a restart would help; *ready*, whether to send requests here.
+//! *Liveness* fails if a restart would help. *Readiness* says whether to send requests to this
+//! node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,17 +14,17 @@ use crate::http::{Check, Probe};
 use crate::memory;
 use crate::service::health::{Condition, Health};
 
-/// Between two looks for gRPC's health service. HTTP looks when it is asked.
+/// Update interval of the gRPC health service. HTTP evaluates on each request.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// How long a node without a cluster looks for one before it is taken for the first of a new one. The members of a
-/// cluster that stands answer its seeds within a second.
+/// How long a node searches for a cluster before it assumes a new one. Seeds in an existing cluster
+/// answer within a second.
 const SEEK: Duration = Duration::from_secs(5);
 
-/// What becomes of a node that was given up and was started again with its old data.
+/// Message for a node that was declared gone and then restarted with its old data.
 const GIVEN_UP: &str = "this node was given up (coracle node gone), and gets no replicas: stop it, and start it with an empty data directory";
 
-/// The node, to those who ask.
+/// Health probe of a node.
 pub(super) struct NodeHealth(pub(super) Arc<Shared>);
 
 impl NodeHealth {
@@ -52,14 +53,14 @@ impl NodeHealth {
         }
     }
 
-    /// Whether the cluster was told that this node is gone, and yet it runs.
+    /// Returns whether the shard map lists this running node as gone.
     fn is_given_up(&self) -> bool {
         let (own, map) = (self.0.home.own(), self.0.map.current());
         let node = own.and_then(|own| Some(map.as_ref()?.node(own.node)?.state));
         node == Some(NodeState::Gone)
     }
 
-    /// Whether the node is in a cluster, or counts as if it were: see [`Way::is_ready`].
+    /// Checks that the node is in a cluster or exempt from that; see [`Way::is_ready`].
     fn joined(&self) -> Check {
         let shared = &self.0;
         let cluster = shared.home.own().map(|own| own.cluster_id);
@@ -84,27 +85,29 @@ impl NodeHealth {
     }
 }
 
-/// How far a node is on its way into its cluster.
+/// Progress of a node towards cluster membership.
 #[derive(Clone, Copy, Debug)]
 enum Way {
-    /// It takes part.
+    /// An active member.
     In,
-    /// It opens its log and its replicas, for which it needs nobody.
+    /// Opening its log and replicas, which needs no other node.
     Opens,
-    /// Its data directory is a copy, and others have yet to say whether that is whole.
+    /// Waiting for peers to verify its copied data directory.
     Copied,
-    /// It has met members of a cluster, and asks to be let in.
+    /// Has found a cluster and is asking to join.
     Found,
-    /// It has met none.
+    /// Has found no cluster.
     Alone { has_seeds: bool },
 }
 
 impl Way {
-    /// Whether the next node may be started, and requests may come, when this one has run for so long.
+    /// Returns whether a node with uptime `up` is ready: it may get requests, and the next node may
+    /// start.
     ///
-    /// A StatefulSet starts the next pod when the last one is ready. `init` needs them all, so a node is ready where there
-    /// is no cluster yet: nobody else could serve either. Where a cluster stands, a new node is not ready before it is in.
-    /// But one that waits for others in vain may wait for those that are started behind it: [`STARTING_MAX`] is enough.
+    /// A StatefulSet starts the next pod only when the previous one is ready, and `init` needs all
+    /// pods. So a node is ready while no cluster exists; no other node could serve either. If a
+    /// cluster exists, a new node is ready once it has joined, or after [`STARTING_MAX`], since it
+    /// may be waiting for pods that start after it.
     fn is_ready(self, up: Duration) -> bool {
         match self {
             Way::In => true,
@@ -118,7 +121,7 @@ impl Way {
 impl Probe for NodeHealth {
     fn live(&self) -> Result<(), String> {
         match self.0.member() {
-            // A log that has no room waits for some, which a restart doesn't make.
+            // A restart does not help a log that is waiting for free space.
             Some(member) if !member.host.healthy() && !member.log.stats().waits_for_room => {
                 Err("the log's disk has not finished a sync for a second".to_owned())
             }
@@ -142,8 +145,8 @@ impl Probe for NodeHealth {
                     left => format!("{left} replicas have not, or may not be elected yet"),
                 },
             },
-            // Never a reason to send nothing: reads go on, and so do the deletes that make room. In an even cluster all
-            // disks are full at once.
+            // A full disk never fails readiness: reads and the deletes that free space must
+            // continue, and in a balanced cluster all disks fill up together.
             Check {
                 name: "disk",
                 ok: true,
@@ -182,7 +185,8 @@ mod tests {
     #[test]
     fn whoever_waits_for_nodes_that_are_started_behind_it_lets_them_start() {
         let ready = |way: Way| [1, 10, 31].map(|up| way.is_ready(Duration::from_secs(up)));
-        // All nodes were copied; or this one has lost its disk, and too few others run to let it in.
+        // All nodes were copied, or this node lost its disk and too few others are running to admit
+        // it.
         assert_eq!(ready(Way::Copied), [false, false, true]);
         assert_eq!(ready(Way::Found), [false, false, true]);
         assert_eq!(ready(Way::Opens), [false; 3], "it waits for nobody");

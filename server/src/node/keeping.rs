@@ -1,6 +1,6 @@
-//! What a node keeps of the others for its next start: the newest map, and what it remembers of their starts.
+//! Persists the latest shard map and the peers' start histories for the next start.
 //!
-//! Owns when that is written. What the starts are good for stands in `identity`'s `starts`.
+//! `starts` in `identity` explains how the histories detect rollbacks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,10 +11,11 @@ use coracle_raft::types::NodeId;
 use super::Shared;
 use crate::identity::{Seen, Start};
 
-/// Between two writes of a small file. In a crash it is forgotten how far others had got since.
+/// Interval for persisting the start histories. A crash loses the peers' progress since the last
+/// write.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// As the transport has it.
+/// Converts persisted start histories to the transport's types.
 pub(super) fn from_disk(seen: &Seen) -> Vec<(NodeId, peer::Start)> {
     let start = |(node, start): &(NodeId, Start)| {
         let Start { start_count, incarnation, log_end } = *start;
@@ -24,7 +25,7 @@ pub(super) fn from_disk(seen: &Seen) -> Vec<(NodeId, peer::Start)> {
 }
 
 impl Shared {
-    /// Keeps the newest map on disk, and tells where this node now knows the others to be.
+    /// Persists the shard map whenever its epoch changes.
     pub(super) async fn keep_maps(&self) {
         let mut changes = self.map.watch();
         let mut kept = 0;
@@ -39,7 +40,7 @@ impl Shared {
                     home.keep_map(&map);
                     let _ = done.send(());
                 }));
-                // One at a time, so that the newest is the last.
+                // Write one at a time, so that the newest map is written last.
                 let _ = kept.await;
             }
             tokio::select! {
@@ -53,7 +54,7 @@ impl Shared {
         }
     }
 
-    /// Tells the others when this node counts on from a later start.
+    /// Announces each increase of this node's start count to its peers.
     pub(super) async fn count_on(self: Arc<Self>) {
         self.neighbours.doubts().set_transport(self.transport.clone());
         let mut own = self.home.watch_own();
@@ -67,7 +68,7 @@ impl Shared {
         }
     }
 
-    /// Writes down what is remembered of the others' starts, now and then.
+    /// Periodically persists the peers' start histories.
     pub(super) async fn remember_starts(self: Arc<Self>) {
         loop {
             tokio::select! {
@@ -79,7 +80,7 @@ impl Shared {
         }
     }
 
-    /// Blocks on the disk, where there is anything new.
+    /// Persists the peers' start histories if they changed. Blocks on disk I/O.
     pub(super) fn keep_starts(&self) {
         let start = |(node, start): (NodeId, peer::Start)| {
             let peer::Start { start_count, incarnation, log_end } = start;

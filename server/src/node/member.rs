@@ -1,7 +1,7 @@
-//! What a node runs once it has an identity: log, groups, records, router.
+//! Assembles the components of a cluster member: log, groups, records and router.
 //!
-//! Owns their assembly and their end. Everything here starts when the node is in a cluster, and the
-//! log never before: a log without identity would be nobody's.
+//! They start only once the node has an identity, because a log without one could not be attributed
+//! to a node.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -44,25 +44,24 @@ use crate::transport::{Inbound, PeerTransport};
 
 /// A node in a cluster.
 pub(crate) struct Member {
-    /// Who it is.
+    /// Its identity.
     pub(crate) own: Own,
     /// Its groups.
     pub(crate) host: Arc<Host>,
     /// Its log.
     pub(crate) log: Log,
-    /// Init's second half, records made true.
+    /// The controller, which completes bootstrap and reconciles the records.
     pub(crate) cluster: Arc<Cluster>,
     /// The request path.
     pub(crate) router: Arc<Router>,
-    /// Replicas that came up damaged: not running.
+    /// Replicas found corrupt at startup; they do not run.
     pub(crate) recovering: Vec<Damage>,
-    /// Those that came up, and have yet to catch up.
+    /// Catch-up progress of the replicas after a restart.
     pub(crate) starting: Arc<Starting>,
 }
 
 impl Member {
-    /// Of a node that was taken into a cluster, or whose data directory is a copy: it has to be known first whether that
-    /// is whole.
+    /// Starts a node that just joined, or one on a copied directory once the copy is verified.
     pub(crate) async fn begin(own: Own, shared: &Arc<Shared>) -> Result<Arc<Self>, String> {
         let doubts = shared.neighbours.doubts();
         if let Some(trouble) = doubts.trouble() {
@@ -83,15 +82,15 @@ impl Member {
         Self::resume(log, shared).await
     }
 
-    /// Of a node that has a cluster, and whose data directory is its own.
+    /// Starts a member whose data directory needs no further verification.
     pub(crate) async fn resume(log: OpenLog, shared: &Arc<Shared>) -> Result<Arc<Self>, String> {
         shared.home.clear_doubt().map_err(|error| error.to_string())?;
-        // It may count on from a later start by now.
+        // The start count may have been raised meanwhile.
         let own = shared.home.own().ok_or("the node is in no cluster")?;
         Self::start(own, log, shared).await
     }
 
-    /// Opens every replica, and starts the node's duties.
+    /// Opens every replica and spawns the background tasks.
     async fn start(
         own: Own,
         (log, recovery): OpenLog,
@@ -108,7 +107,8 @@ impl Member {
         let opened = Arc::new(AtomicBool::new(false));
         let way = Opened { way: shared.transport.clone(), all: opened.clone() };
         let host = new_host(shared, log.clone(), clock.clone(), (own.start_count, way));
-        // It ends what is found to be lost from now on; what was found before is read behind that.
+        // Register the host first, then read the lost replicas, so that a concurrently detected
+        // rollback is not missed.
         shared.neighbours.doubts().set_host(host.clone());
         host.lose(&shared.home.starts().lost, LOST).await;
         host.open_all(&recovery).await.map_err(|error| error.to_string())?;
@@ -154,7 +154,7 @@ impl Member {
     }
 }
 
-/// Waits, beside all else, until the replicas that are there already have caught up.
+/// Spawns the task that waits for the existing replicas to catch up.
 fn start_up(shared: &Arc<Shared>, host: &Arc<Host>, router: &Router) -> Arc<Starting> {
     let groups = host.groups();
     let starting = Starting::new(groups.len());
@@ -165,8 +165,8 @@ fn start_up(shared: &Arc<Shared>, host: &Arc<Host>, router: &Router) -> Arc<Star
     starting
 }
 
-/// The way of this node's groups to the others, from when all have opened: until then the node answers nobody, and a group
-/// that was elected would lead and serve nobody.
+/// Transport that sends nothing until all groups are open. The node serves no requests before that,
+/// so a replica elected earlier would be an unavailable leader.
 struct Opened {
     way: PeerTransport,
     all: Arc<AtomicBool>,
@@ -256,10 +256,10 @@ fn timing(parts: &Parts) -> Timing {
     }
 }
 
-/// A node's log, and what it found when it opened.
+/// An opened log and its recovery result.
 pub(crate) type OpenLog = (Log, Recovery);
 
-/// Opens the log, and notes that this start has: from then on others may hear of it.
+/// Opens the log and records this start. Only then may the node contact its peers.
 pub(crate) fn open_log(start_count: u64, shared: &Arc<Shared>) -> Result<OpenLog, String> {
     let parts = &shared.parts;
     let dir = parts.config.node.data_dir.join("log");
@@ -288,8 +288,8 @@ pub(crate) fn open_log(start_count: u64, shared: &Arc<Shared>) -> Result<OpenLog
     Ok((log, recovery))
 }
 
-/// A node that was in its cluster before has a log. Without it its votes are forgotten: it must not
-/// come up as if it had never given one.
+/// Rejects a restart with replicas but no log. The node would have forgotten its votes and could
+/// vote twice.
 fn check_log_is_there(fs: &dyn Fs, data_dir: &Path, start_count: u64) -> Result<(), String> {
     let log = data_dir.join("log");
     let replicas = files_in(fs, &data_dir.join("shards"))?;
@@ -302,7 +302,7 @@ fn check_log_is_there(fs: &dyn Fs, data_dir: &Path, start_count: u64) -> Result<
     Ok(())
 }
 
-/// How many there are; none where there is no directory. A disk that does not tell is an error.
+/// Counts a directory's entries; 0 if it does not exist. I/O errors are returned.
 fn files_in(fs: &dyn Fs, dir: &Path) -> Result<usize, String> {
     let files = match fs.try_exists(dir) {
         Ok(true) => fs.read_dir(dir).map(|files| files.len()),
@@ -312,7 +312,7 @@ fn files_in(fs: &dyn Fs, dir: &Path) -> Result<usize, String> {
     files.map_err(|error| format!("{}: {error}", dir.display()))
 }
 
-/// Answers the other nodes' questions: those before the node is in a cluster too.
+/// Handler of requests from other nodes, also before this node is in a cluster.
 pub(crate) struct Answers(pub(crate) Arc<Shared>);
 
 impl Inbound for Answers {
@@ -366,14 +366,14 @@ impl Inbound for Answers {
     }
 }
 
-/// The answer to an operation that is handed on to a node before it has replicas. An error would say that nobody knows
-/// what became of a write.
+/// Builds the response to a request forwarded before the replicas are open. A transport error would
+/// leave a write's outcome unknown.
 fn not_serving_yet() -> Bytes {
     let fault = Fault::new(Reason::NotLeader, "this node is still starting");
     router::pipelined(0, Err(fault)).encode_to_vec().into()
 }
 
-/// Counts what groups do.
+/// Observer that records group events as metrics.
 struct GroupMetrics {
     stages: Stages,
     reads: Reads,
@@ -426,8 +426,8 @@ impl Forwarder for ForwardOverTransport {
     }
 }
 
-/// Maps are pushed by the meta group's leader, and read where this node holds the meta group: asking
-/// means looking at the own replica once more.
+/// Shard map source that rereads the local meta replica, if there is one. The controller pushes
+/// maps to all nodes anyway.
 struct MapFromPeers(Arc<Cluster>);
 
 impl crate::map::MapSource for MapFromPeers {
@@ -567,7 +567,7 @@ mod tests {
         assert!(check(dir.path(), 2).is_err_and(|why| why.contains("the log is gone")));
         RealFs.create_dir_all(&dir.path().join("log/1")).expect("a log");
         assert_eq!(check(dir.path(), 2), Ok(()));
-        // No system has such names.
+        // The name is too long, which causes an I/O error.
         assert!(check(&dir.path().join("d".repeat(300)), 2).is_err());
     }
 

@@ -1,6 +1,6 @@
-//! Finds what is wrong with this node: from its disk, its clock, its peers, and the shards that it leads.
+//! Diagnoses this node's problems from its disk, its clock, its peers and the shards that it leads.
 //!
-//! `problems` is a plain function of a [`Reading`]; the rest takes one.
+//! `problems` is a pure function of a [`Reading`]; the rest of the file collects one.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,37 +15,38 @@ use super::{Shared, front};
 use crate::config::{self, Handles};
 use crate::router::WriteGate;
 
-/// From here on a clock is worth a word; [`CLOCK_BOUND`] ends its writes.
+/// Clock offset that is reported as a problem. Writes stop at [`CLOCK_BOUND`].
 const CLOCK_SKEW_MS: u64 = 100;
 
-/// A peer that is silent for longer does not hear this node either, or is down.
+/// Time without contact after which a peer counts as down or partitioned.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
-/// What a node knows of itself.
+/// Inputs of the diagnosis.
 #[derive(Clone, Debug, Default)]
 struct Reading {
     node: u64,
-    /// The data directory's file system, and how much of it shall stay free.
+    /// Space on the data directory's file system, and the reserve to keep free.
     space: Option<Space>,
     reserve_bytes: u64,
-    /// Ahead of the median of all clocks; behind it where negative.
+    /// Offset from the median clock; positive if ahead.
     clock_offset_ms: i64,
-    /// The log's disk finishes no sync in time.
+    /// Whether a log sync is overdue.
     disk_stalled: bool,
     /// The process's file handles.
     handles: Option<Handles>,
-    /// Why its data directory may be an old copy, as long as that is not known.
+    /// Reason for a suspected rollback of the data directory, while unresolved.
     copy: Option<String>,
-    /// Nodes that hold replicas, this one in any case, and how many of them are heard.
+    /// Number of nodes with replicas, always including this one, and how many are reachable.
     nodes: usize,
     nodes_heard: usize,
-    /// All nodes that take replicas are needed for them: none can be emptied before another one comes.
+    /// Whether every eligible node is needed, so that none can be decommissioned before one is
+    /// added.
     has_no_spare: bool,
-    /// Shards that are led here and take no writes, and why.
+    /// Shards led by this node that refuse writes, with the reason.
     refusing: Vec<(u64, String)>,
 }
 
-/// What is wrong, causes before consequences.
+/// Lists the problems, causes before consequences.
 fn problems(reading: &Reading) -> Vec<NodeProblem> {
     let node = reading.node;
     let problem = |name: &str, detail: String, next: String| NodeProblem {
@@ -61,7 +62,7 @@ fn problems(reading: &Reading) -> Vec<NodeProblem> {
         );
         found.push(problem("old_copy", detail, next));
     } else if reading.nodes_heard * 2 <= reading.nodes && reading.nodes > 1 {
-        // Whom nobody hears knows nothing of the others' clocks and disks.
+        // An isolated node knows nothing about the other nodes' clocks and disks.
         let detail = format!("hears {} of {} nodes", reading.nodes_heard, reading.nodes);
         let next =
             format!("start nodes that are down, or mend the network between n{node} and them");
@@ -105,13 +106,14 @@ fn problems(reading: &Reading) -> Vec<NodeProblem> {
     found
 }
 
-/// The nodes that hold replicas, and this one. Others may be dead for long, though nobody has called them gone.
+/// Returns this node and all nodes with replicas. Other nodes may be long dead without being
+/// declared gone.
 fn holders(map: &ShardMap, own: u64) -> BTreeSet<NodeId> {
     let replicas = map.all_shards().flat_map(|shard| &shard.replicas);
     replicas.map(|replica| replica.node).chain([NodeId(own)]).collect()
 }
 
-/// Whether no more nodes take replicas than the shard with most voters has.
+/// Returns whether some shard needs every active, reachable node for its voters.
 fn has_no_spare(map: &ShardMap, is_heard: impl Fn(NodeId) -> bool) -> bool {
     let takes = |node: &&Node| node.state == NodeState::Active && is_heard(node.id);
     let nodes = map.nodes().filter(takes).count();
@@ -119,7 +121,7 @@ fn has_no_spare(map: &ShardMap, is_heard: impl Fn(NodeId) -> bool) -> bool {
 }
 
 impl Shared {
-    /// What is wrong with this node. Asks nobody.
+    /// Lists this node's problems, from local state only.
     pub(super) fn problems(&self) -> Vec<NodeProblem> {
         problems(&self.reading())
     }
@@ -149,7 +151,7 @@ impl Shared {
         }
     }
 
-    /// Why a shard that is led here takes no writes; `None` where it does.
+    /// Returns why a shard led by this node refuses writes, if it does.
     fn refusal(&self, shard: ShardId, in_vain: bool) -> Option<String> {
         if in_vain {
             return Some("a majority of the voters does not answer".to_owned());
@@ -178,7 +180,7 @@ mod tests {
         }
     }
 
-    /// The names of what is found, and the commands that help.
+    /// Returns the name and remedy of each problem.
     fn found(reading: &Reading) -> Vec<(String, String)> {
         problems(reading).into_iter().map(|problem| (problem.name, problem.next)).collect()
     }
@@ -186,7 +188,7 @@ mod tests {
     #[test]
     fn a_node_that_is_well_has_none() {
         assert_eq!(found(&well()), []);
-        // Before `init` there is neither a map nor a cluster; a clock strays a little always.
+        // There is no shard map before `init`, and a small clock offset is normal.
         assert_eq!(found(&Reading { nodes: 0, nodes_heard: 0, ..well() }), []);
         assert_eq!(
             found(&Reading { nodes: 1, nodes_heard: 1, clock_offset_ms: -99, ..well() }),

@@ -1,7 +1,6 @@
-//! A node that has started again: when it is as good as before.
+//! Waits for a restarted node's replicas to catch up, and reports the progress.
 //!
-//! Owns that wait, and what is told of it meanwhile. What a node refuses as long as it waits is
-//! `admission`'s.
+//! `admission` decides which requests are rejected meanwhile.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,37 +14,37 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admission::Admission;
 
-/// Between two looks at a replica.
+/// Interval between probes of a replica.
 const LOOK: Duration = Duration::from_millis(20);
-/// A look is a read, for which a replica asks its leader.
+/// Timeout of a probe, which is a read that needs a read index from the leader.
 const READ_MAX: Duration = Duration::from_millis(500);
-/// Beyond, the node is taken for started: a shard that has lost its majority must not keep all others of
-/// the node from those who ask only nodes that are ready.
+/// Time after which the node reports ready regardless. One shard without a quorum must not hide the
+/// node's other shards from clients that use only ready nodes.
 pub(super) const STARTING_MAX: Duration = Duration::from_secs(30);
 
-/// How many of a node's replicas are not yet as good as before its restart.
+/// Number of replicas still catching up after a restart.
 pub(crate) struct Starting(watch::Sender<usize>);
 
 impl Starting {
-    /// Of a node with these replicas.
+    /// Starts the count at `replicas`.
     pub(crate) fn new(replicas: usize) -> Arc<Starting> {
         Arc::new(Starting(watch::Sender::new(replicas)))
     }
 
-    /// How many are left to wait for.
+    /// Returns the number of replicas still catching up.
     pub(crate) fn left(&self) -> usize {
         *self.0.borrow()
     }
 
-    /// Waits until none is.
+    /// Waits until all replicas have caught up.
     pub(crate) async fn done(&self) {
         let mut left = self.0.subscribe();
         // The sender lives in self.
         let _ = left.wait_for(|left| *left == 0).await;
     }
 
-    /// Waits for the replicas that were there before this process: each may be elected again, and has
-    /// served a read, so it knows its leader, reaches it, and holds what that has committed.
+    /// Waits until each preexisting replica is past its vote embargo and has served a read. The
+    /// read proves that it reaches its leader and has the committed entries.
     pub(crate) async fn run(
         self: Arc<Self>,
         host: Arc<Host>,
@@ -73,7 +72,7 @@ impl Starting {
     }
 }
 
-/// Returns when a replica has caught up, or is there no more.
+/// Waits until a replica has caught up, stopped or been removed.
 async fn caught_up(host: &Host, group: &Arc<Group>) {
     loop {
         let is_there = host.group(group.shard()).is_some_and(|now| Arc::ptr_eq(&now, group));

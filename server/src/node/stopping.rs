@@ -1,11 +1,13 @@
-//! How a node ends in good order: what it says, gives away, finishes and closes, in this order.
+//! Shuts a node down gracefully.
 //!
-//! Owns the steps and their times. Each step begins behind the one before:
+//! The phases run in order:
 //!
-//! 1. *leaving*: it says that it is not ready, and its leaderships go. Everything is served, for `node.stop_delay`.
-//! 2. *ending*: it lets nobody in, its connections are told to go, and their streams end. Calls are served.
-//! 3. *yielding*: scans and delete-ranges are left to other nodes, which go on by their tokens.
-//! 4. The rest stops, when nothing is under way or when it is time.
+//! 1. *leaving*: the node reports not ready and transfers its leaderships. It serves everything for
+//!    `node.stop_delay`.
+//! 2. *ending*: it closes the listener, sends GOAWAY and ends streams. Calls are still served.
+//! 3. *yielding*: it interrupts scans and delete-ranges, which resume on other nodes by their
+//!    tokens.
+//! 4. It stops once nothing is in flight, or at the deadline.
 
 use std::time::Duration;
 
@@ -13,37 +15,37 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{Node, front};
 
-/// Left of the time for calls under way when nobody has taken a leadership over: those of shards that moved end within an
-/// election.
+/// Time reserved for calls in flight if leadership transfers do not complete. Calls to shards whose
+/// leader moved finish within one election.
 const FINISH: Duration = Duration::from_secs(2);
-/// A shard may be led here again while the node waits: its new leader was lost. So often leaderships are given away once
-/// more.
+/// Interval for repeating the leadership transfers: the node can become leader again if its
+/// successor fails.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(500);
-/// Clients that were told to go have gone by then, and what they had sent before has arrived. Who still has a connection
-/// does not answer, or has a stream without an end.
+/// Idle time after which the remaining connections are ignored. By then clients have reacted to
+/// GOAWAY and their requests have arrived; the rest are unresponsive or hold an endless stream.
 const QUIET: Duration = Duration::from_secs(1);
-/// Clients have heard by then that they are to go, which is said within [`front::PATIENCE`]. Those that were refused
-/// before would have no other connection to try.
+/// Time by which clients have received GOAWAY, which is sent within [`front::PATIENCE`]. A client
+/// rejected earlier would have no other connection to try.
 const HEARD: Duration = front::PATIENCE.saturating_add(Duration::from_millis(500));
-/// Between two looks whether something is under way.
+/// Interval for polling the work in flight.
 const LOOK: Duration = Duration::from_millis(5);
 
 impl Node {
-    /// Gives all leaderships away, serves on for `node.stop_delay`, finishes what is under way, then stops; at `deadline`
-    /// regardless. Returns how many leaderships were not taken over.
+    /// Transfers all leaderships, serves for `node.stop_delay`, finishes requests in flight, and
+    /// stops, at `deadline` at the latest. Returns the number of leaderships not transferred.
     pub async fn drain_and_stop(&self, deadline: Instant) -> usize {
         let shared = &self.shared;
         shared.leaving.cancel();
         let serves_until = Instant::now() + shared.parts.config.node.stop_delay;
         let left = self.give_away(serves_until.min(deadline), deadline).await;
         shared.ending.cancel();
-        // In time or not, it stops.
+        // The node stops on timeout too.
         let _ = timeout_at(deadline, self.finish()).await;
         self.stop().await;
         left
     }
 
-    /// Gives leaderships away, again and again until `until`; returns how many are left.
+    /// Repeats leadership transfers until `until`. Returns the number of leaderships left.
     async fn give_away(&self, until: Instant, deadline: Instant) -> usize {
         let now = Instant::now();
         let mut hand_over_until = deadline.checked_sub(FINISH).map_or(now, |until| until.max(now));
@@ -51,8 +53,9 @@ impl Node {
             let left = match self.shared.member() {
                 Some(member) => {
                     let left = member.host.hand_over_all(hand_over_until).await;
-                    // Else those who even leaders out give it some back. Not before: where all nodes stop at once, nobody
-                    // would take any, and each would wait for the others.
+                    // Keep the leader balancer from moving leaderships back. Do this only after the
+                    // transfer: if all nodes stop at once, none would accept one and all would
+                    // wait.
                     member.host.take_no_leads();
                     left
                 }
@@ -66,7 +69,7 @@ impl Node {
         }
     }
 
-    /// Returns when every client has gone, or when nothing has been under way for [`QUIET`].
+    /// Waits until all clients have disconnected, or nothing has been in flight for [`QUIET`].
     async fn finish(&self) {
         let is_busy = || {
             let member = self.shared.member();

@@ -1,10 +1,10 @@
-//! What a node holds for others at this moment, in numbers. Owns the list: whatever waits, is permitted or counted.
+//! Lists a node's counters of queued and in-flight work, for leak checks.
 
 use super::Node;
 
 impl Node {
-    /// What waits, is under way or is counted, by name: for harnesses. Where nobody asks for anything, each number comes
-    /// back to zero; one that does not is a leak.
+    /// Returns the counters by name, for test harnesses. On an idle node each must return to zero;
+    /// otherwise something leaks.
     pub fn under_way(&self) -> Vec<(&'static str, u64)> {
         let [questions, question_bytes] = self.shared.transport.under_way();
         let mut numbers = vec![

@@ -1,8 +1,9 @@
-//! Whether this node's data directory is the right one: what other nodes remember, and what follows from it.
+//! Decides from the peers' reports whether this data directory was rolled back or duplicated, and
+//! acts on it.
 //!
-//! Owns the decision, and that it is carried out: a node that another process is ends, and does not begin anew; one
-//! that was rolled back gives up the replicas that it found, and goes on; a copy waits until it is known to be whole.
-//! How a directory is compared with what others remember is `identity`'s.
+//! A duplicate of a running node exits and cannot restart. A rolled-back node quarantines its
+//! replicas and continues. A copy waits until it is verified as complete. `identity` compares the
+//! start histories.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,83 +26,86 @@ use crate::identity::{Error, RolledBack, Start, Starts};
 use crate::map::MapCache;
 use crate::transport::PeerTransport;
 
-/// Who says for so long that it is connected with another start of this node tells of a process that runs: the
-/// connections of one that has ended break at once, those of a dead machine within three seconds.
+/// How long a peer must report a connection to another start of this node to prove that it is
+/// running. Connections to an exited process break immediately, those to a dead machine within
+/// three seconds.
 const BESIDE_AFTER: Duration = Duration::from_secs(5);
-/// The same for the earlier of the two: a copy, which counts on, is to end first.
+/// The same wait for the process with the lower start count. It is longer, so that the copy exits
+/// first.
 const EARLIER_WAITS: Duration = Duration::from_secs(15);
-/// Whoever is refused greets again within half a second. Behind a longer pause the time begins anew: one of the two stood
-/// still, and may not have noticed yet that the connection is gone.
+/// Maximum gap between such reports; a rejected node retries within half a second. A longer gap
+/// restarts the wait: one side was paused and may not have noticed a dead connection yet.
 const SAID_AGAIN_WITHIN: Duration = Duration::from_millis(1_500);
-/// So long it is waited for whoever knows more of another start that was only heard of.
+/// Wait for a first-hand report about another start that is known only from gossip.
 const HEARSAY_HOLDS: Duration = Duration::from_secs(20);
-/// A copy waits so long at least for those who have said nothing of it.
+/// Minimum time that a copy waits for peers that have not reported.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(15);
-/// Between two looks at what has come in.
+/// Interval for polling the received reports.
 const LOOK: Duration = Duration::from_millis(100);
-/// Between two looks at lost replicas.
+/// Interval between cleanups of lost replicas.
 const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why a lost replica does not run.
 pub(crate) const LOST: &str =
     "the data directory was rolled back: what this replica has acknowledged may be missing";
 
-/// See the module.
+/// Detector of a rolled-back or duplicated data directory.
 pub(crate) struct Doubts {
     home: Arc<Home>,
     exec: Arc<dyn Exec>,
     map: Arc<MapCache>,
     host: OnceCell<Arc<Host>>,
     transport: OnceCell<PeerTransport>,
-    /// The latest start of each other node that this directory knew when it was opened.
+    /// Each peer's start count as recorded in this directory at startup.
     known_starts: BTreeMap<NodeId, u64>,
     on_fatal: Arc<dyn Fn(String) + Send + Sync>,
     heard: Mutex<Heard>,
-    /// One loss at a time, and one end.
+    /// Set while a rollback or exit is being handled, so that only one runs.
     acts: AtomicBool,
-    /// Another start was heard of, and it is waited for more.
+    /// Set while waiting for confirmation of a gossiped start.
     waits: AtomicBool,
 }
 
-/// What another node says of this one when they greet.
+/// A peer's report about this node, from a handshake.
 #[derive(Clone, Default)]
 struct Said {
-    /// It is connected with another process that is this node, and whose start has this number.
+    /// Start count of another process with this identity that the peer is connected to.
     other: Option<u64>,
-    /// As far as it knows, nobody else is this node.
+    /// Set if the peer knows of no other process with this identity.
     alone: Option<Speaker>,
-    /// It remembers something that is missing here.
+    /// Set if the peer has recorded state that is missing here.
     lacks: Option<RolledBack>,
 }
 
-/// What the word of another node is worth that knows of nothing missing here.
+/// Reliability of a peer's report that nothing is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Speaker {
-    /// It has run since this directory was copied, or longer: it would know.
+    /// The peer has run since before the copy was made, so its record is complete.
     Remembers,
-    /// It was started again since then. Had it been killed, it has forgotten the last seconds of what it had heard.
+    /// The peer has restarted since. If it was killed, it lost the last seconds of its record.
     StartedAgain,
-    /// It is a copy itself, as all nodes are where a whole cluster was copied. What it holds, it may have to give up too.
+    /// The peer is a copy too, as when a whole cluster was copied. It may also have to discard its
+    /// replicas.
     Copy,
 }
 
-/// The word of another node that knows of no other process.
+/// Report of a peer that knows of no duplicate process.
 #[derive(Clone)]
 struct Alone {
     speaker: Speaker,
     lacks: Option<RolledBack>,
 }
 
-/// What others have said since this node started.
+/// Peer reports received since startup.
 #[derive(Default)]
 struct Heard {
-    /// Since when each has said, every time, that another process is connected, and when it did last.
+    /// Per peer, the first and last time of an unbroken series of reports of a duplicate process.
     beside: BTreeMap<NodeId, [Instant; 2]>,
-    /// Those who know of no other process.
+    /// Peers that know of no duplicate process.
     alone: BTreeMap<NodeId, Alone>,
 }
 
-/// What follows from a greeting.
+/// Conclusion drawn from a handshake.
 #[derive(Debug, PartialEq, Eq)]
 enum Word {
     Nothing,
@@ -131,10 +135,13 @@ impl Heard {
     }
 }
 
-/// Whether a copy is whole, once that can be said: when all other nodes have spoken. Where something is missing, most of
-/// them will do. Whom nobody hears may be the only one that remembers, and all nodes may be copies of one moment: for
-/// them a copy waits, unless each of its `groups` has a majority among the others, which makes anew what it held: who
-/// died long ago may stand in the map for ever. It is made anew, too, where somebody may have forgotten what is missing.
+/// Decides whether a copy is complete; returns `None` while that is unknown.
+///
+/// Accepting a copy needs reports from all peers, because an unreachable one may hold the only
+/// evidence, and all nodes may be copies from the same moment. If state is reported missing, a
+/// majority suffices to reject it. The copy is also rejected if each of its `groups` has a majority
+/// without it to rebuild from, and either a peer stays silent (a dead node can remain in the map
+/// forever) or a peer may have lost its record.
 fn verdict(
     others: &BTreeSet<NodeId>,
     groups: &[BTreeSet<NodeId>],
@@ -188,13 +195,14 @@ impl Doubts {
         })
     }
 
-    /// The host whose replicas end when they are lost: before it opens any.
+    /// Registers the host that stops lost replicas. Must be called before the host opens any.
     pub(crate) fn set_host(&self, host: Arc<Host>) {
         // Once per node; a second call would be the same host.
         let _ = self.host.set(host);
     }
 
-    /// Knows which start the others are in. As long as it is not there, nobody's word makes a copy whole.
+    /// Registers the transport, which knows the peers' start counts. Until then no report can
+    /// verify a copy.
     pub(crate) fn set_transport(&self, transport: PeerTransport) {
         // Once per node; a second call would be the same transport.
         let _ = self.transport.set(transport);
@@ -212,12 +220,12 @@ impl Doubts {
         })
     }
 
-    /// What another node remembers of this one.
+    /// Handles a peer's record of this node's starts.
     pub(super) fn hear(self: &Arc<Self>, by: NodeId, memory: &Memory) {
         let starts = self.home.starts();
         let own = starts.own;
         if own.start_count == 0 {
-            // It was just taken in, and has not begun.
+            // The node has just joined and has not recorded a start yet.
             return;
         }
         let remembered = memory.starts.iter().map(|start| Start {
@@ -235,7 +243,7 @@ impl Doubts {
             lacks: starts.judge(&remembered),
         };
         let word = self.heard.lock().word(by, own.start_count, said, Instant::now());
-        // A copy does nothing before most have spoken: see `settled`.
+        // A copy waits for reports from a majority; see `settled`.
         let waits = starts.is_doubtful && matches!(word, Word::RolledBack(_));
         if word == Word::Nothing || waits || self.acts.swap(true, Ordering::AcqRel) {
             return;
@@ -249,8 +257,8 @@ impl Doubts {
         }
     }
 
-    /// Another start of this node is said to be later, or beside this one. Who greets the node itself knows more, and
-    /// may take it back: a directory that was rolled back counts on from there.
+    /// Handles gossip about a later or concurrent start of this node. Waits before exiting, because
+    /// a handshake may reveal a rollback instead, which raises the start count past it.
     pub(super) fn hear_of_another(self: &Arc<Self>, by: &KnownNode) {
         let is_past = || self.home.is_doubtful() || by.start_count < self.own_start();
         if is_past() || self.waits.swap(true, Ordering::AcqRel) {
@@ -288,9 +296,10 @@ impl Doubts {
     async fn lose(self: Arc<Self>, lacks: RolledBack) {
         let mut lost: BTreeSet<ReplicaId> = self.home.found().into_iter().collect();
         lost.extend(self.host.get().iter().flat_map(|host| host.groups()).map(|it| it.replica()));
-        // Before the disk is waited for: none of them may vote any more.
+        // Stop the replicas before any disk I/O: they must not vote again.
         self.end_replicas(&lost).await;
-        // With those that a split was just making: they may have been here before, and have acknowledged more.
+        // Include children that a split was creating: they may have existed before the rollback and
+        // acknowledged more.
         if let Some(host) = self.host.get() {
             lost.extend(host.stores().await);
             self.end_replicas(&lost).await;
@@ -301,7 +310,7 @@ impl Doubts {
 
     async fn end_replicas(&self, lost: &BTreeSet<ReplicaId>) {
         let lost: Vec<ReplicaId> = lost.iter().copied().collect();
-        // First, for a host that comes only now: it reads of them before it opens any.
+        // Mark them first, so that a host registered concurrently sees them before it opens any.
         self.home.begin_to_lose(&lost);
         if let Some(host) = self.host.get() {
             host.lose(&lost, LOST).await;
@@ -323,11 +332,12 @@ impl Doubts {
     ) -> Result<(), Error> {
         let (answer, done) = oneshot::channel();
         self.exec.blocking(Box::new(move || drop(answer.send(act()))));
-        // Without an answer the node is stopping.
+        // The sender is dropped only during shutdown.
         done.await.unwrap_or(Ok(()))
     }
 
-    /// Returns when a copy may go on: it is whole, or what it held is lost. At once for any other directory.
+    /// Waits until a copy is verified or its replicas are marked lost. Returns immediately for any
+    /// other directory.
     pub(crate) async fn settled(&self) {
         let (others, groups, since) = (self.home.others(), self.groups(), Instant::now());
         while self.home.is_doubtful() {
@@ -346,7 +356,8 @@ impl Doubts {
         }
     }
 
-    /// The voters of each shard that has one here. Without a map a group of nobody, which never has a majority.
+    /// Returns the voters of each shard with a local voter. Without a shard map, returns one empty
+    /// group, which never has a majority.
     fn groups(&self) -> Vec<BTreeSet<NodeId>> {
         let own = self.home.own().map(|own| own.node);
         let Some(map) = self.map.current() else { return vec![BTreeSet::new()] };
@@ -357,7 +368,7 @@ impl Doubts {
             .collect()
     }
 
-    /// Why this node does not take part, in a sentence.
+    /// Describes why this node is waiting, if it is an unverified copy.
     pub(crate) fn trouble(&self) -> Option<String> {
         if !self.home.is_doubtful() {
             return None;
@@ -372,7 +383,8 @@ impl Doubts {
         ))
     }
 
-    /// Removes lost replicas that the cluster knows no more: nobody else would ask for that.
+    /// Removes lost replicas that are no longer in the shard map; the controller would never
+    /// request that.
     pub(crate) async fn tidy(self: Arc<Self>, stop: CancellationToken) {
         loop {
             tokio::select! {
@@ -393,8 +405,8 @@ impl Doubts {
     }
 }
 
-/// Whether the cluster knows a lost replica no more. The map that lay beside it may be older than it is, and what is here
-/// may be the last copy: only a later one counts.
+/// Returns whether the cluster has dropped a lost replica. Only a map newer than `lost_epoch`
+/// counts: the map on disk may predate the replica, which may be the last copy of its data.
 fn has_left(map: &ShardMap, lost_epoch: u64, replica: ReplicaId) -> bool {
     let mut known = map.all_shards().flat_map(|shard| &shard.replicas);
     map.epoch().0 > lost_epoch && !known.any(|known| known.id.0 == replica.0)
@@ -424,7 +436,7 @@ mod tests {
             said.expect("it ends at last") - begins
         };
         assert_eq!(first_end(N1, 5, 0), 5_000);
-        // The later one is to end first.
+        // The later start must exit first.
         assert_eq!(first_end(N2, 7, 0), 15_000);
         let (mut heard, began) = (Heard::default(), Instant::now());
         let mut word = |by, said, ms| heard.word(by, 6, said, after(began, ms));
@@ -434,7 +446,7 @@ mod tests {
         assert_eq!(word(N1, Said::default(), 4_600), Word::Nothing);
         assert_eq!(word(N2, beside(5), 5_000), Word::Nothing);
         assert_eq!(word(N1, beside(5), 5_000), Word::Nothing);
-        // One of the two was paused: the connection may have been over long ago.
+        // One side was paused, so the connection may be long dead.
         assert_eq!(word(N2, beside(5), 10_000), Word::Nothing);
     }
 
@@ -443,19 +455,20 @@ mod tests {
         let nodes = |ids: &[u64]| ids.iter().map(|id| NodeId(*id)).collect::<BTreeSet<_>>();
         let (now, long) = (Duration::ZERO, CONFIRMED_WITHIN);
         let lacks = || RolledBack { why: "it lacks something".to_owned(), newest: 7 };
-        // The copy is n3, of one shard on it, n1 and n5, or n2 where there are no more.
+        // The copy is n3. Its shard's other voters are n1 and n5, or n1 and n2 in a three-node
+        // cluster.
         type Case = (&'static [u64], &'static [u64], bool, Duration, Option<Result<(), u64>>);
         let cases: [Case; 16] = [
             (&[1, 2], &[1, 2], false, now, Some(Ok(()))),
-            // The third one may be the only one that remembers.
+            // The silent node may hold the only evidence.
             (&[1, 2], &[2], false, long, None),
             (&[1, 2], &[2, 9], false, long, None),
             (&[1, 2, 4, 5], &[1, 2], false, long, None),
             (&[1, 2, 4, 5], &[1, 2, 5], false, now, None),
             (&[1, 2, 4, 5], &[1, 2, 5], false, long, Some(Err(0))),
-            // Without it the shard would have no majority.
+            // Without the copy the shard would have no majority.
             (&[1, 2, 4, 5], &[1, 2, 4], false, long, None),
-            // The fourth one died long ago, and nobody has said so.
+            // The fourth node is long dead but was never declared gone.
             (&[1, 2, 5], &[1, 5], false, now, None),
             (&[1, 2, 5], &[1, 5], false, long, Some(Err(0))),
             (&[1, 2, 5], &[1, 5], true, now, None),
@@ -486,7 +499,7 @@ mod tests {
             ([Remembers, Remembers], true),
             ([StartedAgain, Remembers], false),
             ([StartedAgain, StartedAgain], false),
-            // Nobody else is sure to keep what it holds.
+            // No majority of other nodes is certain to keep its data.
             ([StartedAgain, Copy], true),
             ([Copy, Copy], true),
         ] {

@@ -1,40 +1,42 @@
-//! Which writes go on while disks of voters are under their reserve: the rules, as pure functions.
+//! Decides, as pure functions, which writes proceed while voters' disks are under their reserve.
 //!
-//! One full disk is as one node less: the others are a majority, and go on. Its replicas keep up as long as half
-//! of the reserve is left, which is then kept for deletes and compactions. Owns no fact (see `super`).
+//! One full disk is treated like one failed node: the remaining majority continues. The full node's
+//! replicas keep replicating down to half of the reserve, which is left for deletes and
+//! compactions.
 
 use std::time::Duration;
 
 use coracle_raft::types::NodeId;
 
-/// A node whose free space is under such a part of its reserve is spared what others can do without it.
+/// Divisor of the reserve below which a disk is nearly full. Its node then skips entries that the
+/// group can commit without it.
 const SPARED_PART: u64 = 2;
-/// In each such stretch of time...
+/// Period of the probing pause.
 const ROUND: Duration = Duration::from_secs(10);
-/// ...a replica on a nearly full disk takes no entries for so long: then it shows whether its group commits
-/// without it. From then on it is behind, and takes none.
+/// Time per period in which a replica on a nearly full disk rejects entries, to test whether its
+/// group commits without it. If so, it falls behind and keeps rejecting them.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// A voter's disk, as far as is known.
+/// Last known state of a voter's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Disk {
     /// Its reserve is free.
     HasRoom,
-    /// It is not.
+    /// It is under its reserve.
     Full,
-    /// Its node is not heard, or has said nothing yet.
+    /// Its node is unreachable or has not reported yet.
     Unknown,
 }
 
-/// Whether a shard takes all writes: no voter's disk is full, or those with room are a majority. Else only
-/// deletes.
+/// Returns whether a shard accepts all writes rather than only deletes: no voter's disk is full, or
+/// a majority has free space.
 pub(super) fn takes_all(voters: &[Disk]) -> bool {
     let count = |wanted: Disk| voters.iter().filter(|disk| **disk == wanted).count();
     count(Disk::Full) == 0 || 2 * count(Disk::HasRoom) > voters.len()
 }
 
-/// Who leads in the place of a node whose disk is nearly full: each time another one with room. `None` where those
-/// are no majority: whoever led could write no more.
+/// Picks a successor for a leader with a nearly full disk, rotating through the voters with free
+/// space. Returns `None` if they are not a majority, since no leader could then write.
 pub(super) fn heir(voters: &[(NodeId, Disk)], turn: usize) -> Option<NodeId> {
     let disks: Vec<Disk> = voters.iter().map(|(_, disk)| *disk).collect();
     let roomy = voters.iter().filter(|(_, disk)| *disk == Disk::HasRoom);
@@ -42,14 +44,14 @@ pub(super) fn heir(voters: &[(NodeId, Disk)], turn: usize) -> Option<NodeId> {
     takes_all(&disks).then(|| roomy.get(turn % roomy.len().max(1)).copied()).flatten()
 }
 
-/// Whether a disk is so full that its node is spared.
+/// Returns whether free space is so low that the node skips entries.
 pub(super) fn is_nearly_full(free_bytes: u64, reserve_bytes: u64) -> bool {
     free_bytes < reserve_bytes / SPARED_PART
 }
 
-/// Whether a replica on a nearly full disk takes entries though all others have room: only as long as its group
-/// may need it. `committed`: up to where the leader says that the group has; `last`: up to where this replica
-/// has the log; `up`: since when the node runs.
+/// Returns whether a replica on a nearly full disk accepts entries although the others have space,
+/// which it does only while its group may need it. `committed` is the leader's commit index, `last`
+/// the replica's last index, and `up` the node's uptime.
 pub(super) fn takes_entries(committed: u64, last: u64, up: Duration) -> bool {
     let in_round = up.as_millis() % ROUND.as_millis();
     committed <= last && in_round >= PAUSE.as_millis()
@@ -83,8 +85,8 @@ mod tests {
         assert_eq!(heirs([Full, HasRoom, Unknown]), [None; 3], "it would need this one's disk");
     }
 
-    /// A group of three, one of which is nearly full. Returns how many entries that has taken in a minute, of
-    /// ten a second.
+    /// Simulates three voters, one nearly full, for a minute at ten entries per second. Returns the
+    /// number of entries that this voter accepted.
     fn taken(others_are_a_majority: bool) -> u64 {
         let (mut committed, mut last, mut taken, mut log) = (0, 0, 0, 0);
         for tenth in 0..600 {
@@ -106,7 +108,7 @@ mod tests {
     fn a_nearly_full_disk_takes_entries_only_where_they_are_needed() {
         assert_eq!(taken(true), 0, "the others go on");
         assert!(taken(false) > 500, "without it nobody would: {}", taken(false));
-        // It keeps up until the next pause shows that it need not.
+        // The replica keeps up until the next pause shows that it is not needed.
         assert!(takes_entries(70, 70, Duration::from_secs(5)));
         assert!(!takes_entries(70, 70, Duration::from_secs(10)));
         assert!(!takes_entries(71, 70, Duration::from_secs(15)));

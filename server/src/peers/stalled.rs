@@ -1,8 +1,8 @@
-//! Shards that commit nothing, though entries wait. Their leaders say so with every heartbeat: a replica that a nearly
-//! full disk spares entries takes them again.
+//! Tracks shards that have pending entries but commit nothing. Leaders report them with every
+//! heartbeat, so that a replica on a nearly full disk resumes accepting entries.
 //!
-//! It can't tell by itself once it is behind: a majority that goes on without it, and one that is there no more, look the
-//! same to it. Their nodes may be up, with room, and have lost the replica, or be cut off from the leader only.
+//! A lagging replica cannot determine this itself. The other voters' nodes may be up and have
+//! space, yet have lost their replica or be partitioned from the leader only.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,24 +10,26 @@ use std::time::Duration;
 use coracle_proto::shard_map::ShardId;
 use tokio::time::Instant;
 
-/// Between two looks at the shards that are led here: one that has committed nothing from one to the next stalls.
+/// Interval between checks of the shards that this node leads. A shard that commits nothing between
+/// two checks is stalled.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// What a leader has said holds for so long: some heartbeats.
+/// Lifetime of a leader's report: several heartbeats.
 const HOLDS: Duration = Duration::from_secs(3);
 
-/// See the module.
+/// Stalled shards, detected locally or reported by other leaders.
 #[derive(Debug, Default)]
 pub(super) struct Stalled {
-    /// The last look: where entries waited, and up to where was committed.
+    /// Time of the last check, and the commit index of each shard that had pending entries.
     looked: Option<(Instant, BTreeMap<ShardId, u64>)>,
-    /// Shards that this node leads.
+    /// Stalled shards that this node leads.
     led: Vec<u64>,
-    /// Those of other leaders, and when they last said so.
+    /// Stalled shards of other leaders, with the time of the last report.
     heard: BTreeMap<ShardId, Instant>,
 }
 
 impl Stalled {
-    /// Those that this node leads. `waiting`: the shards where entries wait, and up to where each has committed.
+    /// Returns the stalled shards that this node leads. `waiting` yields the commit index of each
+    /// shard with pending entries.
     pub(super) fn led(
         &mut self,
         now: Instant,
@@ -44,12 +46,12 @@ impl Stalled {
         self.led.clone()
     }
 
-    /// A leader says that these stall.
+    /// Records a leader's report of stalled shards.
     pub(super) fn hear(&mut self, now: Instant, shards: &[u64]) {
         self.heard.extend(shards.iter().map(|shard| (ShardId(*shard), now)));
     }
 
-    /// Whether the leader of a shard has said so a moment ago.
+    /// Returns whether `shard` was recently reported as stalled.
     pub(super) fn stalls(&mut self, now: Instant, shard: ShardId) -> bool {
         self.heard.retain(|_, at| now - *at < HOLDS);
         self.heard.contains_key(&shard)
@@ -69,7 +71,7 @@ mod tests {
         };
         assert_eq!(led(0, &[(1, 7), (2, 7), (3, 7)]), [0; 0]);
         assert_eq!(led(999, &[(1, 7), (2, 7), (3, 7)]), [0; 0], "looked at a moment ago");
-        // s2 goes on, and s3 has nothing to do.
+        // s2 makes progress and s3 is idle.
         assert_eq!(led(1_000, &[(1, 7), (2, 8)]), [1]);
         assert_eq!(led(2_000, &[(2, 9)]), [0; 0]);
     }

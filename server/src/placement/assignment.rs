@@ -1,47 +1,47 @@
-//! Items on nodes, and what a placement costs: the one definition of *better* that plans go by.
+//! Models an assignment of items to nodes and defines the cost that plans minimize.
 //!
-//! An item (a shard) wants some seats on distinct nodes. What a change costs is one number whose parts
-//! stand in the order of their importance ([`Assignment::cost`]): zones, then balance, then moves; with
-//! [`Goal::Repair`] moves come first. Seats that are lacking rank above all of it: they are filled first.
-//! Owns costs, seats and rooms. Does not search (see [`super::flow`]).
+//! An item (a shard) needs a number of slots (replicas or a leadership) on distinct nodes. A cost
+//! packs its components into one integer by priority ([`Assignment::cost`]): zones, balance, moves.
+//! With [`Goal::Repair`], moves come first. Missing slots outrank all costs and are filled first.
+//! The search is in [`super::flow`].
 //!
-//! - Zones: pairs of an item's seats that share a zone. The fewest pairs is the most zones, and as even
-//!   in them as can be.
-//! - Balance: first, seats of a node below its share rounded down, or above its share rounded up. Then
-//!   the sum over nodes of seats² ÷ weight, which is least when seats are as the weights. Its steps, one
-//!   more seat at a time, only grow: the problem is a minimum-cost flow.
-//! - Moves: seats on nodes that did not have one at first.
+//! - Zones: pairs of an item's slots that share a zone. Minimizing them spreads it evenly over the
+//!   most zones.
+//! - Balance: first, a node's slots outside its share rounded down and up. Then the sum over nodes
+//!   of slots² ÷ weight, which is minimal when slots are proportional to weights. The cost is
+//!   convex, so this is a minimum-cost flow problem.
+//! - Moves: slots on nodes where the item initially had none.
 
 use super::model::Goal;
 
-/// A step of balance: `(2k + 1) × 2³² ÷ weight`, rounded down. Weights have 16 bits, so that no two steps
-/// that differ are rounded to the same.
+/// Scale of the marginal balance cost `(2k + 1) × 2³² ÷ weight`. Weights have 16 bits, so distinct
+/// costs stay distinct when rounded down.
 const STEP_SHIFT: u32 = 32;
-/// A seat outside of a node's rounded share outweighs every step of balance inside.
+/// Penalty for a slot outside a node's rounded share. Exceeds any marginal cost within it.
 const OUTSIDE: i128 = 1 << 55;
-/// Moves of a way through all nodes are far fewer than this: room for the part of lower rank.
+/// Bits of the moves component. Far more than a path through all nodes needs.
 const MOVES_BITS: u32 = 24;
-/// Sums of balance along any way that a search looks at stay within so many bits.
+/// Bits of the balance component. Enough for the sum along any search path.
 const BALANCE_BITS: u32 = 72;
-/// Pairs in zones, along any such way.
+/// Bits of the zones component, likewise.
 const ZONES_BITS: u32 = 24;
 
-/// A node, by its place in a list.
+/// A node, identified by its list index.
 #[derive(Debug, Clone)]
 pub(super) struct Place {
-    /// Number of its zone.
+    /// Zone index.
     pub(super) zone: usize,
     /// At least 1.
     pub(super) weight: u64,
-    /// Whether seats come and go here at all.
+    /// Whether slots may be added or removed here.
     pub(super) open: bool,
     /// Its disk; `None` without a limit.
     pub(super) disk: Option<Fill>,
-    /// Seats that are here whatever happens.
+    /// Number of fixed slots.
     pub(super) base: u64,
 }
 
-/// How full a disk is, and how full it may get.
+/// Usage and limit of a disk, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Fill {
     pub(super) used: u64,
@@ -49,7 +49,7 @@ pub(super) struct Fill {
 }
 
 impl Fill {
-    /// Whether so much may come, before anything leaves.
+    /// Returns whether `bytes` more fit before anything is removed.
     pub(super) fn fits(self, bytes: u64) -> bool {
         self.used.saturating_add(bytes) <= self.limit
     }
@@ -63,46 +63,46 @@ impl Fill {
     }
 }
 
-/// A shard, and where its seats are.
+/// A shard and its slots.
 #[derive(Debug, Clone)]
 pub(super) struct Item {
-    /// Seats beside those that are pinned.
+    /// Number of slots needed besides the pinned ones.
     pub(super) want: usize,
-    /// Where it had seats at first, on open nodes.
+    /// Open nodes of its initial slots.
     pub(super) home: Vec<usize>,
-    /// Seats on nodes that are not open: they stay, and count for zones.
+    /// Slots that cannot move. They still count for zones.
     pub(super) pinned: Vec<usize>,
-    /// Which nodes it may have seats on; open ones.
+    /// Eligibility of each node. Only open nodes are eligible.
     pub(super) may: Vec<bool>,
-    /// What a seat takes.
+    /// Size of one slot.
     pub(super) bytes: u64,
-    /// What it gives to do.
+    /// Load of one slot.
     pub(super) load: u64,
-    /// Where it has seats, beside the pinned ones.
+    /// Nodes of its current unpinned slots.
     pub(super) on: Vec<usize>,
 }
 
-/// Items on nodes.
+/// An assignment of items to nodes.
 pub(super) struct Assignment {
     pub(super) nodes: Vec<Place>,
     pub(super) items: Vec<Item>,
-    /// Seats of each node.
+    /// Slots per node.
     pub(super) count: Vec<u64>,
-    /// Bytes on each node, of items.
+    /// Item bytes per node.
     pub(super) bytes: Vec<u64>,
-    /// Load of each node, of items.
+    /// Item load per node.
     pub(super) load: Vec<u64>,
-    /// Each node's share of all seats, rounded down and up.
+    /// Each node's share of all slots, rounded down and up.
     share: Vec<(u64, u64)>,
     goal: Goal,
-    /// Whether seats of an item avoid each other's zones.
+    /// Whether an item's slots are spread across zones.
     spread: bool,
-    /// Whether an item found a node without room for it.
+    /// Whether a disk limit rejected any slot.
     pub(super) refused: bool,
 }
 
 impl Assignment {
-    /// Puts every item where it was, as far as it may stay there and wants to.
+    /// Starts every item on its initial nodes and drops surplus slots.
     pub(super) fn new(nodes: Vec<Place>, items: Vec<Item>, goal: Goal, spread: bool) -> Assignment {
         let seats: u64 = items.iter().map(|item| item.want as u64).sum();
         let open = || nodes.iter().filter(|node| node.open);
@@ -139,7 +139,7 @@ impl Assignment {
         made
     }
 
-    /// One cost out of its parts, by their rank.
+    /// Packs the components into one cost, by priority.
     fn cost(&self, zones: i64, balance: i128, moves: i64) -> i128 {
         let (zones, moves) = (i128::from(zones), i128::from(moves));
         match self.goal {
@@ -152,12 +152,12 @@ impl Assignment {
         }
     }
 
-    /// A cost of [`Goal::Balance`] without its moves. Keeps order: what is not above stays not above.
+    /// Strips the moves from a [`Goal::Balance`] cost. Monotonic.
     pub(super) fn without_moves(cost: i128) -> i128 {
         (cost + (1 << (MOVES_BITS - 1))) >> MOVES_BITS
     }
 
-    /// What the seat after `seats` adds to a node's balance. Only grows with `seats`.
+    /// Returns the marginal balance cost of one slot beyond `seats`. Increases with `seats`.
     fn step(&self, node: usize, seats: u64) -> i128 {
         let (floor, ceil) = self.share[node];
         let step = (i128::from(2 * seats + 1) << STEP_SHIFT) / i128::from(self.nodes[node].weight);
@@ -168,12 +168,12 @@ impl Assignment {
         }
     }
 
-    /// What one seat more costs a node, as far as balance goes.
+    /// Returns the balance cost of adding a slot to a node.
     pub(super) fn up(&self, node: usize) -> i128 {
         self.cost(0, self.step(node, self.count[node]), 0)
     }
 
-    /// What one seat less costs a node: less than nothing. It must have one.
+    /// Returns the balance cost of removing a slot from a node, which must have one.
     pub(super) fn down(&self, node: usize) -> i128 {
         self.cost(0, -self.step(node, self.count[node] - 1), 0)
     }
@@ -188,7 +188,7 @@ impl Assignment {
         i64::from(!self.items[item].home.contains(&node))
     }
 
-    /// How zones and moves of an item change when a seat goes from `a` to `b`. Both are small.
+    /// Returns the changes in zone pairs and moves if a slot moves from `a` to `b`. Both are small.
     pub(super) fn change(&self, item: usize, a: usize, b: usize) -> (i64, i64) {
         let (from, to) = (self.nodes[a].zone, self.nodes[b].zone);
         let zones = match self.spread && from != to {
@@ -198,13 +198,13 @@ impl Assignment {
         (zones, self.is_new(item, b) - self.is_new(item, a))
     }
 
-    /// The cost of a seat that goes from `a` to `b`, without the nodes' balance.
+    /// Returns the cost of moving a slot from `a` to `b`, excluding balance.
     pub(super) fn exchange(&self, item: usize, a: usize, b: usize) -> i128 {
         let (zones, moves) = self.change(item, a, b);
         self.cost(zones, 0, moves)
     }
 
-    /// Rank of an exchange among others, the best first; fits into 16 bits.
+    /// Returns a 16-bit sort key of an exchange; lower is better.
     pub(super) fn rank(&self, item: usize, a: usize, b: usize) -> u64 {
         let (zones, moves) = self.change(item, a, b);
         let (zones, moves) = ((zones + 100) as u64, (moves + 1) as u64);
@@ -214,17 +214,17 @@ impl Assignment {
         }
     }
 
-    /// Whether a seat of the item may come to the node, by itself: nothing leaves the node first.
+    /// Returns whether the node is eligible and has no slot of the item yet.
     pub(super) fn admits(&self, item: usize, node: usize) -> bool {
         self.items[item].may[node] && !self.items[item].on.contains(&node)
     }
 
-    /// Whether the node's disk has room for it.
+    /// Returns whether the item fits on the node's disk.
     pub(super) fn fits(&self, item: usize, node: usize) -> bool {
         self.nodes[node].disk.is_none_or(|disk| disk.fits(self.items[item].bytes))
     }
 
-    /// What ending a seat costs; negative where it is good.
+    /// Returns the cost of removing a slot; negative is an improvement.
     fn seat_cost(&self, item: usize, node: usize) -> i128 {
         let zones = match self.spread {
             true => 1 - self.in_zone(item, self.nodes[node].zone),
@@ -234,12 +234,12 @@ impl Assignment {
         self.cost(zones, balance, -self.is_new(item, node))
     }
 
-    /// Fills lacking seats, each where it costs the least; bytes and partners decide between equals. True when any
-    /// was. What is as good as can be comes of [`super::flow`].
+    /// Fills missing slots greedily, breaking ties by bytes and shared items. Returns whether any
+    /// was filled. [`super::flow`] then optimizes.
     pub(super) fn fill(&mut self) -> bool {
         let mut order: Vec<usize> = (0..self.items.len()).collect();
         order.retain(|item| self.items[*item].on.len() < self.items[*item].want);
-        // The largest first: small ones find room later.
+        // Largest first: small items fit more easily later.
         order.sort_by_key(|item| (std::cmp::Reverse(self.items[*item].bytes), *item));
         let mut together = self.together();
         let mut filled = false;
@@ -256,7 +256,8 @@ impl Assignment {
                     let balance = self.step(*node, self.count[*node]);
                     let share = u128::from(self.bytes[*node]) << 16;
                     let share = share / u128::from(self.nodes[*node].weight);
-                    // With many partners a lost node is replaced from many, and to many.
+                    // Diverse replica sets spread a lost node's repair over many sources and
+                    // targets.
                     let others = self.items[item].on.iter();
                     let met: u32 = others.map(|other| together[*other][*node]).sum();
                     (self.cost(zones, balance, self.is_new(item, *node)), share, met, *node)
@@ -276,7 +277,7 @@ impl Assignment {
         filled
     }
 
-    /// How many items each pair of nodes shares.
+    /// Counts the items that each pair of nodes shares.
     fn together(&self) -> Vec<Vec<u32>> {
         let mut together = vec![vec![0; self.nodes.len()]; self.nodes.len()];
         for item in &self.items {
@@ -290,7 +291,7 @@ impl Assignment {
         together
     }
 
-    /// Adds a seat.
+    /// Adds a slot.
     pub(super) fn add(&mut self, item: usize, node: usize) {
         let bytes = self.items[item].bytes;
         self.items[item].on.push(node);
@@ -300,7 +301,7 @@ impl Assignment {
         self.nodes[node].disk.iter_mut().for_each(|disk| disk.add(bytes));
     }
 
-    /// Ends a seat.
+    /// Removes a slot.
     pub(super) fn remove(&mut self, item: usize, node: usize) {
         let bytes = self.items[item].bytes;
         self.items[item].on.retain(|on| *on != node);
@@ -310,13 +311,13 @@ impl Assignment {
         self.nodes[node].disk.iter_mut().for_each(|disk| disk.remove(bytes));
     }
 
-    /// A seat goes from `a` to `b`.
+    /// Moves a slot from `a` to `b`.
     pub(super) fn exchange_seat(&mut self, item: usize, a: usize, b: usize) {
         self.add(item, b);
         self.remove(item, a);
     }
 
-    /// Seats that are new.
+    /// Counts the slots that are not on their initial nodes.
     pub(super) fn moved(&self) -> usize {
         let news = |item: &Item| item.on.iter().filter(|node| !item.home.contains(node)).count();
         self.items.iter().map(news).sum()

@@ -1,8 +1,8 @@
-//! Whether a plan is sound, and as good as it says: verified from the view, the settings and the plan.
+//! Verifies that a plan is valid and as good as it claims.
 //!
-//! Shares nothing with what makes plans but the types, so that one mistake is not made twice. Carries the
-//! steps out one by one, each as a cluster would have to; then judges where they lead. That nothing is
-//! better is proved by `best`, as far as it is claimed.
+//! Shares only types with the planner, so that the two do not share bugs. Executes the steps in
+//! order as a cluster would, then checks the result. `best` proves optimality where the planner
+//! claims it.
 
 mod best;
 
@@ -16,51 +16,51 @@ use super::model::{
     Transfer, View,
 };
 
-/// What is wrong with a plan.
+/// A defect in a plan.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Wrong {
-    /// It is bound to another map.
+    /// The plan is for another shard map.
     #[error("the plan is of another epoch")]
     Epoch,
-    /// A step cannot be done when its turn comes.
+    /// A step cannot be executed at its position.
     #[error("step {at} (shard {shard}): {why}")]
     Step {
-        /// Its place, from 0.
+        /// Step index, from 0.
         at: usize,
         /// Its shard.
         shard: ShardId,
-        /// What is in its way.
+        /// The obstacle.
         why: &'static str,
     },
-    /// A shard ends where it should not.
+    /// A shard's final placement is invalid.
     #[error("shard {shard}: {why}")]
     Shard {
         /// The shard.
         shard: ShardId,
-        /// What is wrong there.
+        /// The violation.
         why: &'static str,
     },
-    /// A number of the plan about itself.
+    /// A summary figure of the plan is wrong.
     #[error("the plan's {what} is wrong")]
     Sum {
-        /// Which.
+        /// Name of the figure.
         what: &'static str,
     },
-    /// There is a better placement, or the same one for fewer moves.
+    /// A better placement exists, or an equal one with fewer moves.
     #[error("{what} could be better")]
     NotBest {
-        /// Of whom.
+        /// Replicas or leaders.
         what: &'static str,
     },
-    /// What remains undone is not said, or said and not so.
+    /// A stall is missing or spurious.
     #[error("what is stalled is told wrong: {what}")]
     Stalls {
-        /// Which.
+        /// Kind of stall.
         what: &'static str,
     },
 }
 
-/// A shard on its way.
+/// State of a shard while the plan executes.
 #[derive(Clone)]
 struct State<'a> {
     shard: &'a ShardView,
@@ -75,7 +75,7 @@ struct Checker<'a> {
     nodes: BTreeMap<NodeId, &'a NodeView>,
 }
 
-/// Verifies a plan as [`super::plan()`] makes it.
+/// Verifies a plan from [`super::plan()`].
 pub fn check(view: &View, settings: &Settings, plan: &Plan) -> Result<(), Wrong> {
     let nodes = view.nodes.iter().map(|node| (node.id, node)).collect();
     let checker = Checker { view, settings, plan, nodes };
@@ -95,7 +95,7 @@ impl<'a> Checker<'a> {
         self.nodes.get(&node).map_or(Duty::Lost, |node| node.duty)
     }
 
-    /// Not a leader that no longer answers, or does not vote.
+    /// Returns the shard's leader if it is a reachable voter.
     fn leader(&self, shard: &ShardView) -> Option<NodeId> {
         let leader = shard.leader?;
         let votes = shard.voters.iter().any(|seat| seat.node == leader);
@@ -108,7 +108,7 @@ impl<'a> Checker<'a> {
         !shard.voters.is_empty() && alive < shard.voters.len() / 2 + 1
     }
 
-    /// Nodes where a replica of the shard may stand that is not pinned where it is.
+    /// Returns the nodes eligible for a shard's unpinned replicas.
     fn may(&self, shard: &ShardView) -> BTreeSet<NodeId> {
         let here = |node: NodeId| shard.voters.iter().any(|seat| seat.node == node);
         let nodes = self.nodes.values().filter(|node| node.duty == Duty::Serves);
@@ -116,7 +116,7 @@ impl<'a> Checker<'a> {
         free.map(|node| node.id).collect()
     }
 
-    /// Carries the plan out.
+    /// Executes the plan.
     fn walk(&self) -> Result<BTreeMap<ShardId, State<'a>>, Wrong> {
         let mut states: BTreeMap<ShardId, State> = BTreeMap::new();
         for shard in &self.view.shards {
@@ -219,7 +219,7 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
-    /// What the plan says comes of it is what comes of it.
+    /// Checks that the steps produce the plan's stated placement.
     fn wanted(&self, states: &BTreeMap<ShardId, State>) -> Result<(), Wrong> {
         if !self.plan.wanted.keys().eq(states.keys()) {
             return Err(Wrong::Sum { what: "list of shards" });
@@ -303,7 +303,7 @@ impl<'a> Checker<'a> {
         Spread { replicas, bytes, leaders, load }
     }
 
-    /// Every shard ends with as many replicas as can be, where they may be.
+    /// Checks that every shard ends with as many replicas as possible, on eligible nodes.
     fn ends(&self, states: &BTreeMap<ShardId, State>) -> Result<(), Wrong> {
         let full = self.plan.stalls.iter().any(|stall| matches!(stall, Stall::DisksFull { .. }));
         for (id, state) in states {
@@ -332,7 +332,8 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
-    /// How many replicas a shard can have on nodes that may hold them, and how many of them are pinned.
+    /// Returns how many replicas a shard can have on eligible nodes, and how many of them are
+    /// pinned.
     fn possible(&self, shard: &ShardView) -> (usize, usize) {
         let count = |duties: &[Duty]| {
             shard.voters.iter().filter(|seat| duties.contains(&self.duty(seat.node))).count()
@@ -343,7 +344,7 @@ impl<'a> Checker<'a> {
         (replicas.min(pinned + self.may(shard).len()), pinned)
     }
 
-    /// What is stalled is told, all of it and nothing else.
+    /// Checks that the plan reports exactly the actual stalls.
     fn told(&self, states: &BTreeMap<ShardId, State>) -> Result<(), Wrong> {
         let wrong = |what| Err(Wrong::Stalls { what });
         let alive = || states.values().filter(|state| !self.quorum_lost(state.shard));
@@ -358,7 +359,8 @@ impl<'a> Checker<'a> {
                 Stall::TooFewNodes { shards, .. } => told_few = *shards,
                 Stall::NotEmptied { node, replicas } => drop(holding.insert(*node, *replicas)),
                 Stall::NobodyLeads { shards } => nobody = *shards,
-                // Who finds room depends on the way; that it is told is seen at the end of each shard.
+                // Depends on the search path. The final replica counts show whether it must be
+                // reported.
                 Stall::DisksFull { .. } => {}
             }
         }

@@ -1,49 +1,48 @@
-//! An even share of bytes, then of load: replicas that change places, so that counts stay as they are.
+//! Balances bytes, then load, by swapping replicas without unbalancing counts.
 //!
-//! Owns the second half of balance, which has no exact answer (it is bin packing). What costs no more
-//! moves is done wherever it helps. Moves for nothing else are made only while the fullest node is beyond
-//! its share by the settings' slack, and until nothing found helps it: both are told by the placement
-//! alone, so that a plan which was carried out leaves nothing to do. Load comes second: no exchange for it
-//! takes a node beyond its share of bytes.
+//! This is bin packing, so the search is heuristic. Swaps that add no moves are made whenever they
+//! help. Extra moves are made only while the fullest node exceeds its share by the slack and a swap
+//! helps it. Both conditions depend only on the placement, so an executed plan leaves nothing to
+//! do. A swap for load never pushes a node beyond its share of bytes.
 
 use super::assignment::Assignment;
 use super::model::{Goal, Settings};
 
-/// Partners of the size nearest to what would be ideal that are tried for each replica.
+/// Swap partners tried per replica, nearest to the ideal size.
 const NEAR: usize = 8;
-/// Improvements that cost nothing, in one plan: the last are small, and each takes a look at everything.
+/// Maximum move-free swaps per plan. Later ones gain little, and each scans all replicas.
 const FREE_MAX: usize = 128;
-/// They end when the fullest node is as near to its share as this part of the slack.
+/// Move-free swaps stop when the fullest node is within the slack divided by this.
 const FREE_PART: u32 = 4;
-/// Loads waver more than bytes, and leaders, which cost no copies, even them out first: replicas move
-/// beyond so many times the slack of leaders.
+/// Load slack of replicas, in multiples of the leaders' slack. Load fluctuates more than bytes, and
+/// leadership transfers balance it first without copying.
 const LOAD_SLACKS: u32 = 3;
 
-/// What is evened out.
+/// The quantity to balance.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum By {
     Bytes,
     Load,
 }
 
-/// How far above its share a node may be: in thousandths of it, and in units of what is evened out.
+/// Tolerated excess over a node's share: in thousandths of it, and absolute.
 #[derive(Clone, Copy)]
 struct Slack {
     part: u32,
     gap: u64,
 }
 
-/// A seat goes from `a` to `b`, and maybe another one back.
+/// A move of one slot from `a` to `b`, optionally with another slot moving back.
 struct Swap {
     there: usize,
     back: Option<usize>,
     b: usize,
     moves: i64,
-    /// Of the sum over nodes of (bytes or load)² ÷ weight; below zero.
+    /// Scaled change in the sum over nodes of (bytes or load)² ÷ weight; negative.
     gain: i128,
 }
 
-/// Evens bytes out, then load.
+/// Balances bytes, then load.
 pub(super) fn even_out(assignment: &mut Assignment, settings: &Settings) {
     let bytes = Slack { part: settings.bytes_slack, gap: settings.bytes_gap };
     Even { assignment, by: By::Bytes, bytes }.run(settings.goal, bytes);
@@ -51,7 +50,7 @@ pub(super) fn even_out(assignment: &mut Assignment, settings: &Settings) {
     let even = Even { assignment, by: By::Load, bytes };
     let bytes_are_even = open(even.assignment)
         .all(|node| !beyond(even.assignment, By::Bytes, node, even.assignment.bytes[node], bytes));
-    // Else the next plan would take the bytes up again.
+    // Otherwise the next plan would resume balancing bytes.
     if bytes_are_even && loads > u128::from(settings.load_gap) {
         let load = Slack { part: settings.load_slack * LOAD_SLACKS, gap: settings.load_gap };
         even.run(settings.goal, load);
@@ -61,7 +60,7 @@ pub(super) fn even_out(assignment: &mut Assignment, settings: &Settings) {
 struct Even<'a> {
     assignment: &'a mut Assignment,
     by: By,
-    /// What holds for bytes whatever is evened out.
+    /// Slack for bytes, which also applies while balancing load.
     bytes: Slack,
 }
 
@@ -71,7 +70,7 @@ impl Even<'_> {
         while let Some(a) = self.fullest() {
             let is_beyond = goal == Goal::Balance && self.is_beyond(a, slack);
             free += usize::from(!is_beyond);
-            // Nearly even is even enough: the rest would be many small steps.
+            // Stop when nearly balanced: the rest would take many small swaps.
             let little = Slack { part: slack.part / FREE_PART, gap: 0 };
             if free > FREE_MAX || !self.is_beyond(a, little) {
                 return;
@@ -84,7 +83,7 @@ impl Even<'_> {
         }
     }
 
-    /// What an item takes of what is evened out.
+    /// Returns an item's bytes or load.
     fn size(&self, item: usize) -> u64 {
         let item = &self.assignment.items[item];
         if self.by == By::Bytes { item.bytes } else { item.load }
@@ -94,7 +93,7 @@ impl Even<'_> {
         on(self.assignment, self.by, node)
     }
 
-    /// What it has beside its weight, as a number that can be compared.
+    /// Returns a node's total divided by its weight, in fixed point.
     fn fullness(&self, node: usize) -> u128 {
         (u128::from(self.on(node)) << 16) / u128::from(self.assignment.nodes[node].weight)
     }
@@ -104,12 +103,12 @@ impl Even<'_> {
         open(self.assignment).max_by_key(key)
     }
 
-    /// Whether a node has more than its share by a slack.
+    /// Returns whether a node exceeds its share by more than `slack`.
     fn is_beyond(&self, node: usize, slack: Slack) -> bool {
         beyond(self.assignment, self.by, node, self.on(node), slack)
     }
 
-    /// The best of what takes something off `a`: the fewest moves, then the most gain.
+    /// Returns the best swap that relieves `a`: fewest moves, then largest gain.
     fn best_swap(&self, a: usize, paid: bool) -> Option<Swap> {
         let assignment = &*self.assignment;
         let mut seats: Vec<Vec<usize>> = vec![Vec::new(); assignment.nodes.len()];
@@ -143,7 +142,7 @@ impl Even<'_> {
         best
     }
 
-    /// Whether an exchange for load leaves both nodes within their shares of bytes.
+    /// Returns whether a swap for load keeps both nodes within their shares of bytes.
     fn keeps_bytes(&self, a: usize, swap: &Swap) -> bool {
         if self.by == By::Bytes {
             return true;
@@ -157,7 +156,7 @@ impl Even<'_> {
         after(a, back, there) && after(swap.b, there, back)
     }
 
-    /// One seat alone, where counts are as good either way.
+    /// Returns a one-way move if it leaves counts equally balanced.
     fn shift(&self, there: usize, a: usize, b: usize) -> Option<Swap> {
         let (zones, moves) = self.assignment.change(there, a, b);
         if zones != 0 || self.assignment.up(b) + self.assignment.down(a) != 0 {
@@ -167,7 +166,7 @@ impl Even<'_> {
         Some(Swap { there, back: None, b, moves, gain })
     }
 
-    /// Swaps of an item on `a` with some on `b`, out of a list that is sorted by size.
+    /// Returns swaps of an item on `a` with items on `b`, from a list sorted by size.
     fn near<'a>(
         &'a self,
         there: usize,
@@ -179,7 +178,7 @@ impl Even<'_> {
         let size = |item: usize| i128::from(self.size(item));
         let weight = |node: usize| i128::from(assignment.nodes[node].weight);
         let on = |node: usize| i128::from(self.on(node));
-        // What would have to go from `a` to `b` for both to be as full.
+        // The net amount that would equalize `a` and `b`.
         let ideal = (on(a) * weight(b) - on(b) * weight(a)) / (weight(a) + weight(b));
         let wanted = size(there) - ideal;
         let at = list.partition_point(|item| size(*item) < wanted);
@@ -196,7 +195,8 @@ impl Even<'_> {
         })
     }
 
-    /// How the sum of size² ÷ weight changes when so much goes from `a` to `b`, times both weights.
+    /// Returns the change in the sum of total² ÷ weight if `size` moves from `a` to `b`, times both
+    /// weights.
     fn gain(&self, a: usize, b: usize, size: i128) -> i128 {
         let weight = |node: usize| i128::from(self.assignment.nodes[node].weight);
         let on = |node: usize| i128::from(self.on(node));
@@ -217,7 +217,7 @@ fn on(assignment: &Assignment, by: By, node: usize) -> u64 {
     if by == By::Bytes { assignment.bytes[node] } else { assignment.load[node] }
 }
 
-/// Whether a node that has so much has more than its share by a slack.
+/// Returns whether the total `has` exceeds a node's share by more than `slack`.
 fn beyond(assignment: &Assignment, by: By, node: usize, has: u64, slack: Slack) -> bool {
     let all: u128 = open(assignment).map(|node| u128::from(on(assignment, by, node))).sum();
     let weights: u64 = open(assignment).map(|node| assignment.nodes[node].weight).sum();

@@ -1,40 +1,39 @@
-//! The best assignment there is, from whichever one to begin with.
+//! Finds a minimum-cost assignment from any starting point by cancelling negative cycles.
 //!
-//! Seats of items on nodes are a flow: from items through their zones and nodes to a sink whose cost per
-//! node only grows. A flow is the cheapest exactly when no ring of exchanges has a cost below zero:
-//! a seat goes from one node to the next, there another item's seat goes on, and so on; a ring through
-//! the sink changes how many seats its two neighbours have. So rings are looked for and carried out until
-//! there is none. What comes of it is the least cost, not merely a local one: fewest pairs in zones, then
-//! best balance, then fewest moves (`assignment`), as the tests compare with exhaustive search.
+//! Slots flow from items through zones and nodes to a sink, with a convex cost per node. The flow
+//! is optimal exactly when no cycle of exchanges has a negative cost. In a cycle, one item's slot
+//! moves to the next node, another item's slot moves on from there, and so on; a cycle through the
+//! sink changes two nodes' slot counts. The result is the global minimum by zones, balance and
+//! moves (`assignment`). Tests compare it with exhaustive search.
 //!
-//! Only nodes and the sink are vertices: of all items that could go from one node to another the best one
-//! stands for the edge. So a search costs nodes², not shards.
+//! Only nodes and the sink are vertices: the best item that can move between two nodes represents
+//! their edge. A search therefore scales with nodes², not with shards.
 //!
-//! A disk's limit is a condition on each exchange by itself: what comes must fit before anything leaves.
-//! Then the end depends on the placement alone, so that carrying it out leaves nothing to do; but it
-//! need not be the least cost.
+//! Disk limits constrain each exchange separately: the incoming replica must fit before any leaves.
+//! Termination then depends only on the placement, so an executed plan leaves nothing to do, but
+//! its cost need not be minimal.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use super::assignment::Assignment;
 
-/// An edge that nothing can go along.
+/// Cost of an absent edge.
 const NONE: i128 = i128::MAX / 4;
 
-/// How far each node is from the sink and all others; proves that there is nothing better.
+/// Vertex potentials that certify optimality.
 pub(super) struct Proof {
     distance: Vec<i128>,
 }
 
-/// Fills, exchanges until nothing is better, and says why nothing is.
+/// Fills missing slots and optimizes the assignment. Returns the optimality certificate.
 pub(super) fn settle(assignment: &mut Assignment) -> Proof {
     assignment.fill();
     loop {
         let mut search = Search::new(assignment);
         search.single_moves();
         let proof = search.rings();
-        // Room may have come about.
+        // Exchanges may have freed disk space.
         if !assignment.fill() {
             return proof;
         }
@@ -42,14 +41,14 @@ pub(super) fn settle(assignment: &mut Assignment) -> Proof {
 }
 
 impl Proof {
-    /// Between how few and how many seats a node has in the assignments that are as good by all but moves.
-    /// For [`super::model::Goal::Balance`].
+    /// Returns the range of a node's slot count over all assignments that are optimal apart from
+    /// moves. Requires [`super::model::Goal::Balance`].
     pub(super) fn seats(&self, assignment: &Assignment, node: usize) -> (u64, u64) {
         let count = assignment.count[node];
         let part = Assignment::without_moves;
         let sink = self.distance.len() - 1;
         let ahead = part(self.distance[node]) - part(self.distance[sink]);
-        // Complementary slackness: what costs more than the distances say is in no best assignment.
+        // Complementary slackness: no optimal assignment uses an edge with positive reduced cost.
         let more = part(assignment.up(node)) + ahead == 0;
         let fewer = count > assignment.nodes[node].base && part(assignment.down(node)) - ahead == 0;
         (count - u64::from(fewer), count + u64::from(more))
@@ -59,12 +58,12 @@ impl Proof {
 struct Search<'a> {
     all: &'a mut Assignment,
     nodes: usize,
-    /// By edge: exchanges that were possible at some time, the best first, as rank and item.
+    /// Candidate exchanges per edge as packed rank and item, best first. May be stale.
     waiting: Vec<BinaryHeap<Reverse<u64>>>,
-    /// By edge: the best exchange's cost, and its item.
+    /// Cost and item of each edge's best exchange.
     cost: Vec<i128>,
     item: Vec<usize>,
-    /// By node: the least bytes of an item that was refused for want of room.
+    /// Size of the smallest item that did not fit on each node.
     refused: Vec<u64>,
 }
 
@@ -94,7 +93,7 @@ impl<'a> Search<'a> {
         search
     }
 
-    /// Finds the best exchange of an edge anew.
+    /// Recomputes an edge's best exchange.
     fn refresh(&mut self, a: usize, b: usize) {
         let edge = a * self.nodes + b;
         self.cost[edge] = NONE;
@@ -123,7 +122,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Carries an exchange out.
+    /// Applies an exchange.
     fn exchange(&mut self, item: usize, a: usize, b: usize) {
         self.all.exchange_seat(item, a, b);
         for from in self.all.items[item].on.clone() {
@@ -154,7 +153,7 @@ impl<'a> Search<'a> {
         (0..self.nodes).for_each(|from| self.refresh(from, node));
     }
 
-    /// The rings of three, from the best one on: nearly all there is to do, and found the fastest.
+    /// Cancels three-edge cycles, best first. They are most of the work and the fastest to find.
     fn single_moves(&mut self) {
         loop {
             let down: Vec<i128> = (0..self.nodes).map(|node| self.down(node)).collect();
@@ -186,7 +185,7 @@ impl<'a> Search<'a> {
         if some { self.all.down(node) } else { NONE }
     }
 
-    /// The cost of an edge; the sink comes after the nodes.
+    /// Returns an edge's cost. The sink is the last vertex.
     fn edge(&self, from: usize, to: usize) -> i128 {
         match (from == self.nodes, to == self.nodes) {
             (true, true) => NONE,
@@ -196,7 +195,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Carries rings out until there is none.
+    /// Cancels negative cycles until none remains.
     fn rings(&mut self) -> Proof {
         loop {
             match self.ring() {
@@ -206,7 +205,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// A ring whose cost is below zero (Bellman and Ford), or the proof that there is none.
+    /// Finds a negative cycle with Bellman-Ford, or proves that there is none.
     fn ring(&self) -> Result<Vec<usize>, Proof> {
         let vertices = self.nodes + 1;
         let mut distance = vec![0_i128; vertices];
@@ -233,14 +232,14 @@ impl<'a> Search<'a> {
             if !nearer {
                 return Err(Proof { distance });
             }
-            // A ring among those that each vertex was reached from: its cost is below zero.
+            // Any cycle in the predecessor graph is negative.
             if let Some(ring) = ring_of(&before) {
                 return Ok(ring);
             }
         }
     }
 
-    /// Carries a ring of vertices out, or a part of it.
+    /// Applies a negative cycle, or a negative part of it.
     fn carry_out(&mut self, mut ring: Vec<usize>) {
         let mut items: Vec<usize> = Vec::with_capacity(ring.len());
         for (at, from) in ring.iter().enumerate() {
@@ -248,12 +247,12 @@ impl<'a> Search<'a> {
             let real = *from != self.nodes && to != self.nodes;
             items.push(if real { self.item[from * self.nodes + to] } else { usize::MAX });
         }
-        // An item whose seats change zones twice: each is priced as if the other did not. The ring
-        // passes that item twice and so falls into two, one of which costs less than nothing.
+        // If an item crosses zones twice, each crossing was priced without the other. Split the
+        // cycle at that item; one of the two parts is negative.
         while let Some((i, j)) = self.twice(&ring, &items) {
             let inner: Vec<usize> = ring.drain(i + 1..=j).collect();
-            // Both go on with the same item: the outer one from i to the head of j, the inner one from j
-            // to the head of i.
+            // Both parts continue with that item: the outer from i to the head of j, the inner from
+            // j to the head of i.
             let inner_items: Vec<usize> = items.drain(i + 1..=j).collect();
             if self.price(&inner, &inner_items) < 0 {
                 (ring, items) = (inner, inner_items);
@@ -288,7 +287,7 @@ impl<'a> Search<'a> {
     }
 }
 
-/// A ring among the vertices that others were reached from, in the order of its edges.
+/// Returns a cycle of the predecessor graph, in edge order.
 fn ring_of(before: &[usize]) -> Option<Vec<usize>> {
     let mut seen = vec![usize::MAX; before.len()];
     for start in 0..before.len() {

@@ -1,10 +1,9 @@
-//! Which voter of each shard leads.
+//! Chooses each shard's leader among its given voters.
 //!
-//! A leader stands on a node that serves, in a preferred zone where the shard has a voter there. Without
-//! load to speak of, leaders are balanced by count, exactly and with the fewest transfers
-//! ([`super::flow`]). With load they are balanced by load, and only while a node is further from its share
-//! than the settings' slack: loads waver, and transfers for small gains would never end.
-//! Owns the choice. Does not know about replicas that move: it is given who votes.
+//! A leader is on a serving node, in a preferred zone if the shard has a voter there. With
+//! negligible load, leaders are balanced by count, exactly and with the fewest transfers
+//! ([`super::flow`]). Otherwise they are balanced by load, but only while a node deviates from its
+//! share by more than the slack: load fluctuates, and transfers for small gains would never end.
 
 use std::collections::BTreeMap;
 
@@ -15,23 +14,23 @@ use super::flow::settle;
 use super::model::{Duty, Goal, Settings, ShardView, Stall, View};
 use super::replicas::{Nodes, quorum_lost};
 
-/// A load of nothing counts as one such part of the mean load: idle shards are led somewhere too.
+/// An idle shard counts as the mean load divided by this, so that idle leaders are spread too.
 const IDLE_PART: u64 = 4;
 
-/// Leaders of every shard that somebody can lead.
+/// The chosen leader of every shard that can have one.
 pub(super) struct Led {
     pub(super) leaders: BTreeMap<ShardId, NodeId>,
     pub(super) stalls: Vec<Stall>,
 }
 
-/// A shard, as far as leaders go.
+/// A shard as input to leader placement.
 struct Candidate {
     shard: ShardId,
-    /// Nodes that may lead it, by place; as good by zone.
+    /// Indexes of eligible nodes, all equally preferred by zone.
     may: Vec<usize>,
-    /// Who leads now, when known; no matter where.
+    /// Current leader if known, eligible or not.
     now: Option<usize>,
-    /// Its group cannot elect anybody, nor transfer.
+    /// The group has lost its quorum, so it can neither elect nor transfer.
     lost: bool,
     load: u64,
 }
@@ -55,7 +54,7 @@ pub(super) fn choose(
     };
     let mut led = Led { leaders: BTreeMap::new(), stalls: Vec::new() };
     for (candidate, leader) in candidates.iter().zip(chosen) {
-        // Where nobody may lead, whoever leads goes on, if it still votes.
+        // Without an eligible node, the current leader stays if it remains a voter.
         let stays =
             candidate.now.filter(|now| voters[&candidate.shard].contains(&nodes.views[*now].id));
         if let Some(leader) = leader.or(stays) {
@@ -70,7 +69,7 @@ pub(super) fn choose(
     led
 }
 
-/// Who leads a shard and can hand it over: not somebody who does not answer.
+/// Returns a shard's leader if it is reachable and so can transfer leadership.
 pub(super) fn known_leader(shard: &ShardView, nodes: &Nodes) -> Option<NodeId> {
     let leader = shard.leader.filter(|leader| shard.voters.iter().any(|seat| seat.node == *leader));
     leader.filter(|leader| !matches!(nodes.duty(*leader), Duty::Absent | Duty::Lost))
@@ -97,7 +96,7 @@ fn candidate(
 fn by_count(candidates: &[Candidate], nodes: &Nodes, goal: Goal) -> Vec<Option<usize>> {
     let item = |candidate: &Candidate| Item {
         want: usize::from(!candidate.may.is_empty()),
-        // Where nobody knows who leads, any is as good: there is nothing to transfer.
+        // If the leader is unknown, no choice costs a transfer.
         home: match candidate.now {
             Some(now) => candidate.may.iter().copied().filter(|node| *node == now).collect(),
             None => candidate.may.clone(),
@@ -114,8 +113,7 @@ fn by_count(candidates: &[Candidate], nodes: &Nodes, goal: Goal) -> Vec<Option<u
     assignment.items.iter().map(|item| item.on.first().copied()).collect()
 }
 
-/// Leaders by load. Every shard counts as its load and a part of the mean, in units of a
-/// [`IDLE_PART`]th.
+/// Load-based leader assignment. A shard weighs its load times [`IDLE_PART`], plus the mean load.
 struct Loads<'a> {
     candidates: &'a [Candidate],
     sizes: Vec<i128>,
@@ -126,7 +124,7 @@ struct Loads<'a> {
     load: Vec<i128>,
 }
 
-/// Who leads which shard afterwards, and how the sum of load² ÷ weight changes.
+/// New leaders of some shards, and the change in the sum of load² ÷ weight.
 struct Change {
     gain: i128,
     to: Vec<(usize, usize)>,
@@ -149,13 +147,13 @@ impl<'a> Loads<'a> {
         for (shard, node) in loads.led().collect::<Vec<_>>() {
             loads.load[node] += loads.sizes[shard];
         }
-        // Those that must be handed over. Where nobody knows who leads there is nothing to transfer: it
-        // is not balanced by, or the same question would have another answer tomorrow.
+        // Reassign ineligible leaders. Unknown leaders cannot be transferred and are left out of
+        // balancing, or replanning would give a different result.
         loads.give(|candidate| candidate.now.is_some());
         loads
     }
 
-    /// Gives shards without a leader one, the largest first, each to whom it leaves the least busy.
+    /// Assigns unassigned shards, largest first, each to the node that ends up least loaded.
     fn give(&mut self, which: impl Fn(&Candidate) -> bool) {
         let mut free: Vec<usize> = (0..self.candidates.len()).collect();
         free.retain(|shard| self.on[*shard].is_none() && which(&self.candidates[*shard]));
@@ -168,7 +166,7 @@ impl<'a> Loads<'a> {
         }
     }
 
-    /// Load beside weight, as a number that can be compared.
+    /// Returns load divided by weight, in fixed point.
     fn busy(&self, node: usize, load: i128) -> i128 {
         (load << 16) / self.weights[node]
     }
@@ -177,8 +175,8 @@ impl<'a> Loads<'a> {
         if settings.goal == Goal::Balance {
             let shares = self.shares();
             self.improve(&shares, settings);
-            // What small steps do not reach, dealing anew may. Only if it is better: then the end is one
-            // from which neither leads on, and tomorrow's answer to the same question is nothing to do.
+            // A full reassignment may escape a local minimum. Accept it only if it is better, so
+            // that the result is a fixed point and replanning changes nothing.
             while !self.beyond(&shares, settings).is_empty() {
                 let mut other = self.dealt(&shares, settings);
                 other.improve(&shares, settings);
@@ -192,7 +190,7 @@ impl<'a> Loads<'a> {
         self.on
     }
 
-    /// Nodes too far from their share, the busiest first.
+    /// Returns the nodes too far from their share, busiest first.
     fn beyond(&self, shares: &[i128], settings: &Settings) -> Vec<usize> {
         let away = |node: &usize| self.load[*node] - shares[*node];
         let open = (0..self.open.len()).filter(|node| self.open[*node]);
@@ -223,7 +221,7 @@ impl<'a> Loads<'a> {
         self.load[node] += self.sizes[shard];
     }
 
-    /// The same shards dealt anew, the largest first; who leads now goes on while it has not too much.
+    /// Reassigns all shards, largest first. A leader stays unless its node would be overloaded.
     fn dealt(&self, shares: &[i128], settings: &Settings) -> Loads<'a> {
         let mut dealt = Loads {
             candidates: self.candidates,
@@ -258,8 +256,8 @@ impl<'a> Loads<'a> {
         self.weights.iter().map(|weight| all * weight / weights).collect()
     }
 
-    /// The transfer, alone or with one that makes room for it where it goes, that brings a node nearest
-    /// to its share. One alone often leads nowhere: each shard has few who may lead it.
+    /// Returns the transfer, or chain of two, that brings a node closest to its share. One alone
+    /// often fails, since each shard has few eligible leaders.
     fn best(&self, node: usize, shares: &[i128]) -> Option<Change> {
         let over = self.load[node] > shares[node];
         let mut best: Option<Change> = None;
@@ -276,14 +274,14 @@ impl<'a> Loads<'a> {
             for to in goes.filter(|to| if over { from == node } else { *to == node }) {
                 consider(&[(shard, to)]);
                 if over {
-                    // Something that is led there goes on.
+                    // The target passes one of its leaderships on.
                     for next in &by_leader[to] {
                         let may = self.candidates[*next].may.iter();
                         let goes_on = may.filter(|goes_on| **goes_on != to);
                         goes_on.for_each(|goes_on| consider(&[(shard, to), (*next, *goes_on)]));
                     }
                 } else {
-                    // Whoever gives gets something itself.
+                    // The source receives another leadership.
                     let gets = self.candidates.iter().zip(&self.on).enumerate();
                     let gets = gets.filter(|(next, (candidate, on))| {
                         let leads = on.is_some_and(|on| on != from);
@@ -300,7 +298,7 @@ impl<'a> Loads<'a> {
         self.on.iter().enumerate().filter_map(|(shard, on)| Some((shard, (*on)?)))
     }
 
-    /// How the sum of load² ÷ weight changes.
+    /// Returns the change in the sum of load² ÷ weight.
     fn gain(&self, to: &[(usize, usize)]) -> i128 {
         let mut after: Vec<(usize, i128)> = Vec::with_capacity(2 * to.len());
         let mut change = |node: usize, by: i128| match after.iter_mut().find(|one| one.0 == node) {

@@ -1,14 +1,13 @@
-//! Where read replicas stand: a pure function of nodes, shards and settings.
+//! Places read replicas as a pure function of nodes, shards and settings.
 //!
-//! Owns the choice only: which learners stay, which go, and where new ones come. What stands stays
-//! wherever a setting wants it; new ones go where the fewest are. Does not know how one is made.
+//! Existing learners stay if a setting needs them. New ones go to the nodes with the fewest.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use coracle_proto::shard_map::{NodeId, ReadReplicas, ReplicaId, ShardId};
 
-/// Moves of new learners from one choice to a better one, of a plan: each makes the fullest node less
-/// full, so that they end by themselves; bounded because a plan is made while requests wait.
+/// Maximum improvement rounds per plan. They terminate anyway, since each relieves an overloaded
+/// node, but requests wait during planning.
 const IMPROVEMENTS_MAX: usize = 4_096;
 
 /// A node that holds, or may hold, read replicas.
@@ -18,31 +17,31 @@ pub struct Holder {
     pub node: NodeId,
     /// Its failure domain.
     pub zone: String,
-    /// Whether new ones may come. Those that are there stay.
+    /// Whether it accepts new read replicas. Existing ones stay either way.
     pub takes: bool,
 }
 
-/// A shard, as far as read replicas go.
+/// A shard as input to read replica placement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Placed {
     /// Its id.
     pub shard: ShardId,
-    /// The nodes that vote.
+    /// Nodes of its voters.
     pub voters: Vec<NodeId>,
     /// Its read replicas.
     pub learners: Vec<(ReplicaId, NodeId)>,
-    /// Nodes where no new ones come for now.
+    /// Nodes that get no new read replica for now.
     pub avoided: Vec<NodeId>,
-    /// Those of the read replicas that go when others stand in their place.
+    /// Read replicas to remove once they are replaced.
     pub going: Vec<ReplicaId>,
 }
 
-/// What is to be done so that every setting holds, as far as nodes allow.
+/// Changes that satisfy every setting as far as the nodes allow.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LearnerPlan {
-    /// New ones. The node may still hold one that goes: it must be gone first.
+    /// Read replicas to add. A leaving replica on the same node must be destroyed first.
     pub add: Vec<(ShardId, NodeId)>,
-    /// Those that no setting wants.
+    /// Read replicas that no setting needs.
     pub remove: Vec<(ShardId, ReplicaId, NodeId)>,
     /// Settings that cannot be met.
     pub short: Vec<Short>,
@@ -53,27 +52,27 @@ pub struct LearnerPlan {
 pub struct Short {
     /// The setting.
     pub rule: ReadReplicas,
-    /// Shards that get fewer.
+    /// Number of shards that fall short.
     pub shards: usize,
     /// Whether any node is in the zone.
     pub zone_exists: bool,
 }
 
-/// A new learner, and where it may stand.
+/// A new learner and its eligible nodes.
 struct Item {
     shard: ShardId,
     allowed: Vec<NodeId>,
-    /// Index of the setting that asks for it.
+    /// Index of the setting that requires it.
     rule: usize,
-    /// It comes for one that goes, which stays where this one finds no place.
+    /// Whether it replaces a learner, which stays if this one cannot be placed.
     replaces: bool,
     on: Option<NodeId>,
 }
 
-/// Plans. The same input gives the same plan, and a plan that was carried out gives an empty one.
+/// Plans read replicas deterministically. Replanning after execution gives an empty plan.
 pub fn plan(holders: &[Holder], shards: &[Placed], rules: &[ReadReplicas]) -> LearnerPlan {
     let zones: BTreeMap<NodeId, &str> = holders.iter().map(|h| (h.node, h.zone.as_str())).collect();
-    // Zones first: what they leave over may serve the setting that names none.
+    // Zone settings first: their surplus may satisfy the any-zone setting.
     let mut rules: Vec<&ReadReplicas> = rules.iter().filter(|rule| rule.learners > 0).collect();
     rules.sort_by(|a, b| (a.zone.is_empty(), &a.zone).cmp(&(b.zone.is_empty(), &b.zone)));
     let mut plan = LearnerPlan::default();
@@ -129,7 +128,8 @@ pub fn plan(holders: &[Holder], shards: &[Placed], rules: &[ReadReplicas]) -> Le
     plan
 }
 
-/// Which learners of a shard stay; and by setting how many new ones it asks for, and how many it lacks without them.
+/// Returns the learners to keep and, per setting, how many to add and how many of those are not
+/// replacements.
 fn stand(
     placed: &Placed,
     zones: &BTreeMap<NodeId, &str>,
@@ -150,7 +150,7 @@ fn stand(
     (kept, missing.into_iter().map(|(at, count)| (at, count, lacks(at))).collect())
 }
 
-/// Which learners of a shard stay, and how many each setting lacks.
+/// Returns the learners to keep and each setting's shortfall.
 fn keep(
     placed: &Placed,
     zones: &BTreeMap<NodeId, &str>,
@@ -158,14 +158,14 @@ fn keep(
 ) -> (BTreeSet<ReplicaId>, Vec<(usize, u32)>) {
     let mut kept = BTreeSet::new();
     let mut missing = Vec::new();
-    // The oldest first: the newest are those that may not have caught up.
+    // Oldest first: the newest may not have caught up.
     let learners: BTreeMap<ReplicaId, NodeId> = placed.learners.iter().copied().collect();
     for (at, rule) in rules.iter().enumerate() {
         let mut wanted = rule.learners;
         for (replica, node) in &learners {
             let there = zones.get(node);
             let fits = there.is_some_and(|zone| rule.zone.is_empty() || *zone == rule.zone);
-            // One that votes here by now is no learner's place.
+            // A node that now has a voter cannot keep a learner.
             let free = !kept.contains(replica) && !placed.voters.contains(node);
             if wanted > 0 && fits && free {
                 kept.insert(*replica);
@@ -179,9 +179,9 @@ fn keep(
     (kept, missing)
 }
 
-/// Gives every item a node that it may stand on, no node two of one shard, and as even as can be.
+/// Assigns items to eligible nodes as evenly as possible, at most one per shard and node.
 fn spread(items: &mut [Item], load: &mut BTreeMap<NodeId, u64>) {
-    // Whoever has the least choice chooses first.
+    // Most constrained first.
     let mut order: Vec<usize> = (0..items.len()).collect();
     order.sort_by_key(|at| (items[*at].allowed.len(), items[*at].shard, items[*at].rule));
     let mut taken: BTreeSet<(ShardId, NodeId)> = BTreeSet::new();
@@ -202,8 +202,7 @@ fn spread(items: &mut [Item], load: &mut BTreeMap<NodeId, u64>) {
     }
 }
 
-/// Makes a node less full, along a chain of moves: each item goes to another node that it may stand on,
-/// whose item goes on. False when none can be.
+/// Relieves one node along an augmenting path of moves. Returns false if there is none.
 fn improve(
     items: &mut [Item],
     taken: &mut BTreeSet<(ShardId, NodeId)>,
@@ -222,7 +221,7 @@ fn improve(
         if full < least + 2 {
             return false;
         }
-        // How each node was reached: which item would come to it, and from where.
+        // Predecessor of each reached node: the item that would move there, and its source.
         let mut reached: BTreeMap<NodeId, Option<(usize, NodeId)>> =
             BTreeMap::from([(source, None)]);
         let mut queue = VecDeque::from([source]);

@@ -1,6 +1,6 @@
-//! What a plan is made from, and what it says: nodes, shards, settings; steps, spread, stalls.
+//! Defines the planner's input (nodes, shards, settings) and output (steps, spread, stalls).
 //!
-//! Owns the words of placement, and the world as it is after a plan ([`View::after`]). Decides nothing.
+//! [`View::after`] computes the cluster that results from a plan.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,27 +8,27 @@ use std::time::Duration;
 
 use coracle_proto::shard_map::{Epoch, NodeId, NodeState, ReplicaId, ShardId};
 
-/// The weight of a node like any other.
+/// Default node weight.
 pub const WEIGHT_ONE: u16 = 1_000;
 
-/// What a node is good for.
+/// Role of a node in placement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Duty {
-    /// Holds, takes and leads.
+    /// Keeps and accepts replicas, and may lead.
     Serves,
-    /// What it holds stays; it takes nothing and leads nothing, as one that restarts soon.
+    /// Keeps its replicas but accepts none and may not lead, as before a restart.
     Keeps,
-    /// [`Duty::Keeps`], and it does not answer: what it leads, others lead by now.
+    /// Like [`Duty::Keeps`], but unreachable: its shards have elected other leaders.
     Absent,
-    /// All that it holds goes elsewhere; it still counts for quorums.
+    /// Must be emptied, but still counts for quorums.
     Leaves,
-    /// It will not come back: all that it held is made anew, from others.
+    /// Permanently lost: its replicas are rebuilt from others.
     Lost,
 }
 
 impl Duty {
-    /// The duty of a state. Two things only the caller knows, and raises: a node that is *down* past
-    /// its grace is [`Duty::Lost`], one that is to be decommissioned [`Duty::Leaves`] before it is.
+    /// Maps a node state to a role. The caller overrides two cases: a node *down* past its grace
+    /// period is [`Duty::Lost`], and one about to be decommissioned is [`Duty::Leaves`].
     pub fn of(state: NodeState) -> Duty {
         match state {
             NodeState::Active => Duty::Serves,
@@ -40,25 +40,25 @@ impl Duty {
     }
 }
 
-/// Room on a node's disk, in bytes.
+/// Disk space of a node, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Disk {
-    /// All of it.
+    /// Total size.
     pub capacity: u64,
-    /// What is taken, by whomever.
+    /// Used space, including other programs' files.
     pub used: u64,
-    /// Under so much free space its node takes no writes; 0 where that is not known.
+    /// Free space below which the node refuses writes; 0 if unknown.
     pub reserve: u64,
 }
 
 impl Disk {
-    /// What moves leave free: a node that has just been filled up to its reserve would have to give replicas away
-    /// again.
+    /// Returns the headroom that moves leave free. A node filled up to its reserve would have to
+    /// shed replicas again.
     fn kept(self) -> u64 {
         self.reserve.saturating_mul(2)
     }
 
-    /// How many bytes it lacks to have that free.
+    /// Returns the bytes to free in order to restore the headroom.
     pub fn lacking(self) -> u64 {
         self.kept().saturating_sub(self.capacity.saturating_sub(self.used))
     }
@@ -71,16 +71,16 @@ pub struct NodeView {
     pub id: NodeId,
     /// Its failure domain.
     pub zone: String,
-    /// Its share beside others, [`WEIGHT_ONE`] for an ordinary one; 0 counts as 1. Whole numbers of 16
-    /// bits: shares of two nodes are then compared without rounding.
+    /// Relative share, [`WEIGHT_ONE`] by default; 0 counts as 1. 16-bit integers let shares be
+    /// compared exactly.
     pub weight: u16,
-    /// What it is good for.
+    /// Its role in placement.
     pub duty: Duty,
-    /// `None`: not known, and not a limit.
+    /// `None` if unknown, which means no limit.
     pub disk: Option<Disk>,
 }
 
-/// A replica and where it is.
+/// A replica and its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Seat {
     /// The replica.
@@ -89,27 +89,27 @@ pub struct Seat {
     pub node: NodeId,
 }
 
-/// A shard, the meta group among them.
+/// A data shard or the meta group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardView {
     /// Its id.
     pub id: ShardId,
-    /// Who votes; no node twice.
+    /// Voters, on distinct nodes.
     pub voters: Vec<Seat>,
-    /// Where read replicas are, or are going to be: no voter comes there.
+    /// Nodes with current or future read replicas. No voter is placed there.
     pub learners: Vec<NodeId>,
-    /// Who leads; `None` where nobody knows.
+    /// Leader node, if known.
     pub leader: Option<NodeId>,
-    /// What a copy takes.
+    /// Size of one replica.
     pub bytes: u64,
-    /// What it gives its leader to do, in any unit: requests per second, say.
+    /// Load on its leader, in any unit, such as requests per second.
     pub load: u64,
 }
 
-/// Everything that a plan is made from, beside [`Settings`].
+/// The planner's input apart from [`Settings`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct View {
-    /// Of the shard map that this was taken from.
+    /// Epoch of the underlying shard map.
     pub epoch: Epoch,
     /// The nodes.
     pub nodes: Vec<NodeView>,
@@ -117,52 +117,53 @@ pub struct View {
     pub shards: Vec<ShardView>,
 }
 
-/// How far a plan goes.
+/// Scope of a plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Goal {
-    /// Only what must move: replicas that are lacking, or on nodes that leave or are lost.
+    /// Only replace replicas that are missing or on departing or lost nodes.
     Repair,
-    /// Zones and balance too.
+    /// Also optimize zone spread and balance.
     Balance,
 }
 
-/// What is wanted.
+/// Planner settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
     /// Voters of a shard; 0 counts as 1.
     pub replicas: usize,
-    /// How far to go.
+    /// Scope of the plan.
     pub goal: Goal,
-    /// Zones where leaders stand if they can; empty: anywhere.
+    /// Preferred leader zones; empty means any.
     pub leader_zones: Vec<String>,
-    /// How full a disk may get by moves, in thousandths.
+    /// Maximum disk usage that moves may cause, in thousandths.
     pub fill_max: u32,
-    /// Of a large disk that rest is more than anybody needs: so much free is always enough.
+    /// Free bytes that always suffice. Relaxes `fill_max` on large disks.
     pub free_enough: u64,
-    /// How far above its share of bytes a node may be, in thousandths of that share, before replicas
-    /// move for nothing else.
+    /// Tolerated excess over a node's share of bytes, in thousandths, before replicas move just for
+    /// that.
     pub bytes_slack: u32,
-    /// [`Settings::bytes_slack`] in bytes: less is not worth a move.
+    /// Minimum of [`Settings::bytes_slack`] in bytes. Less is not worth a move.
     pub bytes_gap: u64,
-    /// How far a node may be from its share of load, in thousandths of that share, before leaders go.
+    /// Tolerated deviation from a node's share of load, in thousandths, before leaders move.
     pub load_slack: u32,
-    /// [`Settings::load_slack`] in units of load. A cluster with less than this balances leaders by count.
+    /// Minimum of [`Settings::load_slack`] in units of load. With less total load, leaders are
+    /// balanced by count.
     pub load_gap: u64,
-    /// What one move copies in a second.
+    /// Copy rate of one move.
     pub bytes_per_second: u64,
-    /// Moves at a time.
+    /// Concurrent moves.
     pub moves_at_a_time: usize,
-    /// What a move takes beside copying.
+    /// Duration of a move apart from copying.
     pub move_overhead: Duration,
 }
 
 impl Settings {
-    /// Voters of a shard.
+    /// Returns the voters per shard.
     pub fn voters(&self) -> usize {
         self.replicas.max(1)
     }
 
-    /// How many bytes a disk may hold.
+    /// Returns the bytes up to which moves may fill a disk.
     pub fn limit(&self, disk: Disk) -> u64 {
         let part = u128::from(disk.capacity) * u128::from(self.fill_max) / 1_000;
         let part = u64::try_from(part).unwrap_or(u64::MAX);
@@ -191,18 +192,18 @@ impl Default for Settings {
     }
 }
 
-/// Why a replica moves; the first is the most urgent.
+/// Reason for a move, most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Why {
-    /// Its shard has fewer than it should.
+    /// The shard is under-replicated.
     Lacking,
-    /// Its node leaves.
+    /// The node is being decommissioned.
     Leaving,
-    /// Its shard stands in fewer zones than it could.
+    /// The shard could span more zones.
     Zones,
-    /// Another node has less.
+    /// Another node holds less.
     Balance,
-    /// Its shard has more than it should.
+    /// The shard is over-replicated.
     Surplus,
 }
 
@@ -211,87 +212,87 @@ pub enum Why {
 pub struct Move {
     /// The shard.
     pub shard: ShardId,
-    /// Who goes; `None`: nobody.
+    /// Voter to remove, if any.
     pub from: Option<Seat>,
-    /// Where a new replica comes, under a fresh id; `None`: nowhere.
+    /// Node that gets a new replica under a fresh id, if any.
     pub to: Option<NodeId>,
-    /// When `from` leads: who leads before it goes. Votes by then.
+    /// Successor if `from` is the leader. It is a voter by then.
     pub hand_over: Option<NodeId>,
-    /// What is copied; 0 without `to`.
+    /// Bytes to copy; 0 without `to`.
     pub bytes: u64,
     /// The reason.
     pub why: Why,
 }
 
-/// One leadership that goes from voter to voter.
+/// A leadership transfer between voters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Transfer {
     /// The shard.
     pub shard: ShardId,
-    /// Who leads.
+    /// Current leader.
     pub from: NodeId,
-    /// Who shall.
+    /// New leader.
     pub to: NodeId,
 }
 
-/// A part of a plan.
+/// One step of a plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// A replica.
+    /// A replica move.
     Move(Move),
-    /// A leadership.
+    /// A leadership transfer.
     Transfer(Transfer),
 }
 
-/// Where a shard stands when a plan is carried out.
+/// Placement of a shard after a plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Placed {
-    /// Who votes, by node id.
+    /// Voter nodes, sorted by id.
     pub voters: Vec<NodeId>,
-    /// Who leads; `None` only where nobody can.
+    /// Leader node; `None` only if no node can lead.
     pub leader: Option<NodeId>,
 }
 
-/// What the node that has most beside its weight has, in thousandths of its fair share: 1,000 is even.
-/// Nodes that serve count.
+/// Highest ratio of a serving node's total to its weighted share, in thousandths. 1,000 is
+/// balanced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Spread {
-    /// Of replicas.
+    /// By replica count.
     pub replicas: u64,
-    /// Of bytes.
+    /// By bytes.
     pub bytes: u64,
-    /// Of leaders.
+    /// By leader count.
     pub leaders: u64,
-    /// Of the load of leaders.
+    /// By leader load.
     pub load: u64,
 }
 
-/// Something that ought to be done and cannot.
+/// A goal that the plan cannot reach.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stall {
-    /// Shards get fewer replicas than they should: so few nodes may hold them.
+    /// Shards stay under-replicated because too few nodes are eligible.
     TooFewNodes {
-        /// How many a shard should have.
+        /// Replication factor.
         wanted: usize,
-        /// How many the worst of them can.
+        /// Replicas possible for the worst affected shard.
         possible: usize,
-        /// How many shards.
+        /// Number of affected shards.
         shards: usize,
     },
-    /// Replicas go nowhere: where they could, disks would get too full.
+    /// Replicas cannot be placed because all eligible disks would exceed the limit.
     DisksFull {
-        /// How many shards.
+        /// Number of affected shards.
         shards: usize,
         /// The limit, in thousandths.
         fill_max: u32,
-        /// Nodes without room, and how full they are, in thousandths.
+        /// The full nodes and their usage, in thousandths.
         nodes: Vec<(NodeId, u64)>,
     },
-    /// A node still holds what should go.
+    /// A departing node cannot be emptied.
     NotEmptied {
         /// The node.
         node: NodeId,
-        /// How many replicas.
+        /// Number of remaining replicas.
         replicas: usize,
     },
     /// Half of the voters or more are lost: the group cannot change its members.
@@ -299,45 +300,45 @@ pub enum Stall {
         /// The shard.
         shard: ShardId,
     },
-    /// No voter of it is on a node that may lead.
+    /// Shards have no voter on a node that may lead.
     NobodyLeads {
-        /// How many shards.
+        /// Number of affected shards.
         shards: usize,
     },
 }
 
-/// What to do, in order, and what comes of it.
+/// Ordered steps and their expected result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// The map that it holds for; on any other it is void.
+    /// The only shard map epoch for which the plan is valid.
     pub epoch: Epoch,
-    /// Every shard, as it is afterwards.
+    /// Final placement of every shard.
     pub wanted: BTreeMap<ShardId, Placed>,
-    /// What to do, in order.
+    /// Steps in execution order.
     pub steps: Vec<Step>,
-    /// What all moves copy.
+    /// Total bytes to copy.
     pub bytes: u64,
-    /// How long it takes, by the rates of [`Settings`].
+    /// Estimated duration at the rates in [`Settings`].
     pub estimate: Duration,
-    /// As it is.
+    /// Imbalance before the plan.
     pub before: Spread,
-    /// As it will be.
+    /// Imbalance after the plan.
     pub after: Spread,
-    /// No plan to a placement as good by zones and counts copies fewer replicas.
+    /// Lower bound on the copies needed for a placement as good by zones and counts.
     pub lower_bound: usize,
-    /// Replicas copied beyond that for an even share of bytes or load.
+    /// Extra copies that balance bytes or load.
     pub for_bytes: usize,
-    /// What remains undone.
+    /// Goals that the plan cannot reach.
     pub stalls: Vec<Stall>,
 }
 
 impl Plan {
-    /// Whether there is nothing to do.
+    /// Returns whether the plan has no steps.
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
     }
 
-    /// The changes of voters, in order.
+    /// Returns the replica moves, in order.
     pub fn moves(&self) -> impl Iterator<Item = &Move> {
         self.steps.iter().filter_map(|step| match step {
             Step::Move(change) => Some(change),
@@ -345,7 +346,7 @@ impl Plan {
         })
     }
 
-    /// The leaderships that go without a move, in order.
+    /// Returns the leadership transfers that are not part of a move, in order.
     pub fn transfers(&self) -> impl Iterator<Item = &Transfer> {
         self.steps.iter().filter_map(|step| match step {
             Step::Transfer(transfer) => Some(transfer),
@@ -353,19 +354,20 @@ impl Plan {
         })
     }
 
-    /// Replicas that are copied: the number that [`Plan::lower_bound`] is about.
+    /// Counts the replicas to copy, which [`Plan::lower_bound`] bounds.
     pub fn copies(&self) -> usize {
         self.moves().filter(|change| change.to.is_some()).count()
     }
 }
 
 impl View {
-    /// The node, when it is known.
+    /// Looks up a node.
     pub fn node(&self, id: NodeId) -> Option<&NodeView> {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    /// The world after a plan: fresh replica ids, a higher epoch, disks as they are then.
+    /// Returns the view after a plan, with fresh replica ids, a higher epoch and updated disk
+    /// usage.
     pub fn after(&self, plan: &Plan) -> View {
         let mut view = self.clone();
         view.epoch.0 += 1;
@@ -411,7 +413,7 @@ impl View {
     }
 }
 
-/// `850` as `85 %`.
+/// Displays thousandths as a percentage: `850` as `85 %`.
 struct Percent(u64);
 
 impl fmt::Display for Percent {
@@ -423,7 +425,7 @@ impl fmt::Display for Percent {
     }
 }
 
-/// What it is, and what would help.
+/// Describes the problem and its remedy.
 impl fmt::Display for Stall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,7 +1,8 @@
-//! In which order replicas move: from the voters that are to those that are wanted.
+//! Orders the moves from the current voters to the chosen ones.
 //!
-//! Owns the pairs of who comes and who goes, their urgency, and that no disk gets too full on the way.
-//! A shard never has fewer voters than before or than wanted: who comes, comes first.
+//! Pairs additions with removals, sorts them by urgency and keeps disks within their limits
+//! throughout. Additions come first, so a shard never drops below both its initial and its target
+//! voter count.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,16 +12,16 @@ use super::assignment::Fill;
 use super::model::{Duty, Move, Seat, Settings, ShardView, Stall, View, Why};
 use super::replicas::{Nodes, disks_full, fill};
 
-/// Moves in order, and where they lead.
+/// Ordered moves and the resulting voters.
 pub(super) struct Ordered {
     pub(super) moves: Vec<Move>,
     pub(super) voters: BTreeMap<ShardId, Vec<NodeId>>,
-    /// Shards with moves for which no disk has room at any time.
+    /// Shards with moves that never fit on their target disks.
     pub(super) left: BTreeSet<ShardId>,
     pub(super) stall: Option<Stall>,
 }
 
-/// Orders what is to be done. Shards that `wanted` does not name stay as they are.
+/// Orders the moves. Shards missing from `wanted` are unchanged.
 pub(super) fn order(
     view: &View,
     wanted: &BTreeMap<ShardId, Vec<NodeId>>,
@@ -36,14 +37,14 @@ pub(super) fn order(
         let moves = moves(shard, wanted, &nodes, settings);
         queue.extend(moves.into_iter().zip(0..));
     }
-    // A shard is as urgent as the most urgent of its moves: they stay together.
+    // All moves of a shard share its highest urgency, so that they stay together.
     let mut urgency: BTreeMap<ShardId, Why> = BTreeMap::new();
     for (change, _) in &queue {
         let why = urgency.entry(change.shard).or_insert(change.why);
         *why = change.why.min(*why);
     }
     queue.sort_by_key(|(change, at)| (urgency[&change.shard], *at, change.shard));
-    // The nth that comes to a node waits for the nth of every other: none is given all at once.
+    // Interleave targets round-robin, so that no node gets all its replicas at once.
     let mut nth: BTreeMap<(Why, Option<NodeId>), usize> = BTreeMap::new();
     let mut ranked: Vec<_> = queue
         .into_iter()
@@ -71,7 +72,7 @@ pub(super) fn order(
     Ordered { moves, voters, left, stall }
 }
 
-/// The changes of one shard: additions, then replacements, then removals; its leader goes last.
+/// Returns one shard's moves: additions, replacements, then removals. The leader is removed last.
 fn moves(shard: &ShardView, wanted: &[NodeId], nodes: &Nodes, settings: &Settings) -> Vec<Move> {
     let is_voter = |node: &NodeId| shard.voters.iter().any(|seat| seat.node == *node);
     let mut come: Vec<NodeId> = wanted.iter().copied().filter(|node| !is_voter(node)).collect();
@@ -90,7 +91,7 @@ fn moves(shard: &ShardView, wanted: &[NodeId], nodes: &Nodes, settings: &Setting
     let mut pairs = Vec::new();
     let mut alone = Vec::new();
     for from in goes {
-        // In the same zone if it can be: then the shard stands as spread on the way as it will.
+        // Pair within a zone if possible, to preserve zone spread between steps.
         let near = come.iter().position(|to| zone(*to) == zone(from.node));
         match near.or((!come.is_empty()).then_some(0)) {
             Some(at) => {
@@ -112,7 +113,7 @@ fn moves(shard: &ShardView, wanted: &[NodeId], nodes: &Nodes, settings: &Setting
     come.chain(pairs).chain(alone).collect()
 }
 
-/// How a seat came to go; the first goes first.
+/// Reason for removing a voter, in removal order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Gone {
     Lost,
@@ -142,7 +143,7 @@ fn zones_or_balance(
     if pairs(&mut wanted.iter().copied()) < now { Why::Zones } else { Why::Balance }
 }
 
-/// The moves in an order in which each fits when its turn comes, and those for which there is none.
+/// Orders moves so that each fits on its target disk. Also returns those that never fit.
 fn fitting(
     queue: Vec<Move>,
     sizes: &BTreeMap<ShardId, u64>,
@@ -160,7 +161,7 @@ fn fitting(
         for change in waiting {
             let disk = change.to.and_then(|to| disks.get_mut(&to));
             let fits = disk.as_ref().is_none_or(|disk| disk.fits(change.bytes));
-            // What a shard does has an order too.
+            // Preserve the order of each shard's moves.
             if held.contains(&change.shard) || !fits {
                 held.insert(change.shard);
                 later.push(change);

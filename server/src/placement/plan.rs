@@ -1,7 +1,8 @@
-//! Plans: what [`super::replicas`], [`super::order`] and [`super::leaders`] choose, put together.
+//! Assembles plans from the results of [`super::replicas`], [`super::order`] and
+//! [`super::leaders`].
 //!
-//! Owns what a plan says of itself: bytes, time, spread. Each of its functions gives the same answer to
-//! the same question, and a plan that was carried out gives an empty one.
+//! Also computes their bytes, duration and spread. All functions are deterministic, and replanning
+//! after execution gives an empty plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,11 +16,11 @@ use super::model::{
 use super::order::{Ordered, order};
 use super::replicas::{self, Nodes};
 
-/// Shards that no order has room for are left where they are, and all others chosen again, so often;
-/// then only what must move does. Only full disks lead here, and mostly once.
+/// Maximum rounds of pinning shards whose moves never fit and replanning the rest. The last round
+/// only repairs. Only full disks need any, and usually one.
 const FREEZES_MAX: usize = 8;
 
-/// What brings a cluster to where its settings want it.
+/// Plans the moves and transfers that satisfy the settings.
 pub fn plan(view: &View, settings: &Settings) -> Plan {
     let mut frozen = BTreeSet::new();
     let mut chosen = replicas::choose(view, settings, &frozen);
@@ -38,7 +39,7 @@ pub fn plan(view: &View, settings: &Settings) -> Plan {
     let mut plan = put_together(view, &ordered, &led.leaders, settings);
     (plan.lower_bound, plan.for_bytes) = (chosen.lower_bound, chosen.for_bytes);
     if !ordered.left.is_empty() {
-        // What found no room is not copied.
+        // Moves that did not fit copy nothing.
         plan.lower_bound = plan.lower_bound.min(plan.copies());
         plan.for_bytes = plan.for_bytes.min(plan.copies() - plan.lower_bound);
     }
@@ -48,15 +49,15 @@ pub fn plan(view: &View, settings: &Settings) -> Plan {
     plan
 }
 
-/// What balances leaders, and moves no replica.
+/// Plans leadership transfers only.
 pub fn plan_leaders(view: &View, settings: &Settings) -> Plan {
     let ordered = order(view, &BTreeMap::new(), settings);
     let led = leaders::choose(view, &ordered.voters, settings);
     Plan { stalls: led.stalls, ..put_together(view, &ordered, &led.leaders, settings) }
 }
 
-/// What brings shards to a placement that is given, as it is: the one before, when a plan is undone.
-/// Shards that it does not name stay; a leader that does not vote there is chosen anew.
+/// Plans the steps to a given placement, for example to undo a plan. Unlisted shards stay. A given
+/// leader that is not a voter is replaced.
 pub fn plan_towards(view: &View, wanted: &BTreeMap<ShardId, Placed>, settings: &Settings) -> Plan {
     let voters = wanted.iter().map(|(shard, placed)| (*shard, placed.voters.clone())).collect();
     let ordered = order(view, &voters, settings);
@@ -75,7 +76,7 @@ pub fn plan_towards(view: &View, wanted: &BTreeMap<ShardId, Placed>, settings: &
     plan
 }
 
-/// A plan with only its first moves: with what comes of them, and the leaders that are best then.
+/// Truncates a plan to its first moves and recomputes its result and leaders.
 pub fn cut(view: &View, plan: &Plan, settings: &Settings, moves_max: usize) -> Plan {
     if plan.moves().count() <= moves_max {
         return plan.clone();
@@ -116,7 +117,7 @@ fn put_together(
             .get(&change.shard)
             .is_some_and(|now| change.from.is_some_and(|from| from.node == *now));
         if leads {
-            // Its shard's last: everybody else votes by now.
+            // This is the shard's last move, so all new voters are in place.
             change.hand_over = leaders.get(&change.shard).copied();
             now.extend(change.hand_over.map(|to| (change.shard, to)));
         }
@@ -155,7 +156,7 @@ fn put_together(
     }
 }
 
-/// Moves one after the other, each by whoever of those that work at a time is free first.
+/// Estimates the duration by giving each move to the first free worker.
 fn estimate(moves: &[Move], settings: &Settings) -> Duration {
     let mut free = vec![Duration::ZERO; settings.moves_at_a_time.clamp(1, moves.len().max(1))];
     for change in moves {
@@ -168,7 +169,7 @@ fn estimate(moves: &[Move], settings: &Settings) -> Duration {
     free.into_iter().max().unwrap_or_default()
 }
 
-/// How even a placement is.
+/// Measures a placement's imbalance.
 fn spread(view: &View, placed: &BTreeMap<ShardId, Placed>) -> Spread {
     let mut had: BTreeMap<NodeId, [u128; 4]> = BTreeMap::new();
     for shard in &view.shards {

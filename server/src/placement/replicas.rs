@@ -1,7 +1,7 @@
-//! Which nodes vote in which shard: what [`super::flow`] and [`super::even`] make of a view.
+//! Chooses each shard's voters by running [`super::flow`] and [`super::even`] on a view.
 //!
-//! Owns the meaning of duties and settings for voters, the lower bound on copies, and what remains
-//! undone. Does not say in which order things happen (see [`super::order`]).
+//! Translates node roles and settings into constraints, and computes stalls and the lower bound on
+//! copies. [`super::order`] orders the moves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,25 +20,25 @@ pub(super) struct Chosen {
     pub(super) stalls: Vec<Stall>,
 }
 
-/// Voters of a shard, by what becomes of them.
+/// A shard's voters, grouped by the role of their node.
 #[derive(Default)]
 struct Sorted {
-    /// On nodes that serve.
+    /// On serving nodes.
     stays: Vec<usize>,
-    /// On nodes where nothing changes.
+    /// On nodes that only keep their replicas.
     kept: Vec<usize>,
-    /// On nodes that leave, then on lost ones: the order in which they stay where no other can be.
+    /// On departing nodes, then on lost ones. Without a replacement they are kept in this order.
     goes: Vec<NodeId>,
-    /// On nodes that serve, and shall not move this time.
+    /// On serving nodes, but pinned for this round.
     frozen: Vec<usize>,
     quorum_lost: bool,
 }
 
-/// The nodes by id, so that the order of the view does not matter, and their places.
+/// Nodes sorted and indexed by id, so that their order in the view does not matter.
 pub(super) struct Nodes<'a> {
     pub(super) views: Vec<&'a NodeView>,
     places: BTreeMap<NodeId, usize>,
-    /// Zone of each, as a number.
+    /// Zone index of each node.
     pub(super) zones: Vec<usize>,
 }
 
@@ -63,7 +63,7 @@ impl<'a> Nodes<'a> {
         self.place(id).map_or(Duty::Lost, |at| self.views[at].duty)
     }
 
-    /// The nodes as an assignment has them, without limits.
+    /// Converts the nodes for an assignment, without disk limits.
     pub(super) fn assignable(&self) -> Vec<Place> {
         let place = |(at, node): (usize, &&NodeView)| Place {
             zone: self.zones[at],
@@ -76,13 +76,13 @@ impl<'a> Nodes<'a> {
     }
 }
 
-/// How full a node's disk is, and may get.
+/// Returns a node's disk usage and limit.
 pub(super) fn fill(node: &NodeView, settings: &Settings) -> Option<Fill> {
     let disk = node.disk?;
     Some(Fill { used: disk.used, limit: settings.limit(disk) })
 }
 
-/// Chooses the voters of every shard. What frozen shards have stays where it may.
+/// Chooses the voters of every shard. `frozen` shards keep their voters on eligible nodes.
 pub(super) fn choose(view: &View, settings: &Settings, frozen: &BTreeSet<ShardId>) -> Chosen {
     let nodes = Nodes::of(view);
     let mut shards: Vec<&ShardView> = view.shards.iter().collect();
@@ -129,7 +129,7 @@ pub(super) fn choose(view: &View, settings: &Settings, frozen: &BTreeSet<ShardId
                 seats.map(|node| nodes.views[*node].id).collect()
             }
         };
-        // Rather a replica on a node that should have none than one fewer.
+        // A replica on a departing node is better than a missing one.
         let least = settings.voters().min(shard.voters.len());
         let stay = sorted.goes.iter().filter(|_| !sorted.quorum_lost);
         let missing = least.saturating_sub(voters.len());
@@ -141,7 +141,7 @@ pub(super) fn choose(view: &View, settings: &Settings, frozen: &BTreeSet<ShardId
     chosen
 }
 
-/// Whether so many voters are lost that the group cannot change its members.
+/// Returns whether too many voters are lost for a membership change.
 pub(super) fn quorum_lost(shard: &ShardView, nodes: &Nodes) -> bool {
     let lost = shard.voters.iter().filter(|seat| nodes.duty(seat.node) == Duty::Lost).count();
     lost > 0 && 2 * lost >= shard.voters.len()
@@ -165,7 +165,7 @@ fn sort(shard: &ShardView, nodes: &Nodes, replicas: usize) -> Sorted {
     sorted.goes.extend(lost);
     sorted.kept.extend(absent);
     if !sorted.quorum_lost {
-        // More than there should be: those go first that nobody can ask.
+        // If over-replicated, drop unreachable voters first.
         sorted.kept.truncate(replicas.saturating_sub(sorted.stays.len()));
     }
     sorted
@@ -195,8 +195,9 @@ fn item(shard: &ShardView, sorted: &Sorted, nodes: &Nodes, replicas: usize) -> I
     }
 }
 
-/// Copies that any placement needs which is as good by zones and balance. Counted three ways, by nodes
-/// that must gain, by seats that cannot stay for counts, and by those that cannot for zones.
+/// Returns a lower bound on the copies for any placement as good by zones and balance. It is the
+/// maximum of three counts: slots that nodes must gain, that must move for balance, and that must
+/// move for zones.
 fn lower_bound(assignment: &Assignment, proof: &Proof, goal: Goal) -> usize {
     let wanted: usize = assignment.items.iter().map(|item| item.want).sum();
     let kept = |item: &Item| item.home.len().min(item.want);
@@ -218,7 +219,7 @@ fn lower_bound(assignment: &Assignment, proof: &Proof, goal: Goal) -> usize {
     least.max(gain).max(wanted - stay.min(wanted)).max(wanted - stay_by_zones)
 }
 
-/// The most seats of an item that can stay when it stands in as many zones as it can, evenly.
+/// Returns the most slots that an item can keep under an optimal zone spread.
 fn kept_by_zones(item: &Item, assignment: &Assignment) -> usize {
     let zone = |node: usize| assignment.nodes[node].zone;
     let zones = assignment.nodes.iter().map(|node| node.zone + 1).max().unwrap_or(0);
@@ -231,7 +232,7 @@ fn kept_by_zones(item: &Item, assignment: &Assignment) -> usize {
     let mut kept = 0;
     for _ in 0..item.want {
         let zones = (0..zones).filter(|zone| free[*zone] > 0);
-        // The emptiest; of those, one where a seat can stay.
+        // The emptiest zone, preferring one with an existing slot.
         let Some(zone) = zones.min_by_key(|zone| (seats[*zone], homes[*zone] == 0)) else { break };
         seats[zone] += 1;
         free[zone] -= 1;
@@ -285,7 +286,7 @@ fn stalls(
     stalls
 }
 
-/// Nodes without room, and how full they are now.
+/// Builds the stall for full nodes, with their current usage.
 pub(super) fn disks_full<'a>(
     shards: usize,
     nodes: impl Iterator<Item = &'a NodeView>,

@@ -1,5 +1,5 @@
-//! Plans: against the checker on random clusters, against exhaustive search on small ones, and what an
-//! operator would see.
+//! Tests plans with the checker on random clusters, with exhaustive search on small ones, and in
+//! operator scenarios.
 //!
 //! Every random cluster has a seed; a failure names it. `CORACLE_SEED=17` runs only that one.
 

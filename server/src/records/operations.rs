@@ -1,45 +1,43 @@
-//! The record of operations: what is under way, what has ended, how balancing is set.
+//! Defines the record of active and finished operations and of the balancer settings.
 //!
-//! Owns its shape, its encoding and what is asked of it. What becomes of operations is decided in
-//! `cluster::operations`.
+//! This file only encodes and queries the record. The controller advances the operations.
 
 use coracle_proto::{peer, v1};
 use prost::Message;
 use v1::OperationState;
 
-/// Ended operations that are remembered; the newest of them with its moves, and the newest that has moved anything, so that
-/// it can be undone.
+/// Finished operations to keep. The newest keeps its moves, as does the newest that moved anything,
+/// for undo.
 const ENDED_MAX: usize = 16;
-/// Moves at a time, over the whole cluster, unless it is set.
+/// Default limit on concurrent moves in the cluster.
 const MOVES_AT_A_TIME: u32 = 4;
-/// How long a node may be silent, in milliseconds, before its replicas are made elsewhere, unless it
-/// is set: a restart, even a slow one, takes less.
+/// Default time for which a node may be unreachable before its replicas are replaced. Even a slow
+/// restart takes less.
 const DOWN_AFTER_MS: u64 = 5 * 60 * 1_000;
 
-/// How full a disk may get by moves, in thousandths, unless it is set.
+/// Default maximum disk usage that moves may cause, in thousandths.
 const DISK_FILL_MAX: u32 = 850;
 
-/// The size at which a shard is split by itself, unless it is set: a copy of it takes half an hour at the
-/// speed of one move.
+/// Default size threshold of automatic splits. Moving a shard of this size takes half an hour.
 const SPLIT_BYTES: u64 = 64 << 30;
-/// The keys a second from which one is, unless it is set: with less, one leader is not short of anything.
+/// Default load threshold of automatic splits, in keys per second. One leader easily handles less.
 const SPLIT_LOAD: u64 = 2_000;
-/// Between two splits or merges on a node, unless it is set. One disturbs its node for some 150 ms; so that is a thirtieth
-/// of the time.
+/// Default pause between reshapes on a node. Each disturbs the node for about 150 ms, a thirtieth
+/// of this.
 const SPLIT_PAUSE_MS: u64 = 5_000;
 
-/// Requests that are remembered with the operation that they concerned. One is asked again within seconds,
-/// and operators ask for few.
+/// Request ids kept for deduplication. Retries come within seconds, and operators send few
+/// requests.
 const ASKED_MAX: usize = 64;
 
 /// The record of operations.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Operations {
-    /// Those under way, and the last that ended, oldest first.
+    /// Active and recently finished operations, oldest first.
     pub list: Vec<v1::ClusterOperation>,
-    /// The highest id that was given.
+    /// Highest assigned operation id.
     pub last_id: u64,
-    /// Nothing moves only for balance.
+    /// Whether automatic balancing is off.
     pub manual: bool,
     /// 0 means the default.
     pub moves_at_a_time: u32,
@@ -47,7 +45,7 @@ pub struct Operations {
     pub down_after_ms: u64,
     /// 0 means the default.
     pub disk_fill_max: u32,
-    /// As long as no node is above its share by so many thousandths of it, nothing moves for balance.
+    /// Excess over a node's share, in thousandths, up to which nothing is rebalanced.
     pub threshold: u32,
     /// 0 means the default.
     pub split_bytes: u64,
@@ -55,15 +53,15 @@ pub struct Operations {
     pub split_load: u64,
     /// `None` means the default.
     pub split_pause_ms: Option<u64>,
-    /// Shards that the cluster was made with, and those that operators have split off since, less what
-    /// they have merged; 0 where nobody knows. What is merged by itself leaves so many.
+    /// Initial shard count plus operators' splits minus their merges; 0 if unknown. Automatic
+    /// merges never go below it.
     pub shards_asked: u64,
-    /// What operators have asked for lately, the newest last: request and operation.
+    /// Recent operator request ids and their operations, newest last.
     pub asked: Vec<peer::AskedOperation>,
 }
 
 impl Operations {
-    /// As it is recorded.
+    /// Encodes the record.
     pub(crate) fn to_proto(&self) -> peer::Operations {
         peer::Operations {
             operations: self.list.iter().map(|known| known.encode_to_vec().into()).collect(),
@@ -99,13 +97,13 @@ impl Operations {
         })
     }
 
-    /// The operation that a request has concerned before; 0 is no request.
+    /// Returns the operation of an already handled request. Id 0 never matches.
     pub(crate) fn asked_before(&self, request: u64) -> Option<u64> {
         let known = self.asked.iter().find(|known| request != 0 && known.request == request);
         known.map(|known| known.operation)
     }
 
-    /// Remembers which operation a request has concerned.
+    /// Records the operation of a request, for deduplication.
     pub(crate) fn remember(&mut self, request: u64, operation: u64) {
         if request != 0 {
             self.asked.push(peer::AskedOperation { request, operation });
@@ -113,44 +111,45 @@ impl Operations {
         }
     }
 
-    /// Moves at a time, over the whole cluster.
+    /// Returns the limit on concurrent moves in the cluster.
     pub fn moves_at_a_time(&self) -> u32 {
         if self.moves_at_a_time == 0 { MOVES_AT_A_TIME } else { self.moves_at_a_time }
     }
 
-    /// How long a node may be silent before its replicas are made elsewhere.
+    /// Returns how long a node may be unreachable before its replicas are replaced.
     pub fn down_after_ms(&self) -> u64 {
         if self.down_after_ms == 0 { DOWN_AFTER_MS } else { self.down_after_ms }
     }
 
-    /// How full a disk may get by moves, in thousandths: compaction and checkpoints need the rest.
+    /// Returns the maximum disk usage that moves may cause, in thousandths. Compactions and
+    /// checkpoints need the rest.
     pub fn disk_fill_max(&self) -> u32 {
         if self.disk_fill_max == 0 { DISK_FILL_MAX } else { self.disk_fill_max }
     }
 
-    /// The size at which a shard is split by itself.
+    /// Returns the size threshold of automatic splits.
     pub fn split_bytes(&self) -> u64 {
         if self.split_bytes == 0 { SPLIT_BYTES } else { self.split_bytes }
     }
 
-    /// So many keys a second a shard has to do at least before it is split by itself.
+    /// Returns the load threshold of automatic splits, in keys per second.
     pub fn split_load(&self) -> u64 {
         if self.split_load == 0 { SPLIT_LOAD } else { self.split_load }
     }
 
-    /// Between the end of a split or a merge and the next one on any of its nodes.
+    /// Returns the pause between the end of a reshape and the next one on any of its nodes.
     pub fn split_pause_ms(&self) -> u64 {
         self.split_pause_ms.unwrap_or(SPLIT_PAUSE_MS)
     }
 
-    /// Operators want so many shards more, or fewer.
+    /// Adjusts the requested shard count.
     pub(crate) fn asked_for(&mut self, more: i64) {
         if self.shards_asked > 0 {
             self.shards_asked = self.shards_asked.saturating_add_signed(more).max(1);
         }
     }
 
-    /// Those that have not ended.
+    /// Returns the running and paused operations.
     pub fn active(&self) -> impl Iterator<Item = &v1::ClusterOperation> {
         self.list.iter().filter(|operation| is_active(operation))
     }
@@ -159,36 +158,36 @@ impl Operations {
         self.list.iter().find(|operation| operation.id == id)
     }
 
-    /// Whether something of this shard is under way or to come: a move, a split, a merge.
+    /// Returns whether a shard has a pending or running move, split or merge.
     pub(crate) fn is_busy(&self, shard: u64) -> bool {
         self.will_move(shard) || self.active().any(|operation| reshapes(operation, shard))
     }
 
-    /// Whether what mends has to wait for this shard: something of it is to move, or it is split or merged. A
-    /// split that has not begun waits itself until nothing moves, and keeps nobody.
+    /// Returns whether a move, split or merge blocks a shard's repair. A pending split does not: it
+    /// waits for moves itself.
     pub(crate) fn is_held(&self, shard: u64) -> bool {
         let waits = |known: &v1::ClusterOperation| known.split.is_some() && !holds_still(known);
         self.will_move(shard) || self.active().any(|known| reshapes(known, shard) && !waits(known))
     }
 
-    /// Whether something of this shard moves, or is to.
+    /// Returns whether a shard has a pending or running move.
     pub(crate) fn will_move(&self, shard: u64) -> bool {
         let mut moves = self.active().flat_map(|operation| &operation.moves);
         moves.any(|step| step.shard == shard && !has_ended(step.state()))
     }
 
-    /// Whether this shard is being split or merged, so that its members stay as they are and its arc and
-    /// epoch are the business of that operation alone.
+    /// Returns whether a split or merge has locked a shard's membership and alone controls its arc
+    /// and epoch.
     pub(crate) fn is_reshaped(&self, shard: u64) -> bool {
         self.active().any(|operation| reshapes(operation, shard) && holds_still(operation))
     }
 
-    /// Whether a split or a merge of this shard has begun, however little of it.
+    /// Returns whether a shard has an active split or merge, at any step.
     pub(crate) fn will_be_reshaped(&self, shard: u64) -> bool {
         self.active().any(|operation| reshapes(operation, shard))
     }
 
-    /// Whether a move of this shard is under way.
+    /// Returns whether a shard has a running move.
     pub(crate) fn is_moving(&self, shard: u64) -> bool {
         self.running().any(|step| step.shard == shard)
     }
@@ -214,7 +213,7 @@ impl Operations {
         let mut ended = self.list.iter_mut().filter(|operation| !is_active(operation));
         ended.next_back();
         ended.filter(|operation| Some(operation.id) != undoable).for_each(|operation| {
-            // What could not be filled up is tried again later than all else.
+            // Keep failed voter replacements, so that only their shards back off.
             let fills = operation.kind() == v1::OperationKind::Repair && operation.node == 0;
             operation.moves.retain(|step| fills && step.state() == OperationState::Failed);
             operation.transfers.clear();
@@ -222,26 +221,26 @@ impl Operations {
     }
 }
 
-/// Whether an operation splits a shard, or merges it.
+/// Returns whether an operation splits or merges a shard.
 fn reshapes(operation: &v1::ClusterOperation, shard: u64) -> bool {
     let split = operation.split.as_ref().is_some_and(|split| split.shard == shard);
     let merge = operation.merge.as_ref();
     split || merge.is_some_and(|merge| merge.left == shard || merge.right == shard)
 }
 
-/// Whether it has come so far that its groups' members must not change.
+/// Returns whether a reshape has reached a step that forbids membership changes.
 fn holds_still(operation: &v1::ClusterOperation) -> bool {
     let split = operation.split.as_ref();
     split.is_some_and(|split| split.step() == v1::SplitStep::Split)
         || operation.merge.as_ref().is_some_and(|merge| merge.step() > v1::MergeStep::Gather)
 }
 
-/// Whether it has not ended.
+/// Returns whether an operation is running or paused.
 pub(crate) fn is_active(operation: &v1::ClusterOperation) -> bool {
     matches!(operation.state(), OperationState::Running | OperationState::Paused)
 }
 
-/// Whether an operation, or a move of it, has come to its end.
+/// Returns whether the state of an operation or move is final.
 pub(crate) fn has_ended(state: OperationState) -> bool {
     use OperationState::{Cancelled, Done, Failed};
     matches!(state, Done | Cancelled | Failed)

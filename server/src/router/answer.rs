@@ -1,4 +1,4 @@
-//! Decides nothing: turns what a group found or did into what the wire says. Pure.
+//! Converts the results of reads and applied writes into API responses. Pure.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::fault;
 use crate::router::plan::WriteAnswer;
 use crate::router::range::RangeSpec;
 
-/// An entry as it travels.
+/// Converts a stored entry to its wire form.
 pub(crate) fn entry(found: Versioned) -> v1::Entry {
     v1::Entry {
         value: found.value,
@@ -26,13 +26,13 @@ pub(crate) fn entry(found: Versioned) -> v1::Entry {
     }
 }
 
-/// Where a write was decided.
+/// Adds the log position at which a write was decided.
 fn decided(reply: &apply::Reply, served: v1::Served) -> v1::Served {
     let apply::Reply { term, index, or_earlier, duplicate: decided_before, .. } = *reply;
     v1::Served { term, index, decided_before, or_earlier, ..served }
 }
 
-/// What became of a write, as its caller is told. `served` lacks only where it was decided.
+/// Builds the response to a write, and completes `served` with its log position.
 pub(crate) fn written(
     reply: apply::Reply,
     answer: WriteAnswer,
@@ -62,7 +62,7 @@ pub(crate) fn written(
     })
 }
 
-/// What became of a delete-range within one entity, or of a step of one.
+/// Builds the response to an atomic delete-range or to one step.
 pub(crate) fn range_deleted(
     reply: apply::Reply,
     spec: &RangeSpec,
@@ -98,7 +98,7 @@ pub(crate) fn range_deleted(
     }
 }
 
-/// An atomic delete-range over a range that holds too much. Nothing was changed.
+/// Builds the error for an atomic delete-range over too much data. Nothing was deleted.
 pub(crate) fn range_too_large(limit: &str, max: u64, message: String) -> Fault {
     Fault::new(Reason::TooLarge, message).with(metadata::LIMIT, limit).with(metadata::MAX, max)
 }
@@ -107,7 +107,7 @@ fn another_writes_id() -> Fault {
     Fault::invalid("request_id", "the request id is that of another write, which was judged before")
 }
 
-/// Adds where a refusal was decided that tells something of the state.
+/// Adds the log position to an error that reveals state.
 fn seen(fault: Fault, served: v1::Served) -> Fault {
     fault
         .with(metadata::SHARD, served.shard)
@@ -115,7 +115,7 @@ fn seen(fault: Fault, served: v1::Served) -> Fault {
         .with(metadata::INDEX, served.index)
 }
 
-/// What `apply` would not do. None of it was applied by this entry.
+/// Converts a rejection by `apply`. This entry applied no part of the write.
 fn refusal(outcome: apply::Outcome, map: &ShardMap, served: v1::Served) -> Fault {
     let (shard, now_ms) = (ShardId(served.shard), served.server_time_ms);
     match outcome {
@@ -159,8 +159,8 @@ fn refusal(outcome: apply::Outcome, map: &ShardMap, served: v1::Served) -> Fault
     }
 }
 
-/// The only operation's current state, where its condition failed. Refused where its value is gone, on a retry that comes
-/// later than the history reaches: an empty one would be taken for the key's own.
+/// Returns the current entry for a single operation whose condition failed. Fails if a late retry
+/// finds the value garbage-collected, because an empty value would be mistaken for the real one.
 fn first_current(results: Vec<apply::OperationResult>) -> Result<Option<v1::Entry>, Fault> {
     let Some(current) = results.into_iter().next().and_then(|result| result.current) else {
         return Ok(None);
@@ -174,7 +174,7 @@ fn first_current(results: Vec<apply::OperationResult>) -> Result<Option<v1::Entr
     Ok(Some(v1::Entry { value, version: current.version, expires_at_ms }))
 }
 
-/// All operations' results, the current values among them up to the limit on their bytes.
+/// Converts all operations' results, including current values up to their byte limit.
 fn operation_results(results: Vec<apply::OperationResult>) -> Vec<v1::OperationResult> {
     let mut room = BATCH_CURRENT_BYTES_MAX;
     let told = |result: apply::OperationResult| {
@@ -198,13 +198,13 @@ fn operation_results(results: Vec<apply::OperationResult>) -> Vec<v1::OperationR
     results.into_iter().map(told).collect()
 }
 
-/// As another node carries it: a fault is an answer too.
+/// Wraps a response or an error in a `PipelineResponse`.
 pub(crate) fn pipelined(id: u64, result: Result<Answer, Fault>) -> v1::PipelineResponse {
     let result = result.unwrap_or_else(|fault| Answer::Error(fault.to_pipeline()));
     v1::PipelineResponse { id, result: Some(result) }
 }
 
-/// What another node has answered.
+/// Unwraps another node's `PipelineResponse`.
 pub(crate) fn unpipelined(response: v1::PipelineResponse) -> Result<Answer, Fault> {
     match response.result {
         Some(Answer::Error(error)) => Err(Fault::from_pipeline(&error)),
@@ -216,7 +216,7 @@ pub(crate) fn unpipelined(response: v1::PipelineResponse) -> Result<Answer, Faul
     }
 }
 
-/// Bytes of a value that may have been found.
+/// Returns the size of an entry's value, or 0.
 pub(crate) fn value_bytes(entry: &Option<v1::Entry>) -> usize {
     entry.as_ref().map_or(0, |entry| entry.value.len())
 }
@@ -225,7 +225,7 @@ fn page_bytes(page: &v1::ScanResponse) -> usize {
     page.entries.iter().map(|found| found.key.len() + value_bytes(&found.entry)).sum()
 }
 
-/// Bytes that an answer holds: what admission counts while it waits to be sent.
+/// Returns the bytes that admission control counts for a response until it is sent.
 pub(crate) fn bytes(answer: &Answer) -> u64 {
     let entry = value_bytes;
     let bytes = match answer {

@@ -1,38 +1,38 @@
-//! Decides what follows a failed attempt at one operation: give up, or try again, when, and what is
-//! then known of a write. Pure: does not wait and does not send.
+//! Decides whether and when to retry a failed operation, and tracks a write's outcome across
+//! attempts. Pure.
 
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Outcome, Reason, Retry};
 
-/// Attempts at one operation: with the pauses between them about 1.5 s, longer than a failover takes
-/// (its slowest percent: 1 s). Beyond: the last fault goes back, the client's own retries follow.
+/// Maximum attempts per operation. The backoffs add up to about 1.5 s, longer than a failover (p99:
+/// 1 s). The last error then goes to the client, which has its own retries.
 const ATTEMPTS_MAX: u32 = 12;
-/// The pause after the first attempt that taught nothing.
+/// Initial backoff after an attempt that revealed no new leader.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
-/// The longest pause.
+/// Maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// The story of one operation so far.
+/// Retry state of one operation.
 pub(crate) struct Attempts {
     write: bool,
-    /// Whether the write's id was made here, so that no send of it is unknown here.
+    /// Whether this node generated the request id and so knows of every attempt.
     own_id: bool,
-    /// Whether this node may look further than at itself.
+    /// Whether this node may forward and retry.
     retries: bool,
-    /// Whether the caller named the route: then a stale one is for the caller to mend.
+    /// Whether the caller chose the route, and so must handle a stale one itself.
     route_named: bool,
     made: u32,
-    /// Pauses so far.
+    /// Number of backoffs so far.
     pauses: u32,
-    /// Some earlier send of the write may still be applied.
+    /// Whether an earlier attempt of the write may still be applied.
     unresolved: bool,
 }
 
-/// What to do.
+/// Decision after a failed attempt.
 #[derive(Debug)]
 pub(crate) enum Next {
-    /// Tell the caller.
+    /// Return the error to the caller.
     Fail(Fault),
     /// Try again after a pause, or as soon as the map changes.
     Again { pause: Duration },
@@ -43,16 +43,16 @@ impl Attempts {
         Attempts { write, own_id, retries, route_named, made: 0, pauses: 0, unresolved: false }
     }
 
-    /// How many failed.
+    /// Returns the number of failed attempts.
     pub(crate) fn made(&self) -> u32 {
         self.made
     }
 
-    /// Takes a failed attempt in. `learned`: it named a leader that was not known before, so that
-    /// the next attempt goes somewhere else at once.
+    /// Records a failed attempt. `learned` means that it revealed a new leader, which is tried
+    /// without backoff.
     pub(crate) fn failed(&mut self, fault: Fault, learned: bool, left: Duration) -> Next {
         self.made += 1;
-        // A passed window leaves open only what was open before: this send was refused.
+        // `RETRY_WINDOW_PASSED` rejects this attempt, so it adds no uncertainty.
         let open = fault.outcome == Outcome::Unknown && fault.reason != Reason::RetryWindowPassed;
         self.unresolved |= self.write && open;
         if !self.retries || !self.worth_another(&fault) || self.made >= ATTEMPTS_MAX {
@@ -68,7 +68,7 @@ impl Attempts {
     fn worth_another(&self, fault: &Fault) -> bool {
         match fault.reason {
             Reason::StaleRoute => !self.route_named,
-            // Of the leader's own memory: its caller backs off, and so spares the leader.
+            // Let the caller back off, which relieves the leader.
             Reason::Overloaded | Reason::WriteStalled | Reason::ClockOutOfBound => false,
             _ => matches!(
                 fault.reason.retry(),
@@ -83,11 +83,13 @@ impl Attempts {
         pause
     }
 
-    /// The fault with what is known of the operation. A later refusal says nothing of an earlier send: also not
-    /// that the window has passed, which a client would take for a refusal of all that was sent.
+    /// Sets the final error's outcome from all attempts. A later rejection says nothing about an
+    /// earlier attempt. That includes `RETRY_WINDOW_PASSED`, which a client would read as a
+    /// rejection of all of them.
     fn settled(&self, fault: Fault) -> Fault {
         let passed = fault.reason == Reason::RetryWindowPassed;
-        // Of a write: its condition was judged once, for all that was sent under the id, and did not hold.
+        // For a write, this means that the condition was evaluated once for this request id and
+        // failed.
         let is_judged = fault.reason == Reason::VersionGone;
         if !self.write || is_judged || (passed && self.own_id && !self.unresolved) {
             return fault.with_outcome(Outcome::NotApplied);

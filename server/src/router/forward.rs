@@ -1,5 +1,4 @@
-//! Owns the way of an operation to another node, and when its answer is waited for no longer. Does not choose the
-//! node (see `whom`), and does not try again.
+//! Forwards an operation to another node, and decides when to stop waiting for the response.
 
 use std::time::Duration;
 
@@ -17,16 +16,16 @@ use crate::metrics::Stage;
 use crate::router::whom::leader_in;
 use crate::router::{ForwardError, Router, answer};
 
-/// What a forwarded request's answer needs to come back in.
+/// Time reserved for the response of a forwarded request to travel back.
 const FORWARD_MARGIN: Duration = Duration::from_millis(10);
-/// How long one forwarded attempt may take: a node that is paused or cut off answers nothing, and
-/// within this time its shards have new leaders. Beyond: the attempt counts as lost.
+/// Timeout of one forwarded attempt, after which it counts as lost. A paused or partitioned node
+/// never responds, and its shards have new leaders by then.
 const FORWARD_MAX: Duration = Duration::from_secs(2);
-/// After so long without an answer this node looks whether it asked the right one: nearly all answer before.
+/// Wait before checking for a new leader; nearly all responses arrive sooner.
 const FORWARD_DOUBT: Duration = Duration::from_millis(100);
 
 impl Router {
-    /// Passes an operation on. Without an answer nobody knows what became of it.
+    /// Forwards an operation. Without a response its outcome is unknown.
     pub(super) async fn forward(
         &self,
         to: NodeId,
@@ -72,7 +71,8 @@ impl Router {
                 return silent(format!("node {to} did not serve the request within {left:?}"))
                     .with_outcome(fault.outcome);
             }
-            // One that has just started, or is cut off from its group. The other voters may know who leads.
+            // The node just started or is partitioned from its group. Other voters may know the
+            // leader.
             let knows_nobody =
                 fault.reason == Reason::NotLeader && fault::leader_of(&fault).is_none();
             match knows_nobody || fault.reason == Reason::Draining {
@@ -82,8 +82,9 @@ impl Router {
         })
     }
 
-    /// Waits until somebody else than `asked`, which owes an answer, becomes known to lead the shard: a node that was cut
-    /// off never gives it, and its successor knows what became of a write. Who was known before was passed over.
+    /// Waits until a new leader other than `asked` is known. A partitioned node never responds, and
+    /// its successor knows the write's outcome. The leader known at the start does not count: it
+    /// was skipped on purpose.
     async fn another_leads(&self, shard: ShardId, asked: NodeId) {
         let newest = || {
             let map = self.parts.map.current();

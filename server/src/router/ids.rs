@@ -1,5 +1,5 @@
-//! Owns the request ids of writes that came without one: this node is then their client. Does not
-//! judge ids (see `coracle_raft::dedup`).
+//! Generates request ids for writes that arrive without one; this node then acts as their client.
+//! `coracle_raft::dedup` deduplicates by id.
 
 use std::sync::Arc;
 
@@ -9,15 +9,15 @@ use coracle_proto::v1;
 use coracle_raft::clock::Clock;
 use parking_lot::Mutex;
 
-/// Makes request ids.
+/// Generator of request ids.
 ///
-/// Invariant: a mark that goes out with an id never lies above a sequence that is still unanswered.
+/// Invariant: `lowest_unanswered` never exceeds an unanswered sequence number.
 pub struct RequestIds {
     clock: Arc<dyn Clock>,
     open: Mutex<Sequences>,
 }
 
-/// An id on loan to one logical write, retries included; dropped when the write is answered.
+/// The id of one logical write, including its retries. Dropping it marks the write as answered.
 pub(crate) struct Issued {
     ids: Arc<RequestIds>,
     numbered: Numbered,
@@ -25,12 +25,13 @@ pub(crate) struct Issued {
 }
 
 impl RequestIds {
-    /// `client` is drawn at random at every start of the node: the sequences begin anew then.
+    /// Creates a generator. `client` must be random for every start, because sequence numbers
+    /// restart.
     pub fn new(client: u64, clock: Arc<dyn Clock>) -> Arc<RequestIds> {
         Arc::new(RequestIds { clock, open: Mutex::new(Sequences::new(client)) })
     }
 
-    /// For a write that is first sent to this shard, as far as is known.
+    /// Issues an id for a write that is expected to go to `shard`.
     pub(crate) fn issue(self: &Arc<Self>, shard: ShardId) -> Issued {
         let mut open = self.open.lock();
         let numbered = open.open(shard);

@@ -1,9 +1,9 @@
-//! Owns one page of one shard: what is asked for, which versions are shown, where the page ends. Does
-//! not merge pages and does not choose the shard.
+//! Reads one scan page from one shard: selects the visible versions and decides where the page
+//! ends.
 //!
-//! A page ends at its bytes, its entries, the scan's limit, or after so many stored versions examined
-//! that it would hold a thread for long: then it may be empty, and still goes on behind its token. No
-//! iterator lives between pages.
+//! A page ends at its byte or entry limit, at the scan's limit, or after examining enough stored
+//! versions to occupy a thread for long. It may then be empty, but its token still advances. No
+//! iterator outlives a page.
 
 use bytes::{Bytes, BytesMut};
 use coracle_proto::entity::{EntityRule, successor};
@@ -27,62 +27,62 @@ use tokio::time::Instant;
 use crate::fault::Refusal;
 use crate::router::read::{fix, still_there};
 
-/// The smallest page that is worth a question.
+/// Minimum page size; a smaller page is not worth a request.
 pub(crate) const PAGE_BYTES_MIN: usize = 16 << 10;
-/// Stored versions that one page examines: some tens of milliseconds of one thread, on a run of
-/// deleted keys as on live ones. Beyond: the page ends.
+/// Stored versions examined after which a page ends: tens of milliseconds on one thread, for
+/// deleted and live keys alike.
 const EXAMINED_MAX: usize = 32_768;
-/// Their bytes: large values that were overwritten are read like others. Beyond: the page ends.
+/// Bytes examined after which a page ends. Overwritten large values cost as much to read as live
+/// ones.
 const EXAMINED_BYTES_MAX: usize = 16 << 20;
-/// Versions of one key that are stepped over before the rest is passed by a seek, which costs about
-/// so many steps.
+/// Versions of one key to step over before seeking past the rest; about the cost of a seek.
 const STEPS_BEFORE_SEEK: usize = 8;
-/// So much is allocated at a time for user keys, and for values; for a larger one as much as it takes.
+/// Allocation chunk sizes for keys and values. Larger items get the size they need.
 const KEYS_BYTES: usize = 4 << 10;
 const VALUES_BYTES: usize = 16 << 10;
 
-/// What a page is asked for.
+/// Parameters of one page.
 #[derive(Clone, Debug)]
 pub(crate) struct PageSpec {
     keyspace: u32,
     rule: EntityRule,
     hash_seed: u64,
-    /// Of the whole scan.
+    /// Key range of the whole scan.
     range: Range,
-    /// What is left of it behind the token.
+    /// Part of the range that remains after the token.
     rest: Range,
     keys_only: bool,
     page_bytes: usize,
     page_entries: usize,
-    /// Where the scan stands; its version is 0 while the leader may still choose.
+    /// Scan position. Its version is 0 while the leader may still choose it.
     token: ScanToken,
 }
 
 /// A version to fix, and what to read at it.
 #[derive(Clone, Debug)]
 pub(crate) struct FixSpec {
-    /// 0: the leader's choice.
+    /// Version to fix; 0 lets the leader choose.
     pub(crate) version: u64,
-    /// What it chooses where that will do; 0: as far as its clock has come.
+    /// Proposed version, which the leader uses if it is high enough; 0 means the leader's clock.
     pub(crate) from: u64,
-    /// Read at the version that was asked for, or not at all.
+    /// Page to read, only if the requested version is the one fixed.
     pub(crate) page: Option<PageSpec>,
 }
 
-/// The keys `start..end`; no `end` is no bound.
+/// The key range `start..end`; unbounded without `end`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Range {
     start: Vec<u8>,
     end: Option<Vec<u8>>,
 }
 
-/// A page as it was read.
+/// Result of reading a page.
 #[derive(Debug, Default)]
 pub(crate) struct Page {
     entries: Vec<v1::KeyValue>,
-    /// The last key that was decided, shown or not; empty when there was none.
+    /// Last key examined, visible or not; empty if there was none.
     last: Bytes,
-    /// Whether the range ended with it.
+    /// Whether the page reached the end of the range.
     done: bool,
     version: u64,
 }
@@ -99,7 +99,7 @@ impl Range {
         Range { start, end }
     }
 
-    /// What is left behind the last key.
+    /// Returns the part of the range after `last`, in scan direction.
     fn behind(&self, last: &[u8], reverse: bool) -> Range {
         if last.is_empty() {
             return self.clone();
@@ -119,7 +119,7 @@ impl Range {
 }
 
 impl PageSpec {
-    /// From a request whose limits were checked.
+    /// Builds the parameters from a request whose limits were checked.
     pub(crate) fn new(
         map: &ShardMap,
         keyspace: &Keyspace,
@@ -152,28 +152,28 @@ impl PageSpec {
         })
     }
 
-    /// The entity of the whole scan, where it has only one: then one shard holds all of it.
+    /// Returns the entity if the whole range lies within one, and thus on one shard.
     pub(crate) fn entity(&self, keyspace: &Keyspace) -> Option<Vec<u8>> {
         let end = self.range.end.as_deref().unwrap_or_default();
         keyspace.rule.entity_of_range(&self.range.start, end).map(<[u8]>::to_vec)
     }
 
-    /// Where the scan stands.
+    /// Returns the scan position.
     pub(crate) fn token(&self) -> &ScanToken {
         &self.token
     }
 
-    /// Whether nothing can be left.
+    /// Returns whether the range or the limit is exhausted.
     pub(crate) fn is_over(&self) -> bool {
         self.rest.is_empty() || self.token.remaining == Some(0)
     }
 
-    /// What reading a page was worth, in keys.
+    /// Returns the load that a page counts as, in keys.
     pub(crate) fn keys(page: &Page) -> u64 {
         1 + page.entries.len() as u64
     }
 
-    /// A page as its answer.
+    /// Converts a page into a response.
     pub(crate) fn response(&self, page: Page, served: v1::Served) -> v1::ScanResponse {
         let last = if page.last.is_empty() { self.token.last_key.clone() } else { page.last };
         let mut token = self.token.advance(last, page.entries.len() as u64);
@@ -194,8 +194,8 @@ impl PageSpec {
     }
 }
 
-/// Reads a page on a replica of the shard. `fixed`: at which version, where that is fixed already. `position`: of
-/// the scan's only entity, where it has one.
+/// Reads a page from a replica. `fixed` is the version, if already fixed. `position` is the ring
+/// position of a single-entity scan.
 pub(crate) async fn read_page(
     group: &Group,
     spec: &PageSpec,
@@ -226,8 +226,8 @@ pub(crate) async fn read_page(
     Ok((page, at))
 }
 
-/// Fixes a version on a shard, reads a page at it where that is the one that was asked for, and says which
-/// arc the shard holds.
+/// Fixes a version on a shard and returns the shard's arc. Also reads a page if the fixed version
+/// is the requested one.
 pub(crate) async fn fix_version(
     group: &Group,
     spec: &FixSpec,
@@ -248,9 +248,9 @@ pub(crate) async fn fix_version(
         (0, _) => fix(group, None, deadline).await?,
         (version, _) => fix(group, Some(version), deadline).await?,
     };
-    // Epochs only rise: one that is the same on both sides was the same when the version was fixed. Of a
-    // split that came between, the child knows nothing of it. What changes hands later is found by
-    // the epoch that the pages name.
+    // Epochs only rise, so an equal epoch before and after also held when the version was fixed.
+    // The child of a split in between would not know the fixed version. Later ownership changes are
+    // caught by the epoch in each page request.
     let wanted = spec.page.as_ref().filter(|_| fixed.version == spec.version.max(spec.from));
     let (page, at) = match wanted {
         Some(page) => {
@@ -283,7 +283,7 @@ impl PageSpec {
         let cursor = view.seek(range, self.token.reverse)?;
         let mut keys = Keys::new(view, cursor, self.token.reverse, version);
         let mut bytes = 0;
-        // The last key, where it is not shown.
+        // The last key examined, if it is not visible.
         let mut hidden = None;
         while page.entries.len() < self.entries_max() && !keys.spent() {
             let Some((user_key, found)) = keys.next()? else {
@@ -316,7 +316,7 @@ impl PageSpec {
     }
 }
 
-/// Walks over the keys of a range, counting what it passes.
+/// Iterator over the user keys of a range that counts the versions it examines.
 struct Keys<'a> {
     view: &'a dyn View,
     cursor: Box<dyn Cursor + 'a>,
@@ -324,15 +324,15 @@ struct Keys<'a> {
     version: u64,
     /// The physical prefix of the last key.
     prefix: Vec<u8>,
-    /// What user keys are cut from.
+    /// Buffer from which user keys are split off.
     keys: BytesMut,
-    /// What values are cut from. Holds that of the last key, where it has one to show.
+    /// Buffer from which values are split off. Holds the last key's value, if that is visible.
     values: BytesMut,
     examined: usize,
     examined_bytes: usize,
 }
 
-/// What a key has to show. Its value is had from [`Keys::take_value`].
+/// Metadata of a key's visible version. [`Keys::take_value`] returns the value.
 #[derive(Clone, Copy)]
 struct Found {
     version: u64,
@@ -359,7 +359,7 @@ impl<'a> Keys<'a> {
         self.examined >= EXAMINED_MAX || self.examined_bytes >= EXAMINED_BYTES_MAX
     }
 
-    /// The next key, with what it has to show.
+    /// Returns the next key with its visible version, if any.
     fn next(&mut self) -> Result<Option<(Bytes, Option<Found>)>, StorageError> {
         let mut found = None;
         let mut steps = 0;
@@ -374,7 +374,8 @@ impl<'a> Keys<'a> {
             steps += 1;
             self.examined += 1;
             self.examined_bytes += physical.len() + stored.len();
-            // Forward the newest comes first, and the first that counts stays; in reverse the last.
+            // Versions sort newest first, so the first match wins going forward and the last in
+            // reverse.
             if version <= self.version && (self.reverse || found.is_none()) {
                 found = Some(look((physical, version), stored, self.version, &mut self.values)?);
             }
@@ -392,7 +393,7 @@ impl<'a> Keys<'a> {
         Ok(Some((self.keys.split().freeze(), found.filter(|found| !found.absent))))
     }
 
-    /// Passes the rest of a key's versions, and finds the one that counts among them.
+    /// Seeks past a key's remaining versions, and looks up the visible one among them.
     fn skip(&mut self, found: &mut Option<Found>) -> Result<(), StorageError> {
         self.examined += 2 * STEPS_BEFORE_SEEK;
         if self.reverse || found.is_none() {
@@ -406,20 +407,22 @@ impl<'a> Keys<'a> {
             };
         }
         if self.reverse {
-            // The prefix itself is no entry, and stands before all of its versions.
+            // The bare prefix is not an entry and sorts before all of the key's versions.
             self.cursor.seek_to(&self.prefix)
         } else {
             self.cursor.seek_to(&key::data_prefix_end(&self.prefix))
         }
     }
 
-    /// The value of the last key, which has one to show. Those that nobody takes hold no memory.
+    /// Takes the value of the last key, which must be visible. Values that are not taken retain no
+    /// memory.
     fn take_value(&mut self) -> Bytes {
         self.values.split().freeze()
     }
 }
 
-/// What a stored version comes to at version `at`. Leaves nothing but its value in `values`.
+/// Decodes a stored version as seen at version `at`. Replaces the contents of `values` with its
+/// value.
 fn look(
     (physical, version): (&[u8], u64),
     stored: &[u8],
@@ -437,7 +440,8 @@ fn split(physical: &[u8]) -> Result<(&[u8], u64), StorageError> {
     key::split_data(physical).ok_or_else(|| damaged(physical))
 }
 
-/// The file is not known here: the store's own checksums matched. Keys are never shown.
+/// Builds a corruption error without revealing the key. The file is unknown, because the store's
+/// checksums matched.
 fn damaged(physical: &[u8]) -> StorageError {
     StorageError::Corruption {
         file: "state".into(),
@@ -446,7 +450,7 @@ fn damaged(physical: &[u8]) -> StorageError {
     }
 }
 
-/// How many entries a page may have.
+/// Returns the entry limit of a page.
 pub(crate) fn page_entries(request: &v1::ScanRequest) -> usize {
     match request.page_entries as usize {
         0 => SCAN_PAGE_ENTRIES,
@@ -454,7 +458,7 @@ pub(crate) fn page_entries(request: &v1::ScanRequest) -> usize {
     }
 }
 
-/// What an entry counts for.
+/// Returns the bytes that an entry counts towards the page size.
 pub(crate) fn entry_bytes(entry: &v1::KeyValue) -> usize {
     entry.key.len() + entry.entry.as_ref().map_or(0, |entry| entry.value.len())
 }

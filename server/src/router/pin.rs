@@ -1,5 +1,4 @@
-//! Owns pinning a version on one group: whether it is the group that is meant, and what its answer
-//! becomes. Does not choose the group, and does not know who asks.
+//! Pins a version on one local group, after checking its epoch.
 
 use std::time::Duration;
 
@@ -11,10 +10,10 @@ use tokio::time::Instant;
 
 use crate::fault::Refusal;
 
-/// When to come back to a group that holds all the pins that it may: they run out by the second.
+/// Retry delay when a group is at its pin limit; pins expire continually.
 const FULL_RETRY: Duration = Duration::from_secs(1);
 
-/// Pins a version on the shard's leader. Returns until when it is held.
+/// Pins a version on the shard's leader. Returns the pin's expiry time.
 pub(crate) async fn pin_version(
     group: &Group,
     pin: Pin,
@@ -41,7 +40,7 @@ pub(crate) async fn pin_version(
             );
             Err(Fault::invalid("until_ms", message).into())
         }
-        // Asked for again it is the same pin.
+        // Pinning is idempotent, so a retry is safe.
         Err(GroupError::Unknown(_)) => Err(GroupError::TooStale.into()),
         Err(error) => Err(error.into()),
     }

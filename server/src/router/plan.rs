@@ -1,5 +1,5 @@
-//! Decides what an operation asks of which shard: limits, keyspace, entity, position, route. Pure: a
-//! function of the operation and the map. Does not know who leads.
+//! Validates an operation and resolves its keyspace, entity, ring position and shard. A pure
+//! function of the operation and the shard map.
 
 use std::time::Duration;
 
@@ -17,18 +17,18 @@ use crate::fault;
 use crate::router::page::{FixSpec, PageSpec};
 use crate::router::range::RangeSpec;
 
-/// One operation, checked and located.
+/// A validated operation and its target shard.
 pub(crate) struct Plan {
     pub(crate) shard: ShardId,
-    /// The epoch that the caller named; 0: none.
+    /// Epoch in the caller's route; 0 if none.
     pub(crate) epoch: u64,
-    /// Where the keys stand; `None` where the shard itself is meant.
+    /// Ring position of the keys; `None` if the operation addresses the whole shard.
     pub(crate) position: Option<u64>,
     pub(crate) keyspace: KeyspaceId,
     pub(crate) task: Task,
 }
 
-/// What a shard is asked to do.
+/// Work to do on a shard.
 pub(crate) enum Task {
     /// One key.
     Get(Lookup),
@@ -36,7 +36,7 @@ pub(crate) enum Task {
     BatchGet(Lookup),
     /// An atomic write.
     Write { request: command::Request, answer: WriteAnswer },
-    /// A delete-range within one entity, or a step of one.
+    /// An atomic delete-range, or one step of a non-atomic one.
     DeleteRange(RangeSpec),
     /// A page of a scan.
     Page(PageSpec),
@@ -46,7 +46,7 @@ pub(crate) enum Task {
     Pin { version: u64, until_ms: u64 },
 }
 
-/// Which answer a write gets.
+/// Response type of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteAnswer {
     Put,
@@ -57,45 +57,45 @@ pub(crate) enum WriteAnswer {
 /// Keys to read.
 #[derive(Clone, Debug)]
 pub(crate) struct Lookup {
-    /// Each with its position.
+    /// Ring positions and keys.
     pub(crate) keys: Vec<(u64, Bytes)>,
     pub(crate) freshness: Freshness,
 }
 
-/// How fresh a read must be.
+/// Consistency requirement of a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Freshness {
-    /// Whatever the replica at hand has.
+    /// The local replica's state, however stale.
     Any,
-    /// Whatever the replica at hand has once it has applied up to an index, which the session has
-    /// seen. Expiry is judged no earlier than at a version that it has seen.
+    /// The local replica's state once it has applied the session's `index`. Expiry is evaluated no
+    /// earlier than at a version that the session has seen.
     ///
-    /// What was seen of another shard may have been seen of these very keys, before they came here or after
-    /// they had left. Wherever keys change hands they come under a higher epoch. So the replica at hand has
-    /// gone through all that once it is at an epoch: the one that the caller knew, the one that the map has, and
-    /// that of every shard for which the map is too old. Else the leader is asked.
+    /// The session may have seen the same keys on another shard, before or after they changed
+    /// owner. Every such change raises the epoch, so the replica must also have reached `epoch`:
+    /// the highest of the caller's epoch, the shard map's, and those that the session saw on shards
+    /// for which the map is outdated. Otherwise the read needs the leader.
     Session { index: u64, judged_from: u64, epoch: u64 },
-    /// Whatever the replica at hand has, if it lacks nothing that was acknowledged so long ago.
+    /// The local replica's state, if it has every write acknowledged more than `bound` ago.
     Bounded { bound: Duration },
-    /// The newest state. Expiry is judged no earlier than at this version.
+    /// The latest state. Expiry is evaluated no earlier than at this version.
     Newest { judged_from: u64 },
     /// The state at a version.
     At(u64),
 }
 
 impl Plan {
-    /// True when any replica may answer: one that does not lead asks the leader how far it must
-    /// have applied, or for a version, wherever what it has is not enough.
+    /// Returns whether any replica may serve this. A follower gets a read index or fixed version
+    /// from the leader when needed.
     pub(crate) fn any_replica(&self) -> bool {
         !matches!(self.task, Task::Write { .. } | Task::DeleteRange(_) | Task::Pin { .. })
     }
 
-    /// True when the replica at hand could do no more than ask the leader.
+    /// Returns whether a follower could only relay this to the leader.
     pub(crate) fn is_for_leader(&self) -> bool {
         matches!(self.task, Task::Fix(_))
     }
 
-    /// True when it takes whatever the replica at hand has, and never waits.
+    /// Returns whether this read accepts any local state and never waits.
     pub(crate) fn takes_anything(&self) -> bool {
         match &self.task {
             Task::Get(lookup) | Task::BatchGet(lookup) => lookup.freshness == Freshness::Any,
@@ -103,16 +103,15 @@ impl Plan {
         }
     }
 
-    /// True when it reads keys by their positions. Then the arc that the view itself holds says whether
-    /// the shard may answer: an epoch that only a change of the members has raised, on this side or on
-    /// the caller's, refuses no read.
+    /// Returns whether this reads keys by ring position. Such reads are checked against the view's
+    /// arc only, so an epoch mismatch caused by a membership change does not reject them.
     pub(crate) fn reads_keys(&self) -> bool {
         let reads = matches!(self.task, Task::Get(_) | Task::BatchGet(_) | Task::Page(_));
         reads && self.position.is_some()
     }
 
-    /// True when the caller named a shard whose map entry here does not hold the key: only the
-    /// group's own word can tell which of the two is older.
+    /// Returns whether the cached map assigns the key to a different shard than the caller did.
+    /// Only the replica's descriptor can show which is outdated.
     pub(crate) fn differs_from(&self, map: &ShardMap) -> bool {
         let located = match (self.keyspace, self.position) {
             (SYSTEM_KEYSPACE, _) => Some(map.meta().id),
@@ -123,7 +122,7 @@ impl Plan {
     }
 }
 
-/// The keyspace of a request, open to its caller.
+/// Looks up a keyspace and checks that the caller may access it.
 pub(crate) fn keyspace<'a>(
     map: &'a ShardMap,
     name: &str,
@@ -142,7 +141,7 @@ pub(crate) fn keyspace<'a>(
     Ok(keyspace)
 }
 
-/// Checks an operation and finds its shard. A batch of keys must be of one shard already.
+/// Validates an operation and finds its shard. A batch's keys must already belong to one shard.
 pub(crate) fn plan(map: &ShardMap, operation: &Operation, origin: Origin) -> Result<Plan, Fault> {
     match operation {
         Operation::Get(request) => {
@@ -250,12 +249,13 @@ fn fix_version(
     };
     let page = request.page.as_deref().map(page).transpose()?;
     let task = Task::Fix(FixSpec { version: request.version, from: request.from, page });
-    // Only asked of shards of the ring.
+    // Never sent to the meta group.
     let keyspace = coracle_proto::shard_map::DEFAULT_KEYSPACE;
     Ok(Plan { shard, epoch, position: None, keyspace, task })
 }
 
-/// How fresh a read of a shard must be. The epoch is the one at which the caller knew it, 0 if it did not.
+/// Derives a read's consistency requirement. `epoch` is the caller's epoch for the shard, or 0 if
+/// unknown.
 pub(crate) fn freshness(
     read: Option<&v1::ReadOptions>,
     (shard, epoch): (ShardId, u64),
@@ -299,13 +299,13 @@ pub(crate) fn freshness(
     })
 }
 
-/// At which epoch a shard has gone through all that a session may have seen of its keys elsewhere; `None`
-/// where no epoch of it has, because the shard is gone. See [`Freshness::Session`].
+/// Returns the epoch from which a shard includes everything that the session may have seen of its
+/// keys on other shards, or `None` if the shard no longer exists. See [`Freshness::Session`].
 fn epoch_for(token: &SessionToken, shard: ShardId, map: Option<&ShardMap>) -> Option<u64> {
     let Some(map) = map else { return Some(0) };
     let known = match map.shard(shard) {
         Some(shard) => shard.epoch.0,
-        // A replica of it may have been left behind on a node that was given up, and come back.
+        // A leftover replica may reappear on a node that was declared gone.
         None if map.covers(shard, 0) => return None,
         None => 0,
     };
@@ -314,7 +314,8 @@ fn epoch_for(token: &SessionToken, shard: ShardId, map: Option<&ShardMap>) -> Op
     Some(news.map(|(_, seen)| seen.epoch).fold(known, u64::max))
 }
 
-/// Says which shard and epoch the next hop shall serve: it must not choose another.
+/// Sets the route of an operation to forward, so that the receiver cannot choose another shard or
+/// epoch.
 pub(crate) fn named(operation: &Operation, plan: &Plan) -> Operation {
     let route = Some(v1::Route { shard: plan.shard.0, shard_epoch: plan.epoch });
     let mut operation = operation.clone();
@@ -327,13 +328,15 @@ pub(crate) fn named(operation: &Operation, plan: &Plan) -> Operation {
         Operation::FixVersion(request) => request.route = route,
         Operation::PinVersion(request) => request.route = route,
         Operation::DeleteRange(request) => request.only_shard = route,
-        // Its keys are of one shard here; the next hop answers only those that it holds.
+        // A batch has no route. Its keys belong to one shard here, and the receiver serves only
+        // keys that it owns.
         Operation::BatchGet(_) => {}
     }
     operation
 }
 
-/// Whether the caller mends a stale route: it named one, or it splits its keys over shards itself.
+/// Returns whether the caller handles a stale route: it supplied the route, or partitions its keys
+/// by shard itself.
 pub(crate) fn route_named(operation: &Operation) -> bool {
     let route = match operation {
         Operation::Get(request) => &request.route,
@@ -349,7 +352,7 @@ pub(crate) fn route_named(operation: &Operation) -> bool {
     route.is_some_and(|route| route.shard != 0)
 }
 
-/// The request id of a write, to be filled in where there is none; `None` for a read.
+/// Returns a write's request id field; `None` for a read.
 pub(crate) fn request_id(operation: &mut Operation) -> Option<&mut Option<v1::RequestId>> {
     match operation {
         Operation::Put(request) => Some(&mut request.request_id),
@@ -360,7 +363,8 @@ pub(crate) fn request_id(operation: &mut Operation) -> Option<&mut Option<v1::Re
     }
 }
 
-/// An operation's keyspace and first key; for a range the longer of its bounds. `None` where it has no keys.
+/// Returns an operation's keyspace and first key; for a range, the longer of start and prefix.
+/// Returns `None` if it has no keys.
 pub(crate) fn first_key(operation: &Operation) -> Option<(&str, &Bytes)> {
     let longer = |a, b| std::cmp::max_by_key(a, b, |bound: &&Bytes| bound.len());
     Some(match operation {
@@ -377,13 +381,13 @@ pub(crate) fn first_key(operation: &Operation) -> Option<(&str, &Bytes)> {
     })
 }
 
-/// The shard of that key, as the map has it.
+/// Returns the shard of the operation's first key.
 pub(crate) fn shard_of_first_key(map: &ShardMap, operation: &Operation) -> Option<ShardId> {
     let (keyspace, key) = first_key(operation)?;
     Some(map.locate_key(map.keyspace(keyspace)?, key).id)
 }
 
-/// Where one key, or an entity, belongs.
+/// Location of a key or entity.
 struct At {
     shard: ShardId,
     epoch: u64,
@@ -442,7 +446,7 @@ fn page(map: &ShardMap, request: &v1::ScanRequest, origin: Origin) -> Result<Pla
     Ok(at.plan(Task::Page(spec)))
 }
 
-/// A write before its place is known.
+/// A write whose shard is not resolved yet.
 struct Write<'a> {
     keyspace: &'a Keyspace,
     operations: Vec<command::Operation>,
@@ -465,7 +469,7 @@ impl Write<'_> {
     }
 }
 
-/// The id of a write, which it was given where it came without one.
+/// Converts a write's request id. The router has assigned one if it was missing.
 pub(crate) fn named_id(id: Option<&v1::RequestId>) -> Result<command::RequestId, Fault> {
     let id = id.ok_or_else(|| {
         Fault::new(Reason::Internal, "a write has no request id").with_outcome(Outcome::NotApplied)
@@ -503,7 +507,8 @@ fn operation_of(operation: &v1::Operation) -> Result<command::Operation, Fault> 
     Ok(command::Operation { key: operation.key.clone(), condition, change })
 }
 
-/// A condition that is not understood is never taken for none: the write would be unconditional.
+/// Converts a condition. An unknown kind is an error: ignoring it would make the write
+/// unconditional.
 fn condition_of(condition: &v1::Condition) -> Result<Condition, Fault> {
     use v1::condition::Kind;
     match &condition.kind {
@@ -520,7 +525,7 @@ fn condition_of(condition: &v1::Condition) -> Result<Condition, Fault> {
     }
 }
 
-/// The operations of an atomic batch are of one entity.
+/// Checks that all operations of an atomic batch belong to one entity.
 fn one_entity(keyspace: &Keyspace, operations: &[v1::Operation]) -> Result<(), Fault> {
     let Some(first) = operations.first() else {
         return Ok(());
@@ -544,9 +549,8 @@ fn one_entity(keyspace: &Keyspace, operations: &[v1::Operation]) -> Result<(), F
         .with(metadata::FIELD, "operations"))
 }
 
-/// Refuses a route that is certainly older than what is known here: `known` is the epoch by the
-/// group's own word, or by the map. A newer one is for the leader to judge, and so are reads of keys
-/// (see [`Plan::reads_keys`]).
+/// Rejects a route older than `known`, the epoch from the descriptor or the shard map. Newer routes
+/// are left to the leader, and key reads are exempt (see [`Plan::reads_keys`]).
 pub(crate) fn check_epoch(map: &ShardMap, plan: &Plan, known: Option<u64>) -> Result<(), Fault> {
     match known {
         _ if plan.reads_keys() => Ok(()),

@@ -1,10 +1,9 @@
-//! Owns one step of a delete-range on one shard: what is asked for, how much of it one entry may do,
-//! what is left behind it. Does not choose the shard and does not go on (see `crate::delete`).
+//! Prepares one delete-range step on one shard: bounds the work of its log entry and computes the
+//! remainder. `crate::delete` sequences the steps.
 //!
-//! Apply may count live keys alone, for the same on all replicas; the rest of its work is bounded
-//! here. The leader first looks at its own state, as far as a step may go, and ends the step there. It
-//! needs no fresh look: what is written meanwhile is met by apply, and is no more than the group's queue
-//! holds.
+//! Apply may count only live keys, since only those are the same on all replicas. To bound the rest
+//! of its work, the leader first scans its own state and sets the step's end key. That scan need
+//! not be fresh: apply handles concurrent writes, and the group's queue bounds their number.
 
 use bytes::Bytes;
 use coracle_proto::delete_range;
@@ -31,40 +30,39 @@ use crate::fault::Refusal;
 use crate::router::answer::range_too_large;
 use crate::router::plan::named_id;
 
-/// Stored versions that a step passes: as many as a page of a scan does, on a run of deleted keys as
-/// on live ones. Beyond: the step ends there.
+/// Stored versions examined after which a step ends, for deleted and live keys alike. The same as
+/// for a scan page.
 const STEP_EXAMINED_MAX: usize = 32_768;
-/// Their bytes, values included. Beyond: the step ends there.
+/// Key and value bytes examined after which a step ends.
 const STEP_EXAMINED_BYTES_MAX: usize = 16 << 20;
-/// Versions of one key that are stepped over before the rest is passed by a seek, which costs about
-/// so many steps.
+/// Versions of one key to step over before seeking past the rest; about the cost of a seek.
 const STEPS_BEFORE_SEEK: usize = 8;
 
-/// A delete-range within one entity, or a step of one.
+/// An atomic delete-range, or one step of a non-atomic one.
 #[derive(Clone, Debug)]
 pub(crate) struct RangeSpec {
     id: command::RequestId,
     keyspace: u32,
-    /// What is left of the range.
+    /// The remaining key range.
     start: Bytes,
     end: Option<Bytes>,
     limit: u32,
     atomic: bool,
-    /// How keys are placed, where they are of several entities.
+    /// Entity rule and hash seed, if the range spans several entities.
     owned: Option<Owned>,
     shape: Shape,
 }
 
 #[derive(Clone, Debug)]
 enum Shape {
-    /// Of one entity, at this position, at once.
+    /// An atomic delete within the entity at this position.
     Entity(Position),
     /// A step on the only lane of this token.
     Lane(DeleteToken),
 }
 
 impl RangeSpec {
-    /// From a request whose limits were checked.
+    /// Builds the step from a request whose limits were checked.
     pub(crate) fn new(
         map: &ShardMap,
         keyspace: &Keyspace,
@@ -100,7 +98,7 @@ impl RangeSpec {
         })
     }
 
-    /// Where the step begins on the ring.
+    /// Returns the ring position at which the step begins.
     pub(crate) fn position(&self) -> Position {
         match &self.shape {
             Shape::Entity(position) => *position,
@@ -108,17 +106,17 @@ impl RangeSpec {
         }
     }
 
-    /// Keys whose newest version lies above it stay.
+    /// Returns the fence: keys whose newest version is above it are kept.
     fn fence(&self) -> u64 {
         match &self.shape {
-            // It happens once, under the request's id, which its retries carry.
+            // The request id already makes an atomic delete apply only once.
             Shape::Entity(_) => NO_FENCE,
             Shape::Lane(token) => token.version,
         }
     }
 
-    /// What an applied step has left: `Some(None)` of one that is done at once, `None` when it has
-    /// covered another arc than its own.
+    /// Returns the token for the work left after an applied step: `Some(None)` for an atomic
+    /// delete, `None` if the step covered the wrong arc.
     pub(crate) fn left(&self, next: Bytes, arc: Option<(u64, u64)>) -> Option<Option<DeleteToken>> {
         let (start, end) = arc?;
         let arc = Arc::new(start, end)?;
@@ -138,7 +136,7 @@ impl RangeSpec {
         }
     }
 
-    /// What is proposed, once the leader has looked.
+    /// Builds the write to propose, with the end key that the leader chose.
     fn request(&self, epoch: u64, end: Option<Bytes>) -> command::Request {
         let range = DeleteRange {
             end: end.unwrap_or_default(),
@@ -154,15 +152,15 @@ impl RangeSpec {
     }
 }
 
-/// What becomes of a delete-range, or a step of one, on the replica that leads.
+/// Result of preparing a step on the leader.
 pub(crate) enum Step {
-    /// To be proposed.
+    /// The write to propose.
     Propose(command::Request),
-    /// Decided before: a retry, of what would be refused by now.
+    /// The stored result, for a retry whose range has since become too large.
     Decided(apply::Reply),
 }
 
-/// Looks how far one entry may go, on the replica that is to propose it, and makes the request.
+/// Determines on the leader how far one entry may delete, and builds the write.
 pub(crate) async fn step(
     group: &Group,
     spec: &RangeSpec,
@@ -185,8 +183,8 @@ pub(crate) async fn step(
     Ok(Step::Propose(spec.request(epoch, end)))
 }
 
-/// What was decided of an atomic delete-range that holds too much by now. A retry gets what it would
-/// from apply; whoever asks for the first time, that it is too much.
+/// Handles an atomic delete-range that is now too large. A retry gets its stored result, as it
+/// would from apply; a first attempt is rejected.
 async fn decided(group: &Group, spec: &RangeSpec, deadline: Instant) -> Result<Step, Refusal> {
     let id = spec.id;
     let look = move |state: &ReadState| apply::decided_range(state.reader.view(), &id);
@@ -200,8 +198,8 @@ async fn decided(group: &Group, spec: &RangeSpec, deadline: Instant) -> Result<S
     }
 }
 
-/// Refused here and not by apply, which must not count what is dead. It says nothing of an earlier
-/// attempt under the same id that is not applied yet, as no refusal does.
+/// Builds the error for too many stored versions, which apply must not count. Like any rejection,
+/// it says nothing about a pending earlier attempt with the same id.
 fn too_much_to_pass() -> Fault {
     let message = format!(
         "the range holds too many or too large versions, deleted ones included, for an atomic delete-range ({DELETE_RANGE_EXAMINED_MAX} versions, DELETE_RANGE_EXAMINED_MAX; {DELETE_RANGE_EXAMINED_BYTES_MAX} bytes, DELETE_RANGE_EXAMINED_BYTES_MAX): without atomic it is deleted in steps"
@@ -209,12 +207,12 @@ fn too_much_to_pass() -> Fault {
     range_too_large("DELETE_RANGE_EXAMINED_MAX", DELETE_RANGE_EXAMINED_MAX as u64, message)
 }
 
-/// How far a look went.
+/// Extent of the leader's scan.
 #[derive(Debug, PartialEq, Eq)]
 enum Looked {
-    /// All of the range was passed.
+    /// The whole range.
     ToTheEnd,
-    /// What stands before this key was passed.
+    /// Everything before this key.
     UpTo(Bytes),
 }
 
@@ -249,9 +247,9 @@ impl RangeSpec {
             prefix = physical.slice_ref(of_key);
             versions = 0;
             let (_, user_key) = key::decode_prefix(&prefix).ok_or_else(|| damaged(&prefix))?;
-            // All or nothing is for apply to judge, which stops at the first key too many.
+            // For an atomic delete, apply enforces the key limit and stops at the first excess key.
             let full = !self.atomic && live >= self.limit;
-            // Never on its first key: a step goes on.
+            // Never stop at the first key: every step must make progress.
             if full || (examined > 1 && (examined > examined_max || bytes > bytes_max)) {
                 return Ok(Looked::UpTo(user_key.into()));
             }
@@ -269,7 +267,8 @@ impl RangeSpec {
     }
 }
 
-/// The file is not known here: the store's own checksums matched. Keys are never shown.
+/// Builds a corruption error without revealing the key. The file is unknown, because the store's
+/// checksums matched.
 fn damaged(physical: &[u8]) -> StorageError {
     StorageError::Corruption {
         file: "state".into(),

@@ -1,11 +1,10 @@
-//! Owns reading keys of one group: at which version they are judged, and whether the view that was
-//! read may answer at all. Does not choose the group.
+//! Reads keys from one local replica: checks that the view may serve them, and chooses the version
+//! at which expiry is evaluated.
 //!
-//! A read of the newest state needs a version only where something may have expired: an entry with an
-//! expiry is gone from that version on, and no replica may find it again after one found it gone. So
-//! the leader fixes a version V, also for a replica that does not lead. An entry that V does not reach
-//! was there when it was read. One that V reaches may have been overwritten between the read and V; the
-//! read is made again, at V.
+//! A linearizable read needs a version only if an entry has an expiry: once one replica reports it
+//! expired, none may return it again. So the leader fixes a version V, also on behalf of a
+//! follower. An entry that expires after V was live when it was read. One that expires by V may
+//! have been overwritten between the read and V, so the read is repeated at V.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,41 +26,41 @@ use crate::fault::Refusal;
 use crate::router::plan::{Freshness, Lookup};
 use crate::router::together::GETS_MAX;
 
-/// How long a replica that does not lead may take to reach what a session has seen, before the leader
-/// is asked: a few heartbeats, by which it hears what is committed.
+/// Time for a follower to reach the session mark before the read goes to the leader: a few
+/// heartbeats, which carry the commit index.
 const CATCH_UP_MAX: Duration = Duration::from_millis(250);
 
-/// Keys that are looked for in memory first, a microsecond each, for which other reads wait: all that are gathered of a
-/// busy connection. Of more a view is taken at once.
+/// Maximum keys for a cached read: one full batch of gets. Each key blocks other reads for about a
+/// microsecond. Larger reads use a view directly.
 const KEYS_AT_HAND_MAX: usize = GETS_MAX;
 
-/// What was found, and where in the group's order.
+/// Entries read, and the log position of the state that they came from.
 pub(crate) struct Found {
     /// In the order of the keys; `None` where the key is absent.
     pub(crate) entries: Vec<Option<Versioned>>,
     pub(crate) at: Position,
-    /// What the group held in the view.
+    /// The shard's arc in the view.
     pub(crate) arc: Option<(u64, u64)>,
     /// The group clock in the view.
     pub(crate) clock: u64,
-    /// Of a read in a session: the version at which expiry was judged.
+    /// Version at which expiry was evaluated, for the session mark.
     pub(crate) judged_at: u64,
-    /// How old at most what was read is; `None` where nothing but the group clock tells.
+    /// Upper bound of the staleness; `None` if only the group clock gives one.
     pub(crate) age: Option<Duration>,
 }
 
-/// What is asked of a view.
+/// Keys to read from a view.
 #[derive(Clone)]
 struct Question {
     keyspace: u32,
     keys: Arc<Vec<(u64, Bytes)>>,
 }
 
-/// Before a look that was overtaken is made again: what overtook it is done within moments.
+/// Backoff before repeating a read that raced with compaction; the race is brief.
 const OVERTAKEN_PAUSE: Duration = Duration::from_millis(2);
 
-/// Reads keys of a group as fresh as is asked for. A look that took longer than the keyspace's history
-/// lasts may have missed what compaction dropped meanwhile, and is made again.
+/// Reads keys at the requested consistency. A read that outlasted the keyspace's retention may have
+/// missed compacted versions, and is repeated.
 pub(crate) async fn look_up(
     group: &Group,
     keyspace: u32,
@@ -93,7 +92,7 @@ async fn look_up_once(
     }
 }
 
-/// Reads that need not be the newest, or must be older. Boxed: see [`Router::execute`].
+/// Serves all reads other than linearizable ones. Boxed: see [`Router::execute`].
 ///
 /// [`Router::execute`]: crate::router::Router::execute
 async fn look_up_otherwise(
@@ -113,12 +112,12 @@ async fn look_up_otherwise(
         }
         Freshness::Session { index, judged_from, epoch } => {
             let leads = group.status().state == Standing::Leader;
-            // The leader waits for no more than what is committed, as for a read of the newest state.
+            // A leader waits only for committed entries, through the linearizable path.
             let patience = if leads { Duration::ZERO } else { CATCH_UP_MAX };
             let until = deadline.min(Instant::now() + patience);
             let local = question.clone();
             let look = move |state: &ReadState| {
-                // A view without an arc says so itself.
+                // The read itself rejects a view without a descriptor.
                 let is_there = state.descriptor.as_ref().is_none_or(|at| at.epoch >= epoch);
                 is_there.then(|| local.look(state, u64::MAX)).transpose()
             };
@@ -158,8 +157,8 @@ async fn look_up_otherwise(
     }
 }
 
-/// Refuses a session that has seen more than the newest state holds. All that can be seen is committed, so it was seen
-/// elsewhere: to wait for it would be in vain.
+/// Rejects a session that is ahead of the latest state. Sessions see only committed entries, so it
+/// comes from elsewhere and waiting would not help.
 fn check_seen(seen: u64, newest: u64) -> Result<(), Fault> {
     if seen <= newest {
         return Ok(());
@@ -171,7 +170,7 @@ fn check_seen(seen: u64, newest: u64) -> Result<(), Fault> {
     Err(Fault::invalid("read.session", message))
 }
 
-/// The newest state. See the module.
+/// Performs a linearizable read; see the module documentation.
 async fn newest(
     group: &Group,
     question: Question,
@@ -196,7 +195,7 @@ async fn newest(
     }
 }
 
-/// Judges what was found, of which something expires at a version.
+/// Completes a linearizable read that found an entry with an expiry.
 async fn newest_judged(
     group: &Group,
     question: Question,
@@ -231,9 +230,9 @@ pub(crate) async fn fix(
     fixed.unwrap_or(Err(GroupError::Expired))
 }
 
-/// Checks, after a read at a version, that nothing of it was gone by then: what is reclaimed goes by
-/// the state as it is, not by the view. `arc`: what the view held; what has gone to a child since may be
-/// dropped.
+/// Checks after a versioned read that garbage collection has not passed `version`; it follows the
+/// current state, not the view. The view's `arc` must be unchanged too, because keys that moved to
+/// a child may be dropped.
 pub(crate) fn still_there(
     group: &Group,
     keyspace: u32,
@@ -278,7 +277,7 @@ impl Question {
         let mut entries = Vec::with_capacity(self.keys.len());
         let mut bytes = 0;
         for (position, key) in self.keys.iter() {
-            // Whatever epoch was named: the view holds the key, or another shard does.
+            // Only key ownership matters here, not the route's epoch.
             let owns = |descriptor: &coracle_raft::descriptor::Descriptor| {
                 descriptor.owns(self.keyspace, *position)
             };
@@ -300,7 +299,7 @@ impl Question {
 }
 
 impl Found {
-    /// The first version after `past` at which something that was found expires.
+    /// Returns the entries' earliest expiry above `past`.
     fn first_expiry_after(&self, past: u64) -> Option<u64> {
         let expiries = self.entries.iter().flatten().filter(|found| !found.tombstone);
         expiries.map(|found| found.expires_at_version).filter(|expiry| *expiry > past).min()
@@ -319,7 +318,7 @@ impl Found {
         let surely_past = now.saturating_add(3 * HybridTime::BOUND).max(judged_from);
         let expiry = self.first_expiry_after(self.clock);
         if expiry.is_some_and(|expiry| expiry <= surely_past || now_ms == 0) {
-            // Only the leader can say whether it is gone, and make that hold for everybody.
+            // Only the leader can decide the expiry in a way that binds all replicas.
             return false;
         }
         self.judge(past);
@@ -327,7 +326,7 @@ impl Found {
         true
     }
 
-    /// Drops what is deleted, or expired at the version.
+    /// Drops entries that are deleted, or expired at `version`.
     fn judge(&mut self, version: u64) {
         for entry in &mut self.entries {
             entry.take_if(|found| found.is_absent_at(version));

@@ -1,5 +1,5 @@
-//! Owns serving a plan by a group of this node: the gate, the group, the answer. Does not choose the
-//! group, and does not try again.
+//! Executes a request on a local replica: checks the write gate, calls the group, and builds the
+//! response.
 
 use coracle_proto::limits;
 use coracle_proto::reason::{Fault, Reason, metadata};
@@ -25,7 +25,7 @@ use crate::router::whom::leader_in;
 use crate::router::{Router, answer, page, pin, range, read};
 
 impl Router {
-    /// Serves a plan by a group of this node.
+    /// Serves a request on a local replica.
     pub(super) async fn serve(
         &self,
         map: &ShardMap,
@@ -65,8 +65,7 @@ impl Router {
         }
     }
 
-    /// The same for what is asked for less often. A future of its own, which is boxed: see
-    /// [`Router::execute`].
+    /// Serves the less common request types, in a separate boxed future: see [`Router::execute`].
     async fn serve_rarer(
         &self,
         map: &ShardMap,
@@ -127,7 +126,7 @@ impl Router {
         }
     }
 
-    /// Writes through a group of this node.
+    /// Proposes a write to a local replica and waits for its result.
     async fn write(
         &self,
         group: &Group,
@@ -143,7 +142,7 @@ impl Router {
         Ok(written.reply)
     }
 
-    /// Reads keys by a group of this node.
+    /// Reads keys from a local replica.
     pub(super) async fn look_up(
         &self,
         group: &Group,
@@ -152,7 +151,8 @@ impl Router {
         deadline: Instant,
     ) -> Result<(Vec<Option<v1::Entry>>, v1::Served), Refusal> {
         let (began, now_ms) = (Instant::now(), self.now_ms());
-        // A clock that strays judges no expiry: the group's own is behind at worst.
+        // Do not evaluate expiry with a clock that is out of bounds. The group clock can only be
+        // behind.
         let judged_ms = self.parts.clock.check().map_or(0, |()| now_ms);
         let found = read::look_up(group, keyspace.0, lookup, judged_ms, deadline).await?;
         group.count_reads(lookup.keys.iter().map(|(position, _)| *position));
@@ -166,7 +166,7 @@ impl Router {
                     Freshness::Any => self.reads.count(ReadServed::Any, 1),
                     _ => self.reads.count(ReadServed::Session, 1),
                 }
-                // Of what was acknowledged after the group clock, this replica may know nothing.
+                // This replica may lack any write acknowledged after its group clock.
                 let age_ms = now_ms.saturating_sub(HybridTime(found.clock).ms());
                 age_ms + limits::CLOCK_BOUND.as_millis() as u64
             }
@@ -175,20 +175,20 @@ impl Router {
         Ok((entries.collect(), served))
     }
 
-    /// What a group of this node refused, with the leader that it knows.
+    /// Converts a local replica's error, adding its leader hint.
     fn refused(&self, map: &ShardMap, shard: ShardId, group: &Group, refusal: Refusal) -> Fault {
         let leader = leader_in(&group.status()).filter(|leader| leader.node != self.parts.node);
         let refused = refusal.fault(Some(map), shard, leader);
         if group.leads() { refused } else { defer_to_leader(Some(map), shard, refused) }
     }
 
-    /// Whether this node leads the shard and can do nothing for it.
+    /// Returns whether this node leads the shard but cannot reach a quorum.
     pub(super) fn leads_in_vain(&self, shard: Option<ShardId>) -> bool {
         let group = shard.and_then(|shard| self.parts.host.group(shard));
         group.is_some_and(|group| group.leads_in_vain())
     }
 
-    /// The last word: where this node has looked everywhere, "not here" means "nowhere".
+    /// Finalizes an error: if retries found no leader, `NOT_LEADER` becomes `NO_QUORUM`.
     pub(super) fn told(&self, fault: Fault, looked: bool) -> Fault {
         let nowhere = fault.reason == Reason::NotLeader && fault::leader_of(&fault).is_none();
         match fault.number(metadata::SHARD) {
@@ -200,7 +200,7 @@ impl Router {
         }
     }
 
-    /// `at`: where what is answered stands.
+    /// Builds the response metadata for the log position `at`.
     fn served(&self, group: &Group, at: Position, leader: bool) -> v1::Served {
         v1::Served {
             shard: group.shard().0,

@@ -1,31 +1,31 @@
-//! Owns how many slow requests are logged. What a line says of one is up to `steps`, what is slow to the router.
+//! Rate-limits the slow-request log.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Lines in a second, and no more: in an overload all requests are slow, and to say so of each would slow them further and
-/// fill the disk. The metric `coracle_slow_requests_total` counts them all.
+/// Maximum lines per second. Under overload all requests are slow, and logging each would slow them
+/// further and fill the disk. `coracle_slow_requests_total` counts all of them.
 const LINES_MAX: u64 = 10;
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The lines of one node.
+/// Rate limiter for one node's slow-request log.
 #[derive(Default)]
 pub(super) struct SlowLog(Mutex<Lines>);
 
 #[derive(Default)]
 struct Lines {
-    /// When this second began.
+    /// Start of the current one-second window.
     since: Option<Instant>,
-    /// Of this second.
+    /// Lines logged in this window.
     written: u64,
-    /// Requests without a line since the last one.
+    /// Requests suppressed since the last line.
     left_out: u64,
 }
 
 impl SlowLog {
-    /// Whether one more may be logged: then how many have been left out since the last one.
+    /// If another line is allowed, returns the number suppressed since the last one.
     pub(super) fn take_line(&self, now: Instant) -> Option<u64> {
         let mut lines = self.0.lock();
         if lines.since.is_none_or(|since| now.saturating_duration_since(since) >= SECOND) {

@@ -1,15 +1,14 @@
-//! Owns where one request's time went: its steps, in order, for the log of slow requests. Decides
-//! nothing.
+//! Records the duration of each step of a request, for the slow-request log.
 
 use std::fmt;
 use std::time::Duration;
 
 use coracle_proto::shard_map::NodeId;
 
-/// Steps that are kept: the last of a request that tried many times tell what it hung on.
+/// Maximum steps kept. After many retries, the last steps show what blocked the request.
 const KEPT_MAX: usize = 12;
 
-/// What a request spent time on.
+/// One timed step of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     /// A write waited in its shard's queue.
@@ -18,11 +17,11 @@ pub(crate) enum Step {
     Replicate,
     /// The state was read, once the replica was known to be fresh enough.
     Read,
-    /// This node tried, and could not.
+    /// A local attempt failed.
     Tried,
-    /// Another node had it.
+    /// The request was forwarded to this peer.
     Forward(NodeId),
-    /// Between two attempts.
+    /// Backoff between attempts.
     Pause,
 }
 
@@ -34,7 +33,7 @@ pub(crate) struct Steps {
 }
 
 impl Steps {
-    /// A step has ended.
+    /// Records a completed step.
     pub(crate) fn add(&mut self, step: Step, took: Duration) {
         if self.steps.len() == KEPT_MAX {
             self.steps.remove(0);

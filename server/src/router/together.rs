@@ -1,6 +1,6 @@
-//! Owns gets that come together: those of one shard that is led here take one look at its state, and cost little
-//! more than one of them. Whatever is out of the ordinary (a read that says how fresh it must be, a shard that
-//! moves, a limit) is left to the way of single operations, which knows what to do.
+//! Batches the gets of one pipeline message. Gets for a shard led by this node share one read,
+//! which costs little more than a single get. Special cases (read options, a moving shard, a limit)
+//! fall back to the single-operation path.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::router::plan::{self, Freshness, Lookup, Task};
 use crate::router::steps::{Step, Steps};
 use crate::router::{Router, value_bytes};
 
-/// Gets that share a look: more would keep the first of them waiting, and leave other threads without work.
+/// Maximum gets per batch. More would delay the first ones and leave other threads idle.
 pub(crate) const GETS_MAX: usize = 64;
 
 /// Gets of one shard and keyspace, at least two.
@@ -25,7 +25,7 @@ pub(crate) struct Gets {
     shard: ShardId,
     keyspace: KeyspaceId,
     lookup: Lookup,
-    /// Where each of them stands in its message.
+    /// Index of each get in its message.
     pub(crate) places: Vec<usize>,
 }
 
@@ -37,7 +37,7 @@ impl Gets {
 }
 
 impl Router {
-    /// The gets of a message that can be served together.
+    /// Groups the gets of a message into batches.
     pub(crate) fn gather(&self, message: &[v1::PipelineRequest], origin: Origin) -> Vec<Gets> {
         let Some(map) = self.map().current().filter(|_| message.len() > 1) else {
             return Vec::new();
@@ -68,8 +68,8 @@ impl Router {
         full.into_iter().chain(rest).collect()
     }
 
-    /// Serves them, of so many bytes, and hands back what their answers hold. `None`: each is to go its own way,
-    /// and hears there what is wrong.
+    /// Serves a batch whose requests total `bytes`, and returns the responses with their permit. On
+    /// `None`, the caller serves each get individually, which reports any error.
     pub(crate) async fn get_together(
         &self,
         gets: &Gets,

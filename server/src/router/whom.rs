@@ -1,38 +1,38 @@
-//! Decides which node serves a shard. Pure: a function of the map, of the replica here, and of what
-//! the attempts before have taught.
+//! Chooses the node that serves a request. A pure function of the shard map, the local replica's
+//! status and earlier attempts.
 
 use coracle_proto::shard_map::{NodeId, Shard};
 use coracle_raft::leadership::{GroupStatus, Standing};
 
 use crate::fault::Leader;
 
-/// Where a request goes.
+/// Destination of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Whom {
-    /// The replica of this node.
+    /// The local replica.
     Here,
-    /// That node.
+    /// Another node.
     Node(NodeId),
-    /// Nobody is known to lead.
+    /// No leader is known.
     Nobody,
 }
 
-/// What the attempts so far have taught about who leads.
+/// Routing information from a request's earlier attempts.
 #[derive(Default)]
 pub(crate) struct Trail {
-    /// Named by the node that was asked last.
+    /// Leader hint from the last attempt.
     pub(crate) follow: Option<NodeId>,
-    /// Gave no answer at the last attempt, or knew nobody who leads.
+    /// Node that did not respond to the last attempt, or knew no leader.
     pub(crate) avoid: Option<NodeId>,
-    /// The highest term that a named leader had.
+    /// Highest term of any leader hint.
     pub(crate) term: u64,
-    /// The replica here could not serve the read as one that does not lead.
+    /// Whether the local replica failed to serve a follower read.
     pub(crate) behind: bool,
 }
 
-/// Who serves a shard. Its replica here knows best; the map's hint stands where it is of a higher
-/// term, or where there is no replica here; and where all else fails some replica is asked, which
-/// tells the leader if it knows one. `number`: how many attempts were made.
+/// Chooses the target for a shard. Prefers the local replica's knowledge, and uses the map's hint
+/// if it has a higher term or there is no local replica. As a last resort picks a voter, which can
+/// redirect to the leader. `number` counts the earlier attempts.
 pub(crate) fn whom(
     shard: &Shard,
     own: NodeId,
@@ -50,7 +50,7 @@ pub(crate) fn whom(
     let usable = |node: &NodeId| *node != own && Some(*node) != trail.avoid;
     let hint = shard.leader.map(|node| Leader { node, term: shard.leader_term });
     let named = match local {
-        // In a higher term than the hint's: an election is under way, or its winner is known here.
+        // The hint is outdated: an election is in progress, or this replica knows its winner.
         Some(status) if status.term > shard.leader_term => leader_in(status),
         Some(status) => hint.or(leader_in(status)),
         None => hint,
@@ -63,7 +63,7 @@ pub(crate) fn whom(
     }
     let others: Vec<NodeId> = shard.voters().map(|replica| replica.node).filter(usable).collect();
     match others.len() {
-        // Only the silent one is left: what was lost may have been the answer alone.
+        // Only the unresponsive node remains; perhaps only its response was lost.
         0 => trail
             .avoid
             .filter(|node| shard.replica_on(*node).is_some())
@@ -72,8 +72,8 @@ pub(crate) fn whom(
     }
 }
 
-/// Whether the replica here is to serve a read that any may. `waits`: it has yet to hear from its leader
-/// since its node started, and would keep the read until then.
+/// Returns whether the local replica should serve a read that any replica may. `waits` means that
+/// it has not reached its leader since the restart and would block the read.
 pub(crate) fn reads_here(local: Option<&GroupStatus>, trail: &Trail, waits: bool) -> bool {
     let runs = local.is_some_and(|status| status.state != Standing::Stopped);
     runs && !trail.behind && !waits
@@ -84,7 +84,7 @@ pub(crate) fn leads(status: &GroupStatus) -> bool {
     status.state == Standing::Leader
 }
 
-/// The leader that a replica knows, with the term in which it does: from one look.
+/// Returns the leader and its term from a single status reading.
 pub(crate) fn leader_in(status: &GroupStatus) -> Option<Leader> {
     status.leader.map(|node| Leader { node, term: status.term })
 }

@@ -1,10 +1,11 @@
-//! Merges the shards' streams into one, in key order. Pure: says which lanes it needs more of, and
-//! gives a key out only when no lane can still bring one before it.
+//! Merges the shards' streams (lanes) in key order. Pure: reports which lanes need data, and emits
+//! a key only when no lane can still produce an earlier one.
 //!
-//! A lane may look far and find nothing, on a run of deleted keys: each page says how far it has looked,
-//! and up to where all lanes have looked everything is known (the frontier).
+//! On a run of deleted keys, a lane can advance without finding anything. Each page therefore
+//! reports the last key examined. The *frontier* is the key up to which all lanes have been
+//! examined.
 //!
-//! Memory: each lane holds at most the rest of one page and one page behind it.
+//! Each lane buffers at most the rest of one page plus the next page.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -13,16 +14,16 @@ use coracle_proto::v1;
 
 use crate::router::entry_bytes;
 
-/// What an entry takes in memory beside its key and value: with small entries, most of it.
+/// Memory per entry in addition to its key and value; it dominates for small entries.
 pub(crate) const ENTRY_OVERHEAD_BYTES: usize = 128;
 
-/// Lanes of one direction, each in that order.
+/// A k-way merge of lanes that are sorted in the same direction.
 ///
 /// Invariants:
-/// - what a lane holds, and all that it has brought before, is in order;
-/// - `order` has exactly the lanes that hold something, that with the next key last;
-/// - `starved` has the lanes that hold none though more is to come, by how far each has looked;
-/// - `unseen` counts those of them that have brought nothing yet.
+/// - each lane's entries, past and buffered, are in order;
+/// - `order` lists exactly the non-empty lanes, the one with the next key last;
+/// - `starved` lists the empty, unfinished lanes by their last examined key;
+/// - `unseen` counts the starved lanes that have not delivered a page yet.
 pub(crate) struct Merge {
     reverse: bool,
     lanes: Vec<Lane>,
@@ -35,16 +36,16 @@ struct Lane {
     entries: VecDeque<v1::KeyValue>,
     bytes: usize,
     more: bool,
-    /// The last key that was decided there, shown or not; empty before the first page.
+    /// Last key examined, visible or not; empty before the first page.
     looked: Bytes,
 }
 
-/// A lane has brought a key twice, out of order, or one that another lane has, or has gone no further.
+/// A lane delivered a duplicate or unordered key, or made no progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OutOfOrder;
 
 impl Merge {
-    /// Lanes that have brought nothing yet.
+    /// Creates a merge of empty lanes.
     pub(crate) fn new(lanes: usize, reverse: bool) -> Merge {
         let lane = || Lane { entries: VecDeque::new(), bytes: 0, more: true, looked: Bytes::new() };
         Merge {
@@ -56,8 +57,8 @@ impl Merge {
         }
     }
 
-    /// Takes a lane's next page in; `more` when it is not the last. Then `looked` says how far it went:
-    /// at least to its last entry.
+    /// Adds a lane's next page. If `more` pages follow, `looked` is the last key examined, at or
+    /// after the last entry.
     pub(crate) fn bring(
         &mut self,
         lane: usize,
@@ -101,7 +102,7 @@ impl Merge {
         Ok(())
     }
 
-    /// The next key of all; `None` when a lane must bring more first, or all have ended.
+    /// Returns the next entry; `None` if a lane needs data first or all lanes have finished.
     pub(crate) fn next(&mut self) -> Result<Option<v1::KeyValue>, OutOfOrder> {
         let Some(&lane) = self.order.last() else {
             return Ok(None);
@@ -118,13 +119,13 @@ impl Merge {
         Ok(Some(entry))
     }
 
-    /// Whether a lane must bring more before all that is held can be given out.
+    /// Returns whether a lane needs data before all buffered entries can be emitted.
     pub(crate) fn starved(&self) -> bool {
         !self.starved.is_empty()
     }
 
-    /// Up to this key, in the direction of the lanes, none of them brings anything any more: what is not
-    /// held does not exist. `None` when a lane has not looked at all, or none is starved.
+    /// Returns the key up to which no lane can deliver further entries. `None` if a lane has no
+    /// page yet, or none is starved.
     pub(crate) fn frontier(&self) -> Option<&Bytes> {
         let least = if self.reverse { self.starved.last() } else { self.starved.first() };
         least.filter(|_| self.unseen == 0).map(|(looked, _)| looked)
@@ -134,20 +135,20 @@ impl Merge {
         if self.reverse { key < other } else { key > other }
     }
 
-    /// The lanes with more to come that hold less than `low` bytes: those that would starve next are
-    /// fed together with those that do.
+    /// Returns the unfinished lanes that are empty or buffer less than `low` bytes, so that they
+    /// are refilled together.
     pub(crate) fn hungry(&self, low: usize) -> Vec<usize> {
         let hungry = |lane: &Lane| lane.more && (lane.entries.is_empty() || lane.bytes < low);
         let lanes = self.lanes.iter().enumerate();
         lanes.filter(|(_, lane)| hungry(lane)).map(|(at, _)| at).collect()
     }
 
-    /// Entries that all lanes hold.
+    /// Returns the number of buffered entries.
     pub(crate) fn held(&self) -> usize {
         self.lanes.iter().map(|lane| lane.entries.len()).sum()
     }
 
-    /// Memory that all lanes hold.
+    /// Returns the memory used by buffered entries.
     pub(crate) fn held_bytes(&self) -> usize {
         let held = |lane: &Lane| lane.bytes + lane.entries.len() * ENTRY_OVERHEAD_BYTES;
         self.lanes.iter().map(held).sum()
@@ -157,7 +158,7 @@ impl Merge {
         &self.lanes[lane].entries.front().expect("a lane in order holds something").key
     }
 
-    /// Puts a lane where its first key belongs, or among the starved.
+    /// Inserts a lane into `order` by its first key, or into `starved` if it is empty.
     fn place(&mut self, lane: usize) -> Result<(), OutOfOrder> {
         let Lane { entries, more, looked, .. } = &self.lanes[lane];
         let Some(first) = entries.front() else {
@@ -190,7 +191,7 @@ mod tests {
             .collect()
     }
 
-    /// A lane that has looked no further than at its last entry.
+    /// Adds a page whose last examined key is its last entry.
     fn bring(merge: &mut Merge, lane: usize, keys: &[&'static str], more: bool) {
         let looked = keys.last().copied().unwrap_or_default();
         merge.bring(lane, page(keys), more, looked.into()).unwrap();
@@ -281,8 +282,8 @@ mod tests {
         }
     }
 
-    /// One page as a scan makes it: after so many feeds it ends. The keys, where it stands, and
-    /// whether it is the last.
+    /// Builds one page as a scan does, with at most `feeds` refills. Returns the keys, the
+    /// position, and whether it is the last page.
     fn one_page(
         merge: &mut Merge,
         rest: &mut [VecDeque<(Bytes, bool)>],
@@ -333,7 +334,7 @@ mod tests {
             }
             let (mut found, mut stands, mut over) = (Vec::new(), None::<Bytes>, false);
             while !over {
-                // A new scan goes on behind the last page.
+                // A new scan resumes after the last page.
                 let is_left = |key: &Bytes| {
                     let from = stands.as_ref();
                     from.is_none_or(|from| if reverse { key < from } else { key > from })

@@ -1,7 +1,6 @@
-//! Owns the task behind a scan that a client reads as a stream: it makes pages as the reader takes them, drops
-//! what was read ahead when the reader stops, keeps the version pinned meanwhile, and ends the scan when the
-//! reader does not come back. A stream that nobody polls runs nothing: hence a task. Does not read or merge
-//! (see [`Scan`]), and does not know when and how a version is pinned (see [`Pins`]).
+//! Runs a [`Scan`] as a task behind a client stream. The task builds pages on demand, drops
+//! prefetched data when the reader stalls, keeps the version pinned through [`Pins`], and ends the
+//! scan if the reader does not return. A stream that is not polled could do none of this.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,22 +17,21 @@ use super::Scan;
 use crate::admission::Call;
 use crate::router::Router;
 
-/// How long a reader may stop before its scan drops what it has read ahead: longer than the way to any
-/// client and back, so that a reader that works is never made to wait for the shards again.
+/// Idle time after which a scan drops prefetched data. Longer than any client round trip, so an
+/// active reader never waits for a reread.
 pub const REST_AFTER: Duration = Duration::from_secs(1);
-/// How long a reader may stop before its scan is ended: its place is one of few, and every stopped
-/// reader keeps one from others. Many times what a reader is away for that means to come back, and
-/// half of what a pin can last: what is resumed soon after still finds its version.
+/// Idle time after which a scan ends and frees its scarce slot. Far longer than a live reader
+/// pauses, and half of a pin's maximum lifetime, so a prompt resume still finds its version.
 pub const IDLE_MAX: Duration = Duration::from_secs(300);
-/// How often a scan looks whether its version must be pinned; a small part of any history.
+/// Interval for checking whether the version needs a pin; short relative to any retention.
 const PIN_LOOK: Duration = Duration::from_secs(1);
-/// How long pinning may take; a shard that elects a leader is asked again at the next look.
+/// Timeout for pinning. A shard in an election is retried at the next check.
 const PIN_MAX: Duration = Duration::from_secs(5);
 
-/// What one scan holds of its version on the shards.
+/// The pins that one scan holds on its shards.
 pub trait Pins: Send {
-    /// Pins a version of a keyspace on shards, if it is time to: asked again and again for as long as
-    /// the scan goes on. `STALE_ROUTE` when the shards are others by now.
+    /// Pins a keyspace's version on `shards` if that is due. Called repeatedly during the scan.
+    /// Returns `STALE_ROUTE` if the shards have changed.
     fn keep<'a>(
         &'a mut self,
         router: &'a Arc<Router>,
@@ -44,21 +42,21 @@ pub trait Pins: Send {
     ) -> BoxFuture<'a, Result<(), Fault>>;
 }
 
-/// Pins of a scan that holds none yet.
+/// Factory for a scan's initial pin state.
 pub type NewPins = Arc<dyn Fn() -> Box<dyn Pins> + Send + Sync>;
 
 type Paged = Result<Option<v1::ScanResponse>, Fault>;
 
-/// The reader's end of a scan. Dropping it ends the scan.
+/// The reader's handle to a scan. Dropping it ends the scan.
 pub struct Pages {
     asks: mpsc::Sender<oneshot::Sender<Paged>>,
-    /// Why the task has ended, when it did so by itself.
+    /// The error with which the task ended the scan, if it did.
     ended: oneshot::Receiver<Fault>,
     over: bool,
 }
 
-/// Starts the task of a scan. Without `pins` it ends with `VERSION_GONE` when it outlives its keyspace's
-/// history. One whose reader stops for [`IDLE_MAX`] ends with `OVERLOADED`, and can be resumed.
+/// Starts a scan's task. Without `pins`, a scan that outlives its keyspace's retention fails with
+/// `VERSION_GONE`. A scan idle for [`IDLE_MAX`] fails with `OVERLOADED` and can be resumed.
 pub fn open(scan: Scan, exec: &dyn Exec, pins: Option<NewPins>) -> Pages {
     let (asks, asked) = mpsc::channel(1);
     let (end, ended) = oneshot::channel();
@@ -67,16 +65,16 @@ pub fn open(scan: Scan, exec: &dyn Exec, pins: Option<NewPins>) -> Pages {
 }
 
 impl Pages {
-    /// The next page; `None` behind the last one and after an error.
+    /// Returns the next page; `None` after the last page or an error.
     pub async fn next(&mut self) -> Result<Option<v1::ScanResponse>, Fault> {
         if self.over {
             return Ok(None);
         }
         let (answer, answered) = oneshot::channel();
-        // A task that has ended answers nothing.
+        // If the task has ended, the receive below fails.
         let _ = self.asks.send(answer).await;
         let page = answered.await.unwrap_or_else(|_| {
-            // It was ended from without, as when the node stops, unless it says why.
+            // A task that left no error was cancelled, as on shutdown.
             let stopped = |_| Fault::new(Reason::Draining, "this node is shutting down");
             Err(self.ended.try_recv().unwrap_or_else(stopped).with_outcome(Outcome::NotApplied))
         });
@@ -85,12 +83,12 @@ impl Pages {
     }
 }
 
-/// Whether nothing comes behind it.
+/// Returns whether this result ends the stream.
 fn is_last(page: &Paged) -> bool {
     !matches!(page, Ok(Some(page)) if !page.done)
 }
 
-/// The reader as its scan's task sees it.
+/// The task's channels to the reader.
 struct Reader {
     asked: mpsc::Receiver<oneshot::Sender<Paged>>,
     end: oneshot::Sender<Fault>,
@@ -108,8 +106,8 @@ async fn run(scan: Scan, reader: Reader, pins: Option<NewPins>) {
     }
 }
 
-/// Makes pages as they are asked for, until the last or until the reader is gone. Whoever comes for one after the other reads
-/// on, most often: then the next is made while the last is on its way.
+/// Builds pages on demand until the scan is done or the reader is gone. After two consecutive pages
+/// the reader probably continues, so the next is prefetched while the last is in transit.
 async fn serve(mut scan: Scan, Reader { mut asked, mut end }: Reader) {
     let mut in_a_row = 0;
     loop {
@@ -143,7 +141,7 @@ async fn serve(mut scan: Scan, Reader { mut asked, mut end }: Reader) {
             () = answer.closed() => return,
         };
         let is_over = is_last(&page);
-        // A page that nobody takes leaves a gap: the scan is over either way.
+        // An undelivered page would leave a gap, so the scan ends in both cases.
         if answer.send(page).is_err() || is_over {
             return;
         }
@@ -151,7 +149,7 @@ async fn serve(mut scan: Scan, Reader { mut asked, mut end }: Reader) {
     }
 }
 
-/// What a reader hears that comes back too late. Clients resume by themselves.
+/// Builds the error for a reader that returns too late. Clients resume automatically.
 fn left_alone() -> Fault {
     let message = format!(
         "nobody read this scan for {} s, and its place is free for others: go on with the resume token \
@@ -161,8 +159,8 @@ fn left_alone() -> Fault {
     Fault::new(Reason::Overloaded, message)
 }
 
-/// Keeps the version of a scan pinned on all shards, once it is known. Never ends: a scan whose version
-/// is gone hears of it with its next page.
+/// Keeps the scan's version pinned on all shards once it is known. Never returns: if the version is
+/// gone, the next page reports that.
 async fn keep_pinned(
     router: Arc<Router>,
     keyspace: String,

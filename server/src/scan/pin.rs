@@ -1,10 +1,9 @@
-//! Owns keeping a scan's version readable for as long as the scan goes on: when to pin it, for how
-//! long, on which shards. Does not read, and does not know pages.
+//! Pins a long scan's version on its shards, and renews the pins.
 //!
-//! A scan pins nothing before its version is half as old as its keyspace's history: most are over by
-//! then. From there on it pins for a minute, and again when half a minute is left, so that nothing
-//! remains of a scan that nobody goes on with. Ten minutes after the version no pin is given any more,
-//! and the scan ends with `VERSION_GONE` once the history has passed it.
+//! The first pin is taken when the version's age reaches half of the keyspace's retention; most
+//! scans finish sooner. A pin lasts a minute and is renewed with 30 s left, so an abandoned scan
+//! leaves nothing behind. Pins end ten minutes after the version; the scan then fails with
+//! `VERSION_GONE` once the GC threshold passes it.
 
 use std::sync::Arc;
 
@@ -22,28 +21,28 @@ use crate::router::{Router, mismatched};
 use crate::scan::pages::{NewPins, Pins};
 use crate::versions::ASKED_AT_A_TIME;
 
-/// How long a pin is asked for.
+/// Requested duration of a pin.
 const PIN_MS: u64 = 60_000;
-/// With so much left of it, it is asked for again: many times what asking takes.
+/// Remaining time at which a pin is renewed: many times the latency of renewing.
 const RENEW_MS: u64 = 30_000;
-/// Below the limit on how far ahead of a shard's clock a pin may end: this node's clock may be ahead
-/// of it by as much as clocks may differ.
+/// Margin below the maximum pin lifetime, because this node's clock may lead a shard's by the
+/// maximum clock difference.
 const MARGIN_MS: u64 = 1_000;
-/// When to ask again after shards that could not pin.
+/// Retry delay after a failed pin.
 const AGAIN_MS: u64 = 1_000;
 
-/// What a scan over several shards holds of its version.
+/// Pin state of a multi-shard scan.
 #[derive(Debug, Default)]
 struct Hold {
-    /// Until when every shard has it pinned; 0: not at all.
+    /// Earliest pin expiry across the shards; 0 if not pinned.
     until_ms: u64,
-    /// Nothing is asked before.
+    /// Earliest time of the next attempt.
     not_before_ms: u64,
 }
 
 impl Hold {
-    /// Whether it is time to pin the version. `now_ms` is the node's wall clock, `history_ms` what the
-    /// keyspace's settings say at the moment.
+    /// Returns whether a pin or renewal is due. `now_ms` is the node's time, `history_ms` the
+    /// keyspace's current retention.
     fn is_due(&self, version: u64, history_ms: u64, now_ms: u64) -> bool {
         let born_ms = HybridTime(version).ms();
         let half_ms = history_ms.max(HISTORY_MS_MIN) / 2;
@@ -53,9 +52,9 @@ impl Hold {
             && self.until_ms < last_ms(version)
     }
 
-    /// Pins a version of a keyspace on shards, if it is time to. The scan is over when this says
-    /// `VERSION_GONE`, and lays out its lanes anew (with a new hold) on `STALE_ROUTE`. Where a shard
-    /// cannot pin at the moment, the scan goes on, and this asks again soon.
+    /// Pins a keyspace's version on `shards` if that is due. `VERSION_GONE` means that the scan
+    /// cannot continue; on `STALE_ROUTE` the caller starts over with new pin state. Other errors
+    /// are retried shortly while the scan continues.
     async fn keep_on(
         &mut self,
         router: &Arc<Router>,
@@ -102,7 +101,7 @@ impl Hold {
     }
 }
 
-/// Pins for scans, each with a hold of its own.
+/// Returns the factory that gives each scan its own pin state.
 pub fn pins() -> NewPins {
     Arc::new(|| Box::new(Hold::default()))
 }
@@ -120,7 +119,7 @@ impl Pins for Hold {
     }
 }
 
-/// The last millisecond until which a version may be pinned.
+/// Returns the latest time until which `version` can be pinned.
 fn last_ms(version: u64) -> u64 {
     HybridTime(version).ms().saturating_add(PIN_MS_MAX - MARGIN_MS)
 }

@@ -1,5 +1,5 @@
-//! Owns the gRPC face of operating: init, a node's own view, leadership, reclaiming, faults for tests. Decides
-//! nothing: `cluster`, the host and the transport do.
+//! Implements the gRPC admin service: bootstrap, node status, leadership transfer, compaction and
+//! fault injection. Delegates to `cluster`, the host and the transport.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,20 +20,20 @@ use tonic::{Request, Response, Status};
 
 use crate::cluster::{InitError, InitOptions};
 
-/// Init waits for nodes that are still starting.
+/// Timeout of a bootstrap, which waits for nodes that are still starting.
 const INIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// A transfer takes an election at most.
+/// Timeout of a leadership transfer, which takes at most one election.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A setting takes a round of the meta group, which may just be electing; less than callers wait, so
-/// that they hear why it failed.
+/// Timeout of a controller request. Allows for a meta group election, yet is shorter than callers
+/// wait, so that they get the cause of a failure.
 const SET_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// What a node does for its operators.
+/// The node functions behind the admin service.
 #[tonic::async_trait]
 pub trait Operator: Send + Sync + 'static {
-    /// Makes a cluster of the nodes that this node knows, from where an earlier try stopped. Returns
-    /// the map, and warnings.
+    /// Bootstraps a cluster from the known nodes, resuming an earlier attempt. Returns the shard
+    /// map and warnings.
     async fn init(
         &self,
         options: InitOptions,
@@ -47,17 +47,16 @@ pub trait Operator: Send + Sync + 'static {
         deadline: Instant,
     ) -> Result<v1::SetReadReplicasResponse, Fault>;
 
-    /// Has the meta group's leader answer what is asked of replicas and nodes: the bytes of the
-    /// response.
+    /// Sends a request about replicas or nodes to the controller. Returns the encoded response.
     async fn elastic(&self, asked: elastic::Kind, deadline: Instant) -> Result<Bytes, Fault>;
 
-    /// The node's groups, once it is in a cluster.
+    /// Returns the node's groups once it is in a cluster.
     fn host(&self) -> Option<Arc<Host>>;
 
-    /// Cuts the node off from exactly these; false where faults may not be injected.
+    /// Partitions this node from exactly `nodes`. Returns false if fault injection is disabled.
     fn cut(&self, nodes: BTreeSet<NodeId>) -> bool;
 
-    /// The node's own view, without asking anybody.
+    /// Returns the node's status, from local state only.
     fn status(&self) -> v1::NodeStatusResponse;
 }
 
@@ -252,7 +251,7 @@ impl Admin {
     }
 }
 
-/// The answer of a node that has no cluster.
+/// Builds the error of a node that is not in a cluster.
 pub(crate) fn not_initialized() -> Fault {
     let message = "this node has no cluster yet: run `coracle init` on one of the nodes, or start it with the seeds of a cluster";
     Fault::new(Reason::NotInitialized, message).with_outcome(Outcome::NotApplied)

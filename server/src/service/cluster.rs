@@ -1,5 +1,5 @@
-//! Owns the gRPC face of the cluster service: the cached map, its changes, the keyspaces. Serves from
-//! the cache, also without quorum; only changing keyspaces needs the meta group (see [`Keyspaces`]).
+//! Implements the gRPC cluster service: the shard map, its updates, and keyspaces. Reads come from
+//! the cache and need no quorum; only keyspace changes need the meta group (see [`Keyspaces`]).
 
 use std::sync::Arc;
 
@@ -22,15 +22,15 @@ use crate::service::ending::Ending;
 
 /// Changes the cluster's keyspaces.
 pub trait Keyspaces: Send + Sync + 'static {
-    /// Creates a keyspace from a checked request; one that stands already with the same settings is
-    /// no error. With `validate_only` nothing is written.
+    /// Creates a keyspace from a validated request. Succeeds if it already exists with the same
+    /// settings. With `validate_only` nothing is written.
     fn create(
         &self,
         request: v1::CreateKeyspaceRequest,
         call: Call,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>>;
 
-    /// Changes a keyspace's settings by a checked request; one that has them already is no error. With
+    /// Updates a keyspace from a validated request. Succeeds if nothing changes. With
     /// `validate_only` nothing is written.
     fn update(
         &self,
@@ -38,8 +38,8 @@ pub trait Keyspaces: Send + Sync + 'static {
         call: Call,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>>;
 
-    /// Deletes a keyspace by a checked request; one that is gone already is no error where the request has its id.
-    /// With `validate_only` nothing is written.
+    /// Deletes a keyspace from a validated request. Succeeds if it is already deleted and the
+    /// request has its id. With `validate_only` nothing is written.
     fn delete(
         &self,
         request: v1::DeleteKeyspaceRequest,
@@ -55,7 +55,7 @@ pub struct ClusterFacts {
 }
 
 impl ClusterFacts {
-    /// The service over a router's map.
+    /// Creates the service on a router's shard map cache.
     pub fn new(router: Arc<Router>, keyspaces: Arc<dyn Keyspaces>) -> ClusterFacts {
         ClusterFacts { router, keyspaces }
     }
@@ -141,18 +141,18 @@ impl ClusterService for ClusterFacts {
     }
 }
 
-/// One caller that follows the map.
+/// One subscriber to the shard map.
 struct Follower {
     router: Arc<Router>,
     changes: watch::Receiver<u64>,
     from_epoch: u64,
-    /// What the caller has: shared with the cache until that moves on.
+    /// The map that the subscriber has, shared with the cache until that changes.
     sent: Option<Arc<ShardMap>>,
 }
 
 impl Follower {
-    /// The first map that the caller wants, then every one that differs from the last; what changed
-    /// while the caller was not looking melts into one.
+    /// Returns the first map after `from_epoch`, then each changed map. Changes between two calls
+    /// are coalesced.
     async fn next(&mut self) -> Option<v1::ShardMap> {
         loop {
             self.changes.borrow_and_update();
@@ -161,7 +161,7 @@ impl Follower {
                     None => self.from_epoch == 0 || map.epoch().0 > self.from_epoch,
                     Some(sent) => !Arc::ptr_eq(sent, &map),
                 };
-                // From now on leader hints are news too, of a map that the caller has.
+                // From now on, leader changes within the subscriber's epoch are sent too.
                 self.sent = Some(map.clone());
                 if wanted {
                     return Some(timed(&self.router, &map));
@@ -172,12 +172,13 @@ impl Follower {
     }
 }
 
-/// The map as it travels, with the time for the births of a client's first writes.
+/// Converts the map to wire format and adds cluster time, which a client needs for its first
+/// request ids.
 fn timed(router: &Router, map: &ShardMap) -> v1::ShardMap {
     v1::ShardMap { server_time_ms: router.now_ms(), ..map.to_proto() }
 }
 
-/// What is wrong with a new keyspace whatever keyspaces there are.
+/// Validates a create request, independently of existing keyspaces.
 fn check(request: &v1::CreateKeyspaceRequest) -> Result<(), Fault> {
     limits::check_keyspace_name(&request.name)?;
     if request.name.starts_with(DELETED_KEYSPACE_PREFIX) {
@@ -190,7 +191,7 @@ fn check(request: &v1::CreateKeyspaceRequest) -> Result<(), Fault> {
     rule.map(drop).map_err(|error| Fault::invalid("entity_rule", error.to_string()))
 }
 
-/// What is wrong with a change whatever keyspaces there are.
+/// Validates an update request, independently of existing keyspaces.
 fn check_update(request: &v1::UpdateKeyspaceRequest) -> Result<(), Fault> {
     limits::check_keyspace_name(&request.name)?;
     limits::check_history(request.history_ms)?;
@@ -204,7 +205,7 @@ fn check_update(request: &v1::UpdateKeyspaceRequest) -> Result<(), Fault> {
     Ok(())
 }
 
-/// What is wrong with a deletion whatever keyspaces there are.
+/// Validates a delete request, independently of existing keyspaces.
 fn check_delete(request: &v1::DeleteKeyspaceRequest) -> Result<(), Fault> {
     limits::check_keyspace_name(&request.name)?;
     let stays = match request.name.as_str() {

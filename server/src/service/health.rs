@@ -1,5 +1,5 @@
-//! Owns what load balancers, kubelets and grpcurl ask: `grpc.health.v1` and server reflection. Does
-//! not judge the node's health (the node does, and says so here).
+//! Provides `grpc.health.v1` and server reflection for load balancers, kubelets and grpcurl. The
+//! node supplies the health status.
 
 use coracle_proto::FILE_DESCRIPTOR_SET;
 use coracle_proto::v1::kv_service_server::SERVICE_NAME;
@@ -8,32 +8,32 @@ use tonic_health::pb::health_server::{Health as HealthApi, HealthServer};
 use tonic_health::server::{HealthReporter, health_reporter};
 use tonic_reflection::server::{v1, v1alpha};
 
-/// What balancers and kubelets ask for that name nothing: whether the node is alive and goes on. Not whether it is
-/// ready: a kubelet's `livenessProbe` would end nodes that replay their log.
+/// Default service name: serving while the node is alive and not stopping. It ignores readiness, or
+/// a kubelet's `livenessProbe` would kill nodes during log replay.
 const PROCESS: &str = "";
 /// For a kubelet's `livenessProbe`.
 const LIVENESS: &str = "liveness";
 /// The alias of the data service for a kubelet's `readinessProbe`.
 const READINESS: &str = "readiness";
 
-/// How a node is.
+/// Health status of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Condition {
-    /// The process is well. Losing quorum, a full disk or a log that is replayed is no reason to say no: a restart mends
-    /// nothing.
+    /// Whether the process works. Stays true during quorum loss, a full disk or log replay, since a
+    /// restart would not help.
     pub alive: bool,
-    /// It should get requests.
+    /// Whether the node should get requests.
     pub ready: bool,
-    /// It was told to stop.
+    /// Whether shutdown has begun.
     pub stopping: bool,
 }
 
-/// Says what the node says of itself.
+/// Publisher of the node's health status.
 #[derive(Clone)]
 pub struct Health(HealthReporter);
 
 impl Health {
-    /// The reporter and its service. The process is alive, and not ready yet.
+    /// Creates the reporter and its service, initially alive but not ready.
     pub async fn new() -> (Health, HealthServer<impl HealthApi>) {
         let (reporter, server) = health_reporter();
         let health = Health(reporter);
@@ -41,7 +41,7 @@ impl Health {
         (health, server)
     }
 
-    /// From now on it is so.
+    /// Publishes a new status.
     pub async fn set(&self, condition: Condition) {
         let Condition { alive, ready, stopping } = condition;
         let ready = ready && !stopping;
@@ -57,7 +57,7 @@ impl Health {
     }
 }
 
-/// Reflection in both versions: grpcurl still asks for the older one first.
+/// Builds both versions of the reflection service; grpcurl still tries the older one first.
 pub fn reflection() -> (
     v1::ServerReflectionServer<impl v1::ServerReflection>,
     v1alpha::ServerReflectionServer<impl v1alpha::ServerReflection>,
@@ -66,7 +66,7 @@ pub fn reflection() -> (
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-            // What errors carry.
+            // Types of the error details.
             .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
     };
     let whole = "the descriptors are generated, and a test compares them";

@@ -1,5 +1,5 @@
-//! Owns the gRPC face of the data service: metadata in, statuses out, every request counted. Does not
-//! serve anything itself (see [`crate::router`]).
+//! Implements the gRPC key-value service: parses metadata, records metrics and converts errors to
+//! statuses. [`crate::router`] serves the requests.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ pub struct Kv {
     methods: Arc<Methods>,
 }
 
-/// What is counted by method.
+/// Metric handles per method.
 struct Methods {
     get: Arc<Method>,
     batch_get: Arc<Method>,
@@ -57,8 +57,9 @@ impl Methods {
 }
 
 impl Kv {
-    /// The service over a router; its streams are tasks of `exec`. Both ends must allow messages of
-    /// `MESSAGE_BYTES_MAX`, and answers must pass [`counted`](crate::service::unsent::counted).
+    /// Creates the service; its streams run as tasks of `exec`. Both ends must allow messages of
+    /// `MESSAGE_BYTES_MAX`, and responses must pass through
+    /// [`counted`](crate::service::unsent::counted).
     pub fn new(router: Arc<Router>, exec: Arc<dyn Exec>) -> Kv {
         let methods = Arc::new(Methods::new(router.metrics()));
         Kv { router, exec, methods }
@@ -192,7 +193,7 @@ impl Kv {
         &self.router
     }
 
-    /// How an operation on a pipeline is counted: as its method would be.
+    /// Starts measuring a pipelined operation under its unary method's name.
     pub(crate) fn counted(&self, operation: &Operation) -> Counted {
         let method = match operation {
             Operation::Get(_) => &self.methods.get,
@@ -208,17 +209,17 @@ impl Kv {
         Counted::begin(method, consistency_of(operation), 1)
     }
 
-    /// How gets that are served together are counted: each by itself.
+    /// Starts measuring a batch of gets, each of which counts as one request.
     pub(crate) fn counted_gets(&self, requests: usize) -> Counted {
         Counted::begin(&self.methods.get, Consistency::Linearizable, requests)
     }
 }
 
-/// What is answered part by part, each made when the caller takes it.
+/// A streamed response whose parts are produced on demand.
 trait Parts: Send + 'static {
     type Part: Send;
 
-    /// The next part; `None` behind the last.
+    /// Returns the next part, or `None` after the last.
     fn next_part(&mut self) -> impl Future<Output = Result<Option<Self::Part>, Fault>> + Send;
 }
 
@@ -238,14 +239,14 @@ impl Parts for Rounds {
     }
 }
 
-/// The parts as a stream, counted as one request.
+/// Turns the parts into a stream that counts as one request.
 fn stream_of<P: Parts>(parts: P, counted: Counted) -> BoxStream<'static, Result<P::Part, Status>> {
     let next = |state: Option<(P, Counted)>| async move {
         let (mut parts, counted) = state?;
         match parts.next_part().await {
             Ok(Some(part)) => Some((Ok(part), Some((parts, counted)))),
             Ok(None) => {
-                // Counted as served; there is nothing left to say.
+                // Record the success; the returned value is not needed.
                 let _ = counted.end(Ok(()));
                 None
             }
@@ -259,7 +260,7 @@ fn stream_of<P: Parts>(parts: P, counted: Counted) -> BoxStream<'static, Result<
     stream::unfold(Some((parts, counted)), next).boxed()
 }
 
-/// One request being counted, or several with the same fate: as cancelled, when it is dropped before its end.
+/// Metrics guard for one request or batch. Dropping it unfinished records a cancellation.
 pub(crate) struct Counted {
     method: Arc<Method>,
     consistency: Consistency,
@@ -276,7 +277,7 @@ impl Counted {
         Counted { method, consistency, requests, began, ended: false, _in_flight }
     }
 
-    /// They are served in another way, and counted there.
+    /// Records nothing, because another path serves and counts these requests.
     pub(crate) fn pass_on(mut self) {
         self.ended = true;
     }

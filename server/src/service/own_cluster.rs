@@ -1,4 +1,4 @@
-//! Refuses calls that are meant for another cluster, whichever service they ask, before anything is done.
+//! Rejects calls addressed to another cluster, before any service handles them.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use axum::middleware::{Next, from_fn};
 use coracle_proto::cluster;
 use tonic::service::Routes;
 
-/// The same routes, for this cluster's calls only; see [`cluster::HEADER`].
+/// Wraps `routes` with the cluster id check; see [`cluster::HEADER`].
 pub fn only(routes: Routes, cluster_id: &str) -> Routes {
     let own: Arc<str> = Arc::from(cluster_id);
     let check = move |request: Request, next: Next| {

@@ -1,17 +1,18 @@
-//! Owns the stream that carries many operations: so many at a time, answered as they finish, each
-//! within its own timeout. Does not serve them (see [`crate::router`]).
+//! Implements the pipeline stream: runs a bounded number of operations concurrently through
+//! [`crate::router`], each with its own timeout, and responds in completion order.
 //!
-//! Operations go on whether the caller takes its answers or not: a request that only waits to be polled
-//! would hold its place among the node's requests for ever. What waits for a caller is bounded three
-//! ways: at most [`PIPELINE_IN_FLIGHT_MAX`] operations are under way or finished and not taken, and no
-//! more are read; finished answers count in the node's byte budget; and a caller that takes nothing for
-//! `STOPPED_MAX` loses its stream, also when it has nothing more to ask.
+//! Operations run even if the caller reads no responses; otherwise an unpolled request would hold
+//! its permit forever. Three limits bound what a caller can hold. Reading stops at
+//! [`PIPELINE_IN_FLIGHT_MAX`] running or unread operations. Unread responses count against the
+//! node's byte budget. A caller that reads nothing for `STOPPED_MAX` loses its stream, even after
+//! its last request.
 //!
-//! What waits for its turn is one message, of at most [`PIPELINE_IN_FLIGHT_MAX`] operations, and counts in
-//! the byte budget from its arrival: operations beyond the budget are refused and dropped at once.
+//! The queue holds one message of at most [`PIPELINE_IN_FLIGHT_MAX`] operations, which count
+//! against the byte budget from arrival. Operations over budget are rejected and dropped
+//! immediately.
 //!
-//! Gets that came in one message and that one shard here can serve take their turn as one. Answers that are
-//! there together travel in one message.
+//! Gets in one message for the same local shard run as one batch. Responses that are ready together
+//! are sent in one message.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -37,22 +38,22 @@ use crate::metrics::Stage;
 use crate::router::{Gets, answer_bytes, pipelined, value_bytes};
 use crate::service::kv::Kv;
 
-/// How long a caller may leave finished answers untaken: nobody waits longer for any of them. Beyond: the
-/// stream breaks, and what it holds is dropped.
+/// How long responses may stay unread; all their deadlines have passed by then. The stream then
+/// fails and releases its resources.
 const STOPPED_MAX: Duration = DEADLINE_MAX;
 
-/// How long gets are tried together, before each is served by itself: a look takes longer only where something is
-/// wrong with the shard, or with one of them.
+/// Timeout of a get batch, after which each get is served individually. A batch takes longer only
+/// if the shard or one of the gets has a problem.
 const TOGETHER_MS_MAX: u64 = 500;
 
-/// How long a pipeline whose connection is to end waits for a moment in which nothing is under way on it: a caller that
-/// has one at a time then loses none. What is sent behind the end was never read, and is sent again elsewhere.
+/// How long a closing pipeline waits for an idle moment, so that a sequential caller loses no
+/// request. Requests sent after the close are never read, and the client resends them elsewhere.
 const MOMENT_MAX: Duration = Duration::from_millis(200);
-/// Between two looks for that moment.
+/// Interval for polling for that moment.
 const MOMENT_LOOK: Duration = Duration::from_millis(1);
 
-/// The answers to a stream of operations. Ends when the caller's side ends, or breaks, or its connection is to end
-/// (`ending`), and everything that was taken on is answered.
+/// Returns the response stream for `requests`. It ends once all accepted operations are answered
+/// and the input has ended or failed, or `ending` is cancelled.
 pub(crate) fn answers(
     kv: Kv,
     exec: &dyn Exec,
@@ -69,7 +70,7 @@ pub(crate) fn answers(
     Taken { unread, _stop: stop.drop_guard() }.boxed()
 }
 
-/// Serves the operations until their end, or until nobody takes the answers.
+/// Serves operations until the input ends or the caller stops reading.
 async fn carry(
     kv: Kv,
     requests: impl Stream<Item = Result<v1::PipelineRequests, Status>> + Send + 'static,
@@ -87,7 +88,7 @@ async fn carry(
     let of_operations = kv.clone();
     let serve = requests
         .take_until(ended)
-        // A broken stream has no more to say; what it has asked for is still served.
+        // Stop reading after a stream error, but finish the operations already received.
         .take_while(|request| std::future::ready(request.is_ok()))
         .filter_map(|request| std::future::ready(request.ok()))
         .take_while(move |together| std::future::ready(is_allowed(together, &broken)))
@@ -105,13 +106,13 @@ async fn carry(
                 (turn, slots)
             }
         })
-        // Boxed: on its way among those under way a future is moved three times.
+        // Boxed, because the combinators move each future three times.
         .map(|(turn, slots)| Box::pin(take_turn(kv.clone(), turn, slots, call, &into)))
         .buffer_unordered(PIPELINE_IN_FLIGHT_MAX)
         .for_each(std::future::ready);
     let served = async {
         serve.await;
-        // The caller is told of the end, but what it has yet to take is still watched over.
+        // Signal the end, but keep the timeout running for unread responses.
         into.lock().end();
         all_taken(&into).await;
     };
@@ -125,7 +126,7 @@ async fn carry(
     drop(ending);
 }
 
-/// Waits until all slots are free, which is when everything was answered and its answer taken, or for [`MOMENT_MAX`].
+/// Waits up to [`MOMENT_MAX`] until all slots are free, that is, every response has been read.
 async fn nothing_under_way(slots: &Semaphore) {
     let until = Instant::now() + MOMENT_MAX;
     while slots.available_permits() < PIPELINE_IN_FLIGHT_MAX && Instant::now() < until {
@@ -133,7 +134,7 @@ async fn nothing_under_way(slots: &Semaphore) {
     }
 }
 
-/// Whether a message has no more operations than one may: who sends more loses the stream.
+/// Checks the number of operations in a message. Exceeding the limit fails the stream.
 fn is_allowed(together: &v1::PipelineRequests, into: &Mutex<Unread>) -> bool {
     let got = together.requests.len();
     let allowed = got <= PIPELINE_IN_FLIGHT_MAX;
@@ -145,10 +146,10 @@ fn is_allowed(together: &v1::PipelineRequests, into: &Mutex<Unread>) -> bool {
     allowed
 }
 
-/// What takes its turn as one.
+/// Unit of scheduling: one operation or a batch of gets.
 enum Turn {
     One(Waiting),
-    /// Gets that can be served together, with the charge for them.
+    /// A batch of gets with its reservation.
     Gets(Gets, Vec<v1::PipelineRequest>, Charge),
 }
 
@@ -161,13 +162,13 @@ impl Turn {
     }
 }
 
-/// An operation that waits for its turn, with the charge for it; or why it is not taken on.
+/// A queued operation with its reservation, or the error that rejected it.
 struct Waiting {
     id: u64,
     operation: Result<(v1::PipelineRequest, Charge), Fault>,
 }
 
-/// The operations of a message, as far as there is room for them.
+/// Admits the operations of a message as far as the byte budget allows.
 fn taken_on(kv: &Kv, together: v1::PipelineRequests, origin: Origin) -> Vec<Turn> {
     let gathered = kv.router().gather(&together.requests, origin);
     let mut requests: Vec<_> = together.requests.into_iter().map(Some).collect();
@@ -177,7 +178,7 @@ fn taken_on(kv: &Kv, together: v1::PipelineRequests, origin: Origin) -> Vec<Turn
         let mut charge = kv.router().admission().hold(0);
         match charge.set(its.iter().map(waiting_bytes).sum()) {
             Ok(()) => turns.push(Turn::Gets(gets, its, charge)),
-            // For some of them there may be room.
+            // Some of them may fit individually.
             Err(_) => turns.extend(its.into_iter().map(|request| Turn::One(waiting(kv, request)))),
         }
     }
@@ -198,12 +199,12 @@ fn waiting(kv: &Kv, request: v1::PipelineRequest) -> Waiting {
     Waiting { id, operation }
 }
 
-/// What an operation holds while it waits for its turn.
+/// Returns the memory that a queued operation uses.
 fn waiting_bytes(request: &v1::PipelineRequest) -> u64 {
     request.encoded_len() as u64 + size_of::<v1::PipelineRequest>() as u64
 }
 
-/// Serves what has its turn. Each answer can be taken as soon as it is there.
+/// Serves one unit, and publishes each response as soon as it is ready.
 async fn take_turn(
     kv: Kv,
     turn: Turn,
@@ -241,13 +242,14 @@ async fn take_turn(
     into.lock().push(finished);
 }
 
-/// What an operation may take; 0 asks for as long as any may.
+/// Returns an operation's timeout; 0 in the request selects the maximum.
 fn timeout_ms(request: &v1::PipelineRequest) -> u64 {
     let max = DEADLINE_MAX.as_millis() as u64;
     if request.timeout_ms == 0 { max } else { request.timeout_ms.min(max) }
 }
 
-/// Answers to gets, each with the charge for it; `None` where they are to be served one by one.
+/// Serves a batch of gets and returns each response with its reservation, or `None` if they must be
+/// served individually.
 async fn get_together(
     kv: &Kv,
     gets: &Gets,
@@ -255,18 +257,18 @@ async fn get_together(
     waited: Charge,
     call: Call,
 ) -> Option<Vec<(v1::GetResponse, Charge)>> {
-    // One of them may have to wait where the others need not.
+    // One slow get must not use up the others' timeouts.
     let shortest_ms = requests.iter().map(timeout_ms).min().unwrap_or(0);
     let call = call.pipelined((shortest_ms / 2).clamp(1, TOGETHER_MS_MAX));
     let bytes = requests.iter().map(|request| request.encoded_len() as u64).sum();
     let counted = kv.counted_gets(requests.len());
-    // From here on they count as requests.
+    // The request permit accounts for the bytes from here on.
     drop(waited);
     let Some((answers, permit)) = kv.router().get_together(gets, bytes, &call).await else {
         counted.pass_on();
         return None;
     };
-    // Counted as served; there is nothing left to say.
+    // Record the success; the returned value is not needed.
     let _ = counted.end(Ok(()));
     let admission = kv.router().admission();
     let held = |answer: v1::GetResponse| {
@@ -303,7 +305,7 @@ async fn serve_one(
     let call = call.pipelined(request.timeout_ms).needing(request.needs);
     let operation = request.operation;
     let counted = operation.as_ref().map(|operation| kv.counted(operation));
-    // From here on it counts as a request.
+    // The request permit accounts for the bytes from here on.
     drop(waited);
     let served = kv.router().admitted(size, operation, &call).await;
     match counted {
@@ -312,30 +314,30 @@ async fn serve_one(
     }
 }
 
-/// An answer that was not taken yet.
+/// A response that the caller has not read yet.
 struct Finished {
     answer: v1::PipelineResponse,
     _slot: OwnedSemaphorePermit,
     _charge: Option<Charge>,
 }
 
-/// What a pipeline's caller has not taken.
+/// Queue of a pipeline's unread responses.
 ///
-/// Invariant: at most [`PIPELINE_IN_FLIGHT_MAX`] answers; each holds a slot.
+/// Invariant: `finished` has at most [`PIPELINE_IN_FLIGHT_MAX`] responses; each holds a slot.
 #[derive(Default)]
 struct Unread {
     finished: VecDeque<Finished>,
-    /// Answers taken so far.
+    /// Number of responses read so far.
     taken: u64,
-    /// Nothing will be added.
+    /// Whether the last response has been queued.
     ended: bool,
-    /// The stream has ended before its answers.
+    /// Error that aborts the stream and discards unread responses.
     broken: Option<Fault>,
-    /// The stream ends behind its answers, because of what was asked.
+    /// Error for an invalid message, sent after the pending responses.
     refused: Option<Fault>,
-    /// Told when nothing is left that waits.
+    /// Notified when the queue becomes empty.
     emptied: Arc<Notify>,
-    /// Of the caller's end, when it has found nothing.
+    /// Waker of the response stream, set when it finds the queue empty.
     waker: Option<Waker>,
 }
 
@@ -345,7 +347,7 @@ impl Unread {
         self.wake();
     }
 
-    /// What is there, up to [`PIPELINE_FRAME_BYTES`] and what goes beyond it.
+    /// Dequeues responses until they reach [`PIPELINE_FRAME_BYTES`]; the last may exceed it.
     fn take(&mut self) -> Vec<v1::PipelineResponse> {
         let (mut responses, mut bytes) = (Vec::new(), 0);
         while bytes < PIPELINE_FRAME_BYTES {
@@ -377,7 +379,7 @@ impl Unread {
     }
 }
 
-/// Returns when nothing waits for its caller any more.
+/// Waits until the caller has read all responses.
 async fn all_taken(unread: &Mutex<Unread>) {
     let emptied = unread.lock().emptied.clone();
     while !unread.lock().finished.is_empty() {
@@ -385,7 +387,7 @@ async fn all_taken(unread: &Mutex<Unread>) {
     }
 }
 
-/// Returns when answers have waited for [`STOPPED_MAX`] and none was taken.
+/// Returns once responses have been pending for [`STOPPED_MAX`] without any being read.
 async fn nobody_takes(unread: &Mutex<Unread>) {
     let look = || {
         let unread = unread.lock();
@@ -402,7 +404,7 @@ async fn nobody_takes(unread: &Mutex<Unread>) {
     }
 }
 
-/// Says that nothing more comes, however its task ends.
+/// Guard that ends the response stream however the task exits.
 struct Ending(Arc<Mutex<Unread>>);
 
 impl Drop for Ending {
@@ -411,7 +413,7 @@ impl Drop for Ending {
     }
 }
 
-/// The caller's end. Dropping it ends the operations' task.
+/// The response stream. Dropping it cancels the pipeline's task.
 struct Taken {
     unread: Arc<Mutex<Unread>>,
     _stop: DropGuard,

@@ -1,6 +1,6 @@
-//! Counts what answers hold between their making and their sending: a client that does not read what it
-//! has asked for holds it in its connection's buffer. Does not bound it: one stream holds at most two
-//! messages and what HTTP/2 buffers besides, and a node has so many streams.
+//! Accounts for response bytes that are encoded but not yet sent, which a slow client leaves in its
+//! connection's buffer. They need no separate limit: a stream holds at most two messages plus
+//! HTTP/2's buffers, and streams are limited.
 
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ use tonic::service::Routes;
 
 use crate::admission::{Admission, Charge};
 
-/// The same routes, whose answers count in the byte budget until their last byte is written to the
-/// socket, or their stream has ended.
+/// Wraps `routes` so that responses count against the byte budget until they are written to the
+/// socket or their stream ends.
 pub fn counted(routes: Routes, admission: &Arc<Admission>) -> Routes {
     let admission = admission.clone();
     let count = move |response: Response<Body>| {
@@ -32,7 +32,7 @@ pub fn counted(routes: Routes, admission: &Arc<Admission>) -> Routes {
     Routes::from(routes.into_axum_router().layer(map_response(count)))
 }
 
-/// A part of an answer. The connection drops it when it has been written.
+/// A response chunk with its reservation. The connection drops it after writing it.
 struct Held {
     data: Bytes,
     _charge: Charge,

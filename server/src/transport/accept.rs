@@ -1,7 +1,7 @@
-//! The accepted side: connections that other nodes dialled, their questions, our answers.
+//! Accepts connections from other nodes, dispatches their requests and sends the responses.
 //!
-//! Owns the bounds on what is accepted and on what is being answered. A reader never waits for a
-//! group: it hands questions over and goes on.
+//! Bounds the unidentified connections and the requests in progress. The read loop never waits for
+//! a group.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -27,13 +27,13 @@ use super::outbox::Outbox;
 use super::peer::Peer;
 use crate::net::{Listener, Stream};
 
-/// Connections that have not said who they are, and those of guests. Beyond it new ones are closed:
-/// members keep theirs.
+/// Maximum unidentified and guest connections. Further ones are closed; members' connections are
+/// unaffected.
 const GUESTS_MAX: usize = 128;
-/// Questions of one connection that are being answered; beyond it the answer is "unreachable". An
-/// honest asker has no more under way itself.
+/// Maximum requests in progress per connection; further ones get "unreachable". A correct sender
+/// observes the same limit.
 const ANSWERING_MAX: usize = IN_FLIGHT_MAX;
-/// After a failed accept (no descriptors, mostly): time for some to be closed.
+/// Backoff after an accept error, usually a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Accepts until the transport ends.
@@ -59,7 +59,7 @@ pub(crate) async fn run(hub: Arc<Hub>, mut listener: Box<dyn Listener>) {
     }
 }
 
-/// A place among the guests.
+/// Slot of an unidentified or guest connection.
 struct Guest(Arc<AtomicUsize>);
 
 impl Guest {
@@ -79,7 +79,7 @@ async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, guest: Gu
     let mut greeted = match handshake::receive(hub, stream).await {
         Ok(greeted) => greeted,
         Err(why) => {
-            // Without the port: a dialler has a new one every time.
+            // Omit the port, which changes with every attempt.
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
             hub.note_refusal(&format!("from {host}"), &why);
             tracing::debug!(address, %why, "a greeting failed");
@@ -107,13 +107,13 @@ async fn serve_member(hub: &Arc<Hub>, peer: &Peer, mut greeted: Greeted) {
     let start_count = greeted.from.start_count;
     let entered = hub.gates.enter(peer.node, connection, start_count, &hub.ended);
     peer.note_met();
-    // The node lives: whatever could not reach it may try at once.
+    // The peer is up, so lanes in backoff can redial now.
     peer.hurry();
     let gate = entered.gate.clone();
     let why = tokio::select! {
         biased;
         () = gate.closed.cancelled() => hub.ended_by_us(peer.node),
-        // Forgotten while it greeted: its gates were closed before it had this one.
+        // The peer was removed during the handshake, before this gate existed to be closed.
         () = peer.ended.cancelled() => Broken::Replaced,
         why = async {
             match handshake::welcome(hub, &mut greeted).await {
@@ -131,7 +131,7 @@ async fn serve_member(hub: &Arc<Hub>, peer: &Peer, mut greeted: Greeted) {
 /// A member and the gate of its connection; None for a guest.
 type Member<'a> = Option<(&'a Peer, &'a Gate)>;
 
-/// Until the connection breaks.
+/// Serves the connection until it breaks.
 async fn converse(hub: &Arc<Hub>, member: Member<'_>, greeted: &mut Greeted) -> Broken {
     let Greeted { reader, writer, pulse, from, .. } = greeted;
     let outbox = Outbox::default();
@@ -156,7 +156,7 @@ async fn converse(hub: &Arc<Hub>, member: Member<'_>, greeted: &mut Greeted) -> 
     }
 }
 
-/// The other end of one accepted connection.
+/// The remote end of an accepted connection.
 struct Asker<'a> {
     hub: &'a Arc<Hub>,
     member: Member<'a>,
@@ -166,7 +166,7 @@ struct Asker<'a> {
 
 type Answers = FuturesUnordered<Answering>;
 
-/// An answer that is being made.
+/// A pending response.
 struct Answering {
     call: u64,
     answer: Answer,
@@ -205,7 +205,7 @@ impl Asker<'_> {
     ) -> Result<Infallible, Broken> {
         let mut answers = Answers::new();
         loop {
-            // When the answers are not taken, questions are not read: memory stays bounded.
+            // Backpressure: stop reading requests while responses pile up.
             let room = self.outbox.has_room();
             tokio::select! {
                 biased;
@@ -218,7 +218,7 @@ impl Asker<'_> {
         }
     }
 
-    /// Hands an envelope's questions over, in their order.
+    /// Dispatches an envelope's requests in order.
     fn take(&self, mut envelope: Envelope, answers: &mut Answers) -> Result<(), Broken> {
         let Some((peer, gate)) = self.member else {
             if !envelope.messages.is_empty() || !envelope.forwards.is_empty() {
@@ -265,7 +265,7 @@ impl Asker<'_> {
         }
     }
 
-    /// Whether too much is being answered; then this is refused.
+    /// Rejects the request and returns true if too many are in progress.
     fn busy(&self, answers: &Answers, refusal: impl FnOnce() -> Item) -> bool {
         let busy = answers.len() >= ANSWERING_MAX;
         if busy {
@@ -283,7 +283,8 @@ fn busy() -> String {
     format!("{ANSWERING_MAX} questions of this connection are being answered")
 }
 
-/// Body and reason of an answer, such that a reason is never empty and a body fits a frame.
+/// Splits a result into body and error text. An error's text is never empty, and a body always fits
+/// a frame.
 fn parts(answer: Result<Bytes, String>) -> (Bytes, String) {
     match answer {
         Ok(body) if body.len() > MESSAGE_BYTES_MAX => {

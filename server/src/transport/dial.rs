@@ -1,6 +1,6 @@
-//! The dialled side: one task for each lane of a peer connects, asks, and takes the answers.
+//! Runs one task per lane of each peer, which connects, sends requests and receives responses.
 //!
-//! Owns reconnecting and its pauses. What to send is decided by `lane`.
+//! Reconnects with backoff. `lane` decides what to send.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -20,11 +20,12 @@ use super::lane::Lane;
 use super::message::Connection;
 use super::peer::Peer;
 
-/// The pause after a failure, doubled with each up to the longest.
+/// Reconnect backoff, doubling with each failure up to the maximum.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Nodes without a common shard send no heartbeats. They too tell each other how they are, above all what their
-/// clocks show: with the next message, and a silent connection has one every half second.
+/// Interval for sending node status, above all the clock, between nodes that share no shard and so
+/// exchange no heartbeats. It is attached to the next message; an idle connection sends one every
+/// half second.
 const FACTS_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Starts the tasks of a peer.
@@ -40,7 +41,7 @@ pub(crate) fn spawn(hub: &Arc<Hub>, peer: &Arc<Peer>) {
     }
 }
 
-/// Closes the lane however its task ends.
+/// Guard that closes the lane however its task exits.
 struct Closes<'a>(&'a Lane);
 
 impl Drop for Closes<'_> {
@@ -49,10 +50,10 @@ impl Drop for Closes<'_> {
     }
 }
 
-/// Keeps one lane connected, once it was wanted.
+/// Keeps a lane connected from its first use on.
 async fn keep(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
     let connection = lane.connection();
-    // Each lane has a generator of its own, so that its pauses do not depend on the others' luck.
+    // A separate RNG per lane keeps its backoffs independent of other lanes' draws.
     let mut rng = StdRng::seed_from_u64(
         hub.seed
             ^ (peer.node.0.rotate_left(8) | connection as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15),
@@ -66,7 +67,7 @@ async fn keep(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
                 peer.note_met();
                 lane.up();
                 if connection == Connection::Control {
-                    // Its clock is to be known before anything depends on it.
+                    // Exchange clock samples before anything depends on them.
                     lane.make_due();
                 }
                 let why = tokio::select! {
@@ -85,21 +86,22 @@ async fn keep(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
                 lane.down(&format!("node {} is not reached: {why}", peer.node));
             }
         }
-        // Signs of life shorten the pause, but never to nothing: a connection that breaks as soon as it
-        // stands would otherwise be dialled in a circle.
+        // Contact from the peer shortens the backoff, but never to zero: a connection that breaks
+        // immediately would cause a busy loop.
         tokio::time::sleep(PAUSE_MIN / 2).await;
         lane.rest(pause(failures, rng.random_range(0.5..1.0))).await;
         failures += 1;
     }
 }
 
-/// `PAUSE_MIN`, doubled for each failure up to `PAUSE_MAX`, times a draw that keeps many nodes from
-/// dialling one in step.
+/// Computes the exponential backoff between `PAUSE_MIN` and `PAUSE_MAX`. The jitter `draw` keeps
+/// nodes from dialling in lockstep.
 fn pause(failures: u32, draw: f64) -> Duration {
     PAUSE_MIN.saturating_mul(1 << failures.min(10)).min(PAUSE_MAX).mul_f64(draw)
 }
 
-/// A connection to the newest start of the node, and what ends it from this side.
+/// Connects to the peer's latest start. Also returns the token that closes the connection from this
+/// side.
 async fn connect(
     hub: &Arc<Hub>,
     peer: &Peer,
@@ -118,7 +120,7 @@ async fn connect(
         let why = format!("{address} and this node are not both members of the cluster yet");
         return Err(Broken::Refused(why));
     }
-    // First the token, then the look at what would have cancelled it: nothing slips between.
+    // Take the token before checking the conditions that cancel it, so that no change is missed.
     let standing = peer.standing();
     let newest = hub.directory(|directory| {
         directory.get(peer.node).is_some_and(|known| known.start_count == greeted.from.start_count)
@@ -130,7 +132,7 @@ async fn connect(
     Ok((greeted, standing))
 }
 
-/// Until the connection breaks.
+/// Runs the connection until it breaks.
 async fn converse(hub: &Arc<Hub>, peer: &Peer, lane: &Lane, greeted: &mut Greeted) -> Broken {
     let Greeted { reader, writer, pulse, told, from, .. } = greeted;
     let read = async {

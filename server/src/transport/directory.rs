@@ -1,7 +1,6 @@
-//! Who is who: this node's identity, the nodes it knows, and whom it lets in.
+//! Tracks this node's identity and the known nodes, and decides which handshakes to accept.
 //!
-//! Owns the judgement of a Hello and what is remembered of nodes. Does no I/O, reads no clock: the
-//! decisions are functions of what is known and what was said.
+//! Does no I/O and reads no clock: decisions depend only on the stored state and the Hello.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,47 +11,48 @@ use tokio::time::Instant;
 
 use super::frame::Broken;
 
-/// Of the frames. Raised with every change that an older node could misread.
+/// Wire protocol version. Raise it with every change that an older node could misread.
 pub(crate) const PROTOCOL: u32 = 1;
 
-/// Nodes remembered, and strangers. Far above any cluster that this design is for; beyond it, new
-/// ones are not remembered.
+/// Maximum known members, and likewise unjoined nodes; further ones are ignored. Far above the
+/// intended cluster size.
 const KNOWN_MAX: usize = 1024;
-/// Nodes that ride in one envelope; the rest follow in the next.
+/// Maximum nodes gossiped per envelope; the rest follow in the next.
 const GOSSIP_MAX: usize = 256;
-/// A stranger, or the member of a cluster that this node is not in yet, that was not heard of for
-/// this long is gone. They greet once a second.
+/// Time without contact after which an unjoined node, or a member of a cluster that this node has
+/// yet to join, is dropped. They shake hands once a second.
 const STRANGER_MAX_AGE: Duration = Duration::from_secs(10);
 
-/// What a connection may carry.
+/// Access level of a connection.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
-    /// Both ends are nodes of one cluster, and each knows whom it talks to: everything.
+    /// Both ends are identified members of the same cluster: all messages are allowed.
     Member(NodeId),
-    /// One end has no cluster yet, or only the address was known: gossip and cluster commands.
+    /// One end has no cluster yet, or was dialled by address: only gossip and cluster commands are
+    /// allowed.
     Guest,
 }
 
-/// What a piece of news changed.
+/// Changes caused by a handshake or gossip.
 #[derive(Debug, Default)]
 pub(crate) struct News {
-    /// Nodes that are new or started anew, each as it is known now.
+    /// New or restarted nodes, with their current data.
     pub(crate) changed: Vec<KnownNode>,
-    /// Another process goes by this node's id, and began later or beside it.
+    /// Another process with this node's id and an equal or higher start count.
     pub(crate) superseded: Option<KnownNode>,
 }
 
 struct Entry {
     known: KnownNode,
-    /// The version of the directory that brought it.
+    /// Directory version at which this entry last changed.
     version: u64,
 }
 
 struct Stranger {
     known: KnownNode,
     seen: Instant,
-    /// It greeted us, or we it. Only such strangers are passed on: two nodes that tell each other
-    /// what they were told would keep a dead one alive for ever.
+    /// Whether it is known from a direct handshake. Only such nodes are gossiped; otherwise two
+    /// nodes could keep a dead one alive by echoing it.
     direct: bool,
 }
 
@@ -63,16 +63,18 @@ struct Host {
     seen: Instant,
 }
 
-/// Invariants: of each node the entry with the highest start count that was ever heard; among equal
-/// counts the incarnation that was heard first. Never this node itself, never a forgotten one.
+/// The known nodes.
+///
+/// Invariants: `nodes` holds each node's highest start count seen, and for equal counts the first
+/// incarnation seen. It never contains this node or one in `forgotten`.
 pub(crate) struct Directory {
     cluster_id: String,
     own: KnownNode,
     nodes: BTreeMap<u64, Entry>,
     /// Nodes without an id, by peer address.
     strangers: BTreeMap<String, Stranger>,
-    /// While this node has no cluster: the members of one that it met, by peer address. It may ask
-    /// them to be let in; they are not its peers.
+    /// Cluster members discovered while this node has no cluster, by peer address. They are targets
+    /// for join requests, not yet peers.
     hosts: BTreeMap<String, Host>,
     /// Ids are never reused, so a removed node stays out.
     forgotten: BTreeSet<u64>,
@@ -101,7 +103,8 @@ impl Directory {
         &self.own
     }
 
-    /// The members that this node has met are its peers from now on: it may know nobody else.
+    /// Sets the identity and turns the discovered members into peers, since the node may know no
+    /// others.
     pub(crate) fn set_identity(&mut self, cluster_id: &str, node: NodeId) -> News {
         assert!(
             self.cluster_id.is_empty() || self.cluster_id == cluster_id,
@@ -119,7 +122,7 @@ impl Directory {
         news
     }
 
-    /// Whether that is news.
+    /// Raises this node's start count. Returns whether it changed.
     pub(crate) fn count_on(&mut self, start_count: u64) -> bool {
         let is_news = start_count > self.own.start_count;
         self.own.start_count = self.own.start_count.max(start_count);
@@ -146,13 +149,13 @@ impl Directory {
             .collect()
     }
 
-    /// Members of a cluster that were met a moment ago; none once this node is in one.
+    /// Returns the recently discovered cluster members; empty once this node has joined.
     pub(crate) fn hosts(&self, now: Instant) -> Vec<KnownNode> {
         let fresh = self.hosts.values().filter(|host| now - host.seen < STRANGER_MAX_AGE);
         fresh.map(|host| host.known.clone()).collect()
     }
 
-    /// Whether that is news. This node itself is never forgotten.
+    /// Removes a node permanently, unless it is this node. Returns whether anything changed.
     pub(crate) fn forget(&mut self, node: NodeId) -> bool {
         if node.0 == self.own.node {
             return false;
@@ -161,7 +164,8 @@ impl Directory {
         self.forgotten.insert(node.0)
     }
 
-    /// The first frame of a connection. `refused` is empty on one that is wanted.
+    /// Builds the first frame of a connection. `refused` is empty unless the connection is
+    /// rejected.
     pub(crate) fn hello(&self, to_node: u64, lane: i32, now: Instant, refused: String) -> Hello {
         let strangers = self
             .strangers
@@ -180,8 +184,8 @@ impl Directory {
         }
     }
 
-    /// Whether to talk to whoever said this Hello. `expected` is the node that was dialled, 0 if
-    /// only its address was known.
+    /// Decides whether to accept the sender of a Hello. `expected` is the dialled node's id, or 0
+    /// if only its address was known.
     pub(crate) fn judge(&self, hello: &Hello, expected: u64) -> Result<Standing, Broken> {
         let refuse = |why: String| Err(Broken::Refused(why));
         let Some(from) = &hello.from else {
@@ -212,7 +216,7 @@ impl Directory {
         Ok(if hello.copied { Standing::Guest } else { standing })
     }
 
-    /// Both are of one cluster.
+    /// Checks a sender from the same cluster.
     fn judge_member(
         &self,
         from: &KnownNode,
@@ -250,12 +254,12 @@ impl Directory {
                 ));
             }
         }
-        // Who dialled an address, or was dialled by one, is a guest on this connection.
+        // A connection dialled by address is a guest connection on both ends.
         Ok(if to_node == 0 { Standing::Guest } else { Standing::Member(NodeId(from.node)) })
     }
 
-    /// Takes up what a Hello tells of its sender and of others. Call it after `judge`, under the
-    /// same lock; of a refused Hello only when the sender is of this cluster.
+    /// Records the sender and the gossip of a Hello. Call it after `judge`, under the same lock. A
+    /// rejected Hello counts only if it comes from this cluster.
     pub(crate) fn learn_hello(&mut self, hello: &Hello, admitted: bool, now: Instant) -> News {
         let mut news = News::default();
         if self.cluster_id.is_empty() && !hello.cluster_id.is_empty() && admitted {
@@ -274,7 +278,8 @@ impl Directory {
             if from.node == 0 && admitted {
                 self.meet(from, true, now);
             } else if same_cluster && !hello.copied && from.node != self.own.node {
-                // A copy of this node's directory that greets it has taken nobody's place yet: the others tell when one has.
+                // A handshake from a copy of this node does not mean that it was superseded; peers
+                // report when it is.
                 self.learn(from, &mut news);
             }
         }
@@ -284,7 +289,7 @@ impl Directory {
         news
     }
 
-    /// Takes up gossip.
+    /// Merges gossip.
     pub(crate) fn learn_all(&mut self, told: &[KnownNode], now: Instant, news: &mut News) {
         for known in told {
             if known.node == 0 {
@@ -343,7 +348,8 @@ impl Directory {
         self.strangers.insert(said.peer_address.clone(), stranger);
     }
 
-    /// Some of the nodes that changed after `version`, and the version up to which they reach.
+    /// Returns a batch of the nodes changed after `version`, and the version that the batch
+    /// reaches.
     pub(crate) fn changed_since(&self, version: u64) -> (Vec<KnownNode>, u64) {
         let mut changed: Vec<&Entry> =
             self.nodes.values().filter(|entry| entry.version > version).collect();

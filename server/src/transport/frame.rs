@@ -1,8 +1,7 @@
-//! Frames: how messages lie in a byte stream.
+//! Frames messages on a byte stream and detects dead connections.
 //!
-//! Owns `[length u32][CRC32 of the body u32][body]`, big-endian, the body one protobuf message; the
-//! watch over a silent connection; and the reasons for which a connection ends. Does not know what
-//! the messages mean.
+//! A frame is `[length u32][CRC32 of the body u32][body]`, big-endian. The body is one protobuf
+//! message.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,22 +11,22 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// The largest body. Four times the largest batch of a client, so that every entry fits; beyond it
-/// the connection is closed, because a length like that is damage or not ours.
+/// Maximum body size: four times the largest client batch, so every entry fits. A larger length
+/// means corruption or another protocol, and closes the connection.
 pub(crate) const FRAME_BYTES_MAX: usize = 16 << 20;
-/// The largest body before the other end has said who it is: a Hello with all nodes it knows.
+/// Maximum body size before the handshake completes: enough for a Hello with all known nodes.
 pub(crate) const HELLO_BYTES_MAX: usize = 1 << 20;
 
 const HEADER_BYTES: usize = 8;
-/// What one read asks for: small frames come many at a time.
+/// Size of one read, which fetches many small frames at once.
 const READ_BYTES: usize = 64 << 10;
-/// A writer's buffer above this is given back after a large frame.
+/// Write buffer capacity above which the buffer is freed after a large frame.
 const WRITE_BUFFER_BYTES_MAX: usize = 2 << 20;
 
-/// An end that has written nothing for this long writes an empty frame.
+/// Idle time after which a writer sends an empty frame.
 const KEEPALIVE: Duration = Duration::from_millis(500);
-/// Turns of `KEEPALIVE` without a byte after which the connection is given up: a cut cable sends no
-/// reset, and TCP would go on for minutes. Six, so that an end that is only slow is kept.
+/// `KEEPALIVE` intervals without data after which the connection is closed. A dead link sends no
+/// reset, and TCP would retry for minutes. Six intervals tolerate a slow peer.
 const SILENT_TURNS_MAX: u32 = 6;
 
 /// Why a connection ended.
@@ -45,10 +44,10 @@ pub(crate) enum Broken {
     Malformed(String),
     #[error("nothing was heard for {:?}", KEEPALIVE * SILENT_TURNS_MAX)]
     Silent,
-    /// No connection, or no greeting, in the time given.
+    /// Name resolution, connecting or the handshake timed out.
     #[error("no {0} in time")]
     Slow(&'static str),
-    /// By the other end (or by us, about the other end): who is who does not fit.
+    /// Either end rejected the other's identity.
     #[error("refused: {0}")]
     Refused(String),
     /// The address is our own.
@@ -56,12 +55,12 @@ pub(crate) enum Broken {
     Myself,
     #[error("cut off by fault injection")]
     Cut,
-    /// A newer connection, or a newer start of the node, took its place.
+    /// Replaced by a newer connection or a newer start of the node.
     #[error("replaced by a newer connection")]
     Replaced,
 }
 
-/// Signs of life of one connection, counted by its two halves.
+/// Read and write activity counters of one connection.
 #[derive(Default)]
 pub(crate) struct Pulse {
     heard: AtomicU64,
@@ -69,7 +68,7 @@ pub(crate) struct Pulse {
 }
 
 impl Pulse {
-    /// Ends with `Silent` when nothing is heard any more; calls `keep_alive` when nothing is sent.
+    /// Returns `Silent` when no more data arrives. Calls `keep_alive` whenever the writer is idle.
     pub(crate) async fn watch(&self, keep_alive: impl Fn()) -> Broken {
         let (mut heard, mut sent, mut silent) = (0, 0, 0);
         loop {
@@ -88,7 +87,7 @@ impl Pulse {
     }
 }
 
-/// Takes frames from a stream.
+/// Reader of frames from a stream.
 pub(crate) struct FrameReader<R> {
     stream: R,
     buffer: BytesMut,
@@ -104,8 +103,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         self.bytes_max = bytes_max;
     }
 
-    /// The next message. Cancel safe: what was read stays. Byte fields are slices of the frame, which
-    /// shares its memory with no other frame (unless it is longer than a read).
+    /// Reads the next message. Cancel safe. Byte fields are slices of the frame, which shares no
+    /// memory with other frames unless it is larger than one read.
     pub(crate) async fn next<M: Message + Default>(&mut self, pulse: &Pulse) -> Result<M, Broken> {
         loop {
             if let Some(body) = self.parse()? {
@@ -119,7 +118,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// A whole frame's body, or room for what is missing.
+    /// Returns a complete frame's body, or reserves buffer space for the missing bytes.
     fn parse(&mut self) -> Result<Option<Bytes>, Broken> {
         let Some(header) = self.buffer.first_chunk::<HEADER_BYTES>() else {
             self.buffer.reserve(READ_BYTES);
@@ -140,8 +139,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             return Err(Broken::Damaged);
         }
         if whole < READ_BYTES {
-            // A copy of its own: a slice of a few bytes, kept for long (an entry in the log's cache),
-            // would keep all of the buffer that it was read into.
+            // Copy small frames: a long-lived slice, such as an entry in the log cache, would
+            // retain the whole read buffer.
             let body = Bytes::copy_from_slice(&self.buffer[HEADER_BYTES..whole]);
             self.buffer.advance(whole);
             return Ok(Some(body));
@@ -152,7 +151,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 }
 
-/// Puts frames on a stream.
+/// Writer of frames to a stream.
 pub(crate) struct FrameWriter<W> {
     stream: W,
     buffer: Vec<u8>,
@@ -163,11 +162,11 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         Self { stream, buffer: Vec::new() }
     }
 
-    /// Writes one message as one frame. Not cancel safe: a frame that was begun must be ended, or
-    /// the connection dropped.
+    /// Writes one message as one frame. Not cancel safe: after a partial write the connection must
+    /// be dropped.
     ///
-    /// Why the bodies are copied into one buffer: the copy costs less than the system call that it
-    /// saves, and less than the checksum over the same bytes.
+    /// Copies the bodies into one buffer, which costs less than the system call that it saves, and
+    /// less than the checksum.
     pub(crate) async fn send<M: Message>(
         &mut self,
         message: &M,
@@ -224,7 +223,7 @@ mod tests {
         FrameReader::new(bytes, bytes_max).next(&Pulse::default()).await
     }
 
-    /// The bytes of format 1: they may not change without a new `Hello.protocol`.
+    /// Pins the bytes of format 1, which must not change without a new `Hello.protocol`.
     #[tokio::test]
     async fn the_bytes_of_a_frame() {
         let bytes = framed(&envelope(&[b"abc"])).await;

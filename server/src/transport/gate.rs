@@ -1,6 +1,6 @@
-//! The connections that members dialled and that stand: at most one for each node and lane.
+//! Tracks the open inbound connections from members: at most one per node and lane.
 //!
-//! Owns letting their questions through until another takes their place. Does no I/O.
+//! A connection's requests are dispatched only until a newer connection replaces it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 use super::frame::Broken;
 use super::message::Connection;
 
-/// Lets a connection's questions through until it is closed. Why a lock and not only a token: when a
-/// newer connection begins, not one question of the older may come after it.
+/// Gate through which a connection's requests pass until it is closed. It needs a lock, not just a
+/// token: no request of an old connection may be dispatched after a newer connection starts.
 pub(crate) struct Gate {
     start_count: u64,
     open: Mutex<bool>,
@@ -21,7 +21,7 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    /// Runs `pass` if the gate is open; it is not closed meanwhile.
+    /// Runs `pass` if the gate is open, and keeps it open meanwhile.
     pub(crate) fn pass(&self, pass: impl FnOnce()) -> Result<(), Broken> {
         let open = self.open.lock();
         if !*open {
@@ -37,12 +37,12 @@ impl Gate {
     }
 }
 
-/// See the module.
+/// Gates of all inbound member connections.
 #[derive(Default)]
 pub(crate) struct Gates(Mutex<BTreeMap<(NodeId, Connection), Arc<Gate>>>);
 
 impl Gates {
-    /// Gives a connection its place. An older one of the same lane is closed before this returns.
+    /// Registers a connection. An older one on the same lane is closed before this returns.
     pub(crate) fn enter(
         &self,
         node: NodeId,
@@ -59,7 +59,7 @@ impl Gates {
         Entered { gates: self, node, lane, gate }
     }
 
-    /// The lanes on which a node is connected.
+    /// Returns the lanes on which a node is connected.
     pub(crate) fn of(&self, node: NodeId) -> Vec<Connection> {
         let gates = self.0.lock();
         Connection::ALL.into_iter().filter(|lane| gates.contains_key(&(node, *lane))).collect()
@@ -80,14 +80,14 @@ impl Gates {
             let gates = Connection::ALL.into_iter().filter_map(of_lane);
             gates.filter(|gate| gate.start_count < start_count).collect()
         };
-        // Without the map's lock: a gate is waited for while questions pass.
+        // Release the map's lock first: closing waits for a dispatch in progress.
         for gate in closing {
             gate.close();
         }
     }
 }
 
-/// A connection's place; given up when dropped.
+/// Registration of a connection, removed on drop.
 pub(crate) struct Entered<'a> {
     gates: &'a Gates,
     node: NodeId,

@@ -1,7 +1,7 @@
-//! The first frame, both ways, under a time limit.
+//! Exchanges Hello frames on a new connection, with timeouts.
 //!
-//! Owns the exchange on a new connection; afterwards both ends know who the other is and what the
-//! connection may carry. Who is let in is judged by `directory`.
+//! Afterwards both ends know each other's identity and the connection's access level. `directory`
+//! decides which nodes are accepted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,19 +16,19 @@ use super::hub::Hub;
 use super::message::Connection;
 use crate::net::Stream;
 
-/// An attempt to connect: within it a machine in the same region answers, or it is down.
+/// Connect timeout. A live machine in the same region answers within it.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Both Hellos. Longer than a connect, because the other process may be busy.
+/// Timeout for both Hellos. Longer than the connect timeout, because the other process may be busy.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
-/// What a name stands for. Longer than any name server of the same region takes that has not lost the question.
+/// DNS timeout. A name server in the same region answers within it unless the query is lost.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Addresses of one name that are tried; more nodes than these are found through those.
+/// Maximum addresses tried per name; gossip finds any further nodes.
 const RESOLVED_MAX: usize = 16;
 
 pub(crate) type Reader = FrameReader<ReadHalf<Box<dyn Stream>>>;
 pub(crate) type Writer = FrameWriter<WriteHalf<Box<dyn Stream>>>;
 
-/// A connection on which both ends have said who they are.
+/// A connection that has completed the handshake.
 pub(crate) struct Greeted {
     pub(crate) reader: Reader,
     pub(crate) writer: Writer,
@@ -36,11 +36,11 @@ pub(crate) struct Greeted {
     pub(crate) from: KnownNode,
     pub(crate) standing: Standing,
     pub(crate) connection: Connection,
-    /// The version of the directory that our Hello told.
+    /// Directory version sent in this node's Hello.
     pub(crate) told: u64,
 }
 
-/// What `host:port` stands for: of a name this may be several nodes, this one among them.
+/// Resolves `host:port`. A name may yield several nodes, including this one.
 pub(crate) async fn resolve(hub: &Hub, address: &str) -> Result<Vec<String>, Broken> {
     let found = timeout(RESOLVE_TIMEOUT, hub.net.resolve(address)).await;
     let mut addresses = found.map_err(|_| Broken::Slow("name"))??;
@@ -48,8 +48,8 @@ pub(crate) async fn resolve(hub: &Hub, address: &str) -> Result<Vec<String>, Bro
     Ok(addresses)
 }
 
-/// Connects and greets. `to_node` 0: whoever is there, as a guest. Of a name every address is tried until one is who was
-/// meant, and never this node itself.
+/// Connects and shakes hands. A `to_node` of 0 accepts any node, as a guest. Tries each address of
+/// a name until it reaches the intended node, which is never this node itself.
 pub(crate) async fn dial(
     hub: &Arc<Hub>,
     address: &str,
@@ -60,7 +60,7 @@ pub(crate) async fn dial(
     for address in resolve(hub, address).await? {
         match dial_one(hub, &address, to_node, connection).await {
             Ok(greeted) => return Ok(greeted),
-            // That one of them is this node says nothing of the others.
+            // Keep the earlier error, which is more informative than reaching this node itself.
             Err(Broken::Myself) if failed.is_some() => {}
             Err(why) => failed = Some(why),
         }
@@ -68,7 +68,7 @@ pub(crate) async fn dial(
     Err(failed.unwrap_or_else(|| std::io::Error::from(std::io::ErrorKind::NotFound).into()))
 }
 
-/// The same at one address, which is no name.
+/// Connects to one resolved address and shakes hands.
 pub(crate) async fn dial_one(
     hub: &Arc<Hub>,
     address: &str,
@@ -97,7 +97,7 @@ pub(crate) async fn dial_one(
     timeout(HELLO_TIMEOUT, greet).await.map_err(|_| Broken::Slow("greeting"))?
 }
 
-/// The other end of `dial`. The answer is sent by `welcome`, when the connection has its place.
+/// Receives the Hello sent by `dial`. `welcome` replies once the connection is registered.
 pub(crate) async fn receive(hub: &Arc<Hub>, stream: Box<dyn Stream>) -> Result<Greeted, Broken> {
     let receive = async {
         let (mut reader, mut writer) = halves(stream);
@@ -123,7 +123,7 @@ pub(crate) async fn receive(hub: &Arc<Hub>, stream: Box<dyn Stream>) -> Result<G
     timeout(HELLO_TIMEOUT, receive).await.map_err(|_| Broken::Slow("greeting"))?
 }
 
-/// Answers the Hello of a connection that is let in.
+/// Replies to the Hello of an accepted connection.
 pub(crate) async fn welcome(hub: &Arc<Hub>, greeted: &mut Greeted) -> Result<(), Broken> {
     let to_node = match greeted.standing {
         Standing::Member(node) => node.0,
@@ -138,7 +138,7 @@ pub(crate) async fn welcome(hub: &Arc<Hub>, greeted: &mut Greeted) -> Result<(),
         .map_err(|_| Broken::Slow("greeting"))?
 }
 
-/// Tells why not, unless the network is to look cut.
+/// Sends the reason for a rejection, unless a partition is being simulated.
 async fn refuse(
     hub: &Arc<Hub>,
     hello: &Hello,

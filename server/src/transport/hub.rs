@@ -1,7 +1,7 @@
-//! What all connections of a node share.
+//! Holds the state shared by all peer connections: the directory, the peers, the handlers and
+//! injected partitions.
 //!
-//! Owns the peers that follow from the directory, the ears of the node, and what is cut off. Does
-//! no I/O: the tasks that do stand in `dial`, `accept` and `seed`.
+//! The tasks that do I/O are in `dial`, `accept` and `seed`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -29,67 +29,65 @@ use crate::net::Net;
 /// Refusals remembered so that each is logged once.
 const REFUSALS_MAX: usize = 1024;
 
-/// Who answers the questions of other nodes.
+/// Handler of requests from other nodes.
 ///
-/// The methods are called in the order in which the questions of one connection arrived, and never
-/// wait: a call takes the question's place in its group's queue, the future that it returns awaits
-/// the answer. The futures of one connection run in turn on one task, so what computes for long
-/// belongs elsewhere. A future is dropped when its connection breaks. The call itself, unlike the
-/// future, must not change what the transport knows (`set_known`, `forget`, `cut`): it would wait for
-/// itself.
+/// Methods are called in each connection's arrival order and must not block: the call enqueues the
+/// request, and the returned future awaits the response. All futures of a connection run on one
+/// task, so long computations belong elsewhere. A future is dropped when its connection breaks. The
+/// call itself, unlike the future, must not use `set_known`, `forget` or `cut`, which would
+/// deadlock.
 pub trait Inbound: Send + Sync + 'static {
-    /// A question to a replica. An error says why it could not be taken: the asker sees
-    /// `Unreachable`.
+    /// Handles a request to a replica. The sender sees an error as `Unreachable`.
     fn question(
         &self,
         from: NodeId,
         question: GroupMessage,
     ) -> BoxFuture<'static, Result<Bytes, String>>;
 
-    /// A client's request, from the node that it entered.
+    /// Handles a forwarded client request.
     fn forward(&self, from: NodeId, body: Bytes) -> BoxFuture<'static, Result<Bytes, String>>;
 
-    /// A cluster command. `from.node` is 0 while the sender has no cluster; nothing else of it is
-    /// proven either.
+    /// Handles a cluster command. `from.node` is 0 while the sender has no cluster; none of `from`
+    /// is authenticated.
     fn command(&self, from: KnownNode, command: Kind) -> BoxFuture<'static, Kind>;
 }
 
-/// Who is told what happens between nodes. Called from the connections' tasks: must not block.
+/// Callbacks for peer events. They run on the connections' tasks and must not block.
 pub trait PeerEvents: Send + Sync + 'static {
-    /// A control or appends connection with this node broke. Told once, until the node is met again.
+    /// Reports a broken control or appends connection. Called once until the node reconnects.
     fn lost(&self, node: NodeId);
 
-    /// A node is new, or started anew: remember it beyond a restart, and hand it back in
-    /// [`Settings::known`](super::Settings::known). Of two calls for one node the one with the
-    /// higher start count is newer, in whichever order they come.
+    /// Reports a new or restarted node. Persist it, and pass it in
+    /// [`Settings::known`](super::Settings::known) after a restart. Calls can arrive out of order;
+    /// the higher start count is newer.
     fn known(&self, node: &KnownNode);
 
-    /// A node was removed from the cluster ([`PeerTransport::forget`](super::PeerTransport::forget)): what was remembered
-    /// of it is of no use. Its id never comes back.
+    /// Reports a node's removal ([`PeerTransport::forget`](super::PeerTransport::forget)). Its
+    /// state can be dropped, since ids are never reused.
     fn forgotten(&self, node: NodeId);
 
-    /// What this node says of itself with its heartbeats.
+    /// Returns the status to send with heartbeats.
     fn facts(&self) -> NodeFacts;
 
-    /// What another node said of itself.
+    /// Handles another node's status.
     fn heard_facts(&self, node: NodeId, facts: NodeFacts, at: Instant);
 
-    /// The newest batch of this node's log that is durable; 0 as long as it has none.
+    /// Returns the last durable batch of this node's log; 0 if there is none.
     fn log_end(&self) -> u64 {
         0
     }
 
-    /// Whether this node's data directory is a copy, and it is not known yet whether it is whole. Until then the node is
-    /// a guest to the others.
+    /// Returns whether this node runs on an unverified copy of a data directory. Peers treat it as
+    /// a guest meanwhile.
     fn is_copy(&self) -> bool {
         false
     }
 
-    /// What another node remembers of this one.
+    /// Handles a peer's record of this node's starts.
     fn remembered(&self, _by: NodeId, _memory: &Memory) {}
 
-    /// Another process goes by this node's id, and began later or beside it: this directory is a
-    /// copy, or was copied. The others refuse one of the two.
+    /// Reports another process with this node's id and an equal or higher start count. One of the
+    /// two directories is a copy, and peers reject one of them.
     fn superseded(&self, by: &KnownNode);
 }
 
@@ -103,7 +101,7 @@ pub(crate) struct Hub {
     exec: Arc<dyn Exec>,
     pub(crate) seed: u64,
     pub(crate) ended: CancellationToken,
-    /// Wakes the seeds: with an identity, members answer as such.
+    /// Wakes the seed tasks, which can connect as a member once the node has an identity.
     pub(crate) identity_given: Notify,
     tasks: TaskTracker,
     handlers: OnceLock<Handlers>,
@@ -114,7 +112,7 @@ pub(crate) struct Hub {
     pub(crate) gates: Gates,
     cut: Mutex<BTreeSet<NodeId>>,
     refusals: Mutex<BTreeMap<String, String>>,
-    /// What was known of others' starts before this one.
+    /// Peers' start histories loaded at startup.
     pub(crate) seen: Mutex<Vec<(NodeId, Start)>>,
 }
 
@@ -187,8 +185,8 @@ impl Hub {
         self.peers.load_full()
     }
 
-    /// Judges a Hello and learns from it, in one step: of two copies of a node that greet at once,
-    /// one is refused.
+    /// Checks and records a Hello atomically, so that of two copies of a node that connect at once,
+    /// one is rejected.
     pub(crate) fn admit(
         self: &Arc<Self>,
         hello: &Hello,
@@ -208,12 +206,12 @@ impl Hub {
         });
         self.spread(&news);
         self.be_reminded(hello);
-        // Nobody takes a copy for its node, whoever has dialled.
+        // An unverified copy is a guest, whichever side dialled.
         let is_copy = self.started() && self.handlers().events.is_copy();
         standing.map(|standing| if is_copy { Standing::Guest } else { standing })
     }
 
-    /// Takes up the gossip and facts of a member's envelope.
+    /// Processes the gossip and status in a member's envelope.
     pub(crate) fn hear(self: &Arc<Self>, peer: &Peer, from: &KnownNode, envelope: &mut Envelope) {
         peer.note_start(from, envelope.log_end);
         envelope.known.retain(|known| self.incumbent(known).is_none());
@@ -229,7 +227,7 @@ impl Hub {
         }
     }
 
-    /// Lets what was learned take effect: new peers, new addresses, gossip.
+    /// Applies directory changes: adds peers, redials new addresses, and triggers gossip.
     pub(crate) fn spread(self: &Arc<Self>, news: &News) {
         if !self.started() {
             return;
@@ -253,7 +251,7 @@ impl Hub {
         }
     }
 
-    /// Makes peers of all nodes known.
+    /// Creates a peer for every known node.
     pub(crate) fn add_peers(self: &Arc<Self>) {
         let nodes: Vec<_> = self.directory(|d| d.nodes().map(|known| NodeId(known.node)).collect());
         for node in nodes {
@@ -265,7 +263,7 @@ impl Hub {
         let peer = {
             let _change = self.peers_change.lock();
             let mut peers = BTreeMap::clone(&self.peers.load());
-            // It may have been forgotten since it was news.
+            // The node may have been removed meanwhile.
             let is_known = self.directory(|directory| directory.get(node).is_some());
             if peers.contains_key(&node) || !is_known {
                 return;
@@ -280,7 +278,7 @@ impl Hub {
 
     /// See [`PeerTransport::forget`](super::PeerTransport::forget).
     pub(crate) fn forget(&self, node: NodeId) {
-        // First, so that nobody makes a peer of it behind this.
+        // Update the directory first, so that the peer cannot be re-added concurrently.
         if !self.directory(|directory| directory.forget(node)) {
             return;
         }
@@ -300,7 +298,7 @@ impl Hub {
         }
     }
 
-    /// A connection with this node broke.
+    /// Handles a broken connection to `peer`.
     pub(crate) fn lose(&self, peer: &Peer, lane: Connection, why: &Broken) {
         let told = matches!(lane, Connection::Control | Connection::Appends);
         if told && !self.ended.is_cancelled() && !peer.ended.is_cancelled() && peer.note_lost() {
@@ -325,7 +323,7 @@ impl Hub {
         }
     }
 
-    /// Why a connection was ended from this side.
+    /// Returns why this side closed a connection.
     pub(crate) fn ended_by_us(&self, node: NodeId) -> Broken {
         if self.is_cut(node) { Broken::Cut } else { Broken::Replaced }
     }

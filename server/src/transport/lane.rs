@@ -1,7 +1,7 @@
-//! One of the connections to a node, as a queue: what waits to be sent and what waits for an answer.
+//! Queues the requests of one connection to a peer, and matches responses to them.
 //!
-//! Owns the order, the bounds and the coalescing. Does not dial and does not write: a task takes
-//! envelopes from here while the connection is up (see `dial`).
+//! Preserves order, enforces limits and coalesces messages. A task in `dial` sends the envelopes
+//! while the connection is up.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,10 +23,10 @@ const LINGER: Duration = Duration::from_millis(5);
 type Answer = Result<Reply, TransportError>;
 
 enum Phase {
-    /// Not dialled yet, or dialled for the first time: questions wait for the connection.
+    /// The first connection attempt has not finished: requests wait for it.
     Fresh,
     Up,
-    /// The last connection or attempt failed, for this reason: so do questions, at once.
+    /// The last connection or attempt failed: requests fail immediately with this reason.
     Down(Arc<str>),
     /// The transport ended, or the node was forgotten.
     Closed,
@@ -35,7 +35,7 @@ enum Phase {
 struct Queued {
     call: u64,
     lingers: bool,
-    /// None: nobody waits for the answer any more.
+    /// `None` if the request was cancelled.
     item: Option<Item>,
 }
 
@@ -44,8 +44,11 @@ struct Waiting {
     answer: oneshot::Sender<Answer>,
 }
 
-/// Invariants: calls rise along `queue`; every live item in `queue` has its call in `waiting`;
-/// `bytes` is the sum over `waiting`; both are empty unless the phase is `Fresh` or `Up`.
+/// Invariants:
+/// - call ids increase along `queue`;
+/// - every live item in `queue` has an entry in `waiting`;
+/// - `bytes` is the sum over `waiting`;
+/// - both are empty unless the phase is `Fresh` or `Up`.
 struct State {
     phase: Phase,
     queue: VecDeque<Queued>,
@@ -54,25 +57,25 @@ struct State {
     last_call: u64,
     /// Live items in the queue that do not linger.
     urgent: usize,
-    /// When what lingers leaves at the latest.
+    /// Deadline for sending lingering items.
     linger_until: Option<Instant>,
-    /// An envelope shall leave, empty if need be.
+    /// Whether an envelope must be sent, even an empty one.
     due: bool,
-    /// Was asked for once: keep it connected.
+    /// Whether the lane has been used and should stay connected.
     wanted: bool,
-    /// Dial at once: the node was heard of.
+    /// Whether to skip the backoff, because the peer is known to be up.
     hurry: bool,
 }
 
-/// What the writer waits for.
+/// Wake-up condition of the writer.
 enum Idle {
-    /// More to send, or this moment.
+    /// A new item, or this deadline.
     Until(Instant),
-    /// Something to send.
+    /// A new item.
     Forever,
 }
 
-/// See the module.
+/// Request queue of one outbound connection.
 pub(crate) struct Lane {
     connection: Connection,
     state: Mutex<State>,
@@ -90,7 +93,7 @@ impl Lane {
             urgent: 0,
             linger_until: None,
             due: false,
-            // Gossip and loss of the node go by this connection: it is always kept.
+            // Always keep the control connection: gossip and failure detection depend on it.
             wanted: connection == Connection::Control,
             hurry: false,
         };
@@ -105,14 +108,14 @@ impl Lane {
         matches!(self.state.lock().phase, Phase::Up)
     }
 
-    /// Questions that have no answer yet, and their bytes.
+    /// Returns the number and bytes of unanswered requests.
     pub(crate) fn under_way(&self) -> [u64; 2] {
         let state = self.state.lock();
         [state.waiting.len() as u64, state.bytes as u64]
     }
 
-    /// Gives the question its place in the order. What comes back awaits the answer; dropped, it
-    /// withdraws the question if it was not sent yet.
+    /// Enqueues a request and returns a handle for its response. Dropping the handle cancels the
+    /// request if it is still unsent.
     pub(crate) fn ask(
         self: &Arc<Self>,
         question: Question,
@@ -141,14 +144,14 @@ impl Lane {
         Ok(Asked { lane: self.clone(), call, answer, deadline, timeout, open: true })
     }
 
-    /// Waits until the connection is wanted.
+    /// Waits until the lane needs a connection.
     pub(crate) async fn wanted(&self) {
         while !self.state.lock().wanted {
             self.stir.notified().await;
         }
     }
 
-    /// Waits for `pause`, or less when there is news of the node.
+    /// Sleeps for `pause`, or until the peer is known to be up.
     pub(crate) async fn rest(&self, pause: Duration) {
         let until = Instant::now() + pause;
         while !std::mem::take(&mut self.state.lock().hurry) {
@@ -158,13 +161,13 @@ impl Lane {
         }
     }
 
-    /// The node was heard of: no more resting.
+    /// Ends the reconnect backoff.
     pub(crate) fn hurry(&self) {
         self.state.lock().hurry = true;
         self.stir.notify_one();
     }
 
-    /// Lets an envelope leave even if nothing is queued: gossip, or a sign of life.
+    /// Forces an envelope even if nothing is queued, for gossip or as a keepalive.
     pub(crate) fn make_due(&self) {
         self.state.lock().due = true;
         self.stir.notify_one();
@@ -178,7 +181,7 @@ impl Lane {
         }
     }
 
-    /// Fails everything that waits; of what had not left it says so.
+    /// Fails all pending requests; unsent ones get `NotSent`.
     pub(crate) fn down(&self, why: &str) {
         self.fail_all(Phase::Down(why.into()), why);
     }
@@ -204,31 +207,33 @@ impl Lane {
                 Ok(_) => TransportError::NotSent(why.to_owned()),
                 Err(_) => TransportError::Unreachable(why.to_owned()),
             };
-            // The asker may have gone in this moment.
+            // The caller may have timed out.
             let _ = waiting.answer.send(Err(error));
         }
     }
 
-    /// The next envelope to send, and whether heartbeats are in it. Cancel safe.
+    /// Waits for the next envelope to send; also returns whether it contains heartbeats. Cancel
+    /// safe.
     pub(crate) async fn next_envelope(&self) -> (Envelope, bool) {
         loop {
             let taken = self.state.lock().take(Instant::now());
             match taken {
                 Ok(envelope) => return envelope,
                 Err(Idle::Until(until)) => {
-                    // Whether it was time or more work: look again.
+                    // Check again after either a timeout or a wake-up.
                     let _ = tokio::time::timeout_at(until, self.stir.notified()).await;
                 }
                 Err(Idle::Forever) => {
                     self.stir.notified().await;
-                    // Groups work in step, by one sync or one message: what others are about to ask goes along.
+                    // One sync or message wakes many groups. Yield so that their requests share the
+                    // envelope.
                     tokio::task::yield_now().await;
                 }
             }
         }
     }
 
-    /// Hands the answers of one envelope to those who wait for them; late ones are dropped.
+    /// Delivers an envelope's responses to their callers, and drops late ones.
     pub(crate) fn answered(&self, envelope: Envelope) {
         let Envelope { messages, forwards, cluster, .. } = envelope;
         let count = messages.len() + forwards.len() + usize::from(cluster.is_some());
@@ -249,7 +254,7 @@ impl Lane {
             }
         }
         for (waiting, answer) in taken {
-            // The asker may have gone in this moment.
+            // The caller may have timed out.
             let _ = waiting.send(answer);
         }
     }
@@ -281,7 +286,7 @@ impl State {
         if bytes > MESSAGE_BYTES_MAX {
             return refuse(format!("a message of {bytes} bytes is over {MESSAGE_BYTES_MAX}"));
         }
-        // One message always has room, however large.
+        // An empty lane accepts one message over its byte limit.
         if self.bytes > 0 && self.bytes + bytes > connection.bytes_max() {
             return refuse(format!("{connection:?} has {} bytes under way", self.bytes));
         }
@@ -291,7 +296,7 @@ impl State {
         Ok(())
     }
 
-    /// Whether the writer has to look now.
+    /// Accounts for a queued item. Returns whether to wake the writer.
     fn note_queued(&mut self, lingers: bool, now: Instant) -> bool {
         let first = !std::mem::replace(&mut self.wanted, true);
         if !lingers {
@@ -339,7 +344,7 @@ impl State {
         }
     }
 
-    /// Nobody waits for the answer any more. Returns whether the question had not left, and never will.
+    /// Cancels a request. Returns true if it was unsent, in which case it never will be sent.
     fn withdraw(&mut self, call: u64) -> bool {
         let Some(waiting) = self.waiting.remove(&call) else {
             return false;
@@ -356,19 +361,19 @@ impl State {
     }
 }
 
-/// A question that has its place; awaits the answer.
+/// Handle for the response to an enqueued request.
 pub(crate) struct Asked {
     lane: Arc<Lane>,
     call: u64,
     answer: oneshot::Receiver<Answer>,
     deadline: Instant,
     timeout: Duration,
-    /// The lane may still hold the call.
+    /// Whether the lane may still hold the call.
     open: bool,
 }
 
 impl Asked {
-    /// The answer, or what is known in its place when the time is over.
+    /// Waits for the response. On timeout, the error says whether the request was sent.
     pub(crate) async fn answer(mut self) -> Answer {
         let answer = tokio::time::timeout_at(self.deadline, &mut self.answer).await;
         match answer {

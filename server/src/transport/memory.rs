@@ -1,7 +1,7 @@
-//! What nodes remember of each other's starts, and tell each other when they greet.
+//! Exchanges the nodes' records of each other's starts during the handshake.
 //!
-//! Owns that a later start of a node waits until an earlier one is gone: a copy of a data directory, started beside
-//! its original, never takes its place. What a node makes of what is remembered of it is `identity`'s.
+//! A later start of a node must wait until the earlier one has disconnected, so a copied data
+//! directory never displaces its running original. `identity` evaluates the records.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -11,22 +11,22 @@ use coracle_raft::types::NodeId;
 
 use super::hub::Hub;
 
-/// So long a node has to be silent before a copy of its directory may take its place: its original may be paused, or
-/// about to start again.
+/// Time without contact before a copy may replace a node. The original may be paused or restarting.
 const GONE_AFTER: Duration = Duration::from_secs(10);
-/// The same where it was never heard by this process: whoever runs greets one that has just started within half a
-/// second.
+/// The same wait if this process never had contact with the node. A running node connects to a
+/// newly started one within half a second.
 const GONE_AFTER_START: Duration = Duration::from_secs(2);
 
 impl Hub {
-    /// What was known of a node's starts before this process.
+    /// Returns a node's start history as loaded at startup.
     pub(crate) fn seen(&self, node: NodeId) -> Vec<Start> {
         self.seen.lock().iter().filter(|(seen, _)| *seen == node).map(|(_, start)| *start).collect()
     }
 
-    /// Completes a Hello to this node, where it is known to whom it goes.
+    /// Adds the copy flag to a Hello, and the recipient's start history if the recipient is known.
     pub(crate) fn introduce(&self, hello: &mut Hello, to: u64) {
-        // None before the start: nobody is greeted then but whoever is at an address.
+        // There are no handlers before the transport starts; only dialling by address is possible
+        // then.
         hello.copied = self.started() && self.handlers().events.is_copy();
         if to != 0 && !hello.cluster_id.is_empty() {
             hello.memory = Some(self.memory(NodeId(to)));
@@ -57,9 +57,10 @@ impl Hub {
         self.gates.holds(node, start_count) || dialled()
     }
 
-    /// The start of a node that is connected, where somebody speaks of a later one. A process that ends closes its
-    /// connections at once, and one that is gone without a word is silent for three seconds at most. One that counts on
-    /// from a later start is the same process.
+    /// Returns the start count of the connected process, if `said` claims a later start of the same
+    /// node. An exited process closes its connections immediately, and a vanished one times out
+    /// within three seconds. A process that only raised its start count does not conflict with
+    /// itself.
     pub(crate) fn incumbent(&self, said: &KnownNode) -> Option<u64> {
         let node = NodeId(said.node);
         let known = self.directory(|directory| directory.get(node).cloned())?;
@@ -68,7 +69,8 @@ impl Hub {
         (is_later && self.is_connected(node, known.start_count)).then_some(known.start_count)
     }
 
-    /// Why whoever greets may not take its node's place yet. A copy does not want to: it asks as a guest.
+    /// Returns why the sender may not replace the connected start yet. An unverified copy connects
+    /// as a guest and never waits.
     pub(crate) fn has_to_wait(&self, hello: &Hello) -> Option<String> {
         let from = hello.from.as_ref().filter(|_| self.is_of_ours(hello) && !hello.copied)?;
         self.incumbent(from).map(|start| {
@@ -79,8 +81,8 @@ impl Hub {
         })
     }
 
-    /// A Hello without the starts that would take the place of one that is connected, and without its sender where
-    /// that has to wait.
+    /// Removes from a Hello all starts that would displace a connected one, including the sender if
+    /// it has to wait.
     pub(crate) fn without_pretenders<'a>(&self, hello: &'a Hello, waits: bool) -> Cow<'a, Hello> {
         let is_pretender = |known: &KnownNode| self.incumbent(known).is_some();
         if !waits && (!self.is_of_ours(hello) || !hello.known.iter().any(is_pretender)) {
@@ -92,8 +94,9 @@ impl Hub {
         Cow::Owned(hello)
     }
 
-    /// Hands on what the other end remembers of this node. Who dialled an address at which another node was before tells
-    /// of that one. What this node says to itself, by way of a seed, or a copy of it, is nobody's memory.
+    /// Passes the peer's record of this node to the event handler. Ignores records meant for an
+    /// earlier node at this address, and those from this node itself (through a seed) or from a
+    /// copy of it.
     pub(crate) fn be_reminded(&self, hello: &Hello) {
         let own = self.directory(|directory| directory.own().node);
         if let (true, Some(memory), Some(from)) = (self.started(), &hello.memory, &hello.from)

@@ -1,6 +1,6 @@
-//! What travels in an envelope, on which connection, and how large it may be.
+//! Defines the message types, connection types and size limits, and packs messages into envelopes.
 //!
-//! Owns the packing of messages into envelopes. Does not queue (see `lane` and `outbox`).
+//! The queues are in `lane` and `outbox`.
 
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
@@ -10,37 +10,40 @@ use prost::Message;
 
 use super::frame::FRAME_BYTES_MAX;
 
-/// Questions that one lane may have unanswered. openraft may have 64 appends of one group under way
-/// and a node holds dozens of groups; beyond it the answer is `Unreachable` at once.
+/// Maximum unanswered requests per lane; further ones fail immediately. openraft allows 64 appends
+/// in flight per group, and a node hosts dozens of groups.
 pub(crate) const IN_FLIGHT_MAX: usize = 4096;
-/// An envelope is closed at this size, so that what comes next does not wait behind a long write.
+/// Target envelope size, so that later messages do not wait behind a long write.
 const ENVELOPE_BYTES: usize = 1 << 20;
-/// The largest body of a message: a frame, less room for gossip and field headers. Beyond it the
-/// answer is `Unreachable` at once.
+/// Maximum message size: a frame minus space for gossip and field headers. Larger messages fail
+/// immediately.
 pub(crate) const MESSAGE_BYTES_MAX: usize = FRAME_BYTES_MAX - (1 << 20);
-/// What a message takes beside its body, in the frame and in memory.
+/// Overhead per message, in the frame and in memory.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
 /// One of the four connections to a node.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Connection {
-    /// Votes, heartbeats, gossip, cluster commands: small, never behind anything large.
+    /// Votes, heartbeats, gossip and cluster commands: small messages that must not wait behind
+    /// large ones.
     Control,
     /// Entries.
     Appends,
     /// Snapshots.
     Bulk,
-    /// Requests of clients, one hop on.
+    /// Forwarded client requests.
     Forward,
 }
 
 impl Connection {
-    /// All of them.
+    /// All connection types.
     pub const ALL: [Self; 4] = [Self::Control, Self::Appends, Self::Bulk, Self::Forward];
 
-    /// Bytes queued and unanswered; beyond it the answer is `Unreachable` at once. Control: votes
-    /// and heartbeats of thousands of groups. Appends: eight of the largest batches. Bulk: a few
-    /// pieces of a snapshot, so that the sender feels the receiver's pace. Forward: four of the
-    /// largest batches.
+    /// Returns the limit on unanswered bytes; further requests fail immediately.
+    ///
+    /// - Control: votes and heartbeats of thousands of groups.
+    /// - Appends: eight maximum-size batches.
+    /// - Bulk: a few snapshot chunks, so that the sender gets backpressure.
+    /// - Forward: four maximum-size batches.
     pub(crate) const fn bytes_max(self) -> usize {
         match self {
             Self::Control => 4 << 20,
@@ -91,7 +94,8 @@ pub(crate) struct Packer {
 }
 
 impl Packer {
-    /// A first message always fits; an envelope has room for one cluster command.
+    /// Returns whether `item` fits. The first message always does; an envelope holds at most one
+    /// cluster command.
     pub(crate) fn fits(&self, item: &Item) -> bool {
         let full = self.bytes > 0 && self.bytes + item.bytes() > ENVELOPE_BYTES;
         let second_command = matches!(item, Item::Command(_)) && self.envelope.cluster.is_some();
@@ -108,12 +112,12 @@ impl Packer {
     }
 }
 
-/// What is asked of a node.
+/// A request to another node.
 pub(crate) enum Question {
     Group {
         to: Address,
         body: Bytes,
-        /// A heartbeat: may wait for others.
+        /// Whether it is a heartbeat, which may wait to be coalesced.
         lingers: bool,
     },
     Forward(Bytes),
@@ -136,7 +140,7 @@ impl Question {
     }
 }
 
-/// What a node answered.
+/// A response from another node.
 #[derive(Debug)]
 pub(crate) enum Reply {
     Bytes(Bytes),

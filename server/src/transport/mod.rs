@@ -1,33 +1,31 @@
-//! Between nodes: who is there, and the questions that they ask each other.
+//! Implements RPC and discovery between nodes.
 //!
-//! Owns the connections of a node to the others, and what it remembers of them. Implements the raft
-//! crate's `Transport`; does not know what groups say to each other.
+//! Provides the raft crate's `Transport`, and treats the groups' messages as opaque bytes.
 //!
 //! # How it works
 //!
-//! Every node dials every other one: [`Connection`] lists the four connections that it keeps, each a
-//! lane of its own, so that a snapshot holds up no entry and an entry no heartbeat. A node asks on
-//! the connections that it dialled, and is answered on the same ones; what it is asked comes in on
-//! those that the others dialled.
+//! Every node keeps four connections, or lanes, to every other node (see [`Connection`]), so that
+//! snapshots do not delay entries and entries do not delay heartbeats. A node sends requests on the
+//! connections that it dialled and receives the responses on the same ones.
 //!
-//! *Asking* takes a place in the lane's queue, under one lock, and returns a future for the answer.
-//! The lane's task takes everything that waits as one `Envelope`, one frame, one write; answers come
-//! back the same way, in any order, matched by call number. Nobody is waited for without a limit:
-//! what a lane has under way is bounded in bytes and number, every answer has its timeout, and when a
-//! connection breaks or goes silent all of its questions fail at once, as they do while the node is
-//! down. A question is never sent twice, so nothing arrives twice or out of order: when a node dials
-//! anew, its older connection is closed before the first question of the newer one is taken.
+//! *Requests* are enqueued under one lock and return a future. The lane's task sends everything
+//! queued as one `Envelope`, in one frame and one write. Responses return the same way, in any
+//! order, matched by call id. Each lane limits the requests and bytes in flight, and every request
+//! has a timeout. When a connection breaks or times out, all its requests fail immediately, as do
+//! new ones while the peer is down. Requests are never resent, so none arrives twice or out of
+//! order: on reconnect, the old connection is closed before the first request of the new one is
+//! dispatched.
 //!
-//! *Who is who* stands in `directory`: the first frame both ways says cluster, node, start count and
-//! incarnation, and what is remembered of the other end (`memory`). Addresses are not identity: the
-//! newest start of a node wins, once the one before it is gone, and the news goes round with every Hello and, when something changed,
-//! with the next control envelope. So a cluster whose nodes all come back elsewhere finds itself as
-//! long as one address that anybody knows is right.
+//! *Identity* is tracked in `directory`. The first frame in each direction carries the cluster id,
+//! node id, start count, incarnation, and the recipient's recorded start history (`memory`).
+//! Addresses are not identity: a node's latest start wins once the previous one has disconnected.
+//! Known nodes are gossiped with every Hello, and changes with the next control envelope. A cluster
+//! that restarts at new addresses therefore reconnects as long as one known address is still valid.
 //!
-//! # Not here
+//! # Not implemented
 //!
-//! Encryption, and proof that a node is who it says: whoever reaches the peer listener is trusted.
-//! Both belong into `Net`, below the frames.
+//! Encryption and authentication: any process that reaches the peer listener is trusted. Both
+//! belong in `Net`, below the framing.
 
 mod frame;
 
@@ -80,32 +78,32 @@ use hub::{Handlers, Hub};
 use lane::Asked;
 use message::{Question, Reply};
 
-/// What a transport begins with.
+/// Initial settings of a transport.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The cluster; empty before `init` or `join`.
     pub cluster_id: String,
-    /// This node: its id (0 before `init` or `join`), the addresses that others reach it at, its
-    /// start count as synced to disk, and an incarnation drawn for this process, never 0.
+    /// This node: its id (0 before `init` or `join`), advertised addresses, synced start count, and
+    /// a random non-zero incarnation for this process.
     pub own: KnownNode,
-    /// What [`PeerEvents::known`] told before the restart.
+    /// Nodes reported through [`PeerEvents::known`] before the restart.
     pub known: Vec<KnownNode>,
-    /// Of the pauses between attempts to connect.
+    /// Seed for the reconnect jitter.
     pub seed: u64,
     /// Whether [`PeerTransport::cut`] does anything.
     pub fault_injection: bool,
 }
 
-/// Whom a cluster command goes to.
+/// Recipient of a cluster command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
     /// A known node, over its control connection.
     Node(NodeId),
-    /// Whoever listens at this peer address, over a connection of its own.
+    /// The node at this peer address, over a dedicated connection.
     Address(String),
 }
 
-/// A node's way to the others. Cheap to clone; ends with the token that it was made with.
+/// A node's transport to its peers. Cheap to clone; stops when its token is cancelled.
 #[derive(Clone)]
 pub struct PeerTransport {
     hub: Arc<Hub>,
@@ -113,8 +111,8 @@ pub struct PeerTransport {
 }
 
 impl PeerTransport {
-    /// A transport that can be asked, and handed to the group host, but does nothing before
-    /// [`start`](Self::start). All of its tasks end when `ended` is cancelled.
+    /// Creates a transport that can be passed to the group host, but is inactive until
+    /// [`start`](Self::start). Its tasks stop when `ended` is cancelled.
     pub fn new(
         settings: Settings,
         net: Arc<dyn Net>,
@@ -127,12 +125,13 @@ impl PeerTransport {
         Self { hub: Arc::new(Hub::new(directory, net, exec, seed, ended)), fault_injection }
     }
 
-    /// What [`starts`](Self::starts) told before the restart. Before the start.
+    /// Restores the result of [`starts`](Self::starts) from before the restart. Call it before
+    /// starting the transport.
     pub fn remember(&self, seen: Vec<(NodeId, Start)>) {
         *self.hub.seen.lock() = seen;
     }
 
-    /// What is known of the others' latest starts.
+    /// Returns the peers' recent start histories.
     pub fn starts(&self) -> Vec<(NodeId, Start)> {
         let peers = self.hub.peers();
         let starts = |(node, peer): (&NodeId, &Arc<peer::Peer>)| {
@@ -161,8 +160,8 @@ impl PeerTransport {
         self.hub.spread(&news);
     }
 
-    /// This start goes by a later number from now on. All connections are made anew, so that nobody goes on remembering it
-    /// under the earlier one.
+    /// Raises this node's start count. Reopens all connections, so that no peer keeps recording it
+    /// under the old count.
     pub fn count_on(&self, start_count: u64) {
         if !self.hub.directory(|directory| directory.count_on(start_count)) {
             return;
@@ -173,13 +172,13 @@ impl PeerTransport {
         }
     }
 
-    /// Keeps greeting whoever is at this peer address, until a member of the cluster answered.
+    /// Keeps dialling this seed address until a member of the cluster answers.
     pub fn dial_seed(&self, address: &str) {
         assert!(self.hub.started(), "seeds are dialled after the start");
         self.hub.spawn("seed", seed::run(self.hub.clone(), address.to_owned()));
     }
 
-    /// Takes up what is known of a node from elsewhere; news only if its start count is higher.
+    /// Records a node learned from another source, if it is new or has a higher start count.
     pub fn set_known(&self, known: &KnownNode) {
         let mut news = News::default();
         let told = std::slice::from_ref(known);
@@ -187,45 +186,47 @@ impl PeerTransport {
         self.hub.spread(&news);
     }
 
-    /// A node was removed from the cluster: ends its connections, remembers nothing of it, and refuses it from now on,
-    /// whoever tells of it. This lasts as long as the process: who keeps the list of nodes says so again after a restart, of
-    /// those in [`peers`](Self::peers) that are not in it. Costs nothing for a node that is forgotten.
+    /// Disconnects a removed node, drops its state, and rejects it from now on, also in gossip.
+    /// This is not persistent: after a restart, the caller must repeat it for removed nodes that
+    /// appear in [`peers`](Self::peers). Repeated calls are cheap.
     pub fn forget(&self, node: NodeId) {
         self.hub.forget(node);
     }
 
-    /// The other nodes of the cluster that are known, each with its newest addresses.
+    /// Returns the other known members with their latest addresses.
     pub fn peers(&self) -> Vec<KnownNode> {
         self.hub.directory(|directory| directory.nodes().cloned().collect())
     }
 
-    /// Whether a node has said, since this one started, that its data directory is a copy. It may be known to be whole by now.
+    /// Returns whether `node` has reported a copied data directory since this node started. The
+    /// copy may have been verified since.
     pub fn was_copy(&self, node: NodeId) -> bool {
         self.hub.peer(node).is_some_and(|peer| peer.was_copy())
     }
 
-    /// Nodes without a cluster that greeted a moment ago, or of which one that did tells.
+    /// Returns recently discovered nodes without a cluster, known directly or through one hop of
+    /// gossip.
     pub fn strangers(&self) -> Vec<KnownNode> {
         self.hub.directory(|directory| directory.strangers(Instant::now()))
     }
 
-    /// While this node has no cluster: members of one that greeted a moment ago, or of which one that
-    /// did tells.
+    /// Returns recently discovered cluster members, known directly or through gossip, while this
+    /// node has no cluster.
     pub fn hosts(&self) -> Vec<KnownNode> {
         self.hub.directory(|directory| directory.hosts(Instant::now()))
     }
 
-    /// This node, as it introduces itself.
+    /// Returns this node's advertised identity and addresses.
     pub fn own(&self) -> KnownNode {
         self.hub.directory(|directory| directory.own().clone())
     }
 
-    /// Since a node was last heard; `None` when it was not heard since this node started.
+    /// Returns the time since the last contact with `node`; `None` if there was none since startup.
     pub fn silence(&self, node: NodeId) -> Option<Duration> {
         self.hub.peers().get(&node)?.silence()
     }
 
-    /// Questions to other nodes that have no answer yet, and their bytes.
+    /// Returns the number and bytes of unanswered requests to other nodes.
     pub fn under_way(&self) -> [u64; 2] {
         let peers = self.hub.peers();
         let lanes = peers.values().flat_map(|peer| peer.lanes());
@@ -235,7 +236,7 @@ impl PeerTransport {
         })
     }
 
-    /// The connections to and from every known node.
+    /// Returns the connection status of every known node.
     pub fn status(&self) -> Vec<PeerStatus> {
         let peers = self.hub.peers();
         let status = |known: KnownNode| {
@@ -251,7 +252,7 @@ impl PeerTransport {
         self.peers().into_iter().filter_map(status).collect()
     }
 
-    /// Hands a client's request to the node that serves it.
+    /// Forwards a client request to `node`.
     pub fn forward(&self, node: NodeId, body: Bytes, timeout: Duration) -> Answering {
         match self.place(node, Connection::Forward, Question::Forward(body), timeout) {
             Ok(asked) => Box::pin(bytes_of(asked)),
@@ -286,8 +287,8 @@ impl PeerTransport {
         }
     }
 
-    /// Fault injection: cuts this node off from exactly these nodes, both ways, until the next call.
-    /// False if fault injection is not enabled.
+    /// Partitions this node from exactly `nodes`, in both directions, until the next call. Returns
+    /// false if fault injection is disabled.
     pub fn cut(&self, nodes: BTreeSet<NodeId>) -> bool {
         if self.fault_injection {
             self.hub.cut(nodes);
@@ -295,7 +296,7 @@ impl PeerTransport {
         self.fault_injection
     }
 
-    /// Waits until every task of the transport is gone; they go when its token is cancelled.
+    /// Waits for all tasks to exit after the transport's token is cancelled.
     pub async fn stopped(&self) {
         self.hub.stopped().await;
     }

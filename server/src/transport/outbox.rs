@@ -1,6 +1,6 @@
-//! The answers of one accepted connection that wait to be written.
+//! Queues and writes the responses of one accepted connection.
 //!
-//! Owns their order and their bound. Does not know the questions (see `accept`).
+//! The queue is ordered and bounded. `accept` handles the requests.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -14,16 +14,16 @@ use super::handshake::Writer;
 use super::hub::Hub;
 use super::message::{IN_FLIGHT_MAX, Item, Packer};
 
-/// Answers that wait to be written, in number and bytes; beyond it the connection is not read.
+/// Maximum number and bytes of queued responses. At either limit the connection is not read.
 const OUTBOX_MAX: usize = 2 * IN_FLIGHT_MAX;
 const OUTBOX_BYTES_MAX: usize = 32 << 20;
 
-/// Answers that wait to be written.
+/// Queue of responses to write.
 #[derive(Default)]
 pub(crate) struct Outbox {
     state: Mutex<OutboxState>,
     stir: Notify,
-    /// Told when there is room again.
+    /// Notified when the queue drops below its limits.
     pub(crate) room: Notify,
 }
 
@@ -31,9 +31,9 @@ pub(crate) struct Outbox {
 struct OutboxState {
     items: VecDeque<Item>,
     bytes: usize,
-    /// The next envelope carries facts: heartbeats are answered with them.
+    /// Whether the next envelope carries this node's status, in reply to the peer's.
     facts: bool,
-    /// An envelope shall leave, empty if need be.
+    /// Whether an envelope must be sent, even an empty one.
     due: bool,
 }
 
@@ -46,7 +46,7 @@ impl Outbox {
         self.stir.notify_one();
     }
 
-    /// Facts go with the next answer, or with the next sign of life.
+    /// Attaches this node's status to the next response or keepalive.
     pub(crate) fn owe_facts(&self) {
         self.state.lock().facts = true;
     }
@@ -72,13 +72,13 @@ impl Outbox {
                     break taken;
                 }
                 self.stir.notified().await;
-                // What came in one message, or was synced together, is answered together.
+                // Yield so that requests from one message or one sync are answered in one envelope.
                 tokio::task::yield_now().await;
             };
             if facts {
                 envelope.facts = Some(hub.handlers().events.facts());
             }
-            // Behind everything that is acknowledged here.
+            // Read last, so that it covers everything that this envelope acknowledges.
             envelope.log_end = hub.handlers().events.log_end();
             writer.send(&envelope, pulse).await?;
         }

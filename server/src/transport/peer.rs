@@ -1,6 +1,6 @@
-//! One known node: its four lanes, and when it was last heard.
+//! Holds the state of one peer: its four lanes, last contact and recent starts.
 //!
-//! Owns nothing else. Does not know addresses (see `directory`).
+//! Addresses are in `directory`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,20 +15,20 @@ use tokio_util::sync::CancellationToken;
 use super::lane::Lane;
 use super::message::Connection;
 
-/// Starts of a node that are remembered. More than one: the next start may not have heard of the one before it
-/// when it ends itself.
+/// Starts recorded per peer. More than one, because a start may exit before it has been checked
+/// against the previous one.
 const STARTS_MAX: usize = 4;
 
-/// What is known of the way to a node.
+/// Connection status of a peer.
 #[derive(Clone, Debug)]
 pub struct PeerStatus {
     /// The node, with its newest addresses.
     pub known: KnownNode,
-    /// Connections that this node dialled and that stand.
+    /// Open outbound connections.
     pub dialled: Vec<Connection>,
-    /// Connections that the other node dialled and that stand.
+    /// Open inbound connections.
     pub accepted: Vec<Connection>,
-    /// Age of the last message, on the monotonic clock. None: not heard since this node started.
+    /// Monotonic time since the last message; `None` if there was none since startup.
     pub silence: Option<Duration>,
 }
 
@@ -37,16 +37,16 @@ pub(crate) struct Peer {
     lanes: [Arc<Lane>; Connection::ALL.len()],
     /// Ends the tasks of the lanes: the node was forgotten, or the transport ends.
     pub(crate) ended: CancellationToken,
-    /// Ends the connections that stand; the tasks go on and dial anew.
+    /// Closes the current connections; the lanes' tasks then redial.
     standing: Mutex<CancellationToken>,
     born: Instant,
-    /// Milliseconds after `born`, plus one; 0 is never.
+    /// Last contact in milliseconds after `born`, plus one; 0 means never.
     heard_ms: AtomicU64,
-    /// Its latest starts, in their order.
+    /// Recent starts, oldest first.
     starts: Mutex<Vec<Start>>,
-    /// Its loss was told, and it was not met again since.
+    /// Whether its loss was reported and it has not reconnected since.
     lost: AtomicBool,
-    /// It has said that its data directory is a copy.
+    /// Whether it has reported a copied data directory.
     copied: AtomicBool,
 }
 
@@ -73,19 +73,20 @@ impl Peer {
         &self.lanes
     }
 
-    /// Cancelled when the connections that are dialled from now on shall end.
+    /// Returns the token that closes connections dialled from now on.
     pub(crate) fn standing(&self) -> CancellationToken {
         self.standing.lock().clone()
     }
 
-    /// Ends the dialled connections and dials anew, at once: the node started again, or is cut off.
+    /// Closes the outbound connections and redials immediately, after a peer restart or an injected
+    /// partition.
     pub(crate) fn redial(&self) {
         let old = std::mem::replace(&mut *self.standing.lock(), self.ended.child_token());
         old.cancel();
         self.hurry();
     }
 
-    /// There is a sign that the node can be reached.
+    /// Ends the reconnect backoff of all lanes.
     pub(crate) fn hurry(&self) {
         for lane in &self.lanes {
             lane.hurry();
@@ -102,12 +103,12 @@ impl Peer {
         Some(self.born.elapsed().saturating_sub(Duration::from_millis(ms)))
     }
 
-    /// For how long this process knows it.
+    /// Returns how long this process has known the peer.
     pub(crate) fn age(&self) -> Duration {
         self.born.elapsed()
     }
 
-    /// It told in this start up to where its log is durable.
+    /// Records the last durable log batch that this start of the peer reported.
     pub(crate) fn note_start(&self, from: &KnownNode, log_end: u64) {
         let (start_count, incarnation) = (from.start_count, from.incarnation);
         let mut starts = self.starts.lock();
@@ -141,7 +142,8 @@ impl Peer {
         self.lost.store(false, Ordering::Relaxed);
     }
 
-    /// True once for each loss: the connections of a node that dies break one after the other.
+    /// Marks the peer as lost. Returns true once per loss, although its connections break one by
+    /// one.
     pub(crate) fn note_lost(&self) -> bool {
         !self.lost.swap(true, Ordering::Relaxed)
     }

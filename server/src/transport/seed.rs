@@ -1,6 +1,6 @@
-//! Addresses of which the node is not known: seeds, and one question to whoever is there.
+//! Contacts nodes known only by address: discovers seeds and sends one-off commands.
 //!
-//! Owns connections as a guest, which carry gossip and cluster commands and end soon.
+//! Uses short-lived guest connections, which carry only gossip and cluster commands.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,17 +16,17 @@ use super::handshake::{self, Greeted};
 use super::hub::Hub;
 use super::message::Connection;
 
-/// Between two attempts at a seed, and between two greetings of a node without a cluster.
+/// Interval between attempts at a seed, and between the handshakes of a node without a cluster.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Instead, as long as nothing ever answered: nodes that start together find each other soon.
+/// Shorter initial intervals until a node answers, so that nodes started together find each other
+/// quickly.
 const FIRST_PAUSES_MS: [u64; 4] = [50, 100, 200, 400];
-/// While a question waits for its answer, this often something is said, so that the other end knows
-/// that the asker lives.
+/// Keepalive interval while a command waits for its response.
 const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
 
-/// Greets everybody at `address` until a member of this node's cluster answers; it is known from then on. A name may be
-/// that of several nodes, and of other ones in a moment: who is there is looked up each time, and that one of them is
-/// this node ends nothing.
+/// Dials all nodes at `address` until a member of this cluster answers and becomes a known peer. A
+/// name can resolve to a changing set of nodes, so it is resolved every time, and reaching this
+/// node itself does not end the search.
 pub(crate) async fn run(hub: Arc<Hub>, address: String) {
     let mut pauses = FIRST_PAUSES_MS.iter();
     loop {
@@ -34,34 +34,35 @@ pub(crate) async fn run(hub: Arc<Hub>, address: String) {
             Ok(Met::Member) => return,
             Ok(Met::Somebody) => pauses = [].iter(),
             Ok(Met::Nobody) => {}
-            // Nobody else will ever be at the very address that this node tells others.
+            // No other node can appear at this node's own advertised address.
             Err(Broken::Myself) if hub.directory(|d| d.own().peer_address == address) => return,
             Err(why) => hub.note_refusal(&address, &why),
         }
         let pause = pauses.next().map_or(PAUSE, |ms| Duration::from_millis(*ms));
-        // Whether it was time or the node's identity: greet again.
+        // Retry after the pause, or as soon as the node gets its identity.
         let _ = timeout(pause, hub.identity_given.notified()).await;
     }
 }
 
-/// Who was at a seed's addresses.
+/// Result of dialling a seed.
 enum Met {
     /// A member of this node's cluster.
     Member,
-    /// A node without a cluster, any while this one has none, or a copy at a new address.
+    /// A node without a cluster, any node while this one has none, or a copy at a new address.
     Somebody,
-    /// The seed's name stands for nothing yet.
+    /// The seed's name has no addresses yet.
     Nobody,
 }
 
-/// Greets whoever is at each of the addresses. Fails where nobody answered as wanted.
+/// Shakes hands with each address of a seed. Fails if every handshake fails.
 async fn greet_all(hub: &Arc<Hub>, address: &str) -> Result<Met, Broken> {
     let (mut met, mut failed) = (Met::Nobody, None);
     for one in handshake::resolve(hub, address).await? {
         match handshake::dial_one(hub, &one, 0, Connection::Control).await {
             Ok(Greeted { from, .. }) => {
                 hub.note_accord(address);
-                // A copy takes its node's place only later: nobody would find it where it is now.
+                // Keep dialling a copy: its new address is recorded only once it replaces the
+                // original.
                 let is_known_there = hub.directory(|directory| {
                     let known = directory.get(NodeId(from.node));
                     known.is_some_and(|known| known.peer_address == from.peer_address)
@@ -81,7 +82,7 @@ async fn greet_all(hub: &Arc<Hub>, address: &str) -> Result<Met, Broken> {
     }
 }
 
-/// Asks whoever is at `address`.
+/// Sends a cluster command to the node at `address`.
 pub(crate) async fn command(
     hub: &Arc<Hub>,
     address: &str,

@@ -1,6 +1,6 @@
-//! Nodes that were: the map forgets them, the oldest first, so that there is always room for new ones.
+//! Prunes departed nodes from the shard map, oldest first, so that new nodes always fit.
 //!
-//! Owns which go, and that this node breaks with them. Their ids are never given again.
+//! Every node then disconnects from them. Their ids are never reused.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,16 +16,16 @@ use crate::cluster::knowledge::Knowledge;
 use crate::cluster::operations::holds;
 use crate::records::Snapshot;
 
-/// Nodes that were taken out of the cluster, and that the map keeps, so that people see what became of them. Far
-/// fewer than a map can hold: all nodes and clients have it.
+/// Removed nodes that the map keeps for operators to see. Far below the map's limit, because every
+/// node and client holds the map.
 const PAST_MAX: usize = 50;
-/// Nodes that are only silent, for whatever time: what is forgotten can't come back, and half of a cluster may be
-/// without power for a day.
+/// Unreachable nodes that the map keeps indefinitely. A pruned node cannot rejoin, and half a
+/// cluster may be without power for a day.
 const AWAY_MAX: usize = NODES_MAX / 2;
-/// A node that was heard since is there still.
+/// Minimum time without contact before a node is pruned.
 const SILENT_FOR: Duration = Duration::from_secs(60);
 
-/// Takes the oldest of them out of the map. True when there were too many.
+/// Prunes the oldest departed nodes. Returns whether there were too many.
 pub(super) fn forget(snapshot: &mut Snapshot, known: &Knowledge, now: Instant) -> bool {
     let is_idle = |node: &&v1::Node| {
         let silent = known.silent.get(&node.id);
@@ -44,7 +44,7 @@ pub(super) fn forget(snapshot: &mut Snapshot, known: &Knowledge, now: Instant) -
     !gone.is_empty()
 }
 
-/// Those beyond so many.
+/// Returns all but the newest `stay` nodes.
 fn oldest<'a>(nodes: impl Iterator<Item = &'a v1::Node>, stay: usize) -> BTreeSet<u64> {
     let nodes: BTreeSet<u64> = nodes.map(|node| node.id).collect();
     let surplus = nodes.len().saturating_sub(stay);
@@ -52,7 +52,7 @@ fn oldest<'a>(nodes: impl Iterator<Item = &'a v1::Node>, stay: usize) -> BTreeSe
 }
 
 impl Cluster {
-    /// Nodes that the map had, and has no more, are strangers from now on.
+    /// Disconnects the nodes that were pruned from the map.
     pub(in crate::cluster) fn forget_past(&self) {
         let Some(map) = self.map.current() else { return };
         let nodes: BTreeSet<u64> = map.nodes().map(|node| node.id.0).collect();
@@ -64,8 +64,8 @@ impl Cluster {
     }
 }
 
-/// Those of the known nodes that a map with these had, and has no more. Ids rise: of those below the highest in
-/// the map none is yet to come.
+/// Returns the known nodes that were pruned. Ids increase, so a missing id below the map's highest
+/// cannot be a new node.
 fn taken_out(map: &BTreeSet<u64>, known: &[peer::KnownNode]) -> Vec<u64> {
     let last = map.last().copied().unwrap_or(0);
     let known = known.iter().map(|known| known.node);
@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn who_was_taken_out_is_forgotten_though_the_map_has_more_nodes_than_are_known() {
         let known = [1, 2, 9, 0, 4].map(|node| peer::KnownNode { node, ..Default::default() });
-        // n4 was taken out, n9 has just joined, and of most others this node has never heard.
+        // n4 was pruned, n9 has just joined, and this node has never contacted most others.
         let map = BTreeSet::from([1, 2, 3, 5, 6, 7, 8]);
         assert_eq!(taken_out(&map, &known), [4]);
     }

@@ -1,4 +1,4 @@
-//! What begins by itself, on records and what a controller knows of nodes.
+//! Tests which operations start automatically, given records and observed state.
 
 mod trouble;
 
@@ -12,8 +12,8 @@ use crate::placement::model::Disk;
 const SHARDS: u64 = 6;
 const NOW_MS: u64 = 1_000_000;
 
-/// Six shards beside the meta group, all on n1 to n3; n1 leads all. As many more nodes hold nothing. All
-/// of them are heard for long, and have said how they are.
+/// Builds the meta group and six shards on n1 to n3, all led by n1, plus `more` empty nodes. All
+/// nodes are long reachable and have reported.
 fn world(more: u64) -> (Snapshot, Knowledge, Instant) {
     let snapshot = testing::records((0..=SHARDS).map(testing::shard), 3 + more);
     let begun = Instant::now();
@@ -73,7 +73,7 @@ fn a_full_disk_takes_nothing_more_and_it_is_said() {
     assert!(reasons.iter().any(|why| why.contains("n4 is 86 % full")), "{reasons:?}");
     snapshot.operations.disk_fill_max = 950;
     assert!(act(&mut snapshot, &known, now, NOW_MS), "it may be set");
-    // Of a large disk the rest is more than anybody needs.
+    // On a large disk, 10 GiB of free space is enough.
     let (mut snapshot, mut known, now) = world(1);
     known.disks.insert(4, Disk { capacity: 1 << 40, used: (1 << 40) - (10 << 30), reserve: 0 });
     assert!(act(&mut snapshot, &known, now, NOW_MS));
@@ -96,7 +96,7 @@ fn weights_count_and_what_is_even_within_the_threshold_stays() {
 fn hot_shards_are_led_apart_but_not_all_the_time() {
     let (mut snapshot, mut known, now) = world(0);
     for shard in 0..=SHARDS {
-        // Two of its replicas count: leadership has moved lately.
+        // Two replicas report load because leadership moved recently.
         known.loads.extend([((shard, 1), 300), ((shard, 2), 100)]);
     }
     assert_eq!(known.load(3), 400);
@@ -157,7 +157,7 @@ fn a_voter_that_its_node_has_lost_goes_and_comes_anew() {
     let repair = only(&snapshot);
     assert_eq!(repair.kind(), OperationKind::Repair);
     assert_eq!(ways(&repair), [(2, 2, 4)], "another comes, then it goes");
-    // Also where its own node has most room.
+    // Even if its own node has the fewest replicas.
     let (mut snapshot, mut known, now) = world(1);
     for shard in snapshot.map.shards.iter_mut().filter(|shard| [1, 3, 4, 5].contains(&shard.id)) {
         shard.replicas[1].node = 4;
@@ -165,7 +165,7 @@ fn a_voter_that_its_node_has_lost_goes_and_comes_anew() {
     known.damaged.insert(22, now - Duration::from_secs(10));
     assert!(act(&mut snapshot, &known, now, NOW_MS));
     assert_eq!(ways(&only(&snapshot)), [(2, 2, 4)]);
-    // Where all others are needed too, nothing is touched.
+    // Nothing changes if the other voters are not a quorum.
     for trouble in [
         |known: &mut Knowledge, since| known.silent.extend([(1, since)]),
         |known: &mut Knowledge, since| known.damaged.extend([(23, since)]),
@@ -175,19 +175,19 @@ fn a_voter_that_its_node_has_lost_goes_and_comes_anew() {
         trouble(&mut known, now);
         assert!(!act(&mut snapshot, &known, now, NOW_MS), "{:?}", snapshot.operations.list);
     }
-    // Of two whose files are damaged each has its turn, the one that does not even vote first.
+    // Two damaged replicas are replaced in turn, the non-voting one first.
     let (mut snapshot, mut known, now) = world(0);
     known.damaged.extend([22, 23].map(|replica| (replica, now - Duration::from_secs(10))));
     known.damaged_voting.insert(22);
     assert!(act(&mut snapshot, &known, now, NOW_MS));
     assert_eq!(ways(&only(&snapshot)), [(2, 3, 0), (2, 0, 3)]);
-    // Where none can come, one that votes all the same stays.
+    // A damaged replica that still votes stays if no replacement can be placed.
     let (mut snapshot, mut known, now) = world(0);
     known.damaged.insert(22, now - Duration::from_secs(10));
     known.damaged_voting.insert(22);
     known.avoided_nodes.insert(2);
     assert!(!act(&mut snapshot, &known, now, NOW_MS), "{:?}", snapshot.operations.list);
-    // On three nodes it comes back where it was.
+    // With three nodes it is recreated on the same node.
     let (mut snapshot, mut known, now) = world(0);
     known.damaged.insert(22, now - Duration::from_secs(10));
     assert!(act(&mut snapshot, &known, now, NOW_MS));
@@ -212,7 +212,7 @@ fn a_replica_that_has_stopped_counts_as_lost_unless_its_node_ends() {
     assert!(act(&mut snapshot, &known, later, NOW_MS));
     assert_eq!(ways(&only(&snapshot)), [(2, 2, 4)], "it comes anew");
     let (snapshot, ..) = world(1);
-    // Its groups stop, then it says nothing.
+    // On shutdown a node's groups stop, then it becomes unreachable.
     known.silent.insert(2, now + Duration::from_secs(6));
     known.follow(&snapshot.map);
     assert!(!known.is_lost(22, later));
@@ -237,7 +237,7 @@ fn where_voters_find_no_place_read_replicas_are_raised() {
     snapshot.operations.moves_at_a_time = 20;
     for _ in 0..SHARDS {
         operations::advance(&mut snapshot, &none, NOW_MS);
-        // Whatever has begun elsewhere ends.
+        // Complete the moves of all other shards.
         for shard in snapshot.map.shards.iter_mut().filter(|shard| shard.id != 2) {
             shard.replicas.retain(|replica| replica.node != 3);
             for replica in shard.replicas.iter_mut().filter(|replica| replica.joining) {

@@ -1,4 +1,4 @@
-//! Which states may follow on which, and what becomes of operations that somebody controls.
+//! Tests node state transitions, and pausing, resuming, cancelling and undoing operations.
 
 use super::*;
 use crate::cluster::testing;

@@ -1,4 +1,4 @@
-//! What is split by itself, and where.
+//! Tests the choice of shards and split points for automatic splits.
 
 use coracle_proto::shard_map::ShardMap;
 
@@ -29,7 +29,7 @@ fn world() -> (Snapshot, Knowledge, Instant) {
     (snapshot, known, begun + Duration::from_secs(60))
 }
 
-/// Looks for so many seconds.
+/// Polls once a second for `seconds`. Returns the first choice and its second.
 fn found(
     growing: &mut Growing,
     (snapshot, known): (&Snapshot, &Knowledge),
@@ -51,7 +51,7 @@ fn what_is_busy_for_a_minute_is_split_by_load() {
     let hot = now + Duration::from_secs(300);
     let next = found(&mut growing, (&snapshot, &known), hot, 300);
     assert_eq!(next, Some((60, (2, SplitBy::Load))));
-    // It has to last.
+    // The load must be sustained.
     let again = hot + Duration::from_secs(100);
     assert_eq!(found(&mut growing, (&snapshot, &known), again, 40), None);
     known.loads.insert((2, 1), 10);
@@ -87,7 +87,7 @@ fn what_is_little_even_or_turned_off_is_left_alone() {
     let one = |snapshot: &mut Snapshot, _: &mut Knowledge| snapshot.map.nodes.truncate(1);
     assert_eq!(look(&one), None, "there is nowhere to go");
     let dead = |snapshot: &mut Snapshot, known: &mut Knowledge| {
-        // Each of the three leads as much.
+        // All three nodes lead the same load.
         known.loads.extend((1..=SHARDS).map(|shard| ((shard, 1), 500)));
         known.loads.extend([((2, 1), 5_000), ((4, 1), 5_000), ((7, 1), 5_500)]);
         let lost = Instant::now() - Duration::from_secs(400);

@@ -1,4 +1,4 @@
-//! Operations against a map that a controller changes as groups and nodes do what is recorded.
+//! Tests operations against a map that changes as if groups and nodes executed them.
 
 use coracle_proto::{peer, v1};
 use v1::{NodeState, OperationKind, OperationState, ReplicaRole};
@@ -36,7 +36,7 @@ fn voters(snapshot: &Snapshot, shard: usize) -> Vec<u64> {
     nodes
 }
 
-/// The groups let those vote that shall, and those go that shall: the map says so.
+/// Updates the map as if all pending promotions and removals had completed.
 fn settle(snapshot: &mut Snapshot) {
     for shard in &mut snapshot.map.shards {
         let gone: Vec<u64> =
@@ -51,7 +51,7 @@ fn settle(snapshot: &mut Snapshot) {
     }
 }
 
-/// Those that are joining are given up.
+/// Abandons all joining replicas.
 fn give_up(snapshot: &mut Snapshot) {
     for shard in &mut snapshot.map.shards {
         shard.replicas.retain(|replica| !replica.joining);
@@ -156,14 +156,14 @@ fn a_cancelled_operation_takes_back_what_does_not_vote_yet_and_begins_nothing() 
 
     snapshot.leaving.clear();
 
-    // The only move of an operation: the map alone changes.
+    // Cancelling an operation's only move must be recorded too.
     begun(&mut snapshot, work(OperationKind::Move, &[planned(1, 2, 4)]));
     snapshot.operations.list[1].cancelling = true;
     assert!(advance(&mut snapshot, &Reach::default(), NOW), "it is to be recorded");
     assert_eq!(joining(&snapshot), []);
     snapshot.leaving.clear();
 
-    // One that its group had let vote by then has moved.
+    // A move whose replica was already promoted counts as done.
     let id = begun(&mut snapshot, work(OperationKind::Move, &[planned(1, 2, 4)]));
     settle(&mut snapshot);
     snapshot.operations.list[2].cancelling = true;
@@ -279,13 +279,13 @@ fn operations_that_would_undo_each_other_are_refused() {
         let why = begin(&mut snapshot, work(kind, &[planned(2, 2, 4)]), NOW);
         assert!(why.expect_err("one at a time").contains(&id.to_string()));
     }
-    // What has to be mended is mended beside, but for what is being moved.
+    // A repair runs concurrently, but skips shards that are already moving.
     let moves = [planned(1, 1, 5), planned(2, 1, 5)];
     let repair = begun(&mut snapshot, work(OperationKind::Repair, &moves));
     let repair = snapshot.operations.find(repair).expect("it is remembered");
     assert_eq!(repair.moves.iter().map(|step| step.shard).collect::<Vec<_>>(), [2]);
 
-    // Before what only waits, though it came later and the other is paused.
+    // A repair preempts pending moves, even of an older, paused operation.
     let mut snapshot = records();
     snapshot.operations.moves_at_a_time = 1;
     let moves = [planned(1, 2, 4), planned(2, 2, 4)];
@@ -324,7 +324,7 @@ fn a_move_to_a_node_that_is_given_up_fails_and_waits_for_nothing() {
     let mut snapshot = records();
     let id = begun(&mut snapshot, work(OperationKind::Repair, &[planned(1, 2, 4)]));
     give_up(&mut snapshot);
-    // Its node can't remove it: it does not answer.
+    // The unreachable node cannot delete the replica.
     snapshot.leaving.push(peer::LeavingReplica {
         shard: 1,
         replica: 100,
@@ -342,7 +342,7 @@ fn an_only_voter_goes_when_the_other_votes_and_one_that_went_by_itself_ends_the_
     let mut snapshot = records();
     snapshot.map.shards[0].replicas.truncate(1);
     let id = begun(&mut snapshot, work(OperationKind::Move, &[planned(1, 1, 4)]));
-    // Its group lets the new one vote, and keeps the old one: it leads.
+    // The group promotes the new replica and keeps the old one, which leads.
     let comes = snapshot.map.shards[0].replicas[1];
     let role = ReplicaRole::Voter.into();
     snapshot.map.shards[0].replicas[1] =
@@ -386,13 +386,13 @@ fn a_shard_without_a_majority_takes_no_place_from_others() {
     let id = begun(&mut snapshot, work(OperationKind::Repair, &moves));
     let at = |snapshot: &Snapshot| joining(snapshot).iter().map(|r| r.node).collect::<Vec<_>>();
     assert_eq!(at(&snapshot), [4], "one at a time");
-    // n2 dies, too: s1 can't go on, for as long as that takes.
+    // n2 dies too, which blocks s1 indefinitely.
     let reach = Reach { silent: BTreeSet::from([1, 2]), ..Reach::default() };
     assert!(advance(&mut snapshot, &reach, NOW));
     assert_eq!(at(&snapshot), [4, 3]);
     assert_eq!(state(&snapshot, id), OperationState::Running);
 
-    // What has not begun is planned again, and ends nothing that goes on; what only balances waits.
+    // A pending repair move is cancelled for replanning; a pending rebalance move waits.
     for (kind, is) in [
         (OperationKind::Repair, OperationState::Cancelled),
         (OperationKind::Rebalance, OperationState::Pending),
@@ -416,7 +416,7 @@ fn a_node_that_restarts_finds_no_more_moves_begun_than_it_takes_at_a_time() {
         advance(&mut snapshot, &away, NOW);
     }
     assert_eq!(joining(&snapshot).len(), MOVES_TO_A_NODE, "it would take in all of them at once");
-    // Who does not come back is waited for no longer, whether that took a while or somebody has said so.
+    // Moves stop waiting once the node has timed out or is marked gone.
     let gone = Reach { lost: BTreeSet::from([4]), ..away.clone() };
     let closed = Reach { closed: BTreeMap::from([(4, "does not answer")]), ..away };
     for reach in [closed, gone] {

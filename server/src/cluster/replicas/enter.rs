@@ -1,7 +1,6 @@
-//! What is entered into the records for replicas: what a plan wants, and what has been done.
+//! Applies planned and completed replica changes to the records.
 //!
-//! Owns the changes of the records. Each can be made again, and none undoes what another controller has
-//! recorded meanwhile. Does not ask anybody.
+//! Every change is idempotent, and none undoes a concurrent controller's change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,11 +13,10 @@ use crate::cluster::operations::STANDING_MAX;
 use crate::placement::learners::{Holder, LearnerPlan, Placed, plan};
 use crate::records::Snapshot;
 
-/// Replicas that are joining at a time, in the whole cluster: each takes a snapshot from a leader,
-/// beside what clients ask of it.
+/// Maximum joining replicas in the cluster. Each costs a leader a snapshot on top of client load.
 const JOINING_MAX: usize = 4;
 
-/// A change of the records. Each says what shall be, and can be made again.
+/// An idempotent change of the records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Change {
     Settle {
@@ -29,13 +27,13 @@ pub(super) enum Change {
         shard: u64,
         epoch: u64,
     },
-    /// Who votes, as a majority of the group has confirmed at this epoch.
+    /// The group's quorum-confirmed voters at this epoch.
     Voters {
         shard: u64,
         epoch: u64,
         voters: Vec<(u64, u64)>,
     },
-    /// A stray is in no record: a command that came late brought it into its group.
+    /// Moves a replica to `leaving`. A stray is an unrecorded member that a delayed command added.
     Withdraw {
         shard: u64,
         replica: u64,
@@ -47,17 +45,16 @@ pub(super) enum Change {
     },
 }
 
-/// What a plan goes by, beside the records.
+/// Observed state that read replica planning needs.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Outlook {
-    /// Nodes that are not heard, and since when: nothing is asked of them.
+    /// Unreachable nodes, and since when. They get no new replicas.
     pub(super) silent: BTreeMap<u64, Instant>,
-    /// Where none comes for now.
+    /// Targets in backoff.
     pub(super) avoided: Avoided,
-    /// Replicas that are joining and take nothing of anybody.
+    /// Joining replicas that make no progress and so use no resources.
     pub(super) stalled: BTreeSet<u64>,
-    /// Nodes that are lost, or whose disks are under their reserve: their read replicas go as soon as others stand in their
-    /// place.
+    /// Lost or full nodes. Their read replicas are removed once replacements have caught up.
     pub(super) left: BTreeSet<u64>,
 }
 
@@ -65,22 +62,22 @@ pub(super) fn is_voter(replica: &v1::Replica) -> bool {
     replica.role() == v1::ReplicaRole::Voter
 }
 
-/// Members come and go once a shard stands.
+/// Returns whether a shard has formed, so that its membership may change.
 pub(super) fn is_tended(shard: &v1::Shard) -> bool {
     !shard.forming
 }
 
-/// Read replicas are of shards that hold keys.
+/// Returns whether a shard may have read replicas: only formed data shards do.
 fn has_read_replicas(shard: &v1::Shard) -> bool {
     shard.id != META_SHARD.0 && is_tended(shard)
 }
 
-/// Neither votes nor shall.
+/// Returns whether a replica is neither a voter nor due for promotion.
 fn is_read_replica(replica: &v1::Replica) -> bool {
     !is_voter(replica) && !replica.becomes_voter
 }
 
-/// What the records lack, and have too much, by their own setting.
+/// Plans the additions and removals that the read replica settings require.
 pub(super) fn planned(snapshot: &Snapshot, outlook: &Outlook) -> LearnerPlan {
     let map = &snapshot.map;
     let nodes = map.nodes.iter().filter(|node| {
@@ -99,7 +96,7 @@ pub(super) fn planned(snapshot: &Snapshot, outlook: &Outlook) -> LearnerPlan {
     let goes = |replica: &&v1::Replica| {
         is_read_replica(replica) && !replica.joining && outlook.left.contains(&replica.node)
     };
-    // Whoever comes for one that goes is to stand first.
+    // Wait until the replacement has caught up.
     let is_replaced = |shard: &v1::Shard| {
         let mut replicas = shard.replicas.iter();
         replicas.clone().any(|replica| goes(&replica))
@@ -134,7 +131,7 @@ pub(super) fn planned(snapshot: &Snapshot, outlook: &Outlook) -> LearnerPlan {
     plan(&holders, &placed, &rules.collect::<Vec<_>>())
 }
 
-/// Enters the next part of what is planned. False when there is nothing to enter.
+/// Records the next part of the plan. Returns whether anything changed.
 pub(super) fn enter_plan(snapshot: &mut Snapshot, outlook: &Outlook) -> bool {
     let learners =
         |map: &v1::ShardMap| map.shards.iter().flat_map(|s| &s.replicas).any(is_read_replica);
@@ -148,8 +145,7 @@ pub(super) fn enter_plan(snapshot: &mut Snapshot, outlook: &Outlook) -> bool {
         changed |= enter(snapshot, &Change::Withdraw { shard, replica, node, stray: false });
     }
     let shards = &mut snapshot.map.shards;
-    // Those that wait for a silent node, or do not move, take nothing of anybody: others may come
-    // meanwhile.
+    // Stalled replicas and those on unreachable nodes use no resources, so they do not count.
     let joining = shards.iter().flat_map(|shard| &shard.replicas).filter(|replica| {
         replica.joining
             && !outlook.silent.contains_key(&replica.node)
@@ -166,8 +162,8 @@ pub(super) fn enter_plan(snapshot: &mut Snapshot, outlook: &Outlook) -> bool {
             .any(|leaving| leaving.shard == shard.0 && leaving.node == node.0);
         let Some(entry) = shards.iter_mut().find(|entry| entry.id == shard.0) else { continue };
         let full = entry.replicas.len() >= STANDING_MAX;
-        // What comes for one that goes was measured against the disk as it is: several at once could fill that, and with it
-        // a majority.
+        // Each replacement was checked against current disk usage. Several at once could fill the
+        // disk and cost a quorum.
         let mut replicas = entry.replicas.iter();
         let replaces = replicas.any(|it| is_read_replica(it) && outlook.left.contains(&it.node));
         let waits = replaces && taking.contains(&node.0);
@@ -189,13 +185,14 @@ pub(super) fn enter_plan(snapshot: &mut Snapshot, outlook: &Outlook) -> bool {
     changed
 }
 
-/// Enters a change. False when it stands already, or makes no sense any more.
+/// Applies a change. Returns false if it is already applied or obsolete.
 pub(super) fn enter(snapshot: &mut Snapshot, change: &Change) -> bool {
     let Snapshot { map, ids, leaving, operations, .. } = snapshot;
     if let Change::Epoch { shard, .. } | Change::Voters { shard, .. } = change
         && operations.is_reshaped(*shard)
     {
-        // Decided upon before it was: an epoch without its arc would send everybody to a wrong place.
+        // The change predates the reshape. Recording an epoch without its arc would misroute
+        // requests.
         return false;
     }
     match *change {
@@ -215,7 +212,7 @@ pub(super) fn enter(snapshot: &mut Snapshot, change: &Change) -> bool {
             find(map, shard).is_some_and(|shard| enter_voters(shard, leaving, epoch, voters))
         }
         Change::Withdraw { shard, replica, node, stray } => {
-            // One that was recorded as leaving meanwhile, or votes by now; an id that was never given.
+            // Ignore replicas that are already leaving or now vote, and unassigned ids.
             if leaving.iter().any(|known| known.replica == replica) || replica >= ids.next_replica {
                 return false;
             }
@@ -243,8 +240,8 @@ pub(super) fn enter(snapshot: &mut Snapshot, change: &Change) -> bool {
     }
 }
 
-/// The map takes over who votes. Those who did and do so no more are left to be removed. False when it
-/// says so already, or the group has changed since.
+/// Copies a group's voters into the map and marks former voters as leaving. Returns false if the
+/// map is current or newer.
 fn enter_voters(
     shard: &mut v1::Shard,
     leaving: &mut Vec<peer::LeavingReplica>,
@@ -271,7 +268,7 @@ fn enter_voters(
     }
     shard.replicas.retain(|replica| !is_voter(replica) || votes(replica));
     for (id, node) in voters {
-        // One that was given up while its group let it vote stays after all.
+        // A replica that was abandoned while its group promoted it stays.
         leaving.retain(|leaving| leaving.replica != *id);
         if shard.replicas.iter().any(|replica| replica.id == *id && is_voter(replica)) {
             continue;

@@ -1,7 +1,6 @@
-//! Which points (`cluster::points`) lie around the steps of replicas, and behind what was recorded.
+//! Maps replica steps and recorded changes to failpoints.
 //!
-//! Owns how they are told from what is done and from what has changed. Decides nothing, and waits
-//! nowhere unless a test holds steps.
+//! Nothing pauses unless a test sets `test.hold_steps`.
 
 use coracle_proto::shard_map::NodeId;
 use coracle_proto::{peer, v1};
@@ -16,8 +15,8 @@ use crate::cluster::points::Point;
 use crate::records::Operations;
 use crate::records::operations::has_ended;
 
-/// Right before and right after a step. What follows on a step that only changes the records is a
-/// point of the records.
+/// Returns the failpoints before and after a step. A step that only changes records has its second
+/// failpoint after the write.
 fn around(step: Step) -> (Option<Point>, Option<Point>) {
     match step {
         Step::Make => (Some(Point::Make), Some(Point::Made)),
@@ -28,13 +27,13 @@ fn around(step: Step) -> (Option<Point>, Option<Point>) {
         Step::Withdraw => (Some(Point::Withdraw), None),
         Step::Remove => (Some(Point::Remove), Some(Point::Removed)),
         Step::Destroy => (Some(Point::Destroy), Some(Point::Destroyed)),
-        // Of a node that is gone for good, `Forget` only changes the records.
+        // For a permanently lost node, `Forget` only changes the records.
         Step::Wait | Step::Forget => (None, None),
     }
 }
 
 impl Cluster {
-    /// Takes a step, with the points around it.
+    /// Takes a step between its failpoints.
     pub(super) async fn take_held(
         &self,
         step: Step,
@@ -48,7 +47,7 @@ impl Cluster {
         let changes = outcome.changes.len();
         let epoch = group.epoch;
         self.take(step, (job, ask), place, group, outcome).await?;
-        // A leader that handed over first, or a node that is silent: nothing was done yet.
+        // The step did nothing if leadership had to move first or the node is unreachable.
         let did = match step {
             Step::Promote | Step::Retire => group.epoch > epoch,
             Step::Make => outcome.made.contains(&place.0),
@@ -59,7 +58,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Has a group end a change of voters that was left half done.
+    /// Makes a group leave its joint configuration.
     pub(super) async fn finish_held(
         &self,
         ask: NodeId,
@@ -73,7 +72,7 @@ impl Cluster {
         Ok(finished)
     }
 
-    /// Behind changes that were recorded.
+    /// Reaches the failpoints of recorded changes.
     pub(super) async fn hold_at_changes(&self, changes: &[Change]) {
         for change in changes {
             let (point, shard, replica) = match *change {
@@ -87,7 +86,7 @@ impl Cluster {
         }
     }
 
-    /// Behind what was recorded of operations.
+    /// Reaches the failpoints of started moves and ended operations.
     pub(super) async fn hold_at_operations(&self, before: &Operations, now: &Operations) {
         for operation in &now.list {
             let known = before.find(operation.id);

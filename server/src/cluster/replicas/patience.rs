@@ -1,39 +1,39 @@
-//! How long a replica may take to come, and where none is asked for again so soon.
+//! Times out joining replicas and backs off from nodes where they failed.
 //!
-//! Owns the memory of one controller: what has moved lately, and where it went wrong. A controller that
-//! comes after it begins anew, which costs time and nothing else. Does not ask anybody.
+//! The state is in memory. A new controller starts afresh, which only costs time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A node that answers, and for so long refuses to make a replica, cannot.
+/// Time for which a reachable node may refuse to create a replica.
 const REFUSED_MAX: Duration = Duration::from_secs(30);
-/// A joining replica of which nothing was seen to move for so long takes nothing of anybody: others may
-/// come meanwhile.
+/// Time without progress after which a joining replica stops counting against the concurrency
+/// limit.
 const MOVES_WITHIN: Duration = Duration::from_secs(60);
-/// ...and for so long is given up, and for as long as its shard takes on the slowest way: of a snapshot nothing is seen here
-/// before it is installed, and whoever comes instead begins anew.
+/// Time without progress before a joining replica is abandoned, on top of its copy time at the
+/// minimum rate. A snapshot shows no progress until it is installed, and a replacement starts from
+/// zero.
 const STUCK_MIN: Duration = Duration::from_secs(3_600);
 const BYTES_PER_SECOND_MIN: u64 = 2 << 20;
-/// Before a place where a replica failed is asked again; doubled each time...
+/// Initial backoff for a shard and node after a failure; doubles each time.
 const BACKOFF_MIN: Duration = Duration::from_secs(30);
-/// ...up to this, after which it is as good as any other.
+/// Maximum backoff. Failures are forgotten this long after their backoff ends.
 const BACKOFF_MAX: Duration = Duration::from_secs(1_800);
-/// A node that failed so many shards lately is asked for none.
+/// Number of shards in backoff on a node at which all shards avoid it.
 const NODE_FAILURES: usize = 2;
 
-/// Places where no new replica comes for now.
+/// Targets that get no new replicas for now.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Avoided {
-    /// For every shard.
+    /// Nodes that every shard avoids.
     pub(super) nodes: BTreeSet<u64>,
-    /// By shard and node.
+    /// Avoided (shard, node) pairs.
     pub(super) places: BTreeSet<(u64, u64)>,
 }
 
-/// See the module.
+/// Progress of joining replicas, and backoff of failed targets.
 #[derive(Debug, Default)]
 pub(super) struct Patience {
     joining: BTreeMap<u64, Joining>,
@@ -43,7 +43,7 @@ pub(super) struct Patience {
 
 #[derive(Debug)]
 struct Joining {
-    /// What a copy of its shard takes, as far as is known.
+    /// Last known size of the shard.
     bytes: u64,
     moved: Instant,
     matched: u64,
@@ -57,7 +57,7 @@ struct Failed {
 }
 
 impl Patience {
-    /// These are joining, each with the bytes of its shard: of others nothing is remembered.
+    /// Tracks exactly these joining replicas, given with their shard sizes.
     pub(super) fn follow(&mut self, now: Instant, joining: &BTreeMap<u64, u64>) {
         self.joining.retain(|replica, _| joining.contains_key(replica));
         for (replica, bytes) in joining {
@@ -67,7 +67,7 @@ impl Patience {
         self.failed.retain(|_, failed| now < failed.until + BACKOFF_MAX);
     }
 
-    /// A replica holds the log up to there.
+    /// Notes a replica's matched log index.
     pub(super) fn holds(&mut self, now: Instant, replica: u64, matched: u64) {
         if let Some(joining) = self.joining.get_mut(&replica)
             && joining.matched < matched
@@ -76,7 +76,7 @@ impl Patience {
         }
     }
 
-    /// A node was asked to make a replica.
+    /// Notes the result of a create command.
     pub(super) fn asked(&mut self, now: Instant, replica: u64, refused: bool) {
         let Some(joining) = self.joining.get_mut(&replica) else { return };
         match refused {
@@ -85,7 +85,7 @@ impl Patience {
         }
     }
 
-    /// Those that shall be given up.
+    /// Returns the replicas to abandon.
     pub(super) fn stuck(&self, now: Instant) -> BTreeSet<u64> {
         self.joining_where(|joining| {
             let copying = Duration::from_secs(joining.bytes / BYTES_PER_SECOND_MIN);
@@ -94,7 +94,7 @@ impl Patience {
         })
     }
 
-    /// Those that keep no other from coming.
+    /// Returns the replicas that no longer count against the concurrency limit.
     pub(super) fn stalled(&self, now: Instant) -> BTreeSet<u64> {
         self.joining_where(|joining| now.duration_since(joining.moved) >= MOVES_WITHIN)
     }
@@ -104,8 +104,8 @@ impl Patience {
         found.map(|(replica, _)| *replica).collect()
     }
 
-    /// A replica of a shard was given up on a node. `lost`: it had been there, and may come back at
-    /// once where this is the first time.
+    /// Notes that a replica was abandoned. If it was `lost` rather than stuck, the first failure
+    /// has no backoff.
     pub(super) fn gave_up(&mut self, now: Instant, shard: u64, node: u64, lost: bool) {
         let new = Failed { times: 0, until: now };
         let failed = self.failed.entry((shard, node)).or_insert(new);
@@ -115,7 +115,7 @@ impl Patience {
         failed.until = now + wait.unwrap_or_default().min(BACKOFF_MAX);
     }
 
-    /// Where nothing new comes for now.
+    /// Returns the targets in backoff.
     pub(super) fn avoided(&self, now: Instant) -> Avoided {
         let failed = self.failed.iter().filter(|(_, failed)| now < failed.until);
         let places: BTreeSet<(u64, u64)> = failed.map(|(place, _)| *place).collect();

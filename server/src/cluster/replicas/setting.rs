@@ -1,7 +1,6 @@
-//! The setting of read replicas: how it is changed, and what is said of it.
+//! Handles requests that change the read replica settings.
 //!
-//! Owns the way of the question to the meta group's leader and its answer. What comes of the setting is
-//! planned in `enter`.
+//! The reply previews the resulting changes, which reconciliation then executes.
 
 use bytes::Bytes;
 use coracle_proto::limits;
@@ -18,8 +17,7 @@ use crate::cluster::{Cluster, done, refused};
 use crate::records::{RecordsError, Snapshot};
 
 impl Cluster {
-    /// Sets how many read replicas there shall be in a zone, from any node: asks the meta group's
-    /// leader.
+    /// Sets a zone's read replica count through the controller. Callable on any node.
     pub async fn set_read_replicas(
         &self,
         request: v1::SetReadReplicasRequest,

@@ -1,4 +1,4 @@
-//! What the controller knows of nodes before it acts: who is silent and since when, who leads what, and what is avoided.
+//! Refreshes node liveness, leaders and backoffs in the observed state before each round.
 
 use coracle_proto::shard_map::NodeId;
 use coracle_proto::v1;
@@ -25,7 +25,7 @@ impl Cluster {
             known.nodes = Some((nodes, Instant::now()));
         }
         known.follow(map);
-        // Their leaders are learnt anew.
+        // Rediscover the leaders of these shards.
         for shard in std::mem::take(&mut known.handed_over) {
             tending.worked.remove(&shard);
             tending.leaders.remove(&shard);
@@ -34,7 +34,8 @@ impl Cluster {
         let leaders = leaders.iter().flat_map(|map| map.all_shards());
         let leaders = leaders.filter_map(|shard| Some((shard.id.0, shard.leader?.0)));
         known.leaders = leaders.collect();
-        // Those that answered as leaders: hints come only of what this node holds or passes on.
+        // Prefer nodes that replied as leaders: hints cover only shards that this node hosts or
+        // forwards to.
         known.leaders.extend(tending.leaders.iter().map(|(shard, node)| (*shard, node.0)));
         let avoided = tending.patience.avoided(Instant::now());
         (known.avoided_nodes, known.avoided_places) = (avoided.nodes, avoided.places);

@@ -1,96 +1,96 @@
-//! What happens next to one replica: a pure function of what is recorded of it and of what its group
-//! says. Whoever leads the meta group next decides the same from the same.
+//! Decides a replica's next step as a pure function of its record and its group's membership, so
+//! that every controller decides alike.
 
-/// What the records say of a replica.
+/// State of a replica in the records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Recorded {
-    /// In the map, not yet to be read from.
+    /// In the map, not yet readable.
     Joining,
     /// In the map.
     Present,
-    /// In the map as a voter that goes, with nobody in its place.
+    /// In the map as a voter to remove without replacement.
     Going,
-    /// Out of the map; to be ended.
+    /// Out of the map, awaiting destruction.
     Leaving,
-    /// Nothing.
+    /// Not recorded.
     Unknown,
 }
 
-/// What a replica's group says of it.
+/// State of a replica in its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Membership {
-    /// The group could not be asked.
+    /// The membership could not be read.
     NotAsked,
-    /// It is no member.
+    /// Not a member.
     Absent,
-    /// A read replica.
+    /// A non-voting member.
     Learner {
-        /// It holds nearly all that the leader holds.
+        /// Whether it has nearly all of the leader's log.
         caught_up: bool,
     },
-    /// It votes.
+    /// A voting member.
     Voter,
 }
 
-/// What becomes of its node.
+/// Liveness of a replica's node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Home {
-    /// It answers, or may answer again.
+    /// Reachable, or within its grace period.
     Hoped,
-    /// It has been silent for longer than a new replica waits.
+    /// Unreachable for longer than a joining replica waits.
     Silent,
-    /// It will never answer again.
+    /// Permanently gone.
     Gone,
 }
 
-/// All that decides what happens to a replica.
+/// All inputs of the decision about one replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Seen {
-    /// By the records.
+    /// State in the records.
     pub(super) recorded: Recorded,
-    /// By its group.
+    /// State in its group.
     pub(super) member: Membership,
-    /// Its node.
+    /// Liveness of its node.
     pub(super) home: Home,
-    /// Its node has said, to this controller, that it has made it.
+    /// Its node acknowledged the creation to this controller.
     pub(super) made: bool,
-    /// Its node has said that it does not run there: damaged, or not there at all.
+    /// Its node reports it as damaged or absent.
     pub(super) lost: bool,
-    /// It has been joining for longer than one waits.
+    /// It has been joining for too long.
     pub(super) stuck: bool,
-    /// By the records: it shall vote.
+    /// It is recorded for promotion.
     pub(super) becomes_voter: bool,
 }
 
-/// What happens next to a replica. Each can be done again.
+/// Next step for a replica. All steps are idempotent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Step {
-    /// Nothing: it is as it should be, or something else must happen first.
+    /// Do nothing: the replica is reconciled, or blocked.
     Wait,
-    /// Its node makes it, without members.
+    /// Create it on its node, without a membership.
     Make,
-    /// Its group takes it in, as a read replica.
+    /// Add it to its group as a learner.
     Add,
-    /// The map says that it can be read from.
+    /// Mark it readable in the map.
     Settle,
-    /// Its group lets it vote, in the place of the voter that it replaces.
+    /// Promote it in place of the voter that it replaces.
     Promote,
-    /// Its group lets it go: it votes, and nobody takes its place.
+    /// Remove the voter from its group without replacement.
     Retire,
-    /// The map loses it, and the records remember that it must go.
+    /// Move it from the map to the `leaving` record.
     Withdraw,
-    /// Its group lets it go.
+    /// Remove the learner from its group.
     Remove,
-    /// Its node removes it for ever.
+    /// Delete it permanently from its node.
     Destroy,
-    /// The records forget it.
+    /// Drop it from the `leaving` record.
     Forget,
 }
 
-/// Decides. A replica is made only as long as its group does not know it: one that the group knows and
-/// that lost what it held must not come back empty under the same id. It is destroyed only when the
-/// group knows it no more, and only then forgotten. What its node has lost is so replaced under a fresh
-/// id: it goes, and the setting that it leaves unmet brings another.
+/// Returns the next step. A replica is created only while it is not a member: a member that lost
+/// its data must not come back empty under the same id. It is destroyed only after its group
+/// removed it, and forgotten only after that. A lost replica is withdrawn, and the unmet setting
+/// then adds one under a fresh id.
 pub(super) fn next(seen: Seen) -> Step {
     use Membership::{Absent, Learner, NotAsked, Voter};
     match (seen.recorded, seen.member) {
@@ -107,11 +107,11 @@ pub(super) fn next(seen: Seen) -> Step {
         (Recorded::Leaving, Learner { .. }) => Step::Remove,
         (Recorded::Leaving, Absent) if seen.home == Home::Gone => Step::Forget,
         (Recorded::Leaving, Absent) => Step::Destroy,
-        // A command that came late: no record knows it.
+        // A delayed command added an unrecorded learner.
         (Recorded::Unknown, Learner { .. }) => Step::Withdraw,
         (Recorded::Unknown, Absent) => Step::Wait,
         (Recorded::Joining | Recorded::Present, Learner { .. }) => Step::Wait,
-        // The map takes from its group who votes.
+        // The map copies the voters from the group.
         (Recorded::Going, _) | (_, Voter) => Step::Wait,
     }
 }
@@ -122,7 +122,7 @@ mod tests {
 
     use super::*;
 
-    /// A replica, its group and its node, which do what a step says, if they are there.
+    /// Model of a replica's record, group and node.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
     struct World {
         recorded: u8,
@@ -162,7 +162,7 @@ mod tests {
         let mut made = false;
         let mut taken = BTreeSet::new();
         for round in 0..20 {
-            // The next controller remembers nothing of what was made.
+            // A new controller does not know which replicas were created.
             made &= round != forget_made_at;
             let step = next(seen(world, made, Home::Hoped));
             taken.insert(step);
@@ -293,7 +293,7 @@ mod tests {
             let world = World { recorded, member, on_node: false, was_destroyed: false };
             taken.append(&mut run(world, 99).1);
         }
-        // `Forget` comes with `Destroy`, or of a node that is gone.
+        // `Forget` is part of `Destroy`, and a separate step only if the node is gone.
         let gone = World { recorded: 2, member: false, on_node: false, was_destroyed: false };
         taken.insert(next(seen(gone, false, Home::Gone)));
         let all = [

@@ -1,6 +1,6 @@
-//! Whose turn it is: the shards that are worked on next, and who is asked of each.
+//! Schedules the shards to reconcile next and picks the node to contact for each.
 //!
-//! Owns the choice. What is done in a turn is `super`'s.
+//! A shard without pending work still gets a periodic audit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,28 +19,29 @@ use crate::cluster::Cluster;
 use crate::cluster::knowledge::has_majority;
 use crate::records::Snapshot;
 
-/// Shards that are worked on at a time: each takes a question to its leader.
+/// Shards reconciled per round. Each costs a request to its leader.
 const SHARDS_AT_ONCE: usize = 16;
-/// So many of them at least are only looked at, where any is due: work would else keep them from it.
+/// Slots per round reserved for due audits, so that pending work cannot starve them.
 const AUDITS_AT_ONCE: usize = 4;
-/// Every shard is looked at this often though nothing is to be done: a change may have come late.
+/// Interval between audits of an idle shard, which detect delayed commands.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long it is waited for turns before others begin: a node that hangs takes its time with each.
+/// Maximum wait for a round's turns before the next round, since a hung node delays each of its
+/// turns.
 pub(super) const ROUND_MAX: Duration = Duration::from_millis(500);
-/// Turns under way, at most. Only where nodes hang there are more than [`SHARDS_AT_ONCE`].
+/// Maximum turns in flight. Only hung nodes cause more than [`SHARDS_AT_ONCE`].
 const UNDER_WAY_MAX: usize = 64;
 
-/// What is under way, for longer than one round where nodes hang.
+/// Work in flight. It outlives a round if nodes hang.
 #[derive(Default)]
 pub(super) struct Turns<'a> {
     pub(super) working: FuturesUnordered<BoxFuture<'a, Outcome>>,
-    /// Maps on their way.
+    /// Maps being published.
     pub(super) telling: FuturesUnordered<BoxFuture<'a, ()>>,
 }
 
 impl Turns<'_> {
-    /// Waits for the end of all. What comes of it is the next controller's to find out.
+    /// Waits for all work and discards the results. The next controller rediscovers them.
     pub(super) async fn end(&mut self) {
         while self.working.next().await.is_some() {}
         while self.telling.next().await.is_some() {}
@@ -48,7 +49,7 @@ impl Turns<'_> {
 }
 
 impl Cluster {
-    /// The shards whose turn it is.
+    /// Returns the turns of this round.
     pub(super) fn jobs(&self, snapshot: &Snapshot, tending: &mut Tending) -> Vec<Job> {
         if tending.under_way.len() + SHARDS_AT_ONCE > UNDER_WAY_MAX {
             return Vec::new();
@@ -71,7 +72,7 @@ impl Cluster {
             let worked = tending.worked.get(&shard.id);
             worked.is_none_or(|at| now.duration_since(*at) >= AUDIT_INTERVAL)
         };
-        // What is split or merged changes arcs, epochs and members by itself.
+        // A split or merge manages its shards' arcs, epochs and members itself.
         let shards = snapshot.map.shards.iter().filter(|shard| {
             is_tended(shard)
                 && !snapshot.operations.is_reshaped(shard.id)
@@ -85,7 +86,7 @@ impl Cluster {
         let homes: BTreeMap<u64, Home> =
             snapshot.map.nodes.iter().map(|node| (node.id, tending.home(node, grace))).collect();
         let mut stuck = tending.patience.stuck(now);
-        // A node without room takes in nothing: another one may.
+        // A replica cannot catch up on a full node: try another.
         let replicas = due.iter().flat_map(|shard| &shard.replicas);
         let nowhere = replicas.filter(|it| it.joining && full.contains(&it.node));
         stuck.extend(nowhere.map(|replica| replica.id));
@@ -106,7 +107,7 @@ impl Cluster {
         jobs
     }
 
-    /// Who was named leads, as a rule; when that came to nothing, any voter tells who does.
+    /// Returns the last known leader or, after a failure, the next voter, which can redirect.
     fn whom_to_ask(&self, shard: &v1::Shard, tending: &Tending) -> NodeId {
         let failed = tending.failed.get(&shard.id).copied().unwrap_or(0);
         let told = tending.leaders.get(&shard.id).copied();
@@ -121,7 +122,7 @@ impl Cluster {
 impl Tending {
     fn home(&self, node: &v1::Node, grace: Duration) -> Home {
         match (node.state(), self.silent.get(&node.id)) {
-            // One that answers can remove what it holds.
+            // A removed node that is still reachable can delete its replicas.
             (v1::NodeState::Gone | v1::NodeState::Decommissioned, Some(_)) => Home::Gone,
             (_, Some(since)) if since.elapsed() >= grace => Home::Silent,
             _ => Home::Hoped,
@@ -129,8 +130,8 @@ impl Tending {
     }
 }
 
-/// Whether a majority of those who vote may be heard: whoever is on its way may vote by now, though the map
-/// has not heard of it.
+/// Returns whether a quorum may be reachable. A joining replica may already vote before the map
+/// shows it.
 fn may_be_led(shard: &v1::Shard, silent: &BTreeSet<u64>) -> bool {
     let voters = shard.replicas.iter().filter(|replica| is_voter(replica)).count();
     let may_vote = |replica: &&v1::Replica| is_voter(replica) || replica.becomes_voter;
@@ -138,9 +139,8 @@ fn may_be_led(shard: &v1::Shard, silent: &BTreeSet<u64>) -> bool {
     2 * heard.count() > voters
 }
 
-/// Those of the shards with something to do, and of those that are only due to be looked at, whose turn it is.
-/// Each are in order. Work goes first: a move needs several turns, and looks would take them all where
-/// there are a thousand shards.
+/// Selects this round's shards from two ordered lists. Pending work goes first: a move needs
+/// several turns, and with a thousand shards audits would take every slot.
 fn in_turn<T>((mut work, mut looks): (Vec<T>, Vec<T>)) -> Vec<T> {
     work.truncate(SHARDS_AT_ONCE - looks.len().min(AUDITS_AT_ONCE));
     looks.truncate(SHARDS_AT_ONCE - work.len());

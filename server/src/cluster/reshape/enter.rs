@@ -1,7 +1,7 @@
-//! What splits and merges make of the records: each change by itself, in one write with the map.
+//! Applies the start, steps and end of splits and merges to the records, each in one write with the
+//! map.
 //!
-//! Owns how they begin, go on in the records, and end. Each entry names what it follows on ([`On`]): one of
-//! another controller that was faster makes it void. Does not decide what comes next.
+//! Every change has a precondition ([`On`]), which fails if another controller was faster.
 
 use coracle_proto::{peer, v1};
 use v1::{MergeStep, OperationKind, OperationState, SplitStep};
@@ -14,17 +14,17 @@ use crate::cluster::operations;
 use crate::records::Snapshot;
 use crate::records::operations::has_ended;
 
-/// Splits and merges under way. Each asks all replicas of its shards several times a second.
+/// Maximum active splits and merges. Each probes all its replicas several times a second.
 const RESHAPES_MAX: usize = 16;
 
-/// Enters a change. False when it makes no sense any more: another controller was faster.
+/// Applies a change. Returns false if another controller made it obsolete.
 pub(in crate::cluster) fn enter(
     snapshot: &mut Snapshot,
     id: u64,
     (on, entry): (On, &Entry),
     now_ms: u64,
 ) -> bool {
-    // Of several that were free to begin one does.
+    // If several operations were ready at once, only one starts.
     let waits = |known: &v1::ClusterOperation| pauses(snapshot, known, now_ms);
     let begins = matches!(entry, Entry::PlanSplit { .. } | Entry::Freeze { .. });
     if begins && snapshot.operations.find(id).is_some_and(waits) {
@@ -77,7 +77,8 @@ fn close(
     operation.message = message;
 }
 
-/// What was tried and did not work is tried again, or ends: cancelled where somebody wants that.
+/// Handles a failed attempt: the operation retries, fails, or ends as cancelled if that was
+/// requested.
 fn tried(operation: &mut v1::ClusterOperation, attempts: u32, why: String, now_ms: u64) {
     if operation.cancelling {
         close(operation, OperationState::Cancelled, operation.message.clone(), now_ms);
@@ -127,7 +128,7 @@ fn enter_split(
                 end: shard.end,
                 epoch: *child_epoch,
                 replicas: split.replicas.clone(),
-                // Of no term: whoever knows better is believed.
+                // A hint with term 0, so any real observation overrides it.
                 leader_node: leader.unwrap_or(0),
                 ..Default::default()
             };
@@ -143,7 +144,8 @@ fn enter_split(
         }
         (Entry::SplitAgain { epoch }, SplitStep::Split) => {
             if operation.cancelling {
-                // By this operation itself. Else members have changed: the map hears of them first.
+                // This operation raised the epoch. In the other case membership changed, and the
+                // map must learn that first.
                 let shard = &mut snapshot.map.shards[at];
                 shard.epoch = shard.epoch.max(*epoch);
             }
@@ -177,7 +179,8 @@ fn enter_merge(
             let shards = &snapshot.map.shards;
             (merge.left_epoch, merge.right_epoch) = (shards[left].epoch, shards[right].epoch);
             merge.set_step(MergeStep::Prepare);
-            // A new controller finds it passed, as it does in the next step.
+            // The deadline is recorded so that a new controller enforces it too, as in the next
+            // step.
             merge.freeze_until_ms = now_ms + PREPARE_MAX_MS;
             operation.message.clear();
         }
@@ -268,7 +271,7 @@ fn enter_gather(
     changed
 }
 
-/// What a split begins with.
+/// Parameters of a new split.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::cluster) struct SplitWork {
     pub(in crate::cluster) shard: u64,
@@ -278,7 +281,7 @@ pub(in crate::cluster) struct SplitWork {
     pub(in crate::cluster) undoes: u64,
 }
 
-/// Enters a new split.
+/// Records a new split.
 pub(in crate::cluster) fn begin_split(
     snapshot: &mut Snapshot,
     work: SplitWork,
@@ -290,7 +293,7 @@ pub(in crate::cluster) fn begin_split(
     if !is_inside(shard, work.at) {
         return Err(format!("{:016x} is not inside the arc of s{}", work.at, work.shard));
     }
-    // Those that are under way will be in the map: a group that has split can't take it back.
+    // Count active splits too: once a group has split, the map must accept the child.
     let coming = snapshot.operations.active().filter(|known| known.split.is_some()).count();
     if snapshot.map.shards.len() + coming > coracle_proto::limits::SHARDS_MAX {
         let most = coracle_proto::limits::SHARDS_MAX;
@@ -309,7 +312,7 @@ pub(in crate::cluster) fn begin_split(
     }))
 }
 
-/// Enters a new merge.
+/// Records a new merge.
 pub(in crate::cluster) fn begin_merge(
     snapshot: &mut Snapshot,
     (left, right): (u64, u64),
@@ -325,7 +328,7 @@ pub(in crate::cluster) fn begin_merge(
     }))
 }
 
-/// Notes of a merge whether the cluster began it by itself.
+/// Records whether a merge was started automatically.
 pub(in crate::cluster) fn by_itself(snapshot: &mut Snapshot, id: u64, automatic: bool) -> u64 {
     let begun = snapshot.operations.list.iter_mut().find(|known| known.id == id);
     if let Some(merge) = begun.and_then(|begun| begun.merge.as_mut()) {
@@ -334,7 +337,7 @@ pub(in crate::cluster) fn by_itself(snapshot: &mut Snapshot, id: u64, automatic:
     id
 }
 
-/// Where two neighbours meet; the error is for whoever asked.
+/// Returns the boundary between two adjacent shards. The error is for the requester.
 pub(in crate::cluster) fn check_merge(
     snapshot: &Snapshot,
     (left, right): (u64, u64),
@@ -382,7 +385,7 @@ fn begin(
     id
 }
 
-/// Begins what takes a split or a merge back: the one is the other's reverse.
+/// Starts the merge that undoes a split, or the split that undoes a merge.
 pub(in crate::cluster) fn begin_undo(
     snapshot: &mut Snapshot,
     done: &v1::ClusterOperation,

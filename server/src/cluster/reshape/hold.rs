@@ -1,7 +1,6 @@
-//! Which points (`cluster::points`) lie around the orders of splits and merges, and behind what was recorded.
+//! Maps the commands and recorded changes of splits and merges to failpoints.
 //!
-//! Owns how they are told. Decides nothing. Handing leadership over changes nothing that a merge goes by: it is
-//! no step.
+//! A leadership transfer has none, because it changes no merge state.
 
 use coracle_proto::{peer, v1};
 use peer::ReshapeStep;
@@ -9,7 +8,7 @@ use peer::ReshapeStep;
 use super::Entry;
 use crate::cluster::points::Point;
 
-/// Right before and right after an order is heeded.
+/// Returns the failpoints before and after a command.
 pub(in crate::cluster) fn around(
     operation: &v1::ClusterOperation,
     step: ReshapeStep,
@@ -26,7 +25,7 @@ pub(in crate::cluster) fn around(
             (Point::Release, Point::Released)
         }
         ReshapeStep::End => (Point::EndMerge, Point::MergeEnded),
-        // A question, and what changes nothing.
+        // These change no replicated state.
         ReshapeStep::Unspecified | ReshapeStep::Points | ReshapeStep::Expect => {
             return (None, None);
         }
@@ -34,7 +33,7 @@ pub(in crate::cluster) fn around(
     (Some(before), Some(after))
 }
 
-/// Right behind an entry.
+/// Returns the failpoint after a recorded change.
 pub(in crate::cluster) fn behind(entry: &Entry) -> Option<Point> {
     Some(match entry {
         Entry::PlanSplit { .. } => Point::SplitPlanned,
@@ -48,7 +47,7 @@ pub(in crate::cluster) fn behind(entry: &Entry) -> Option<Point> {
         Entry::Flushed => Point::MergeFlushed,
         Entry::Cancel { .. } => Point::CancelDecided,
         Entry::Back { .. } => Point::MergeTakenBack,
-        // It ends with it; or nothing but a wish is recorded.
+        // These end the operation, or only request its cancellation.
         Entry::Ended { .. } | Entry::End { .. } | Entry::GiveUp { .. } => return None,
     })
 }

@@ -1,10 +1,9 @@
-//! A merge, step by step: what happens next to two neighbours that become one, and to what is left of the
-//! right one.
+//! Decides each step of a merge, and when the right shard's replicas can be destroyed.
 //!
-//! Owns the decisions, as pure functions. What they make of the records is `enter`'s.
+//! All functions are pure.
 //!
-//! How large the right one may be is raft's ([`MERGE_BYTES_MAX`]): both serve nothing for as long as it takes
-//! to copy it.
+//! [`MERGE_BYTES_MAX`] limits the right shard's size, because both shards are unavailable while it
+//! is copied.
 
 use std::collections::BTreeSet;
 
@@ -19,11 +18,11 @@ use super::{
 };
 use crate::records::Snapshot;
 
-/// Points that lie between the record of a freeze and the decision, and some more: a test that holds each
-/// gives so much more time.
+/// Failpoints between recording a freeze and the decision, plus a margin. Their pauses extend the
+/// freeze deadline.
 const FREEZE_POINTS: u64 = 6;
 
-/// Decides.
+/// Decides the next action.
 pub(super) fn next(
     snapshot: &Snapshot,
     operation: &v1::ClusterOperation,
@@ -47,12 +46,12 @@ pub(super) fn next(
     }
 }
 
-/// Whether one shard's arc ends where the other one's begins; both have one.
+/// Returns whether both are data shards and `right` starts where `left` ends.
 pub(in crate::cluster) fn are_neighbours(left: &v1::Shard, right: &v1::Shard) -> bool {
     left.id != 0 && right.id != 0 && left.id != right.id && left.end != 0 && left.end == right.start
 }
 
-/// Nodes of either shard for which this holds.
+/// Returns the nodes of either shard that are in `of`.
 fn nodes<'a>(
     (left, right): (&'a v1::Shard, &'a v1::Shard),
     of: &'a BTreeSet<u64>,
@@ -61,7 +60,7 @@ fn nodes<'a>(
     replicas.map(|replica| replica.node).filter(|node| of.contains(node))
 }
 
-/// A replica of either shard that its node has lost: nobody makes it anew as long as they merge.
+/// Describes a lost replica of either shard. It cannot be repaired during the merge.
 fn broken((left, right): (&v1::Shard, &v1::Shard), seen: &Seen) -> Option<String> {
     let mut replicas =
         [left, right].into_iter().flat_map(|it| it.replicas.iter().map(|replica| (it.id, replica)));
@@ -69,7 +68,8 @@ fn broken((left, right): (&v1::Shard, &v1::Shard), seen: &Seen) -> Option<String
     Some(format!("n{} has lost its replica of s{shard}", lost.node))
 }
 
-/// A node that might not take the right one in: once that is decided, both shards serve nothing until a majority has.
+/// Describes a node that may lack space for the right shard. After the commit, both shards are
+/// unavailable until a majority has absorbed it.
 fn without_room(pair: (&v1::Shard, &v1::Shard), seen: &Seen) -> Option<String> {
     let node = nodes(pair, &seen.full).next()?;
     Some(format!(
@@ -145,7 +145,8 @@ pub(super) fn is_voter(replica: &v1::Replica) -> bool {
     replica.role() == v1::ReplicaRole::Voter
 }
 
-/// Voters of the right one that are not where the left one's are, and where they go; 0 is nowhere.
+/// Returns the (from, to) nodes that colocate the right shard's voters with the left's; 0 means
+/// none.
 pub(in crate::cluster) fn apart(left: &v1::Shard, right: &v1::Shard) -> Vec<(u64, u64)> {
     let on = |shard: &v1::Shard| -> BTreeSet<u64> {
         shard.replicas.iter().filter(|replica| is_voter(replica)).map(|r| r.node).collect()
@@ -162,7 +163,8 @@ pub(in crate::cluster) fn apart(left: &v1::Shard, right: &v1::Shard) -> Vec<(u64
     }
 }
 
-/// Read replicas of one on nodes where the other has nothing: shard, replica, node. They come again.
+/// Returns (shard, replica, node) of read replicas on nodes without the other shard. They are
+/// re-added after the merge.
 fn in_the_way(left: &v1::Shard, right: &v1::Shard) -> Vec<(u64, u64, u64)> {
     let lone = |shard: &v1::Shard, other: &v1::Shard| -> Vec<(u64, u64, u64)> {
         let lone = shard.replicas.iter().filter(|replica| {
@@ -206,7 +208,7 @@ fn prepare(
         if group.merging != attempt(operation) {
             let other = if absorbs { merge.right } else { merge.left };
             let order = order(operation, shard.id, ReshapeStep::Prepare, epoch);
-            // What the group compares with its members, as long as nothing is lost yet.
+            // The group checks these against its membership while the merge can still be cancelled.
             let own = |replica: &v1::Replica| peer::ReplicaPair { replica: replica.id, other: 0 };
             let replicas = shard.replicas.iter().map(own).collect();
             return Next::Ask(Box::new(peer::Reshape { other, absorbs, replicas, ..order }));
@@ -227,8 +229,8 @@ fn prepare(
     }
 }
 
-/// Why a shard can't be frozen, or take another one in, for now. What a replica says of foreign keys counts
-/// at the epoch that the others have come to: before, it may be of the time before a split.
+/// Returns why a shard cannot freeze or absorb yet. A replica's report on out-of-range keys counts
+/// only at the current epoch; an older one may predate a split.
 fn unready(shard: &v1::Shard, seen: &Seen) -> Option<String> {
     let group = seen.shard(shard.id)?;
     let near = |it: &v1::GroupStatus| {
@@ -245,13 +247,14 @@ fn unready(shard: &v1::Shard, seen: &Seen) -> Option<String> {
     (!all(&clean)).then(why)
 }
 
-/// Why a shard is not taken in, if its leader says how large it is, and counts no foreign keys.
+/// Returns why a shard is too large to absorb, once its leader reports a size without out-of-range
+/// keys.
 fn too_large(right: &v1::Shard, seen: &Seen) -> Option<String> {
     let leader = seen.leading(right.id).filter(|leader| leader.foreign_free > 0)?;
     check_size(right.id, leader.state_bytes).err()
 }
 
-/// Whether a shard is small enough to be taken in; the error is for whoever asked.
+/// Checks that a shard is small enough to absorb. The error is for the requester.
 pub(in crate::cluster) fn check_size(right: u64, bytes: u64) -> Result<(), String> {
     if bytes <= MERGE_BYTES_MAX {
         return Ok(());
@@ -282,7 +285,7 @@ fn freeze(
         return Next::Enter(Entry::Cancel { why });
     }
     let passed = |shard: &v1::Shard, epoch| seen.shard(shard.id).is_some_and(|it| it.epoch > epoch);
-    // A freeze leaves the epoch as it is: anything else that raised it has ended this.
+    // A freeze keeps the epoch, so a higher epoch means that this attempt was ended.
     if passed(left, merge.left_epoch) || passed(right, merge.right_epoch) {
         return Next::Enter(Entry::Cancel { why: "another controller has ended it".to_owned() });
     }
@@ -331,8 +334,8 @@ fn absorb(
     Next::Ask(Box::new(order))
 }
 
-/// Who leads the left one looks at its own node's replica of the right one. Where that is not frozen, or was
-/// no good, only another voter can take it in: it is decided, there is no other way on.
+/// Returns a leadership transfer if the left leader's local replica of the right shard is not
+/// frozen or is unusable. The merge is committed, so another voter must absorb it.
 fn led_elsewhere(
     merge: u64,
     (left, taken): (&v1::Shard, &v1::Shard),
@@ -361,7 +364,7 @@ fn flush(operation: &v1::ClusterOperation, left: &v1::Shard, seen: &Seen) -> Nex
     };
     let voters: Vec<&v1::Replica> = left.replicas.iter().filter(|it| is_voter(it)).collect();
     let hold = voters.iter().filter(|voter| durable(voter)).count();
-    // What is lost or broken is made anew, from the others: only they have to hold it.
+    // Lost or damaged replicas are rebuilt from the others, so only those need the data.
     let goes_on = |replica: &v1::Replica| {
         // A replica on a full disk may never flush, and cannot be moved away until the merge ends.
         let is_out = seen.lost.contains(&replica.node) || seen.full.contains(&replica.node);
@@ -373,8 +376,8 @@ fn flush(operation: &v1::ClusterOperation, left: &v1::Shard, seen: &Seen) -> Nex
     }
 }
 
-/// The replica that may need the files of one that leaves: that of the shard which has taken the other in, on
-/// the same node.
+/// Returns the absorbing shard's replica on the same node, which may still need a leaving replica's
+/// files.
 pub(in crate::cluster) fn needed_by<'a>(
     snapshot: &'a Snapshot,
     leaving: &peer::LeavingReplica,
@@ -383,8 +386,8 @@ pub(in crate::cluster) fn needed_by<'a>(
     shard.replicas.iter().find(|replica| replica.node == leaving.node)
 }
 
-/// Whether that one needs them no more, by its own word: it holds durably what this merge, or one after it,
-/// has taken in.
+/// Returns whether the absorbing replica has flushed this merge or a later one, and so no longer
+/// needs the files.
 pub(in crate::cluster) fn has_taken(
     leaving: &peer::LeavingReplica,
     status: &v1::GroupStatus,
@@ -392,7 +395,7 @@ pub(in crate::cluster) fn has_taken(
     status.absorbed >= leaving.merge && status.absorbed_durable
 }
 
-/// A merge that is decided only ends forwards.
+/// Returns whether a merge is committed and can only roll forward.
 pub(in crate::cluster) fn is_decided(operation: &v1::ClusterOperation) -> bool {
     use MergeStep::{Absorb, Done, End, Flush};
     let merge = operation.merge.as_ref();
@@ -416,7 +419,7 @@ fn end(
     }
 }
 
-/// Both epochs rise: no order of before can still be heeded.
+/// Rolls an attempt back. Both epochs rise, which fences its commands.
 fn back(operation: &v1::ClusterOperation, merge: &v1::ShardMerge, seen: &Seen) -> Next {
     let mut epochs = Vec::new();
     for (shard, epoch, step) in [

@@ -1,5 +1,5 @@
-//! Splits and merges against groups that do what they are told, or answer that they did not, or do it
-//! late; with a controller that dies at every step.
+//! Tests splits and merges against model groups that apply, refuse or delay commands, with a new
+//! controller at every step.
 
 mod world;
 mod late;
@@ -46,7 +46,7 @@ fn a_split_waits_for_moves_and_is_planned_again_when_members_have_changed() {
     world.step(id);
     let first = world.operation(id).split.expect("a split");
     assert_eq!((first.step(), first.child, first.epoch), (SplitStep::Split, 3, 5));
-    // Its group went on: what was asked for can never be heeded any more.
+    // The group's epoch rises, which fences the planned command.
     let group = world.groups.get_mut(&L).expect("it is there");
     group.epoch += 1;
     assert_eq!(world.step(id), Next::Enter(Entry::SplitAgain { epoch: 6 }));
@@ -82,7 +82,7 @@ fn between_two_of_a_series_nodes_have_a_pause() {
         begin_split(&mut world.snapshot, work, world.now_ms).expect("nothing is against it")
     };
     let step = |world: &World, id| world.operation(id).split.expect("a split").step();
-    // Both are asked for together, and have two of three nodes in common.
+    // Both splits are requested together and share two of three nodes.
     let (first, second) = (begin(&mut world, L, HALF / 2), begin(&mut world, R, HALF + HALF / 2));
     let on = On::of(&world.operation(second));
     world.step(first);
@@ -95,7 +95,7 @@ fn between_two_of_a_series_nodes_have_a_pause() {
         world.step(second);
     }
     assert!((ended_ms + pause_ms..ended_ms + pause_ms + 50).contains(&world.now_ms));
-    // Where nobody has just had one it begins at once.
+    // On nodes without a recent reshape, a split starts immediately.
     let ended_ms = world.run(second).ended_ms;
     world.snapshot.map.shards[1].replicas.iter_mut().for_each(|replica| replica.node += 10);
     let third = begin(&mut world, L, HALF / 4);
@@ -221,7 +221,7 @@ fn a_freeze_that_does_not_come_everywhere_is_cancelled_and_tried_again() {
     world.groups.get_mut(&R).expect("it is there").behind.clear();
     let ended = world.run(id);
     assert_eq!((ended.state(), ended.merge.expect("a merge").attempts), (OperationState::Done, 1));
-    // One that never comes is given up in the end, and everything is as it was.
+    // If a replica never freezes, the merge fails and both shards are unchanged.
     let mut world = self::world();
     let id = world.merge();
     while world.operation(id).merge.expect("a merge").step() != MergeStep::Freeze {
@@ -251,7 +251,7 @@ fn a_merge_is_cancelled_at_any_step_before_it_is_decided_and_no_later_order_is_h
         while world.operation(id).merge.expect("a merge").step() != stop {
             world.step(id);
         }
-        // The orders of this step are lost, and come when all is over.
+        // This step's commands are delayed until the operation has ended.
         world.trouble = 1;
         world.step(id);
         world.trouble = 0;
@@ -286,7 +286,7 @@ fn two_controllers_enter_each_step_once() {
         if has_ended(operation.state()) {
             break;
         }
-        // One that was paused decided the same, and enters it when the other has gone on.
+        // A paused controller makes the same decision and records it after the other has moved on.
         let stale = next(&world.snapshot, &operation, &world.seen());
         world.step(id);
         world.step(id);
@@ -341,7 +341,7 @@ fn read_replicas_in_the_way_go_and_come_where_both_have_them() {
     assert_eq!(ended.state(), OperationState::Done, "{}", ended.message);
     let left = world.shard(L).expect("it stays");
     assert!(left.replicas.iter().all(|replica| replica.node != 5));
-    // Where the other one has a voter to be, it may stay.
+    // A read replica may stay on a node where the other shard has a voter.
     let mut world = self::world();
     world.snapshot.map.shards[1].replicas.push(learner(60, 4));
     world.snapshot.map.shards[2].replicas.push(learner(61, 1));

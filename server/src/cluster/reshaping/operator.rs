@@ -1,6 +1,6 @@
-//! Splits and merges that operators ask for, as the meta group's leader answers.
+//! Validates and answers operators' split and merge requests, on the controller.
 //!
-//! Owns which of them make sense. What then happens is an operation (`reshape`).
+//! An accepted request becomes an operation.
 
 use bytes::Bytes;
 use coracle_proto::reason::Reason;
@@ -13,7 +13,7 @@ use crate::cluster::{Cluster, done};
 use crate::records::Snapshot;
 
 impl Cluster {
-    /// What an operator asks: a split.
+    /// Handles a split request.
     pub(in crate::cluster) async fn split_here(
         &self,
         request: Result<v1::SplitShardRequest, peer::CommandDone>,
@@ -66,7 +66,7 @@ impl Cluster {
         encode(&response)
     }
 
-    /// What an operator asks: a merge.
+    /// Handles a merge request.
     pub(in crate::cluster) async fn merge_here(
         &self,
         request: Result<v1::MergeShardsRequest, peer::CommandDone>,
@@ -87,7 +87,7 @@ impl Cluster {
             let bytes = known.bytes.get(&right.id).copied().unwrap_or(0);
             (bytes, known.tidy.contains(&right.id))
         };
-        // What a split has left behind in it does not count.
+        // A size that includes out-of-range keys is not checked.
         let sized = reshape::check_size(right.id, if is_tidy { copies } else { 0 });
         sized.map_err(|why| refused_for(Reason::Conflict, &why))?;
         let moves = reshape::apart(left, right).into_iter().map(|(from_node, to_node)| {
@@ -114,12 +114,12 @@ impl Cluster {
     }
 }
 
-/// What a request has begun before, if it is remembered still.
+/// Returns the operation that this request already started, if still recorded.
 fn begun_before(snapshot: &Snapshot, request: u64) -> Option<&v1::ClusterOperation> {
     snapshot.operations.find(snapshot.operations.asked_before(request)?)
 }
 
-/// The answer to a request that has begun a split before, however far that has come.
+/// Builds the reply to a retried split request, at any stage of the split.
 fn split_again(snapshot: &Snapshot, operation: &v1::ClusterOperation) -> v1::SplitShardResponse {
     let split = operation.split.clone().unwrap_or_default();
     let shard = |id: u64| find(snapshot, id).ok();
@@ -133,7 +133,7 @@ fn split_again(snapshot: &Snapshot, operation: &v1::ClusterOperation) -> v1::Spl
     }
 }
 
-/// The same of a merge.
+/// Builds the reply to a retried merge request.
 fn merged_again(snapshot: &Snapshot, operation: &v1::ClusterOperation) -> v1::MergeShardsResponse {
     let merge = operation.merge.clone().unwrap_or_default();
     let shard = |id: u64| find(snapshot, id).ok();

@@ -1,6 +1,6 @@
-//! Steps of splits and merges on the nodes of the group: what a controller orders, and how it is answered.
+//! Handles the controller's split and merge commands on a group's nodes.
 //!
-//! Owns the reading of orders and their answers. What they do is raft's.
+//! This file decodes commands and encodes replies. The raft crate executes them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use crate::cluster::{COMMAND_TIMEOUT, Cluster, refused, reshape};
 
 impl Cluster {
-    /// Does a step of a split or a merge, where this node leads the group; or makes ready for a split.
+    /// Executes a reshape command on the local leader, or prepares a split on any replica.
     pub(in crate::cluster) async fn reshape_here(&self, asked: peer::Reshape) -> peer::CommandDone {
         let shard = ShardId(asked.shard);
         let Some(group) = self.host.group(shard) else {
@@ -78,7 +78,7 @@ impl Cluster {
     }
 }
 
-/// What a group is told.
+/// A decoded reshape command.
 enum Order {
     Split(SplitPlan),
     Prepare(PrepareMerge),
@@ -146,7 +146,7 @@ fn rules(asked: &peer::Reshape) -> Result<Rules, String> {
 }
 
 async fn carry_out(group: &Group, order: Order) -> Result<(), ChangeError> {
-    // Its end comes before that of whoever waits for the answer.
+    // Expire before the caller's timeout.
     let deadline = Instant::now() + COMMAND_TIMEOUT * 3 / 4;
     match order {
         Order::Split(plan) => group.split(plan, deadline).await.map(drop),

@@ -1,7 +1,6 @@
-//! Splits and merges that nobody asks for: the cluster begins them by itself.
+//! Starts automatic splits and merges.
 //!
-//! Owns that they begin. Which, is chosen in `grow` and `shrink`; what then happens is an operation
-//! (`reshape`).
+//! [`Growing`] and [`Shrinking`] choose the shards. The work then runs as an ordinary operation.
 
 use tokio::time::Instant;
 
@@ -12,7 +11,7 @@ use crate::cluster::reshape::{self, SplitWork};
 use crate::cluster::shrink::{self, Shrinking};
 use crate::records::Snapshot;
 
-/// What a controller remembers of shards that grow and shrink.
+/// The controller's in-memory state for automatic splits and merges.
 #[derive(Default)]
 pub(super) struct Unasked {
     growing: Growing,
@@ -25,7 +24,7 @@ impl Cluster {
         self.shrink(snapshot, &mut memory.shrinking).await;
     }
 
-    /// Splits what is large, or has much to do, by itself.
+    /// Starts a split of a large or hot shard, if one is due.
     async fn grow(&self, snapshot: &Snapshot, growing: &mut Growing) {
         let (known, now) = (self.knowledge.lock().clone(), Instant::now());
         let Some((shard, by)) = growing.next(snapshot, &known, now) else { return };
@@ -55,7 +54,7 @@ impl Cluster {
         self.knowledge.lock().unsplit = growing.reasons();
     }
 
-    /// Merges what is small and idle, and more than anybody asked for, by itself.
+    /// Starts a merge of small, idle shards in excess of the requested count, if one is due.
     async fn shrink(&self, snapshot: &Snapshot, shrinking: &mut Shrinking) {
         let (known, now) = (self.knowledge.lock().clone(), Instant::now());
         let now_ms = self.records.now_ms();

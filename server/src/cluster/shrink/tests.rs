@@ -1,4 +1,4 @@
-//! What is merged by itself, and what is left as it is.
+//! Tests the choice of shards for automatic merges.
 
 use coracle_proto::peer;
 
@@ -7,7 +7,7 @@ use crate::records::Operations;
 
 const SHARDS: u64 = 5;
 
-/// Five small and idle shards on one node, of which four were asked for.
+/// Builds five small, idle shards on one node, with a requested count of four.
 fn world() -> (Snapshot, Knowledge, Instant) {
     let part = 1_u64 << 61;
     let shard = |id: u64| v1::Shard {
@@ -36,7 +36,7 @@ fn world() -> (Snapshot, Knowledge, Instant) {
     (snapshot, known, begun + Duration::from_secs(60))
 }
 
-/// Looks once a minute; after how many it found something.
+/// Polls once a minute. Returns the first choice and its minute.
 fn found(
     shrinking: &mut Shrinking,
     (snapshot, known): (&Snapshot, &Knowledge),
@@ -120,7 +120,7 @@ fn what_was_begun_and_did_not_end_well_is_begun_again_later_and_later_whoever_le
     for state in [v1::OperationState::Failed, v1::OperationState::Cancelled] {
         let (mut snapshot, known, begun) = world();
         let mut now_ms = 1_000_000;
-        // A controller that has just begun to lead, and has seen all of them idle for an hour.
+        // A new controller that has seen all shards idle for an hour.
         let next = |snapshot: &Snapshot, now_ms: u64| {
             let mut shrinking = Shrinking::default();
             shrinking.next(snapshot, &known, (begun, now_ms));
@@ -140,7 +140,7 @@ fn what_was_begun_and_did_not_end_well_is_begun_again_later_and_later_whoever_le
             assert!(begin(&mut snapshot.clone(), (1, 2), now_ms + wait - 1).is_err());
             now_ms += wait;
         }
-        // One that somebody asked for tells nothing of those.
+        // An operator's merge does not affect the backoff.
         snapshot
             .operations
             .list

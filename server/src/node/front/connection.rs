@@ -1,4 +1,4 @@
-//! One client's connection: its bytes, its place among all, the calls on it, and when it is told to go.
+//! Wraps one client connection: holds its slot, counts its calls, and decides when to send GOAWAY.
 
 use std::io;
 use std::pin::Pin;
@@ -18,7 +18,7 @@ use super::room::Place;
 use crate::net::Stream;
 use crate::service::ending::Ending;
 
-/// Holds its place until it is closed.
+/// A client connection, which holds its slot until it is closed.
 pub(super) struct Connection {
     stream: Box<dyn Stream>,
     ending: Ending,
@@ -26,28 +26,28 @@ pub(super) struct Connection {
     _closed: DropGuard,
 }
 
-/// What ends a connection.
+/// Shutdown handle of a connection.
 pub(super) struct End {
     ending: Ending,
     closed: CancellationToken,
     pub(super) calls: Calls,
 }
 
-/// How many calls are under way on a connection; those that end with it are not counted.
+/// Number of calls in flight on a connection, excluding streams that last as long as it does.
 #[derive(Clone, Default)]
 pub(super) struct Calls(Arc<(AtomicUsize, Notify)>);
 
-/// A call under way.
+/// Guard for one call in flight.
 pub(super) struct Open(Calls);
 
 impl Calls {
-    /// One more, until it is dropped.
+    /// Counts a call until the guard is dropped.
     pub(super) fn begin(&self) -> Open {
         self.0.0.fetch_add(1, Ordering::AcqRel);
         Open(self.clone())
     }
 
-    /// Returns when there is none.
+    /// Waits until no call is in flight.
     async fn ended(&self) {
         let (open, none_left) = &*self.0;
         while open.load(Ordering::Acquire) > 0 {
@@ -74,11 +74,11 @@ impl Connection {
 }
 
 impl End {
-    /// Returns when the client is to be told to go, or has gone. The connection's streams end with it: they would keep it for
-    /// ever.
+    /// Waits until GOAWAY is due or the client has disconnected. Then ends the long-lived streams,
+    /// which would keep the connection open forever.
     ///
-    /// It is told behind the last of its calls, if there is such a moment within [`PATIENCE`]: hyper's client (tonic's) cancels
-    /// the next call when it hears of the end while others are under way.
+    /// Prefers a moment without calls, for up to [`PATIENCE`]: hyper's client, which tonic uses,
+    /// cancels the next call if GOAWAY arrives while others are in flight.
     pub(super) async fn wait(self, age: Option<Duration>, ending: CancellationToken) {
         let has_age = async {
             match age {
@@ -91,7 +91,7 @@ impl End {
                 () = ending.cancelled() => {}
                 () = has_age => {}
             }
-            // There may be no such moment.
+            // The connection may never be idle.
             let _ = timeout(PATIENCE, self.calls.ended()).await;
         };
         tokio::select! {

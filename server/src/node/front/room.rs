@@ -1,6 +1,7 @@
-//! Who of the clients gets a connection: so many at a time, and as long as there are file handles for them.
+//! Limits client connections by count and by available file descriptors.
 //!
-//! Owns both limits. What they refuse is closed at once: a client that waited would take the node for dead.
+//! A connection over either limit is closed immediately; a client left waiting would consider the
+//! node dead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,26 +12,27 @@ use tokio::time::Instant;
 
 use crate::config::{self, Handles};
 
-/// Of the file handles that the process may have, connections leave one in so many to stores, log and other nodes: a store
-/// that can't open a file ends the node.
+/// Divisor for the share of file descriptors reserved for stores, the log and peers. A store that
+/// cannot open a file stops the node.
 const KEPT: u64 = 4;
-/// How long a look at the handles holds. Others take some meanwhile, but never as many as are kept.
+/// How long a descriptor count is cached. Other components open some meanwhile, but fewer than are
+/// reserved.
 const LOOK_MAX: Duration = Duration::from_secs(1);
-/// The same when there were none: a look counts all of them.
+/// Cache time when no descriptor was available. Not zero, because counting lists all of them.
 const LOOK_MIN: Duration = Duration::from_millis(100);
-/// Between two warnings.
+/// Minimum interval between warnings.
 const TELL: Duration = Duration::from_secs(10);
 
-/// A connection's place among all.
+/// Slot held by one connection.
 pub(in crate::node) type Place = OwnedSemaphorePermit;
 
-/// See the module.
+/// Admission control for client connections.
 #[derive(Clone)]
 pub(in crate::node) struct Room {
     places: Arc<Semaphore>,
     max: usize,
     fs: Arc<dyn Fs>,
-    /// Handles that connections may still take, and since when that is known.
+    /// Descriptors still available to connections, and when they were counted.
     spare: Option<(u64, Instant)>,
     /// Whether the system has reported its file descriptors at least once.
     has_counted: bool,
@@ -38,18 +40,18 @@ pub(in crate::node) struct Room {
 }
 
 impl Room {
-    /// For so many connections. `fs`: see [`config::handles`].
+    /// Creates a limiter for `max` connections. For `fs` see [`config::handles`].
     pub(in crate::node) fn new(max: usize, fs: Arc<dyn Fs>) -> Room {
         let places = Arc::new(Semaphore::new(max));
         Room { places, max, fs, spare: None, has_counted: false, told: None }
     }
 
-    /// Whether nobody has a place.
+    /// Returns whether no connection is open.
     pub(super) fn is_empty(&self) -> bool {
         self.places.available_permits() == self.max
     }
 
-    /// A place for one more, if there is one.
+    /// Acquires a connection slot, if both limits allow it.
     pub(super) fn enter(&mut self) -> Option<Place> {
         let Ok(place) = self.places.clone().try_acquire_owned() else {
             self.tell(&format!("limits.connections: {} are open", self.max));
@@ -79,7 +81,7 @@ impl Room {
         handles.map_or(if self.has_counted { 0 } else { u64::MAX }, spare)
     }
 
-    /// Says why clients get no connection, now and then.
+    /// Logs a rate-limited warning about rejected connections.
     pub(super) fn tell(&mut self, why: &str) {
         if self.told.is_none_or(|told| told.elapsed() >= TELL) {
             self.told = Some(Instant::now());
@@ -88,7 +90,7 @@ impl Room {
     }
 }
 
-/// What connections may still take.
+/// Returns the number of descriptors still available to connections.
 pub(in crate::node) fn spare(handles: Handles) -> u64 {
     (handles.max - handles.max / KEPT).saturating_sub(handles.open)
 }

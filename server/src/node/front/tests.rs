@@ -1,4 +1,4 @@
-//! The listener over real sockets, as tonic's client sees it.
+//! Tests the client listener over real sockets with tonic's client.
 #![allow(clippy::disallowed_methods, reason = "tests of a real listener, by its clients")]
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,11 +23,11 @@ struct Server {
     address: String,
     front: Front,
     ending: CancellationToken,
-    /// Calls that have come.
+    /// Number of calls received.
     calls: Arc<AtomicUsize>,
 }
 
-/// Serves health, each call of which takes so long.
+/// Starts a health service in which each call lasts `takes`.
 async fn server(connections: usize, age: Option<Duration>, takes: Duration) -> Server {
     let (_, health) = Health::new().await;
     let calls = Arc::new(AtomicUsize::new(0));
@@ -92,7 +92,7 @@ async fn a_stream_that_is_not_read_leaves_its_connection_to_others() {
     let mut held = channel.clone();
     std::future::poll_fn(|context| held.poll_ready(context)).await.unwrap();
     let held = tokio::spawn(held.call(request));
-    // Sent after it, on the same connection.
+    // These follow the stalled stream on the same connection.
     for _ in 0..100 {
         let answer = timeout(LONG, client.check(HealthCheckRequest::default())).await;
         answer.expect("nobody waits for the other stream").unwrap();

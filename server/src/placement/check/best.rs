@@ -1,8 +1,7 @@
-//! That there is nothing better: by the whole network of flows, and by counting where that is enough.
+//! Proves a plan optimal on the full flow network and, where possible, by counting.
 //!
-//! Every shard, every zone that it can stand in and every node is a vertex here, and distances are found
-//! in it without any shortcut (nothing of the search that plans are made with). No cycle of residual edges
-//! costs less than nothing exactly when the placement is the best there is.
+//! Every shard, each of its zones and every node is a vertex; none of the planner's shortcuts is
+//! used. A placement is optimal exactly when the residual graph has no negative cycle.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,17 +10,17 @@ use coracle_proto::shard_map::{NodeId, ShardId};
 use super::super::model::{Duty, Goal, ShardView};
 use super::{Checker, State, Wrong};
 
-/// Parts of a cost, by rank.
+/// Cost components, by priority.
 type Cost = [i128; 4];
 
-/// Fractions of seats and weights, rounded: finer than any two that differ.
+/// Fraction bits of slots ÷ weight. Enough to keep distinct values distinct.
 const FRACTION: u32 = 64;
 
 /// A shard in a network.
 struct Flow {
-    /// Where it may have a seat.
+    /// Eligible nodes.
     may: BTreeSet<NodeId>,
-    /// Where a seat is no move.
+    /// Nodes where a slot needs no move.
     home: BTreeSet<NodeId>,
     on: BTreeSet<NodeId>,
     pinned: Vec<NodeId>,
@@ -30,9 +29,9 @@ struct Flow {
 struct Network<'a> {
     checker: &'a Checker<'a>,
     flows: Vec<Flow>,
-    /// Seats of each node that serves, and those of them that cannot change.
+    /// Total and fixed slots of each serving node.
     seats: BTreeMap<NodeId, (u64, u64)>,
-    /// Of all seats.
+    /// Each node's share of all slots, rounded down and up.
     shares: BTreeMap<NodeId, (u64, u64)>,
     /// Whether zones count.
     zones: bool,
@@ -47,7 +46,7 @@ pub(super) fn prove(checker: &Checker, states: &BTreeMap<ShardId, State>) -> Res
         .values()
         .filter_map(|node| node.disk)
         .any(|disk| u128::from(disk.used) + bytes > u128::from(checker.settings.limit(disk)));
-    // What disks have no room for is no choice, and whether it was one depends on the way.
+    // Near a disk limit, feasibility depends on the search path, so optimality is not claimed.
     if !tight {
         let replicas = replicas(checker, states);
         if !replicas.is_best() {
@@ -83,12 +82,12 @@ fn replicas<'a>(checker: &'a Checker<'a>, states: &BTreeMap<ShardId, State>) -> 
             pinned: on.filter(pinned).collect(),
         });
     }
-    // Copies for an even share of bytes come on top of the fewest.
+    // Copies that balance bytes are in addition to the minimum.
     let moves = checker.plan.for_bytes == 0;
     Network::new(checker, flows, &bases, true, moves)
 }
 
-/// Leaders: always where they may be, and the best by count where they go by count.
+/// Checks that leaders are eligible and, if balanced by count, optimal.
 fn led(checker: &Checker, states: &BTreeMap<ShardId, State>) -> Result<(), Wrong> {
     let mut flows = Vec::new();
     for state in states.values().filter(|state| !checker.quorum_lost(state.shard)) {
@@ -154,7 +153,7 @@ impl<'a> Network<'a> {
         }
     }
 
-    /// What the next seat of a node adds.
+    /// Returns the marginal cost of a node's next slot.
     fn next(&self, node: NodeId, seats: u64) -> Cost {
         let (low, high) = self.shares[&node];
         let outside = i128::from(seats >= high) - i128::from(seats < low);
@@ -204,11 +203,11 @@ impl<'a> Network<'a> {
         (edges.len(), edges)
     }
 
-    /// Whether no cycle costs less than nothing.
+    /// Returns whether there is no negative cycle.
     fn is_best(&self) -> bool {
         let (vertices, edges) = self.edges();
         let mut distance: Vec<Cost> = vec![[0; 4]; vertices];
-        // Edges of the way to each vertex: as many as there are vertices only by way of a cycle.
+        // Path length to each vertex. It reaches the vertex count only through a cycle.
         let mut length = vec![0_usize; vertices];
         let mut waits = vec![true; vertices];
         let mut queue: VecDeque<usize> = (0..vertices).collect();
@@ -240,8 +239,8 @@ fn negated(cost: Cost) -> Cost {
     cost.map(|part| -part)
 }
 
-/// The fewest copies, by counting alone, where nodes and zones are equal: every shard has what it should on
-/// nodes that serve, weights are the same, and zones do not matter or all hold as much of each shard.
+/// Counts the minimum copies of a uniform cluster: all shards are fully replicated on serving
+/// nodes, weights are equal, and zones either do not matter or hold equal parts of each shard.
 fn counted(checker: &Checker) -> Option<usize> {
     let (view, replicas) = (checker.view, checker.settings.voters());
     let serving = || view.nodes.iter().filter(|node| node.duty == Duty::Serves);
@@ -260,7 +259,7 @@ fn counted(checker: &Checker) -> Option<usize> {
         shard.voters.iter().filter(|seat| nodes.contains(&seat.node)).count()
     };
     let parts: Vec<Vec<NodeId>> = match zones.values().all(|nodes| nodes.len() == 1) {
-        // Each a zone of its own.
+        // Every node is in its own zone.
         true => vec![zones.into_values().flatten().collect()],
         false => {
             let each = replicas / zones.len();

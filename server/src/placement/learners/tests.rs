@@ -1,4 +1,4 @@
-//! Plans against exhaustive search, and against what must hold of any plan.
+//! Tests read replica plans against invariants and exhaustive search.
 
 use coracle_storage::fs::faulty::Dice;
 
@@ -62,13 +62,13 @@ fn one_that_is_to_go_stays_until_another_stands_in_its_place() {
     assert_eq!((begun.add, begun.remove), (vec![(ShardId(1), NodeId(5))], vec![]));
     let ended = plan(&nodes, &[going(&[(8, 4), (9, 5)])], &rules);
     assert_eq!((ended.add, ended.remove), (vec![], vec![(ShardId(1), ReplicaId(8), NodeId(4))]));
-    // Of two that go one was replaced: that one is there for good.
+    // One of two departing learners has a replacement, which must be kept.
     let both = Placed {
         going: vec![ReplicaId(7), ReplicaId(8)],
         ..placed(1, &[1, 2], &[(7, 3), (8, 4), (9, 5)])
     };
     assert_eq!(plan(&nodes, &[both], &[rule("", 2)]).remove, []);
-    // Nobody else is in its zone: the setting holds as it is.
+    // With no other node in the zone, the departing learner still satisfies the setting.
     nodes.pop();
     assert_eq!(plan(&nodes, &[going(&[(8, 4)])], &rules), LearnerPlan::default());
 }
@@ -83,7 +83,7 @@ fn what_no_setting_wants_goes_and_what_one_wants_stays() {
     assert_eq!(fewer.remove, [(ShardId(1), ReplicaId(8), NodeId(4))]);
     let none = plan(&nodes, &shards, &[rule("b", 0)]);
     assert_eq!(none.remove.len(), 2);
-    // Without a zone both fit: they need not move.
+    // Both satisfy an any-zone setting without moving.
     assert_eq!(plan(&nodes, &shards, &[rule("", 2)]), LearnerPlan::default());
 }
 
@@ -151,7 +151,7 @@ fn world(dice: &mut Dice, nodes_max: u64, shards_max: u64) -> World {
     World { nodes, shards, rules }
 }
 
-/// The world after a plan was carried out.
+/// Returns the shards after a plan is executed.
 fn carried_out(world: &World, plan: &LearnerPlan) -> Vec<Placed> {
     let mut shards = world.shards.clone();
     for (at, shard) in shards.iter_mut().enumerate() {
@@ -211,7 +211,7 @@ fn any_plan_is_sound_and_carried_out_leaves_nothing_to_do() {
     }
 }
 
-/// The least sum of squares of loads that any choice for the new learners has.
+/// Returns the minimum sum of squared loads over all placements of the new learners.
 fn least(world: &World, made: &LearnerPlan, at: usize, shards: &mut [Placed]) -> u64 {
     let Some((id, _)) = made.add.get(at) else {
         return loads(world, shards).iter().map(|load| load * load).sum();

@@ -1,4 +1,4 @@
-//! What an operator would see: a node more, a node less, a lost one, zones, full disks, hot shards.
+//! Tests operator scenarios: added, removed and lost nodes, zones, full disks, hot shards.
 
 use std::time::Duration;
 
@@ -88,7 +88,7 @@ fn node_that_restarts_loses_its_leaders_and_nothing_else() {
         assert_eq!(made.copies(), 0);
         let leads = made.wanted.values().any(|placed| placed.leader == Some(NodeId(3)));
         assert!(!leads);
-        // From one that is silent there is nothing to transfer.
+        // An unreachable node has no leadership to transfer.
         assert_eq!(made.transfers().any(|t| t.from == NodeId(3)), duty == Duty::Keeps);
     }
 }
@@ -152,7 +152,7 @@ fn full_disk_takes_nothing_and_says_so() {
     let room = |used: u64| Some(Disk { capacity: 100 << 20, used: used << 20, reserve: 0 });
     view.nodes.iter_mut().for_each(|node| node.disk = room(84));
     let made = checked(&view, &settings(3));
-    // Each of the three others has room for one.
+    // Each of the other three nodes has space for one replica.
     assert_eq!(made.copies(), 3);
     let full = made.stalls.iter().find_map(|stall| match stall {
         Stall::DisksFull { shards, fill_max: 850, nodes } => Some((*shards, nodes.clone())),
@@ -191,7 +191,7 @@ fn leaders_go_where_they_are_preferred_and_evenly() {
 
 #[test]
 fn hot_shards_are_led_apart_and_loads_that_waver_move_nothing() {
-    // Four hot ones on as many nodes, all but one led by n3.
+    // Four hot shards on four nodes, all but one led by n3.
     let voters = |id: u64| [id % 4 + 1, (id + 1) % 4 + 1, (id + 2) % 4 + 1];
     let mut view = view(
         (1..=4).map(|id| node(id, "z")).collect(),
@@ -238,7 +238,7 @@ fn large_shard_stays_if_moving_it_only_swaps_two_node_totals() {
 
 #[test]
 fn replicas_of_hot_shards_are_spread_where_bytes_stay_even() {
-    // The hot ones are all on the first three of six nodes.
+    // All hot shards are on the first three of six nodes.
     let on = |id: u64| if id.is_multiple_of(2) { [1, 2, 3] } else { [4, 5, 6] };
     let mut view = view(
         (1..=6).map(|id| node(id, "z")).collect(),
@@ -257,7 +257,7 @@ fn replicas_of_hot_shards_are_spread_where_bytes_stay_even() {
     assert!(made.for_bytes > 0 && made.lower_bound == 0);
     assert!(most(&view) == Some(8_000) && most(&after) < Some(7_000), "{:?}", most(&after));
     assert!(plan(&after, &settings(3)).is_empty());
-    // Not where bytes would be uneven then.
+    // Balancing load must not unbalance bytes.
     for (at, shard) in view.shards.iter_mut().enumerate() {
         shard.bytes = if at % 2 == 0 { 10 << 30 } else { 30 << 30 };
     }
@@ -333,7 +333,7 @@ fn first_placement_spreads_replicas_and_leaders() {
             voters.iter().map(|node| candidates[node.0 as usize - 1].zone.as_str()).collect();
         assert_eq!((voters.len(), zones.len()), (3, 3));
     }
-    // c has one node, so that it holds them all.
+    // Zone c has one node, which therefore holds every shard.
     let held: Vec<usize> =
         (1..=5).map(|id| count(&|voters, id| voters.contains(&id), id)).collect();
     assert!(held[2] == 17 && held.iter().all(|held| [8, 9, 17].contains(held)), "{held:?}");

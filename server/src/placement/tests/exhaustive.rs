@@ -1,4 +1,4 @@
-//! Small clusters, all of them: no placement that any search finds is better.
+//! Compares plans with exhaustive search on all small clusters.
 
 use std::collections::BTreeMap;
 
@@ -6,17 +6,17 @@ use super::super::model::{Goal, Plan};
 use super::worlds::{node, shard, view};
 use super::*;
 
-/// How bad a placement is, in parts; the first that differs decides.
+/// Cost of a placement, compared lexicographically.
 type Score = [u64; 5];
 
-/// What the weights in these tests divide.
+/// A common multiple of the weights in these tests.
 const MULTIPLE: u64 = 6_000;
 
-/// The one objective, by which placements are compared here.
+/// Reference implementation of the placement objective.
 struct Judge<'a> {
     view: &'a View,
     settings: &'a Settings,
-    /// The nodes that serve.
+    /// The serving nodes.
     serving: Vec<&'a NodeView>,
 }
 
@@ -26,7 +26,7 @@ impl<'a> Judge<'a> {
         Judge { view, settings, serving }
     }
 
-    /// Of one shard: replicas that it lacks, pairs in one zone, copies.
+    /// Scores a shard: missing replicas, same-zone pairs, copies.
     fn shard(&self, shard: &ShardView, voters: &[NodeId]) -> [u64; 3] {
         let zone = |id: &NodeId| self.serving.iter().find(|node| node.id == *id).map(|n| &n.zone);
         let good: Vec<NodeId> = voters.iter().copied().filter(|id| zone(id).is_some()).collect();
@@ -37,8 +37,8 @@ impl<'a> Judge<'a> {
         [(self.settings.replicas.saturating_sub(good.len())) as u64, zones as u64, new as u64]
     }
 
-    /// Of counts per serving node: how many are outside of rounded shares; the sum of count² ÷ weight,
-    /// times a multiple of all weights.
+    /// Scores node counts: replicas outside the rounded shares, and the scaled sum of count² ÷
+    /// weight.
     fn balance(&self, counts: &[u64]) -> [u64; 2] {
         let weights: u64 = self.serving.iter().map(|node| u64::from(node.weight)).sum();
         let all: u64 = counts.iter().sum();
@@ -75,7 +75,7 @@ impl<'a> Judge<'a> {
         self.put(sum, self.balance(&counts))
     }
 
-    /// The best score of any placement at all.
+    /// Returns the best score of all placements.
     fn least(&self) -> Score {
         let serving: Vec<NodeId> = self.serving.iter().map(|node| node.id).collect();
         let options = subsets(&serving, self.settings.replicas.min(serving.len()));
@@ -103,7 +103,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// Of leaders, chosen among the voters that a plan wants: outside, squares, transfers; by goal.
+    /// Scores leaders by count outside shares, squares and transfers, in the goal's order.
     fn leaders(&self, leaders: &[Option<NodeId>]) -> [u64; 3] {
         let mut counts = vec![0; self.serving.len()];
         leaders.iter().flatten().for_each(|leader| self.count(&mut counts, &[*leader]));
@@ -121,7 +121,7 @@ impl<'a> Judge<'a> {
         let options = |shard: &ShardView| -> Vec<Option<NodeId>> {
             let voters = plan.wanted[&shard.id].voters.iter().filter(serves);
             let options: Vec<Option<NodeId>> = voters.copied().map(Some).collect();
-            // Where nobody may lead, whoever leads goes on.
+            // Without an eligible node, the current leader stays.
             if options.is_empty() { vec![shard.leader] } else { options }
         };
         let options: Vec<Vec<Option<NodeId>>> = self.view.shards.iter().map(options).collect();
@@ -145,7 +145,7 @@ fn add(a: [u64; 3], b: [u64; 3]) -> [u64; 3] {
     std::array::from_fn(|at| a[at] + b[at])
 }
 
-/// Counts on, each digit below `base`; false after the last.
+/// Increments a number in `base`. Returns false on overflow.
 fn next(digits: &mut [usize], base: usize) -> bool {
     let Some(at) = digits.iter().position(|digit| digit + 1 < base) else { return false };
     digits[at] += 1;
@@ -153,7 +153,7 @@ fn next(digits: &mut [usize], base: usize) -> bool {
     true
 }
 
-/// The score of where a plan leads; `None` where weights are odd, or shards keep more than they should.
+/// Scores a plan's result. Returns `None` if a weight does not divide [`MULTIPLE`].
 pub(super) fn score(view: &View, settings: &Settings, plan: &Plan) -> Option<Score> {
     let odd = |node: &NodeView| {
         node.duty == Duty::Serves
@@ -162,7 +162,7 @@ pub(super) fn score(view: &View, settings: &Settings, plan: &Plan) -> Option<Sco
     (!view.nodes.iter().any(odd)).then(|| Judge::new(view, settings).plan(plan))
 }
 
-/// Whether what a plan leads to is at least as good as what was, moves aside.
+/// Returns whether a plan's result is at least as good as its start, ignoring moves.
 pub(super) fn is_no_worse(view: &View, settings: &Settings, plan: &Plan) -> bool {
     let mut still = plan.clone();
     for shard in &view.shards {
@@ -170,14 +170,14 @@ pub(super) fn is_no_worse(view: &View, settings: &Settings, plan: &Plan) -> bool
         placed.voters = shard.voters.iter().map(|seat| seat.node).collect();
     }
     let places = |plan: &Plan| score(view, settings, plan).map(|score| score[..4].to_vec());
-    // Between different numbers of replicas shares differ; of pinned ones only a plan knows.
+    // Scores are not comparable if replica counts differ or replicas are pinned.
     let surplus = view.shards.iter().any(|shard| shard.voters.len() > settings.replicas);
     let pinned = |node: &NodeView| matches!(node.duty, Duty::Keeps | Duty::Absent);
     let other = settings.goal == Goal::Repair || surplus || view.nodes.iter().any(pinned);
     other || places(plan) <= places(&still)
 }
 
-/// All subsets of so many of the nodes.
+/// Returns all subsets of `size` nodes.
 fn subsets(nodes: &[NodeId], size: usize) -> Vec<Vec<NodeId>> {
     let all = (0..1_u32 << nodes.len()).filter(|set| set.count_ones() as usize == size);
     let pick = |set: u32| {
@@ -187,7 +187,7 @@ fn subsets(nodes: &[NodeId], size: usize) -> Vec<Vec<NodeId>> {
     all.map(pick).collect()
 }
 
-/// Every list of so many out of the options, in rising order: all there are but for their order.
+/// Returns all multisets of `length` options.
 fn lists<T: Clone>(options: &[T], length: usize) -> Vec<Vec<T>> {
     if length == 0 {
         return vec![Vec::new()];
@@ -202,11 +202,11 @@ fn lists<T: Clone>(options: &[T], length: usize) -> Vec<Vec<T>> {
     all
 }
 
-/// What a node can be: ordinary, twice as large, or to be emptied.
+/// Node kinds: ordinary, double weight, departing.
 const KINDS: [(Duty, u16); 3] =
     [(Duty::Serves, WEIGHT_ONE), (Duty::Serves, 2 * WEIGHT_ONE), (Duty::Leaves, WEIGHT_ONE)];
 
-/// All lists of nodes, up to the names of nodes and zones.
+/// Returns all node lists, up to renaming of nodes and zones.
 fn clusters(count: usize) -> Vec<Vec<NodeView>> {
     let kinds: Vec<(usize, usize)> =
         (0..count).flat_map(|zone| (0..KINDS.len()).map(move |kind| (zone, kind))).collect();
@@ -227,8 +227,7 @@ fn clusters(count: usize) -> Vec<Vec<NodeView>> {
     lists(&kinds, count).into_iter().filter(canonical).map(made).collect()
 }
 
-/// All lists of shards on so many nodes, up to their order: each has what it should, or, where there are
-/// few, up to that.
+/// Returns all shard placements, up to order. With few shards, under-replicated ones are included.
 fn placements(nodes: usize, shards: usize, replicas: usize) -> Vec<Vec<Vec<NodeId>>> {
     let ids: Vec<NodeId> = (1..=nodes as u64).map(NodeId).collect();
     let full = replicas.min(nodes);

@@ -1,4 +1,4 @@
-//! The checker rejects what is wrong: every plan of many, changed in each of many ways.
+//! Tests that the checker rejects mutated plans.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,8 @@ use super::super::model::{Goal, Move, Plan, Seat, Stall, Step, Transfer};
 use super::worlds::{seeds, world};
 use super::*;
 
-/// A way to spoil a plan; false where the plan has nothing to spoil that way. Where its name begins with
-/// `step: `, a step that cannot be done must be what is found.
+/// Corrupts a plan; returns false if not applicable. If its name starts with `step: `, the checker
+/// must report an invalid step.
 type Mutation = fn(&View, &mut Plan, &mut Dice) -> bool;
 
 const MUTATIONS: [(&str, Mutation); 19] = [
@@ -133,7 +133,7 @@ const MUTATIONS: [(&str, Mutation); 19] = [
     }),
 ];
 
-/// Spoils one of the moves that can be.
+/// Mutates a random matching move.
 fn changed(
     plan: &mut Plan,
     dice: &mut Dice,
@@ -178,7 +178,7 @@ fn every_mutation_of_every_plan_is_rejected() {
     }
 }
 
-/// Plans that are legal from end to end and merely not the best are rejected too.
+/// Valid but suboptimal plans are rejected too.
 #[test]
 fn plans_that_could_be_better_are_rejected() {
     let mut rejected = BTreeMap::new();
@@ -188,7 +188,7 @@ fn plans_that_could_be_better_are_rejected() {
         let settings = Settings { goal: Goal::Balance, ..settings };
         let best = plan(&view, &settings);
         let mut dice = Dice::new(seed);
-        // One more replica goes somewhere else, then all numbers are made to fit.
+        // Move one more replica, then make the summary figures consistent.
         let mut wanted = best.wanted.clone();
         let at = dice.below(wanted.len() as u64) as usize;
         let Some(placed) = wanted.values_mut().nth(at) else { continue };
@@ -208,7 +208,7 @@ fn plans_that_could_be_better_are_rejected() {
         worse.lower_bound = worse.lower_bound.min(best.lower_bound);
         worse.for_bytes = best.for_bytes.min(worse.copies() - worse.lower_bound);
         worse.stalls = best.stalls.clone();
-        // Whether a copy for bytes or load alone is worth it, nobody can tell.
+        // The checker cannot judge copies made only for bytes or load.
         let parts = if worse.for_bytes > 0 { 4 } else { 5 };
         let after = |plan: &Plan| {
             super::exhaustive::score(&view, &settings, plan).map(|score| score[..parts].to_vec())

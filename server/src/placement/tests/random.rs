@@ -1,11 +1,12 @@
-//! 10,000 random clusters: every plan is sound, proved best, and leaves nothing to do.
+//! Tests on 10,000 random clusters that every plan is valid, optimal and leaves nothing to do.
 
 use super::worlds::{seeds, world};
 use super::*;
 
 #[test]
 fn any_plan_passes_the_checker_and_carried_out_leaves_nothing_to_do() {
-    // In the last, moves between full disks wait for each other, and one shard has too many replicas.
+    // In the extra seed, moves between full disks wait for each other and one shard is
+    // over-replicated.
     for seed in [seeds(10_000), vec![18_063]].concat() {
         let (view, settings) = world(seed);
         let made = plan(&view, &settings);
@@ -20,7 +21,7 @@ fn any_plan_passes_the_checker_and_carried_out_leaves_nothing_to_do() {
     }
 }
 
-/// Where disks are so full that moves wait for each other, plan after plan makes things better, to an end.
+/// Returns whether repeated planning converges, for moves that wait for each other on full disks.
 fn ends(view: &View, settings: &Settings) -> bool {
     let tight = view.nodes.iter().any(|node| node.disk.is_some());
     let mut view = view.clone();

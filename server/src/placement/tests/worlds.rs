@@ -1,4 +1,4 @@
-//! Random clusters, one per seed.
+//! Generates one random cluster per seed.
 
 use coracle_proto::shard_map::ReplicaId;
 use coracle_storage::fs::faulty::Dice;
@@ -6,7 +6,7 @@ use coracle_storage::fs::faulty::Dice;
 use super::super::model::{Disk, Goal, Seat};
 use super::*;
 
-/// The seeds to run: one, when the environment names it.
+/// Returns the seeds to run, or only `CORACLE_SEED` if set.
 pub(super) fn seeds(count: u64) -> Vec<u64> {
     match std::env::var("CORACLE_SEED").ok().and_then(|seed| seed.parse().ok()) {
         Some(seed) => vec![seed],
@@ -24,7 +24,7 @@ pub(super) fn node(id: u64, zone: &str) -> NodeView {
     }
 }
 
-/// A shard whose replica ids say where they are: 1007 is shard 1's on n7. Its first voter leads it.
+/// Builds a shard led by its first voter. Replica 1007 is shard 0's on n7.
 pub(super) fn shard(id: u64, voters: &[u64]) -> ShardView {
     let seat =
         |node: &u64| Seat { replica: ReplicaId(1_000 * (id + 1) + node), node: NodeId(*node) };
@@ -42,7 +42,7 @@ pub(super) fn view(nodes: Vec<NodeView>, shards: Vec<ShardView>) -> View {
     View { epoch: Epoch(41), nodes, shards }
 }
 
-/// A cluster in which everything that a plan knows of may be.
+/// Generates a cluster that may use any planner feature.
 pub(super) fn world(seed: u64) -> (View, Settings) {
     let mut dice = Dice::new(seed);
     let count = 1 + dice.below(12);
@@ -63,7 +63,7 @@ pub(super) fn world(seed: u64) -> (View, Settings) {
     let replicas = 1 + dice.below(5);
     let (sized, loaded, learners) = (dice.one_in(2), dice.one_in(3), dice.one_in(5));
     let shards = (0..1 + dice.below(24)).map(|id| {
-        // Sometimes one that is not in the list any more.
+        // Sometimes include a node that is no longer listed.
         let mut free: Vec<u64> = (1..=count + u64::from(dice.one_in(9))).collect();
         let mut voters = Vec::new();
         while !free.is_empty() && (voters.len() as u64) < replicas {
@@ -89,7 +89,7 @@ pub(super) fn world(seed: u64) -> (View, Settings) {
         let here = |shard: &&ShardView| shard.voters.iter().any(|seat| seat.node == node.id);
         let held: u64 = shards.iter().filter(here).map(|shard| shard.bytes).sum();
         let used = held + dice.below(500);
-        // From overfull to room for all.
+        // Disks range from overfull to nearly empty.
         let capacity = used * 10 / (1 + dice.below(10));
         let reserve = if node.id.0 % 2 == 0 { capacity / 10 } else { 0 };
         node.disk = (!dice.one_in(3)).then_some(Disk { capacity, used, reserve });

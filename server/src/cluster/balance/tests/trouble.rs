@@ -1,5 +1,5 @@
-//! Full disks, nodes that stay away or come back, shards that cannot change, work that waits: what of it is
-//! mended, and that none of it holds up the rest.
+//! Tests repairs with full disks, lost or returning nodes, shards without quorum and waiting
+//! operations. None of these may block other repairs.
 
 use super::*;
 use crate::cluster::operations::{Reach, advance};
@@ -7,7 +7,7 @@ use crate::cluster::reshape;
 
 const GIB: u64 = 1 << 30;
 
-/// What a node says of its disk; the reserve is 1 GiB.
+/// Builds a disk report with a reserve of 1 GiB.
 fn disk(free: u64, total: u64) -> peer::NodeReport {
     peer::NodeReport {
         disk_free_bytes: free,
@@ -30,11 +30,11 @@ fn a_node_under_its_reserve_gets_no_replicas() {
     assert!(!act(&mut snapshot, &known, now, NOW_MS), "{:?}", snapshot.operations.list);
     let reasons = balancing(&snapshot, &known, now).reasons;
     assert!(reasons.iter().any(|why| why.contains("n4 is under its reserve")), "{reasons:?}");
-    // Nor when a voter lacks.
+    // Not even to replace a missing voter.
     known.silent.insert(3, now - Duration::from_secs(301));
     act(&mut snapshot, &known, now, NOW_MS);
     assert!(snapshot.operations.list.is_empty(), "{:?}", snapshot.operations.list);
-    // With room it does.
+    // With free space it takes replicas.
     known.learn(4, &disk(90 * GIB, 100 * GIB), now);
     assert!(act(&mut snapshot, &known, now, NOW_MS));
     assert!(only(&snapshot).moves.iter().all(|step| step.to_node == 4));
@@ -51,17 +51,17 @@ fn a_node_whose_disk_fills_up_gives_away_what_it_takes_and_no_more() {
     assert_eq!((repair.kind(), repair.node), (OperationKind::Repair, 3));
     assert_eq!(repair.moves.len(), 2, "1 GiB is lacking: {:?}", ways(&repair));
     assert!(ways(&repair).iter().all(|(_, from, to)| (*from, *to) == (3, 4)));
-    // What went is gone in a moment, and its node says so a moment later.
+    // The node needs time to delete the replicas and report it.
     end(&mut snapshot, OperationState::Done, NOW_MS);
     assert!(!act(&mut snapshot, &known, now, NOW_MS + 9_999));
     assert!(act(&mut snapshot, &known, now, NOW_MS + 10_000));
-    // It is no more full and not full in turns.
+    // Hysteresis keeps the full state from flapping.
     known.learn(3, &disk(GIB + 1, 20 * GIB), now);
     assert!(known.full.contains(&3));
     known.learn(3, &disk(2 * GIB, 20 * GIB), now);
     assert!(act(&mut snapshot, &known, now, NOW_MS + 10_000));
     assert!(only(&snapshot).cancelling, "what has not gone stays");
-    // Where nobody has room nothing moves, and nothing is recorded.
+    // If all disks are full, nothing moves and nothing is recorded.
     let (mut snapshot, mut known, now) = world(0);
     (1..=3).for_each(|node| drop(known.learn(node, &disk(GIB / 2, 20 * GIB), now)));
     assert!(!act(&mut snapshot, &known, now, NOW_MS), "{:?}", snapshot.operations.list);
@@ -74,7 +74,7 @@ fn a_node_that_comes_back_keeps_what_it_holds() {
     known.silent.insert(3, now - Duration::from_secs(301));
     assert!(act(&mut snapshot, &known, now, NOW_MS));
     assert_eq!(only(&snapshot).moves.len(), 7);
-    // A new controller has heard nobody yet.
+    // A new controller has no reports yet.
     let early = Knowledge { reported: BTreeMap::new(), ..known.clone() };
     let nobody = Knowledge { silent: BTreeMap::new(), ..early };
     act(&mut snapshot, &nobody, now, NOW_MS);
@@ -113,11 +113,11 @@ fn a_split_that_waits_holds_up_no_repair() {
     assert!(act(&mut snapshot, &known, now, NOW_MS));
     let repair = snapshot.operations.list.last().expect("it has begun").clone();
     assert!(ways(&repair).contains(&(2, 3, 4)), "{:?}", ways(&repair));
-    // It waits for the repair, begun or not.
+    // The split waits for the repair, even a pending one.
     let operation = snapshot.operations.find(split).expect("it is there").clone();
     let next = reshape::next(&snapshot, &operation, &reshape::Seen::default());
     assert!(matches!(next, reshape::Next::Wait(_)), "{next:?}");
-    // Where the split was faster, the repair waits, and the other shards' do not.
+    // If the split started first, only its shard's repair waits.
     let known_split = snapshot.operations.list[0].split.as_mut().expect("a split");
     known_split.set_step(v1::SplitStep::Split);
     snapshot.operations.list[1].moves.retain(|step| [2, 5].contains(&step.shard));
@@ -206,7 +206,7 @@ fn a_copy_that_gives_a_full_disk_room_is_not_ended_by_the_first_free_bytes() {
     assert_eq!(nodes, [2, 3], "each gives some away");
     snapshot.operations.moves_at_a_time = 2;
     advance(&mut snapshot, &Reach::default(), NOW_MS);
-    // A compaction has ended.
+    // A compaction frees some space.
     known.learn(2, &disk(GIB + GIB / 4, 20 * GIB), now);
     assert!(!known.full.contains(&2));
     act(&mut snapshot, &known, now, NOW_MS);
@@ -238,7 +238,7 @@ fn a_shard_that_could_not_be_mended_at_first_does_not_wait_for_all_others() {
     (split.state, split.ended_ms) = (OperationState::Done.into(), NOW_MS);
     assert!(act(&mut snapshot, &known, now, NOW_MS));
     assert_eq!((shards(&snapshot).len(), shards(&snapshot).contains(&2)), (7, true));
-    // What has failed waits for the end of this one.
+    // A failed move waits until this operation ends.
     let moves = &mut snapshot.operations.list[1].moves;
     moves.iter_mut().for_each(|step| match step.shard {
         2 => step.state = OperationState::Failed.into(),
@@ -257,7 +257,7 @@ fn a_voter_that_can_not_be_made_anew_keeps_no_other_from_it() {
     known.damaged.insert(32, lost);
     assert!(act(&mut snapshot, &known, now, NOW_MS), "though the first one is on its way");
     assert_eq!(ways(&only(&snapshot)), [(2, 2, 4), (3, 2, 4)]);
-    // The first one can't be made; the other is.
+    // The first move fails, the second succeeds.
     let moves = &mut snapshot.operations.list[0].moves;
     moves[0].state = OperationState::Failed.into();
     moves[1].state = OperationState::Done.into();
@@ -309,7 +309,7 @@ fn a_lost_node_is_replaced_before_another_one_is_emptied_and_neither_begins_agai
     assert_eq!((repair.kind(), repair.node), (OperationKind::Repair, 2));
     assert_eq!(repair.moves.len(), 6, "all but the one that is on its way");
     assert!(!act(&mut snapshot, &known, now, NOW_MS), "nothing is new");
-    // Once it is replaced, the other one goes on.
+    // The decommission resumes after the repair.
     end(&mut snapshot, OperationState::Done, NOW_MS);
     known.silent.clear();
     assert!(act(&mut snapshot, &known, now, NOW_MS));

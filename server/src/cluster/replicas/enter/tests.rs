@@ -1,5 +1,4 @@
-//! Changes of the records, by themselves: each can be made again, and none undoes what another
-//! controller has recorded meanwhile.
+//! Tests that replica changes are idempotent and never undo a concurrent controller's change.
 
 use super::*;
 
@@ -149,7 +148,7 @@ fn one_that_leaves_is_remembered_until_it_is_gone_and_keeps_its_place() {
     let left: Vec<_> = records.leaving.iter().map(|l| (l.shard, l.replica, l.node)).collect();
     assert_eq!(left, [(1, 10, 4), (2, 11, 4)]);
     assert!(!enter_plan(&mut records, &Outlook::default()));
-    // Asked for again: not before the node has let go of the last one.
+    // A new replica waits until the node has destroyed the previous one.
     records.map.read_replicas.push(v1::ReadReplicas { zone: "a".to_owned(), learners: 1 });
     assert!(!enter_plan(&mut records, &Outlook::default()));
     assert!(enter(&mut records, &Change::Forget { replica: 10 }));
@@ -232,7 +231,7 @@ fn the_map_takes_from_a_group_who_votes() {
     assert_eq!(records.leaving, [left(1, 5, 2)], "it is to be removed");
     assert!(!enter(&mut records, &change(4, &moved)), "the map says so already");
 
-    // One that was given up just as its group let it vote stays after all.
+    // A replica that was abandoned just as its group promoted it stays.
     records.leaving.push(left(1, 71, 5));
     assert!(enter(&mut records, &change(6, &[(4, 1), (70, 4), (71, 5)])));
     assert_eq!(voters(&records), [(4, 1), (70, 4), (71, 5)]);

@@ -1,4 +1,4 @@
-//! How many shards operators want.
+//! Tests the requested shard count and the limit on shards.
 
 use super::*;
 

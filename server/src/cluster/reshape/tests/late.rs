@@ -1,11 +1,11 @@
-//! Controllers that were paused, and act on what they had loaded long before.
+//! Tests paused controllers that act on stale records.
 
 use v1::MergeStep;
 
 use super::*;
 
-/// A merge whose first attempt was cancelled because the freeze came too late somewhere; every state of the
-/// records that a controller can have loaded before, and what it saw then.
+/// Runs a merge until a slow freeze cancels its first attempt. Also returns all records and
+/// observations that a controller could have loaded so far.
 fn second_attempt() -> (World, u64, Vec<(Snapshot, Seen)>) {
     let mut world = world();
     let id = world.merge();
@@ -21,7 +21,7 @@ fn second_attempt() -> (World, u64, Vec<(Snapshot, Seen)>) {
 }
 
 impl World {
-    /// What somebody does who has decided by these records, and not by those of now.
+    /// Executes a decision made from stale records and asserts that it has no effect.
     fn changes_nothing(&mut self, id: u64, known: &v1::ClusterOperation, next: Next) {
         let step = known.merge.as_ref().map(v1::ShardMerge::step);
         match next {
@@ -90,7 +90,7 @@ fn an_end_that_was_decided_before_others_went_on_is_void() {
     let Next::Enter(end) = next(&world.snapshot, &known, &world.seen()) else {
         panic!("it can't be done")
     };
-    // Only that controller took the node for lost.
+    // Only that controller considered the node lost.
     world.lost.clear();
     world.until(id, MergeStep::Freeze);
     assert!(!enter(&mut world.snapshot, id, (On::of(&known), &end), world.now_ms));

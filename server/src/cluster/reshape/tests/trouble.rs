@@ -1,4 +1,4 @@
-//! Merges whose shards are too large, have not tidied themselves, or lose replicas on the way.
+//! Tests merges of shards that are too large, hold out-of-range keys or lose replicas.
 
 use v1::MergeStep;
 
@@ -22,7 +22,7 @@ fn what_is_too_large_is_not_frozen_and_whoever_asked_is_told() {
     assert_eq!(ended.state(), OperationState::Failed);
     assert!(ended.message.contains("256 MiB"), "{}", ended.message);
     assert!(!world.taken.contains("Prepare"), "no group was told: {:?}", world.taken);
-    // What others' keys take does not count, until they are gone.
+    // The size is checked only after out-of-range keys are gone.
     let mut world = self::world();
     let all: BTreeSet<u64> = world.groups[&R].replicas.iter().map(|it| it.id).collect();
     (world.group(R).bytes, world.group(R).untidy) = (TOO_LARGE, all);
@@ -68,7 +68,7 @@ fn nothing_freezes_before_all_replicas_of_both_have_tidied_themselves_and_are_ne
         world.group(shard).untidy.clear();
         assert_eq!(world.run(id).state(), OperationState::Done);
     }
-    // One that says so of an epoch before, or of long ago.
+    // A replica reports from an earlier epoch, or lags far behind.
     for shard in [L, R] {
         for by_epoch in [false, true] {
             let mut world = world();
@@ -105,7 +105,7 @@ fn another_voter_leads_where_the_leaders_node_has_lost_what_is_to_be_taken_in() 
     world.step(id);
     assert_ne!(world.groups[&L].absorbed, 0, "by the other one");
     assert_eq!(world.run(id).state(), OperationState::Done);
-    // Its node says that all is well, and it refuses nevertheless.
+    // The leader refuses although its node reports no damage.
     let mut world = self::world();
     let id = world.merge();
     world.until(id, MergeStep::Absorb);
@@ -113,7 +113,7 @@ fn another_voter_leads_where_the_leaders_node_has_lost_what_is_to_be_taken_in() 
     assert!(matches!(world.step(id), Next::HandOver { shard: L, .. }));
     assert!(matches!(world.step(id), Next::Ask(_)), "whoever leads now has not");
     assert_eq!(world.run(id).state(), OperationState::Done);
-    // Nobody else could.
+    // No other voter could absorb either.
     let mut world = self::world();
     let id = world.merge();
     world.until(id, MergeStep::Absorb);
@@ -161,7 +161,7 @@ fn files_that_a_replica_may_need_stay_until_it_says_otherwise_or_goes() {
     let id = world.merge();
     world.until(id, MergeStep::Flush);
     let merge = attempt(&world.operation(id));
-    // A node comes back behind its loss: what it has taken in is not durable there.
+    // A lost node returns without having flushed the absorbed data.
     let late = world.groups[&L].replicas[2];
     world.group(L).behind.insert(late.id);
     world.lost.insert(late.node);
@@ -183,7 +183,7 @@ fn files_that_a_replica_may_need_stay_until_it_says_otherwise_or_goes() {
     };
     assert!(told(merge, true) && told(merge + 1, true), "or a later one");
     assert!(!told(merge - 1, true) && !told(merge, false) && !told(0, false));
-    // It is replaced, or L is taken in itself.
+    // The absorbing replica is replaced, or L is itself absorbed.
     let mut replaced = world.snapshot.clone();
     replaced.map.shards[1].replicas.retain(|replica| replica.node != late.node);
     assert_eq!(needed_by(&replaced, its), None);
@@ -220,7 +220,7 @@ fn what_does_not_get_ready_is_cancelled_after_a_while_and_fails_in_the_end() {
     world.group(L).untidy.insert(first);
     let began = world.now_ms;
     for attempts in 1..=ATTEMPTS_MAX {
-        // It pauses in between.
+        // Skip the backoff between attempts.
         world.now_ms += AGAIN_AFTER_MS << attempts;
         world.until(id, MergeStep::Prepare);
         let until = world.operation(id).merge.expect("a merge").freeze_until_ms;
@@ -240,7 +240,7 @@ fn what_does_not_get_ready_is_cancelled_after_a_while_and_fails_in_the_end() {
     assert_eq!(ended.state(), OperationState::Failed);
     assert!(ended.message.contains("not ready"), "{}", ended.message);
     assert!(world.now_ms - began < 2 * u64::from(ATTEMPTS_MAX) * PREPARE_MAX_MS);
-    // One that gets there in time.
+    // A merge that gets ready just in time succeeds.
     let mut world = self::world();
     let id = world.merge();
     world.until(id, MergeStep::Prepare);
@@ -252,7 +252,7 @@ fn what_does_not_get_ready_is_cancelled_after_a_while_and_fails_in_the_end() {
 fn what_others_work_on_for_long_is_not_merged() {
     let mut world = world();
     let id = world.merge();
-    // On a node that does not come back, and is not given up either.
+    // A leaving replica on a node that neither returns nor counts as lost.
     let left = peer::LeavingReplica { shard: L, replica: 90, node: 5, ..Default::default() };
     world.snapshot.leaving.push(left);
     let operation = world.operation(id);

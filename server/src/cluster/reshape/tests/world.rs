@@ -1,5 +1,5 @@
-//! The records and the groups behind them: groups that heed an order as raft does, by epoch and merge, or not
-//! at all. Owns no test.
+//! Models the records and groups for reshape tests. Like real groups, these accept commands by
+//! epoch and merge id.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ pub(super) const L: u64 = 1;
 pub(super) const R: u64 = 2;
 pub(super) const HALF: u64 = 1 << 63;
 
-/// What a group is, the same on all its replicas.
+/// Model of a group's replicated state and its replicas' faults.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Group {
     pub(super) start: u64,
@@ -29,15 +29,15 @@ pub(super) struct Group {
     pub(super) absorbed: u64,
     pub(super) replicas: Vec<v1::Replica>,
     pub(super) bytes: u64,
-    /// The node that leads; 0 means that of the first replica.
+    /// Leader node; 0 means the first replica's.
     pub(super) led_by: u64,
-    /// Replicas that do not follow.
+    /// Replicas that apply nothing.
     pub(super) behind: BTreeSet<u64>,
-    /// Replicas that their nodes have lost.
+    /// Replicas reported as lost.
     pub(super) broken: BTreeSet<u64>,
-    /// Replicas that hold keys outside the arc.
+    /// Replicas that hold out-of-range keys.
     pub(super) untidy: BTreeSet<u64>,
-    /// Replicas that have applied less than the others, and how much less.
+    /// Apply lag in entries, by replica.
     pub(super) lag: BTreeMap<u64, u64>,
 }
 
@@ -47,19 +47,19 @@ impl Group {
         if self.led_by == 0 { first } else { self.led_by }
     }
 
-    /// The replica on a node.
+    /// Returns the replica on a node.
     pub(super) fn on(&self, node: u64) -> u64 {
         let mut on = self.replicas.iter().filter(|replica| replica.node == node);
         on.next().expect("it has one there").id
     }
 
-    /// What all of its replicas agree upon.
+    /// Returns the replicated state.
     pub(super) fn state(&self) -> (u64, u64, [u64; 4]) {
         (self.start, self.end, [self.epoch, self.merging, self.frozen_for, self.absorbed])
     }
 }
 
-/// The records, and the groups behind them.
+/// The records and their model groups.
 pub(super) struct World {
     pub(super) snapshot: Snapshot,
     pub(super) groups: BTreeMap<u64, Group>,
@@ -67,13 +67,13 @@ pub(super) struct World {
     pub(super) silent: BTreeSet<u64>,
     pub(super) lost: BTreeSet<u64>,
     pub(super) full: BTreeSet<u64>,
-    /// Orders that were lost on the way, and may still arrive.
+    /// Delayed commands that may still arrive.
     pub(super) late: Vec<peer::Reshape>,
-    /// Every this many orders are done and their answers lost, or lost.
+    /// Every nth command is delayed; 0 delays none.
     pub(super) trouble: usize,
     pub(super) orders: usize,
     pub(super) taken: BTreeSet<String>,
-    /// The points that work came by.
+    /// Failpoints reached so far.
     pub(super) points: BTreeSet<Point>,
     pub(super) refused_by: Option<u64>,
 }
@@ -150,7 +150,7 @@ impl World {
         find(&self.snapshot, id).cloned()
     }
 
-    /// What replicas of groups that run say, whose nodes are heard.
+    /// Collects the statuses of replicas on reachable nodes.
     pub(super) fn seen(&self) -> Seen {
         let mut replicas = BTreeMap::new();
         for (shard, group) in &self.groups {
@@ -183,7 +183,7 @@ impl World {
         self.groups.get_mut(&shard).expect("it is there")
     }
 
-    /// Steps until a merge is there.
+    /// Runs a merge until it reaches `step`.
     pub(super) fn until(&mut self, id: u64, step: v1::MergeStep) {
         for _ in 0..1_000 {
             if self.operation(id).merge.expect("a merge").step() == step {
@@ -194,20 +194,20 @@ impl World {
         panic!("it does not come to {step:?}: {:?}", self.operation(id));
     }
 
-    /// An order reaches a group.
+    /// Delivers a command to its group.
     pub(super) fn obey(&mut self, order: &peer::Reshape) {
         let by = self.groups.get(&order.shard).map(Group::leader);
         self.refused_by = if self.heed(order) { None } else { by };
     }
 
-    /// As `coracle_raft::apply` has it. False where it refuses.
+    /// Applies a command as `coracle_raft::apply` does. Returns false if it is refused.
     fn heed(&mut self, order: &peer::Reshape) -> bool {
         let others = self.groups.get(&order.other).cloned();
         let Some(group) = self.groups.get_mut(&order.shard) else { return false };
         let id = order.operation;
         let is_other = |merge: u64| merge != 0 && merge != id;
         match order.step() {
-            // Done already.
+            // Already applied.
             ReshapeStep::Prepare if group.merging == id => return true,
             ReshapeStep::Freeze if group.frozen_for == id => return true,
             _ if group.epoch != order.epoch || group.broken.contains(&group.on(group.leader())) => {
@@ -266,7 +266,7 @@ impl World {
         true
     }
 
-    /// Replicas move, and those that leave are gone, as `super::super::replicas` has it.
+    /// Completes moves and drops leaving replicas, as replica reconciliation would.
     pub(super) fn settle(&mut self) {
         let none = Reach::default();
         advance(&mut self.snapshot, &none, self.now_ms);
@@ -299,7 +299,7 @@ impl World {
         }
     }
 
-    /// One step. The next controller knows nothing of it but what is recorded.
+    /// Takes one step, as a new controller that knows only the records.
     pub(super) fn step(&mut self, id: u64) -> Next {
         let operation = self.operation(id);
         let next = next(&self.snapshot, &operation, &self.seen());
@@ -347,7 +347,7 @@ impl World {
         panic!("it does not end: {:?}", self.operation(id));
     }
 
-    /// What was lost on the way comes now.
+    /// Delivers the delayed commands.
     pub(super) fn deliver(&mut self) {
         for order in std::mem::take(&mut self.late) {
             self.obey(&order);
@@ -356,7 +356,7 @@ impl World {
     }
 }
 
-/// What a replica that runs says.
+/// Builds the status of a running replica.
 fn told(shard: u64, group: &Group, replica: &v1::Replica) -> v1::GroupStatus {
     let follows = !group.behind.contains(&replica.id);
     let leads = group.leader() == replica.node;
