@@ -1,10 +1,10 @@
-//! Counting without losing or doubling anything: many tasks increment one counter, answers get lost,
-//! leaders move, and the sum is exact.
+//! Keeps an exact count while many tasks increment one counter, responses get lost and leaders
+//! move.
 //!
-//! Every write carries a request id that is the same on all its attempts, and the cluster applies it
-//! once. So the client retries increments like anything else. Only when the deadline has passed
-//! without an answer is the outcome unknown, and the error says so; then the counter is no longer
-//! known to be exact, and a service must not just call again.
+//! All attempts of a write carry the same request id, and the cluster applies it once, so the
+//! client retries increments like any other write. The outcome is unknown only if the deadline
+//! passes without a response, and the error reports that. A service must not simply call again
+//! then: the increment might count twice.
 //!
 //! ```sh
 //! cargo run -p coracle-client --example counter                      # in memory
@@ -19,7 +19,7 @@ use coracle_client::{Client, Error, Outcome};
 const TASKS: u64 = 16;
 const INCREMENTS: u64 = 50;
 
-/// Increments as often, and counts what is known to have been applied.
+/// Increments `INCREMENTS` times and returns how many increments were acknowledged.
 async fn count(kv: Client, key: String) -> Result<u64, Error> {
     let mut applied = 0;
     for _ in 0..INCREMENTS {
@@ -29,7 +29,7 @@ async fn count(kv: Client, key: String) -> Result<u64, Error> {
             Err(error) if error.outcome() == Outcome::NotApplied && error.is_retryable() => {
                 println!("counter: not applied, and not counted: {error}");
             }
-            // Unknown: whoever counts on exactness has to look into it.
+            // The outcome may be unknown: a caller that needs an exact count must investigate.
             Err(error) => return Err(error),
         }
     }

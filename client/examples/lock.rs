@@ -1,10 +1,10 @@
-//! A lock that others can rely on: with a time to live, so that a holder that dies does not keep it,
-//! and with fencing, so that a holder that was only slow cannot do harm.
+//! Implements a lock with a TTL, so that a crashed holder releases it, and with fencing, so that a
+//! slow holder can do no harm.
 //!
-//! The lock is a key that is written `if_absent` with a time to live. The version of that write is the
-//! *fencing token*: versions of a key only rise, so of two holders the later one has the higher token.
-//! What the lock protects keeps the highest token that it has seen, and refuses lower ones. Here that
-//! is a key of the same entity, so lock and data are checked in one atomic batch.
+//! The lock is a key written `if_absent` with a TTL. The version of that write is the *fencing
+//! token*: versions of a key only increase, so a later holder has a higher token. The protected
+//! resource remembers the highest token it has seen and rejects lower ones. Here the resource is a
+//! key of the same entity, so one atomic batch checks the lock and writes the data.
 //!
 //! ```sh
 //! cargo run -p coracle-client --example lock                      # in memory
@@ -17,17 +17,17 @@ use coracle_client::admin::NewKeyspace;
 use coracle_client::testing::FakeCluster;
 use coracle_client::{Cas, Client, EntityRule, Error, Keyspace, Operation, Version};
 
-/// How long a holder may be silent before others may take the lock.
+/// Time after which the lock expires and others may acquire it.
 const TTL: Duration = Duration::from_millis(1_500);
 
-/// A lock that is held, as far as its holder knows.
+/// A lock that its holder believes it still holds.
 pub(crate) struct Held {
     name: String,
-    /// The version of the write that took it.
+    /// Version of the write that acquired the lock.
     pub(crate) token: Version,
 }
 
-/// Takes the lock if it is free.
+/// Acquires the lock if it is free.
 pub(crate) async fn take(
     locks: &Keyspace,
     name: &str,
@@ -40,21 +40,21 @@ pub(crate) async fn take(
     }
 }
 
-/// Writes what the lock protects, but only while the lock is still the one that was taken: it may have
-/// expired, and been taken by another, without the holder noticing.
+/// Writes the protected data if the lock still has the holder's version. The lock may have expired
+/// and changed hands without the holder noticing.
 pub(crate) async fn write(locks: &Keyspace, held: &Held, value: &str) -> Result<bool, Error> {
     let fence = Operation::check(format!("{}/lock", held.name)).if_version(held.token);
     let write = Operation::put(format!("{}/data", held.name), value.to_owned());
     Ok(locks.batch([fence, write]).await?.applied.is_some())
 }
 
-/// Gives the lock back, unless another has it by now.
+/// Releases the lock unless it has changed hands.
 pub(crate) async fn release(locks: &Keyspace, held: Held) -> Result<bool, Error> {
     let key = format!("{}/lock", held.name);
     Ok(locks.delete(key).if_version(held.token).await?.is_applied())
 }
 
-/// Runs the example; `pause` lets so much time pass.
+/// Runs the example. `pause` lets the given time pass.
 pub(crate) async fn run(kv: &Client, pause: impl AsyncFn(Duration)) -> Result<(), Error> {
     let rule = EntityRule::Delimiter(b'/');
     let new = NewKeyspace { entity_rule: rule, ..NewKeyspace::new("example-locks") };
@@ -68,13 +68,13 @@ pub(crate) async fn run(kv: &Client, pause: impl AsyncFn(Duration)) -> Result<()
     assert!(take(&locks, "report", "grace").await?.is_none(), "it is held");
     assert!(write(&locks, &ada, "by ada").await?, "the holder may write");
 
-    // Ada's process is paused: by its garbage collector, its scheduler, its network.
+    // Ada's process stalls, for example on garbage collection, scheduling or the network.
     pause(TTL * 2).await;
     let grace = take(&locks, "report", "grace").await?.expect("the lock has expired");
     assert!(grace.token > ada.token, "the later holder has the higher token");
     assert!(write(&locks, &grace, "by grace").await?);
 
-    // Ada goes on where it was, and knows nothing of it.
+    // Ada resumes, unaware that the lock has expired.
     assert!(!write(&locks, &ada, "by ada, too late").await?, "it is fenced off");
     assert!(!release(&locks, ada).await?, "nor can it give away what is not its own");
     let data = locks.get("report/data").await?.expect("it was written");

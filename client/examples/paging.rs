@@ -1,10 +1,10 @@
-//! Paging through an entity: the comments of a post, a page at a time, each page served by whichever
-//! process gets the user's request; nothing is missing and nothing comes twice.
+//! Pages through the comments of a post without gaps or duplicates, whichever process serves each
+//! page.
 //!
-//! A scan reads at one version. Its resume token carries that version and the last key, so the next
-//! page shows the same state whatever was written since, and whoever serves it; for as long as the
-//! keyspace's history reaches back (60 s). After that the error is `VersionGone`, and the list is to
-//! be shown anew.
+//! A scan reads at one version. Its resume token holds that version and the last key, so any
+//! process serves the next page from the same state, regardless of later writes. This works within
+//! the keyspace's history (60 s). After that the scan fails with `VersionGone` and the list must be
+//! reloaded.
 //!
 //! ```sh
 //! cargo run -p coracle-client --example paging                      # in memory
@@ -19,14 +19,14 @@ use futures_util::TryStreamExt;
 const COMMENTS: usize = 60;
 const PAGE_BYTES: u32 = 16 << 10;
 
-/// What a user gets.
+/// One page as the user receives it.
 pub(crate) struct Shown {
     pub(crate) comments: Vec<String>,
-    /// To be sent for the next page, if there is one.
+    /// Token for the next page, if there is one.
     pub(crate) next: Option<Vec<u8>>,
 }
 
-/// The page behind `token`, the first where that is empty.
+/// Returns the page after `token`, or the first page if `token` is empty.
 pub(crate) async fn page(kv: &Keyspace, post: u32, token: Vec<u8>) -> Result<Shown, Error> {
     let scan = kv.scan(..).prefix(format!("{post}/")).page_bytes(PAGE_BYTES).resume(token);
     let page = scan.pages().try_next().await?.expect("a scan has at least one page");
@@ -60,7 +60,7 @@ pub(crate) async fn run(one: &Client, other: &Client) -> Result<(), Error> {
         shown.extend(found.comments);
         next = found.next;
         pages += 1;
-        // Somebody writes meanwhile. It is on nobody's next page, but in the next list.
+        // Concurrent writes appear in the next listing, not in later pages of this one.
         one.put("1/9999", "written meanwhile").await?;
         one.put("1/0059", "changed meanwhile").await?;
     }

@@ -1,9 +1,9 @@
-//! Reading one's own writes from any replica, also in another process.
+//! Reads a user's own writes from any replica, even in another process.
 //!
-//! `Consistency::Session` lets any replica answer that has come as far as this client has seen: cheap
-//! reads near by that never go back. What was seen fits into some bytes, the session mark. A web
-//! service puts them into a cookie: whichever process gets the user's next request takes them in, and
-//! shows nothing older.
+//! With `Consistency::Session`, any replica that has applied everything this client has seen may
+//! answer, which gives cheap, nearby, monotonic reads. The session mark encodes that progress in a
+//! few bytes. A web service stores it in a cookie; the process that gets the user's next request
+//! merges it and shows nothing older.
 //!
 //! ```sh
 //! cargo run -p coracle-client --example session                      # in memory
@@ -19,12 +19,12 @@ struct Process {
 }
 
 impl Process {
-    /// `kv` must be a client of its own: what a client has seen belongs to all its handles.
+    /// `kv` must be a separate client, because all handles of a client share one session.
     fn new(kv: &Client) -> Process {
         Process { kv: kv.with_consistency(Consistency::Session) }
     }
 
-    /// Takes in what the user has seen, serves, and returns what the user has seen now.
+    /// Merges the user's session mark, writes, and returns the new mark.
     async fn rename(&self, cookie: &[u8], name: &str) -> Result<Vec<u8>, Error> {
         self.kv.take_in(&SessionMark::from_bytes(cookie.to_vec()))?;
         self.kv.put("example-profile/7", name.to_owned()).await?;

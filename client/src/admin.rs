@@ -1,6 +1,6 @@
-//! Owns the calls of operators: make a cluster, look at nodes and the map, keyspaces, leaderships,
-//! injected faults. Thin: one request, one answer, plain values. A change is not retried once it
-//! may have been carried out, because it has no request id.
+//! Provides the admin calls: bootstrap, node status, shard map, keyspaces, leadership transfer and
+//! fault injection. Each is one request and one response. Changes have no request id, so the client
+//! never retries one that may have been applied.
 
 mod plan;
 mod reshape;
@@ -36,72 +36,72 @@ use crate::pipeline::Pipeline;
 use crate::retry::REDIRECTS_MAX;
 use crate::topology::{ClusterMap, EntityRule, KeyspaceInfo, Node, NodeId, ReplicaId, ShardId};
 
-/// One request on its way to one node.
+/// A request in flight to one node.
 trait Asking<T>: Future<Output = Result<Response<T>, Status>> {}
 
 impl<T, F: Future<Output = Result<Response<T>, Status>>> Asking<T> for F {}
 
-/// Before a question that was broken off is asked again.
+/// Pauses before retrying a read whose connection broke.
 const ONE_NODE_PAUSES: [Duration; 2] = [Duration::from_millis(25), Duration::from_millis(100)];
-/// Making a cluster waits for nodes and for every shard's first leader.
+/// Timeout of bootstrap, which waits for nodes and for every shard's first leader.
 const INIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Gigabytes are read and written.
+/// Timeout of a compaction, which may read and write gigabytes.
 const COMPACT_TIMEOUT: Duration = Duration::from_secs(1_800);
 
-/// The operators' calls. Cheap to clone.
+/// Handle for admin calls. Cheap to clone.
 #[derive(Clone)]
 pub struct Admin {
     driver: Arc<Driver>,
 }
 
-/// What [`Admin::init`] shall make.
+/// Options of [`Admin::init`].
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Init {
-    /// Shards; 0 means 16.
+    /// Number of shards; 0 means 16.
     pub shards: u32,
     /// Voters per shard; 0 means 3, or fewer when there are fewer nodes.
     pub replicas: u32,
-    /// Waits until this many nodes are known; 0 means no wait.
+    /// Number of nodes to wait for; 0 means no wait.
     pub nodes: u32,
 }
 
-/// What [`Admin::init`] has made.
+/// Result of [`Admin::init`].
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Initialized {
     /// The new cluster's id.
     pub cluster_id: String,
-    /// Shards made.
+    /// Number of shards created.
     pub shards: u32,
     /// Voters per shard.
     pub replicas: u32,
-    /// What is not as it was wanted.
+    /// Deviations from the requested options.
     pub warnings: Vec<String>,
 }
 
-/// A node's own view of itself.
+/// Status that a node reports about itself.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct NodeStatus {
     /// The node.
     pub node: Node,
     /// Empty before init.
     pub cluster_id: String,
-    /// Starts of its data directory.
+    /// Number of process starts on this data directory.
     pub start_count: u64,
-    /// Its replicas.
+    /// Replicas on the node.
     pub groups: Vec<GroupStatus>,
-    /// The other nodes, as it sees them.
+    /// The node's view of its peers.
     pub peers: Vec<PeerStatus>,
-    /// Free bytes where its data directory lives.
+    /// Free bytes on the data directory's file system.
     pub disk_free_bytes: u64,
-    /// All bytes there.
+    /// Size of that file system in bytes.
     pub disk_total_bytes: u64,
     /// Bytes of the shared log.
     pub log_bytes: u64,
-    /// Replicas that came up damaged, with file and offset.
+    /// Replicas found damaged at startup, with file and offset.
     pub recovering: Vec<String>,
-    /// Since the process started.
+    /// Time since the process started.
     pub uptime: Duration,
-    /// It is shutting down.
+    /// Whether the node is shutting down.
     pub draining: bool,
 }
 
@@ -112,11 +112,11 @@ pub struct GroupStatus {
     pub shard: ShardId,
     /// The replica.
     pub replica: ReplicaId,
-    /// leader, follower, candidate, learner, recovering.
+    /// One of leader, follower, candidate, learner, recovering.
     pub role: String,
-    /// Its term.
+    /// Current term.
     pub term: u64,
-    /// The leader that it knows.
+    /// The leader known to this replica.
     pub leader: Option<NodeId>,
     /// Last index in its log.
     pub last_index: u64,
@@ -128,53 +128,53 @@ pub struct GroupStatus {
     pub epoch: u64,
     /// Approximate bytes of state.
     pub state_bytes: u64,
-    /// Of a leader: the members of its group, and how far each is.
+    /// Replication progress of each member. Set only on the leader.
     pub members: Vec<MemberStatus>,
-    /// Between two sets of voters: a change that is under way or half done.
+    /// Whether the group is in a joint configuration.
     pub joint: bool,
-    /// Keys read a second by this replica, of late.
+    /// Recent rate of keys read from this replica.
     pub reads_per_second: u64,
-    /// Keys written a second through it, of late.
+    /// Recent rate of keys written through this replica.
     pub writes_per_second: u64,
 }
 
-/// Another node, as a node sees it.
+/// A node's view of one peer.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct PeerStatus {
-    /// The other node.
+    /// The peer.
     pub node: NodeId,
-    /// Its address for nodes.
+    /// Address of its peer listener.
     pub address: String,
-    /// All connections stand.
+    /// Whether all connections are established.
     pub connected: bool,
-    /// Since its last message.
+    /// Time since the peer's last message.
     pub silent: Duration,
 }
 
-/// A keyspace to be made.
+/// Settings of a keyspace to create.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct NewKeyspace {
     /// `[a-z0-9_-]{1,64}`.
     pub name: String,
-    /// Fixed for ever.
+    /// The entity rule. It cannot be changed later.
     pub entity_rule: EntityRule,
     /// How long old versions stay readable; `None` for the default.
     pub history: Option<Duration>,
-    /// Only checks.
+    /// Validate the request without creating anything.
     pub validate_only: bool,
 }
 
-/// What a replica's state took before it was rewritten, and takes now.
+/// Size of a replica's state before and after a compaction.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Compacted {
-    /// In bytes.
+    /// Size before the compaction.
     pub bytes_before: u64,
-    /// In bytes.
+    /// Size after the compaction.
     pub bytes_after: u64,
 }
 
 impl NewKeyspace {
-    /// With the defaults: the entity is the whole key.
+    /// Returns the default settings, in which the entity is the whole key.
     pub fn new(name: impl Into<String>) -> NewKeyspace {
         NewKeyspace {
             name: name.into(),
@@ -190,7 +190,8 @@ impl Admin {
         Admin { driver }
     }
 
-    /// Makes a cluster of the nodes that the first seed within reach knows. Once per cluster.
+    /// Bootstraps a cluster from the nodes known to the first reachable seed. Call it once per
+    /// cluster.
     pub async fn init(&self, init: Init) -> Result<Initialized, Error> {
         limits::check_shards(init.shards)?;
         let Init { shards, replicas, nodes } = init;
@@ -202,12 +203,12 @@ impl Admin {
         Ok(Initialized { cluster_id, shards, replicas, warnings })
     }
 
-    /// A node's own view, also without a quorum.
+    /// Returns a node's own status. Needs no quorum.
     pub async fn node_status(&self, address: &str) -> Result<NodeStatus, Error> {
         Ok(self.node_report(address).await?.status)
     }
 
-    /// The map as any node knows it now.
+    /// Fetches the shard map from any node.
     pub async fn map(&self) -> Result<ClusterMap, Error> {
         let map = self.any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await
@@ -215,7 +216,7 @@ impl Admin {
         checked(map.await?.map)
     }
 
-    /// The map as one node knows it now, also one of another cluster.
+    /// Fetches the shard map from one node, even if it belongs to another cluster.
     pub async fn map_of(&self, address: &str) -> Result<ClusterMap, Error> {
         let map = self.one(address, self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().cluster().get_map(for_any(v1::GetMapRequest {})).await
@@ -223,12 +224,12 @@ impl Admin {
         checked(map.await?.map)
     }
 
-    /// The map as this client knows it, without asking; empty before the first one has come.
+    /// Returns the client's cached map, which is empty until the first map arrives.
     pub fn cached_map(&self) -> ClusterMap {
         self.driver.follower.routes.table().snapshot()
     }
 
-    /// The keyspaces, by name; without those that only a newer client understands, as in the map.
+    /// Lists the keyspaces by name. Like the map, omits those that need a newer client.
     pub async fn keyspaces(&self) -> Result<Vec<KeyspaceInfo>, Error> {
         let list = self.any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().cluster().list_keyspaces(v1::ListKeyspacesRequest {}).await
@@ -236,7 +237,7 @@ impl Admin {
         Ok(understood(&list.await?.keyspaces))
     }
 
-    /// Makes a keyspace, and waits until this client can use it.
+    /// Creates a keyspace and waits until this client can use it.
     pub async fn create_keyspace(&self, new: NewKeyspace) -> Result<KeyspaceInfo, Error> {
         limits::check_keyspace_name(&new.name)?;
         let history_ms = new.history.map_or(0, |history| history.as_millis() as u64);
@@ -265,8 +266,8 @@ impl Admin {
         keyspace(&made)
     }
 
-    /// Changes how long a keyspace keeps old versions readable. A longer history begins to count now:
-    /// what is gone stays gone. The shards follow within moments.
+    /// Sets how long a keyspace keeps old versions readable. A longer history does not restore
+    /// versions that are already gone. The shards adopt the setting shortly afterwards.
     pub async fn set_history(
         &self,
         keyspace_name: &str,
@@ -289,9 +290,9 @@ impl Admin {
         keyspace(&changed.await?.keyspace.unwrap_or_default())
     }
 
-    /// Deletes a keyspace, as it was listed, with all its keys. Another one that has got its name since is left alone,
-    /// and one that is gone already is no error. The name is free at once, the id is never used again. Its keys leave
-    /// the disks within minutes. With `validate_only` nothing is deleted.
+    /// Deletes the listed keyspace and all its keys. Succeeds if it is already gone, and leaves a
+    /// newer keyspace of the same name alone. The name is free immediately; the id is never reused.
+    /// Disk space is reclaimed within minutes. With `validate_only`, nothing is deleted.
     pub async fn delete_keyspace(
         &self,
         keyspace: &KeyspaceInfo,
@@ -306,9 +307,9 @@ impl Admin {
         deleted.await.map(drop)
     }
 
-    /// Rewrites the state of a shard's replica on a node without what nobody can read any more:
-    /// superseded versions, deletes, expired values. On the leader's node first, whose clock the
-    /// others follow. Takes as long as reading and writing all of it does; one at a time on a node.
+    /// Compacts a shard's replica on one node, dropping superseded versions, tombstones and expired
+    /// values. Run it on the leader's node first, because the other replicas follow the leader's
+    /// clock. It rewrites the whole replica; a node runs one at a time.
     pub async fn compact_shard(&self, address: &str, shard: ShardId) -> Result<Compacted, Error> {
         let request = v1::CompactShardRequest { shard: shard.0 };
         let done = self.one(address, COMPACT_TIMEOUT, false, |node: Arc<Pipeline>| async move {
@@ -318,8 +319,8 @@ impl Admin {
         Ok(Compacted { bytes_before, bytes_after })
     }
 
-    /// Hands a shard's leadership to a voter on another node; `None` lets the leader choose.
-    /// Returns the node that leads now.
+    /// Transfers a shard's leadership to a voter on another node; `None` lets the leader choose.
+    /// Returns the new leader.
     pub async fn transfer_leader(
         &self,
         shard: ShardId,
@@ -362,8 +363,8 @@ impl Admin {
         }
     }
 
-    /// Cuts a node off from others, both ways; an empty list heals all. Only where the server was
-    /// started with fault injection.
+    /// Partitions a node from the given peers in both directions; an empty list heals the
+    /// partition. The server must run with fault injection enabled.
     pub async fn inject_fault(&self, address: &str, cut_from: &[NodeId]) -> Result<(), Error> {
         let cut_from: Vec<u64> = cut_from.iter().map(|node| node.0).collect();
         let request = v1::InjectFaultRequest { cut_from };
@@ -379,8 +380,9 @@ impl Admin {
         self.driver.settings.operation_timeout
     }
 
-    /// Asks one node. A question that was broken off is asked again over another connection: nodes end those that have
-    /// their age, and nodes of the first release also all that they have when they join a cluster.
+    /// Sends a request to one node. Retries a read on a new connection if the old one broke: nodes
+    /// close connections at their maximum age, and nodes of the first release close all of them
+    /// when they join a cluster.
     async fn one<T, F: Asking<T>>(
         &self,
         address: &str,
@@ -403,16 +405,16 @@ impl Admin {
         asked.map_err(|fault| Error::of_fault(fault, attempts, is_write))
     }
 
-    /// Asks one node after the other until one answers. A change goes on to the next only when it
-    /// was surely not carried out.
+    /// Tries the nodes in turn until one answers. A change moves on to the next node only if it was
+    /// definitely not applied.
     async fn any<T, F: Asking<T>>(
         &self,
         timeout: Duration,
         is_write: bool,
         call: impl Fn(Arc<Pipeline>) -> F,
     ) -> Result<T, Error> {
-        // A node that stays silent must not take the time of all the others; but a change may
-        // not be asked twice, so it gets all there is.
+        // An unresponsive node must not use up the whole timeout. A change cannot be sent twice,
+        // though, so its one attempt gets all of it.
         let each = match is_write {
             true => timeout,
             false => self.driver.settings.attempt_timeout,
@@ -420,7 +422,7 @@ impl Admin {
         self.any_for(timeout, each, is_write, call).await
     }
 
-    /// The same, where each node may take so long.
+    /// Like `any`, with a timeout of `each` per node.
     async fn any_for<T, F: Asking<T>>(
         &self,
         timeout: Duration,
@@ -450,8 +452,8 @@ impl Admin {
                     | Reason::Draining
                     | Reason::NotLeader
                     | Reason::NoQuorum
-                    // It has joined, and has yet to hear of it; where nobody is in a cluster, the
-                    // last one says so.
+                    // The node may have joined without having a map yet. If no node has a cluster,
+                    // the last one's error is returned.
                     | Reason::NotInitialized
             );
             if !elsewhere || (is_write && last.outcome == Outcome::Unknown) {

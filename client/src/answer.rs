@@ -1,5 +1,4 @@
-//! Owns what calls return: entries, versions, and what a write did. Plain values, made from the
-//! answers on the wire. Errors are not here (see `error`).
+//! Defines the values that successful calls return, and decodes them from wire responses.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,7 +9,7 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 
 use crate::topology::{NodeId, ShardId};
 
-/// The version of a write: rises with the shard's log. Equal for all keys of one batch.
+/// MVCC timestamp of a write. Increases along a shard's log; all keys of a batch share one.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Ord, PartialOrd, Hash)]
 pub struct Version(pub u64);
 
@@ -20,14 +19,14 @@ impl fmt::Display for Version {
     }
 }
 
-/// A value as it is stored.
+/// A stored value with its metadata.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Entry {
-    /// The value. Shares the buffer of the answer it came in: copy small values that are kept long.
+    /// The value. It shares the response's buffer, so copy small values that you keep for long.
     pub value: Bytes,
-    /// The write that made it.
+    /// Version of the write that stored the value.
     pub version: Version,
-    /// When it expires, in milliseconds since 1970; `None` for never.
+    /// Expiry in milliseconds since 1970; `None` for never.
     pub expires_at_ms: Option<u64>,
 }
 
@@ -36,103 +35,102 @@ pub struct Entry {
 pub struct KeyValue {
     /// The key.
     pub key: Bytes,
-    /// Its value; empty in a scan of keys only.
+    /// The value; empty in a keys-only scan.
     pub value: Bytes,
-    /// The write that made it.
+    /// Version of the write that stored the value.
     pub version: Version,
-    /// When it expires, in milliseconds since 1970; `None` for never.
+    /// Expiry in milliseconds since 1970; `None` for never.
     pub expires_at_ms: Option<u64>,
 }
 
-/// Where an answer stands in the replicated order, and who gave it.
+/// Log position of a response, and the replica that served it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Served {
-    /// The shard that served.
+    /// The serving shard.
     pub shard: ShardId,
-    /// With `index`: the log entry that wrote it, or up to which it was read.
+    /// Term of the entry at `index`.
     pub term: u64,
-    /// See `term`.
+    /// Index of the write's log entry, or of the last entry that the read reflects.
     pub index: u64,
-    /// The node that served.
+    /// The serving node.
     pub node: NodeId,
-    /// Whether it served as the shard's leader.
+    /// Whether the node served as the shard's leader.
     pub leader: bool,
-    /// Upper bound on the age of what was read; zero for linearizable reads.
+    /// Upper bound on the staleness of a read; zero for linearizable reads.
     pub staleness: Duration,
-    /// Whether an earlier attempt at the write had been applied, or refused by its condition: this is its
-    /// answer.
+    /// Whether this is the stored result of an earlier attempt, which was applied or failed its
+    /// condition.
     pub decided_before: bool,
-    /// Whether such a write stands before that entry: its shard was split or merged since, and where it was
-    /// in the log before is not told.
+    /// Whether that attempt precedes `index`. Its original position is not reported after a split
+    /// or merge.
     pub or_earlier: bool,
 }
 
-/// What [`Get::read`](crate::request::Get::read) returns: the entry and where it was read.
+/// Result of [`Get::read`](crate::request::Get::read): the entry and where it was read.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Read {
     /// `None` when the key is absent.
     pub entry: Option<Entry>,
-    /// Where it was read.
+    /// Replica and log position of the read.
     pub served: Served,
 }
 
 /// A write that was applied.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Written {
-    /// Its version.
+    /// Version of the write.
     pub version: Version,
-    /// Where it stands in the shard's log.
+    /// Position in the shard's log.
     pub served: Served,
 }
 
-/// What a conditional write did. A condition that fails is an answer, not an error.
+/// Result of a conditional write. A failed condition is not an error.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Cas {
     /// The condition held, and the write was applied.
     Applied(Written),
     /// The condition failed; nothing was changed.
     Mismatch {
-        /// The key's state that the condition met; `None` when the key was absent.
+        /// The entry that the condition was compared with; `None` if the key was absent.
         current: Option<Entry>,
-        /// Where it was judged.
+        /// Log position at which the condition was evaluated.
         served: Served,
     },
 }
 
 impl Cas {
-    /// Whether the write was applied.
+    /// Returns whether the write was applied.
     pub fn is_applied(&self) -> bool {
         matches!(self, Cas::Applied(_))
     }
 }
 
-/// What an atomic batch did.
+/// Result of an atomic batch.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct BatchOutcome {
     /// The version of all its writes; `None` when a condition failed and nothing was changed.
     pub applied: Option<Version>,
-    /// In the order of the operations.
+    /// One result per operation, in request order.
     pub results: Vec<OperationOutcome>,
-    /// Where it stands in the shard's log.
+    /// Position in the shard's log.
     pub served: Served,
 }
 
-/// What one operation of a batch did or met.
+/// Result of one operation in a batch.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct OperationOutcome {
-    /// Whether it was this operation's condition that failed.
+    /// Whether this operation's condition failed.
     pub condition_failed: bool,
-    /// The key's state where the condition failed; `None` when the key was absent.
+    /// The entry that failed the condition; `None` if the key was absent.
     pub current: Option<Entry>,
-    /// The value is missing from `current`, because those of all operations together would have been
-    /// too much for one answer, or because the keyspace's history has passed it by a late retry; its version
-    /// is there.
+    /// Whether `current` has its version but no value. Either the values exceeded the response
+    /// limit, or a late retry found the value outside the keyspace's history.
     pub value_left_out: bool,
-    /// The counter's new value, of an increment that was applied.
+    /// New value of the counter after an applied increment.
     pub counter: i64,
 }
 
-/// What an increment did.
+/// Result of an increment.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Counter {
     /// The new value.
@@ -141,8 +139,8 @@ pub struct Counter {
     pub written: Written,
 }
 
-/// Whether a value that a condition met may be missing: nodes of the first release tell an empty one where a retry
-/// comes later than the keyspace's history reaches.
+/// Returns whether a failed condition's current value may be missing. Nodes of the first release
+/// return an empty value if a retry arrives after the version has left the keyspace's history.
 pub(crate) fn may_lack_value(answer: &Answer) -> bool {
     let (current, served) = match answer {
         Answer::Put(put) if !put.applied => (&put.current, &put.served),
@@ -177,7 +175,7 @@ impl KeyValue {
 
 impl Served {
     pub(crate) fn from_wire(served: Option<&v1::Served>) -> Served {
-        // An answer without it says that it was served by nobody, in term 0.
+        // A response without the field decodes as node 0 in term 0.
         let served = served.copied().unwrap_or_default();
         Served {
             shard: ShardId(served.shard),

@@ -1,19 +1,17 @@
-//! Owns the retry budget: a token bucket shared by all calls of a client, which keeps retries a
-//! fraction of the traffic when the cluster is overloaded. Does not decide what a retry is or
-//! whether it must be paid for (see `retry`).
+//! Implements the retry budget: a token bucket, shared by all calls of a client, that limits
+//! retries to a fraction of the traffic under overload. `retry` decides which retries cost a token.
 
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant};
 
-/// Tokens that a full bucket holds. Absorbs the burst when one node of a busy cluster stumbles;
-/// beyond it, calls that may stop do stop and report what they met.
+/// Bucket size. Absorbs the burst when one node of a busy cluster stalls. With an empty bucket,
+/// calls that can safely stop return their last error.
 const CAPACITY: f64 = 500.0;
 
-/// Tokens that each first attempt earns: in the long run at most one paid retry per five calls.
+/// Tokens that each first attempt earns: one charged retry per five calls in the long run.
 const EARNED_BY_CALL: f64 = 0.2;
 
-/// Tokens per second that come in by themselves, so that a client with little traffic can always
-/// retry a little.
+/// Refill per second, so that a client with little traffic can still retry.
 const EARNED_BY_SECOND: f64 = 10.0;
 
 /// The bucket. Starts full.
@@ -36,22 +34,22 @@ impl Budget {
         Budget { state: Mutex::new(State { tokens: CAPACITY, refilled_at: now }) }
     }
 
-    /// A call makes its first attempt.
+    /// Credits a call's first attempt.
     pub(crate) fn earn(&self, now: Instant) {
         let mut state = self.state.lock();
         state.refill(now);
         state.tokens = (state.tokens + EARNED_BY_CALL).min(CAPACITY);
     }
 
-    /// Whether a paid retry is possible now.
+    /// Returns whether a token is available.
     pub(crate) fn has_token(&self, now: Instant) -> bool {
         let mut state = self.state.lock();
         state.refill(now);
         state.tokens >= 1.0
     }
 
-    /// Pays for one retry. The bucket never goes below zero: retries that must go on regardless
-    /// (of a write whose outcome is unknown) take what is there.
+    /// Takes one token, without going below zero. Writes with an unknown outcome retry even if the
+    /// bucket is empty.
     pub(crate) fn spend(&self, now: Instant) {
         let mut state = self.state.lock();
         state.refill(now);

@@ -1,5 +1,5 @@
-//! Owns the handles that callers hold: `Client`, `Keyspace`, and the builder that makes them. Does
-//! nothing itself: a handle makes builders of calls (see `request`, `scan`, `admin`).
+//! Defines the `Client` and `Keyspace` handles and their builder. Handles only create call builders
+//! (see `request`, `scan`, `admin`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,32 +27,32 @@ use crate::scan::{KeyRange, Scan};
 use crate::session::{Consistency, Session, SessionMark};
 use crate::stats::Stats;
 
-/// How long a call may take, retries included: five failovers long.
+/// Default timeout of a call, retries included: the length of five failovers.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long one node may take to answer: as long as a failover. Then another replica is asked.
+/// Default wait for one node before trying another replica: the length of one failover.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a connection may take to stand: several round trips across a continent. A node that
-/// takes longer is as good as down, and there are others.
+/// Default connect timeout: several round trips across a continent. A slower node counts as down,
+/// and the client tries another.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// A Coracle cluster. Make one per process and clone it: all clones share connections, map and
-/// retry budget. When the last handle is dropped, the background tasks end.
+/// A handle to a Coracle cluster. Create one per process and clone it: clones share connections,
+/// shard map and retry budget. Dropping the last handle stops the background tasks.
 ///
-/// The calls here are for the keyspace `default`; for others see [`Client::keyspace`].
+/// Its methods use the keyspace `default`; for others see [`Client::keyspace`].
 #[derive(Clone)]
 pub struct Client {
     default: Keyspace,
 }
 
-/// A keyspace of a cluster. Cheap to clone.
+/// A handle to one keyspace. Cheap to clone.
 #[derive(Clone)]
 pub struct Keyspace {
     target: Target,
 }
 
-/// Makes a [`Client`].
+/// Builder of a [`Client`].
 #[derive(Clone)]
 #[must_use = "it ends with connect or connect_lazy"]
 pub struct Builder {
@@ -67,13 +67,13 @@ pub struct Builder {
 }
 
 impl Client {
-    /// Connects to a cluster by its seeds, `"n1:7400,n2:7400"`, also with `coracle://` in front.
+    /// Connects through seeds such as `"n1:7400,n2:7400"`, optionally prefixed with `coracle://`.
     pub async fn connect(seeds: &str) -> Result<Client, Error> {
         let seeds = seeds.strip_prefix("coracle://").unwrap_or(seeds).trim_end_matches('/');
         Client::builder().seeds(seeds.split(',').map(str::trim)).connect().await
     }
 
-    /// Settings before connecting.
+    /// Returns a builder with the default settings.
     pub fn builder() -> Builder {
         Builder {
             seeds: Vec::new(),
@@ -94,47 +94,47 @@ impl Client {
         }
     }
 
-    /// A handle for a keyspace. Whether it exists shows when it is used.
+    /// Returns a handle to a keyspace. Its existence is checked on use.
     pub fn keyspace(&self, name: impl Into<String>) -> Keyspace {
         let keyspace = Arc::from(name.into());
         Keyspace { target: Target { keyspace, ..self.default.target.clone() } }
     }
 
-    /// The same client, whose handles read like this where a call does not say otherwise.
+    /// Returns a handle to the same client with another default read consistency.
     pub fn with_consistency(&self, consistency: Consistency) -> Client {
         Client { default: self.default.with_consistency(consistency) }
     }
 
-    /// The same client, whose reads go to the nearest replica whatever they ask for. See
+    /// Returns a handle that sends reads of every consistency level to the nearest replica. See
     /// [`Get::from_any_replica`].
     pub fn from_any_replica(&self) -> Client {
         Client { default: self.default.from_any_replica() }
     }
 
-    /// What this client has done so far, over all its handles.
+    /// Returns the client's counters, summed over all its handles.
     pub fn stats(&self) -> Stats {
         self.default.target.driver.counters.stats()
     }
 
-    /// What this client has seen so far, over all its handles and keyspaces: another client that takes
-    /// it in reads, in its session, nothing older.
+    /// Returns a mark of everything this client has seen, across handles and keyspaces. Another
+    /// client that merges it returns nothing older from session reads.
     pub fn session_mark(&self) -> SessionMark {
         self.default.target.driver.follower.session.mark()
     }
 
-    /// Takes in what another client has seen. `InvalidArgument` when the mark is damaged.
+    /// Merges another client's session mark. Fails with `InvalidArgument` if the mark is damaged.
     pub fn take_in(&self, mark: &SessionMark) -> Result<(), Error> {
         let taken = self.default.target.driver.follower.session.take_in(mark);
         taken.map_err(|error| Error::invalid(error.to_string()))
     }
 
-    /// The operators' calls.
+    /// Returns the handle for admin calls.
     pub fn admin(&self) -> Admin {
         Admin::new(self.default.target.driver.clone())
     }
 
-    /// Ends the background tasks and waits until they have ended. Calls under way, and those of
-    /// other handles from now on, fail with [`ErrorKind::Closed`](crate::ErrorKind::Closed).
+    /// Stops the background tasks and waits for them. Calls in flight and later calls on other
+    /// handles fail with [`ErrorKind::Closed`](crate::ErrorKind::Closed).
     pub async fn close(self) {
         self.default.target.driver.close().await;
     }
@@ -181,65 +181,63 @@ impl Client {
 }
 
 impl Keyspace {
-    /// The keyspace's name.
+    /// Returns the keyspace's name.
     pub fn name(&self) -> &str {
         &self.target.keyspace
     }
 
-    /// What time it is for the servers, in milliseconds since 1970, or a little less: by it expires what is written
-    /// with a time to live. `None` before a node has answered.
+    /// Estimates the cluster time, by which TTLs expire, in milliseconds since 1970. May be
+    /// slightly behind. `None` until a node has responded.
     pub fn server_time_ms(&self) -> Option<u64> {
         Some(self.target.driver.follower.session.birth()).filter(|time_ms| *time_ms > 0)
     }
 
-    /// The same keyspace, read like this where a call does not say otherwise.
+    /// Returns a handle to the same keyspace with another default read consistency.
     pub fn with_consistency(&self, consistency: Consistency) -> Keyspace {
         Keyspace { target: Target { consistency, ..self.target.clone() } }
     }
 
-    /// The same keyspace, read from the nearest replica whatever a read asks for. See
+    /// Returns a handle that sends reads of every consistency level to the nearest replica. See
     /// [`Get::from_any_replica`].
     pub fn from_any_replica(&self) -> Keyspace {
         Keyspace { target: Target { any_replica: true, ..self.target.clone() } }
     }
 
-    /// Reads one key, linearizably unless said otherwise. Gives `Option<Entry>`; [`Get::read`] says
-    /// more.
+    /// Reads one key, linearizably by default. Yields `Option<Entry>`; [`Get::read`] adds details.
     pub fn get(&self, key: impl Into<Bytes>) -> Get {
         Get::new(self.target.clone(), key.into())
     }
 
-    /// Reads many keys, each shard's at once. Gives `Vec<Option<Entry>>` in their order.
+    /// Reads many keys, batched by shard. Yields `Vec<Option<Entry>>` in request order.
     pub fn multi_get<K: Into<Bytes>>(&self, keys: impl IntoIterator<Item = K>) -> MultiGet {
         MultiGet::new(self.target.clone(), keys.into_iter().map(Into::into).collect())
     }
 
-    /// Writes one key. Gives [`Written`](crate::Written), with a condition [`Cas`](crate::Cas).
+    /// Writes one key. Yields [`Written`](crate::Written), or [`Cas`](crate::Cas) if conditional.
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Put {
         Put::new(self.target.clone(), key.into(), value.into())
     }
 
-    /// Deletes one key; deleting an absent key succeeds. Gives [`Written`](crate::Written), with a
-    /// condition [`Cas`](crate::Cas).
+    /// Deletes one key; deleting an absent key succeeds. Yields [`Written`](crate::Written), or
+    /// [`Cas`](crate::Cas) if conditional.
     pub fn delete(&self, key: impl Into<Bytes>) -> Delete {
         Delete::new(self.target.clone(), key.into())
     }
 
-    /// Adds to a decimal counter; an absent key counts as 0. Gives [`Counter`](crate::Counter).
+    /// Adds to a decimal counter; an absent key counts as 0. Yields [`Counter`](crate::Counter).
     ///
-    /// The key lives for ever from then on, also where it had a time to live: a counter that is to expire is
-    /// put anew, `if_version`.
+    /// An increment clears the key's TTL. For an expiring counter, use a put with `if_version`.
     pub fn increment(&self, key: impl Into<Bytes>, by: i64) -> Increment {
         Increment::new(self.target.clone(), key.into(), by)
     }
 
-    /// Writes keys of one entity, all or none. Gives [`BatchOutcome`](crate::BatchOutcome).
+    /// Writes keys of one entity atomically. Yields [`BatchOutcome`](crate::BatchOutcome).
     pub fn batch(&self, operations: impl IntoIterator<Item = Operation>) -> Batch {
         Batch::new(self.target.clone(), operations)
     }
 
-    /// Deletes a range: `delete_range("a".."b")`, `delete_range(..).prefix("user/7/").atomic()`. Gives
-    /// [`DeletedRange`](crate::DeletedRange).
+    /// Deletes a range: `delete_range("a".."b")`, `delete_range(..).prefix("user/7/").atomic()`.
+    /// Yields [`DeletedRange`](crate::DeletedRange).
     pub fn delete_range(&self, range: impl KeyRange) -> DeleteRange {
         DeleteRange::new(self.target.clone(), range)
     }
@@ -251,106 +249,105 @@ impl Keyspace {
 }
 
 impl Builder {
-    /// Nodes to begin with, each `host:port`; the others are learned from them. At least one.
+    /// Sets the first nodes to contact, at least one `host:port`. The client discovers the others.
     pub fn seeds<S: Into<String>>(mut self, seeds: impl IntoIterator<Item = S>) -> Builder {
         self.seeds = seeds.into_iter().map(Into::into).collect();
         self
     }
 
-    /// The application's name, as the servers show it.
+    /// Sets the application name that servers display.
     pub fn name(mut self, name: impl Into<String>) -> Builder {
         self.name = name.into();
         self
     }
 
-    /// How long a call may take, retries included. Default 5 s.
+    /// Sets the timeout of a call, retries included. Default 5 s.
     pub fn operation_timeout(mut self, timeout: Duration) -> Builder {
         self.settings.operation_timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 
-    /// How long one node may take to answer, before another is asked. Default 1 s.
+    /// Sets how long to wait for one node before trying another. Default 1 s.
     pub fn attempt_timeout(mut self, timeout: Duration) -> Builder {
         self.settings.attempt_timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 
-    /// How long a connection may take to stand. Default 250 ms.
+    /// Sets the timeout for establishing a connection. Default 250 ms.
     pub fn connect_timeout(mut self, timeout: Duration) -> Builder {
         self.connect_timeout = timeout;
         self
     }
 
-    /// Operations that may be unanswered at one node: 1 to 1,024, which is also the default.
+    /// Limits the operations in flight to one node: 1 to 1,024. Default 1,024.
     pub fn max_in_flight_per_node(mut self, operations: usize) -> Builder {
         self.in_flight_max = operations;
         self
     }
 
-    /// What calls do beyond that. Default: they wait, until their deadline is too near for an answer: then they end as
-    /// [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut), and have cost the node nothing.
+    /// Sets what calls do at the in-flight limit. By default they wait until too little time is
+    /// left for a response, then fail with [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut)
+    /// without reaching the node.
     pub fn when_full(mut self, when_full: WhenFull) -> Builder {
         self.settings.when_full = when_full;
         self
     }
 
-    /// The zone that the client runs in, as the nodes name theirs. Reads that any replica may serve go
-    /// to one in this zone where there is one, else to the fastest. Default: none; all are alike.
+    /// Sets the client's zone, named as on the nodes. Reads that any replica may serve prefer this
+    /// zone, then the lowest latency. Default: no zone preference.
     pub fn zone(mut self, zone: impl Into<String>) -> Builder {
         self.settings.zone = Some(zone.into());
         self
     }
 
-    /// Whether a read that any replica may serve is sent to a second one when the first has not
-    /// answered in the time in which 95 of 100 recent reads were, but at least 1 ms. The first answer
-    /// counts. At most 2 of 100 reads are sent twice. Default: yes. Linearizable reads are hedged only
-    /// where they may go to any replica, writes never.
+    /// Enables hedging of reads that any replica may serve. If the first replica has not responded
+    /// within the p95 of recent reads (at least 1 ms), the client asks a second one and uses the
+    /// first response. At most 2% of reads are hedged. Writes and reads routed to the leader never
+    /// are. Default: enabled.
     pub fn hedge_reads(mut self, hedge: bool) -> Builder {
         self.settings.hedge_reads = hedge;
         self
     }
 
-    /// The network to use. Default: TCP.
+    /// Sets the network implementation. Default: TCP.
     pub fn net(mut self, net: Arc<dyn Net>) -> Builder {
         self.net = net;
         self
     }
 
-    /// Where nodes are reached from here, when that is not at the addresses that they tell others:
-    /// behind NAT, port forwarding or a tunnel. A table, or a function, from a node's address to the
-    /// one to dial; it is asked for every connection, those to the seeds included. What it does not
-    /// know is dialled as it is. Errors and maps go on naming nodes by their own addresses.
+    /// Translates advertised node addresses for use behind NAT, port forwarding or a tunnel. The
+    /// table or function applies to every connection, including those to seeds. Unmapped addresses
+    /// are dialled unchanged. Errors and shard maps keep the advertised addresses.
     pub fn address_map(mut self, map: impl AddressMap) -> Builder {
         self.address_map = Some(Arc::new(map));
         self
     }
 
-    /// Breaks the client on purpose: every attempt of a write carries a request id of its own, so that
-    /// a retry may be applied a second time. Only for harnesses, which show with it that their faults
-    /// would be seen.
+    /// Breaks the client on purpose: each attempt of a write gets a new request id, so a retry may
+    /// be applied twice. Test harnesses use it to prove that they detect duplicates.
     #[doc(hidden)]
     pub fn unsafe_fresh_request_ids_for_tests(mut self) -> Builder {
         self.settings.fresh_request_ids = true;
         self
     }
 
-    /// Makes all random choices follow from this, for simulations. The client's id is one of them:
-    /// two clients of one cluster must never have the same seed, else the cluster takes the writes
-    /// of one for retries of the other's.
+    /// Seeds all random choices, for simulations. These include the client id, so two clients of
+    /// one cluster must never share a seed: the cluster would treat one's writes as retries of the
+    /// other's.
     pub fn seed(mut self, seed: u64) -> Builder {
         self.seed = Some(seed);
         self
     }
 
-    /// Makes the client and returns at once. Calls wait, within their timeouts, until a node has
-    /// been reached, so services may start in any order. Must be called within a tokio runtime.
+    /// Creates the client without waiting for a node. Calls wait for one within their timeouts, so
+    /// services may start in any order. Must be called within a tokio runtime.
     pub fn connect_lazy(self) -> Result<Client, Error> {
         self.check()?;
         let mut random = match self.seed {
             Some(seed) => StdRng::seed_from_u64(seed),
             None => rand::make_rng(),
         };
-        // 0 stands for no client on the wire.
+        // On the wire, 0 means no client.
         let session = Arc::new(Session::new(random.next_u64().max(1)));
         let tasks = Tasks { tracker: TaskTracker::new(), stop: CancellationToken::new() };
         let net = match self.address_map {
@@ -369,7 +366,7 @@ impl Builder {
         Ok(Client { default: Keyspace { target } })
     }
 
-    /// Makes the client and waits, as long as a call may take, until a node has given the map.
+    /// Creates the client and waits up to the operation timeout for the first shard map.
     pub async fn connect(self) -> Result<Client, Error> {
         let deadline = Instant::now() + self.settings.operation_timeout;
         let client = self.connect_lazy()?;

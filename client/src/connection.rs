@@ -1,6 +1,5 @@
-//! Owns the gRPC channels to each node, one for calls and one for scans, and what is known of the
-//! node's health: whether it answers, and since when it does not. Does not choose nodes (see `route`)
-//! or carry operations (see `pipeline`).
+//! Keeps two gRPC channels to a node, one for calls and one for scans, and tracks whether the node
+//! is reachable.
 
 use std::error::Error;
 use std::io;
@@ -28,38 +27,38 @@ use tonic::{ConnectError, Status};
 use crate::meant::MeantFor;
 use crate::net::{Net, Stream};
 
-/// A node that does not answer is left alone this long at first, then it is probed. Short, because it may
-/// only have been restarted.
+/// Wait before the first probe of an unreachable node. Short, because the node may only have
+/// restarted.
 const PROBE_FIRST: Duration = Duration::from_millis(100);
 
-/// And at most this long between two probes, so that a node that comes back is found soon.
+/// Maximum wait between probes, so that a recovered node is noticed soon.
 const PROBE_MAX: Duration = Duration::from_secs(2);
 
-/// A ping after this much silence tells a cut-off node from an idle one. Together with the timeout
-/// it bounds how long a watch or a scan hangs on a node that has vanished without a word.
+/// Idle time before a keepalive ping. With the ping timeout, it bounds how long a watch or scan
+/// hangs on a node that vanished without closing the connection.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a ping may stay unanswered.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// HTTP/2 windows: what may be under way to us unread, per stream and per connection. Large enough
-/// for a fast link (4 MiB at 1 ms is 32 Gbit/s); beyond it the server waits.
+/// HTTP/2 receive windows per stream and per connection. Large enough for a fast link (4 MiB at 1
+/// ms is 32 Gbit/s). When they are full, the server waits.
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
-/// The same of scans: what one may hold here is half of the pages that a node may hold for it, and
-/// sixteen readers may stop before others on their connection have to wait.
+/// Receive windows for scans. One scan buffers half of what a node may hold for it, and sixteen
+/// readers can stall before they block the others on the connection.
 const SCAN_WINDOW: u32 = 2 << 20;
 const SCANS_WINDOW: u32 = 32 << 20;
 
-/// Largest HTTP/2 frame of answers: each costs both sides a system call, and what is due on the connection waits for the
-/// one under way. By default they have 16 KiB.
+/// Largest HTTP/2 response frame (the default is 16 KiB). Each frame costs both sides a system
+/// call, but a large one delays other streams.
 const FRAME: u32 = 64 << 10;
 
-/// The same of scans, where nothing else waits.
+/// Largest frame on the scan connection, where it delays no calls.
 const SCAN_FRAME: u32 = 256 << 10;
 
-/// A channel whose calls say which cluster they are meant for.
+/// A channel that adds the cluster id to every call.
 type Calls = InterceptedService<Channel, MeantFor>;
 
 /// Opens connections.
@@ -67,16 +66,15 @@ pub(crate) struct Dialer {
     net: Arc<dyn Net>,
     name: String,
     connect_timeout: Duration,
-    /// Of all connections.
+    /// The cluster id, shared by all connections.
     pub(crate) meant_for: MeantFor,
 }
 
-/// One node at one address. A channel connects when it is first used, and again after a break.
+/// The channels to one node. Each connects on first use and reconnects after a break.
 pub(crate) struct Connection {
     address: String,
     channel: Calls,
-    /// A connection of their own: streams whose reader has stopped fill the window of theirs, and would
-    /// hold up every call.
+    /// A separate connection, because stalled scans fill its window and would block every call.
     scans: Calls,
     health: Mutex<Health>,
     went_down: Notify,
@@ -84,11 +82,11 @@ pub(crate) struct Connection {
 
 #[derive(Debug, Default)]
 struct Health {
-    /// It has failed, and no probe has been answered since: others are preferred.
+    /// The node failed and has answered no probe since, so calls prefer other nodes.
     is_down: bool,
-    /// Failures, of probes too, since a call was answered.
+    /// Failed calls and probes since the last answered call.
     failures: u32,
-    /// The last answer of any kind.
+    /// Time of the last response of any kind.
     heard_at: Option<Instant>,
 }
 
@@ -97,7 +95,7 @@ impl Dialer {
         Dialer { net, name: name.to_owned(), connect_timeout, meant_for: MeantFor::default() }
     }
 
-    /// Whether `address` is a `host:port`.
+    /// Returns whether `address` is a `host:port`.
     pub(crate) fn is_address(address: &str) -> bool {
         let valid_port = address
             .rsplit_once(':')
@@ -105,7 +103,7 @@ impl Dialer {
         valid_port && Endpoint::from_shared(format!("http://{address}")).is_ok()
     }
 
-    /// Prepares a connection; nothing is sent yet. `None` for what is no `host:port`.
+    /// Creates a lazy connection. Returns `None` if `address` is not a `host:port`.
     pub(crate) fn dial(&self, address: &str) -> Option<Connection> {
         if !Dialer::is_address(address) {
             return None;
@@ -159,17 +157,17 @@ impl Connection {
         AdminServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// The node answered, whatever it said.
+    /// Records a response from the node, including an error response.
     pub(crate) fn heard(&self) {
         let mut health = self.health.lock();
         (health.is_down, health.failures) = (false, 0);
         health.heard_at = Some(Instant::now());
     }
 
-    /// The node could not be reached, broke the connection, or stayed silent.
+    /// Marks the node down after a failed connect, a broken connection or a timeout.
     pub(crate) fn failed(&self) {
         let mut health = self.health.lock();
-        // Many calls may notice one break: it counts once.
+        // Many calls may notice the same break; count it once.
         if health.is_down {
             return;
         }
@@ -179,12 +177,12 @@ impl Connection {
         self.went_down.notify_waiters();
     }
 
-    /// Whether the node may be asked, as far as is known.
+    /// Returns whether the node is believed to be reachable.
     pub(crate) fn is_usable(&self) -> bool {
         !self.health.lock().is_down
     }
 
-    /// Finds out for all calls, and without them, when a node that went down answers again. Never ends.
+    /// Probes the node whenever it is down, so that calls need not. Never returns.
     pub(crate) async fn probe(&self) {
         loop {
             let mut went_down = pin!(self.went_down.notified());
@@ -197,7 +195,7 @@ impl Connection {
                 sleep(PROBE_FIRST.saturating_mul(1 << (failures - 1)).min(PROBE_MAX)).await;
                 let answers = self.answers().await;
                 let mut health = self.health.lock();
-                // That it answers a probe does not show that it serves: the next pause may be longer still.
+                // Keep the backoff: a node that answers probes may still fail calls.
                 match answers {
                     true => health.is_down = false,
                     false if health.is_down => health.failures = health.failures.saturating_add(1),
@@ -209,26 +207,25 @@ impl Connection {
     }
 
     async fn answers(&self) -> bool {
-        // Taken on at once, and answered with a map that never comes: the least that a node can be asked.
+        // The cheapest request: the node accepts it immediately and has no such map to send.
         let request = WatchMapRequest { from_epoch: u64::MAX };
         let asked = timeout(PING_TIMEOUT, self.cluster().watch_map(request)).await;
         asked.is_ok_and(|answer| answer.is_ok())
     }
 
-    /// Whether nothing at all has come from the node since `since`.
+    /// Returns whether the node has sent no response since `since`.
     pub(crate) fn is_silent_since(&self, since: Instant) -> bool {
         self.health.lock().heard_at.is_none_or(|at| at < since)
     }
 
-    /// Completes when the node is next found not to answer.
+    /// Completes when the node is next marked down.
     pub(crate) async fn went_down(&self) {
         self.went_down.notified().await;
     }
 }
 
-/// What a failed call outside the pipeline says. A status that has a cause was made on this side: no
-/// node said anything, whatever code the transport found for it; and where not even a connection
-/// stood, nothing was done.
+/// Converts the status of a failed call outside the pipeline. A status with a source error comes
+/// from the local transport, whatever its code. If the connect failed, nothing was applied.
 pub(crate) fn fault_of(status: &Status, address: &str) -> Fault {
     let Some(cause) = status.source() else {
         return Fault::from_status(status);
@@ -253,7 +250,7 @@ fn is_unconnected(mut cause: &(dyn Error + 'static)) -> bool {
     }
 }
 
-/// The seam as tonic wants it. The address is the connection's own: tonic's `Uri` only repeats it.
+/// Adapter from `Net` to tonic's connector. Ignores tonic's `Uri`, which repeats the address.
 #[derive(Clone)]
 struct Connector {
     net: Arc<dyn Net>,

@@ -1,12 +1,10 @@
-//! Owns the only loop of the client: one logical call, attempt by attempt, until it has an answer,
-//! or the decision (see `retry`) is to stop, or its deadline has passed. All waiting is here, no
-//! policy is.
+//! Runs the retry loop of a call until it gets a response, the policy (see `retry`) stops it, or
+//! its deadline passes.
 //!
-//! What must hold for a write: all attempts carry one request id; once an attempt may have been
-//! applied, the call is *unresolved*, and only an answer makes it resolved again. A call that ends
-//! unresolved ends with the outcome "unknown", whatever the last attempt met. A failed condition
-//! is such an answer. If the server no longer has the value that the condition was compared with, the write is sent
-//! again under a new request id.
+//! All attempts of a write carry one request id. Once an attempt may have been applied, the call is
+//! *unresolved* until a result arrives. If it ends unresolved, its outcome is unknown, whatever the
+//! last error was. A failed condition is a result. If the server no longer has the compared value,
+//! the client resends the write under a new request id.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,28 +32,27 @@ use crate::topology::{NodeId, ShardId};
 mod exchange;
 mod nearest;
 
-/// A node that owes an answer and says nothing for this long, to anybody, counts as down: longer than
-/// any healthy node takes for the fastest of what it has to do.
+/// Time without any response, while one is due, after which a node counts as down. A healthy node
+/// finishes its fastest request well within it.
 pub(crate) const SILENCE: Duration = Duration::from_millis(500);
 
-/// Longer than anybody waits. `Duration::MAX`, by which callers say "for ever", is more than can be added to a moment.
+/// Cap on timeouts. Callers pass `Duration::MAX` for "no timeout", which overflows an `Instant`.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-/// What all calls of a client share. Dropped with the client's last handle, which ends the
-/// background tasks.
+/// State shared by all calls of a client. Dropping it stops the background tasks.
 pub(crate) struct Driver {
     pub(crate) follower: Arc<Follower>,
     pub(crate) settings: Settings,
     pub(crate) counters: Arc<Counters>,
     budget: Budget,
     near: Near,
-    /// Of single keys, and of many.
+    /// Hedging state for gets and for batch gets.
     hedging: [Hedging; 2],
     tasks: Tasks,
     _stop: DropGuard,
 }
 
-/// How calls behave.
+/// Settings that apply to all calls.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) operation_timeout: Duration,
@@ -65,22 +62,22 @@ pub(crate) struct Settings {
     pub(crate) fresh_request_ids: bool,
     /// The client's own zone.
     pub(crate) zone: Option<String>,
-    /// Whether a second replica may be asked where the first takes long.
+    /// Whether slow reads are hedged.
     pub(crate) hedge_reads: bool,
 }
 
 /// One logical call.
 pub(crate) struct Call {
     pub(crate) keyspace: Arc<str>,
-    /// The key that decides where it goes.
+    /// The routing key.
     pub(crate) key: bytes::Bytes,
-    /// Without route and request id: they are of each attempt.
+    /// The operation without route and request id, which each attempt fills in.
     pub(crate) operation: Operation,
-    /// `None` for the client's own.
+    /// `None` uses the client's operation timeout.
     pub(crate) timeout: Option<Duration>,
-    /// What a read asks for.
+    /// Consistency level of a read.
     pub(crate) consistency: Consistency,
-    /// Whether a read may go to any replica, whatever it asks for.
+    /// Whether even a linearizable read may go to any replica.
     pub(crate) any_replica: bool,
 }
 
@@ -109,7 +106,7 @@ impl Driver {
         }
     }
 
-    /// Makes a call.
+    /// Runs a call to completion.
     pub(crate) async fn call(&self, call: Call) -> Result<Answer, Error> {
         let mut attempts = Attempts::new(self, call);
         attempts.run().await
@@ -134,20 +131,20 @@ impl Driver {
         Error::unsent(ErrorKind::Unavailable, message)
     }
 
-    /// The shard of a key, as far as is known.
+    /// Returns a key's shard according to the cached map.
     pub(crate) fn shard_of(&self, keyspace: &str, key: &[u8]) -> Option<ShardId> {
         let route = self.follower.routes.table().route(keyspace, key);
         route.ok().map(|route| route.shard)
     }
 
-    /// What a node's refusal of a call for a keyspace means; `leader` as for [`Failure::of`].
+    /// Classifies a node's error for a call on `keyspace`. See [`Failure::of`] for `leader`.
     pub(crate) fn failure_of(
         &self,
         reason: Reason,
         keyspace: &str,
         leader: Option<NodeId>,
     ) -> Failure {
-        // One of the two maps is old: a node that was down when the keyspace was made hears of it a moment later.
+        // One of the two maps is stale: the node may have been down when the keyspace was created.
         let is_known = || self.follower.routes.table().has_keyspace(keyspace);
         match reason {
             Reason::UnknownKeyspace if is_known() => Failure::StaleRoute,
@@ -155,7 +152,7 @@ impl Driver {
         }
     }
 
-    /// Ends the background tasks, and waits until they have ended.
+    /// Stops the background tasks and waits for them.
     pub(crate) async fn close(&self) {
         self.tasks.stop.cancel();
         self.tasks.tracker.close();
@@ -171,37 +168,34 @@ pub(crate) fn closed() -> Error {
     Error::unsent(ErrorKind::Closed, "the client has been closed")
 }
 
-/// A logical call on its way.
+/// State of one call across its attempts.
 struct Attempts<'a> {
     driver: &'a Driver,
     call: Call,
     deadline: Instant,
     is_write: bool,
-    /// The write's request id, taken when the first attempt is about to be made.
+    /// The write's request id, allocated just before the first attempt.
     write: Option<OpenWrite>,
-    /// An attempt may have been applied. Goes back to false only when its condition is known not to have held.
+    /// An attempt may have been applied. Cleared only when its condition is known to have failed.
     unresolved: bool,
     attempts: u32,
     backoffs: u32,
     detours: u32,
-    /// Whom to ask when nobody is known to lead.
+    /// Rotates through the voters while no leader is known.
     turn: usize,
-    /// Where the next attempt goes, when that is decided.
+    /// Target of the next attempt, if already chosen.
     next: Option<NodeId>,
-    /// Whom the next attempt leaves out, as long as there is a choice and no other leader is known
-    /// than then.
+    /// Node to skip in the next attempt, unless it is the only one or the leader has changed.
     avoid: Option<(NodeId, Leader)>,
-    /// Of a read that the leader need not serve, as long as the nearest replica is to be asked: those
-    /// that were.
+    /// Replicas already tried. `Some` while a read should go to the nearest replica.
     tried: Option<Vec<NodeId>>,
-    /// The map has been asked for again because it lacks the keyspace.
+    /// Whether the call has already refetched the map to find its keyspace.
     looked_again: bool,
-    /// The last attempt that had the time it needed: what it met says more than that a later one
-    /// was cut short by the call's deadline.
+    /// The previous failure. Reported if the call's deadline cuts the last attempt short.
     telling: Option<Setback>,
 }
 
-/// An attempt without the answer that was hoped for.
+/// A failed attempt.
 struct Setback {
     failure: Failure,
     fault: Fault,
@@ -259,7 +253,7 @@ impl<'a> Attempts<'a> {
                 Ok(answer) => return Ok(answer),
                 Err(setback) => setback,
             };
-            // Boxed, as all that a call seldom comes to: its own future is moved on its way to the heap.
+            // Box rare paths to keep the call's future small and cheap to move.
             Box::pin(self.settle(&route, setback)).await?;
         }
     }
@@ -294,13 +288,13 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Asks one node once; of a read that any replica may serve, the nearest.
+    /// Sends one attempt: to the nearest replica if any may serve it, otherwise to the leader.
     async fn attempt(&mut self, route: &Route) -> Result<Answer, Setback> {
         if self.tried.is_some() {
-            // Boxed: linearizable calls would be twice as large for it.
+            // Boxed, or it would double the future of every linearizable call.
             match Box::pin(self.attempt_nearest(route)).await {
                 Some(ended) => return ended,
-                // Nobody is left but those who can always serve.
+                // No replica is left to try: fall back to the leader.
                 None => self.tried = None,
             }
         }
@@ -332,8 +326,8 @@ impl<'a> Attempts<'a> {
         {
             Ok((place, newer)) => {
                 let route = newer.as_ref().unwrap_or(route);
-                // Not before: servers keep the results of all writes from the oldest open one on, and who waits here
-                // would be that.
+                // Allocate the request id only now: a queued write would hold back the client
+                // watermark.
                 let operation = self.operation(route);
                 self.exchange(Some(route), node, &pipeline, place, operation).await
             }
@@ -362,14 +356,13 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// The shard, if the call needs its majority.
+    /// Returns the shard if the call needs its quorum.
     fn needs(&self, shard: ShardId) -> Option<ShardId> {
         let needs = self.is_write || self.call.consistency == Consistency::Linearizable;
         needs.then_some(shard)
     }
 
-    /// The operation as this attempt sends it: with the route that it relies on, and the write's
-    /// request id.
+    /// Builds this attempt's operation, with its route and, for a write, the request id.
     fn operation(&mut self, route: &Route) -> Operation {
         if self.driver.settings.fresh_request_ids {
             self.write = None;
@@ -393,7 +386,7 @@ impl<'a> Attempts<'a> {
                 get.route = named;
                 get.read = get.read.take().or_else(|| self.read_options(Some(route)));
             }
-            // Without a route of its own; so are the next ones, which are between nodes.
+            // Batch gets carry no route. Nor do the node-to-node operations below.
             Operation::BatchGet(get) => {
                 get.read = get.read.take().or_else(|| self.read_options(None));
             }
@@ -406,7 +399,7 @@ impl<'a> Attempts<'a> {
         operation
     }
 
-    /// `route` says which shard alone may answer; without it the node divides the keys by its own map.
+    /// Builds the read options for the shard in `route`, or for all shards without one.
     fn read_options(&self, route: Option<&Route>) -> Option<v1::ReadOptions> {
         let session = &self.driver.follower.session;
         let (consistency, session) = match (self.call.consistency, route) {
@@ -421,7 +414,7 @@ impl<'a> Attempts<'a> {
             (Consistency::Any, _) => (v1::Consistency::Any, bytes::Bytes::new()),
         };
         let max_staleness_ms = match self.call.consistency {
-            // Rounded down: never older than asked for.
+            // Round down, so that the result is never staler than requested.
             Consistency::Bounded(bound) => u64::try_from(bound.as_millis()).unwrap_or(u64::MAX),
             _ => 0,
         };
@@ -429,7 +422,7 @@ impl<'a> Attempts<'a> {
         Some(v1::ReadOptions { consistency, session, max_staleness_ms, ..Default::default() })
     }
 
-    /// Takes from an answer who leads, what time it is, and what was seen.
+    /// Updates the known leader, cluster time and session from a response.
     fn learn(&self, answer: &Answer) {
         let version = |entry: Option<&v1::Entry>| entry.map_or(0, |entry| entry.version);
         let (served, version) = match answer {
@@ -457,12 +450,12 @@ impl<'a> Attempts<'a> {
         if served.leader {
             self.driver.follower.routes.saw_leader(shard, node, served.term, true);
         } else {
-            // It serves, but whoever took it for the leader looks for the right one.
+            // Forget the node as leader, if it was cached as such.
             self.driver.follower.routes.saw_follower(shard, node);
         }
     }
 
-    /// Takes from a node's refusal what it says of the cluster, and sorts it for the decision.
+    /// Updates routes and session from a node's error, and classifies the error.
     fn judge(&self, route: &Route, asked: NodeId, fault: Fault) -> Setback {
         let follower = &self.driver.follower;
         if let Some(time) = fault.number(metadata::SERVER_TIME_MS) {
@@ -495,23 +488,22 @@ impl<'a> Attempts<'a> {
         };
         let leader = leader.filter(can_be_asked);
         let failure = match fault.reason {
-            // Of a write it says this alone.
+            // For a write, this reason has no other meaning.
             Reason::VersionGone if self.is_write => Failure::ConditionFailed,
             reason => self.driver.failure_of(reason, &self.call.keyspace, leader),
         };
         Setback { failure, fault, node: Some(asked), cut_short: false }
     }
 
-    /// Decides what follows from a failed attempt, and prepares it, waits included.
+    /// Decides how to retry a failed attempt, waits if needed, and prepares the retry.
     async fn settle(&mut self, route: &Route, setback: Setback) -> Result<(), Error> {
-        // That the window has passed says nothing of this attempt: it was refused. Whether an
-        // earlier one was applied is what cannot be told.
+        // A passed retry window rejects this attempt. Only earlier attempts remain in doubt.
         let refused = setback.failure == Failure::WindowPassed;
         if self.is_write && !refused && setback.fault.outcome == Outcome::Unknown {
             self.unresolved = true;
         }
         if setback.failure == Failure::ConditionFailed {
-            // It was judged once, for all that was sent under its id.
+            // The condition was evaluated once for all attempts with this id.
             self.unresolved = false;
         }
         let now = Instant::now();
@@ -550,7 +542,7 @@ impl<'a> Attempts<'a> {
         Ok(())
     }
 
-    /// Waits as decided; when it is for somebody to serve at all, until somebody is known to.
+    /// Backs off. A call that found no leader wakes early when one becomes known.
     async fn pause(&mut self, route: &Route, setback: &Setback, step: Step) {
         if step.wait.is_zero() {
             self.detours = self.detours.saturating_add(1);
@@ -590,7 +582,7 @@ impl<'a> Attempts<'a> {
             }
             Decision::FreshRequestId => {
                 assert!(!self.unresolved, "an unresolved write keeps its request id");
-                // The old id is closed first: nothing is sent under it any more.
+                // Close the old id first: it is never sent again.
                 self.write = None;
             }
             Decision::Stop => {}
@@ -611,7 +603,7 @@ impl<'a> Attempts<'a> {
         })
     }
 
-    /// Ends without another attempt.
+    /// Builds the error of a call that ends without another attempt.
     fn give_up(&self, kind: ErrorKind, message: impl Into<String>) -> Error {
         Error::new(Report {
             kind,
@@ -626,7 +618,7 @@ impl<'a> Attempts<'a> {
         })
     }
 
-    /// What is known of the whole call, when its last attempt says `last` of itself.
+    /// Returns the outcome of the whole call, given that of its last attempt.
     fn outcome(&self, last: Outcome) -> Outcome {
         match last {
             _ if !self.is_write => Outcome::NotApplied,

@@ -1,6 +1,5 @@
-//! Owns the client's error: one type, named by what the caller can do about it, which always says
-//! what is known of a write. Does not decide about retries (see `retry`): an error that callers see
-//! has outlived them.
+//! Defines the client's error type. Its kind tells the caller what to do, and it always states the
+//! outcome of a write. Callers see it only after retries (see `retry`) have ended.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -14,51 +13,51 @@ use coracle_proto::reason::{Fault, Reason, metadata};
 use crate::session::RequestId;
 use crate::topology::{NodeId, ShardId};
 
-/// A call failed. Cheap to clone.
+/// The error of a failed call. Cheap to clone.
 #[derive(Clone)]
 pub struct Error(Arc<Report>);
 
-/// What kind of failure it is, by what the caller can do about it.
+/// Category of an error, by what the caller can do about it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The request makes no sense; the message says why.
+    /// The request is invalid; the message says why.
     InvalidArgument,
-    /// Beyond a limit, which the message names.
+    /// The request exceeds a limit, which the message names.
     TooLarge,
-    /// The keys of an atomic batch are of several entities.
+    /// The keys of an atomic batch belong to several entities.
     CrossEntity,
     /// No such keyspace, shard or node.
     NotFound,
-    /// It exists already, or has changed since it was looked at.
+    /// The object already exists, or has changed since it was read.
     Conflict,
     /// The state at that version is no longer kept.
     VersionGone,
-    /// Not for this caller.
+    /// The caller is not permitted to do this.
     NotAllowed,
-    /// The server's version cannot do it.
+    /// The server's version does not support the request.
     Unsupported,
-    /// The cluster has not been made yet: `coracle init`.
+    /// The cluster is not initialized: run `coracle init`.
     NotInitialized,
-    /// Nobody could serve it: no quorum, no leader, or no node within reach.
+    /// No quorum, no leader, or no reachable node.
     Unavailable,
     /// The cluster is overloaded, or this client's pipeline is full.
     Overloaded,
-    /// A disk is full: only reads and deletes go on.
+    /// A disk is full: only reads and deletes are served.
     DiskFull,
-    /// No answer in time.
+    /// No response arrived in time.
     TimedOut,
-    /// The write is too old to be told from a retry of itself.
+    /// The write is too old to be deduplicated.
     RetryWindowPassed,
-    /// Data on a disk are not what was written.
+    /// Data on disk is corrupt.
     Corruption,
     /// The client has been closed.
     Closed,
-    /// A defect, in the client, the server, or between them.
+    /// A bug in the client, the server, or something between them.
     Internal,
 }
 
-/// What an error is made of.
+/// The contents of an error.
 pub(crate) struct Report {
     pub(crate) kind: ErrorKind,
     pub(crate) outcome: Outcome,
@@ -76,7 +75,7 @@ impl Error {
         Error(Arc::new(report))
     }
 
-    /// Of a call that was never sent.
+    /// Creates the error of a call that was never sent.
     pub(crate) fn unsent(kind: ErrorKind, message: impl Into<String>) -> Error {
         Error::new(Report {
             kind,
@@ -95,7 +94,7 @@ impl Error {
         Error::unsent(ErrorKind::InvalidArgument, message)
     }
 
-    /// Of a call whose last attempt met this, and nothing else is known.
+    /// Creates an error from the last attempt's fault alone.
     pub(crate) fn of_fault(fault: Fault, attempts: u32, is_write: bool) -> Error {
         Error::new(Report {
             kind: ErrorKind::of(fault.reason),
@@ -110,24 +109,24 @@ impl Error {
         })
     }
 
-    /// The node answered something else than was asked.
+    /// Creates the error for a response of the wrong type.
     pub(crate) fn wrong_answer(is_write: bool) -> Error {
         let fault = Fault::new(Reason::Internal, "the answer does not fit the request");
         Error::of_fault(fault, 1, is_write)
     }
 
-    /// What kind of failure it is.
+    /// Returns the error's category.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
     }
 
-    /// What is known of the write. A read is always "not applied".
+    /// Returns whether the write was applied. Always "not applied" for a read.
     pub fn outcome(&self) -> Outcome {
         self.0.outcome
     }
 
-    /// Whether making the same call again may succeed and does no harm. Never for a write that may
-    /// have been applied: the new call would be another logical write.
+    /// Returns whether repeating the call is safe and may succeed. False for a write that may have
+    /// been applied, because a new call is a new logical write.
     pub fn is_retryable(&self) -> bool {
         let passes = matches!(
             self.0.kind,
@@ -136,39 +135,39 @@ impl Error {
         passes && self.0.outcome == Outcome::NotApplied
     }
 
-    /// How long the server asked to wait before another try.
+    /// Returns the delay that the server requested before a retry.
     pub fn retry_after(&self) -> Option<Duration> {
         let ms = self.0.fault.as_ref().map_or(0, |fault| fault.retry_after_ms);
         (ms > 0).then(|| Duration::from_millis(ms))
     }
 
-    /// The shard that was asked last.
+    /// Returns the shard of the last attempt.
     pub fn shard(&self) -> Option<ShardId> {
         self.0.shard
     }
 
-    /// The node that was asked last.
+    /// Returns the node of the last attempt.
     pub fn node(&self) -> Option<NodeId> {
         self.0.node
     }
 
-    /// How often a node was asked; 0 when the call was never sent.
+    /// Returns the number of attempts; 0 if the call was never sent.
     pub fn attempts(&self) -> u32 {
         self.0.attempts
     }
 
-    /// The id of the logical write, to find it in the servers' logs.
+    /// Returns the write's request id, for searching server logs.
     pub fn request_id(&self) -> Option<RequestId> {
         self.0.request_id
     }
 
-    /// The limit that was passed, by its name in the service's documentation: of a call that a node
-    /// refused as [`ErrorKind::TooLarge`].
+    /// Returns the documented name of the exceeded limit, if a node rejected the call as
+    /// [`ErrorKind::TooLarge`].
     pub fn limit(&self) -> Option<&str> {
         self.0.fault.as_ref().and_then(|fault| fault.text(metadata::LIMIT))
     }
 
-    /// The reason from the service's closed list, like `NO_QUORUM`.
+    /// Returns the service's error reason, such as `NO_QUORUM`.
     pub fn reason(&self) -> Option<&str> {
         self.0.fault.as_ref().map(|fault| fault.reason.as_str())
     }

@@ -1,6 +1,5 @@
-//! Owns keeping the cached map new: follows one node's `WatchMap` stream, goes to another node when
-//! it breaks, and asks for the map when a call finds its route stale. Does not judge maps (see
-//! `route`).
+//! Keeps the cached shard map current: watches one node's `WatchMap` stream, switches nodes when it
+//! breaks, and fetches a map when a call finds its route stale.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,8 +16,8 @@ use crate::pipeline::{Pipeline, Pool};
 use crate::route::{Routes, Table};
 use crate::session::Session;
 
-/// First and longest wait between rounds over all known nodes when none gives a map. The longest is
-/// what a client waits after its cluster has come up.
+/// Initial and maximum backoff after no node returned a map. The maximum bounds how long a client
+/// takes to notice that its cluster is up.
 const ROUND_FIRST: Duration = Duration::from_millis(20);
 const ROUND_MAX: Duration = Duration::from_secs(1);
 
@@ -26,7 +25,7 @@ const ROUND_MAX: Duration = Duration::from_secs(1);
 /// a node that is cut off from its peers keeps serving its old map.
 const KEYSPACE_SOURCES: usize = 2;
 
-/// What following needs.
+/// The map watcher, with the routes, connections and session that it updates.
 pub(crate) struct Follower {
     pub(crate) routes: Routes,
     pub(crate) pool: Pool,
@@ -34,13 +33,13 @@ pub(crate) struct Follower {
     seeds: Vec<String>,
     attempt_timeout: Duration,
     random: Mutex<StdRng>,
-    /// One refresh at a time; who waits here finds the map already new.
+    /// Serializes refreshes, so that waiters reuse the map just fetched.
     refreshing: tokio::sync::Mutex<()>,
     /// Serializes keyspace lookups, so that concurrent callers share one.
     looking_up: tokio::sync::Mutex<()>,
     /// Keyspace lookups that fetched maps without finding their keyspace.
     lookup_misses: AtomicU64,
-    /// Why the last node gave no map, for the error of a client that finds nobody.
+    /// The last watch error, reported if the client reaches no node.
     last_failure: Mutex<Option<String>>,
 }
 
@@ -66,13 +65,13 @@ impl Follower {
         }
     }
 
-    /// Uniform in `[0, 1)`.
+    /// Returns a uniform random number in `[0, 1)`.
     pub(crate) fn random(&self) -> f64 {
         self.random.lock().random::<f64>()
     }
 
-    /// All addresses worth asking, from a random one on, those that just failed last. Seeds that the map
-    /// does not have, or has as nodes that have left, come behind all of them.
+    /// Returns all addresses to try, starting at a random one. Nodes that are down come later, and
+    /// seeds that are missing from the map or have left the cluster come last.
     pub(crate) fn candidates(&self) -> Vec<String> {
         let table = self.routes.table();
         let known = table.addresses();
@@ -88,8 +87,7 @@ impl Follower {
         candidates
     }
 
-    /// Whether a node answers there, as far as is known; of one that the map does not have nothing is, as
-    /// long as there is a map.
+    /// Returns whether the address is believed reachable and, once a map exists, is in the map.
     pub(crate) fn is_well(&self, table: &Table, address: &str) -> bool {
         (!table.is_ready() || table.has_address(address)) && self.pool.is_usable(address)
     }
@@ -98,19 +96,19 @@ impl Follower {
         &self.seeds
     }
 
-    /// Why no map has come, as far as is known.
+    /// Returns the last watch error.
     pub(crate) fn last_failure(&self) -> Option<String> {
         self.last_failure.lock().clone()
     }
 
-    /// Follows the map for ever.
+    /// Watches the map forever.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut backoff = ROUND_FIRST;
         loop {
             let mut heard = false;
             for address in self.candidates() {
                 if self.watch(&address).await {
-                    // The map may have changed since: the candidates are chosen anew, at once.
+                    // The map may have changed, so recompute the candidates.
                     heard = true;
                     break;
                 }
@@ -124,7 +122,7 @@ impl Follower {
         }
     }
 
-    /// Follows one node until it breaks. Returns whether it gave a map at all.
+    /// Watches one node until the stream breaks. Returns whether it delivered a map.
     async fn watch(&self, address: &str) -> bool {
         let Some(pipeline) = self.pool.get(address) else {
             return false;
@@ -144,7 +142,7 @@ impl Follower {
     }
 
     async fn watch_stream(&self, pipeline: &Pipeline, heard: &mut bool) -> Status {
-        // From 0, so that the map comes at once: it shows that the node answers, and who leads.
+        // Epoch 0 gets a map immediately, which proves the node alive and names the leaders.
         let mut client = pipeline.connection().cluster();
         let opening = client.watch_map(WatchMapRequest { from_epoch: 0 });
         let mut maps = match timeout(self.attempt_timeout, opening).await {
@@ -154,7 +152,7 @@ impl Follower {
         };
         loop {
             let next = match *heard {
-                // Changes are rare; that the node is alive at all is watched by pings.
+                // Changes are rare; keepalive pings detect a dead node.
                 true => maps.message().await,
                 false => match timeout(self.attempt_timeout, maps.message()).await {
                     Ok(next) => next,

@@ -1,39 +1,38 @@
-//! Owns the decision to ask a second replica for a read that the first takes long for: after how long,
-//! and whether it can be afforded. Does not ask (see `driver`) and does not choose (see `near`).
+//! Decides when to hedge a slow read to a second replica, and limits the share of hedged reads.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// Shorter waits gain nothing: the second request would meet the answer to the first.
+/// Minimum hedge delay. An earlier hedge would only cross the first response.
 const DELAY_MIN: Duration = Duration::from_millis(1);
 
-/// The share of reads that are faster than the wait.
+/// Latency quantile used as the hedge delay.
 const QUANTILE: f64 = 0.95;
 
-/// Before so many reads were measured nobody knows what is slow.
+/// Samples needed before the quantile is trusted.
 const SAMPLES_MIN: f64 = 50.0;
 
-/// When so many were, all count for half: what is slow follows the last thousand or two.
+/// Sample count at which all counts are halved, so the estimate follows the last one or two
+/// thousand reads.
 const SAMPLES_MAX: f64 = 1_000.0;
 
-/// Buckets for each doubling of the latency: each is a twelfth wide.
+/// Buckets per doubling of latency, which makes each about 9% wide.
 const BUCKETS_PER_DOUBLING: f64 = 8.0;
 
-/// From 1 µs to beyond a minute.
+/// Enough buckets for 1 µs to more than a minute.
 const BUCKETS: usize = 216;
 
-/// What a read earns, in hundredths of a hedge: at most 2 requests more for 100 reads.
+/// Credit per read in hundredths of a hedge, so at most 2% of reads are hedged.
 const EARNED: u32 = 2;
 
-/// What a hedge costs.
+/// Credit that a hedge costs.
 const COST: u32 = 100;
 
-/// What can be saved up: five hedges. A cluster that becomes slow all at once gets five requests more
-/// before the share holds.
+/// Maximum credit. A cluster that suddenly slows down gets a burst of five hedges at most.
 const SAVED_MAX: u32 = 5 * COST;
 
-/// What decides about the hedges of one client, for reads of one kind.
+/// Hedging state of one client for one kind of read.
 #[derive(Debug, Default)]
 pub(crate) struct Hedging {
     state: Mutex<State>,
@@ -46,14 +45,14 @@ struct State {
 }
 
 impl Hedging {
-    /// A read begins. After how long a second replica may be asked; `None`: not at all.
+    /// Credits a new read and returns its hedge delay, or `None` if it must not be hedged.
     pub(crate) fn begin(&self) -> Option<Duration> {
         let mut state = self.state.lock();
         state.saved = (state.saved + EARNED).min(SAVED_MAX);
         state.latencies.quantile(QUANTILE).map(|delay| delay.max(DELAY_MIN))
     }
 
-    /// Pays for a hedge, if there is enough.
+    /// Spends the credit for one hedge, if available.
     pub(crate) fn pay(&self) -> bool {
         let mut state = self.state.lock();
         let left = state.saved.checked_sub(COST);
@@ -61,13 +60,13 @@ impl Hedging {
         left.is_some()
     }
 
-    /// How long one replica took; of one that was not waited for to the end, how long at least.
+    /// Records a read's latency, or a lower bound if the read was abandoned.
     pub(crate) fn measured(&self, took: Duration) {
         self.state.lock().latencies.add(took);
     }
 }
 
-/// An estimate of the distribution of recent latencies: counts in buckets of equal ratio, which fade.
+/// A decaying histogram of recent latencies with logarithmic buckets.
 #[derive(Debug)]
 struct Latencies {
     buckets: [f64; BUCKETS],
@@ -92,7 +91,7 @@ impl Latencies {
         self.total += 1.0;
     }
 
-    /// Below which such a share of the latencies lies: the upper end of its bucket.
+    /// Returns the upper bound of the bucket that holds the quantile.
     fn quantile(&self, share: f64) -> Option<Duration> {
         if self.total < SAMPLES_MIN {
             return None;

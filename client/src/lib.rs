@@ -1,4 +1,4 @@
-//! Names the rooms of the client, in the order in which they use each other. Holds no code.
+//! Lists the client's modules in dependency order.
 #![doc = include_str!("../README.md")]
 
 pub mod topology;

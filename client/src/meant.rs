@@ -1,5 +1,4 @@
-//! Owns the name of the cluster that a client belongs to, and puts it into every call from the first map on.
-//! Does not choose the cluster: the first map does (see `follow`).
+//! Adds the cluster id header to every call, once the first shard map has supplied the id.
 
 use std::sync::{Arc, OnceLock};
 
@@ -8,12 +7,12 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-/// Shared by all connections of a client.
+/// The cluster id, shared by all connections of a client.
 #[derive(Clone, Default)]
 pub(crate) struct MeantFor(Arc<OnceLock<AsciiMetadataValue>>);
 
 impl MeantFor {
-    /// The client has taken a map of this cluster; it never takes one of another.
+    /// Sets the cluster id. It never changes afterwards.
     pub(crate) fn learn(&self, cluster_id: &str) {
         if self.0.get().is_none()
             && let Ok(id) = cluster_id.parse()
@@ -23,11 +22,11 @@ impl MeantFor {
     }
 }
 
-/// An extension of a request that any cluster may answer.
+/// Request extension that suppresses the header.
 #[derive(Clone, Copy)]
 struct ForAny;
 
-/// A question to one node, whichever cluster it belongs to.
+/// Builds a request that a node of any cluster may answer.
 pub(crate) fn for_any<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.extensions_mut().insert(ForAny);

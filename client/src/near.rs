@@ -1,10 +1,8 @@
-//! Owns what is known of how near each node is, and the order in which the replicas of a shard are
-//! asked for a read that any of them may serve. Does not ask, and does not know who is down.
+//! Tracks node latencies and orders a shard's replicas for reads that any of them may serve.
 //!
-//! The order: not those that have just failed; then the client's own zone; then the lowest latency,
-//! where what differs little counts as equal, and among equals the followers, in turn, before the
-//! leader, which has the writes to do. Now and then a replica that has not been asked for a while goes
-//! first, so that one that has become fast again is found.
+//! Replicas sort by recent failure, then zone, then latency. Similar latencies count as equal;
+//! among equals, followers take turns ahead of the leader, which is busy with writes. Occasionally
+//! a replica without a recent sample goes first, so that the client notices its recovery.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,30 +13,30 @@ use tokio::time::Instant;
 
 use crate::topology::{NodeId, ShardId};
 
-/// Latencies that differ by less than this, or by less than half of the lowest, are equal: less than
-/// what the load of one moment makes of them.
+/// Latencies count as equal within this margin, or within half of the lowest. Momentary load causes
+/// larger differences.
 const EQUAL_WITHIN: Duration = Duration::from_micros(500);
 
-/// How fast the past fades from a node's latency.
+/// Time constant of the latency moving average.
 const MEMORY: Duration = Duration::from_secs(1);
 
-/// What a new sample counts for at least, however short the time since the last.
+/// Minimum weight of a new sample, however soon it follows the last.
 const WEIGHT_MIN: f64 = 0.05;
 
-/// A replica that was not measured for so long may be tried first.
+/// Age of the last sample at which a replica becomes eligible for exploration.
 const UNMEASURED_AFTER: Duration = Duration::from_secs(1);
 
-/// And is, by one of so many reads.
+/// Fraction of reads that explore such a replica.
 const EXPLORED_BY: f64 = 1.0 / 16.0;
 
-/// How long a replica that failed, or was too stale, is left to others: some times as long as a replica
-/// waits to catch up, so that most reads do not wait for one that does not.
+/// How long a failed or stale replica sorts last. Several times a replica's catch-up wait, so that
+/// few reads wait on a lagging one.
 const PENALTY: Duration = Duration::from_secs(1);
 
-/// Penalties that are kept. Beyond: a new one is not taken, and the replica is asked again sooner.
+/// Maximum stored penalties. Further ones are dropped, so their replicas are retried sooner.
 const PENALTIES_MAX: usize = 1_024;
 
-/// What is known of the nodes.
+/// Latencies and penalties of the nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Near {
     state: Mutex<State>,
@@ -53,7 +51,7 @@ struct State {
 #[derive(Clone, Copy, Debug)]
 struct Latency {
     seconds: f64,
-    /// The first answer, which may have waited for the connection, tells nothing.
+    /// Only the first sample exists. It is ignored because it may include connecting.
     is_first: bool,
     measured_at: Instant,
 }
@@ -62,12 +60,12 @@ struct Latency {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Replica {
     pub(crate) node: NodeId,
-    /// It is in the client's zone, or the client has none.
+    /// Whether it is in the client's zone. True if the client has none.
     pub(crate) is_in_zone: bool,
     pub(crate) leads: bool,
 }
 
-/// The same, with what was found out about it.
+/// A replica with its latency and penalty.
 #[derive(Clone, Copy, Debug)]
 struct Known {
     replica: Replica,
@@ -77,8 +75,7 @@ struct Known {
 }
 
 impl Near {
-    /// Takes note of how long a node took; of one that was not waited for to the end, how long at
-    /// least.
+    /// Records a node's latency, or a lower bound if the request was abandoned.
     pub(crate) fn measured(&self, node: NodeId, took: Duration, now: Instant) {
         let mut state = self.state.lock();
         if state.latencies.len() >= NODES_MAX && !state.latencies.contains_key(&node) {
@@ -99,7 +96,7 @@ impl Near {
         latency.measured_at = now;
     }
 
-    /// Takes note that the node could not answer for the shard.
+    /// Penalizes a node that failed to serve the shard.
     pub(crate) fn failed(&self, shard: ShardId, node: NodeId, now: Instant) {
         let mut state = self.state.lock();
         state.penalties.retain(|_, until| *until > now);
@@ -108,8 +105,8 @@ impl Near {
         }
     }
 
-    /// The replicas in the order in which they are to be asked. `turn` deals out among equals;
-    /// `chance`, uniform in `[0, 1)`, decides whether one is explored.
+    /// Returns the replicas in the order to try them. `turn` rotates among equals; `chance`,
+    /// uniform in `[0, 1)`, decides whether to explore.
     pub(crate) fn order(
         &self,
         shard: ShardId,
@@ -138,11 +135,11 @@ impl Near {
     }
 }
 
-/// See the module.
+/// Sorts replicas as the module documentation describes.
 fn ordered(all: Vec<Known>, chance: f64) -> Vec<NodeId> {
     let group = |known: &Known| (known.is_penalised, !known.replica.is_in_zone);
     let Some(first) = all.iter().map(group).min() else { return Vec::new() };
-    // Equal are those near the best of their own group; whoever is not measured may be as good.
+    // Replicas close to the best of their group rank equally, as do unmeasured ones.
     let best = |wanted| {
         let same = all.iter().filter(|known| group(known) == wanted);
         same.filter_map(|known| known.latency).min().unwrap_or_default()
@@ -157,7 +154,7 @@ fn ordered(all: Vec<Known>, chance: f64) -> Vec<NodeId> {
     let explored = |known: &Known| group(known) == first && known.is_unmeasured;
     let mut places: Vec<usize> = (0..all.len()).collect();
     places.sort_by_key(|place| ranks[*place]);
-    // The last of them in the order: the others come first anyway sooner.
+    // Explore the last one; the others are more likely to get a turn anyway.
     if chance < EXPLORED_BY
         && let Some(at) = places.iter().rposition(|place| explored(&all[*place]))
     {
@@ -189,7 +186,7 @@ mod tests {
     }
 
     fn measure(near: &Near, node: NodeId, took: Duration, now: Instant) {
-        // The first tells nothing.
+        // The first sample is ignored.
         near.measured(node, took, now);
         near.measured(node, took, now);
     }

@@ -1,6 +1,5 @@
-//! Owns the seam to the network: how a connection to a node is opened, and at which address. All that
-//! the client sends passes here, so that a simulation can hand in a network of its own. Does not know
-//! gRPC, and does not decide when to connect (see `connection`).
+//! Abstracts how the client opens connections and which addresses it dials. All traffic uses this
+//! interface, so a simulation can supply its own network.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -10,18 +9,18 @@ use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-/// An open connection: bytes both ways.
+/// An open bidirectional byte stream.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// What [`Net::connect`] returns: the connection, once it stands.
+/// The future that [`Net::connect`] returns.
 pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Stream>>> + Send>>;
 
 /// Opens connections to nodes.
 pub trait Net: Send + Sync + 'static {
-    /// Connects to `address`, a `host:port`. Names are resolved anew each time, so that a node may
-    /// come back elsewhere. The caller applies the connect timeout.
+    /// Connects to `address`, a `host:port`. Resolves the name on every call, because a node may
+    /// come back at another IP address. The caller applies the connect timeout.
     fn connect(&self, address: &str) -> Connecting;
 }
 
@@ -36,8 +35,7 @@ impl Net for RealNet {
             let stream = TcpStream::connect(address).await?;
             // A batch is already one write: waiting for more would only add latency.
             stream.set_nodelay(true)?;
-            // The first tries to send again what was lost come at equal intervals, not each after twice the
-            // time. Where the system can't, it goes on without.
+            // Use linear instead of exponential backoff for the first retransmissions. Best effort.
             #[cfg(target_os = "linux")]
             let _ = socket2::SockRef::from(&stream).set_tcp_thin_linear_timeouts(true);
             Ok(Box::new(stream) as Box<dyn Stream>)
@@ -45,10 +43,10 @@ impl Net for RealNet {
     }
 }
 
-/// Where a node can be reached from here, when that is not the address it tells others: behind NAT,
-/// port forwarding or a tunnel. A table from one address to the other, or a function.
+/// A table or function that translates advertised node addresses, for use behind NAT, port
+/// forwarding or a tunnel.
 pub trait AddressMap: Send + Sync + 'static {
-    /// The `host:port` to dial for a node that goes by `address`; `None` where that is the same.
+    /// Returns the `host:port` to dial instead of `address`, or `None` to dial it unchanged.
     fn dial_instead(&self, address: &str) -> Option<String>;
 }
 
@@ -70,7 +68,7 @@ impl AddressMap for HashMap<String, String> {
     }
 }
 
-/// A network in which some nodes are reached elsewhere.
+/// A network that translates addresses before dialling.
 pub(crate) struct MappedNet {
     pub(crate) net: Arc<dyn Net>,
     pub(crate) map: Arc<dyn AddressMap>,

@@ -1,10 +1,9 @@
-//! Owns the fast path to a node: one bidirectional stream that carries all operations for it. Does
-//! not retry and does not judge answers (see `driver`); what it says of an operation without an
-//! answer is only whether it had left.
+//! Multiplexes all operations for a node over one bidirectional stream. For an operation without a
+//! response, it reports only whether it was sent; `driver` decides about retries.
 //!
-//! Operations that wait leave together: the stream is polled when the connection can take more, and
-//! hands over all that is queued. Answers come in any order and find their operation by id. When
-//! the stream breaks, every operation in flight ends at once; the next one opens a new stream.
+//! When the connection can take more data, all queued operations go out as one batch. Responses
+//! arrive in any order and are matched by id. If the stream breaks, all operations in flight fail
+//! immediately, and the next operation opens a new stream.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -31,23 +30,23 @@ use crate::connection::{Connection, Dialer, fault_of};
 use crate::places::{Ended, Place, Places};
 use crate::stats::Counters;
 
-/// What a call does when a node's pipeline is full.
+/// Behaviour of a call when a node's pipeline is full.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum WhenFull {
-    /// Waits for room, within its timeouts.
+    /// Waits for a free slot, within the call's timeouts.
     #[default]
     Wait,
     /// Fails at once with [`ErrorKind::Overloaded`](crate::ErrorKind::Overloaded).
     Refuse,
 }
 
-/// How an operation came back.
+/// Completion of an operation.
 #[derive(Debug)]
 pub(crate) enum Reply {
-    /// With the node's answer, good or bad.
+    /// The node responded, possibly with an error.
     Answer(pipeline_response::Result),
-    /// Without: the stream broke. Only what had left may have been carried out.
+    /// The stream broke. The operation may have been applied only if it was sent.
     Broken { left: bool, why: Arc<Status> },
 }
 
@@ -56,12 +55,12 @@ pub(crate) struct Pool {
     dialer: Dialer,
     in_flight_max: usize,
     tasks: Tasks,
-    /// Of the whole client.
+    /// Counters of the whole client.
     pub(crate) counters: Arc<Counters>,
     by_address: Mutex<BTreeMap<String, Arc<Pipeline>>>,
 }
 
-/// The client's background tasks, and what ends them.
+/// The client's background tasks and their cancellation token.
 #[derive(Clone)]
 pub(crate) struct Tasks {
     pub(crate) tracker: TaskTracker,
@@ -83,24 +82,24 @@ struct Shared {
 }
 
 /// Invariants:
-/// - an operation is in `waiting` until the answer is there, the stream breaks, or its caller has
-///   lost interest; in `queued` besides until it leaves;
+/// - an operation stays in `waiting` until it is answered, the stream breaks or the caller gives
+///   up; it is also in `queued` until it is sent;
 /// - `queued` is empty while no stream is open.
 #[derive(Default)]
 struct State {
     next_id: u64,
-    /// The stream that is open, by number.
+    /// Number of the open stream.
     stream: Option<u64>,
-    /// The node has refused it as a whole.
+    /// The node rejected the whole stream.
     refused: bool,
     streams: u64,
     queued: BTreeMap<u64, Queued>,
     waiting: BTreeMap<u64, oneshot::Sender<Reply>>,
-    /// Of the open stream, when it has found `queued` empty.
+    /// Waker of the open stream, set when it finds `queued` empty.
     waker: Option<Waker>,
 }
 
-/// What has yet to leave.
+/// A request that has not been sent yet.
 struct Queued {
     since: Instant,
     request: PipelineRequest,
@@ -112,12 +111,12 @@ impl Pool {
         Pool { dialer, in_flight_max, tasks, counters, by_address }
     }
 
-    /// What opens its connections.
+    /// Returns the pool's dialer.
     pub(crate) fn dialer(&self) -> &Dialer {
         &self.dialer
     }
 
-    /// The pipeline to `address`, made when there is none yet. `None` for what is no `host:port`.
+    /// Returns the pipeline to `address`, creating it if needed. `None` if it is not a `host:port`.
     pub(crate) fn get(&self, address: &str) -> Option<Arc<Pipeline>> {
         let mut by_address = self.by_address.lock();
         if let Some(pipeline) = by_address.get(address) {
@@ -131,13 +130,13 @@ impl Pool {
         Some(pipeline)
     }
 
-    /// Whether the node at `address` may be asked, as far as is known.
+    /// Returns whether the node at `address` is believed to be reachable.
     pub(crate) fn is_usable(&self, address: &str) -> bool {
         let pipeline = self.by_address.lock().get(address).cloned();
         pipeline.is_none_or(|pipeline| pipeline.connection().is_usable())
     }
 
-    /// Forgets the addresses that are none of `wanted`. Calls under way still finish.
+    /// Drops the pipelines whose address `wanted` rejects. Calls in flight still finish.
     pub(crate) fn keep(&self, wanted: impl Fn(&str) -> bool) {
         self.by_address.lock().retain(|address, _| wanted(address));
     }
@@ -163,7 +162,7 @@ impl Pipeline {
         &self.shared.connection
     }
 
-    /// The places for operations under way.
+    /// Returns the node's concurrency limiter.
     pub(crate) fn places(&self) -> &Places {
         &self.places
     }
@@ -218,7 +217,7 @@ impl Pipeline {
     }
 }
 
-/// An operation in flight. Dropping it gives up waiting; a late answer is ignored.
+/// An operation in flight. Dropping it abandons the operation; a late response is ignored.
 pub(crate) struct Ticket {
     pipeline: Arc<Pipeline>,
     id: u64,
@@ -229,7 +228,7 @@ pub(crate) struct Ticket {
 }
 
 impl Ticket {
-    /// Waits for the operation to come back.
+    /// Waits for the operation to complete.
     pub(crate) async fn answer(&mut self) -> Reply {
         let reply = (&mut self.answer).await;
         self.ended = match &reply {
@@ -238,13 +237,13 @@ impl Ticket {
             _ => Ended::InVain,
         };
         reply.unwrap_or_else(|_| Reply::Broken {
-            // The sender goes away only after a reply, or with the whole pipeline.
+            // The sender was dropped without a reply, so assume the operation was sent.
             left: true,
             why: Arc::new(Status::cancelled("the pipeline was dropped")),
         })
     }
 
-    /// Gives up. Returns whether the operation had left; if not, it never will.
+    /// Abandons the operation. Returns whether it was sent; if not, it never will be.
     pub(crate) fn withdraw(self) -> bool {
         let mut state = self.pipeline.shared.state.lock();
         state.waiting.remove(&self.id);
@@ -275,7 +274,7 @@ async fn run(shared: Arc<Shared>, stream: u64, stop: CancellationToken) {
     shared.ended(stream, ended);
 }
 
-/// Returns without an error when the node ends the stream in good order.
+/// Sends requests and delivers responses. Returns `Ok` if the node closes the stream gracefully.
 async fn carry(shared: &Arc<Shared>, stream: u64) -> Result<(), Status> {
     let outgoing = Outgoing { shared: shared.clone(), stream };
     let mut answers = match shared.connection.kv().pipeline(gathered(outgoing)).await {
@@ -299,15 +298,15 @@ impl Shared {
         self.connection.heard();
         let waiting = self.state.lock().waiting.remove(&answer.id);
         match (waiting, answer.result) {
-            // A caller that has gone meanwhile does not mind.
+            // The caller may have timed out.
             (Some(waiting), Some(result)) => drop(waiting.send(Reply::Answer(result))),
-            // Dropped without an answer, it ends as one that left and may have been carried out.
+            // Dropping the sender reports the operation as sent, with an unknown outcome.
             (Some(waiting), None) => drop(waiting),
             (None, _) => tracing::trace!(id = answer.id, "answer after its call had ended"),
         }
     }
 
-    /// The node has taken nothing of the stream on: all that left with it is as if it had not.
+    /// Records that the node rejected the stream, so that its operations count as unsent.
     fn take_back(&self, stream: u64) {
         let mut state = self.state.lock();
         if state.stream == Some(stream) {
@@ -315,7 +314,7 @@ impl Shared {
         }
     }
 
-    /// Ends everything that is in flight.
+    /// Fails all operations in flight.
     fn ended(&self, stream: u64, ended: Result<(), Status>) {
         let (waiting, queued, refused, waker) = {
             let mut state = self.state.lock();
@@ -327,8 +326,8 @@ impl Shared {
             let refused = std::mem::take(&mut state.refused);
             (waiting, std::mem::take(&mut state.queued), refused, state.waker.take())
         };
-        // A node that ends a stream in good order serves the next one, on another connection; or nobody does there, which
-        // that shows. An idle stream that breaks says nothing. Anything else counts against the node.
+        // Only a break with operations in flight marks the node down. After a graceful close, the
+        // next connection shows whether the node still serves.
         if ended.is_err() && !waiting.is_empty() {
             self.connection.failed();
         }
@@ -350,8 +349,7 @@ struct Outgoing {
     stream: u64,
 }
 
-/// The same, with more in each message: callers that were answered together ask again together, and those
-/// that are about to go along.
+/// Yields once before each batch, so that callers woken by the same response can join it.
 fn gathered(outgoing: Outgoing) -> impl Stream<Item = PipelineRequests> + Send + 'static {
     stream::unfold(outgoing, |mut outgoing| async move {
         outgoing.filled().await;

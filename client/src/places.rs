@@ -1,11 +1,11 @@
-//! Owns who may have an operation under way to one node: as many as its window allows (see `window`), of
-//! those that need the majority of a silent shard only two.
+//! Limits the operations in flight to one node: by the adaptive limit (see `window`) in total, and
+//! to two for each unresponsive shard whose quorum they need.
 //!
-//! A shard without a majority answers no write and no linearizable read, and each such call keeps its place
-//! until its time is up. Soon all places would be taken by them, and calls for the node's healthy shards would
-//! wait with them. So when one ends in vain, late, and no other one for its shard was served since it was sent,
-//! two at a time find out whether the shard is back, and the others wait outside the node's window. The first
-//! ones have the window for as long as they wait, and so have those that come when a silence was forgotten.
+//! A shard without a quorum answers no writes or linearizable reads, and each such call holds its
+//! slot until it times out. These calls would soon starve the node's healthy shards. So a shard
+//! counts as unresponsive when a call fails late and no other call to it succeeded meanwhile. Two
+//! calls at a time then probe it, and the rest wait without a slot. Calls admitted before the shard
+//! was marked, or after the mark expired, still hold slots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,24 +17,24 @@ use tokio::time::Instant;
 use crate::topology::ShardId;
 use crate::window::{LATE, Permit, Window};
 
-/// Calls that find out whether a shard is back. Of a single one that takes long by itself, all others would have to
-/// wait for the end.
+/// Concurrent probes of an unresponsive shard. With only one, a single slow call would block all
+/// others.
 const PROBES: usize = 2;
 
-/// Shards that are known at a time, far more than a node leads. Beyond, the oldest is forgotten, which has the
-/// best chance to be gone; if not, it only has to be found silent again.
+/// Maximum tracked shards, far more than a node leads. Beyond it the oldest shard is evicted, as
+/// the most likely to be gone; at worst it must be detected as unresponsive again.
 const SHARDS_MAX: usize = 4_096;
 
-/// The places for operations under way to one node.
+/// The in-flight slots of one node.
 pub(crate) struct Places {
     window: Arc<Window>,
     served: Mutex<Served>,
 }
 
-/// Who was served when.
+/// Times of the last successful responses.
 #[derive(Default)]
 struct Served {
-    /// Anybody at all.
+    /// The last success on any shard.
     last: Option<Instant>,
     shards: BTreeMap<ShardId, Shard>,
 }
@@ -45,18 +45,19 @@ struct Shard {
     silence: Option<Silence>,
 }
 
-/// Of a shard that answers nobody. Dropped, it lets all go who wait for it.
+/// State of an unresponsive shard. Dropping it releases all waiters.
 struct Silence {
     probes: Arc<Semaphore>,
-    /// Then all may try again: the probes may have had too little time themselves.
+    /// Expiry, after which all calls may try again: the probes' own deadlines may have been too
+    /// short.
     until: Instant,
 }
 
-/// A place for one operation; dropping it gives it back.
+/// An in-flight slot for one operation, released on drop.
 pub(crate) struct Place {
-    /// Since when the operation waits.
+    /// Time at which the operation began to wait.
     pub(crate) wanted: Instant,
-    /// The one whose majority it needs.
+    /// The shard whose quorum the operation needs.
     shard: Option<ShardId>,
     _permit: Permit,
     _probe: Option<OwnedSemaphorePermit>,
@@ -66,9 +67,9 @@ pub(crate) struct Place {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Ended {
     Served,
-    /// The node has answered that it could not.
+    /// The node returned an error.
     Refused,
-    /// Without an answer.
+    /// No response arrived.
     InVain,
 }
 
@@ -77,27 +78,27 @@ impl Places {
         Places { window: Window::new(size_max), served: Mutex::default() }
     }
 
-    /// Takes a place for an operation, in turn. `shard`: the one whose majority it needs.
+    /// Acquires a slot in FIFO order. `shard` is the shard whose quorum the operation needs.
     pub(crate) async fn take(&self, shard: Option<ShardId>) -> Place {
         let wanted = Instant::now();
         loop {
             let probe = match self.probes(shard) {
                 Some(probes) => match probes.acquire_owned().await {
                     Ok(probe) => Some(probe),
-                    // The shard is back.
+                    // The shard has recovered.
                     Err(_) => continue,
                 },
                 None => None,
             };
             let permit = self.window.permit().await;
-            // Whoever stood in that queue when the shard fell silent leaves the place to the next.
+            // If the shard became unresponsive during the wait, release the permit and start over.
             if probe.is_some() || self.probes(shard).is_none() {
                 return Place { wanted, shard, _permit: permit, _probe: probe };
             }
         }
     }
 
-    /// Takes one if it is free.
+    /// Acquires a slot if one is free.
     pub(crate) fn take_at_once(&self, shard: Option<ShardId>) -> Option<Place> {
         let wanted = Instant::now();
         let probe = match self.probes(shard) {
@@ -108,7 +109,7 @@ impl Places {
         Some(Place { wanted, shard, _permit: permit, _probe: probe })
     }
 
-    /// Whether nothing more can be given to the node now, whatever it is for.
+    /// Returns whether all of the node's slots are in use.
     pub(crate) fn are_taken(&self) -> bool {
         self.window.is_full()
     }
@@ -117,7 +118,7 @@ impl Places {
         self.probes(Some(shard)).is_some()
     }
 
-    /// While a shard is silent: who has a permit may ask it.
+    /// Returns the probe semaphore of a shard while it is unresponsive.
     fn probes(&self, shard: Option<ShardId>) -> Option<Arc<Semaphore>> {
         let mut served = self.served.lock();
         let silence = &mut served.shards.get_mut(&shard?)?.silence;
@@ -127,7 +128,7 @@ impl Places {
         silence.as_ref().map(|silence| silence.probes.clone())
     }
 
-    /// The operation in this place, sent at `sent`, has ended now.
+    /// Records the end of the operation in this slot, which was sent at `sent`.
     pub(crate) fn ended(&self, place: &Place, sent: Instant, now: Instant, ended: Ended) {
         let only_its_shard = {
             let mut served = self.served.lock();
@@ -137,7 +138,7 @@ impl Places {
             }
             is_silent && served.last.is_some_and(|last| last > sent)
         };
-        // A shard that is silent says nothing of a node that serves others.
+        // An unresponsive shard must not lower the limit of a node that serves other shards.
         if !only_its_shard {
             self.window.ended(sent, now, ended != Ended::InVain);
         }
@@ -145,7 +146,7 @@ impl Places {
 }
 
 impl Served {
-    /// Returns whether the shard is silent.
+    /// Records the end of an operation. Returns whether the shard is unresponsive.
     fn ended(&mut self, shard: ShardId, sent: Instant, now: Instant, ended: Ended) -> bool {
         if self.shards.len() == SHARDS_MAX && !self.shards.contains_key(&shard) {
             self.shards.pop_first();
@@ -159,7 +160,7 @@ impl Served {
             }
             Ended::Refused | Ended::InVain => {
                 if took >= LATE && shard.served.is_none_or(|served| served <= sent) {
-                    // As long as the next one may take, and as much again.
+                    // Twice the time that the next probe may take.
                     let until = now + took * 2;
                     let new = || Silence { probes: Arc::new(Semaphore::new(PROBES)), until };
                     let silence = shard.silence.get_or_insert_with(new);
@@ -187,7 +188,7 @@ mod tests {
 
     const SILENT: Option<ShardId> = Some(ShardId(1));
 
-    /// Takes a place and ends in it, late.
+    /// Runs an operation that ends late.
     async fn end_late(places: &Places, ended: Ended) {
         let (sent, taken) = (Instant::now(), places.take(SILENT).await);
         advance(LATE).await;
@@ -216,10 +217,10 @@ mod tests {
         advance(LATE).await;
         places.ended(&slow, sent, Instant::now(), Ended::InVain);
         assert!(!places.is_silent(ShardId(1)));
-        // The next one in vain is sent after it.
+        // The next failed operation is sent after that success.
         end_late(&places, Ended::Refused).await;
         assert!(places.is_silent(ShardId(1)));
-        // Nodes refuse what has little time just before it is over.
+        // Nodes reject a request with a short deadline just before it expires.
         places.ended(&slow, Instant::now(), Instant::now(), Ended::Refused);
         assert!(places.is_silent(ShardId(1)));
     }

@@ -1,10 +1,10 @@
-//! Owns delete-ranges: at once within one entity, or in steps over all shards with their progress,
-//! carried on by the resume token when a node fails. Does not step through shards: any node does.
+//! Runs delete-ranges: atomically within one entity, or in steps across all shards. A node
+//! coordinates the steps; if it fails, the client continues elsewhere with the resume token.
 //!
-//! In steps: every key that existed when the call began and was not written since is gone when it is
-//! done. The first progress has deleted nothing, and its token names a version: whatever is written once
-//! it was given out stays, however late a step that was sent under it comes. A call that goes on with a
-//! token is part of the one that the token came from.
+//! A stepwise delete removes every key that existed when the call began and was not written since.
+//! Its first progress report deletes nothing and returns a token with a fixed version. Later writes
+//! survive, however late a step with that token arrives. A resumed call is part of the call that
+//! issued the token.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -29,39 +29,39 @@ use crate::request::{Pending, Target};
 use crate::resume::{Behind, Broken, Resumable, Resumed};
 use crate::scan::KeyRange;
 
-/// Deletes a range. Awaiting it goes to the end and gives [`DeletedRange`]; [`DeleteRange::stream`]
-/// tells how far it is.
+/// Builder of a delete-range. Awaiting it yields [`DeletedRange`]; [`DeleteRange::stream`] reports
+/// progress.
 #[must_use = "a call is made when it is awaited"]
 pub struct DeleteRange {
     target: Target,
     request: v1::DeleteRangeRequest,
-    /// Nothing can be in it; on the wire an empty end would mean no end.
+    /// The range is empty. Tracked here because an empty end means unbounded on the wire.
     is_empty: bool,
 }
 
-/// What a delete-range did.
+/// Result of a delete-range.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct DeletedRange {
-    /// Keys that were deleted. Steps whose answers were lost for good are not counted.
+    /// Number of deleted keys, excluding steps whose responses were lost.
     pub deleted: u64,
-    /// The version of the deletions; in steps, of the last one. 0 when none was needed.
+    /// Version of the deletion or its last step; 0 if none was needed.
     pub version: Version,
-    /// Where it stands in the shard's log; in steps, the last one. `None` when none was needed.
+    /// Log position of the deletion or its last step; `None` if none was needed.
     pub served: Option<Served>,
 }
 
-/// How far a delete-range is.
+/// Progress of a delete-range.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct DeleteProgress {
     /// Keys that this call has deleted so far.
     pub deleted: u64,
     /// The version of the last step.
     pub version: Version,
-    /// Where that step stands in its shard's log.
+    /// Log position of the last step.
     pub served: Option<Served>,
-    /// For [`DeleteRange::resume`], to go on from here.
+    /// Token for [`DeleteRange::resume`].
     pub resume_token: Bytes,
-    /// Nothing is left.
+    /// Whether the whole range has been deleted.
     pub done: bool,
 }
 
@@ -90,41 +90,42 @@ impl DeleteRange {
         DeleteRange { target, request, is_empty }
     }
 
-    /// Only keys with this prefix, of those in the range.
+    /// Restricts the range to keys with this prefix.
     pub fn prefix(mut self, prefix: impl Into<Bytes>) -> DeleteRange {
         self.request.prefix = prefix.into();
         self
     }
 
-    /// All or nothing, at one version: the range must lie within one entity, else the error is
-    /// `CrossEntity`. Where more keys exist in it than the service deletes at once
-    /// (`DELETE_RANGE_KEYS_MAX`, 10,000), nothing changes and the error is `TooLarge`.
+    /// Deletes the range atomically, at one version. Fails with `CrossEntity` unless the range lies
+    /// within one entity. Fails with `TooLarge`, deleting nothing, if it holds more than
+    /// `DELETE_RANGE_KEYS_MAX` (10,000) keys.
     pub fn atomic(mut self) -> DeleteRange {
         self.request.atomic = true;
         self
     }
 
-    /// Keys that one step on a shard deletes at most, up to 10,000. Default: 1,000.
+    /// Limits the keys that one step deletes on a shard, up to 10,000. Default: 1,000.
     pub fn step_keys(mut self, keys: u32) -> DeleteRange {
         self.request.step_keys = keys.max(1);
         self
     }
 
-    /// How long each progress may take, retries included; of an atomic one, the whole call. In steps,
-    /// it has no deadline as a whole.
+    /// Sets the timeout, retries included, of each progress report or of an atomic call. A stepwise
+    /// delete has no overall deadline.
     pub fn timeout(mut self, timeout: Duration) -> DeleteRange {
         self.target.timeout = Some(timeout);
         self
     }
 
-    /// Goes on with an earlier delete-range of the same range. Not with `atomic`.
+    /// Resumes an earlier delete-range of the same range. Cannot be combined with `atomic`.
     pub fn resume(mut self, resume_token: impl Into<Bytes>) -> DeleteRange {
         self.request.resume_token = resume_token.into();
         self
     }
 
-    /// Deletes as it is polled, and tells the progress. The first has deleted nothing: what is written
-    /// from then on stays. An atomic one has a single progress. Dropping it begins no further step.
+    /// Returns a stream that deletes as it is polled and reports progress. The first report has
+    /// deleted nothing, and writes after it survive. An atomic delete reports once. Dropping the
+    /// stream starts no further step.
     pub fn stream(self) -> DeleteStream {
         let Target { driver, timeout, .. } = self.target.clone();
         let timeout = timeout.unwrap_or(driver.settings.operation_timeout).min(TIMEOUT_MAX);
@@ -165,7 +166,7 @@ impl IntoFuture for DeleteRange {
     }
 }
 
-/// The progress of a delete-range. Ends after an error; the token of the last progress goes on.
+/// Progress reports of a delete-range. Ends after an error; resume with the last report's token.
 #[must_use = "it deletes as it is polled"]
 pub struct DeleteStream {
     progress: Pin<Box<dyn Stream<Item = Result<DeleteProgress, Error>> + Send>>,
@@ -173,7 +174,7 @@ pub struct DeleteStream {
 }
 
 impl DeleteStream {
-    /// Whether more keys may have been deleted than the progress counts: the answer to a step was lost.
+    /// Returns whether a step's response was lost, so that the reported count may be too low.
     pub fn may_be_more(&self) -> bool {
         self.may_be_more.load(Ordering::Relaxed)
     }
@@ -187,21 +188,21 @@ impl Stream for DeleteStream {
     }
 }
 
-/// The first key of a range; `None` when no key can be in it.
+/// Returns the first key of the range, or `None` if the range is empty.
 fn first_key(request: &v1::DeleteRangeRequest) -> Option<Bytes> {
     let bounds = entity::bounds(&request.start, &request.end, &request.prefix);
     bounds.map(|(first, _)| first.into())
 }
 
-/// A delete-range on its way.
+/// A delete-range in progress.
 struct Walk {
     target: Target,
     rounds: Resumed<v1::DeleteRangeRequest>,
-    /// `None`: nothing can be in it.
+    /// First key of the range; `None` if it is empty.
     first: Option<Bytes>,
-    /// The stream that the last progress came on.
+    /// Number of the stream that delivered the last report.
     stream: u64,
-    /// Deleted by the streams before that one.
+    /// Keys deleted by earlier streams.
     before: u64,
     deleted: u64,
     may_have_deleted: bool,
@@ -211,7 +212,7 @@ struct Walk {
 }
 
 impl Walk {
-    /// The next progress; `None` behind the last.
+    /// Returns the next progress report, or `None` after the last.
     async fn next(&mut self) -> Result<Option<DeleteProgress>, Error> {
         if std::mem::take(&mut self.is_new) {
             limits::check_delete_range(&self.rounds.request)?;
@@ -234,7 +235,7 @@ impl Walk {
         self.round().await
     }
 
-    /// One write like any other: routed to the leader, retried under its id.
+    /// Sends an atomic delete as an ordinary write: routed to the leader, retried under one id.
     async fn at_once(&self, key: Bytes) -> Result<DeleteProgress, Error> {
         let operation = Wire::DeleteRange(self.rounds.request.clone());
         let Target { driver, keyspace, timeout, consistency, .. } = self.target.clone();
@@ -248,7 +249,7 @@ impl Walk {
     }
 
     async fn round(&mut self) -> Result<Option<DeleteProgress>, Error> {
-        // Without a token a call only fixes its version, whatever becomes of it.
+        // A call without a token only fixes the version and never deletes.
         let deletes = !self.rounds.request.resume_token.is_empty();
         let round = self.rounds.next().await;
         let is_lost = std::mem::take(&mut self.rounds.unknown) && deletes;

@@ -1,6 +1,5 @@
-//! Owns the builders of single calls: what the caller says, turned into one operation and its
-//! answer back into plain values. A builder does nothing until it is awaited. Does not route or
-//! retry (see `driver`).
+//! Defines the builders of single calls. When awaited, a builder encodes one operation, passes it
+//! to `driver` and decodes the response.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -18,10 +17,10 @@ use crate::driver::{Call, Driver};
 use crate::error::{Error, ErrorKind};
 use crate::session::Consistency;
 
-/// What a builder becomes when it is awaited.
+/// The future of an awaited builder.
 pub type Pending<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
 
-/// The keyspace that a builder is for, and its timeout.
+/// The client, keyspace and options that a builder uses.
 #[derive(Clone)]
 pub(crate) struct Target {
     pub(crate) driver: Arc<Driver>,
@@ -42,7 +41,7 @@ impl Target {
         self.keyspace.as_ref().to_owned()
     }
 
-    /// What a read of the state at a version says. `None`: the call says how fresh it must be.
+    /// Builds the options for a read at `version`. `None` leaves the call's consistency in effect.
     fn at(&mut self, version: Option<Version>) -> Result<Option<v1::ReadOptions>, Error> {
         let Some(Version(at_version)) = version else { return Ok(None) };
         if at_version == 0 {
@@ -53,12 +52,12 @@ impl Target {
     }
 }
 
-/// Versions begin at 1; on the wire 0 means that none is named.
+/// Returns the error for version 0, which means "latest" on the wire.
 pub(crate) fn no_version_0() -> Error {
     Error::invalid("there is no version 0: leave it out to read the newest")
 }
 
-/// Reads one key. Awaiting it gives `Option<Entry>`.
+/// Builder of a single-key read. Awaiting it yields `Option<Entry>`.
 #[must_use = "a call is made when it is awaited"]
 pub struct Get {
     target: Target,
@@ -71,35 +70,34 @@ impl Get {
         Get { target, key, at: None }
     }
 
-    /// How long the call may take, retries included.
+    /// Sets the call's timeout, retries included.
     pub fn timeout(mut self, timeout: Duration) -> Get {
         self.target.timeout = Some(timeout);
         self
     }
 
-    /// How fresh the answer must be, instead of what the handle says.
+    /// Overrides the handle's read consistency.
     pub fn consistency(mut self, consistency: Consistency) -> Get {
         self.target.consistency = consistency;
         self
     }
 
-    /// Asks any replica first, also for the newest state: one that does not lead asks the leader how
-    /// far it must have come, and reads what it has itself. Spares the leader the reading, and costs
-    /// a way between two nodes.
+    /// Sends even a linearizable read to the nearest replica. A follower gets a read index from the
+    /// leader and reads locally. This offloads the leader at the cost of a round trip between
+    /// nodes.
     pub fn from_any_replica(mut self) -> Get {
         self.target.any_replica = true;
         self
     }
 
-    /// The state at a version, instead of the newest: all that was written up to it, and nothing
-    /// after. [`ErrorKind::VersionGone`] where the keyspace's history does not reach back to it. It is
-    /// the leader that answers, whatever the handle says.
+    /// Reads the state as of `version`, always from the leader. Fails with
+    /// [`ErrorKind::VersionGone`] if the version is older than the keyspace's history.
     pub fn at(mut self, version: Version) -> Get {
         self.at = Some(version);
         self
     }
 
-    /// Reads, and says where: also of an absent key.
+    /// Reads the key and reports where it was read, even if it is absent.
     pub async fn read(mut self) -> Result<Read, Error> {
         limits::check_key(&self.key)?;
         let request = v1::GetRequest {
@@ -135,7 +133,7 @@ pub struct Always(());
 #[derive(Clone, Debug)]
 pub struct When(v1::condition::Kind);
 
-/// Writes one key. Awaiting it gives [`Written`], and with a condition [`Cas`].
+/// Builder of a put. Awaiting it yields [`Written`], or [`Cas`] if conditional.
 #[must_use = "a call is made when it is awaited"]
 pub struct Put<C = Always> {
     target: Target,
@@ -150,17 +148,17 @@ impl Put {
         Put { target, key, value, ttl: None, condition: Always(()) }
     }
 
-    /// Only when the key is absent (or expired).
+    /// Writes only if the key is absent or expired.
     pub fn if_absent(self) -> Put<When> {
         self.when(v1::condition::Kind::IfAbsent(true))
     }
 
-    /// Only when the key's current version is this one.
+    /// Writes only if the key has this version.
     pub fn if_version(self, version: Version) -> Put<When> {
         self.when(v1::condition::Kind::IfVersion(version.0))
     }
 
-    /// Only when the key's current value is this one.
+    /// Writes only if the key has this value.
     pub fn if_value(self, value: impl Into<Bytes>) -> Put<When> {
         self.when(v1::condition::Kind::IfValue(value.into()))
     }
@@ -172,13 +170,13 @@ impl Put {
 }
 
 impl<C> Put<C> {
-    /// Expires after this long, from the write's version on. Rounded up to a millisecond.
+    /// Sets the TTL, counted from the write's version and rounded up to a millisecond.
     pub fn ttl(mut self, ttl: Duration) -> Put<C> {
         self.ttl = Some(ttl);
         self
     }
 
-    /// How long the call may take, retries included.
+    /// Sets the call's timeout, retries included.
     pub fn timeout(mut self, timeout: Duration) -> Put<C> {
         self.target.timeout = Some(timeout);
         self
@@ -222,8 +220,8 @@ impl IntoFuture for Put<When> {
     }
 }
 
-/// Deletes one key; deleting an absent key succeeds. Awaiting it gives [`Written`], and with a
-/// condition [`Cas`].
+/// Builder of a delete; deleting an absent key succeeds. Awaiting it yields [`Written`], or [`Cas`]
+/// if conditional.
 #[must_use = "a call is made when it is awaited"]
 pub struct Delete<C = Always> {
     target: Target,
@@ -236,12 +234,12 @@ impl Delete {
         Delete { target, key, condition: Always(()) }
     }
 
-    /// Only when the key's current version is this one.
+    /// Deletes only if the key has this version.
     pub fn if_version(self, version: Version) -> Delete<When> {
         self.when(v1::condition::Kind::IfVersion(version.0))
     }
 
-    /// Only when the key's current value is this one.
+    /// Deletes only if the key has this value.
     pub fn if_value(self, value: impl Into<Bytes>) -> Delete<When> {
         self.when(v1::condition::Kind::IfValue(value.into()))
     }
@@ -253,7 +251,7 @@ impl Delete {
 }
 
 impl<C> Delete<C> {
-    /// How long the call may take, retries included.
+    /// Sets the call's timeout, retries included.
     pub fn timeout(mut self, timeout: Duration) -> Delete<C> {
         self.target.timeout = Some(timeout);
         self
@@ -312,39 +310,38 @@ impl Operation {
         Operation::of(key, v1::operation::Kind::Delete(v1::DeleteOperation {}))
     }
 
-    /// Adds to a decimal counter; an absent key counts as 0. The key then lives for ever, also where it had a
-    /// time to live.
+    /// Adds to a decimal counter; an absent key counts as 0. Clears the key's TTL.
     pub fn increment(key: impl Into<Bytes>, by: i64) -> Operation {
         let increment = v1::IncrementOperation { by };
         Operation::of(key, v1::operation::Kind::Increment(increment))
     }
 
-    /// Changes nothing: for the condition alone.
+    /// Checks a condition without writing.
     pub fn check(key: impl Into<Bytes>) -> Operation {
         Operation::of(key, v1::operation::Kind::Check(v1::CheckOperation {}))
     }
 
-    /// The value expires after this long; of a put.
+    /// Sets the TTL of a put. Other operations ignore it.
     pub fn ttl(mut self, ttl: Duration) -> Operation {
         if let Some(v1::operation::Kind::Put(put)) = &mut self.0.kind {
-            // A time to live that is too long for the field is far beyond the limit, which is
-            // checked when the batch is sent; one of zero would mean for ever there.
+            // Zero would mean no expiry on the wire. Like an overflow, it becomes a value that
+            // fails the limit check when the batch is sent.
             put.ttl_ms = ttl_ms(Some(ttl)).unwrap_or(u64::MAX);
         }
         self
     }
 
-    /// Only when the key is absent (or expired).
+    /// Requires the key to be absent or expired.
     pub fn if_absent(self) -> Operation {
         self.when(v1::condition::Kind::IfAbsent(true))
     }
 
-    /// Only when the key's current version is this one.
+    /// Requires the key to have this version.
     pub fn if_version(self, version: Version) -> Operation {
         self.when(v1::condition::Kind::IfVersion(version.0))
     }
 
-    /// Only when the key's current value is this one.
+    /// Requires the key to have this value.
     pub fn if_value(self, value: impl Into<Bytes>) -> Operation {
         self.when(v1::condition::Kind::IfValue(value.into()))
     }
@@ -359,7 +356,7 @@ impl Operation {
     }
 }
 
-/// An atomic batch inside one entity: all operations or none. Awaiting it gives [`BatchOutcome`].
+/// Builder of an atomic batch within one entity. Awaiting it yields [`BatchOutcome`].
 #[must_use = "a call is made when it is awaited"]
 pub struct Batch {
     target: Target,
@@ -371,7 +368,7 @@ impl Batch {
         Batch { target, operations: operations.into_iter().map(|operation| operation.0).collect() }
     }
 
-    /// How long the call may take, retries included.
+    /// Sets the call's timeout, retries included.
     pub fn timeout(mut self, timeout: Duration) -> Batch {
         self.target.timeout = Some(timeout);
         self
@@ -401,7 +398,7 @@ impl IntoFuture for Batch {
     }
 }
 
-/// Adds to a decimal counter. Awaiting it gives [`Counter`].
+/// Builder of a counter increment. Awaiting it yields [`Counter`].
 #[must_use = "a call is made when it is awaited"]
 pub struct Increment {
     batch: Batch,
@@ -412,7 +409,7 @@ impl Increment {
         Increment { batch: Batch::new(target, [Operation::increment(key, by)]) }
     }
 
-    /// How long the call may take, retries included.
+    /// Sets the call's timeout, retries included.
     pub fn timeout(mut self, timeout: Duration) -> Increment {
         self.batch.target.timeout = Some(timeout);
         self
@@ -437,9 +434,9 @@ impl IntoFuture for Increment {
     }
 }
 
-/// Reads many keys, each shard's at once. Awaiting it gives `Vec<Option<Entry>>` in the order of
-/// the keys; one key that cannot be read fails the whole. The keys of different shards are not read
-/// at one moment: for that, scan, or name a version.
+/// Builder of a multi-key read, batched by shard. Awaiting it yields `Vec<Option<Entry>>` in
+/// request order; one failed key fails the call. Shards are read at different moments: for a
+/// consistent view, scan or name a version.
 #[must_use = "a call is made when it is awaited"]
 pub struct MultiGet {
     target: Target,
@@ -452,33 +449,31 @@ impl MultiGet {
         MultiGet { target, keys, at: None }
     }
 
-    /// How long the call may take, retries included.
+    /// Sets the call's timeout, retries included.
     pub fn timeout(mut self, timeout: Duration) -> MultiGet {
         self.target.timeout = Some(timeout);
         self
     }
 
-    /// How fresh the answers must be, instead of what the handle says.
+    /// Overrides the handle's read consistency.
     pub fn consistency(mut self, consistency: Consistency) -> MultiGet {
         self.target.consistency = consistency;
         self
     }
 
-    /// Asks any replica first, also for the newest state: one that does not lead asks the leader how
-    /// far it must have come, and reads what it has itself. Spares the leader the reading, and costs
-    /// a way between two nodes.
+    /// Sends even linearizable reads to the nearest replica. See [`Get::from_any_replica`].
     pub fn from_any_replica(mut self) -> MultiGet {
         self.target.any_replica = true;
         self
     }
 
-    /// The state at a version; see [`Get::at`].
+    /// Reads the state as of `version`. See [`Get::at`].
     pub fn at(mut self, version: Version) -> MultiGet {
         self.at = Some(version);
         self
     }
 
-    /// Reads, and reports each key by itself, in the order of the keys.
+    /// Reads the keys and returns a separate result for each, in request order.
     pub async fn each(mut self) -> Vec<Result<Option<Entry>, Error>> {
         let read = match self.target.at(self.at) {
             Ok(read) => read,
@@ -519,7 +514,7 @@ impl IntoFuture for MultiGet {
 
 type Part = Vec<(usize, Result<Option<Entry>, Error>)>;
 
-/// Reads keys of one shard. When their values are too much for one answer, in two halves.
+/// Reads keys of one shard. Splits the request in half if the response would be too large.
 async fn read_part(
     target: Target,
     keys: Vec<(usize, Bytes)>,
@@ -563,12 +558,12 @@ async fn batch_get(
 fn unconditional(outcome: Cas) -> Result<Written, Error> {
     match outcome {
         Cas::Applied(written) => Ok(written),
-        // Without a condition nothing can fail it.
+        // An unconditional write cannot mismatch.
         Cas::Mismatch { .. } => Err(Error::wrong_answer(true)),
     }
 }
 
-/// 0 on the wire means for ever, so a time to live of nothing is refused.
+/// Converts a TTL to milliseconds. Rejects zero, which means no expiry on the wire.
 fn ttl_ms(ttl: Option<Duration>) -> Result<u64, Error> {
     match ttl {
         None => Ok(0),

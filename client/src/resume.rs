@@ -1,6 +1,5 @@
-//! Owns calls that a node answers part by part and that go on behind the last part at any node, by its
-//! resume token: the attempts at each part, the stream that is open, the node that is asked. Does not
-//! know what the parts hold.
+//! Retries streaming calls. After a failure, it picks a node and reopens the stream with the resume
+//! token of the last part.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,17 +14,17 @@ use crate::driver::{Driver, SILENCE};
 use crate::pipeline::Pipeline;
 use crate::retry::{AttemptInfo, Decision, decide};
 
-/// Attempts of the shortest kind that fit into the time for one part. With it the first three do, and
-/// the third may take half of it: what a page of 1 MiB needs on any disk that keeps up at all.
+/// Divisor from a part's timeout to that of its first attempt. Three attempts then fit, and the
+/// third gets half the time, enough for a 1 MiB page on any working disk.
 const FITTING: u32 = 4;
-/// What an attempt may take at least: a page ends after a quarter of a second of looking for keys.
+/// Minimum attempt timeout: a server may search for keys for 250 ms before it ends a page.
 const PATIENCE_MIN: Duration = Duration::from_millis(300);
 
-/// A request that is answered part by part, and that takes a token to go on with.
+/// A request with a streamed response that a token can resume.
 pub(crate) trait Resumable: Clone + Send + Sync + 'static {
     type Part: Send + 'static;
 
-    /// What it is, and what a part of it is, in messages.
+    /// Names of the call and of one part, for messages.
     const NAMES: (&'static str, &'static str);
 
     fn open(
@@ -33,44 +32,44 @@ pub(crate) trait Resumable: Clone + Send + Sync + 'static {
         connection: &Connection,
     ) -> impl Future<Output = Result<Response<Streaming<Self::Part>>, Status>> + Send;
 
-    /// Which keys it is about.
+    /// Returns the key range, for routing.
     fn range(&self) -> v1::ScanRequest;
 
-    /// Stands behind a part, which is left with its token: see [`Behind`].
+    /// Stores the part's resume token in the request and returns how to continue.
     fn advance(&mut self, part: &Self::Part) -> Behind;
 }
 
-/// What comes behind a part.
+/// The continuation after a part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Behind {
-    /// The stream goes on.
+    /// Keep reading the same stream.
     Same,
-    /// Another stream, by the token.
+    /// Open a new stream with the token.
     Another,
-    /// Nothing.
+    /// The call is complete.
     End,
-    /// The part is not the last, and brings no token.
+    /// Protocol error: a part before the last has no token.
     NoToken,
 }
 
-/// Why there is no further part.
+/// Reason why the next part could not be fetched.
 pub(crate) enum Broken {
     /// The client has been closed.
     Closed,
-    /// The last fault, and how often it was tried.
+    /// The last error and the number of attempts.
     Fault(Box<Fault>, u32),
 }
 
-/// A call on its way. Its request always stands behind the last part that was given out.
+/// A streaming call in progress. `request` always resumes after the last returned part.
 pub(crate) struct Resumed<R: Resumable> {
     driver: Arc<Driver>,
-    /// How long each part may take, attempts included.
+    /// Timeout of each part, retries included.
     timeout: Duration,
     pub(crate) request: R,
     open: Option<(Arc<Pipeline>, Streaming<R::Part>)>,
-    /// The addresses that failed since the last part, in the order in which they did.
+    /// Addresses that failed since the last part, oldest first.
     failed: Vec<String>,
-    /// Streams that were opened.
+    /// Number of streams opened.
     pub(crate) streams: u64,
     /// An attempt that failed may have had an effect.
     pub(crate) unknown: bool,
@@ -83,7 +82,7 @@ impl<R: Resumable> Resumed<R> {
         Resumed { driver, timeout, request, open, failed, streams: 0, unknown: false, over: false }
     }
 
-    /// The next part, of whatever node; `None` behind the last.
+    /// Returns the next part from any node, or `None` after the last.
     pub(crate) async fn next(&mut self) -> Result<Option<R::Part>, Broken> {
         if self.over {
             return Ok(None);
@@ -98,7 +97,7 @@ impl<R: Resumable> Resumed<R> {
             }
             attempts += 1;
             let patience = patience(driver.settings.attempt_timeout, self.timeout, attempts);
-            // A node that is well takes a call on at once, however long its first part takes.
+            // A healthy node accepts a call immediately, however long its first part takes.
             let taken_on = Instant::now() + SILENCE.max(patience / 2);
             let until = deadline.min(Instant::now() + patience);
             let (failure, fault) = match self.attempt(until.min(taken_on), until).await {
@@ -137,11 +136,11 @@ impl<R: Resumable> Resumed<R> {
         }
     }
 
-    /// Waits for one part, on the stream that is open or on a new one, which is taken on in time.
+    /// Waits for one part. Opens a stream if needed, which the node must accept by `taken_on`.
     async fn attempt(&mut self, taken_on: Instant, until: Instant) -> Result<R::Part, Fault> {
         let started = Instant::now();
-        // Whatever goes wrong from here on, goes wrong at the node that is asked: also at one that was
-        // well when it gave the part before, and whose stream broke while the reader was away.
+        // Count the node as failed until it delivers. This also covers a stream that broke while
+        // the reader was idle.
         if let Some((pipeline, _)) = &self.open {
             note_failed(&mut self.failed, pipeline.connection().address());
         } else {
@@ -185,9 +184,8 @@ impl<R: Resumable> Resumed<R> {
         Ok(part)
     }
 
-    /// The node to ask: the leader where all keys are of one entity, else any. Those that failed come
-    /// behind the others, the one that did so longest ago first; behind them those that do not answer
-    /// at all.
+    /// Picks the leader for a single-entity range, otherwise any node. Nodes that failed this call
+    /// come later, oldest failure first; nodes that are down come last.
     fn choose(&self) -> Result<Arc<Pipeline>, Fault> {
         let follower = &self.driver.follower;
         let table = follower.routes.table();
@@ -208,14 +206,14 @@ impl<R: Resumable> Resumed<R> {
     }
 }
 
-/// How long an attempt may take: so that several fit, whatever the whole may take. A part may take long
-/// without anybody being at fault: the later an attempt, the longer it waits.
+/// Returns an attempt's timeout, chosen so that several attempts fit. Later attempts wait longer,
+/// because a part can be slow on a healthy node.
 fn patience(attempt_timeout: Duration, timeout: Duration, attempts: u32) -> Duration {
     let first = attempt_timeout.min((timeout / FITTING).max(PATIENCE_MIN));
     first.saturating_mul(attempts.div_ceil(2))
 }
 
-/// Notes that an address failed last.
+/// Records `address` as the most recent failure.
 fn note_failed(failed: &mut Vec<String>, address: &str) {
     failed.retain(|known| known != address);
     failed.push(address.to_owned());

@@ -1,5 +1,5 @@
-//! Owns the decision what to do after a failed attempt: a pure function of what is known of the
-//! call so far. Time and randomness come in as values. Does not wait, send or count (see `driver`).
+//! Decides what to do after a failed attempt. The policy is a pure function: time and randomness
+//! are inputs, and `driver` does the waiting and sending.
 
 use std::time::Duration;
 
@@ -7,50 +7,50 @@ use coracle_proto::reason::Reason;
 
 use crate::topology::NodeId;
 
-/// Redirects that are followed at once, in a row. A leader is found in one or two; more means that
-/// the nodes disagree, as they do during an election, and asking faster does not end that.
+/// Consecutive redirects to follow without backoff. One or two find the leader; more mean that
+/// nodes disagree, as in an election, and faster retries do not help.
 pub(crate) const REDIRECTS_MAX: u32 = 5;
 
-/// Longest first wait. About one round trip inside a zone plus a commit.
+/// Maximum first backoff: about one round trip within a zone plus a commit.
 const BACKOFF_FIRST: Duration = Duration::from_millis(10);
 
-/// Longest wait. An election takes about as long; waiting calls are woken when a new leader becomes
-/// known, so this only bounds the load of those who find nobody.
+/// Maximum backoff: about one election. Calls wake when a new leader becomes known, so this only
+/// bounds the load while there is none.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// Below this no attempt can come back in time.
+/// Minimum remaining time for another attempt to complete.
 const ATTEMPT_MIN: Duration = Duration::from_millis(1);
 
-/// How an attempt failed, as far as it matters for the next one.
+/// Classification of a failed attempt.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Failure {
-    /// The node does not lead the shard. `leader` is whom it believes to lead, if that node can be
-    /// tried: its address is known and it is not one that just failed to answer.
+    /// The node does not lead the shard. `leader` is its hint, if that node has a known address and
+    /// is not down.
     NotLeader { leader: Option<NodeId> },
     /// The route was older than the node's: the shard has been split, merged or moved.
     StaleRoute,
-    /// Nobody can serve this now, or the node cannot be reached, or the connection broke.
+    /// The shard cannot serve now, the node is unreachable, or the connection broke.
     Unavailable,
-    /// One of several replicas that may serve this read cannot: the others are not concerned.
+    /// This replica cannot serve the read, but others may.
     OnlyHere,
-    /// The node can serve this, only not so much at once.
+    /// The node is shedding load.
     Overloaded,
-    /// The answer did not come in time.
+    /// The response did not arrive in time.
     TimedOut,
-    /// Another node became the shard's leader while the request was under way.
+    /// Another node became the shard's leader while the request was in flight.
     LeaderChanged,
-    /// The leader's clock does not fit its peers', or the request's birth does not fit the clock.
+    /// The leader's clock disagrees with its peers or with the request id's creation time.
     ClockOutOfBound,
-    /// The request id is older than what the shard remembers.
+    /// The request id is too old for the shard to deduplicate.
     WindowPassed,
-    /// The write's condition did not hold when it was first judged, and what it met is not kept any more.
+    /// The write's condition failed on an earlier attempt, and the compared value is gone.
     ConditionFailed,
-    /// Asking again gives the same.
+    /// A retry would fail the same way.
     Fatal,
 }
 
 impl Failure {
-    /// What a node's refusal means; `leader` is the leader that it names, if that can be tried.
+    /// Classifies a node's error. `leader` is its leader hint, if usable.
     pub(crate) fn of(reason: Reason, leader: Option<NodeId>) -> Failure {
         match reason {
             Reason::NotLeader | Reason::Draining | Reason::TooStale => {
@@ -61,11 +61,11 @@ impl Failure {
             | Reason::OutcomeUnknown
             | Reason::Unreachable
             | Reason::WrongCluster => Failure::Unavailable,
-            // Who has a map knows that the cluster has been made: the node has yet to hear of it.
+            // The client has a map, so the cluster exists; this node has not received the map yet.
             Reason::NotInitialized => Failure::Unavailable,
             Reason::Overloaded | Reason::WriteStalled => Failure::Overloaded,
             Reason::ClockOutOfBound => Failure::ClockOutOfBound,
-            // It was the attempt's deadline, not yet the call's.
+            // The attempt's deadline passed, not necessarily the call's.
             Reason::DeadlineNotApplied => Failure::TimedOut,
             Reason::RetryWindowPassed => Failure::WindowPassed,
             Reason::InvalidArgument
@@ -87,52 +87,52 @@ impl Failure {
     }
 }
 
-/// What is known of the call when an attempt has failed.
+/// State of a call after a failed attempt.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AttemptInfo {
     /// How the attempt failed.
     pub(crate) failure: Failure,
-    /// Waits that this call has made.
+    /// Number of backoffs so far.
     pub(crate) backoffs: u32,
-    /// Redirects and refreshes that were followed at once, since the last wait.
+    /// Immediate retries since the last backoff.
     pub(crate) detours: u32,
-    /// This is a write, and an attempt of it, this one or an earlier, may have been applied.
+    /// The call is a write, and this or an earlier attempt may have been applied.
     pub(crate) unresolved: bool,
     /// The retry budget has a token.
     pub(crate) budget: bool,
-    /// The server's wish: wait at least this long.
+    /// Minimum wait that the server requested.
     pub(crate) retry_after: Option<Duration>,
-    /// Until the call's deadline.
+    /// Time until the call's deadline.
     pub(crate) remaining: Duration,
     /// Uniform in `[0, 1)`.
     pub(crate) jitter: f64,
 }
 
-/// Where the next attempt goes.
+/// Target of the next attempt.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Decision {
-    /// To the same node.
+    /// The known leader, usually the same node. If no leader is known, the same node.
     SameNode,
-    /// To another replica of the shard.
+    /// Another replica of the shard.
     OtherReplica,
-    /// Wherever a newer map says.
+    /// The node that a refreshed map names.
     RefreshRoute,
-    /// To this node.
+    /// This node.
     Redirect(NodeId),
-    /// Anywhere, under a fresh request id: the old one was surely not applied, and never will be.
+    /// Any node, under a new request id. The old one was not applied and never will be.
     FreshRequestId,
-    /// Nowhere: the call ends with what is known.
+    /// None: the call fails.
     Stop,
 }
 
-/// The decision, and what it costs.
+/// A decision with its delay and cost.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Step {
-    /// Where to.
+    /// Target of the retry.
     pub(crate) decision: Decision,
-    /// How long to wait before; zero for at once.
+    /// Delay before the retry; may be zero.
     pub(crate) wait: Duration,
-    /// Whether it is paid from the retry budget.
+    /// Whether the retry costs a token of the retry budget.
     pub(crate) paid: bool,
 }
 
@@ -146,11 +146,11 @@ impl Step {
 
 /// Decides the next step of a call.
 ///
-/// - Never goes on past the deadline.
-/// - The budget is spent only on what makes an overload worse. It ends a call only when no attempt
-///   may have been applied: an unresolved write goes on until somebody knows its outcome.
-/// - Under `WindowPassed` the shard has forgotten what it may have known, so the outcome of an
-///   unresolved write can no longer be learned; any other write was not applied and may start anew.
+/// - Never retries past the deadline.
+/// - Only retries that worsen an overload cost a token. An empty budget never stops an unresolved
+///   write, which must learn its outcome.
+/// - After `WindowPassed` the shard may have evicted the result, so an unresolved write cannot
+///   learn its outcome. Any other write was not applied and restarts under a new id.
 pub(crate) fn decide(info: &AttemptInfo) -> Step {
     if info.remaining < ATTEMPT_MIN {
         return Step::STOP;
@@ -164,36 +164,36 @@ pub(crate) fn decide(info: &AttemptInfo) -> Step {
         Failure::StaleRoute => detour(info, Decision::RefreshRoute),
         Failure::Unavailable => back_off(info, Decision::OtherReplica),
         Failure::OnlyHere => detour(info, Decision::OtherReplica),
-        // A newer birth mends the one cause, time or another leader the other.
+        // A new id fixes a bad creation time; waiting or a new leader fixes a bad clock.
         Failure::ClockOutOfBound if info.unresolved => back_off(info, Decision::SameNode),
         Failure::ClockOutOfBound => back_off(info, Decision::FreshRequestId),
         Failure::LeaderChanged => detour(info, Decision::OtherReplica),
         Failure::Overloaded => paid(info, back_off(info, Decision::SameNode)),
-        // The whole attempt timeout has already been waited.
+        // No backoff: the call has already waited a whole attempt timeout.
         Failure::TimedOut => paid(info, Step::at_once(Decision::OtherReplica)),
     }
 }
 
-/// At once while there are few in a row, then with a wait.
+/// Retries immediately up to `REDIRECTS_MAX` times in a row, then backs off.
 fn detour(info: &AttemptInfo, decision: Decision) -> Step {
     if info.retry_after.is_none() && info.detours < REDIRECTS_MAX {
         return Step::at_once(decision);
     }
     match decision {
-        // Whoever sent us around in circles knows no better a moment later; another might.
+        // The hints form a loop; another replica may know better.
         Decision::Redirect(_) => back_off(info, Decision::OtherReplica),
         other => back_off(info, other),
     }
 }
 
-/// After a wait with full jitter, at least as long as the server asks.
+/// Backs off with full jitter, at least as long as the server requested.
 fn back_off(info: &AttemptInfo, decision: Decision) -> Step {
     let wished = info.retry_after.unwrap_or(Duration::ZERO);
     if wished >= info.remaining {
         return Step::STOP;
     }
     let ceiling = BACKOFF_FIRST.saturating_mul(1 << info.backoffs.min(16)).min(BACKOFF_MAX);
-    // Half of what remains stays for the attempt itself.
+    // Leave half of the remaining time for the attempt.
     let jittered = ceiling.mul_f64(info.jitter).min(info.remaining / 2);
     Step { decision, wait: wished.max(jittered), paid: false }
 }
@@ -235,7 +235,7 @@ mod tests {
         for reason in Reason::ALL {
             let failure = Failure::of(*reason, None);
             let is_final = matches!(failure, Failure::Fatal | Failure::WindowPassed);
-            // Two that are final for a caller are not for a client that has time and a map.
+            // The client retries these two, because it has time left and a map.
             let passes = matches!(reason, Reason::DeadlineNotApplied | Reason::NotInitialized);
             assert_eq!(is_final, reason.retry() == Retry::Never && !passes, "{reason}");
         }
@@ -348,7 +348,7 @@ mod tests {
             let unresolved = AttemptInfo { unresolved: true, ..broke };
             assert_ne!(decide(&unresolved).decision, Decision::Stop, "{failure:?}");
         }
-        // What does not load anybody is free.
+        // Retries that do not worsen an overload are free.
         for failure in [
             Failure::Unavailable,
             Failure::OnlyHere,

@@ -1,6 +1,5 @@
-//! Owns the cached shard map and who leads each shard, as one immutable table that is swapped.
-//! Finds the shard of a key and the node to ask. Does not fetch maps (see `follow`) and does not
-//! know which nodes answer: callers say which are usable.
+//! Caches the shard map and known leaders in an immutable, atomically swapped table, and finds the
+//! shard and node for a key. `follow` fetches the maps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,61 +14,61 @@ use tonic::Status;
 use crate::near::Replica;
 use crate::topology::{ClusterMap, NodeId, ShardId};
 
-/// The cached routes. Readers take the current table without a lock.
+/// The route cache. Readers load the current table without a lock.
 pub(crate) struct Routes {
     table: ArcSwap<Table>,
-    /// Held while a new table is made from the current one.
+    /// Serializes copy-on-write updates.
     changing: Mutex<()>,
     changed: watch::Sender<()>,
 }
 
-/// What is known of the cluster at one moment.
+/// The client's view of the cluster at one moment.
 ///
-/// All its tables are ordered, so that a seeded client always does things in the same order.
+/// All collections are ordered, so that a seeded client is deterministic.
 ///
 /// Invariants:
-/// - the map's epoch never falls, and its cluster never changes;
-/// - the leader of a shard is the one of the highest term that was ever heard of.
+/// - the epoch of `map` never decreases, and its cluster never changes;
+/// - `leaders` holds each shard's leader of the highest term seen.
 #[derive(Clone, Default)]
 pub(crate) struct Table {
     /// `None` until the cluster has been initialised and a node has been reached.
     map: Option<Arc<ShardMap>>,
     leaders: BTreeMap<ShardId, Leader>,
-    /// Epochs that groups have named, and the map does not have yet.
+    /// Shard epochs that groups reported and the map does not have yet.
     epochs: BTreeMap<ShardId, u64>,
-    /// Of the nodes in use.
+    /// Addresses of the nodes that have not left the cluster.
     addresses: BTreeMap<NodeId, String>,
     maps: u64,
 }
 
-/// Who leads a shard, as far as is known.
+/// The last known leader of a shard.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Leader {
-    /// `None` once it has said that it no longer does.
+    /// `None` once the node has denied being leader.
     pub(crate) node: Option<NodeId>,
     pub(crate) term: u64,
 }
 
-/// The way to one shard.
+/// Routing information for one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct Route {
-    /// Where it was looked up.
+    /// The map that the route came from.
     pub(crate) map: Arc<ShardMap>,
     pub(crate) shard: ShardId,
     pub(crate) epoch: u64,
     pub(crate) leader: Leader,
-    /// Those that may lead.
+    /// Nodes that may become leader.
     pub(crate) voters: Vec<NodeId>,
 }
 
-/// Why a key has no route.
+/// Reason why a key has no route.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum NoRoute {
     /// There is no map yet.
     Map,
     /// The map has no such keyspace.
     Keyspace,
-    /// It has, and this version does not understand it.
+    /// The keyspace needs a newer client.
     NewerKeyspace,
 }
 
@@ -86,13 +85,13 @@ impl Routes {
         self.table.load_full()
     }
 
-    /// Takes a map that a node gave. An older one only adds what it knows of leaders; one of
-    /// another cluster is refused.
+    /// Installs a node's map. An older map contributes only leader hints; another cluster's map is
+    /// rejected.
     pub(crate) fn install(&self, map: &v1::ShardMap) -> Result<(), Status> {
         self.change(|table| table.install(map))
     }
 
-    /// Takes note that `node` leads the shard in `term`; `sure` when it has just answered as such.
+    /// Records that `node` leads the shard in `term`. `sure` means it just responded as leader.
     pub(crate) fn saw_leader(&self, shard: ShardId, node: NodeId, term: u64, sure: bool) {
         let known = self.table.load().leader(shard);
         if known.is_older_than(node, term, sure) {
@@ -104,7 +103,7 @@ impl Routes {
         }
     }
 
-    /// Takes note that `node` says it does not lead the shard.
+    /// Records that `node` denies leading the shard.
     pub(crate) fn saw_follower(&self, shard: ShardId, node: NodeId) {
         if self.table.load().leader(shard).node == Some(node) {
             self.change(|table| {
@@ -118,8 +117,8 @@ impl Routes {
         }
     }
 
-    /// Takes note that the shard's group is at an epoch: the map copies it later. That the arc may be
-    /// another by then does no harm, the group knows which keys it holds.
+    /// Records a group's epoch before the map has it. A changed arc is harmless, because the group
+    /// checks every key against its own.
     pub(crate) fn saw_epoch(&self, shard: ShardId, epoch: u64) {
         let route = self.table.load().route_of(shard);
         if route.is_some_and(|route| route.epoch < epoch) {
@@ -132,7 +131,7 @@ impl Routes {
         }
     }
 
-    /// Takes note of the address of a node that the map does not have yet.
+    /// Records the address of a node that the map does not have yet.
     pub(crate) fn saw_address(&self, node: NodeId, address: &str) {
         if self.table.load().address(node).is_none() {
             self.change(|table| {
@@ -154,7 +153,7 @@ impl Routes {
         }
     }
 
-    /// Waits until the shard has a leader that succeeds `known` and is not `asked`, or is gone.
+    /// Waits until the shard is gone, or has a leader newer than `known` other than `asked`.
     pub(crate) async fn leader_after(&self, shard: ShardId, known: Leader, asked: Option<NodeId>) {
         self.wait(|table| {
             let leader = table.leader(shard);
@@ -179,7 +178,7 @@ impl Table {
     fn install(&mut self, wire: &v1::ShardMap) -> Result<(), Status> {
         self.maps += 1;
         if wire.cluster_id.is_empty() && wire.shards.is_empty() {
-            // Not initialised yet; the node will say when it is.
+            // Not initialized yet; the node sends another map once it is.
             return Ok(());
         }
         let map =
@@ -220,17 +219,17 @@ impl Table {
         }
     }
 
-    /// How many maps have been taken so far.
+    /// Returns the number of maps received.
     pub(crate) fn maps(&self) -> u64 {
         self.maps
     }
 
-    /// Whether there is a map with shards: the cluster has been initialised.
+    /// Returns whether the client has the map of an initialized cluster.
     pub(crate) fn is_ready(&self) -> bool {
         self.map.is_some()
     }
 
-    /// The cluster of the map.
+    /// Returns the map's cluster id.
     pub(crate) fn cluster_id(&self) -> Option<&str> {
         self.map.as_ref().map(|map| map.cluster_id())
     }
@@ -243,7 +242,7 @@ impl Table {
         self.map.as_ref().is_some_and(|map| map.shard(shard).is_some())
     }
 
-    /// Whether the map has a keyspace that clients may use.
+    /// Returns whether the map has this keyspace and it is not deleted.
     pub(crate) fn has_keyspace(&self, name: &str) -> bool {
         let known = self.map.as_ref().and_then(|map| map.keyspace(name));
         known.is_some_and(|keyspace| !keyspace.is_deleted())
@@ -257,12 +256,12 @@ impl Table {
         self.addresses.values().any(|known| known == address)
     }
 
-    /// All nodes' addresses, by node.
+    /// Returns all addresses, ordered by node id.
     pub(crate) fn addresses(&self) -> Vec<String> {
         self.addresses.values().cloned().collect()
     }
 
-    /// The way to the shard that holds `key`.
+    /// Returns the route to the shard that holds `key`.
     pub(crate) fn route(&self, keyspace: &str, key: &[u8]) -> Result<Route, NoRoute> {
         let map = self.map.as_ref().ok_or(NoRoute::Map)?;
         let keyspace = map.keyspace(keyspace).ok_or_else(|| match map.is_newer(keyspace) {
@@ -272,7 +271,7 @@ impl Table {
         Ok(self.route_to(map, map.locate_key(keyspace, key)))
     }
 
-    /// The way to the one shard that holds all keys of a range; `None` when it may be several.
+    /// Returns the route for a range, or `None` if the range may span shards.
     pub(crate) fn route_of_range(&self, scan: &v1::ScanRequest) -> Option<Route> {
         let map = self.map.as_ref()?;
         let keyspace = map.keyspace(&scan.keyspace)?;
@@ -281,7 +280,7 @@ impl Table {
         Some(self.route_to(map, map.locate_key(keyspace, entity)))
     }
 
-    /// The way to a shard by its id.
+    /// Returns the route to a shard.
     pub(crate) fn route_of(&self, shard: ShardId) -> Option<Route> {
         let map = self.map.as_ref()?;
         Some(self.route_to(map, map.shard(shard)?))
@@ -298,8 +297,7 @@ impl Table {
         }
     }
 
-    /// The replicas of a shard that may serve reads, as far as the map says: not those that are
-    /// joining. `zone` is the client's.
+    /// Returns the replicas that may serve reads, excluding joining ones. `zone` is the client's.
     pub(crate) fn readable(&self, shard: ShardId, zone: Option<&str>) -> Vec<Replica> {
         let Some(map) = &self.map else { return Vec::new() };
         let leader = self.leader(shard).node;
@@ -317,7 +315,7 @@ impl Table {
         readable.collect()
     }
 
-    /// What is known, for people and tools; with the newest leaders.
+    /// Returns the public form of the map, with the latest known leaders.
     pub(crate) fn snapshot(&self) -> ClusterMap {
         let mut map = self.map.as_deref().map(ClusterMap::of).unwrap_or_default();
         for shard in &mut map.shards {
@@ -330,10 +328,9 @@ impl Table {
 }
 
 impl Leader {
-    /// Whether the news that `node` leads in `term` replaces this. Within one term there is one
-    /// leader, so equal terms only matter when the node itself has just answered as the leader:
-    /// then an answer out of an older term (a stored result) may stand for a newer one. A guess, of term 0,
-    /// only stands where nothing is known.
+    /// Returns whether the hint that `node` leads in `term` replaces this one. A term has one
+    /// leader, so an equal term wins only if the node just responded as leader: a stored result may
+    /// carry an older term than the node's. A guess (term 0) wins only if nothing is known.
     fn is_older_than(self, node: NodeId, term: u64, sure: bool) -> bool {
         let knows_nothing = self.node.is_none() && self.term == 0;
         term > self.term || knows_nothing || (term == self.term && self.node != Some(node) && sure)
@@ -341,8 +338,7 @@ impl Leader {
 }
 
 impl Route {
-    /// The node to ask: the leader, else the voters in turn; not `avoid`, and only usable ones as
-    /// long as there is a choice.
+    /// Picks the leader, or else the voters in turn. Skips `avoid` and unusable nodes if possible.
     pub(crate) fn choose(
         &self,
         turn: usize,
@@ -365,7 +361,7 @@ impl Route {
     }
 }
 
-/// Whether a node's replicas hold what was written, and are there to be asked.
+/// Returns whether a node in this state can serve reads.
 fn serves(state: v1::NodeState) -> bool {
     use v1::NodeState::{Active, Decommissioning, Draining, Unspecified};
     matches!(state, Active | Draining | Decommissioning | Unspecified)
@@ -548,7 +544,7 @@ mod tests {
         assert_eq!(told, [(A, false, true), (B, true, false)], "voters and learners alike");
         let anywhere = routes.table().readable(SHARD, None);
         assert!(anywhere.iter().all(|known| known.is_in_zone), "without a zone all are near");
-        // A replica that is joining has nothing to say yet, whatever its node does.
+        // A joining replica serves no reads, whatever its node's state.
         wire.epoch += 1;
         for shard in &mut wire.shards {
             shard.replicas[1].joining = true;

@@ -1,5 +1,5 @@
-//! Owns scans: a range as a stream of keys or of pages, with nothing missing and nothing twice. Does
-//! not merge shards: any node does; and does not choose the node (see `resume`).
+//! Streams a range as keys or pages, without gaps or duplicates. The serving node merges the
+//! shards; `resume` picks that node and handles failures.
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeFrom, RangeFull, RangeTo};
@@ -22,9 +22,9 @@ use crate::request::{Target, no_version_0};
 use crate::resume::{Behind, Broken, Resumable, Resumed};
 use crate::session::Session;
 
-/// What can be scanned: `a..b`, `a..`, `..b` and `..` over keys.
+/// A range of keys: `a..b`, `a..`, `..b` or `..`.
 pub trait KeyRange {
-    /// The first key, and the first behind the last. Without an end, all to the last key.
+    /// Returns the inclusive start and the exclusive end; `None` means unbounded.
     fn bounds(self) -> (Bytes, Option<Bytes>);
 }
 
@@ -52,26 +52,26 @@ impl KeyRange for RangeFull {
     }
 }
 
-/// A range read in key order at one version, over all shards of the keyspace. It holds every write
-/// acknowledged before it began.
+/// Builder of a scan, which reads a range in key order at one version across all shards. A scan
+/// sees every write acknowledged before it began.
 #[must_use = "a scan begins when its stream is polled"]
 pub struct Scan {
     target: Target,
     request: v1::ScanRequest,
-    /// Nothing can be in it; on the wire an empty end would mean no end.
+    /// The range is empty. Tracked here because an empty end means unbounded on the wire.
     is_empty: bool,
 }
 
-/// Consecutive entries of a scan. They share one buffer: copy what is kept for long.
+/// Consecutive entries of a scan. They share one buffer, so copy any that you keep for long.
 #[derive(Clone, Debug)]
 pub struct Page {
-    /// In the order of the scan. May be empty, also before the end.
+    /// Entries in scan order. May be empty even before the last page.
     pub entries: Vec<KeyValue>,
     /// The version at which the whole scan reads.
     pub version: Version,
-    /// For [`Scan::resume`], to go on behind this page.
+    /// Token for [`Scan::resume`], to continue after this page.
     pub resume_token: Bytes,
-    /// Nothing is left behind this page.
+    /// Whether this is the last page.
     pub is_last: bool,
 }
 
@@ -88,63 +88,62 @@ impl Scan {
         Scan { target, request, is_empty }
     }
 
-    /// Only keys with this prefix, of those in the range.
+    /// Restricts the range to keys with this prefix.
     pub fn prefix(mut self, prefix: impl Into<Bytes>) -> Scan {
         self.request.prefix = prefix.into();
         self
     }
 
-    /// At most this many keys.
+    /// Limits the number of keys.
     pub fn limit(mut self, limit: u64) -> Scan {
         self.request.limit = limit;
         self.is_empty |= limit == 0;
         self
     }
 
-    /// From the last key to the first.
+    /// Scans in descending key order.
     pub fn reverse(mut self) -> Scan {
         self.request.reverse = true;
         self
     }
 
-    /// Without the values.
+    /// Omits the values.
     pub fn keys_only(mut self) -> Scan {
         self.request.keys_only = true;
         self
     }
 
-    /// The state at a version, instead of one that is fixed when the scan begins.
-    /// [`crate::ErrorKind::VersionGone`] where the keyspace's history does not reach back to it. There is
-    /// no version 0.
+    /// Reads as of `version`, which must not be 0, instead of a version fixed when the scan begins.
+    /// Fails with [`crate::ErrorKind::VersionGone`] if it is older than the keyspace's history.
     pub fn at(mut self, version: Version) -> Scan {
         self.request.read = Some(v1::ReadOptions { at_version: version.0, ..Default::default() });
         self
     }
 
-    /// Pages of about this many bytes, instead of 1 MiB; servers make none smaller than 16 KiB.
+    /// Sets the approximate page size. Default 1 MiB; servers use at least 16 KiB.
     pub fn page_bytes(mut self, bytes: u32) -> Scan {
         self.request.page_bytes = bytes;
         self
     }
 
-    /// How long each page may take, retries included. A scan as a whole has no deadline.
+    /// Sets the timeout of each page, retries included. A scan has no overall deadline.
     pub fn timeout(mut self, timeout: Duration) -> Scan {
         self.target.timeout = Some(timeout);
         self
     }
 
-    /// Goes on behind a page of an earlier scan of the same range, limit and direction.
+    /// Resumes after a page of an earlier scan with the same range, limit and direction.
     pub fn resume(mut self, resume_token: impl Into<Bytes>) -> Scan {
         self.request.resume_token = resume_token.into();
         self
     }
 
-    /// The keys, one by one.
+    /// Returns a stream of single entries.
     pub fn stream(self) -> ScanStream {
         ScanStream { pages: self.pages(), ready: VecDeque::new() }
     }
 
-    /// The keys, page by page: at most 1 MiB or one entry, or what [`Scan::page_bytes`] says.
+    /// Returns a stream of pages, each within [`Scan::page_bytes`] (1 MiB) or a single entry.
     pub fn pages(self) -> Pages {
         let driver = self.target.driver.clone();
         let timeout = self.target.timeout.unwrap_or(driver.settings.operation_timeout);
@@ -200,7 +199,7 @@ impl Stream for ScanStream {
     }
 }
 
-/// A scan on its way.
+/// A scan in progress.
 struct Pager {
     pages: Resumed<v1::ScanRequest>,
     session: Arc<Session>,
@@ -208,7 +207,7 @@ struct Pager {
 }
 
 impl Pager {
-    /// The next page; `None` at the end.
+    /// Returns the next page, or `None` at the end.
     async fn next_page(&mut self) -> Result<Option<Page>, Error> {
         if !self.checked {
             limits::check_scan(&self.pages.request)?;

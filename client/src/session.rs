@@ -1,6 +1,5 @@
-//! Owns what a client carries from one call to the next: what makes its writes exactly-once (the request
-//! ids of those that are open, and when ids are born), and what it has seen, so that its session reads
-//! never go back. Does not decide when a write takes a fresh id (see `retry`), and keeps no results.
+//! Keeps a client's state between calls: open request ids and the cluster time, which make writes
+//! exactly-once, and the log positions it has seen, which keep session reads monotonic.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,51 +16,49 @@ use tokio::time::Instant;
 
 use crate::topology::ShardId;
 
-/// How fresh a read is.
+/// Consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Hash)]
 pub enum Consistency {
-    /// Holds everything that was acknowledged to anybody before the call. The leader is asked, unless
-    /// the call says that any replica may serve.
+    /// Sees every write acknowledged to any client before the call. Goes to the leader unless the
+    /// call allows any replica.
     #[default]
     Linearizable,
-    /// Holds everything that this client was told of before the call: its own writes, and what it has
-    /// read. Never goes back. Served by any replica that has come so far; one that has not waits a
-    /// moment, then the leader serves.
+    /// Sees this client's own writes and everything it has read, and never goes back. Any replica
+    /// that has caught up serves it. A lagging replica waits briefly, then the leader serves.
     Session,
-    /// Lacks nothing that was acknowledged to anybody longer ago than this before the call. May go
-    /// back, by that much. Served by any replica that knows its state to be fresh enough, or learns it
-    /// from the leader in time; where that fails, by the leader. Below a millisecond it is as good as
-    /// linearizable.
+    /// Sees every write acknowledged more than this long before the call, and may go back by as
+    /// much. Any replica that knows it is fresh enough, or confirms that with the leader in time,
+    /// serves it; otherwise the leader does. Below a millisecond it is effectively linearizable.
     Bounded(Duration),
-    /// Whatever some replica has. May go back.
+    /// Sees the current state of any replica. May go back.
     Any,
 }
 
-/// What a client has seen, to be handed to another one: its session reads then are not behind it.
-/// Opaque; may be kept as bytes, also beyond a restart of either.
+/// An opaque record of what a client has seen. The session reads of a client that merges it are
+/// never behind it. It can be stored as bytes and stays valid across restarts.
 #[derive(Clone, Debug, Eq, PartialEq, Hash)]
 pub struct SessionMark(Bytes);
 
 impl SessionMark {
-    /// As it may travel.
+    /// Returns the encoded mark.
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// From what [`SessionMark::as_bytes`] gave. Checked when a client takes it in.
+    /// Wraps bytes from [`SessionMark::as_bytes`]. A client validates them when it merges the mark.
     pub fn from_bytes(bytes: impl Into<Bytes>) -> SessionMark {
         SessionMark(bytes.into())
     }
 }
 
-/// Names one logical write, the same on every attempt. The cluster applies it at most once.
+/// Id of one logical write, the same on every attempt. The cluster applies it at most once.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Hash)]
 pub struct RequestId {
-    /// Random: a client has one for each shard that it writes to.
+    /// Random client id. A client has one for each shard that it writes to.
     pub client: u64,
-    /// Rises by one per logical write that is first sent to that shard.
+    /// Sequence number among the writes first sent to that shard.
     pub sequence: u64,
-    /// The servers' time in milliseconds since 1970, as far as the client knew it.
+    /// Creation time: the client's estimate of cluster time, in milliseconds since 1970.
     pub birth: u64,
 }
 
@@ -71,17 +68,17 @@ impl fmt::Display for RequestId {
     }
 }
 
-/// By how much the servers' time is taken to pass more slowly than this machine's: one part of so many.
-/// More than good clocks differ, so that no birth runs ahead of the servers, which would refuse it; and
-/// little enough that a client may be idle for weeks before its births are too old.
+/// The estimate of cluster time runs slow by one part in this many. That exceeds normal clock
+/// drift, so servers reject no request id as being from the future. It is small enough that a
+/// client can idle for weeks before its ids look too old.
 const SLOWER: u32 = 8_192;
 
-/// Hands out request ids, and keeps what was seen.
+/// Request id allocator and session token of one client.
 #[derive(Debug)]
 pub(crate) struct Session {
     open: Mutex<Sequences>,
     began: Instant,
-    /// The servers' time when the session began, by their newest answer; 0 before the first.
+    /// Cluster time at `began`, derived from the latest response; 0 before the first.
     began_ms: AtomicU64,
     seen: Mutex<SessionToken>,
 }
@@ -96,33 +93,32 @@ impl Session {
         }
     }
 
-    /// Takes note of where an answer stands; `version` is what it wrote or read.
+    /// Records a response's log position and the `version` that it wrote or read.
     pub(crate) fn observe(&self, served: &v1::Served, version: u64) {
         let seen = Seen { epoch: served.shard_epoch, index: served.index };
         let version = version.max(served.judged_at);
         self.seen.lock().observe(ShardId(served.shard), seen, version);
     }
 
-    /// What a session read has to carry, when the map sent it to this shard.
+    /// Returns the token for a session read that `map` routes to `shard`.
     pub(crate) fn token_for(&self, shard: ShardId, map: &ShardMap) -> Bytes {
         self.seen.lock().for_read(shard, map).encode()
     }
 
-    /// All that was seen.
+    /// Returns the mark for all shards.
     pub(crate) fn mark(&self) -> SessionMark {
         SessionMark(self.seen.lock().encode())
     }
 
-    /// Takes in what another client has seen.
+    /// Merges another client's mark.
     pub(crate) fn take_in(&self, mark: &SessionMark) -> Result<(), TokenError> {
         let other = SessionToken::decode(&mark.0)?;
         self.seen.lock().merge(&other);
         Ok(())
     }
 
-    /// Takes note of a server's clock, from which the births of the next writes are counted. The newest
-    /// answer counts, not the highest time: one node whose clock runs ahead must not spoil the births for
-    /// the others.
+    /// Updates the estimate of cluster time. The latest response wins, not the highest time, so
+    /// that one fast clock cannot spoil the request ids sent to other nodes.
     pub(crate) fn saw_server_time(&self, server_time_ms: u64) {
         if server_time_ms != 0 {
             let began_ms = server_time_ms.saturating_sub(self.passed_ms());
@@ -130,8 +126,8 @@ impl Session {
         }
     }
 
-    /// The servers' time, or a little less. It passes while nobody answers: a group takes an id that is born
-    /// long ago for one whose result it has forgotten.
+    /// Returns the estimated cluster time, slightly low. It advances while the client is idle,
+    /// because a group rejects old request ids as possibly evicted.
     pub(crate) fn birth(&self) -> u64 {
         match self.began_ms.load(Ordering::Relaxed) {
             0 => 0,
@@ -151,8 +147,8 @@ impl Session {
     }
 }
 
-/// A logical write that is being tried. Dropping it ends it: from then on the servers may forget
-/// its result, so nothing is sent under its id any more.
+/// A write in progress. Dropping it lets servers evict its result, so its id must not be sent
+/// again.
 #[derive(Debug)]
 pub(crate) struct OpenWrite {
     session: Arc<Session>,
@@ -166,7 +162,7 @@ impl OpenWrite {
         RequestId { client, sequence, birth: self.birth }
     }
 
-    /// The lowest sequence of the id's client that is still unanswered, this one's or an older.
+    /// Returns the client watermark: the lowest unanswered sequence number of this client id.
     pub(crate) fn lowest_unanswered(&self) -> u64 {
         self.session.open.lock().lowest_unanswered(&self.numbered)
     }
@@ -184,7 +180,7 @@ mod tests {
 
     use super::*;
 
-    /// A map of shards at their epochs, one behind the other.
+    /// Builds a map of adjacent shards from `(id, epoch)` pairs.
     fn map_of(shards: [(u64, u64); 3], new_shards_from: u64) -> ShardMap {
         let arcs = equal_arcs(shards.len() as u32).into_iter();
         let on_ring = arcs.zip(shards).map(|(arc, (id, epoch))| v1::Shard {
@@ -242,7 +238,7 @@ mod tests {
         assert_eq!(carried(&session, 1), [(1, 2, 10)]);
         assert_eq!(carried(&other, 1), [(1, 2, 10)]);
         assert_eq!(carried(&other, 2), [(2, 2, 30)]);
-        // Shard 3 is gone. The map knows nothing of 5 yet, nor of what has become of 2.
+        // Shard 3 is gone. Shard 5 and the new epoch of shard 2 are newer than the map.
         for (shard, epoch) in [(3, 9), (5, 3), (2, 3)] {
             session.observe(&served(shard, epoch, 1, 0), 0);
         }
@@ -250,7 +246,7 @@ mod tests {
         other.take_in(&SessionMark::from_bytes("not a mark")).expect_err("damaged");
     }
 
-    /// Results are forgotten after ten minutes, and whatever was born before them is refused.
+    /// Shards evict results after ten minutes and reject older request ids.
     #[tokio::test(start_paused = true)]
     async fn births_follow_the_servers_time_however_long_nobody_answers() {
         const NOW_MS: u64 = 1_800_000_000_000;

@@ -1,31 +1,29 @@
-//! Owns what a client counts about itself. Does not decide anything.
+//! Counts the calls, retries and hedges of one client.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// What a client has done since it was made, over all its handles.
+/// Counters of a client since its creation, summed over all its handles.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct Stats {
     /// Calls of single operations: gets, writes, and each shard's part of a `multi_get`.
     pub calls: u64,
-    /// Requests that nodes were sent for them, retries and hedges included.
+    /// Requests sent for those calls, including retries and hedges.
     pub requests: u64,
-    /// Calls that asked the nearest replica, whichever that was.
+    /// Calls routed to the nearest replica.
     pub nearest: u64,
-    /// Times that such a call went on to another node, because the one that was asked failed or was
-    /// too far behind.
+    /// Times that such a call fell back because the replica failed or was too stale.
     pub moved_on: u64,
-    /// Requests to a second replica because the first took long.
+    /// Hedged requests sent to a second replica.
     pub hedges: u64,
-    /// Those of them whose answer came first.
+    /// Hedged requests that finished first.
     pub hedges_won: u64,
-    /// How long the requests waited here until they left, all together: for a place among those that their
-    /// node is given at a time, and for the connection. Those that never left do not count.
+    /// Total time that sent requests waited for an in-flight slot and for the connection.
     pub queued: Duration,
 }
 
-/// The same, as it is counted.
+/// The atomic counters behind `Stats`.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) calls: AtomicU64,
@@ -42,7 +40,7 @@ impl Counters {
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Requests left that had waited so long, all together.
+    /// Adds the total queueing time of a sent batch.
     pub(crate) fn left(&self, waited: Duration) {
         self.queued_nanos.fetch_add(waited.as_nanos() as u64, Ordering::Relaxed);
     }

@@ -1,16 +1,15 @@
-//! A cluster in memory for the tests of services: the same [`Client`], no process, no
-//! socket, no disk. Owns what a test says to it; how it behaves is in the modules beneath.
+//! Provides an in-memory cluster for testing services with the real [`Client`], without processes,
+//! sockets or disks.
 //!
-//! A [`FakeCluster`] keeps the whole contract: versions, conditions, atomic batches within an entity,
-//! counters, times to live, scans at one version, delete-ranges, reads of the past, sessions, writes
-//! that are applied once however often they are sent. It is several nodes with leaders, replicas and
-//! a shard map, behind the client's own network seam ([`net`](crate::net)): what the client does in
-//! front of a real cluster, it does here. [`conformance`] is the list of what both promise; it runs
-//! against either.
+//! A [`FakeCluster`] implements the whole contract: versions, conditions, atomic batches, counters,
+//! TTLs, scans at one version, delete-ranges, historical reads, sessions and exactly-once writes.
+//! It models nodes, leaders, replicas and a shard map behind the client's network interface
+//! ([`net`](crate::net)), so the client behaves as it does in production. The [`conformance`] suite
+//! runs against both fake and real clusters.
 //!
-//! And it goes wrong when told to: slow nodes, lost answers, refusals, leaders that move, nodes that
-//! go away. With tokio's paused clock (`#[tokio::test(start_paused = true)]`) a test of a five-second
-//! timeout takes no time, and every run is the same.
+//! Tests can inject slow nodes, lost responses, errors, leader changes and node failures. With
+//! tokio's paused clock (`#[tokio::test(start_paused = true)]`), timeouts take no real time and
+//! every run is deterministic.
 //!
 //! ```
 //! use std::time::Duration;
@@ -37,7 +36,7 @@
 //! # }
 //! ```
 //!
-//! What a test of retries looks like:
+//! A test of retries:
 //!
 //! ```
 //! # use coracle_client::testing::FakeCluster;
@@ -51,9 +50,9 @@
 //! # }
 //! ```
 //!
-//! Not here: splits of shards (only their epochs), moves that take time (a replica has moved at once), disks that fill up, clocks that differ
-//! between nodes, the limits on deleted versions that an atomic delete-range may pass. Tests of those
-//! take a real cluster: `coracle demo`.
+//! Splits, merges and moves complete instantly. Full disks, clock skew and the limit on versions
+//! that an atomic delete-range examines are not modelled. To test those, use a real cluster:
+//! `coracle demo`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -95,20 +94,20 @@ use seen::Log;
 use wire::Links;
 use write::Write;
 
-/// How long a replica waits to have what a session has seen, before it says that it is too stale: as
-/// long as a server does.
+/// How long a replica waits to catch up with a session before reporting itself stale. Matches the
+/// server.
 const CATCH_UP_MAX: Duration = Duration::from_millis(250);
 
-/// A cluster in memory. See the module. Cheap to clone; all clones are one cluster.
+/// An in-memory cluster; see the module documentation. Clones share the same cluster.
 #[derive(Clone)]
 pub struct FakeCluster {
     state: Arc<Mutex<State>>,
-    /// The map as those who follow it are told.
+    /// The map that watchers receive.
     published: watch::Sender<v1::ShardMap>,
     clients: Arc<AtomicU64>,
 }
 
-/// Makes a [`FakeCluster`].
+/// Builder of a [`FakeCluster`].
 #[derive(Clone, Debug)]
 #[must_use = "it ends with start"]
 pub struct Shape {
@@ -132,7 +131,7 @@ struct State {
     map_is_held: bool,
 }
 
-/// Where a node of a fake cluster is found: `n1:7400` for node 1.
+/// Returns the address of a fake node: `n1:7400` for node 1.
 pub fn address(node: NodeId) -> String {
     format!("n{node}:7400")
 }
@@ -143,62 +142,62 @@ fn node_at(address: &str) -> Option<NodeId> {
 }
 
 impl Shape {
-    /// How many nodes. Default 3.
+    /// Sets the number of nodes. Default 3.
     pub fn nodes(self, nodes: u32) -> Shape {
         Shape { nodes, ..self }
     }
 
-    /// How many shards. Default 4.
+    /// Sets the number of shards. Default 4.
     pub fn shards(self, shards: u32) -> Shape {
         Shape { shards, ..self }
     }
 
-    /// Only the first so many nodes vote; the others are read replicas. Default: all vote.
+    /// Makes the first `voters` nodes voters and the rest read replicas. Default: all vote.
     pub fn voters(self, voters: u32) -> Shape {
         Shape { voters: Some(voters), ..self }
     }
 
-    /// The last so many nodes hold nothing yet: as if they had just joined. Default: none.
+    /// Leaves the last `spares` nodes empty, as if they had just joined. Default: none.
     pub fn spares(self, spares: u32) -> Shape {
         Shape { spares, ..self }
     }
 
-    /// The zones of the nodes, dealt out in turn. Default: none.
+    /// Assigns zones to the nodes round-robin. Default: none.
     pub fn zones<S: Into<String>>(self, zones: impl IntoIterator<Item = S>) -> Shape {
         Shape { zones: zones.into_iter().map(Into::into).collect(), ..self }
     }
 
-    /// One node leads all shards. Default: the voters in turn.
+    /// Makes one node lead all shards. Default: round-robin over the voters.
     pub fn led_by(self, node: NodeId) -> Shape {
         Shape { leader: Some(node), ..self }
     }
 
-    /// A node that does not lead a shard says so, and names the leader. Default: it passes the request
-    /// on to the leader, one hop, as servers do.
+    /// Makes followers redirect the client to the leader. By default they forward the request one
+    /// hop, as servers do.
     pub fn without_forwarding(self) -> Shape {
         Shape { forwards: false, ..self }
     }
 
-    /// Entries of a scan's page at most, and keys of a step of a delete-range. Default: as many as
-    /// servers give and take.
+    /// Limits the entries per scan page and the keys per delete-range step. Default: the server's
+    /// limits.
     pub fn page_entries(self, entries: usize) -> Shape {
         Shape { page_entries: entries, ..self }
     }
 
-    /// The cluster's id. Default: `fake`. Nodes of one refuse clients of another, as servers do.
+    /// Sets the cluster id. Default: `fake`. Like servers, nodes reject clients of another cluster.
     pub fn cluster_id(self, id: impl Into<String>) -> Shape {
         Shape { cluster_id: id.into(), ..self }
     }
 
-    /// The cluster has yet to be made, by [`Admin::init`](crate::Admin::init).
+    /// Leaves the cluster uninitialized until [`Admin::init`](crate::Admin::init).
     pub fn before_init(self) -> Shape {
         Shape { is_made: false, ..self }
     }
 
-    /// Makes the cluster. Nothing runs until a client connects.
+    /// Creates the cluster. Nothing runs until a client connects.
     ///
     /// # Panics
-    /// When there is no node, no shard, no voter or no entry on a page.
+    /// If the number of nodes, shards, voters or page entries is zero.
     pub fn start(self) -> FakeCluster {
         let holders = self.nodes.saturating_sub(self.spares);
         let voters = self.voters.unwrap_or(holders);
@@ -216,12 +215,12 @@ impl Shape {
 }
 
 impl FakeCluster {
-    /// Three nodes, four shards, each led by one of the nodes.
+    /// Starts a cluster of three nodes and four shards.
     pub fn start() -> FakeCluster {
         FakeCluster::shape().start()
     }
 
-    /// Another number of nodes, shards, zones.
+    /// Returns a builder for other numbers of nodes, shards and zones.
     pub fn shape() -> Shape {
         Shape {
             nodes: 3,
@@ -237,41 +236,40 @@ impl FakeCluster {
         }
     }
 
-    /// A client of this cluster, with the default settings. Each call makes another one.
+    /// Connects a new client with the default settings.
     ///
     /// # Panics
-    /// When the cluster does not let it connect: for that, see [`FakeCluster::client_builder`].
+    /// If the client cannot connect. To test that case, use [`FakeCluster::client_builder`].
     pub async fn client(&self) -> Client {
         self.client_builder().connect().await.expect("a healthy fake cluster")
     }
 
-    /// A client's settings that lead here. Each call has another seed, always the same one in the same
-    /// test.
+    /// Returns a client builder for this cluster. Each call uses a distinct, deterministic seed.
     pub fn client_builder(&self) -> Builder {
         let seed = 1 + self.clients.fetch_add(1, Ordering::Relaxed);
         let seeds: Vec<String> = self.nodes().into_iter().map(address).collect();
         Client::builder().seeds(seeds).net(Arc::new(self.clone())).seed(seed)
     }
 
-    /// The nodes: `n1` to `nN`.
+    /// Returns the nodes, `n1` to `nN`.
     pub fn nodes(&self) -> Vec<NodeId> {
         self.state.lock().model.nodes()
     }
 
-    /// The shards that hold keys.
+    /// Returns all shards except the meta group.
     pub fn shards(&self) -> Vec<ShardId> {
         self.state.lock().model.map.shards().iter().map(|shard| shard.id).collect()
     }
 
-    /// Who leads a shard.
+    /// Returns a shard's leader.
     pub fn leader(&self, shard: ShardId) -> Option<NodeId> {
         self.state.lock().model.leader(shard)
     }
 
-    /// Makes a keyspace. Clients hear of it as they do of everything: from the map.
+    /// Creates a keyspace. Clients learn of it through the map.
     ///
     /// # Panics
-    /// When there is one of this name with another rule, or the name cannot be one.
+    /// If the name is invalid, or is in use with another entity rule.
     pub fn create_keyspace(&self, name: &str, entity_rule: EntityRule) {
         let request = v1::CreateKeyspaceRequest {
             name: name.to_owned(),
@@ -284,40 +282,40 @@ impl FakeCluster {
 
     // --- time ---
 
-    /// The cluster's wall clock moves on by this much, beside the time that passes. What expires by
-    /// then is gone; the memory of request ids ages too.
+    /// Advances the cluster's wall clock, in addition to elapsed time. TTLs and stored results age
+    /// accordingly.
     pub fn advance(&self, by: Duration) {
         self.state.lock().model.advance(by);
     }
 
-    // --- who leads ---
+    // --- leaders ---
 
-    /// Another voter leads the shard from now on, in a new term.
+    /// Makes a voter the shard's leader in a new term.
     ///
     /// # Panics
-    /// When there is no such shard, or the node is no voter of it.
+    /// If the shard does not exist or the node is not one of its voters.
     pub fn move_leader(&self, shard: ShardId, to: NodeId) {
         self.change(|model| model.elect(shard, Some(to)));
     }
 
-    /// Nobody leads the shard until [`FakeCluster::move_leader`].
+    /// Leaves the shard without a leader until [`FakeCluster::move_leader`].
     pub fn depose(&self, shard: ShardId) {
         self.change(|model| model.elect(shard, None));
     }
 
-    /// The shard's epoch rises, as after a split or a move: requests of clients with an older map are
-    /// refused once.
+    /// Raises the shard's epoch, as a split or move does. Clients with an older map are rejected
+    /// once.
     pub fn raise_epoch(&self, shard: ShardId) {
         self.change(|model| model.raise_epoch(shard));
     }
 
-    /// Those who follow the map hear nothing of changes from now on: they work with a stale map until
-    /// [`FakeCluster::publish_map`]. Who asks for the map gets the true one.
+    /// Withholds map updates from watchers until [`FakeCluster::publish_map`]. Explicit fetches
+    /// still return the current map.
     pub fn hold_map(&self) {
         self.state.lock().map_is_held = true;
     }
 
-    /// Ends [`FakeCluster::hold_map`], and tells everybody.
+    /// Ends [`FakeCluster::hold_map`] and sends the current map to all watchers.
     pub fn publish_map(&self) {
         self.state.lock().map_is_held = false;
         self.change(|_| ());
@@ -325,8 +323,8 @@ impl FakeCluster {
 
     // --- nodes ---
 
-    /// The node is gone: its connections break, and it takes no new ones. What it led has no leader
-    /// until [`FakeCluster::move_leader`]; see also [`FakeCluster::fail_over`].
+    /// Stops a node: breaks its connections and refuses new ones. Its shards have no leader until
+    /// [`FakeCluster::move_leader`]; see also [`FakeCluster::fail_over`].
     pub fn stop(&self, node: NodeId) {
         self.cut(node);
         let mut state = self.state.lock();
@@ -334,62 +332,63 @@ impl FakeCluster {
         state.model.down.insert(node);
     }
 
-    /// The node is back, with all that was written meanwhile.
+    /// Restarts a node, fully caught up.
     pub fn restart(&self, node: NodeId) {
         let mut state = self.state.lock();
         state.links.set_up(node, true);
         state.model.down.remove(&node);
     }
 
-    /// Stops a node, and has others lead what it led.
+    /// Stops a node and elects new leaders for its shards.
     ///
     /// # Panics
-    /// When no voter is left for that.
+    /// If a shard has no other live voter.
     pub fn fail_over(&self, node: NodeId) {
         self.stop(node);
         self.change(|model| model.elect_others(node));
     }
 
-    /// The node's connections break. It takes new ones.
+    /// Breaks a node's connections. The node still accepts new ones.
     pub fn cut(&self, node: NodeId) {
         self.state.lock().links.cut(node);
     }
 
-    /// Nothing passes to or from the node, and nobody is told: a paused process, a cable pulled.
+    /// Silently blocks all traffic to and from a node, like a paused process or a pulled cable.
     pub fn freeze(&self, node: NodeId) {
         self.state.lock().links.set_frozen(node, true);
     }
 
-    /// Ends [`FakeCluster::freeze`]: connections that were frozen break.
+    /// Ends [`FakeCluster::freeze`] and breaks the frozen connections.
     pub fn thaw(&self, node: NodeId) {
         self.state.lock().links.set_frozen(node, false);
         self.cut(node);
     }
 
-    /// The node's replicas see everything so much later, where they do not lead. Session reads wait
-    /// for them a little, and go elsewhere then.
+    /// Makes the node's followers lag by `by`. Session reads wait for them briefly, then go
+    /// elsewhere.
     pub fn hold_back(&self, node: NodeId, by: Duration) {
         self.state.lock().model.lags.insert(node, by);
     }
 
-    /// What the map says that the node is doing.
+    /// Sets a node's state in the map.
     pub fn set_node_state(&self, node: NodeId, to: NodeState) {
         self.change(|model| model.set_state(node, to.to_wire()));
     }
 
     // --- requests ---
 
-    /// Every request takes so much longer.
+    /// Delays every request.
     pub fn delay(&self, by: Duration) {
         self.state.lock().faults.delay = by;
     }
 
-    /// Every request to the node takes so much longer.
+    /// Delays every request to one node.
     pub fn delay_node(&self, node: NodeId, by: Duration) {
         self.state.lock().faults.node_delays.insert(node, by);
     }
 
-    /// The shard's majority is gone: writes and linearizable reads are neither carried out nor answered.
+    /// Simulates a lost quorum: the shard neither executes nor answers writes and linearizable
+    /// reads.
     pub fn silence(&self, shard: ShardId) {
         self.state.lock().faults.silent.insert(shard);
     }
@@ -399,65 +398,66 @@ impl FakeCluster {
         self.state.lock().faults.silent.remove(&shard);
     }
 
-    /// Every nth request of all takes so much longer.
+    /// Delays every `nth` request, counted across all nodes.
     ///
     /// # Panics
-    /// When `nth` is 0.
+    /// If `nth` is 0.
     pub fn delay_every(&self, nth: u64, by: Duration) {
         assert!(nth > 0, "each 0th request is none");
         self.state.lock().faults.nth_delay = Some((nth, by));
     }
 
-    /// The next so many writes, retries included, are carried out and never answered.
+    /// Applies the next `writes` writes, retries included, but drops their responses.
     pub fn lose_answers(&self, writes: u64) {
         self.state.lock().faults.answers_to_lose = writes;
     }
 
-    /// The next so many requests, retries included, are neither carried out nor answered.
+    /// Drops the next `requests` requests, retries included.
     pub fn lose_requests(&self, requests: u64) {
         self.state.lock().faults.requests_to_lose = requests;
     }
 
-    /// The next so many requests, retries included, are refused.
+    /// Rejects the next `requests` requests, retries included.
     pub fn refuse(&self, requests: u64, refusal: Refusal) {
         self.state.lock().faults.refusals = Some((requests, refusal));
     }
 
-    /// The next requests to the node meet these, in this order; before all that the other calls say.
+    /// Queues actions for the node's next requests. They take precedence over other injected
+    /// faults.
     pub fn script(&self, node: NodeId, acts: impl IntoIterator<Item = Act>) {
         self.state.lock().faults.script(node, acts);
     }
 
-    // --- what was seen ---
+    // --- observations ---
 
-    /// How often what happened.
+    /// Returns the request counters.
     pub fn counts(&self) -> Counts {
         let state = self.state.lock();
         let (duplicates, forwards) = (state.model.duplicates, state.model.hops);
         Counts { duplicates, forwards, ..state.log.counts }
     }
 
-    /// The requests since the last time, in the order in which they came: at most 100,000.
+    /// Returns and clears the recorded requests, in arrival order. Keeps at most 100,000.
     pub fn take_requests(&self) -> Vec<Request> {
         self.state.lock().log.take()
     }
 
-    /// How many requests [`FakeCluster::take_requests`] would give.
+    /// Returns how many requests [`FakeCluster::take_requests`] would return.
     pub fn requests_seen(&self) -> usize {
         self.state.lock().log.len()
     }
 
-    /// The most requests that were under way at a node at one time.
+    /// Returns the peak number of requests in flight on a node.
     pub fn most_at_once(&self, node: NodeId) -> usize {
         self.state.lock().log.most_at_once(node)
     }
 
-    /// The clients' connections that stand.
+    /// Returns the number of open client connections.
     pub fn connections(&self) -> usize {
         self.state.lock().links.count()
     }
 
-    /// Changes the state, and tells those who follow the map, unless it is held.
+    /// Changes the model and publishes the map, unless updates are withheld.
     fn change<T>(&self, change: impl FnOnce(&mut Model) -> T) -> T {
         let mut state = self.state.lock();
         let changed = change(&mut state.model);
@@ -468,7 +468,7 @@ impl FakeCluster {
         changed
     }
 
-    /// Serves one operation; `None` when there is never an answer.
+    /// Serves one operation. Returns `None` if no response is to be sent.
     async fn serve(&self, node: NodeId, operation: Operation) -> Option<Answer> {
         self.state.lock().log.came(node, &operation);
         let answer = self.act(node, operation).await;
@@ -501,7 +501,7 @@ impl FakeCluster {
         }
     }
 
-    /// What becomes of a request that has come; waits as long as it is to wait.
+    /// Picks the action for a request and waits out its delay.
     async fn next(&self, node: NodeId, operation: &Operation) -> Act {
         let (delay, act) = self.state.lock().next(node, operation);
         if !delay.is_zero() {
@@ -522,7 +522,7 @@ impl FakeCluster {
         act
     }
 
-    /// What becomes of a scan, or a delete-range in steps, that has come.
+    /// Records a scan or stepwise delete-range and picks its action.
     async fn next_walk(&self, node: NodeId, operation: &Operation) -> Act {
         self.state.lock().log.came(node, operation);
         let act = self.next(node, operation).await;
@@ -530,7 +530,7 @@ impl FakeCluster {
         act
     }
 
-    /// What the script says of an init that has come.
+    /// Returns the scripted action for an init request.
     fn next_init(&self, node: NodeId) -> Option<Act> {
         self.state.lock().faults.scripted(node)
     }
@@ -553,7 +553,7 @@ impl FakeCluster {
 }
 
 impl State {
-    /// What becomes of a request that has come, and what is waited before.
+    /// Returns the delay and the action for a request.
     fn next(&mut self, node: NodeId, operation: &Operation) -> (Duration, Act) {
         let request = seen::seen(node, operation);
         let place = self.model.place(&request.keyspace, &request.key, None);

@@ -1,5 +1,5 @@
-//! Owns the public picture of a cluster: nodes, shards, replicas, keyspaces, as plain values. Does
-//! not route (see `route`): what is here is for people and tools to look at.
+//! Describes a cluster's nodes, shards, replicas and keyspaces as plain values for users and tools.
+//! Routing uses its own table (see `route`).
 
 use std::fmt;
 use std::time::Duration;
@@ -9,20 +9,20 @@ use coracle_proto::shard_map;
 pub use coracle_proto::shard_map::{NodeId, ReplicaId, ShardId};
 use coracle_proto::v1;
 
-/// The shard map as one node knew it.
+/// A copy of one node's shard map.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct ClusterMap {
     /// The cluster's id.
     pub cluster_id: String,
     /// Rises with every change of arcs or replicas.
     pub epoch: u64,
-    /// In ring order, the meta group first.
+    /// Shards in ring order, the meta group first.
     pub shards: Vec<Shard>,
     /// All nodes.
     pub nodes: Vec<Node>,
     /// All keyspaces.
     pub keyspaces: Vec<KeyspaceInfo>,
-    /// Voters that every shard shall have, where there are so many nodes.
+    /// Desired voters per shard, given enough nodes.
     pub voters_wanted: usize,
 }
 
@@ -54,13 +54,13 @@ pub struct Replica {
     pub node: NodeId,
     /// Whether it votes; a learner only reads.
     pub voter: bool,
-    /// It does not hold yet what the others hold: reads go elsewhere.
+    /// Whether the replica is still catching up and serves no reads.
     pub joining: bool,
-    /// Of one that does not vote: it will.
+    /// Whether this learner will be promoted to voter.
     pub becomes_voter: bool,
-    /// Of one that will vote: the replica of this shard that goes when it does.
+    /// The replica that is removed when this one is promoted.
     pub replaces: Option<ReplicaId>,
-    /// Of a voter: it goes, and nobody takes its place.
+    /// Whether this voter is being removed without a replacement.
     pub goes: bool,
 }
 
@@ -77,34 +77,34 @@ pub struct Node {
     pub http_address: String,
     /// Failure domain.
     pub zone: String,
-    /// What it is doing.
+    /// Lifecycle state.
     pub state: NodeState,
     /// Software version.
     pub version: String,
-    /// Its share of replicas, in thousandths of an ordinary node's.
+    /// Share of replicas, in thousandths of the default.
     pub weight: u32,
 }
 
-/// What a node is doing.
+/// Lifecycle state of a node.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum NodeState {
-    /// Not said.
+    /// Unspecified.
     #[default]
     Unknown,
-    /// Known, holds nothing yet.
+    /// Registered, without replicas yet.
     Joining,
-    /// Serves.
+    /// Serving.
     Active,
-    /// Gives its leaderships away.
+    /// Transferring its leaderships to other nodes.
     Draining,
-    /// Gives away its leaderships and its replicas.
+    /// Moving its leaderships and replicas to other nodes.
     Decommissioning,
     /// Holds no data any more.
     Decommissioned,
-    /// Does not answer.
+    /// Unreachable.
     Down,
-    /// Removed for ever.
+    /// Permanently removed.
     Gone,
 }
 
@@ -126,7 +126,7 @@ impl fmt::Display for NodeState {
 /// A keyspace and its settings.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct KeyspaceInfo {
-    /// Never reused.
+    /// The id. Never reused.
     pub id: u32,
     /// `[a-z0-9_-]{1,64}`.
     pub name: String,
@@ -152,12 +152,12 @@ impl ClusterMap {
         }
     }
 
-    /// The node with this id.
+    /// Returns the node with this id.
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    /// The shard with this id.
+    /// Returns the shard with this id.
     pub fn shard(&self, id: ShardId) -> Option<&Shard> {
         self.shards.iter().find(|shard| shard.id == id)
     }
@@ -177,7 +177,7 @@ impl NodeState {
         }
     }
 
-    /// It has left for good: nobody waits for it.
+    /// Returns whether the node is decommissioned or gone.
     pub fn has_left(self) -> bool {
         matches!(self, NodeState::Decommissioned | NodeState::Gone)
     }

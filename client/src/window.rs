@@ -1,13 +1,12 @@
-//! Owns how many operations a node is given at a time: as many as it answers soon. Does not carry them
-//! (see `pipeline`), and does not tell shards apart (see `places`).
+//! Adapts the concurrency limit of a node to its latency.
 //!
-//! A node that is given more than it can do answers everything late. What is late is asked for again, the
-//! first answer is for nobody, and in the end nothing is done in time. So what a node cannot do soon waits
-//! here, where waiting costs nothing, and whoever has waited too long has cost the node nothing either.
+//! An overloaded node answers everything late. Clients retry, the late responses are wasted, and
+//! goodput collapses. So excess operations queue in the client, where waiting or timing out costs
+//! the node nothing.
 //!
-//! The window follows from latencies alone, less the fastest of them: that is the way, which no window
-//! shortens. It shrinks in proportion when even the fastest quarter of the answers is late: a single shard
-//! that hangs says nothing of its node. Only operations that were sent after the last change count.
+//! The limit depends only on latency above the minimum observed, which stands for the network round
+//! trip. It shrinks proportionally when even the 25th percentile is late, so that one stuck shard
+//! does not throttle its node. Only operations sent after the last change count.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,36 +15,36 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// An answer is late after this long, besides the way: far longer than a healthy node takes, and a quarter of what an attempt
-/// may take by default.
+/// Latency above the minimum at which a response is late. Far more than a healthy node needs, and a
+/// quarter of the default attempt timeout.
 pub(crate) const LATE: Duration = Duration::from_millis(250);
 
-/// The window never closes further: enough to find out that a node is well again.
+/// Lowest limit: enough traffic to notice that a node has recovered.
 const SIZE_MIN: usize = 16;
 
-/// Answers by which the window is judged.
+/// Samples per adjustment.
 const ROUND: usize = 64;
 
-/// Permits for operations under way.
+/// An adaptive limit on operations in flight.
 pub(crate) struct Window {
     permits: Arc<Semaphore>,
     size_max: usize,
     state: Mutex<State>,
 }
 
-/// Invariant: `permits` has had `size + excess` permits.
+/// Invariant: available and outstanding permits total `size + excess`.
 struct State {
     size: usize,
-    /// Permits beyond the size, which go when they are given back.
+    /// Outstanding permits above `size`, discarded on release.
     excess: usize,
-    /// The last change.
+    /// Time of the last change of `size`.
     since: Instant,
-    /// The fastest answer so far.
+    /// Lowest latency observed.
     fastest: Duration,
     latencies: Vec<Duration>,
 }
 
-/// For one operation; dropping it gives it back.
+/// A permit for one operation, released on drop.
 pub(crate) struct Permit {
     permit: Option<OwnedSemaphorePermit>,
     window: Arc<Window>,
@@ -59,13 +58,13 @@ impl Window {
         Arc::new(Window { permits, size_max, state: Mutex::new(state) })
     }
 
-    /// Takes a permit, in turn.
+    /// Acquires a permit in FIFO order.
     pub(crate) async fn permit(self: &Arc<Self>) -> Permit {
         let permit = self.permits.clone().acquire_owned().await.expect("it is never closed");
         Permit { permit: Some(permit), window: self.clone() }
     }
 
-    /// Takes a permit if there is one.
+    /// Acquires a permit if one is free.
     pub(crate) fn permit_at_once(self: &Arc<Self>) -> Option<Permit> {
         let permit = self.permits.clone().try_acquire_owned().ok();
         permit.map(|permit| Permit { permit: Some(permit), window: self.clone() })
@@ -75,14 +74,14 @@ impl Window {
         self.permits.available_permits() == 0
     }
 
-    /// An operation that was sent at `sent` was answered now, or given up.
+    /// Records that an operation sent at `sent` was answered or abandoned.
     pub(crate) fn ended(&self, sent: Instant, now: Instant, answered: bool) {
         let took = now.saturating_duration_since(sent);
         let mut state = self.state.lock();
         if answered {
             state.fastest = state.fastest.min(took);
         }
-        // Whoever gave up soon, for whatever reason, says nothing of the node.
+        // An operation abandoned early is no evidence about the node.
         if sent < state.since || !answered && took < LATE {
             return;
         }
@@ -105,7 +104,7 @@ impl Window {
             let fewer = state.size - size;
             state.excess += fewer - self.permits.forget_permits(fewer);
         } else {
-            // Those that would have gone stay.
+            // Cancel pending discards before adding permits.
             let stay = state.excess.min(size - state.size);
             state.excess -= stay;
             self.permits.add_permits(size - state.size - stay);
@@ -114,7 +113,7 @@ impl Window {
     }
 }
 
-/// The window after a round, by the latency below which a quarter of its answers lay, less the way.
+/// Returns the next limit. `quarter` is the round's 25th percentile minus the minimum latency.
 fn next_size(size: usize, quarter: Duration, size_max: usize) -> usize {
     if quarter > LATE {
         let kept = size as f64 * LATE.as_secs_f64() / quarter.as_secs_f64();
@@ -144,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_window_follows_what_the_node_can_do() {
-        // A node that does 400 a second: latency is what is under way, divided by that.
+        // The node serves 400 operations per second, so latency is concurrency / 400.
         let mut size = 1_024;
         for _ in 0..8 {
             size = next_size(size, MS * (size as u32 * 1_000 / 400), 1_024);
@@ -177,7 +176,7 @@ mod tests {
         let sent = Instant::now();
         (0..25).for_each(|_| window.ended(sent, sent + MS, true));
         assert_eq!(window.permits.available_permits(), 63);
-        // What was sent before a change says nothing of what came after it.
+        // Operations sent before the last change are ignored.
         (0..100).for_each(|_| window.ended(sent - MS, sent + LATE * 4, true));
         assert_eq!(window.state.lock().size, 63);
     }
@@ -186,7 +185,7 @@ mod tests {
     async fn a_long_way_is_not_held_against_the_node() {
         let window = Window::new(1_024);
         let sent = Instant::now();
-        // Given up at once: no sign of a short way.
+        // An abandoned operation does not lower the minimum latency.
         window.ended(sent, sent, false);
         (0..1_000).for_each(|_| window.ended(sent, sent + LATE * 2, true));
         assert_eq!(window.state.lock().size, 1_024);

@@ -1,13 +1,13 @@
-//! Owns how a call says which cluster it is meant for, and who refuses it. Addresses change hands: a node of
-//! another cluster that has taken one over would serve its own data, or delete it. Does not know the cluster.
+//! Defines and checks the header that names a call's cluster. Without it, a node of another cluster
+//! that took over an address would serve or delete its own data.
 
 use crate::reason::{Fault, Reason};
 
-/// The header of every call: the cluster's id, as in the shard map. On a stream it stands once, for all that the
-/// stream carries. A call without it is served by any cluster.
+/// Header with the cluster id from the shard map. It covers a whole stream. Any cluster serves a
+/// call without it.
 pub const HEADER: &str = "coracle-cluster";
 
-/// Refuses a call that is meant for another cluster than `own`.
+/// Rejects a call addressed to a cluster other than `own`.
 pub fn check(header: Option<&[u8]>, own: &str) -> Result<(), Fault> {
     match header {
         Some(meant) if meant != own.as_bytes() => {

@@ -1,6 +1,5 @@
-//! Owns how a delete-range request is read against a map: its bounds, whether all of it is of one
-//! entity, the token that it goes on with, and what nobody may delete like this. Servers and the
-//! client's fake cluster read by the same rules. Does not delete, and does not choose a shard.
+//! Validates a delete-range request and resolves its bounds, entity and resume token. The server
+//! and the client's fake cluster share these rules.
 
 use bytes::Bytes;
 
@@ -12,20 +11,20 @@ use crate::shard_map::{Keyspace, SYSTEM_KEYSPACE, ShardMap};
 use crate::token::{DeleteToken, TokenError};
 use crate::v1;
 
-/// A delete-range request whose keys are possible.
+/// A validated delete-range request with a non-empty range.
 #[derive(Clone, Debug)]
 pub struct Asked {
     /// The first key.
     pub start: Bytes,
-    /// The first key behind the range; `None`: to the last key of the keyspace.
+    /// Exclusive end; `None` means the end of the keyspace.
     pub end: Option<Bytes>,
-    /// Where all of its keys stand, if they are of one entity.
+    /// Ring position, if the range lies within one entity.
     pub position: Option<Position>,
-    /// The token that it goes on with.
+    /// The decoded resume token.
     pub token: Option<DeleteToken>,
 }
 
-/// Reads a request. `None` when no key can be in its range.
+/// Validates a request. Returns `None` if its range is empty.
 pub fn read(
     map: &ShardMap,
     keyspace: &Keyspace,
@@ -41,7 +40,7 @@ pub fn read(
     Ok(Some(Asked { start: start.into(), end: end.map(Bytes::from), position, token }))
 }
 
-/// The arc of one position.
+/// Returns the arc that holds only `position`.
 pub fn arc_of(position: Position) -> Arc {
     let Position(at) = position;
     Arc::new(at, at.wrapping_add(1)).expect("the last position ends at 2^64")
@@ -86,8 +85,8 @@ fn token(
 }
 
 impl Asked {
-    /// The token of a step, which goes on in one arc and under a version that was fixed; of an atomic
-    /// request there is none.
+    /// Returns a single step's token, which has one arc and a fixed version. `None` for an atomic
+    /// request.
     pub fn lane(&self, request: &v1::DeleteRangeRequest) -> Result<Option<DeleteToken>, Fault> {
         match &self.token {
             _ if request.atomic => Ok(None),
@@ -105,8 +104,8 @@ impl Asked {
         }
     }
 
-    /// Where a call stands: at its token, or before its first step. `arc_of_shard` is asked for the arc
-    /// of the only shard that the request names. That of an atomic request says nothing.
+    /// Returns the request's token, or an initial one. `arc_of_shard` resolves `only_shard`. The
+    /// token of an atomic request has no meaning.
     pub fn begun(
         self,
         keyspace: &Keyspace,

@@ -1,44 +1,43 @@
-//! Owns entity rules: which part of a key decides where it lives. Does not hash it (see
-//! [`crate::ring`]) and does not know keyspaces (see [`crate::shard_map`]).
+//! Defines entity rules, which select the part of a key that [`crate::ring`] hashes.
 
 use crate::limits::KEY_BYTES_MAX;
 use crate::reason::Fault;
 use crate::v1;
 
-/// How a keyspace finds the entity in a key. Fixed when the keyspace is created: another rule would
-/// put the same keys in other places.
+/// The rule that selects a key's entity. Fixed when the keyspace is created, because another rule
+/// would place the same keys on other shards.
 ///
 /// Invariants:
-/// - the entity is a prefix of the key, so the keys of an entity stand together in key order;
-/// - a key alone determines its entity, so one key never lives in two places.
+/// - the entity is a prefix of the key, so an entity's keys are contiguous in key order;
+/// - the key alone determines its entity, so each key has one position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub enum EntityRule {
     /// The whole key: every key is an entity of its own.
     #[default]
     Whole,
-    /// Up to and including the first occurrence of this byte; the whole key where it does not occur.
+    /// Up to and including the first occurrence of this byte, or the whole key if there is none.
     Delimiter(u8),
     /// The first n bytes, 1 to [`KEY_BYTES_MAX`]; the whole key when it is shorter.
     Prefix(u32),
 }
 
-/// A rule that cannot be one.
+/// An invalid entity rule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EntityRuleError {
-    /// The message has no rule that this version knows. Never read as [`EntityRule::Whole`]: a rule
-    /// of a newer version would then send keys to wrong places.
+    /// The rule is missing or unknown. It must not default to [`EntityRule::Whole`], which would
+    /// misroute keys under a newer version's rule.
     #[error("entity rule is missing or of a newer version")]
     Unknown,
-    /// Not a byte.
+    /// The delimiter is not a byte.
     #[error("entity delimiter {0} is not a byte (0 to 255)")]
     Delimiter(u32),
-    /// 0 would make the whole keyspace one entity, on one shard; more than a key never matches.
+    /// The length is 0, which would put the whole keyspace on one shard, or exceeds the key limit.
     #[error("entity prefix of {0} bytes, allowed are 1 to {KEY_BYTES_MAX} (KEY_BYTES_MAX)")]
     Prefix(u32),
 }
 
 impl EntityRule {
-    /// The part of `key` that is hashed.
+    /// Returns the part of `key` that is hashed.
     pub fn entity<'a>(&self, key: &'a [u8]) -> &'a [u8] {
         let end = match *self {
             EntityRule::Whole => key.len(),
@@ -50,7 +49,7 @@ impl EntityRule {
         &key[..end]
     }
 
-    /// The entity of all keys that begin with `prefix`; `None` where they have several.
+    /// Returns the entity shared by all keys with `prefix`, or `None` if they span several.
     pub fn entity_of_prefix<'a>(&self, prefix: &'a [u8]) -> Option<&'a [u8]> {
         let end = match *self {
             EntityRule::Whole => return None,
@@ -62,8 +61,8 @@ impl EntityRule {
         prefix.get(..end)
     }
 
-    /// The entity of all keys in `[start, end)` (an empty `end` is no bound); `None` where they may
-    /// have several. A scan of such a range touches one shard.
+    /// Returns the entity shared by all keys in `[start, end)`, or `None` if they may span several.
+    /// An empty `end` is unbounded. A single-entity scan touches one shard.
     pub fn entity_of_range<'a>(&self, start: &'a [u8], end: &[u8]) -> Option<&'a [u8]> {
         if end.strip_prefix(start) == Some(&[0]) {
             return Some(self.entity(start));
@@ -75,7 +74,7 @@ impl EntityRule {
         }
     }
 
-    /// The rule that a request asks for, where none means [`EntityRule::Whole`].
+    /// Decodes a request's rule, which defaults to [`EntityRule::Whole`].
     pub fn from_request(rule: Option<&v1::EntityRule>) -> Result<EntityRule, EntityRuleError> {
         rule.map_or(Ok(EntityRule::Whole), EntityRule::try_from)
     }
@@ -118,8 +117,8 @@ impl From<EntityRuleError> for Fault {
     }
 }
 
-/// The keys of `[start, end)` that begin with `prefix`, as one range: its first key, and the first
-/// behind it. Empty bounds are none; `None` when no key can be in it.
+/// Intersects `[start, end)` with `prefix` and returns the inclusive start and exclusive end. Empty
+/// bounds are unbounded. Returns `None` if the result is empty.
 pub fn bounds(start: &[u8], end: &[u8], prefix: &[u8]) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
     let first = start.max(prefix).to_vec();
     let behind = successor(prefix);
@@ -131,8 +130,7 @@ pub fn bounds(start: &[u8], end: &[u8], prefix: &[u8]) -> Option<(Vec<u8>, Optio
     (!is_empty).then_some((first, end))
 }
 
-/// The first key behind all keys that begin with `prefix`; `None` when there is none. The end of a
-/// prefix scan.
+/// Returns the exclusive end of a prefix scan, or `None` if it is unbounded.
 pub fn successor(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut behind = prefix[..=last].to_vec();

@@ -1,17 +1,17 @@
-//! Owns the list of what a request may need of the nodes that serve it. A node decodes what it passes on, and drops
-//! the fields that it does not know: an option of a newer client would be ignored without a word on a cluster that is
-//! being upgraded. So an option that must not be ignored is a feature, and a request that uses it names it.
+//! Defines the features that a request can require of nodes. A forwarding node drops unknown
+//! fields, so during an upgrade a newer client's option could be ignored silently. An option that
+//! must not be ignored gets a feature bit, which requests set when they use it.
 
 use crate::reason::{Fault, Reason};
 
-/// The header of calls that need features: a decimal number, one bit for each. On a pipeline each operation has a
-/// field for them besides.
+/// Header with the required features as a decimal bit mask. Pipelined operations also have a field
+/// for it.
 pub const HEADER: &str = "coracle-needs";
 
-/// The features that this version has. A bit is never used again.
+/// Features that this version supports. Bits are never reused.
 pub const KNOWN: u64 = 0;
 
-/// Refuses what needs a feature that this version lacks.
+/// Rejects a request that requires an unsupported feature.
 pub fn check(needs: u64) -> Result<(), Fault> {
     match needs & !KNOWN {
         0 => Ok(()),

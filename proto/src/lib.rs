@@ -1,4 +1,4 @@
-//! Names the rooms of the contract, in the order in which they use each other. Holds no code.
+//! Lists the modules shared by client and server, in dependency order.
 #![doc = include_str!("../README.md")]
 
 #[allow(
@@ -9,7 +9,7 @@
     reason = "generated; what is missing stands in the .proto files"
 )]
 pub mod v1 {
-    //! What the public services say: `proto/coracle/v1`, generated.
+    //! The public services, generated from `proto/coracle/v1`.
     include!("generated/coracle.v1.rs");
 }
 
@@ -21,12 +21,12 @@ pub mod v1 {
     reason = "generated; what is missing stands in the .proto files"
 )]
 pub mod peer {
-    //! What nodes say to each other: `proto/coracle/peer/v1`, generated. Not gRPC.
+    //! The node-to-node protocol, generated from `proto/coracle/peer/v1`. Not gRPC.
     include!("generated/coracle.peer.v1.rs");
 }
 
-/// The public services as an encoded `google.protobuf.FileDescriptorSet`: what server reflection
-/// serves. The messages between nodes are not in it.
+/// The public services as an encoded `google.protobuf.FileDescriptorSet`, for server reflection.
+/// Excludes the node-to-node protocol.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("generated/descriptor.bin");
 
 pub mod limits;

@@ -1,6 +1,5 @@
-//! Owns every limit that both ends of a socket know, each with its reason and what happens beyond
-//! it, and the checks that client and server share. Does not own what only one end limits (queues,
-//! memory budgets): those are settings of that end.
+//! Defines and checks the limits that client and server share. Each states its reason and what
+//! happens beyond it. Queue sizes and memory budgets are settings of one side and live there.
 
 use std::time::Duration;
 
@@ -13,127 +12,120 @@ const MIB: usize = 1024 * KIB;
 
 // --- keys and values ---------------------------------------------------------------------------
 
-/// The empty key is refused: in a scan's bounds empty means "no bound", and a key that cannot be
-/// named as a bound could not be resumed behind. Beyond: `INVALID_ARGUMENT`.
+/// Minimum key size. An empty scan bound means unbounded, so a scan could not resume after an empty
+/// key. Below it: `INVALID_ARGUMENT`.
 pub const KEY_BYTES_MIN: usize = 1;
 
-/// A key is copied into every version of it, every block index and every resume token; beyond a
-/// few hundred bytes it is data in the wrong place. Beyond: `TOO_LARGE`.
+/// Maximum key size. A key is copied into every version, block index and resume token, so more than
+/// a few hundred bytes belong in the value. Beyond: `TOO_LARGE`.
 pub const KEY_BYTES_MAX: usize = 4 * KIB;
 
-/// A value travels whole through log, memory and network, and holds up what stands behind it; at
-/// 1 MiB that is a few milliseconds. Beyond: `TOO_LARGE`; cut it into keys of one entity.
+/// Maximum value size. A value passes through log, memory and network in one piece; 1 MiB delays
+/// other requests by a few milliseconds. Beyond: `TOO_LARGE`; split it across keys of one entity.
 pub const VALUE_BYTES_MAX: usize = MIB;
 
-/// A hundred years: keeps every expiry within the 48 bits of milliseconds of a version.
-/// Beyond: `TOO_LARGE`; 0 means for ever.
+/// Maximum TTL. A hundred years keeps every expiry within a version's 48 bits of milliseconds.
+/// Beyond: `TOO_LARGE`; 0 means no expiry.
 pub const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 // --- batches -----------------------------------------------------------------------------------
 
-/// An empty batch has no entity and so no place to go. Beyond: `INVALID_ARGUMENT`.
+/// Minimum operations per batch. An empty batch has no entity to route by. Below it:
+/// `INVALID_ARGUMENT`.
 pub const BATCH_OPERATIONS_MIN: usize = 1;
 
-/// Apply judges a batch in one go, and no other write of the shard passes meanwhile; 1,000
-/// operations are about a millisecond. Beyond: `TOO_LARGE`.
+/// Maximum operations per batch. Applying a batch blocks the shard's other writes; 1,000 operations
+/// take about a millisecond. Beyond: `TOO_LARGE`.
 pub const BATCH_OPERATIONS_MAX: usize = 1_000;
 
-/// Keys, values and compared values of a batch together. One batch is one part of one log entry,
-/// which every voter must take before its heartbeat timeout. Beyond: `TOO_LARGE`.
+/// Maximum total of keys, values and compared values in a batch. A batch goes into one log entry,
+/// which every voter must receive within its heartbeat timeout. Beyond: `TOO_LARGE`.
 pub const BATCH_BYTES_MAX: usize = 4 * MIB;
 
-/// Current values that a batch answers with, together, when conditions failed: without it 1,000
-/// small operations could ask for 1 GiB. Beyond: `value_left_out` in place of the value.
+/// Maximum total of current values returned for a batch's failed conditions. Without it, 1,000
+/// small operations could fetch 1 GiB. Beyond: `value_left_out` replaces the value.
 pub const BATCH_CURRENT_BYTES_MAX: usize = MIB;
 
-/// Keys of one `BatchGet`: its parts wait for each other, and the slowest shard answers for all.
-/// Beyond: `TOO_LARGE`.
+/// Maximum keys per `BatchGet`, whose response waits for the slowest shard. Beyond: `TOO_LARGE`.
 pub const BATCH_GET_KEYS_MAX: usize = 1_000;
 
-/// Values that one `BatchGet` answers with, together: the answer is one message in memory on both
-/// ends. Beyond: `TOO_LARGE`; ask for fewer keys, or scan.
+/// Maximum total of values in a `BatchGet` response, which both sides hold in memory as one
+/// message. Beyond: `TOO_LARGE`; request fewer keys, or scan.
 pub const BATCH_GET_BYTES_MAX: usize = 4 * MIB;
 
 // --- scans -------------------------------------------------------------------------------------
 
-/// Keys and values of a page: large enough to drown the cost of a page, small enough that a
-/// pipeline beside it is not held up. Not an error: the page ends before it, except that a single
-/// larger entry makes a page of its own.
+/// Maximum total of keys and values per page: large enough to amortize a page's overhead, small
+/// enough not to delay pipelines. The page ends there; a single larger entry gets its own page.
 pub const SCAN_PAGE_BYTES: usize = MIB;
 
-/// Entries of a page: tiny entries cost far more memory than their bytes. Not an error: the page
-/// ends there.
+/// Maximum entries per page, since tiny entries use far more memory than their size. The page ends
+/// there.
 pub const SCAN_PAGE_ENTRIES: usize = 4_096;
 
 // --- delete-ranges -----------------------------------------------------------------------------
 
-/// Keys that one atomic delete-range, or one step of another, deletes: all of them are found and
-/// marked in one apply, and no other write of the shard passes meanwhile; 10,000 are some tens of
-/// milliseconds. Beyond: an atomic one is refused with `TOO_LARGE` and changes nothing, a step ends.
+/// Maximum keys per atomic delete-range or step. One apply deletes them all and blocks the shard's
+/// other writes; 10,000 take tens of milliseconds. Beyond: an atomic delete fails with `TOO_LARGE`
+/// and changes nothing; a step ends.
 pub const DELETE_RANGE_KEYS_MAX: usize = 10_000;
 
-/// Keys that one step deletes where the caller does not say: a few milliseconds of apply. Not an
-/// error: the next step goes on.
+/// Default keys per step: a few milliseconds of apply. The next step continues from there.
 pub const DELETE_RANGE_STEP_KEYS: usize = 1_000;
 
-/// Stored versions, deleted ones included, that an atomic delete-range may have to pass: about a
-/// tenth of a second of apply. The leader counts its own before it proposes. Beyond: `TOO_LARGE`;
-/// without `atomic` the range is deleted in steps, or wait until compaction has passed.
+/// Maximum stored versions, tombstones included, that an atomic delete-range examines: about 100 ms
+/// of apply. The leader counts its own before proposing. Beyond: `TOO_LARGE`; delete without
+/// `atomic`, or wait for compaction.
 pub const DELETE_RANGE_EXAMINED_MAX: usize = 131_072;
 
-/// The bytes of those versions, values included, which are read to find the keys. Beyond: as beyond
-/// [`DELETE_RANGE_EXAMINED_MAX`].
+/// Maximum bytes of those versions, values included. Beyond: as for [`DELETE_RANGE_EXAMINED_MAX`].
 pub const DELETE_RANGE_EXAMINED_BYTES_MAX: usize = 64 * MIB;
 
-/// Arcs that a delete-range is under way in, as its token names them: what a wide one steps through
-/// at a time, four times over, for arcs that were split meanwhile. Beyond: neighbours go on as one,
-/// from the lower of their keys.
+/// Maximum active arcs in a delete token: four times the step concurrency, to allow for splits.
+/// Beyond: adjacent lanes merge and resume from the lower key.
 pub const DELETE_RANGE_LANES_MAX: usize = 64;
 
 // --- time --------------------------------------------------------------------------------------
 
-/// The longest that the server works on a request: beyond it memory is held for a caller that has
-/// long given up. Beyond, or without a deadline: cut to it, without an error (a scan's deadline holds
-/// for each page).
+/// Maximum time that a server spends on a request or scan page, so that it holds no memory for
+/// callers that have long given up. Longer or missing deadlines are capped without an error.
 pub const DEADLINE_MAX: Duration = Duration::from_secs(30);
 
-/// How far a wall clock may be off: a leader's from the median of its peers', a request's birth
-/// ahead of the leader's. Versions and expiries are wrong by at most this. Beyond:
-/// `CLOCK_OUT_OF_BOUND`; the leader does not stamp, the request is not applied.
+/// Maximum offset of a leader's clock from the median of its peers, and of a request id's creation
+/// time ahead of the leader. It bounds the error of versions and expiries. Beyond:
+/// `CLOCK_OUT_OF_BOUND`; the leader assigns no timestamp and the request is not applied.
 pub const CLOCK_BOUND: Duration = Duration::from_millis(500);
 
-/// How long old versions stay readable when a keyspace does not say: as long as scans usually take.
+/// Default time for which old versions stay readable: enough for a typical scan.
 pub const HISTORY_DEFAULT: Duration = Duration::from_secs(60);
 
-/// A week. History multiplies the disk that overwritten keys take. Beyond: `TOO_LARGE`.
+/// Maximum history, one week. History multiplies the disk space of overwritten keys. Beyond:
+/// `TOO_LARGE`.
 pub const HISTORY_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 // --- pipelines and messages --------------------------------------------------------------------
 
-/// Unanswered operations on one pipeline: fills a fast link at any sane latency, and bounds what
-/// one client can make a node hold. The client waits before it; beyond it the node reads no more of
-/// the stream until it has answered.
+/// Maximum operations in flight on a pipeline. Fills a fast link at normal latencies and bounds one
+/// client's memory on a node. At the limit, the client waits and the node stops reading the stream.
 pub const PIPELINE_IN_FLIGHT_MAX: usize = 1_024;
 
-/// A pipeline's message that holds so many bytes takes no further operation or answer: what waits
-/// together shares the cost of a message, but a large one would hold up the first behind the last.
+/// Size at which a pipeline message takes no more items. Batching amortizes overhead, but a large
+/// message delays its first item.
 pub const PIPELINE_FRAME_BYTES: usize = 256 * KIB;
 
-/// Nodes that a request may pass after the one that it entered: more than one would let stale maps
-/// send it in circles. Beyond: `NOT_LEADER` or `STALE_ROUTE` goes back to the caller.
+/// Maximum forwarding hops. More than one would let stale maps create loops. Beyond: the caller
+/// gets `NOT_LEADER` or `STALE_ROUTE`.
 pub const FORWARD_HOPS_MAX: usize = 1;
 
-/// What the wire adds to one part of a message (an operation, an answer, an entry): tags, lengths,
-/// version, expiry, `Served`.
+/// Encoding overhead per operation, result or entry: tags, lengths, version, expiry, `Served`.
 const PART_OVERHEAD_BYTES: usize = 192;
 
-/// What the wire adds to one message: route, request id, tokens, tags, and on a pipeline the
-/// operations before the largest.
+/// Encoding overhead per message: route, request id, tokens, tags, and on a pipeline the operations
+/// batched before the largest.
 const MESSAGE_OVERHEAD_BYTES: usize = 64 * KIB + SESSION_TOKEN_BYTES_MAX + PIPELINE_FRAME_BYTES;
 
-/// The largest encoded message, derived from the limits above, for both ends of every gRPC
-/// connection (tonic's own limit of 4 MiB would refuse a full batch). Beyond: the connection's
-/// codec refuses the message, `OUT_OF_RANGE`.
+/// Maximum encoded gRPC message on both sides, derived from the limits above. tonic's default of 4
+/// MiB would reject a full batch. Beyond: the codec fails with `OUT_OF_RANGE`.
 pub const MESSAGE_BYTES_MAX: usize = MESSAGE_OVERHEAD_BYTES
     + max_of(&[
         BATCH_BYTES_MAX + BATCH_OPERATIONS_MAX * PART_OVERHEAD_BYTES,
@@ -147,54 +139,54 @@ pub const MESSAGE_BYTES_MAX: usize = MESSAGE_OVERHEAD_BYTES
 
 // --- the cluster -------------------------------------------------------------------------------
 
-/// Bytes of a keyspace's name, `[a-z0-9_-]`. It stands in every request, in metric labels and on
-/// command lines. Beyond: `TOO_LARGE`.
+/// Maximum bytes of a keyspace name, `[a-z0-9_-]`, which appears in every request, in metric labels
+/// and on command lines. Beyond: `TOO_LARGE`.
 pub const KEYSPACE_NAME_MAX: usize = 64;
 
-/// Keyspaces of a cluster: all of them travel with the shard map. Beyond: `TOO_LARGE`.
+/// Maximum keyspaces per cluster, since every shard map includes them all. Beyond: `TOO_LARGE`.
 pub const KEYSPACES_MAX: usize = 1_000;
 
-/// Shards of a cluster, the meta group not counted: dozens for each of a hundred nodes. Beyond: a
-/// larger `init` is refused with `TOO_LARGE`, and the map is not split further.
+/// Maximum shards, excluding the meta group: dozens per node on a hundred nodes. Beyond: `init`
+/// fails with `TOO_LARGE`, and shards are not split further.
 pub const SHARDS_MAX: usize = 4_096;
 
-/// Replicas of one shard, read replicas included: a leader sends every entry to each. Beyond: the
-/// map is refused.
+/// Maximum replicas per shard, read replicas included, since the leader sends every entry to each.
+/// Beyond: the map is rejected.
 pub const REPLICAS_MAX: usize = 32;
 
-/// Read replicas of one shard, of all zones together: a leader sends every entry to each, and a map of
-/// [`SHARDS_MAX`] shards still fits into a message. Beyond: the setting is refused with `TOO_LARGE`.
+/// Maximum read replicas per shard across all zones. The leader sends every entry to each, and a
+/// map of [`SHARDS_MAX`] shards must fit into a message. Beyond: `TOO_LARGE`.
 pub const LEARNERS_MAX: u32 = 8;
 
-/// Nodes of a cluster: each keeps three connections to every other. Beyond: the map is refused.
+/// Maximum nodes per cluster, since each keeps four connections to every other. Beyond: the map is
+/// rejected.
 pub const NODES_MAX: usize = 1_000;
 
-/// An encoded shard map: every shard with seven replicas, and a thousand nodes and keyspaces with
-/// long names, fit in.
+/// Maximum encoded shard map. Fits all shards with seven replicas each, plus a thousand nodes and
+/// keyspaces with long names.
 const SHARD_MAP_BYTES_MAX: usize = 4 * MIB;
 
 // --- tokens and errors -------------------------------------------------------------------------
 
-/// Shards that a session token tells apart; the same as can be. Beyond: the token says "read
-/// linearizably" in place of a list, which is always right.
+/// Maximum shards in a session token: as many as a cluster can have. Beyond: the token demands
+/// linearizable reads, which is always safe.
 pub const SESSION_SHARDS_MAX: usize = SHARDS_MAX;
 
-/// An encoded session token: 24 bytes a shard and a frame. Beyond: `TOO_LARGE`.
+/// Maximum encoded session token: 24 bytes per shard plus framing. Beyond: `TOO_LARGE`.
 pub const SESSION_TOKEN_BYTES_MAX: usize = SESSION_SHARDS_MAX * 24 + 32;
 
-/// An encoded resume token: a key and a frame. Beyond: `TOO_LARGE`.
+/// Maximum encoded scan token: one key plus framing. Beyond: `TOO_LARGE`.
 pub const SCAN_TOKEN_BYTES_MAX: usize = KEY_BYTES_MAX + 64;
 
-/// An encoded resume token of a delete-range: a key and an arc for each of its lanes, and a frame.
-/// Beyond: `TOO_LARGE`.
+/// Maximum encoded delete token: a key and an arc per lane, plus framing. Beyond: `TOO_LARGE`.
 pub const DELETE_TOKEN_BYTES_MAX: usize = DELETE_RANGE_LANES_MAX * (KEY_BYTES_MAX + 24) + 72;
 
-/// An error's text for people. Errors travel in trailers, for which HTTP/2 peers commonly allow
-/// 16 KiB, and the text stands in them three times. Beyond: cut.
+/// Maximum error message. It appears three times in the trailers, which HTTP/2 peers commonly limit
+/// to 16 KiB. Beyond: truncated.
 pub const FAULT_MESSAGE_BYTES_MAX: usize = 512;
 
-/// Facts of an error, names and values together; see [`FAULT_MESSAGE_BYTES_MAX`]. Beyond: the rest,
-/// in the order of the names, is left out; the outcome never is.
+/// Maximum error metadata, names and values together; see [`FAULT_MESSAGE_BYTES_MAX`]. Beyond: the
+/// remaining entries in name order are dropped, except the outcome.
 pub const FAULT_METADATA_BYTES_MAX: usize = 2 * KIB;
 
 const fn max_of(sizes: &[usize]) -> usize {
@@ -211,32 +203,32 @@ const fn max_of(sizes: &[usize]) -> usize {
 
 // --- checks ------------------------------------------------------------------------------------
 
-/// Something lies beyond a limit. Says which, so that the caller can act without reading code.
+/// A violated limit, with enough detail for the caller to act on.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field} has {got} {unit}, allowed are {min} to {max} ({limit})")]
 pub struct LimitError {
-    /// The constant of this module, by name.
+    /// Name of the constant in this module.
     pub limit: &'static str,
-    /// What was measured, as the request names it: `key`, `operations`.
+    /// The request field, such as `key` or `operations`.
     pub field: &'static str,
-    /// In what it was measured: `bytes`, `keys`, `ms`.
+    /// The unit, such as `bytes`, `keys` or `ms`.
     pub unit: &'static str,
-    /// The least that is allowed.
+    /// The allowed minimum.
     pub min: u64,
-    /// The most that is allowed.
+    /// The allowed maximum.
     pub max: u64,
-    /// What it was.
+    /// The actual value.
     pub got: u64,
 }
 
 impl LimitError {
-    /// False when there was too little instead.
+    /// Returns true above the maximum, false below the minimum.
     pub fn is_too_large(&self) -> bool {
         self.got > self.max
     }
 }
 
-/// A keyspace's name that cannot be one.
+/// An invalid keyspace name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyspaceNameError {
     /// Empty or too long.
@@ -254,39 +246,39 @@ pub enum KeyspaceNameError {
     },
 }
 
-/// A key that is read or written.
+/// Checks the size of a key.
 pub fn check_key(key: &[u8]) -> Result<(), LimitError> {
     let limit = if key.is_empty() { "KEY_BYTES_MIN" } else { "KEY_BYTES_MAX" };
     check(limit, "key", "bytes", key.len(), KEY_BYTES_MIN, KEY_BYTES_MAX)
 }
 
-/// A bound or prefix of a scan: like a key, but may be empty.
+/// Checks a range bound or prefix, which unlike a key may be empty.
 pub fn check_bound(field: &'static str, bound: &[u8]) -> Result<(), LimitError> {
     check("KEY_BYTES_MAX", field, "bytes", bound.len(), 0, KEY_BYTES_MAX)
 }
 
-/// A value that is written. May be empty.
+/// Checks the size of a value, which may be empty.
 pub fn check_value(value: &[u8]) -> Result<(), LimitError> {
     check("VALUE_BYTES_MAX", "value", "bytes", value.len(), 0, VALUE_BYTES_MAX)
 }
 
-/// A time to live; 0 means for ever.
+/// Checks a TTL; 0 means no expiry.
 pub fn check_ttl(ttl_ms: u64) -> Result<(), LimitError> {
     check_ms("TTL_MAX", "ttl_ms", ttl_ms, TTL_MAX)
 }
 
-/// A keyspace's history; 0 means that only the newest version is readable.
+/// Checks a keyspace's history; 0 means that only the newest version is readable.
 pub fn check_history(history_ms: u64) -> Result<(), LimitError> {
     check_ms("HISTORY_MAX", "history_ms", history_ms, HISTORY_MAX)
 }
 
-/// A condition, absent or not: what it compares with is limited like a value.
+/// Checks a condition's compared value against the value limit.
 pub fn check_condition(condition: Option<&v1::Condition>) -> Result<(), LimitError> {
     let bytes = compared_bytes(condition);
     check("VALUE_BYTES_MAX", "condition.if_value", "bytes", bytes, 0, VALUE_BYTES_MAX)
 }
 
-/// Everything that is limited in a put.
+/// Checks all limits of a put.
 pub fn check_put(request: &v1::PutRequest) -> Result<(), LimitError> {
     check_key(&request.key)?;
     check_value(&request.value)?;
@@ -294,14 +286,13 @@ pub fn check_put(request: &v1::PutRequest) -> Result<(), LimitError> {
     check_condition(request.condition.as_ref())
 }
 
-/// Everything that is limited in a delete.
+/// Checks all limits of a delete.
 pub fn check_delete(request: &v1::DeleteRequest) -> Result<(), LimitError> {
     check_key(&request.key)?;
     check_condition(request.condition.as_ref())
 }
 
-/// Everything that is limited in an atomic batch. That its keys are of one entity is not a limit:
-/// see [`crate::entity`].
+/// Checks all limits of a batch, but not that its keys share an entity (see [`crate::entity`]).
 pub fn check_batch(operations: &[v1::Operation]) -> Result<(), LimitError> {
     let count = operations.len();
     let limit = if count == 0 { "BATCH_OPERATIONS_MIN" } else { "BATCH_OPERATIONS_MAX" };
@@ -322,18 +313,18 @@ pub fn check_batch(operations: &[v1::Operation]) -> Result<(), LimitError> {
     check("BATCH_BYTES_MAX", "operations", "bytes", bytes, 0, BATCH_BYTES_MAX)
 }
 
-/// The keys of a `BatchGet`. None at all is allowed and answered with nothing.
+/// Checks the keys of a `BatchGet`. An empty list is allowed.
 pub fn check_batch_get(keys: &[Bytes]) -> Result<(), LimitError> {
     check("BATCH_GET_KEYS_MAX", "keys", "keys", keys.len(), 0, BATCH_GET_KEYS_MAX)?;
     keys.iter().try_for_each(|key| check_key(key))
 }
 
-/// What a `BatchGet` is about to answer with, values together.
+/// Checks the total size of the values in a `BatchGet` response.
 pub fn check_batch_get_answer(bytes: usize) -> Result<(), LimitError> {
     check("BATCH_GET_BYTES_MAX", "values", "bytes", bytes, 0, BATCH_GET_BYTES_MAX)
 }
 
-/// Everything that is limited in a scan.
+/// Checks all limits of a scan.
 pub fn check_scan(request: &v1::ScanRequest) -> Result<(), LimitError> {
     check_bound("start", &request.start)?;
     check_bound("end", &request.end)?;
@@ -342,7 +333,7 @@ pub fn check_scan(request: &v1::ScanRequest) -> Result<(), LimitError> {
     check("SCAN_TOKEN_BYTES_MAX", "resume_token", "bytes", token, 0, most)
 }
 
-/// Everything that is limited in a delete-range, but the number of keys that it meets.
+/// Checks all limits of a delete-range, except the number of keys in the range.
 pub fn check_delete_range(request: &v1::DeleteRangeRequest) -> Result<(), LimitError> {
     check_bound("start", &request.start)?;
     check_bound("end", &request.end)?;
@@ -351,14 +342,14 @@ pub fn check_delete_range(request: &v1::DeleteRangeRequest) -> Result<(), LimitE
     check("DELETE_TOKEN_BYTES_MAX", "resume_token", "bytes", token, 0, most)
 }
 
-/// The options of a read, absent or not.
+/// Checks the options of a read.
 pub fn check_read(read: Option<&v1::ReadOptions>) -> Result<(), LimitError> {
     let token = read.map_or(0, |read| read.session.len());
     let most = SESSION_TOKEN_BYTES_MAX;
     check("SESSION_TOKEN_BYTES_MAX", "read.session", "bytes", token, 0, most)
 }
 
-/// A keyspace's name, written out: the empty name that requests use for `default` is not one.
+/// Checks a keyspace name. Rejects the empty name that requests use for `default`.
 pub fn check_keyspace_name(name: &str) -> Result<(), KeyspaceNameError> {
     let len = name.len();
     check("KEYSPACE_NAME_MAX", "keyspace", "bytes", len, 1, KEYSPACE_NAME_MAX)?;
@@ -369,18 +360,18 @@ pub fn check_keyspace_name(name: &str) -> Result<(), KeyspaceNameError> {
     }
 }
 
-/// How many shards `init` is asked to make; 0 stands for the default.
+/// Checks the shard count of `init`; 0 means the default.
 pub fn check_shards(shards: u32) -> Result<(), LimitError> {
     check("SHARDS_MAX", "shards", "shards", shards as usize, 0, SHARDS_MAX)
 }
 
-/// How many read replicas of each shard are asked for, in all zones together.
+/// Checks the requested read replicas per shard, summed over all zones.
 pub fn check_learners(learners: u64) -> Result<(), LimitError> {
     let got = usize::try_from(learners).unwrap_or(usize::MAX);
     check("LEARNERS_MAX", "learners", "read replicas", got, 0, LEARNERS_MAX as usize)
 }
 
-/// How long the server works on a request that asks for `asked` (`None`: it does not say).
+/// Returns the server's timeout for a request, given the requested one, if any.
 pub fn deadline(asked: Option<Duration>) -> Duration {
     asked.map_or(DEADLINE_MAX, |asked| asked.min(DEADLINE_MAX))
 }

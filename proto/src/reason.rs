@@ -1,6 +1,5 @@
-//! Owns the closed list of error reasons: for each its gRPC code, what a client does next, and what
-//! is known of a write's outcome; and [`Fault`], an error as both ends hold it. Does not decide when
-//! to retry or how often (that is the client's policy).
+//! Defines every error reason with its gRPC code, retry class and write outcome, and [`Fault`], the
+//! error type of both client and server. Retry timing is up to the client.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -14,68 +13,69 @@ use crate::limits::{
 };
 use crate::v1;
 
-/// `google.rpc.ErrorInfo.domain` of every error of ours.
+/// The `google.rpc.ErrorInfo.domain` of all Coracle errors.
 pub const DOMAIN: &str = "coracle";
 
-/// Names of the facts behind a reason, in `ErrorInfo.metadata`. Numbers are decimal.
+/// Keys of `ErrorInfo.metadata`. Numbers are decimal.
 pub mod metadata {
-    /// What is known of a write: see [`super::Outcome`].
+    /// The write's outcome: see [`super::Outcome`].
     pub const OUTCOME: &str = "outcome";
     /// The shard concerned.
     pub const SHARD: &str = "shard";
     /// That shard's epoch at the answering node.
     pub const EPOCH: &str = "epoch";
-    /// The entry of the shard's log that decided it. The message tells of the state there: what a session has seen.
+    /// Index of the log entry that produced the error. The error reveals the state at that index,
+    /// so sessions record it.
     pub const INDEX: &str = "index";
     /// Epoch of the answering node's shard map.
     pub const MAP_EPOCH: &str = "map_epoch";
-    /// The node that leads the shard, where one is known.
+    /// The shard's leader, if known.
     pub const LEADER_NODE: &str = "leader_node";
-    /// Its public address, host:port.
+    /// The leader's public address, host:port.
     pub const LEADER_ADDR: &str = "leader_addr";
-    /// The term in which it leads: the higher term wins.
+    /// The leader's term. The higher term wins.
     pub const LEADER_TERM: &str = "leader_term";
     /// The answering node, or the one that could not be reached.
     pub const NODE: &str = "node";
     /// The keyspace's name.
     pub const KEYSPACE: &str = "keyspace";
-    /// The constant of [`crate::limits`] that was passed.
+    /// Name of the exceeded constant in [`crate::limits`].
     pub const LIMIT: &str = "limit";
-    /// What the limit allows.
+    /// The allowed maximum.
     pub const MAX: &str = "max";
-    /// What it was instead.
+    /// The actual value.
     pub const GOT: &str = "got";
-    /// The field of the request that is at fault; also sent as `google.rpc.BadRequest`.
+    /// The invalid request field; also sent as `google.rpc.BadRequest`.
     pub const FIELD: &str = "field";
-    /// How stale the replica is, in milliseconds.
+    /// The replica's staleness in milliseconds.
     pub const LAG_MS: &str = "lag_ms";
     /// The oldest version that can still be read.
     pub const OLDEST_VERSION: &str = "oldest_version";
-    /// The replicated floor: unknown writes born at or before it are refused.
+    /// The eviction watermark: unknown request ids created at or before it are rejected.
     pub const FLOOR: &str = "floor";
-    /// The server's wall clock in milliseconds: a birth for the next attempt.
+    /// Cluster time in milliseconds, for the creation time of the next request id.
     pub const SERVER_TIME_MS: &str = "server_time_ms";
     /// The damaged file.
     pub const FILE: &str = "file";
-    /// Where in the file.
+    /// Offset in that file.
     pub const OFFSET: &str = "offset";
-    /// A reason that this version does not know, or a foreign error's code, as it was received.
+    /// The original unknown reason, or the code of an error from outside Coracle.
     pub const RECEIVED: &str = "received";
 }
 
-/// What is known of a write that failed. Of a failed read it says nothing.
+/// Outcome of a failed write. Meaningless for reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
-    /// It was not applied and never will be, as far as this attempt goes.
+    /// This attempt was not applied and never will be.
     NotApplied,
-    /// It was applied; only the answer went wrong.
+    /// The write was applied; only the response failed.
     Applied,
-    /// It may have been applied, or may still be.
+    /// The write may have been applied, or still may be.
     Unknown,
 }
 
 impl Outcome {
-    /// As in the metadata.
+    /// Returns the name used in error metadata.
     pub fn as_str(self) -> &'static str {
         match self {
             Outcome::NotApplied => "not_applied",
@@ -84,7 +84,7 @@ impl Outcome {
         }
     }
 
-    /// Whatever is not understood is unknown: that is always true.
+    /// Parses a name. Anything unrecognized is unknown, which is always safe.
     pub fn parse(text: &str) -> Outcome {
         match text {
             "not_applied" => Outcome::NotApplied,
@@ -100,57 +100,57 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// What a client does next. Every retry of a write keeps its request id.
+/// The way to retry an error. Every retry of a write keeps its request id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Retry {
-    /// At once, at the leader that is named; where none is, at another replica.
+    /// Retry immediately on the named leader, or else on another replica.
     Redirect,
-    /// After a refresh of the shard map.
+    /// Retry after refreshing the shard map.
     RefreshRoute,
-    /// After a pause, at least as long as the error says.
+    /// Retry after a backoff of at least the requested delay.
     BackOff,
-    /// Not at all: the same request gets the same answer.
+    /// Do not retry: the request would fail the same way.
     Never,
-    /// After a pause, anywhere. The request may have been applied: only its request id makes the
-    /// retry safe, and only the retry's answer tells what became of it.
+    /// Retry on any node after a backoff. The write may have been applied, so only its request id
+    /// makes the retry safe, and only the retry reveals the outcome.
     SameRequestId,
 }
 
-/// Builds the enum, its names and its list from one table, so that none can be forgotten.
+/// Generates the enum and its methods from one table, so that they cannot diverge.
 macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident = $text:literal, $code:ident, $retry:ident, $outcome:ident;)*) => {
-        /// Why a request failed: the closed list. Names are part of the contract and never change;
-        /// a version that does not know one goes by the gRPC code.
+        /// The reason why a request failed. Names are part of the API and never change. A version
+        /// that does not know a name falls back to the gRPC code.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Reason {
             $($(#[$doc])* $name,)*
         }
 
         impl Reason {
-            /// All of them, in the order of the table.
+            /// All reasons in table order.
             pub const ALL: &[Reason] = &[$(Reason::$name,)*];
 
-            /// As in `ErrorInfo.reason`.
+            /// Returns the name used in `ErrorInfo.reason`.
             pub const fn as_str(self) -> &'static str {
                 match self { $(Reason::$name => $text,)* }
             }
 
-            /// The gRPC code that carries it, for clients that know no reasons.
+            /// Returns the gRPC code, for clients that ignore reasons.
             pub const fn code(self) -> Code {
                 match self { $(Reason::$name => Code::$code,)* }
             }
 
-            /// What a client does next.
+            /// Returns how to retry.
             pub const fn retry(self) -> Retry {
                 match self { $(Reason::$name => Retry::$retry,)* }
             }
 
-            /// What the reason alone says of a write, where the error does not say more.
+            /// Returns the default write outcome, which an error may override.
             pub const fn outcome(self) -> Outcome {
                 match self { $(Reason::$name => Outcome::$outcome,)* }
             }
 
-            /// The reason of that name.
+            /// Parses a reason's name.
             pub fn parse(text: &str) -> Option<Reason> {
                 match text { $($text => Some(Reason::$name),)* _ => None }
             }
@@ -159,83 +159,85 @@ macro_rules! reasons {
 }
 
 reasons! {
-    // --- where to go ---
+    // --- routing ---
 
-    /// This replica does not lead the shard. Metadata names the leader where it is known.
+    /// This replica does not lead the shard. Metadata names the leader if known.
     NotLeader = "NOT_LEADER", Unavailable, Redirect, NotApplied;
-    /// The route is of another epoch, or the shard does not hold the key (any more).
+    /// The route's epoch is out of date, or the shard does not hold the key.
     StaleRoute = "STALE_ROUTE", Unavailable, RefreshRoute, NotApplied;
     /// The replica is staler than the read allows.
     TooStale = "TOO_STALE", Unavailable, Redirect, NotApplied;
-    /// The node is shutting down and takes nothing new.
+    /// The node is shutting down and accepts no new requests.
     Draining = "DRAINING", Unavailable, Redirect, NotApplied;
 
-    /// The call is meant for another cluster than that of the node, which has taken an address over. A newer
-    /// map, or another name, says where the right one is.
+    /// The address now belongs to a node of another cluster. A newer map or another host name leads
+    /// to the right one.
     WrongCluster = "WRONG_CLUSTER", Unavailable, Redirect, NotApplied;
 
-    // --- what passes by itself ---
+    // --- transient ---
 
-    /// The shard has no leader, or its leader no majority.
+    /// The shard has no leader, or its leader has no quorum.
     NoQuorum = "NO_QUORUM", Unavailable, BackOff, NotApplied;
     /// A queue or a budget is full.
     Overloaded = "OVERLOADED", ResourceExhausted, BackOff, NotApplied;
-    /// The state cannot take writes as fast as they come.
+    /// The state store cannot keep up with writes.
     WriteStalled = "WRITE_STALLED", ResourceExhausted, BackOff, NotApplied;
-    /// The leader's clock is too far from its peers', or the request's birth too far ahead of it.
+    /// The leader's clock is too far from its peers', or the request id's creation time is too far
+    /// ahead of it.
     ClockOutOfBound = "CLOCK_OUT_OF_BOUND", Unavailable, BackOff, NotApplied;
 
-    // --- what may have happened ---
+    // --- unknown outcome ---
 
-    /// The write was proposed, and then leadership, connection or deadline was lost. Why not
-    /// `UNAVAILABLE`: middleware retries that by itself, and a write without a request id of its
-    /// own would be applied twice; of `DEADLINE_EXCEEDED` gRPC says that it may have succeeded.
+    /// The write was proposed, then leadership or the connection was lost or the deadline passed.
+    /// Middleware retries `UNAVAILABLE` automatically and would apply a write without a request id
+    /// twice. gRPC defines `DEADLINE_EXCEEDED` as possibly successful.
     OutcomeUnknown = "OUTCOME_UNKNOWN", DeadlineExceeded, SameRequestId, Unknown;
-    /// No answer from the node: the connection failed, or broke. Made by the asking end; of a write that may
-    /// have been applied a server tells `OUTCOME_UNKNOWN` instead, see [`Fault::sent_as`].
+    /// The connection to the node failed or broke. The calling side creates this error. For a write
+    /// that may have been applied, a server sends `OUTCOME_UNKNOWN` instead; see
+    /// [`Fault::sent_as`].
     Unreachable = "UNREACHABLE", Unavailable, SameRequestId, Unknown;
-    /// The write's birth is at or before the floor, so nobody can tell any more whether it was
-    /// applied. Where no earlier attempt is unanswered, it was not: then a new birth is right.
+    /// The request id is at or below the eviction watermark and cannot be deduplicated. If no
+    /// earlier attempt is unanswered, the write was not applied and may use a new id.
     RetryWindowPassed = "RETRY_WINDOW_PASSED", FailedPrecondition, Never, Unknown;
 
-    // --- what the caller has to change ---
+    // --- caller errors ---
 
     /// The deadline passed before anything was proposed or read.
     DeadlineNotApplied = "DEADLINE_NOT_APPLIED", DeadlineExceeded, Never, NotApplied;
-    /// The request makes no sense; the message says why.
+    /// The request is invalid; the message says why.
     InvalidArgument = "INVALID_ARGUMENT", InvalidArgument, Never, NotApplied;
-    /// Beyond a limit, which the metadata names.
+    /// The request exceeds a limit, which the metadata names.
     TooLarge = "TOO_LARGE", InvalidArgument, Never, NotApplied;
-    /// The keys of an atomic batch are of several entities.
+    /// The keys of an atomic batch belong to several entities.
     CrossEntity = "CROSS_ENTITY", InvalidArgument, Never, NotApplied;
-    /// No keyspace of that name. The node has looked for a newer map before it says so.
+    /// The keyspace does not exist. The node tries to refresh its map before reporting this.
     UnknownKeyspace = "UNKNOWN_KEYSPACE", NotFound, Never, NotApplied;
-    /// A keyspace of that name stands already, with other settings.
+    /// A keyspace of that name already exists with other settings.
     KeyspaceExists = "KEYSPACE_EXISTS", AlreadyExists, Never, NotApplied;
-    /// No shard of that id.
+    /// The shard does not exist.
     UnknownShard = "UNKNOWN_SHARD", NotFound, Never, NotApplied;
-    /// No node of that id.
+    /// The node does not exist.
     UnknownNode = "UNKNOWN_NODE", NotFound, Never, NotApplied;
     /// The version is older than the keyspace's history.
     VersionGone = "VERSION_GONE", OutOfRange, Never, NotApplied;
-    /// Planned on an epoch that has passed.
+    /// The request was planned for an outdated epoch.
     Conflict = "CONFLICT", Aborted, Never, NotApplied;
-    /// Not for this caller: a write to `system`, fault injection on a server without it.
+    /// The request is not permitted, such as a write to `system` or fault injection while disabled.
     NotAllowed = "NOT_ALLOWED", PermissionDenied, Never, NotApplied;
-    /// This version cannot do it.
+    /// This version does not support the request.
     Unsupported = "UNSUPPORTED", Unimplemented, Never, NotApplied;
 
-    // --- what the operator has to mend ---
+    // --- operator action needed ---
 
-    /// The cluster has not been made yet: `coracle init`.
+    /// The cluster is not initialized: run `coracle init`.
     NotInitialized = "NOT_INITIALIZED", FailedPrecondition, Never, NotApplied;
-    /// The cluster has been made before.
+    /// The cluster is already initialized.
     AlreadyInitialized = "ALREADY_INITIALIZED", AlreadyExists, Never, NotApplied;
-    /// A voter's disk is under its reserve: only deletes and reads go on.
+    /// A voter's free disk space is below its reserve: only reads and deletes are served.
     DiskFull = "DISK_FULL", ResourceExhausted, Never, NotApplied;
-    /// Data on disk are not what was written. Metadata names the file and the offset.
+    /// Data on disk is corrupt. Metadata names the file and the offset.
     Corruption = "CORRUPTION", DataLoss, Never, Unknown;
-    /// A defect, here or between here and there.
+    /// A bug in the client, the server, or something between them.
     Internal = "INTERNAL", Internal, Never, Unknown;
 }
 
@@ -245,25 +247,25 @@ impl fmt::Display for Reason {
     }
 }
 
-/// An error as both ends hold it: made by the server, read by the client, carried by a gRPC status
-/// or by an answer on a pipeline with nothing lost but what is beyond the limits on its size.
+/// An error shared by server and client. It converts to and from a gRPC status or a pipeline error,
+/// losing only what exceeds the size limits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message} ({reason})")]
 pub struct Fault {
-    /// From the closed list.
+    /// The reason.
     pub reason: Reason,
-    /// For people: lower-case, with the mend where there is one.
+    /// Human-readable message in lower case, with a remedy if there is one.
     pub message: String,
-    /// What is known of a write.
+    /// The write's outcome.
     pub outcome: Outcome,
-    /// Facts behind the reason, by the names in [`metadata`], the outcome not among them.
+    /// Details under the keys in [`metadata`], excluding the outcome.
     pub metadata: BTreeMap<String, String>,
     /// Wait at least this long before the next attempt; 0 means the client's own back-off.
     pub retry_after_ms: u64,
 }
 
 impl Fault {
-    /// With the outcome that the reason implies, and no facts.
+    /// Creates an error with the reason's default outcome and no metadata.
     pub fn new(reason: Reason, message: impl Into<String>) -> Fault {
         Fault {
             reason,
@@ -274,14 +276,14 @@ impl Fault {
         }
     }
 
-    /// Adds a fact.
+    /// Adds a metadata entry.
     #[must_use]
     pub fn with(mut self, name: &str, value: impl ToString) -> Fault {
         self.metadata.insert(name.to_owned(), value.to_string());
         self
     }
 
-    /// Says what is known of the write, where that is not what the reason implies.
+    /// Overrides the reason's default outcome.
     #[must_use]
     pub fn with_outcome(mut self, outcome: Outcome) -> Fault {
         self.outcome = outcome;
@@ -296,12 +298,12 @@ impl Fault {
         self
     }
 
-    /// A request that makes no sense, and the field at fault.
+    /// Creates an `INVALID_ARGUMENT` error for a request field.
     pub fn invalid(field: &str, message: impl Into<String>) -> Fault {
         Fault::new(Reason::InvalidArgument, message).with(metadata::FIELD, field)
     }
 
-    /// What a client does next. Where the outcome of a write is unknown, a pause is not enough.
+    /// Returns how to retry. An unknown outcome requires the same request id.
     pub fn retry(&self) -> Retry {
         match (self.reason.retry(), self.outcome) {
             (Retry::Never, _) => Retry::Never,
@@ -310,19 +312,19 @@ impl Fault {
         }
     }
 
-    /// A fact, where it is there.
+    /// Returns a metadata value.
     pub fn text(&self, name: &str) -> Option<&str> {
         self.metadata.get(name).map(String::as_str)
     }
 
-    /// A fact that is a number, where it is there and is one.
+    /// Returns a metadata value parsed as a number.
     pub fn number(&self, name: &str) -> Option<u64> {
         self.text(name)?.parse().ok()
     }
 
-    /// The reason that a caller is told. `UNAVAILABLE` always says that nothing was applied: proxies and
-    /// libraries send again by themselves what was answered so, and a write without a request id would then
-    /// be applied twice. A reason with that code gives way where the outcome is another one.
+    /// Returns the reason to send. Proxies and libraries retry `UNAVAILABLE` automatically, which
+    /// would apply a write without a request id twice. So reasons with that code become
+    /// `OUTCOME_UNKNOWN` unless the write was not applied.
     pub fn sent_as(&self) -> Reason {
         match self.reason.code() {
             Code::Unavailable if self.outcome != Outcome::NotApplied => Reason::OutcomeUnknown,
@@ -330,7 +332,7 @@ impl Fault {
         }
     }
 
-    /// As a gRPC status with `ErrorInfo`, and `RetryInfo` and `BadRequest` where they apply.
+    /// Converts to a gRPC status with `ErrorInfo`, plus `RetryInfo` and `BadRequest` if they apply.
     pub fn to_status(&self) -> Status {
         let message = self.clipped_message();
         let facts: HashMap<_, _> = self.clipped_metadata().into_iter().collect();
@@ -345,7 +347,7 @@ impl Fault {
         Status::with_error_details(reason.code(), message, details)
     }
 
-    /// From any status, also one that is not of ours: a transport's, a proxy's, a newer version's.
+    /// Converts from any status, including one from a transport, a proxy or a newer version.
     pub fn from_status(status: &Status) -> Fault {
         let details = status.get_error_details();
         let pause = details.retry_info().and_then(|info| info.retry_delay).unwrap_or_default();
@@ -359,7 +361,7 @@ impl Fault {
         fault.with_retry_after(pause)
     }
 
-    /// As an answer on a pipeline.
+    /// Converts to a pipeline error.
     pub fn to_pipeline(&self) -> v1::PipelineError {
         let reason = self.sent_as();
         v1::PipelineError {
@@ -371,7 +373,7 @@ impl Fault {
         }
     }
 
-    /// From an answer on a pipeline.
+    /// Converts from a pipeline error.
     pub fn from_pipeline(error: &v1::PipelineError) -> Fault {
         let code = Code::from_i32(error.code);
         let mut fault =
@@ -380,7 +382,7 @@ impl Fault {
         fault
     }
 
-    /// From the other end of a contract of ours, of whatever version.
+    /// Decodes an error sent by any version of Coracle.
     fn received(
         reason: &str,
         code: Code,
@@ -398,15 +400,15 @@ impl Fault {
         fault
     }
 
-    /// By the code alone. Whoever made the status does not know our outcomes: unless the code means
-    /// that no service saw the request, a write may have been applied.
+    /// Classifies an error by its code alone. A write's outcome is unknown unless the code means
+    /// that no service saw the request.
     fn foreign(code: Code, message: &str) -> Fault {
         let (reason, outcome) = match code {
             Code::Unimplemented => (Reason::Unsupported, Outcome::NotApplied),
             Code::PermissionDenied | Code::Unauthenticated => {
                 (Reason::NotAllowed, Outcome::NotApplied)
             }
-            // tonic says `CANCELLED` when a timeout of its own expires.
+            // tonic reports its own timeouts as `CANCELLED`.
             Code::DeadlineExceeded | Code::Cancelled => (Reason::OutcomeUnknown, Outcome::Unknown),
             Code::Unavailable => (Reason::Unreachable, Outcome::Unknown),
             Code::ResourceExhausted => (Reason::Overloaded, Outcome::Unknown),
@@ -424,7 +426,7 @@ impl Fault {
         clip(&self.message, FAULT_MESSAGE_BYTES_MAX)
     }
 
-    /// The facts as they travel: the outcome always, the others as long as there is room.
+    /// Returns the metadata to send: the outcome, and as many other entries as fit.
     fn clipped_metadata(&self) -> BTreeMap<String, String> {
         let outcome = (metadata::OUTCOME.to_owned(), self.outcome.as_str().to_owned());
         let mut room = FAULT_METADATA_BYTES_MAX - outcome.0.len() - outcome.1.len();
@@ -467,7 +469,7 @@ impl From<Fault> for Status {
     }
 }
 
-/// The longest start of `text` that is no more than `bytes_max`, cut between characters.
+/// Truncates `text` to at most `bytes_max` bytes at a character boundary.
 fn clip(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
 }

@@ -1,5 +1,4 @@
-//! Owns the ring: positions, arcs, and the hash that places an entity. Does not know shards (see
-//! [`crate::shard_map`]).
+//! Defines the hash ring: positions, arcs, and the hash that places an entity.
 
 use std::fmt;
 
@@ -15,14 +14,14 @@ impl fmt::Display for Position {
     }
 }
 
-/// Where an entity lives: XXH3-64 with the cluster's seed over the keyspace id (4 bytes, big-endian)
-/// followed by the entity. Frozen, with test vectors in the crate's README, so that a client in any
-/// language finds the same place. Not a keyed hash: who knows the seed can aim at one shard.
+/// Returns an entity's position: XXH3-64 with the cluster's seed over the keyspace id (4 bytes,
+/// big-endian) followed by the entity. The function is frozen; the crate's README has test vectors
+/// for other clients. It is not a keyed hash: a client that knows the seed can target one shard.
 pub fn position(seed: u64, keyspace_id: u32, entity: &[u8]) -> Position {
-    /// XXH3 leaves its short forms at 240 bytes; up to there one call over a copy on the stack
-    /// beats its streaming state, which is four times as large.
+    /// Limit of XXH3's short-input paths. Up to it, hashing a stack copy beats the streaming state,
+    /// which is four times as large.
     const SHORT: usize = 240;
-    /// Most keys are no longer, and the room for a copy is cleared each time.
+    /// A smaller buffer that fits most keys, since the buffer is zeroed on every call.
     const SHORTEST: usize = 64;
     let prefix = keyspace_id.to_be_bytes();
     let len = prefix.len() + entity.len();
@@ -45,11 +44,11 @@ fn hash_copy<const ROOM: usize>(seed: u64, prefix: [u8; 4], entity: &[u8]) -> u6
     xxh3_64_with_seed(&bytes[..len], seed)
 }
 
-/// A non-empty stretch `[start, end)` of the ring. It does not wrap.
+/// A non-empty interval `[start, end)` of the ring. It does not wrap.
 ///
 /// Invariants:
 /// - `end = 0` means 2⁶⁴;
-/// - `start < end`, read so. The whole ring is `[0, 0)`.
+/// - with that reading, `start < end`. The whole ring is `[0, 0)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Arc {
     start: u64,
@@ -60,43 +59,43 @@ impl Arc {
     /// The whole ring.
     pub const RING: Arc = Arc { start: 0, end: 0 };
 
-    /// `None` unless `start < end`, where `end = 0` means 2⁶⁴.
+    /// Returns `None` unless `start < end`, where `end = 0` means 2⁶⁴.
     pub fn new(start: u64, end: u64) -> Option<Arc> {
         (end == 0 || start < end).then_some(Arc { start, end })
     }
 
-    /// The first position.
+    /// Returns the first position.
     pub fn start(self) -> Position {
         Position(self.start)
     }
 
-    /// One past the last position; 0 means 2⁶⁴.
+    /// Returns the exclusive end; 0 means 2⁶⁴.
     pub fn end(self) -> u64 {
         self.end
     }
 
-    /// The last position.
+    /// Returns the last position.
     pub fn last(self) -> Position {
         Position(self.end.wrapping_sub(1))
     }
 
-    /// Whether the position lies in the arc.
+    /// Returns whether the position lies in the arc.
     pub fn contains(self, position: Position) -> bool {
         (self.start..=self.end.wrapping_sub(1)).contains(&position.0)
     }
 
-    /// Positions in the arc, 1 to 2⁶⁴.
+    /// Returns the number of positions, 1 to 2⁶⁴.
     pub fn length(self) -> u128 {
         u128::from(self.end.wrapping_sub(1) - self.start) + 1
     }
 
-    /// Cuts the arc in two, the second beginning at `at`. `None` when one of them would be empty.
+    /// Splits the arc so that the second part begins at `at`. `None` if either would be empty.
     pub fn split(self, at: Position) -> Option<(Arc, Arc)> {
         let inside = self.contains(at) && at.0 != self.start;
         inside.then_some((Arc { start: self.start, end: at.0 }, Arc { start: at.0, end: self.end }))
     }
 
-    /// Where a split in halves cuts. `None` for an arc of one position.
+    /// Returns the midpoint, or `None` for an arc of one position.
     pub fn middle(self) -> Option<Position> {
         let half = (self.length() / 2) as u64;
         (half > 0).then(|| Position(self.start + half))
@@ -115,11 +114,11 @@ impl fmt::Display for Arc {
 /// Cuts the ring into `n` arcs whose lengths differ by at most one position, in ring order.
 ///
 /// # Panics
-/// When `n` is 0.
+/// If `n` is 0.
 pub fn equal_arcs(n: u32) -> Vec<Arc> {
     assert!(n > 0, "a ring of no arcs tiles nothing");
     let n = u128::from(n);
-    // The last cut is 2^64, which wraps to the 0 that means it.
+    // The last boundary is 2^64, which wraps to its encoding, 0.
     let cut = |i: u128| ((i << 64) / n) as u64;
     (0..n).map(|i| Arc { start: cut(i), end: cut(i + 1) }).collect()
 }
@@ -135,7 +134,7 @@ pub enum TilingError {
     Overlap(Position),
 }
 
-/// The arcs, given in ring order, tile the ring exactly: every position lies in one and only one.
+/// Checks that the arcs, given in ring order, cover every position exactly once.
 pub fn check_tiling(arcs: impl IntoIterator<Item = Arc>) -> Result<(), TilingError> {
     let mut covered: Option<Arc> = None;
     for arc in arcs {

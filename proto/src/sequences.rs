@@ -1,28 +1,27 @@
-//! Owns how whoever makes request ids numbers them: a client id with its sequences for each shard, and which of
-//! them are still unanswered. Does not date ids, and does not judge them: groups do.
+//! Allocates a client id and sequence numbers per shard, and tracks which are unanswered.
 //!
-//! A group forgets results below the lowest sequence that a client still waits for. Were that one number for
-//! all shards, a write that hangs on a shard without a majority would keep the results of all others. So a
-//! write is counted on the shard that it is first sent to, under a client id for that shard alone, and keeps
-//! both wherever a split, a merge or a newer map takes it.
+//! A group evicts results below the client watermark. With one watermark for all shards, a write
+//! stuck on a shard without a quorum would make every other shard retain its results. So a write
+//! gets the client id and next sequence number of the shard that it is first sent to, and keeps
+//! both across splits, merges and map changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::limits::SHARDS_MAX;
 use crate::shard_map::ShardId;
 
-/// Apart from each other by this much, so many client ids are as good as drawn at random (2⁶⁴ over the golden
-/// ratio, odd).
+/// Stride between client ids: 2⁶⁴ over the golden ratio, odd. It spreads them as well as random
+/// ids.
 const APART: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Counts requests, shard by shard.
+/// Allocator of per-shard client ids and sequence numbers.
 ///
 /// Invariants:
-/// - a client id and a sequence are given out once;
-/// - [`Sequences::lowest_unanswered`] never lies above a sequence that is still open.
+/// - each pair of client id and sequence number is issued once;
+/// - [`Sequences::lowest_unanswered`] never exceeds an open sequence number.
 #[derive(Debug)]
 pub struct Sequences {
-    /// Of the next shard that is written to.
+    /// Client id for the next new shard.
     next_client: u64,
     by_shard: BTreeMap<ShardId, Count>,
 }
@@ -34,24 +33,24 @@ struct Count {
     unanswered: BTreeSet<u64>,
 }
 
-/// A request that is being counted, until [`Sequences::close`].
+/// A request that is open until [`Sequences::close`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Numbered {
-    /// Where it was sent first.
+    /// The shard that the request was first sent to.
     pub shard: ShardId,
     /// The client id for that shard.
     pub client: u64,
-    /// Its number there.
+    /// The sequence number under that client id.
     pub sequence: u64,
 }
 
 impl Sequences {
-    /// `client` is drawn at random.
+    /// Creates an allocator. `client` must be random.
     pub fn new(client: u64) -> Sequences {
         Sequences { next_client: client, by_shard: BTreeMap::new() }
     }
 
-    /// Numbers a request.
+    /// Allocates the shard's next sequence number.
     pub fn open(&mut self, shard: ShardId) -> Numbered {
         if !self.by_shard.contains_key(&shard) {
             self.begin(shard);
@@ -63,20 +62,20 @@ impl Sequences {
         Numbered { shard, client: count.client, sequence }
     }
 
-    /// A shard that is written to for the first time. Beyond [`SHARDS_MAX`] of them, those where nothing is open
-    /// are forgotten: most are gone, and one that is not gets another client id.
+    /// Assigns a client id to a new shard. At [`SHARDS_MAX`] shards, evicts those without open
+    /// requests: most no longer exist, and the rest get a new id when needed.
     fn begin(&mut self, shard: ShardId) {
         if self.by_shard.len() >= SHARDS_MAX {
             self.by_shard.retain(|_, count| !count.unanswered.is_empty());
         }
         let client = self.next_client;
-        // 0 stands for no client.
+        // Skip 0, which means no client.
         self.next_client =
             if client == APART.wrapping_neg() { APART } else { client.wrapping_add(APART) };
         self.by_shard.insert(shard, Count { client, next: 1, unanswered: BTreeSet::new() });
     }
 
-    /// The lowest sequence of an open request's client that is still open, this one's or an older.
+    /// Returns the client watermark: the lowest open sequence number of this request's client id.
     pub fn lowest_unanswered(&self, open: &Numbered) -> u64 {
         let lowest = self.by_shard.get(&open.shard).and_then(|count| count.unanswered.first());
         let lowest = *lowest.expect("this request itself is open");
@@ -84,7 +83,7 @@ impl Sequences {
         lowest
     }
 
-    /// The request is sent no more: from now on groups may forget its result.
+    /// Closes a request that will not be sent again, so that groups may evict its result.
     pub fn close(&mut self, open: &Numbered) {
         let count = self.by_shard.get_mut(&open.shard);
         let was_open = count.is_some_and(|count| count.unanswered.remove(&open.sequence));

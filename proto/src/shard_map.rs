@@ -1,5 +1,5 @@
-//! Owns the shard map: the checked table arc → shard → replicas, with nodes and keyspaces, and the
-//! way from a key to its shard. Does not fetch or watch it: client and server do.
+//! Validates the shard map (arc → shard → replicas, plus nodes and keyspaces) and locates a key's
+//! shard in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,14 +16,14 @@ pub use descriptor::{
     SYSTEM_KEYSPACE, SYSTEM_KEYSPACE_NAME, Shard, ShardId, ShardMapError,
 };
 
-/// Voters of a shard where nobody said how many: they outlive one of them.
+/// Default voters per shard: enough to survive one failure.
 const REPLICAS_DEFAULT: usize = 3;
 
-/// The versioned table of the ring, checked.
+/// A validated shard map.
 ///
 /// Invariants:
-/// - the arcs tile the ring exactly, so that [`ShardMap::locate`] always finds one shard;
-/// - no shard, replica, node or keyspace id and no keyspace name stands twice.
+/// - the arcs tile the ring exactly, so [`ShardMap::locate`] always finds one shard;
+/// - shard, replica, node and keyspace ids and keyspace names are unique.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardMap {
     cluster_id: String,
@@ -33,14 +33,14 @@ pub struct ShardMap {
     meta: Shard,
     /// In ring order; each has an arc.
     shards: Vec<Shard>,
-    /// First position of each shard, in the same order: a search touches only these.
+    /// First position of each shard, kept apart for a compact binary search.
     starts: Vec<Position>,
-    /// Id → place in `shards`.
+    /// Index into `shards` by id.
     places: BTreeMap<ShardId, usize>,
     nodes: BTreeMap<NodeId, Node>,
     keyspaces: BTreeMap<KeyspaceId, Keyspace>,
     names: BTreeMap<String, KeyspaceId>,
-    /// Names of keyspaces that only a newer version understands: of a client's map alone.
+    /// Names of keyspaces that need a newer version. Only a client's map has any.
     newer: BTreeSet<String>,
     read_replicas: Vec<ReadReplicas>,
     replicas: u32,
@@ -48,24 +48,23 @@ pub struct ShardMap {
 }
 
 impl ShardMap {
-    /// Checks a map that came from outside, in any order. Never panics.
+    /// Validates an untrusted map, whose lists may be in any order. Never panics.
     pub fn from_proto(map: &v1::ShardMap) -> Result<ShardMap, ShardMapError> {
         let (map, newer) = ShardMap::read(map, Shard::from_proto)?;
         newer.into_iter().next().map_or(Ok(map), |(_, error)| Err(error))
     }
 
-    /// The same as a client takes it, which may be older than its cluster. It does without what it does not
-    /// understand: a keyspace whose name or rule it does not know has no routes, a replica whose role it does not
-    /// know is not read from.
+    /// Validates a map for a client, which may be older than its cluster. A keyspace with an
+    /// unsupported name or rule gets no routes, and a replica with an unknown role gets no reads.
     pub fn for_client(map: &v1::ShardMap) -> Result<ShardMap, ShardMapError> {
         let (mut map, newer) = ShardMap::read(map, Shard::for_client)?;
         map.newer = newer.into_iter().map(|(name, _)| name).collect();
         Ok(map)
     }
 
-    /// Whether a map may be written. Besides what holds for every one: it is within the limits on counts. Readers
-    /// do not mind those, but clients of the first release do, and refuse a whole map that is beyond one, or that has
-    /// a role or a rule that they don't know. So none of that may change as long as they are served.
+    /// Validates a map before it is written, including the limits on counts. Current readers ignore
+    /// those limits, but clients of the first release reject a whole map that exceeds one or has an
+    /// unknown role or rule. None of these may change while such clients are supported.
     pub fn check_new(map: &v1::ShardMap) -> Result<(), ShardMapError> {
         check_count("shards", SHARDS_MAX + 1, map.shards.len())?;
         for shard in &map.shards {
@@ -73,12 +72,12 @@ impl ShardMap {
         }
         check_count("nodes", NODES_MAX, map.nodes.len())?;
         check_count("settings of read replicas", LEARNERS_MAX as usize, map.read_replicas.len())?;
-        // Besides those that may be created, the two that always are.
+        // Two more for `system` and `default`.
         check_count("keyspaces", KEYSPACES_MAX + 2, map.keyspaces.len())?;
         ShardMap::from_proto(map).map(drop)
     }
 
-    /// The map without the keyspaces that this version does not understand, and those.
+    /// Parses a map and separately returns the keyspaces that this version does not understand.
     fn read(
         map: &v1::ShardMap,
         shard: fn(&v1::Shard) -> Result<Shard, ShardMapError>,
@@ -111,7 +110,7 @@ impl ShardMap {
         Ok((checked, newer))
     }
 
-    /// As it travels: shard 0 first, then in ring order.
+    /// Converts to the wire form: shard 0 first, then ring order.
     pub fn to_proto(&self) -> v1::ShardMap {
         v1::ShardMap {
             cluster_id: self.cluster_id.clone(),
@@ -127,34 +126,34 @@ impl ShardMap {
         }
     }
 
-    /// The cluster.
+    /// Returns the cluster id.
     pub fn cluster_id(&self) -> &str {
         &self.cluster_id
     }
 
-    /// Seed of the position hash, fixed at init.
+    /// Returns the seed of the position hash, fixed at init.
     pub fn hash_seed(&self) -> u64 {
         self.hash_seed
     }
 
-    /// Rises with every change of arcs, replicas, nodes or keyspaces; not with leader hints.
+    /// Returns the epoch. It rises when arcs, replicas, nodes or keyspaces change, but not leaders.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// The wall clock, in milliseconds, of the server that gave the map.
+    /// Returns the time in milliseconds on the server that sent the map.
     pub fn server_time_ms(&self) -> u64 {
         self.server_time_ms
     }
 
-    /// The shard at a position.
+    /// Returns the shard at a position.
     pub fn locate(&self, position: Position) -> &Shard {
         let behind = self.starts.partition_point(|start| *start <= position);
-        // Not before the first: the arcs tile the ring, so the first starts at 0.
+        // No underflow: the arcs tile the ring, so the first starts at 0.
         &self.shards[behind - 1]
     }
 
-    /// The shard of a key.
+    /// Returns the shard of a key.
     pub fn locate_key(&self, keyspace: &Keyspace, key: &[u8]) -> &Shard {
         match keyspace.id {
             SYSTEM_KEYSPACE => &self.meta,
@@ -162,27 +161,27 @@ impl ShardMap {
         }
     }
 
-    /// The position of a key's entity. Means nothing for keys of [`SYSTEM_KEYSPACE`].
+    /// Returns the position of a key's entity. Meaningless for [`SYSTEM_KEYSPACE`].
     pub fn position_of(&self, keyspace: &Keyspace, key: &[u8]) -> Position {
         ring::position(self.hash_seed, keyspace.id.0, keyspace.rule.entity(key))
     }
 
-    /// The shards of the ring, in its order; the meta group is not among them.
+    /// Returns the shards in ring order, without the meta group.
     pub fn shards(&self) -> &[Shard] {
         &self.shards
     }
 
-    /// The meta group.
+    /// Returns the meta group.
     pub fn meta(&self) -> &Shard {
         &self.meta
     }
 
-    /// The meta group, then the shards of the ring in its order.
+    /// Returns the meta group, then the other shards in ring order.
     pub fn all_shards(&self) -> impl Iterator<Item = &Shard> {
         std::iter::once(&self.meta).chain(&self.shards)
     }
 
-    /// A shard by its id, the meta group too.
+    /// Looks up a shard, including the meta group.
     pub fn shard(&self, id: ShardId) -> Option<&Shard> {
         match id {
             META_SHARD => Some(&self.meta),
@@ -190,8 +189,7 @@ impl ShardMap {
         }
     }
 
-    /// Whether the map is no older than a shard at an epoch: it has the shard at that one or a later one,
-    /// or the shard is gone.
+    /// Returns whether the map has the shard at `epoch` or later, or knows that it was merged away.
     pub fn covers(&self, id: ShardId, epoch: u64) -> bool {
         match self.shard(id) {
             Some(shard) => epoch <= shard.epoch.0,
@@ -199,48 +197,48 @@ impl ShardMap {
         }
     }
 
-    /// A keyspace by name, as requests have it: the empty name means `default`.
+    /// Looks up a keyspace by name. As in requests, the empty name means `default`.
     pub fn keyspace(&self, name: &str) -> Option<&Keyspace> {
         let name = if name.is_empty() { DEFAULT_KEYSPACE_NAME } else { name };
         self.names.get(name).and_then(|id| self.keyspaces.get(id))
     }
 
-    /// Whether there is a keyspace of that name which only a newer version understands.
+    /// Returns whether the keyspace exists but needs a newer version.
     pub fn is_newer(&self, keyspace: &str) -> bool {
         self.newer.contains(keyspace)
     }
 
-    /// A keyspace by id.
+    /// Looks up a keyspace by id.
     pub fn keyspace_by_id(&self, id: KeyspaceId) -> Option<&Keyspace> {
         self.keyspaces.get(&id)
     }
 
-    /// The keyspaces, by id.
+    /// Returns the keyspaces in id order.
     pub fn keyspaces(&self) -> impl Iterator<Item = &Keyspace> {
         self.keyspaces.values()
     }
 
-    /// How many read replicas every shard shall have, by zone.
+    /// Returns the desired read replicas per shard, by zone.
     pub fn read_replicas(&self) -> &[ReadReplicas] {
         &self.read_replicas
     }
 
-    /// How many voters every shard shall have, where there are so many nodes.
+    /// Returns the desired voters per shard, given enough nodes.
     pub fn replicas(&self) -> usize {
         if self.replicas == 0 { REPLICAS_DEFAULT } else { self.replicas as usize }
     }
 
-    /// A node by id.
+    /// Looks up a node.
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         self.nodes.get(&id)
     }
 
-    /// The nodes, by id.
+    /// Returns the nodes in id order.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.values()
     }
 
-    /// Takes a leader hint, see [`Shard::learn_leader`]. False also for an unknown shard.
+    /// Applies a leader hint; see [`Shard::learn_leader`]. Returns false for an unknown shard.
     pub fn learn_leader(&mut self, shard: ShardId, node: NodeId, term: u64) -> bool {
         let found = match shard {
             META_SHARD => Some(&mut self.meta),
@@ -249,9 +247,9 @@ impl ShardMap {
         found.is_some_and(|shard| shard.learn_leader(node, term))
     }
 
-    /// Takes another map of the same cluster in: of the two the one with the higher epoch stands
-    /// (the other one where both are the same), and of each shard the leader with the higher term.
-    /// True when anything but the server's time changed.
+    /// Merges another map of the same cluster. The higher epoch wins, `other` on a tie, and each
+    /// shard keeps the leader with the higher term. Returns whether anything but the server time
+    /// changed.
     pub fn merge(&mut self, other: ShardMap) -> Result<bool, ShardMapError> {
         if other.cluster_id != self.cluster_id || other.hash_seed != self.hash_seed {
             let (wanted, got) = (self.cluster_id.clone(), other.cluster_id);
@@ -274,7 +272,7 @@ impl ShardMap {
     }
 }
 
-/// The meta group, and the others in ring order.
+/// Validates the shards. Returns the meta group, and the others in ring order.
 fn checked_shards(
     given: &[v1::Shard],
     read: fn(&v1::Shard) -> Result<Shard, ShardMapError>,
@@ -323,7 +321,7 @@ fn rule_to_proto(rule: &ReadReplicas) -> v1::ReadReplicas {
     v1::ReadReplicas { zone: rule.zone.clone(), learners: rule.learners }
 }
 
-/// A keyspace's name, and what is wrong with it for this version.
+/// A keyspace's name and the reason why this version cannot parse it.
 type NotUnderstood = (String, ShardMapError);
 
 struct Keyspaces {

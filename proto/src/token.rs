@@ -1,9 +1,9 @@
-//! Owns the tokens that clients carry: what a session has seen, where a scan stands, and where a
-//! delete-range does (`delete`). Opaque to callers; both ends of a socket read them here. Does not decide which replica is fresh enough.
+//! Encodes and decodes session tokens and the resume tokens of scans and delete-ranges (`delete`).
+//! Tokens are opaque to applications.
 //!
-//! All are framed alike: kind (1 byte), format (1 byte), body, CRC32 of all before it (4 bytes).
-//! Integers are big-endian. The CRC finds damage; it does not keep anybody from making a token up,
-//! so a decoded token is still input: it can ask for nothing that its bearer could not ask for.
+//! All share one frame: kind (1 byte), format (1 byte), body, and a CRC32 of the preceding bytes (4
+//! bytes). Integers are big-endian. The CRC detects damage but not forgery, so a decoded token is
+//! untrusted input and grants nothing that its bearer could not request directly.
 
 use std::collections::BTreeMap;
 
@@ -30,16 +30,16 @@ const CRC_BYTES: usize = 4;
 /// A token that cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Damaged, cut, made up, or a token of the other kind.
+    /// The token is corrupt, truncated, forged or of another kind.
     #[error("token is damaged: {0}")]
     Damaged(&'static str),
-    /// Of a newer version.
+    /// The token has a newer format.
     #[error("token has format {0}, this version reads {FORMAT}")]
     Format(u8),
-    /// Of a scan with another keyspace, range, limit or direction.
+    /// The token is for a scan with another keyspace, range, limit or direction.
     #[error("token belongs to another scan: {0} differs")]
     OtherScan(&'static str),
-    /// Of a delete-range with another keyspace or range.
+    /// The token is for a delete-range with another keyspace or range.
     #[error("token belongs to another delete-range: {0} differs")]
     OtherDelete(&'static str),
 }
@@ -50,39 +50,39 @@ impl From<TokenError> for Fault {
     }
 }
 
-/// How far a shard had come when something was seen of it. Both only rise.
+/// A shard's epoch and log index as a session observed them. Both only increase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Seen {
-    /// Of the shard: it tells whether keys may have changed hands since.
+    /// The shard's epoch, which reveals later splits and merges.
     pub epoch: u64,
-    /// Of the entry that was seen last. What is committed at an index is final, so its term says no more.
+    /// Index of the last observed entry. Committed entries are final, so no term is needed.
     pub index: u64,
 }
 
 impl Seen {
-    /// The further of both.
+    /// Returns the field-wise maximum.
     #[must_use]
     pub fn max(self, other: Seen) -> Seen {
         Seen { epoch: self.epoch.max(other.epoch), index: self.index.max(other.index) }
     }
 }
 
-/// What a read in a session asks of one shard.
+/// A session read's requirement on one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// Nothing was seen of this shard.
+    /// The session has not observed this shard.
     Nothing,
-    /// A replica that has applied up to here.
+    /// The replica must have applied up to this position.
     Applied(Seen),
     /// The token has overflowed: read linearizably.
     Linearizable,
 }
 
-/// What a client has seen: per shard the place that it must not read behind, and the highest
-/// version, by which reads judge expiry. It only ever grows; services may pass it on and merge it.
+/// A client's observations: the minimum position for reads on each shard, and the highest version,
+/// at which reads evaluate expiry. It only advances; services may pass it on and merge it.
 ///
-/// Invariant: at most [`SESSION_SHARDS_MAX`] shards. Beyond them the list is given up for
-/// [`Need::Linearizable`] everywhere: slower, and never wrong.
+/// Invariant: `seen` has at most [`SESSION_SHARDS_MAX`] shards. On overflow, every shard requires
+/// [`Need::Linearizable`], which is slower but always safe.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct SessionToken {
     version: u64,
@@ -91,7 +91,7 @@ pub struct SessionToken {
 }
 
 impl SessionToken {
-    /// Takes in what an answer said: where it was served, and the version that it wrote or read.
+    /// Records a response's position and the version that it wrote or read.
     pub fn observe(&mut self, shard: ShardId, seen: Seen, version: u64) {
         self.version = self.version.max(version);
         if self.overflowed {
@@ -105,7 +105,7 @@ impl SessionToken {
         }
     }
 
-    /// Takes in all that the other has seen.
+    /// Merges another token into this one.
     pub fn merge(&mut self, other: &SessionToken) {
         self.version = self.version.max(other.version);
         if other.overflowed {
@@ -117,7 +117,7 @@ impl SessionToken {
         }
     }
 
-    /// What a read of this shard needs.
+    /// Returns the requirement for a read of this shard.
     pub fn need(&self, shard: ShardId) -> Need {
         match self.seen.get(&shard) {
             _ if self.overflowed => Need::Linearizable,
@@ -126,31 +126,31 @@ impl SessionToken {
         }
     }
 
-    /// The highest version seen; 0 when none was.
+    /// Returns the highest observed version, or 0.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// True when the list of shards was given up.
+    /// Returns whether the shard list overflowed and was dropped.
     pub fn overflowed(&self) -> bool {
         self.overflowed
     }
 
-    /// Every shard of which something was seen.
+    /// Returns all observed shards.
     pub fn seen(&self) -> impl Iterator<Item = (ShardId, Seen)> + '_ {
         self.seen.iter().map(|(shard, seen)| (*shard, *seen))
     }
 
-    /// What a read of one shard has to carry, when `map` chose the shard: what was seen of it, and of those that the
-    /// map is too old for. These may have held the very keys since. All else the shard has gone through, at
-    /// the epoch that the map has of it.
+    /// Returns the subset that a read routed to `shard` by `map` must carry: that shard, and any
+    /// observation newer than the map, since those shards may have held the key since. The shard's
+    /// epoch in the map covers everything else.
     #[must_use]
     pub fn for_read(&self, shard: ShardId, map: &ShardMap) -> SessionToken {
         let seen = self.seen().filter(|(id, seen)| *id == shard || !map.covers(*id, seen.epoch));
         SessionToken { seen: seen.collect(), ..*self }
     }
 
-    /// As it travels.
+    /// Encodes the token.
     pub fn encode(&self) -> Bytes {
         let mut out = begin(KIND_SESSION, 9 + 24 * self.seen.len());
         out.put_u8(self.overflowed.into());
@@ -163,8 +163,7 @@ impl SessionToken {
         finish(out, SESSION_TOKEN_BYTES_MAX)
     }
 
-    /// Reads what [`SessionToken::encode`] wrote; no bytes at all are a session that has seen
-    /// nothing. Never panics.
+    /// Decodes the output of [`SessionToken::encode`]. Empty input is a new session. Never panics.
     pub fn decode(token: &[u8]) -> Result<SessionToken, TokenError> {
         if token.is_empty() {
             return Ok(SessionToken::default());
@@ -188,26 +187,26 @@ impl SessionToken {
     }
 }
 
-/// Where a scan stands after a page. With it another node, after a failover, split or move, goes on
-/// at the same version right behind the last key, with nothing missing and nothing twice.
+/// Position of a scan after a page. Any node can resume from it at the same version, without gaps
+/// or duplicates, even after a failover, split or move.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanToken {
-    /// At which the whole scan reads.
+    /// The version at which the whole scan reads.
     pub version: u64,
-    /// Of the scan.
+    /// The scanned keyspace.
     pub keyspace: KeyspaceId,
     /// The last key that was delivered; empty before the first.
     pub last_key: Bytes,
-    /// How many keys may still come; `None` without a limit.
+    /// Keys left under the scan's limit; `None` without a limit.
     pub remaining: Option<u64>,
-    /// From the last key to the first.
+    /// Whether the scan is in descending order.
     pub reverse: bool,
-    /// Of range, limit and direction: see [`scan_digest`].
+    /// Hash of range, limit and direction: see [`scan_digest`].
     pub digest: u64,
 }
 
 impl ScanToken {
-    /// The token of a scan that is about to begin.
+    /// Returns the initial token of a scan.
     pub fn begin(request: &v1::ScanRequest, keyspace: KeyspaceId, version: u64) -> ScanToken {
         ScanToken {
             version,
@@ -219,15 +218,15 @@ impl ScanToken {
         }
     }
 
-    /// The token behind a page that delivered `keys` keys, `last` being the last of them.
+    /// Returns the token after a page of `keys` keys that ends at `last`.
     #[must_use]
     pub fn advance(&self, last: Bytes, keys: u64) -> ScanToken {
         let remaining = self.remaining.map(|remaining| remaining.saturating_sub(keys));
         ScanToken { last_key: last, remaining, ..self.clone() }
     }
 
-    /// Whether the token belongs to this scan. The shard of a single-shard scan may differ: after a
-    /// split the rest lives on another.
+    /// Checks that the token belongs to this scan. The shard may differ, because a split can move
+    /// the remaining keys.
     pub fn check(&self, request: &v1::ScanRequest, keyspace: KeyspaceId) -> Result<(), TokenError> {
         if self.keyspace != keyspace {
             return Err(TokenError::OtherScan("keyspace"));
@@ -241,10 +240,10 @@ impl ScanToken {
         Ok(())
     }
 
-    /// As it travels.
+    /// Encodes the token.
     ///
     /// # Panics
-    /// When the last key is longer than a key can be.
+    /// If the last key exceeds the key size limit.
     pub fn encode(&self) -> Bytes {
         assert!(self.last_key.len() <= KEY_BYTES_MAX, "a scan delivers keys within KEY_BYTES_MAX");
         let mut out = begin(KIND_SCAN, 31 + self.last_key.len());
@@ -258,7 +257,7 @@ impl ScanToken {
         finish(out, SCAN_TOKEN_BYTES_MAX)
     }
 
-    /// Reads what [`ScanToken::encode`] wrote. Never panics.
+    /// Decodes the output of [`ScanToken::encode`]. Never panics.
     pub fn decode(token: &[u8]) -> Result<ScanToken, TokenError> {
         let mut body = open(KIND_SCAN, token, SCAN_TOKEN_BYTES_MAX)?;
         let (reverse, limited) = (body.flag()?, body.flag()?);
@@ -276,8 +275,8 @@ impl ScanToken {
     }
 }
 
-/// Tells scans apart by what may not change between their pages: start, end, prefix, limit and
-/// direction. XXH3-64 over each bound with its length before it.
+/// Hashes the parameters that must not change between pages: XXH3-64 over the length-prefixed
+/// start, end and prefix, then limit and direction.
 pub fn scan_digest(request: &v1::ScanRequest) -> u64 {
     let mut hash = Xxh3::new();
     for bound in [&request.start, &request.end, &request.prefix] {
@@ -302,7 +301,7 @@ fn finish(mut out: BytesMut, bytes_max: usize) -> Bytes {
     out.freeze()
 }
 
-/// Checks the frame. The format comes before the CRC: a newer one may have another.
+/// Checks the frame. Checks the format before the CRC, which a newer format may change.
 fn open(kind: u8, token: &[u8], bytes_max: usize) -> Result<Body<'_>, TokenError> {
     let [got, format, ..] = *token else {
         return Err(TokenError::Damaged("too short"));
@@ -320,11 +319,11 @@ fn open(kind: u8, token: &[u8], bytes_max: usize) -> Result<Body<'_>, TokenError
     if crc32fast::hash(framed) != u32::from_be_bytes(*crc) {
         return Err(TokenError::Damaged("checksum does not match"));
     }
-    // Absent where the CRC took part of the header for itself.
+    // Fails if the token is so short that the CRC overlaps the header.
     framed.get(2..).map(Body).ok_or(TokenError::Damaged("too short"))
 }
 
-/// What is left to read.
+/// The unread bytes of a token's body.
 struct Body<'a>(&'a [u8]);
 
 impl Body<'_> {
@@ -342,7 +341,7 @@ impl Body<'_> {
         self.take().map(u32::from_be_bytes)
     }
 
-    /// Only 0 and 1: other values would be lost by writing the token again.
+    /// Reads a boolean. Rejects values other than 0 and 1, which would not round-trip.
     fn flag(&mut self) -> Result<bool, TokenError> {
         match self.take()? {
             [0] => Ok(false),

@@ -1,6 +1,5 @@
-//! Owns what operators ask of the cluster's own work: states of nodes, operations and what shall become
-//! of them, and how balancing is set. The work goes on by itself, whoever leads the meta group: these
-//! calls begin it and look at it.
+//! Provides the admin calls for node states, operations and balancer settings. The controller runs
+//! operations in the background; these calls start, control and inspect them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,7 +14,7 @@ use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::topology::{Node, NodeId, NodeState, ReplicaId, ShardId};
 
-/// An operation. Never reused.
+/// Id of an operation. Never reused.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct OperationId(pub u64);
 
@@ -25,84 +24,84 @@ impl fmt::Display for OperationId {
     }
 }
 
-/// Why an operation was begun.
+/// Purpose of an operation.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum OperationKind {
-    /// Not said, or by a newer version.
+    /// Unspecified, or added by a newer version.
     #[default]
     Unknown,
-    /// A plan that somebody applied.
+    /// A plan that an operator applied.
     Rebalance,
-    /// One replica that somebody moves.
+    /// A single replica move that an operator requested.
     Move,
-    /// A node that shall hold nothing any more.
+    /// Removal of all replicas from a node.
     Decommission,
-    /// Replicas of a node that is lost, and such as were lacking.
+    /// Replacement of missing replicas and of those on a lost node.
     Repair,
-    /// A plan that the balancer made by itself.
+    /// A plan that the balancer started automatically.
     Balance,
-    /// Back to where another operation began.
+    /// Reversal of another operation.
     Undo,
-    /// One shard becomes two.
+    /// A split of one shard into two.
     Split,
-    /// Two neighbours become one.
+    /// A merge of two adjacent shards.
     Merge,
 }
 
-/// How far an operation, or a move of it, is.
+/// Progress of an operation or of one of its moves.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum OperationState {
-    /// Not said, or by a newer version.
+    /// Unspecified, or added by a newer version.
     #[default]
     Unknown,
-    /// Not begun yet.
+    /// Not started yet.
     Pending,
-    /// Under way.
+    /// In progress.
     Running,
-    /// What was begun is finished, nothing else is begun.
+    /// Running moves finish; no new ones start.
     Paused,
-    /// All of it was done.
+    /// Completed.
     Done,
-    /// It was given up: what was done stands, what was half done was taken back.
+    /// Cancelled: finished moves remain, unfinished ones were rolled back.
     Cancelled,
-    /// It can't be done.
+    /// Cannot be completed.
     Failed,
 }
 
-/// Work on the cluster that goes on by itself.
+/// Recorded work on replicas that the controller runs in the background.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct ClusterOperation {
-    /// Never reused.
+    /// The id. Never reused.
     pub id: OperationId,
-    /// Why it was begun.
+    /// Purpose of the operation.
     pub kind: OperationKind,
-    /// How far it is.
+    /// Current state.
     pub state: OperationState,
-    /// It was cancelled: what is half done is being taken back.
+    /// Whether a cancellation is still rolling back unfinished moves.
     pub cancelling: bool,
-    /// In the order in which they are begun. Those of old operations are forgotten.
+    /// The moves in start order. Dropped for old operations.
     pub moves: Vec<OperationMove>,
-    /// Leaderships that move when the replicas have.
+    /// Leadership transfers that follow the moves.
     pub transfers: Vec<PlannedTransfer>,
-    /// Of all its moves, so many are done.
+    /// Number of completed moves.
     pub moves_done: usize,
-    /// All its moves.
+    /// Total number of moves.
     pub moves_all: usize,
-    /// Wall clock of the node that recorded it, in milliseconds.
+    /// Start time in milliseconds, by the wall clock of the recording node.
     pub began_ms: u64,
-    /// The same; `None` as long as it has not ended.
+    /// End time in milliseconds; `None` until the operation ends.
     pub ended_ms: Option<u64>,
-    /// The node that is decommissioned, or lost.
+    /// The decommissioned or lost node.
     pub node: Option<NodeId>,
-    /// Why it does not go on, or how it ended.
+    /// Reason why the operation is blocked, or how it ended.
     pub message: String,
-    /// The operation that this one takes back.
+    /// The operation that this one reverses.
     pub undoes: Option<OperationId>,
-    /// Of a split.
+    /// Details of a split.
     pub split: Option<ShardSplit>,
-    /// Of a merge.
+    /// Details of a merge.
     pub merge: Option<ShardMerge>,
 }
 
@@ -111,83 +110,85 @@ pub struct ClusterOperation {
 pub struct OperationMove {
     /// The shard.
     pub shard: ShardId,
-    /// The voter that goes.
+    /// Node of the voter to remove.
     pub from: Option<NodeId>,
-    /// Its replica.
+    /// The replica to remove.
     pub from_replica: Option<ReplicaId>,
-    /// The node of the voter that comes.
+    /// Node of the new voter.
     pub to: Option<NodeId>,
-    /// Its replica; `None` as long as it has no id.
+    /// The new replica; `None` until it has an id.
     pub to_replica: Option<ReplicaId>,
-    /// About how many bytes are copied.
+    /// Estimated bytes to copy.
     pub bytes: u64,
-    /// How far it is.
+    /// Current state.
     pub state: OperationState,
-    /// Why it does not go on, or failed.
+    /// Reason why the move is blocked or failed.
     pub message: String,
-    /// How often it was begun.
+    /// Number of times the move was started.
     pub attempts: u32,
 }
 
-/// What shall become of an operation.
+/// An action on an operation.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Control {
-    /// Nothing more is begun.
+    /// Starts no further moves.
     Pause,
-    /// It goes on.
+    /// Continues a paused operation.
     Resume,
-    /// It ends: what is half done is taken back.
+    /// Ends the operation and rolls back unfinished moves.
     Cancel,
-    /// Another operation begins that moves everything back.
+    /// Starts a new operation that reverses this one.
     Undo,
 }
 
-/// What the balancer does.
+/// State of the balancer.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub enum Balancer {
-    /// Not said, or by a newer version.
+    /// Unspecified, or added by a newer version.
     #[default]
     Unknown,
     /// Turned off.
     Off,
-    /// Nothing is to be done.
+    /// Idle: nothing needs to move.
     Ready,
-    /// It waits for the cluster to settle before it begins.
+    /// Waiting for the cluster to settle.
     Starting,
-    /// Replicas move.
+    /// Moving replicas.
     InProgress,
-    /// Something is to be done, and can't be.
+    /// Work is needed but blocked.
     Stalled,
 }
 
-/// How balancing is set, and what it does.
+/// Settings and state of the balancer.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Balancing {
-    /// What it does.
+    /// Current state.
     pub state: Balancer,
-    /// Why it is stalled.
+    /// Reasons why the balancer is stalled.
     pub reasons: Vec<String>,
-    /// It moves replicas by itself. Replicas of lost nodes are replaced in any case.
+    /// Whether the balancer moves replicas automatically. Replicas of lost nodes are always
+    /// replaced.
     pub automatic: bool,
-    /// Moves under way at a time, over the whole cluster.
+    /// Maximum concurrent moves in the cluster.
     pub moves_at_a_time: u32,
-    /// How long a node may be silent before its replicas are made elsewhere.
+    /// How long a node may be unreachable before its replicas are replaced.
     pub down_after: Duration,
-    /// How full a disk may get by moves, in thousandths of it.
+    /// Maximum disk usage that moves may cause, in thousandths of the disk.
     pub disk_fill_max: u32,
-    /// As long as no node has more than its share by so many thousandths of it, nothing moves for
-    /// balance.
+    /// Tolerated excess over a node's share, in thousandths of that share. Within it, nothing moves
+    /// for balance.
     pub threshold: u32,
-    /// A shard of so many bytes is split by itself, where balancing is automatic.
+    /// Size at which a shard is split, if balancing is automatic.
     pub split_bytes: u64,
-    /// So is one of which so many keys a second are read and written for long, far more than of others.
+    /// Sustained keys read and written per second at which a shard is split, if it is also far
+    /// busier than the others.
     pub split_load: u64,
-    /// Between two splits or merges on a node: each slows requests down for a moment.
+    /// Pause between two splits or merges on a node, since each briefly slows requests.
     pub split_pause: Duration,
 }
 
-/// A change of how balancing is set: what is `None` stays.
+/// A change of the balancer's settings. Fields that are `None` keep their value.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct BalancingChange {
     /// See [`Balancing::automatic`].
@@ -208,17 +209,17 @@ pub struct BalancingChange {
     pub split_pause: Option<Duration>,
 }
 
-/// What the cluster works on.
+/// The cluster's operations and its balancer.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Operations {
-    /// Those under way, and the last ones that ended, newest first.
+    /// Running and recently ended operations, newest first.
     pub operations: Vec<ClusterOperation>,
-    /// How balancing is set, and what it does.
+    /// Settings and state of the balancer.
     pub balancing: Balancing,
 }
 
 impl Admin {
-    /// Begins to carry out a plan. Returns when the operation is recorded: it goes on by itself.
+    /// Starts executing a plan. Returns once the operation is recorded; it runs in the background.
     pub async fn start_rebalance(&self, plan: &Plan) -> Result<ClusterOperation, Error> {
         let begun = self.any(self.timeout(), true, |node: Arc<Pipeline>| {
             let request = v1::StartRebalanceRequest { plan: Some(plan.to_wire()) };
@@ -227,7 +228,7 @@ impl Admin {
         Ok(ClusterOperation::from_wire(begun.await?.operation.unwrap_or_default()))
     }
 
-    /// Begins to move one voter of a shard to another node.
+    /// Starts moving one voter of a shard to another node.
     pub async fn move_replica(
         &self,
         shard: ShardId,
@@ -241,12 +242,12 @@ impl Admin {
         Ok(ClusterOperation::from_wire(begun.await?.operation.unwrap_or_default()))
     }
 
-    /// Operations under way, then the last ones that ended; and the balancer.
+    /// Lists running and recently ended operations, and the balancer's state.
     pub async fn operations(&self) -> Result<Operations, Error> {
         self.list_operations(0).await
     }
 
-    /// One operation; `None` when there was none of this id, or it is forgotten.
+    /// Returns one operation, or `None` if the id is unknown or no longer retained.
     pub async fn operation(&self, id: OperationId) -> Result<Option<ClusterOperation>, Error> {
         let list = self.list_operations(id.0).await?;
         Ok(list.operations.into_iter().find(|operation| operation.id == id))
@@ -264,8 +265,8 @@ impl Admin {
         })
     }
 
-    /// Pauses, resumes, cancels or undoes an operation; `None`: the only one that this makes sense
-    /// for. Returns it as it is now; of [`Control::Undo`] the new one.
+    /// Pauses, resumes, cancels or undoes an operation. `None` selects the only operation to which
+    /// the action applies. Returns the updated operation, or the new one for [`Control::Undo`].
     pub async fn control(
         &self,
         id: Option<OperationId>,
@@ -285,7 +286,7 @@ impl Admin {
         Ok(ClusterOperation::from_wire(done.await?.operation.unwrap_or_default()))
     }
 
-    /// Turns automatic balancing on or off, and sets its limits. Returns how it is set now.
+    /// Changes the balancer's settings and returns the result.
     pub async fn set_balancing(&self, change: BalancingChange) -> Result<Balancing, Error> {
         let ms = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         let request = v1::SetBalancingRequest {
@@ -304,16 +305,16 @@ impl Admin {
         Ok(Balancing::from_wire(set.await?.balancing.unwrap_or_default()))
     }
 
-    /// Gives a node another state: active, draining, decommissioning, or gone. Returns it as it is
-    /// recorded now, and what was begun, where something is to move.
+    /// Sets a node's state to active, draining, decommissioning or gone. Returns the updated node
+    /// and, if replicas must move, the operation that moves them.
     pub async fn set_node_state(
         &self,
         node: NodeId,
         state: NodeState,
     ) -> Result<(Node, Option<ClusterOperation>), Error> {
         let request = v1::SetNodeStateRequest { node: node.0, state: state.to_wire().into() };
-        // Asked again it is the same state; but only the first time it is told what was begun, which
-        // matters to whoever waits for it.
+        // The call is idempotent, but only the first response names the operation, which the caller
+        // may want to wait for.
         let once = state == NodeState::Decommissioning;
         let set = self.any(self.timeout(), once, |node: Arc<Pipeline>| async move {
             node.connection().admin().set_node_state(request).await
@@ -323,11 +324,11 @@ impl Admin {
         Ok((Node::from_wire(node.unwrap_or_default()), operation))
     }
 
-    /// Takes in a node that runs and has no cluster, by the address at which it listens to other nodes.
-    /// Returns it as it is recorded now; one that was in already is no error. A node that is started with
-    /// the seeds of the cluster joins by itself.
+    /// Adds a running node that has no cluster, given its peer address, and returns its record.
+    /// Succeeds if the node is already a member. A node started with the cluster's seeds joins
+    /// without this call.
     pub async fn add_node(&self, peer_address: &str) -> Result<Node, Error> {
-        // The one that is asked waits for the new one, and would be asked again too soon.
+        // The serving node waits for the new one, so the attempt timeout would retry too early.
         let patient = true;
         let added = self.any(self.timeout(), patient, |node: Arc<Pipeline>| async move {
             let request = v1::AddNodeRequest { peer_address: peer_address.to_owned() };
@@ -336,8 +337,8 @@ impl Admin {
         Ok(Node::from_wire(added.await?.node.unwrap_or_default()))
     }
 
-    /// Gives a node more or fewer replicas than others, in thousandths of an ordinary node's share; at
-    /// most 65,535. Returns it as it is recorded now.
+    /// Sets a node's share of replicas in thousandths of the default, at most 65,535. Returns the
+    /// updated node.
     pub async fn set_node_weight(&self, node: NodeId, weight: u32) -> Result<Node, Error> {
         let weight = Some(v1::NodeWeight { node: node.0, weight });
         let set = self.any(self.timeout(), false, |node: Arc<Pipeline>| async move {
@@ -346,17 +347,17 @@ impl Admin {
         Ok(Node::from_wire(set.await?.node.unwrap_or_default()))
     }
 
-    /// Has a node give its leaderships away, and get no new ones.
+    /// Moves all leaderships off a node and keeps new ones away.
     pub async fn drain(&self, node: NodeId) -> Result<Node, Error> {
         self.set_node_state(node, NodeState::Draining).await.map(|(node, _)| node)
     }
 
-    /// Ends [`Admin::drain`] and [`Admin::decommission`]: the node serves as before.
+    /// Reverts [`Admin::drain`] or [`Admin::decommission`], so that the node serves again.
     pub async fn undrain(&self, node: NodeId) -> Result<Node, Error> {
         self.set_node_state(node, NodeState::Active).await.map(|(node, _)| node)
     }
 
-    /// Has a node give away everything that it holds. It is safe to stop when its state is
+    /// Moves all replicas off a node. The node is safe to stop once its state is
     /// [`NodeState::Decommissioned`].
     pub async fn decommission(
         &self,
@@ -365,21 +366,21 @@ impl Admin {
         self.set_node_state(node, NodeState::Decommissioning).await
     }
 
-    /// Says that a node that is down will never come back: its replicas are made elsewhere now. What
-    /// only it held is lost, and it is never let in again.
+    /// Declares a down node permanently lost and replaces its replicas now. Data that only this
+    /// node held is lost, and the node can never rejoin.
     pub async fn mark_gone(&self, node: NodeId) -> Result<(Node, Option<ClusterOperation>), Error> {
         self.set_node_state(node, NodeState::Gone).await
     }
 }
 
 impl ClusterOperation {
-    /// Nothing of it goes on any more.
+    /// Returns whether the operation is done, cancelled or failed.
     pub fn has_ended(&self) -> bool {
         use OperationState::{Cancelled, Done, Failed};
         matches!(self.state, Done | Cancelled | Failed)
     }
 
-    /// Bytes of the moves that are done, and of all; as far as they are remembered.
+    /// Returns the bytes of the completed moves and of all moves that are still retained.
     pub fn bytes(&self) -> (u64, u64) {
         let done = self.moves.iter().filter(|step| step.state == OperationState::Done);
         let sum = |bytes: u64, step: &OperationMove| bytes.saturating_add(step.bytes);

@@ -1,4 +1,4 @@
-//! Owns plans of the balancer: what would be moved, as plain values that can be kept in a file.
+//! Defines rebalance plans as plain values that can be saved to a file.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,90 +10,90 @@ use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::topology::{NodeId, ShardId};
 
-/// What would be moved. Bound to the map that it was made for: under another one it is refused, as
-/// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict).
+/// Proposed replica moves and leadership transfers. If the shard map changes, applying the plan
+/// fails with [`ErrorKind::Conflict`](crate::ErrorKind::Conflict).
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Plan {
-    /// Of this cluster.
+    /// The cluster that the plan is for.
     pub cluster_id: String,
-    /// For the map of this epoch.
+    /// The shard map epoch that the plan is for.
     pub epoch: u64,
-    /// In the order in which they are made.
+    /// Replica moves in execution order.
     pub moves: Vec<PlannedMove>,
-    /// Behind the moves.
+    /// Leadership transfers that follow the moves.
     pub transfers: Vec<PlannedTransfer>,
-    /// Before and after, by node.
+    /// Totals per node before and after the plan.
     pub nodes: Vec<PlannedNode>,
-    /// No plan to the same end needs fewer moves.
+    /// Lower bound on the moves needed to reach the same goal.
     pub moves_min: u32,
-    /// About how many bytes are copied.
+    /// Estimated bytes to copy.
     pub bytes: u64,
-    /// About how long it takes, at the speed that is set.
+    /// Estimated duration at the configured rate.
     pub estimate: Duration,
-    /// What cannot be mended, and why.
+    /// Problems that the plan cannot fix, with their causes.
     pub stalled: Vec<String>,
 }
 
-/// One replica that a plan moves.
+/// One replica move of a plan.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct PlannedMove {
     /// The shard.
     pub shard: ShardId,
-    /// Where it is; `None` where a voter is lacking.
+    /// Source node; `None` if the move adds a missing voter.
     pub from: Option<NodeId>,
-    /// Where it goes; `None` where there is a voter too many.
+    /// Target node; `None` if the move removes a surplus voter.
     pub to: Option<NodeId>,
-    /// About how many bytes are copied.
+    /// Estimated bytes to copy.
     pub bytes: u64,
 }
 
-/// One leadership that a plan moves.
+/// One leadership transfer of a plan.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct PlannedTransfer {
     /// The shard.
     pub shard: ShardId,
-    /// Who leads; `None` where nobody does.
+    /// The current leader, if there is one.
     pub from: Option<NodeId>,
-    /// Who shall lead; `None` where the leader chooses.
+    /// The new leader; `None` lets the current leader choose.
     pub to: Option<NodeId>,
 }
 
-/// What one node holds, before a plan and after it.
+/// One node's totals before and after a plan.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct PlannedNode {
     /// The node.
     pub node: NodeId,
-    /// Voters.
+    /// Voters before the plan.
     pub replicas_before: u32,
-    /// Voters, then.
+    /// Voters after the plan.
     pub replicas_after: u32,
-    /// Leaderships.
+    /// Leaders before the plan.
     pub leaders_before: u32,
-    /// Leaderships, then.
+    /// Leaders after the plan.
     pub leaders_after: u32,
-    /// Bytes of its voters.
+    /// Bytes of the node's voters before the plan.
     pub bytes_before: u64,
-    /// Bytes of its voters, then.
+    /// Bytes of the node's voters after the plan.
     pub bytes_after: u64,
-    /// Keys read and written a second, of the shards that it leads.
+    /// Keys read and written per second on the shards that the node leads.
     pub load_before: u64,
-    /// The same, then.
+    /// The same load after the plan.
     pub load_after: u64,
 }
 
-/// How a plan is made.
+/// Options for planning.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct PlanOptions {
-    /// At most so many moves; `None` for all.
+    /// Maximum number of moves; `None` for no limit.
     pub moves_max: Option<u32>,
-    /// In place of the setting, [`Balancing::threshold`](super::Balancing::threshold).
+    /// Override of [`Balancing::threshold`](super::Balancing::threshold).
     pub threshold: Option<u32>,
-    /// As if nodes had these weights, in thousandths of an ordinary node's.
+    /// Node weights to assume, in thousandths of the default.
     pub weights: Vec<(NodeId, u32)>,
 }
 
 impl Admin {
-    /// What would be moved, and why. Changes nothing.
+    /// Computes a rebalance plan without changing anything.
     pub async fn plan_rebalance(&self, options: &PlanOptions) -> Result<Plan, Error> {
         let weight =
             |(node, weight): &(NodeId, u32)| v1::NodeWeight { node: node.0, weight: *weight };
@@ -102,7 +102,7 @@ impl Admin {
             threshold: options.threshold,
             weights: options.weights.iter().map(weight).collect(),
         };
-        // Whoever plans asks all nodes how they are, and waits for those that do not answer.
+        // The controller polls all nodes first and waits for unresponsive ones.
         let each = self.timeout() / 2;
         let made = self.any_for(self.timeout(), each, false, |node: Arc<Pipeline>| {
             let request = request.clone();
@@ -113,7 +113,7 @@ impl Admin {
 }
 
 impl Plan {
-    /// Nothing is to be moved.
+    /// Returns whether the plan has no moves and no transfers.
     pub fn is_empty(&self) -> bool {
         self.moves.is_empty() && self.transfers.is_empty()
     }
@@ -215,7 +215,7 @@ impl PlannedNode {
     }
 }
 
-/// A node as it travels: 0 is none.
+/// Decodes a node id from the wire, where 0 means none.
 pub(super) fn node(id: u64) -> Option<NodeId> {
     (id != 0).then_some(NodeId(id))
 }

@@ -1,5 +1,4 @@
-//! Owns what operators ask of replicas: where they are, how far, and how many read replicas there
-//! shall be.
+//! Provides the admin calls that list replicas and configure read replicas.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,17 +19,17 @@ pub struct MemberStatus {
     pub node: NodeId,
     /// Whether it counts for the quorum.
     pub voter: bool,
-    /// Up to which index it holds the log.
+    /// Highest log index known to be replicated to the member.
     pub matched_index: u64,
-    /// Entries that it is not known to hold.
+    /// Entries that the member is not known to have.
     pub lag_entries: u64,
-    /// For how long the first of them has been there.
+    /// Age of the oldest such entry.
     pub lag: Duration,
-    /// Since it last answered; `None` when it never did.
+    /// Time since the member last responded; `None` if it never has.
     pub heard: Option<Duration>,
 }
 
-/// A replica, by the map.
+/// A replica as the shard map records it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ReplicaPlace {
     /// The shard.
@@ -41,22 +40,22 @@ pub struct ReplicaPlace {
     pub node: NodeId,
     /// Whether it counts for the quorum.
     pub voter: bool,
-    /// It does not hold what the others hold yet.
+    /// Whether the replica is still catching up.
     pub joining: bool,
-    /// Of one that does not vote: it will.
+    /// Whether this learner will be promoted to voter.
     pub becomes_voter: bool,
 }
 
-/// How many read replicas every shard shall have.
+/// Desired number of read replicas per shard in one zone.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ReadReplicas {
-    /// On nodes of this zone; empty: on any, beside those that zones ask for.
+    /// The zone. Empty means any node, in addition to the per-zone settings.
     pub zone: String,
-    /// Of each shard.
+    /// Read replicas per shard.
     pub learners: u32,
 }
 
-/// The replicas of all shards, and what is asked for.
+/// All replicas and the read replica settings.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Replicas {
     /// The settings.
@@ -65,30 +64,30 @@ pub struct Replicas {
     pub places: Vec<ReplicaPlace>,
 }
 
-/// A read replica that is to come or to go.
+/// A read replica to add or remove.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ReplicaChange {
     /// The shard.
     pub shard: ShardId,
     /// The node.
     pub node: NodeId,
-    /// The replica, where it has an id.
+    /// The replica, once it has an id.
     pub replica: Option<ReplicaId>,
 }
 
-/// What comes of a setting.
+/// Effect of a read replica setting.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct ReadReplicasSet {
-    /// Will be made.
+    /// Replicas that will be created.
     pub made: Vec<ReplicaChange>,
-    /// Will be removed.
+    /// Replicas that will be removed.
     pub removed: Vec<ReplicaChange>,
-    /// Where there will be fewer than asked for.
+    /// Cases in which there will be fewer replicas than requested.
     pub warnings: Vec<String>,
 }
 
 impl Admin {
-    /// The replicas of all shards and the settings of read replicas, as any node knows them now.
+    /// Fetches all replicas and the read replica settings from any node.
     pub async fn replicas(&self) -> Result<Replicas, Error> {
         let map = self.any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await
@@ -113,9 +112,9 @@ impl Admin {
         Ok(Replicas { read_replicas: rules.map(rule).collect(), places: places.collect() })
     }
 
-    /// Sets how many read replicas every shard has in a zone (an empty one: on any nodes, beside
-    /// those that zones ask for). Returns when it is recorded: the replicas are made and removed
-    /// afterwards. With `validate_only` it only says which.
+    /// Sets the number of read replicas per shard in a zone. An empty zone means any node, in
+    /// addition to the per-zone settings. Returns once the setting is recorded; replicas are
+    /// created and removed afterwards. With `validate_only`, only reports the changes.
     pub async fn set_read_replicas(
         &self,
         zone: &str,
@@ -123,7 +122,7 @@ impl Admin {
         validate_only: bool,
     ) -> Result<ReadReplicasSet, Error> {
         coracle_proto::limits::check_learners(learners.into())?;
-        // Asked for again it is the same setting: where one node gave no answer, another is asked.
+        // The call is idempotent, so it may be retried on another node.
         let set = self.any(self.timeout(), false, |node: Arc<Pipeline>| {
             let zone = zone.to_owned();
             let request = v1::SetReadReplicasRequest { zone, learners, validate_only };

@@ -1,4 +1,4 @@
-//! What a node says of itself, with what is wrong with it.
+//! Fetches a node's status together with the problems that it has detected.
 
 use std::sync::Arc;
 
@@ -9,32 +9,32 @@ use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::topology::ShardId;
 
-/// A node's own view of itself, and of what keeps it from doing its part.
+/// A node's own status and problems.
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct NodeReport {
-    /// How it is.
+    /// The node's status.
     pub status: NodeStatus,
-    /// What is wrong with it; empty when nothing is, and of nodes of version 0.1.
+    /// Detected problems. Empty for healthy nodes and for nodes of version 0.1.
     pub problems: Vec<NodeProblem>,
 }
 
-/// Something that keeps a node from doing its part.
+/// A problem that keeps a node from working properly.
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct NodeProblem {
-    /// A word of a growing list, such as `disk_full` or `clock_skew`.
+    /// An identifier such as `disk_full` or `clock_skew`. Later versions may add more.
     pub name: String,
-    /// What is wrong, with figures.
+    /// Description with figures.
     pub detail: String,
-    /// What helps.
+    /// Suggested remedy.
     pub next: String,
-    /// The shards that it touches, where it is not the whole node.
+    /// Affected shards; empty if the whole node is affected.
     pub shards: Vec<ShardId>,
 }
 
 impl NodeProblem {
-    /// One with these words that touches the whole node.
+    /// Creates a problem that affects the whole node.
     pub fn new(name: &str, detail: impl Into<String>, next: impl Into<String>) -> NodeProblem {
         let (name, detail, next) = (name.to_owned(), detail.into(), next.into());
         NodeProblem { name, detail, next, shards: Vec::new() }
@@ -42,7 +42,7 @@ impl NodeProblem {
 }
 
 impl Admin {
-    /// A node's own view with its problems, also without a quorum.
+    /// Returns a node's own status and problems. Needs no quorum.
     pub async fn node_report(&self, address: &str) -> Result<NodeReport, Error> {
         let status = self.one(address, self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().admin().node_status(v1::NodeStatusRequest {}).await

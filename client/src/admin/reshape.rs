@@ -1,4 +1,4 @@
-//! Owns splits and merges of shards, as operators ask for them.
+//! Provides the admin calls that split and merge shards.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,118 +13,118 @@ use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::topology::{ReplicaId, ShardId};
 
-/// Where a shard is split.
+/// Choice of the split position.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum SplitAt {
-    /// At this position: inside its arc, and not its first.
+    /// At this position, which must be inside the arc and after its start.
     Position(u64),
-    /// With as many bytes on each side.
+    /// With equal bytes on both sides.
     Size,
-    /// With as much to do on each side, by what was done of late.
+    /// With equal recent load on both sides.
     Load,
 }
 
-/// A split that was begun, or would be.
+/// A split that was started, or previewed by a dry run.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Split {
-    /// What was begun.
+    /// The started operation; `None` for a dry run.
     pub operation: Option<ClusterOperation>,
     /// The first position of the new shard.
     pub at: u64,
     /// First position of the shard.
     pub start: u64,
-    /// One past its last; 0 means 2^64.
+    /// Exclusive end of the shard; 0 means 2^64.
     pub end: u64,
-    /// About how many bytes it holds now.
+    /// Approximate current size of the shard.
     pub bytes: u64,
 }
 
-/// A merge that was begun, or would be.
+/// A merge that was started, or previewed by a dry run.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Merge {
-    /// What was begun.
+    /// The started operation; `None` for a dry run.
     pub operation: Option<ClusterOperation>,
-    /// Replicas of the right one that move first.
+    /// Replicas of the right shard that must move first.
     pub moves: Vec<PlannedMove>,
     /// First position of the merged shard.
     pub start: u64,
-    /// One past its last; 0 means 2^64.
+    /// Exclusive end of the merged shard; 0 means 2^64.
     pub end: u64,
 }
 
-/// How far a split is.
+/// Progress of a split.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum SplitStep {
-    /// Not said, or by a newer version.
+    /// Unspecified, or added by a newer version.
     #[default]
     Unknown,
-    /// It waits until nothing of the shard moves.
+    /// Waiting for the shard's replica moves to finish.
     Plan,
-    /// The group is asked to split.
+    /// The controller asks the group to split.
     Split,
-    /// The map has both.
+    /// Both shards are in the map.
     Done,
 }
 
-/// How far a merge is.
+/// Progress of a merge.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum MergeStep {
-    /// Not said, or by a newer version.
+    /// Unspecified, or added by a newer version.
     #[default]
     Unknown,
-    /// Replicas of the right one come to the nodes of the left one.
+    /// The right shard's replicas move to the left shard's nodes.
     Gather,
-    /// Both are told.
+    /// The controller announces the merge to both shards.
     Prepare,
-    /// The right one stops to serve, for half a second at most.
+    /// The right shard stops serving for at most half a second.
     Freeze,
-    /// It is decided: the left one takes the right one in.
+    /// The merge is decided: the left shard absorbs the right one.
     Absorb,
-    /// The map has one; it waits until every replica holds all durably.
+    /// The map shows one shard; waiting until the absorbed data is durable on every replica.
     Flush,
-    /// The right one's replicas go.
+    /// The right shard's replicas are removed.
     End,
-    /// It is decided: both go on as they were.
+    /// The merge is aborted: both shards continue unchanged.
     Cancel,
-    /// It is over.
+    /// The merge has ended.
     Done,
 }
 
-/// A shard that becomes two.
+/// Details of a split operation.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ShardSplit {
     /// The shard.
     pub shard: ShardId,
-    /// The first position of the new one.
+    /// First position of the new shard.
     pub at: u64,
-    /// How far it is.
+    /// Current step.
     pub step: SplitStep,
-    /// The new one; `None` as long as it has no id.
+    /// The new shard; `None` until it has an id.
     pub child: Option<ShardId>,
-    /// The new one's replicas.
+    /// The new shard's replicas.
     pub replicas: Vec<ReplicaId>,
-    /// The cluster began it by itself.
+    /// Whether the cluster started the split automatically.
     pub automatic: bool,
 }
 
-/// Two neighbours that become one.
+/// Details of a merge operation.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ShardMerge {
-    /// The one that stays.
+    /// The surviving shard.
     pub left: ShardId,
-    /// The one that is taken in.
+    /// The absorbed shard.
     pub right: ShardId,
-    /// How far it is.
+    /// Current step.
     pub step: MergeStep,
-    /// How often it was cancelled by itself, to be tried again.
+    /// Number of attempts that were aborted automatically for a retry.
     pub attempts: u32,
 }
 
 impl Admin {
-    /// Begins to split a shard. Returns when the operation is recorded: it goes on by itself. `dry_run`:
-    /// only says what would be done.
+    /// Starts splitting a shard. Returns once the operation is recorded; it runs in the background.
+    /// With `dry_run`, only reports what would happen.
     pub async fn split_shard(
         &self,
         shard: ShardId,
@@ -151,8 +151,8 @@ impl Admin {
         })
     }
 
-    /// Begins to merge a shard with its right neighbour. Returns when the operation is recorded: it goes
-    /// on by itself. `dry_run`: only says what would be done.
+    /// Starts merging a shard with its right neighbour. Returns once the operation is recorded; it
+    /// runs in the background. With `dry_run`, only reports what would happen.
     pub async fn merge_shards(
         &self,
         left: ShardId,
@@ -173,7 +173,7 @@ impl Admin {
         })
     }
 
-    /// Where a key's entity stands on the ring; `None` where there is no such keyspace.
+    /// Returns the ring position of a key's entity, or `None` if the keyspace does not exist.
     pub async fn position(&self, keyspace: &str, key: &[u8]) -> Result<Option<u64>, Error> {
         let map = self.any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await

@@ -1,5 +1,5 @@
-//! Owns one operation's way to a node and back: a place among those under way, then the answer, or why
-//! there is none, and whether it may have been carried out all the same. Does not judge answers.
+//! Sends one operation to a node: acquires an in-flight slot, waits for the response and, if none
+//! arrives, reports whether the operation may have been applied.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +18,9 @@ use crate::stats::Counters;
 use crate::topology::{NodeId, ShardId};
 
 impl Attempts<'_> {
-    /// Takes a place among the operations under way to a node, as soon as there is one. `shard`: the one
-    /// whose majority it needs. `route`: by which the node was taken for the leader; it comes back as it is by then,
-    /// if the call had to wait.
+    /// Acquires an in-flight slot on a node. `shard` is the shard whose quorum the call needs.
+    /// `route` is set if the node is the presumed leader; after a wait, the current route is
+    /// returned.
     pub(super) async fn place(
         &self,
         shard: Option<ShardId>,
@@ -31,7 +31,7 @@ impl Attempts<'_> {
         if let Some(place) = pipeline.places().take_at_once(shard) {
             return Ok((place, None));
         }
-        // An unresolved write goes on until its outcome is known, so it waits in any case.
+        // An unresolved write always waits, because it must learn its outcome.
         if self.driver.settings.when_full == WhenFull::Refuse
             && !self.unresolved
             && pipeline.places().are_taken()
@@ -39,18 +39,18 @@ impl Attempts<'_> {
             let message = format!("the pipeline to node {node} is full");
             return Err((Failure::Fatal, Fault::new(Reason::Overloaded, message)));
         }
-        // Boxed, as all that does not happen to most calls.
+        // Box the rare paths to keep the future small.
         match route {
             Some(route) => Box::pin(self.wait_for_leader(shard, route, node, pipeline)).await,
             None => Box::pin(self.wait_for_replica(shard, node, pipeline)).await,
         }
     }
 
-    /// Waits for a place at the shard's leader, in turn. Whoever went to another node instead would come to the same
-    /// leader, by a longer way and past the limit that keeps it from being asked for more than it can do.
+    /// Waits in FIFO order for a slot on the shard's leader. Another node would only forward the
+    /// call to the same leader, bypassing the concurrency limit.
     ///
-    /// When the node leads no more, or does not answer, whoever comes to a place leaves it at once to the next, so that
-    /// all who wait are soon gone.
+    /// If the node loses leadership or goes down, each waiter releases its slot immediately, so the
+    /// queue drains quickly.
     async fn wait_for_leader(
         &self,
         shard: Option<ShardId>,
@@ -58,7 +58,7 @@ impl Attempts<'_> {
         node: NodeId,
         pipeline: &Arc<Pipeline>,
     ) -> Result<(Place, Option<Route>), (Failure, Fault)> {
-        // A place is worth nothing without time for the answer. An unresolved write takes whatever there is.
+        // Reserve time for the response. An unresolved write uses all the time it has.
         let left = self.deadline.saturating_duration_since(Instant::now());
         let for_answer = match self.unresolved {
             true => Duration::ZERO,
@@ -92,7 +92,7 @@ impl Attempts<'_> {
         Err((failure, Fault::new(reason, message).with_outcome(Outcome::NotApplied)))
     }
 
-    /// Waits for a place at one of several replicas that may serve, for as long as an attempt may take.
+    /// Waits up to the attempt timeout for a slot on one of several eligible replicas.
     async fn wait_for_replica(
         &self,
         shard: Option<ShardId>,
@@ -102,7 +102,7 @@ impl Attempts<'_> {
         let until = self.deadline.min(Instant::now() + self.driver.settings.attempt_timeout);
         let places = pipeline.places();
         let place = timeout_at(until, places.take(shard)).await.map_err(|_| {
-            // Nothing was asked of the node, so nothing is said of it.
+            // Nothing was sent, so do not mark the node down.
             match shard.filter(|shard| places.is_silent(*shard)) {
                 Some(shard) => {
                     let message = format!("shard {shard} answers nobody at node {node}");
@@ -118,9 +118,8 @@ impl Attempts<'_> {
         Ok((place, None))
     }
 
-    /// Sends one operation and waits for its answer, the attempt's timeout, or, with the route by
-    /// which the node was taken for the leader, news that another one leads the shard now: then the
-    /// answer may never come, and waiting would only cost time.
+    /// Sends one operation and waits for its response or the attempt timeout. With a `route`, also
+    /// stops when another node becomes leader, since the old leader may never respond.
     pub(super) async fn exchange(
         &self,
         route: Option<&Route>,
@@ -131,7 +130,7 @@ impl Attempts<'_> {
     ) -> Result<Answer, (Failure, Fault)> {
         let settings = &self.driver.settings;
         Counters::add(&self.driver.counters.requests);
-        // The node has as much time as if nobody had waited before.
+        // Time spent queueing does not count against the attempt timeout.
         let started = Instant::now();
         let until = self.deadline.min(started + settings.attempt_timeout);
         let mut ticket = pipeline.submit(place, operation, until - started);
@@ -167,11 +166,11 @@ impl Attempts<'_> {
         }
     }
 
-    /// An attempt has run out of time. A node from which nothing at all has come meanwhile counts as
-    /// down, so that other calls ask elsewhere at once.
+    /// Builds the error of a timed-out attempt. Marks the node down if it sent nothing in that
+    /// time, so that other calls avoid it.
     fn no_answer(&self, pipeline: &Pipeline, started: Instant, left: bool) -> Fault {
         let connection = pipeline.connection();
-        // A caller in a hurry says nothing about the node.
+        // A short caller deadline is no evidence against the node.
         let is_long = started.elapsed() >= SILENCE.min(self.driver.settings.attempt_timeout);
         if is_long && connection.is_silent_since(started) {
             connection.failed();

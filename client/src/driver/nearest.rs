@@ -1,6 +1,6 @@
-//! Owns one attempt at a read that any replica may serve: the nearest is asked, and a second one when
-//! that takes long. The first answer counts, whoever gives it: what makes a session hold is the token
-//! that both were sent. Does not decide who is near (see `near`) or what is long (see `hedge`).
+//! Runs one attempt of a read that any replica may serve: asks the nearest (see `near`) and hedges
+//! to a second one if it is slow (see `hedge`). The first response wins. Both requests carry the
+//! session token, so either keeps the session guarantee.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use crate::route::Route;
 use crate::stats::Counters;
 use crate::topology::{NodeId, ShardId};
 
-/// A replica that can be asked.
+/// A candidate replica.
 struct Asked {
-    /// If the read needs its majority.
+    /// Set if the read needs the shard's quorum.
     shard: Option<ShardId>,
     node: NodeId,
     pipeline: Arc<Pipeline>,
@@ -29,7 +29,7 @@ struct Asked {
 type Ended = Result<Answer, (Failure, Fault)>;
 
 impl Attempts<'_> {
-    /// Asks the nearest replica that has not been asked yet; `None` when there is none.
+    /// Asks the nearest untried replica. Returns `None` if there is none.
     pub(super) async fn attempt_nearest(
         &mut self,
         route: &Route,
@@ -74,8 +74,8 @@ impl Attempts<'_> {
         })
     }
 
-    /// What follows where a replica could not serve: another one at once, as long as there are some;
-    /// behind one that is too stale the leader, which is not.
+    /// Chooses the fallback after a replica failed: the next replica immediately, or the leader if
+    /// the replica was too stale.
     fn elsewhere(&mut self, route: &Route, node: NodeId, setback: Setback) -> Setback {
         let failure = match setback.failure {
             Failure::Unavailable | Failure::NotLeader { leader: None } => Failure::OnlyHere,
@@ -87,7 +87,7 @@ impl Attempts<'_> {
         }
         match failure {
             Failure::OnlyHere => {}
-            // Another attempt at the same node, or at the leader.
+            // Retry by the normal route, which prefers the leader.
             _ => self.tried = None,
         }
         Setback { failure, ..setback }
@@ -129,7 +129,7 @@ impl Attempts<'_> {
         };
         if is_final(&ended) {
             if second_ended {
-                // The first took at least so long: without this, what is slow would not be seen.
+                // Record a lower bound for the loser, or slow replicas would go unmeasured.
                 Counters::add(&counters.hedges_won);
                 let took = started.elapsed();
                 hedging.measured(took);
@@ -137,7 +137,7 @@ impl Attempts<'_> {
             }
             return (if second_ended { second.node } else { first.node }, ended);
         }
-        // Whoever failed has said nothing of the other.
+        // One replica failed; the other may still succeed.
         match second_ended {
             true => (first.node, one.await),
             false => (second.node, two.await),
@@ -160,7 +160,7 @@ impl Attempts<'_> {
     }
 }
 
-/// Whether nobody would answer anything else.
+/// Returns whether asking another replica would be pointless.
 fn is_final(ended: &Ended) -> bool {
     match ended {
         Ok(Answer::Error(error)) => {

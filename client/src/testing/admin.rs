@@ -1,4 +1,4 @@
-//! Owns what operators do to a fake cluster: make it, and hand leaderships over.
+//! Implements bootstrap and leadership transfer for the fake cluster.
 
 use coracle_proto::limits;
 use coracle_proto::reason::{Fault, Reason};
@@ -7,12 +7,12 @@ use coracle_proto::v1;
 use super::model::Model;
 use crate::topology::{NodeId, ShardId};
 
-/// What `coracle init` makes when it is not told.
+/// Defaults of `coracle init`.
 const SHARDS_DEFAULT: u32 = 16;
 const REPLICAS_DEFAULT: u32 = 3;
 
 impl Model {
-    /// Makes the cluster that was shaped `before_init`.
+    /// Bootstraps a cluster built with `before_init`.
     pub(super) fn init(&mut self, request: v1::InitRequest) -> Result<v1::InitResponse, Fault> {
         limits::check_shards(request.shards)?;
         if self.is_made {
@@ -38,7 +38,7 @@ impl Model {
         Err(Fault::new(Reason::NotInitialized, message))
     }
 
-    /// Hands a shard over, as the node that leads it is asked to.
+    /// Transfers a shard's leadership. `asked` must be the current leader.
     pub(super) fn transfer_leader(
         &mut self,
         asked: NodeId,
@@ -64,7 +64,7 @@ impl Model {
         Ok(to)
     }
 
-    /// Has other voters lead what the node led.
+    /// Elects other voters for all shards that `node` leads.
     pub(super) fn elect_others(&mut self, node: NodeId) {
         let led: Vec<ShardId> = self
             .map

@@ -1,9 +1,8 @@
-//! Owns the list of what a cluster promises to its clients, as checks that run against any of them:
-//! the fake one in memory and real ones of processes and disks. What passes on both is what a
-//! service may rely on in its unit tests.
+//! Checks a cluster's guarantees to clients. The suite runs against both fake and real clusters, so
+//! a service's unit tests can rely on everything that it covers.
 //!
-//! Every check works on keys of its own and may run on a cluster that holds other data. It panics
-//! with what it found. Nothing here breaks nodes: that is up to each kind of cluster.
+//! Each check uses its own keys, so the cluster may hold other data. A failed check panics. The
+//! suite injects no faults.
 
 use std::time::{Duration, SystemTime};
 
@@ -23,10 +22,10 @@ mod past;
 /// The keyspace that the checks use, besides `default`: its entities end at `/`.
 pub const KEYSPACE: &str = "conformance";
 
-/// Runs all checks, one after the other, and names each to `started` before it begins.
+/// Runs all checks in sequence, passing each one's name to `started` first.
 ///
 /// # Panics
-/// When the cluster does not keep a promise.
+/// If the cluster violates a guarantee.
 pub async fn run(kv: &Client, mut started: impl FnMut(&str)) {
     let new = NewKeyspace::new(KEYSPACE);
     let new = NewKeyspace { entity_rule: EntityRule::Delimiter(b'/'), ..new };
@@ -97,12 +96,12 @@ async fn value(kv: &Keyspace, key: &str) -> Option<Bytes> {
     ok(kv.get(key.to_owned()).await).map(|entry| entry.value)
 }
 
-/// A keyspace by its name, `default` too.
+/// Returns a `Keyspace` handle for `default`.
 fn default(kv: &Client) -> Keyspace {
     kv.keyspace("default")
 }
 
-/// Another number on each run.
+/// Returns a number that differs on each run.
 fn stamp() -> u128 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     now.map_or(0, |since| since.as_nanos())
@@ -288,7 +287,7 @@ fn keys(pairs: &Result<Vec<KeyValue>, Error>) -> Vec<String> {
 
 async fn scans_show_ranges(kv: &Client) {
     let kv = kv.keyspace(KEYSPACE);
-    // Of several entities, and so of several shards.
+    // Several entities, so that the keys span shards.
     let all: Vec<String> = (0..30).map(|number| format!("s{number:02}/k")).collect();
     for key in &all {
         ok(kv.put(key.clone(), key.clone()).await);
@@ -310,7 +309,7 @@ async fn scans_show_ranges(kv: &Client) {
 
 async fn scans_show_one_version(kv: &Client) {
     let kv = kv.keyspace(KEYSPACE);
-    // Of several entities, and large enough for several pages.
+    // Several entities, with values large enough for several pages.
     let key = |number: u32| format!("v{number}/k");
     let padding = "x".repeat(300 << 10);
     for number in 0..10 {
@@ -353,7 +352,7 @@ async fn scans_resume(kv: &Client) {
         found.extend(keys(&Ok(page.entries.clone())));
         assert_eq!(*version.get_or_insert(page.version), page.version, "one version throughout");
         token = page.resume_token;
-        // Behind the token: it must not appear in what is left, nor what was there be missing.
+        // Writes between pages must not affect the rest of the scan.
         ok(kv.put("r/0", "changed").await);
         ok(kv.put("r/9", "new").await);
         if found.len() >= all.len() {

@@ -1,5 +1,5 @@
-//! Owns what a test tells a fake cluster to do wrong: delays, refusals, lost requests and answers,
-//! each for the requests that come next. Does not serve and does not break connections itself.
+//! Defines the faults that a test can inject into a fake cluster's next requests: delays, errors,
+//! and lost requests or responses.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -11,45 +11,44 @@ use tokio::sync::Notify;
 use super::address;
 use crate::topology::{NodeId, ShardId};
 
-/// What a node does with one request, in place of just serving it. See
+/// A node's scripted reaction to one request. See
 /// [`FakeCluster::script`](super::FakeCluster::script).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Act {
-    /// Serves it, as if nothing had been said.
+    /// Serves the request normally.
     Serve,
-    /// Serves it after this long.
+    /// Serves the request after a delay.
     Delay(Duration),
-    /// Serves it when told to.
+    /// Serves the request once the test releases it.
     Hold(Hold),
-    /// Refuses it.
+    /// Rejects the request.
     Refuse(Refusal),
-    /// Neither carries it out nor answers.
+    /// Drops the request.
     LoseRequest,
-    /// Carries it out, and never answers.
+    /// Executes the request and drops the response.
     LoseAnswer,
-    /// Breaks all its connections instead.
+    /// Breaks the node's connections without executing the request.
     Cut,
-    /// Carries it out, then breaks all its connections.
+    /// Executes the request, then breaks the node's connections.
     ApplyAndCut,
-    /// Of a scan or a delete-range in steps: breaks all its connections after this many pages, or
-    /// answers that tell the progress.
+    /// Breaks the node's connections after this many scan pages or delete-range progress reports.
     CutAfterPages(usize),
-    /// Of the same: refuses to go on after so many.
+    /// Fails the stream after this many pages or progress reports.
     RefuseAfterPages(usize, Refusal),
 }
 
-/// Keeps one request waiting until the test lets it go. Cheap to clone.
+/// A gate that blocks one request until the test releases it. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Hold(Arc<Notify>);
 
 impl Hold {
-    /// A new one.
+    /// Creates a closed gate.
     pub fn new() -> Hold {
         Hold::default()
     }
 
-    /// Lets the request go on: the one that waits, or the next that comes to it.
+    /// Releases the waiting request, or else the next one to arrive.
     pub fn release(&self) {
         self.0.notify_one();
     }
@@ -59,22 +58,22 @@ impl Hold {
     }
 }
 
-/// An error as a server answers it.
+/// An error response of a server.
 #[derive(Clone, Debug)]
 pub struct Refusal(pub(super) Fault);
 
 impl Refusal {
-    /// By a name of the service's closed list of reasons, like `DISK_FULL`.
+    /// Creates an error from a reason's name, such as `DISK_FULL`.
     ///
     /// # Panics
-    /// When the list has no such name.
+    /// If the reason is unknown.
     pub fn new(reason: &str) -> Refusal {
         let known = Reason::parse(reason);
         let reason = known.unwrap_or_else(|| panic!("there is no reason {reason:?}"));
         Refusal(Fault::new(reason, "the test said so"))
     }
 
-    /// The node does not lead the shard; `hint` is whom it names as the leader.
+    /// Creates a `NOT_LEADER` error with an optional leader hint.
     pub fn not_leader(hint: Option<NodeId>) -> Refusal {
         let refusal = Refusal::new(Reason::NotLeader.as_str());
         match hint {
@@ -85,30 +84,30 @@ impl Refusal {
         }
     }
 
-    /// The node is overloaded, and asks to come back after this long.
+    /// Creates an `OVERLOADED` error with a retry delay.
     pub fn overloaded(retry_after: Duration) -> Refusal {
         Refusal(Refusal::new(Reason::Overloaded.as_str()).0.with_retry_after(retry_after))
     }
 
-    /// Adds a fact, by its name in the error's metadata.
+    /// Adds an entry to the error's metadata.
     #[must_use]
     pub fn fact(self, name: &str, value: impl ToString) -> Refusal {
         Refusal(self.0.with(name, value))
     }
 }
 
-/// What is to go wrong.
+/// The pending injected faults.
 #[derive(Default)]
 pub(super) struct Faults {
     scripts: BTreeMap<NodeId, VecDeque<Act>>,
     pub(super) answers_to_lose: u64,
     pub(super) requests_to_lose: u64,
-    /// How many requests are refused, and with what.
+    /// Number of requests to reject, and the error to return.
     pub(super) refusals: Option<(u64, Refusal)>,
     pub(super) silent: BTreeSet<ShardId>,
     pub(super) delay: Duration,
     pub(super) node_delays: BTreeMap<NodeId, Duration>,
-    /// Each nth request of all is delayed by this much.
+    /// Period and length of a periodic delay.
     pub(super) nth_delay: Option<(u64, Duration)>,
     calls: u64,
 }
@@ -118,12 +117,12 @@ impl Faults {
         self.scripts.entry(node).or_default().extend(acts);
     }
 
-    /// What the script of a node says of its next request.
+    /// Takes the node's next scripted action.
     pub(super) fn scripted(&mut self, node: NodeId) -> Option<Act> {
         self.scripts.get_mut(&node)?.pop_front()
     }
 
-    /// What becomes of a request that has just come, and what is waited before.
+    /// Returns the delay and the action for a new request.
     pub(super) fn next(&mut self, node: NodeId, is_write: bool) -> (Duration, Act) {
         self.calls += 1;
         let nth = self.nth_delay.filter(|(every, _)| self.calls.is_multiple_of(*every));

@@ -1,6 +1,5 @@
-//! Owns the state of a fake cluster: its map, its clock, and every version of every key. Plain data
-//! and plain functions: nothing here waits or sends. What a write does is in `write`, what a read
-//! finds in `read`, the pages of a scan in `scan`, the steps of a delete-range in `range`.
+//! Holds a fake cluster's state: shard map, clock and all versions of all keys. Nothing here waits
+//! or sends. `write`, `read`, `scan` and `range` implement the requests.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -21,33 +20,32 @@ use super::write::Memory;
 use super::{Shape, address};
 use crate::topology::{NodeId, ShardId};
 
-/// What a fake cluster's clock shows at first, in milliseconds since 1970: always the same, so that
-/// two runs of a test see the same.
+/// Initial clock in milliseconds since 1970. Constant, so that test runs are reproducible.
 const FIRST_MS: u64 = 1_700_000_000_000;
 
 /// Bits of a version below the millisecond.
 const COUNTER_BITS: u32 = 16;
 
-/// Steps of a shard that a replica can be held back by. Beyond: it is at least so far.
+/// Log positions retained per shard, and so the most that a replica can lag.
 const STEPS_MAX: usize = 10_000;
 
-/// What every keyspace keeps readable, whatever its settings say: as in the servers.
+/// Minimum history of every keyspace, as on servers.
 const HISTORY_MS_MIN: u64 = 5_000;
 
-/// When to come back to a shard without a leader, as servers say it.
+/// Retry delay for a shard without a leader, as on servers.
 const NO_QUORUM_RETRY: Duration = Duration::from_millis(200);
 
-/// The state of all nodes together: one truth, which each replica shows up to where it has come.
+/// The single state shared by all nodes. Each replica exposes it up to its own log position.
 pub(super) struct Model {
-    /// As it travels; without the time.
+    /// The map in wire form, without the server time.
     wire: v1::ShardMap,
-    /// The same, checked.
+    /// The validated form of the map.
     pub(super) map: ShardMap,
     pub(super) groups: BTreeMap<ShardId, Group>,
     pub(super) keys: BTreeMap<(KeyspaceId, Bytes), Vec<Held>>,
-    /// The id of the next keyspace: none is given twice.
+    /// Id of the next keyspace. Ids are never reused.
     next_keyspace: u32,
-    /// What was gone when a keyspace's history changed: a longer one does not bring it back.
+    /// GC threshold at the last change of history. A longer history does not lower it.
     gone: BTreeMap<KeyspaceId, u64>,
     pub(super) down: BTreeSet<NodeId>,
     pub(super) lags: BTreeMap<NodeId, Duration>,
@@ -59,7 +57,7 @@ pub(super) struct Model {
     advanced: Duration,
     pub(super) hops: u64,
     pub(super) duplicates: u64,
-    /// What operators began.
+    /// Admin operations and balancer settings.
     pub(super) ledger: Ledger,
 }
 
@@ -73,27 +71,27 @@ pub(super) struct Held {
     pub(super) expires_at: u64,
 }
 
-/// What belongs to one shard.
+/// State of one shard.
 #[derive(Default)]
 pub(super) struct Group {
-    /// The highest version given out, or promised not to be given out any more.
+    /// The highest assigned or fixed version.
     pub(super) clock: u64,
     pub(super) last: Step,
-    /// The newest last; those before it, for replicas that are held back.
+    /// Earlier log positions, oldest first, for lagging replicas.
     steps: VecDeque<(Instant, Step)>,
     pub(super) memory: Memory,
 }
 
-/// A place in a shard's order.
+/// A position in a shard's log.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Step {
     pub(super) term: u64,
     pub(super) index: u64,
-    /// The highest version up to there.
+    /// The highest version up to this position.
     pub(super) version: u64,
 }
 
-/// Where a key lives.
+/// The keyspace and shard of a key.
 #[derive(Clone, Copy)]
 pub(super) struct Place {
     pub(super) keyspace: KeyspaceId,
@@ -101,7 +99,7 @@ pub(super) struct Place {
 }
 
 impl Held {
-    /// Whether nothing is there for a read at `version`, or a write of it.
+    /// Returns whether this is a tombstone or has expired at `version`.
     pub(super) fn is_absent_at(&self, version: u64) -> bool {
         self.value.is_none() || (self.expires_at != 0 && self.expires_at <= version)
     }
@@ -116,7 +114,7 @@ impl Held {
 }
 
 impl Group {
-    /// Takes the next place in the shard's order.
+    /// Appends a position to the shard's log.
     pub(super) fn step(&mut self, now: Instant, term: u64, version: u64) -> Step {
         let step = Step { term, index: self.last.index + 1, version };
         self.steps.push_back((now, self.last));
@@ -127,26 +125,26 @@ impl Group {
         step
     }
 
-    /// What a shard begins with that was split off.
+    /// Returns the initial state of a shard split off from this one.
     pub(super) fn child(&self) -> Group {
         Group { clock: self.clock, memory: self.memory.clone(), ..Group::default() }
     }
 
-    /// Takes in what a neighbour has.
+    /// Merges a neighbour's state into this one.
     pub(super) fn absorb(&mut self, other: Group) {
         self.clock = self.clock.max(other.clock);
         self.last.version = self.last.version.max(other.last.version);
         self.memory.unite(other.memory);
     }
 
-    /// How far a replica is that sees everything so much later, and when it is further.
+    /// Returns the position of a replica that lags by `lag`.
     fn seen_after(&self, lag: Duration, now: Instant) -> Step {
-        // Each entry holds what stood before its moment.
+        // Each entry holds the position before its timestamp.
         let unseen = self.steps.iter().find(|(at, _)| *at + lag > now);
         unseen.map_or(self.last, |(_, before)| *before)
     }
 
-    /// When a replica that sees everything so much later has come to `index`.
+    /// Returns when a replica that lags by `lag` reaches `index`.
     pub(super) fn reached_at(&self, index: u64, lag: Duration) -> Option<Instant> {
         let reached = self.steps.iter().find(|(_, before)| before.index + 1 >= index);
         reached.map(|(at, _)| *at + lag)
@@ -179,13 +177,13 @@ impl Model {
         }
     }
 
-    /// The cluster's clock: what the test has advanced it by, and the time that has passed.
+    /// Returns the cluster time, including the test's manual advances.
     pub(super) fn now_ms(&self) -> u64 {
         let passed = Instant::now().saturating_duration_since(self.started) + self.advanced;
         FIRST_MS + passed.as_millis() as u64
     }
 
-    /// The clock as a version.
+    /// Returns the cluster time as a version.
     pub(super) fn stamp(&self) -> u64 {
         version_at(self.now_ms())
     }
@@ -194,12 +192,12 @@ impl Model {
         self.advanced += by;
     }
 
-    /// How long the cluster has been there.
+    /// Returns the cluster's uptime.
     pub(super) fn uptime_ms(&self) -> u64 {
         self.now_ms() - FIRST_MS
     }
 
-    /// The map as a node gives it; an empty one before the cluster was made.
+    /// Returns the map as a node serves it; empty before init.
     pub(super) fn wire_map(&self) -> v1::ShardMap {
         if !self.is_made {
             return v1::ShardMap { server_time_ms: self.now_ms(), ..Default::default() };
@@ -220,7 +218,7 @@ impl Model {
         self.map.shard(shard)?.leader
     }
 
-    /// Makes another node lead, or none, in a new term.
+    /// Starts a new term with the given leader, or with none.
     pub(super) fn elect(&mut self, shard: ShardId, node: Option<NodeId>) {
         let known = self.map.shard(shard).unwrap_or_else(|| panic!("there is no shard {shard}"));
         let votes = |node: NodeId| known.voters().any(|voter| voter.node == node);
@@ -245,7 +243,7 @@ impl Model {
         });
     }
 
-    /// Another state of a node in the map.
+    /// Sets a node's state in the map.
     pub(super) fn set_state(&mut self, node: NodeId, state: v1::NodeState) {
         self.change_map(|map| {
             map.epoch += 1;
@@ -338,7 +336,7 @@ impl Model {
         Ok(deleted)
     }
 
-    /// A keyspace that clients may use.
+    /// Looks up a keyspace by name.
     pub(super) fn keyspace(&self, name: &str) -> Result<&Keyspace, Fault> {
         let Some(keyspace) = self.map.keyspace(name) else {
             let fault = Fault::new(Reason::UnknownKeyspace, "there is no keyspace of this name");
@@ -347,7 +345,7 @@ impl Model {
         Ok(keyspace)
     }
 
-    /// Where a key lives, if the caller's route leads there.
+    /// Locates a key and checks the caller's route.
     pub(super) fn place(
         &self,
         keyspace: &str,
@@ -360,7 +358,7 @@ impl Model {
         Ok(Place { keyspace: keyspace.id, shard: shard.id })
     }
 
-    /// Whether the caller's route, if it names a shard, names this one as it is.
+    /// Checks that the caller's route, if any, names this shard at its current epoch.
     pub(super) fn check_route(
         &self,
         shard: &Shard,
@@ -379,7 +377,7 @@ impl Model {
         Ok(())
     }
 
-    /// The shard's leader, if a request that came to `asked` reaches it: there itself, or one hop on.
+    /// Returns the shard's leader if `asked` is the leader or can forward to it.
     pub(super) fn leader_from(&mut self, asked: NodeId, shard: ShardId) -> Result<NodeId, Fault> {
         let known = self.map.shard(shard).expect("a place is of a shard");
         match known.leader {
@@ -398,7 +396,7 @@ impl Model {
         }
     }
 
-    /// A fault that names the shard's leader as the place to go to.
+    /// Adds the shard's leader hint to an error.
     pub(super) fn towards_leader(&self, fault: Fault, shard: ShardId) -> Fault {
         match self.map.shard(shard) {
             Some(shard) => name_leader(fault.with(metadata::SHARD, shard.id), shard),
@@ -406,12 +404,12 @@ impl Model {
         }
     }
 
-    /// Whether the node holds a replica of the shard.
+    /// Returns whether the node holds a replica of the shard.
     pub(super) fn has_replica(&self, node: NodeId, shard: ShardId) -> bool {
         self.map.shard(shard).is_some_and(|shard| shard.replica_on(node).is_some())
     }
 
-    /// How far a node's replica of a shard has come.
+    /// Returns the applied position of a node's replica.
     pub(super) fn seen(&self, node: NodeId, shard: ShardId) -> Step {
         let group = &self.groups[&shard];
         match self.lag(node, shard) {
@@ -420,7 +418,7 @@ impl Model {
         }
     }
 
-    /// What a node's replica of a shard is held back by. A leader has everything.
+    /// Returns the lag of a node's replica. Leaders never lag.
     pub(super) fn lag(&self, node: NodeId, shard: ShardId) -> Duration {
         match self.leader(shard) == Some(node) {
             true => Duration::ZERO,
@@ -428,7 +426,7 @@ impl Model {
         }
     }
 
-    /// The newest version of a key up to `version`, deletions and what has expired included.
+    /// Returns a key's newest version up to `version`, even if deleted or expired.
     pub(super) fn held(&self, keyspace: KeyspaceId, key: &Bytes, version: u64) -> Option<&Held> {
         let versions = self.keys.get(&(keyspace, key.clone()))?;
         versions.iter().rev().find(|held| held.version <= version)
@@ -450,7 +448,7 @@ impl Model {
         }
     }
 
-    /// What lies below this version may be gone.
+    /// Returns the keyspace's GC threshold.
     pub(super) fn history_threshold(&self, keyspace: KeyspaceId) -> u64 {
         let history_ms = self.map.keyspace_by_id(keyspace).map_or(0, |known| known.history_ms);
         let kept_ms = history_ms.max(HISTORY_MS_MIN);
@@ -458,7 +456,7 @@ impl Model {
         version_at(self.now_ms().saturating_sub(kept_ms)).max(gone)
     }
 
-    /// Writes new versions of keys, and drops the old ones that no read can find any more.
+    /// Writes new versions of keys and drops versions that are no longer readable.
     pub(super) fn put_all(
         &mut self,
         keyspace: KeyspaceId,
@@ -468,19 +466,19 @@ impl Model {
         for (key, held) in writes {
             let versions = self.keys.entry((keyspace, key)).or_default();
             versions.push(held);
-            // The newest that a read at the oldest version still finds stays.
+            // Keep the version that a read at the GC threshold sees.
             let reachable = versions.iter().rposition(|held| held.version <= oldest);
             versions.drain(..reachable.unwrap_or(0));
         }
     }
 }
 
-/// The first version of a millisecond.
+/// Returns the first version of a millisecond.
 pub(super) fn version_at(ms: u64) -> u64 {
     ms << COUNTER_BITS
 }
 
-/// The millisecond of a version.
+/// Returns the millisecond of a version.
 pub(super) fn ms_of(version: u64) -> u64 {
     version >> COUNTER_BITS
 }
@@ -500,8 +498,7 @@ fn name_leader(fault: Fault, shard: &Shard) -> Fault {
     }
 }
 
-/// The first map: every node but the spare ones has a replica of every shard; the shards cut the ring
-/// evenly.
+/// Builds the initial map: equal arcs, with a replica of each shard on every node but the spares.
 fn map_of(shape: &Shape) -> v1::ShardMap {
     let holders = shape.nodes - shape.spares;
     let voters = shape.voters.unwrap_or(holders).min(holders);

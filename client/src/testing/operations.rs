@@ -1,6 +1,5 @@
-//! Owns what operators move in a fake cluster: plans, moves, states of nodes, and what was done. A
-//! move takes no time here: its operation is over when it is recorded. Plans go by numbers of voters
-//! alone. What would take time, or run by itself, is refused as unsupported.
+//! Implements plans, moves and node states for the fake cluster. Operations complete instantly, and
+//! plans balance only voter counts. Requests that need background work fail as unsupported.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +9,12 @@ use coracle_proto::v1;
 use super::model::Model;
 use crate::topology::NodeId;
 
-/// What is remembered of operations. Beyond: the oldest are forgotten, as servers do.
+/// Maximum retained operations. As on servers, the oldest are dropped.
 const REMEMBERED_MAX: usize = 100;
 
-/// What operators began.
+/// Recorded operations and balancer settings.
 pub(super) struct Ledger {
-    /// Oldest first; each has ended.
+    /// Ended operations, oldest first.
     operations: Vec<v1::ClusterOperation>,
     last_id: u64,
     moves_at_a_time: u32,
@@ -43,7 +42,7 @@ impl Default for Ledger {
     }
 }
 
-/// A voter that changes its node.
+/// A move of one voter.
 #[derive(Clone, Copy)]
 struct Step {
     shard: u64,
@@ -59,7 +58,7 @@ impl Step {
 }
 
 impl Model {
-    /// Evens the numbers of voters out, and empties nodes that are to hold nothing.
+    /// Plans moves that empty leaving nodes and even out voter counts.
     pub(super) fn plan_rebalance(&self, moves_max: u32) -> Result<v1::RebalancePlan, Fault> {
         self.check_made()?;
         let map = self.wire_map();
@@ -179,7 +178,7 @@ impl Model {
         Ok(v1::SetNodeStateResponse { node, operation })
     }
 
-    /// Has other voters lead what a node leads, where there are any within reach.
+    /// Transfers a node's leaderships to other live voters where possible.
     fn give_leaderships_away(&mut self, node: NodeId) {
         let led = self.map.all_shards().filter(|shard| shard.leader == Some(node));
         let next = led.filter_map(|shard| {
@@ -192,7 +191,7 @@ impl Model {
         }
     }
 
-    /// Without a majority nobody can replace a voter.
+    /// Checks that the lost node's shards have the quorum needed to replace a voter.
     fn check_quorums(&self, lost: NodeId) -> Result<(), Fault> {
         for shard in self.map.all_shards().filter(|shard| shard.replica_on(lost).is_some()) {
             let live = shard.voters().filter(|voter| !self.down.contains(&voter.node)).count();
@@ -205,7 +204,7 @@ impl Model {
         Ok(())
     }
 
-    /// Nobody waits outside of a fake cluster to be let in: only those are found that are in.
+    /// Finds an existing member. A fake cluster has no outside nodes to add.
     pub(super) fn node_at(&self, peer_address: &str) -> Result<v1::Node, Fault> {
         self.check_made()?;
         let mut nodes = self.map.nodes().map(|node| node.to_proto());
@@ -236,7 +235,7 @@ impl Model {
         Ok(node.to_proto())
     }
 
-    /// Has others hold what a node holds: all of it, or nothing happens.
+    /// Moves all replicas off a node, or fails without moving any.
     fn empty(
         &mut self,
         node: NodeId,
@@ -369,7 +368,7 @@ impl Model {
         }
     }
 
-    /// Makes all moves, or none when one can't be made, and remembers them.
+    /// Applies and records all moves, or none if one is invalid.
     fn carry_out_all(
         &mut self,
         kind: v1::OperationKind,
@@ -403,7 +402,7 @@ impl Model {
         }))
     }
 
-    /// Remembers what was done, under a new id.
+    /// Records a completed operation under a new id.
     pub(super) fn remember(&mut self, operation: v1::ClusterOperation) -> v1::ClusterOperation {
         self.ledger.last_id += 1;
         let now = self.now_ms();
@@ -437,7 +436,7 @@ fn unknown_node(node: u64) -> Fault {
     Fault::new(Reason::UnknownNode, message).with(metadata::NODE, node)
 }
 
-/// Whether a voter can go that way.
+/// Validates a move.
 fn check(map: &v1::ShardMap, step: Step) -> Result<(), Fault> {
     let Step { shard, from, to } = step;
     let Some(known) = map.shards.iter().find(|known| known.id == shard) else {
@@ -465,7 +464,7 @@ fn check(map: &v1::ShardMap, step: Step) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Moves a voter at once: a new replica id, a new epoch, another leader where the old one went.
+/// Moves a voter instantly, with a new replica id and epoch. Leadership moves with it.
 fn carry_out(map: &mut v1::ShardMap, step: Step) -> Step {
     let Step { shard, from, to } = step;
     let ids = map.shards.iter().flat_map(|shard| &shard.replicas).map(|replica| replica.id);
@@ -498,7 +497,7 @@ fn is_leaving(node: &&v1::Node) -> bool {
     matches!(node.state(), Decommissioning | Decommissioned | Gone)
 }
 
-/// The shards that a node votes on.
+/// Returns the shards that have a voter on `node`.
 fn voters_of(map: &v1::ShardMap, node: u64) -> Vec<u64> {
     let votes = |shard: &&v1::Shard| {
         let mut replicas = shard.replicas.iter();
@@ -507,7 +506,7 @@ fn voters_of(map: &v1::ShardMap, node: u64) -> Vec<u64> {
     map.shards.iter().filter(votes).map(|shard| shard.id).collect()
 }
 
-/// How many voters each node holds that takes any.
+/// Counts the voters on each node that accepts replicas.
 fn counts(map: &v1::ShardMap) -> BTreeMap<u64, usize> {
     let taking = map.nodes.iter().filter(|node| takes(node));
     taking.map(|node| (node.id, voters_of(map, node.id).len())).collect()
@@ -517,14 +516,14 @@ fn holds(map: &v1::ShardMap, shard: u64, node: u64) -> bool {
     replica_on(map, shard, node) != 0
 }
 
-/// The node with the fewest voters that can take another one.
+/// Returns the eligible node with the fewest voters.
 fn target(map: &v1::ShardMap, shard: u64, from: u64) -> Option<u64> {
     let counts = counts(map);
     let free = counts.iter().filter(|(node, _)| **node != from && !holds(map, shard, **node));
     free.min_by_key(|(node, count)| (**count, **node)).map(|(node, _)| *node)
 }
 
-/// A move from a node to one that has at least two fewer voters.
+/// Finds a move to a node with at least two fewer voters.
 fn evening(map: &v1::ShardMap) -> Option<Step> {
     let counts = counts(map);
     let mut pairs: Vec<(u64, u64, usize)> = Vec::new();
@@ -539,8 +538,8 @@ fn evening(map: &v1::ShardMap) -> Option<Step> {
     })
 }
 
-/// A bound: what stands on nodes that leave or above the largest even share has to go. Never more than
-/// what is planned, which may be less where no node can take it.
+/// Returns a lower bound on moves: voters on leaving nodes or above an even share must move. Capped
+/// at `planned`, which is lower if no node can take them.
 fn moves_min(map: &v1::ShardMap, planned: usize) -> u32 {
     let all: usize = map.nodes.iter().map(|node| voters_of(map, node.id).len()).sum();
     let counts = counts(map);

@@ -1,6 +1,5 @@
-//! Owns a fake cluster's delete-ranges: one step on one shard, exactly once under its request id, and
-//! the rounds of steps of a stream, which the servers' own tokens go on with. The rules are those of
-//! the servers, in the same order.
+//! Implements delete-ranges for the fake cluster: exactly-once steps on one shard, and rounds of
+//! steps for a stream. Uses the server's tokens and applies its rules in the same order.
 
 use std::ops::Bound;
 
@@ -18,23 +17,23 @@ use super::model::{Held, Model, Place};
 use super::write::{Stored, Verdict, another_writes_id};
 use crate::topology::{NodeId, ShardId};
 
-/// Arcs that a delete-range is under way in at a time: as in the servers.
+/// Arcs that a delete-range processes concurrently, as on servers.
 const LANES_AT_A_TIME: usize = 16;
 
-/// What one step did, as its retries are told too.
+/// Stored result of one step.
 #[derive(Clone)]
 pub(super) struct Deleted {
     keys: u64,
-    /// Goes on from here; empty: the keyspace's end.
+    /// Key to resume from; empty at the end of the keyspace.
     next: Bytes,
-    /// What of the ring it was about.
+    /// The arc that the step covered.
     arc: Arc,
 }
 
-/// A delete-range on its way.
+/// A delete-range in progress.
 pub(super) struct Deleting {
     asked: NodeId,
-    /// Without its token.
+    /// The request without its token.
     request: v1::DeleteRangeRequest,
     token: DeleteToken,
     deleted: u64,
@@ -44,24 +43,24 @@ pub(super) struct Deleting {
     pub(super) done: bool,
 }
 
-/// What is asked of one shard.
+/// One step on one shard.
 struct Step {
     place: Place,
-    /// What is left of the range.
+    /// Start of the remaining range.
     start: Bytes,
     end: Option<Bytes>,
     limit: usize,
     atomic: bool,
-    /// Keys whose newest version lies above it stay.
+    /// Keys with a newer version than this survive.
     fence: u64,
-    /// Where keys of several entities count, if the shard holds them.
+    /// The shard's arc, which filters the keys of a multi-entity range.
     arc: Option<Arc>,
-    /// `None` of an atomic one.
+    /// `None` for an atomic delete.
     lane: Option<DeleteToken>,
 }
 
 impl Model {
-    /// Takes a delete-range on that came to `asked`. Nothing is deleted yet.
+    /// Accepts a delete-range on node `asked` without deleting anything yet.
     pub(super) fn begin_delete_range(
         &mut self,
         asked: NodeId,
@@ -85,7 +84,7 @@ impl Model {
         })
     }
 
-    /// Where a request stands: at its token, or before its first step.
+    /// Returns the request's token, or an initial one.
     fn begun(&self, request: &v1::DeleteRangeRequest) -> Result<DeleteToken, Fault> {
         let keyspace = self.keyspace(&request.keyspace)?;
         let Some(asked) = delete_range::read(&self.map, keyspace, request)? else {
@@ -94,8 +93,8 @@ impl Model {
         asked.begun(keyspace, request, |route| self.arc_of_shard(route))
     }
 
-    /// Fixes the version of a delete-range that is about to begin on every shard that it may step on:
-    /// no later write of them gets it, or a lower one.
+    /// Fixes the delete-range's version on every shard that it may touch, so that later writes get
+    /// higher versions.
     fn fix_fence(&mut self, asked: NodeId, token: &DeleteToken) -> Result<u64, Fault> {
         let shards: Vec<ShardId> = match token.lanes.first() {
             Some(lane) => vec![self.map.locate(lane.arc.start()).id],
@@ -103,7 +102,7 @@ impl Model {
         };
         let mut version = self.stamp();
         for shard in &shards {
-            // Whoever asks several shards asks their leaders, however it treats other requests.
+            // A multi-shard request reaches the leaders even if forwarding is off.
             let asked = self.leader(*shard).filter(|_| shards.len() > 1).unwrap_or(asked);
             self.leader_from(asked, *shard)?;
             version = version.max(self.groups[shard].clock);
@@ -115,7 +114,7 @@ impl Model {
         Ok(version)
     }
 
-    /// One round of steps, one on each arc under way, and the progress that it made.
+    /// Runs one step on each active arc and returns the progress.
     pub(super) fn next_progress(
         &mut self,
         deleting: &mut Deleting,
@@ -127,7 +126,7 @@ impl Model {
         if deleting.token.version == 0 && !deleting.token.is_done() {
             deleting.token.version = self.fix_fence(deleting.asked, &deleting.token)?;
             let first = deleting.progress(Vec::new());
-            // Whoever asked has it before anything is deleted under it.
+            // The caller must receive the token before anything is deleted.
             deleting.done = true;
             return Ok(first);
         }
@@ -141,7 +140,7 @@ impl Model {
         for lane in deleting.token.lanes.clone() {
             let at = lane.arc.start();
             let shard = self.map.locate(at).id;
-            // Whoever steps through several shards asks their leaders, however it treats other requests.
+            // A multi-shard request reaches the leaders even if forwarding is off.
             let only = delete_range::arc_of(at) == lane.arc;
             let asked = self.leader(shard).filter(|_| !only).unwrap_or(deleting.asked);
             let token = DeleteToken { lanes: vec![lane], rest: None, ..deleting.token.clone() };
@@ -162,7 +161,7 @@ impl Model {
         }
     }
 
-    /// Carries out an atomic delete-range, or a step of one, that came to `asked`.
+    /// Executes an atomic delete-range or a single step received by `asked`.
     pub(super) fn delete_range(
         &mut self,
         asked: NodeId,
@@ -183,7 +182,7 @@ impl Model {
         self.step_answer(&step, node, &stored)
     }
 
-    /// What a request asks of which shard.
+    /// Resolves a request into a step on one shard.
     fn step_of(&self, request: &v1::DeleteRangeRequest) -> Result<Step, Fault> {
         let keyspace = self.keyspace(&request.keyspace)?;
         let Some(asked) = delete_range::read(&self.map, keyspace, request)? else {
@@ -212,10 +211,10 @@ impl Model {
         })
     }
 
-    /// Deletes what a step may, and says how far it has come.
+    /// Deletes a step's keys and returns its result.
     fn delete(&mut self, step: &Step, version: u64) -> Verdict {
         let keyspace = step.place.keyspace;
-        // Whether there is one more decides over all of them, or nothing at all.
+        // An atomic delete looks for one extra key to detect that it exceeds the limit.
         let wanted = step.limit + usize::from(step.atomic);
         let keys = self.live(step, version, wanted);
         if step.atomic && keys.len() > step.limit {
@@ -233,7 +232,7 @@ impl Model {
         Verdict::RangeDeleted(Deleted { keys: count, next, arc })
     }
 
-    /// The first keys that are there at a version.
+    /// Returns up to `wanted` of the step's keys that are live at `version`.
     fn live(&self, step: &Step, version: u64, wanted: usize) -> Vec<Bytes> {
         if step.end.as_ref().is_some_and(|end| *end <= step.start) {
             return Vec::new();
@@ -288,7 +287,7 @@ impl Model {
         })
     }
 
-    /// The arc of the shard that a route names, if it is right.
+    /// Validates a route and returns its shard's arc.
     fn arc_of_shard(&self, route: v1::Route) -> Result<Arc, Fault> {
         let shard = self.map.shard(ShardId(route.shard));
         let shard = shard.and_then(|shard| Some((shard, shard.arc?)));
@@ -302,7 +301,7 @@ impl Model {
 }
 
 impl Deleting {
-    /// A step has come to its end: its lane goes on from there.
+    /// Advances a lane past a completed step.
     fn take(
         &mut self,
         at: Position,
@@ -318,7 +317,7 @@ impl Deleting {
 
     fn progress(&mut self, steps: Vec<v1::Served>) -> v1::DeleteRangeResponse {
         self.done = self.token.is_done();
-        // Nothing can be in the range: no version was fixed.
+        // An empty range has no fixed version.
         let has_token = self.token.version > 0;
         v1::DeleteRangeResponse {
             deleted: self.deleted,
@@ -330,7 +329,7 @@ impl Deleting {
         }
     }
 
-    /// After a step, a failure no longer says that nothing was deleted.
+    /// Marks the error's outcome as unknown if a step has already run.
     pub(super) fn failed(&self, fault: Fault) -> Fault {
         match self.may_have_deleted {
             true => fault.with_outcome(Outcome::Unknown),
@@ -350,7 +349,7 @@ fn too_large(shard: ShardId) -> Fault {
         .with(metadata::SHARD, shard)
 }
 
-/// The first key behind a key.
+/// Returns the smallest key greater than `key`.
 fn behind(key: &Bytes) -> Bytes {
     [key, &b"\0"[..]].concat().into()
 }

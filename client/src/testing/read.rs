@@ -1,5 +1,5 @@
-//! Owns what a read finds in a fake cluster: which replica may answer, up to where that one has come,
-//! and at which version expiry is judged.
+//! Implements reads for the fake cluster: picks the serving replica, its visible version, and the
+//! version at which expiry is evaluated.
 
 use bytes::Bytes;
 use coracle_proto::limits;
@@ -12,11 +12,11 @@ use tokio::time::Instant;
 use super::model::{Held, Model, Place, version_at};
 use crate::topology::{NodeId, ShardId};
 
-/// Why a read has no answer now.
+/// Reason why a read cannot be served now.
 pub(super) enum Missed {
-    /// It will not have one.
+    /// The read is rejected.
     Refused(Fault),
-    /// The replica has to come further. `at`: when it will have, if that is known.
+    /// The replica must catch up, which it will at `at`, if known.
     Behind { at: Option<Instant>, fault: Fault },
 }
 
@@ -32,7 +32,7 @@ impl From<limits::LimitError> for Missed {
     }
 }
 
-/// How fresh a read must be.
+/// Consistency requirement of a read.
 #[derive(Clone, Copy)]
 enum Fresh {
     Any,
@@ -42,12 +42,12 @@ enum Fresh {
     At(u64),
 }
 
-/// The replica that answers, and what it may show.
+/// The serving replica and its view.
 struct Window {
     node: NodeId,
-    /// Versions above it are not there yet.
+    /// Highest visible version.
     version: u64,
-    /// Expiry is judged at this version, or at the reader's if that is higher.
+    /// Version at which expiry is evaluated.
     judged_at: u64,
     served: v1::Served,
 }
@@ -93,8 +93,7 @@ impl Model {
         let mut served = window.served;
         if can_expire || matches!(fresh, Fresh::Session { .. } | Fresh::At(_)) {
             served.judged_at = window.judged_at;
-            // What is gone for this reader is gone for everybody's later writes; though a token may
-            // say anything.
+            // Later writes must also see the key as expired. Cap the version: tokens are untrusted.
             let ahead = limits::CLOCK_BOUND.as_millis() as u64;
             let promised = window.judged_at.min(version_at(self.now_ms() + ahead));
             let group = self.groups.get_mut(&place.shard).expect("a place is of a shard");
@@ -113,7 +112,7 @@ impl Model {
             false => self.leader_from(asked, place.shard)?,
         };
         if matches!(fresh, Fresh::Newest { .. } | Fresh::At(_)) {
-            // A replica that does not lead asks the leader: that is no hop of the request.
+            // A follower's read index request does not count as a forward.
             let hops = self.hops;
             self.leader_from(node, place.shard)?;
             self.hops = hops;
@@ -162,7 +161,7 @@ impl Model {
         Ok(Window { node, version, judged_at, served })
     }
 
-    /// Whether a version is neither gone nor ahead of all clocks.
+    /// Checks that a version is neither below the GC threshold nor in the future.
     pub(super) fn check_readable(&self, place: Place, version: u64) -> Result<(), Fault> {
         let oldest = self.history_threshold(place.keyspace);
         if version < oldest {

@@ -1,5 +1,5 @@
-//! Owns splits and merges in a fake cluster. They take no time here: the operation is over when it is
-//! recorded. Both sides of a split remember what the one remembered; a merge unites it.
+//! Implements instant splits and merges for the fake cluster. A split copies the stored results to
+//! the child; a merge combines those of both shards.
 
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::v1;
@@ -114,7 +114,7 @@ impl Model {
         Ok(response)
     }
 
-    /// A shard with an arc, and its place in the map.
+    /// Returns a data shard and its index in the map.
     fn shard_on_ring(&self, id: u64) -> Result<(v1::Shard, usize), Fault> {
         let map = self.wire_map();
         let place = map.shards.iter().position(|shard| shard.id == id && id != 0);

@@ -1,5 +1,5 @@
-//! Owns the pages of a fake cluster's scans: one version over all shards, in key order, resumed by
-//! the same tokens as the servers'.
+//! Implements scans for the fake cluster: in key order, at one version across all shards, with the
+//! server's resume tokens.
 
 use std::ops::Bound;
 
@@ -14,10 +14,10 @@ use coracle_proto::v1;
 use super::model::{Model, Place};
 use crate::topology::{NodeId, ShardId};
 
-/// Servers make no smaller pages.
+/// Minimum page size, as on servers.
 const PAGE_BYTES_MIN: usize = 16 << 10;
 
-/// A scan on its way: every page reads the state at the token's version.
+/// A scan in progress. Every page reads at the token's version.
 pub(super) struct Scanning {
     request: v1::ScanRequest,
     keyspace: KeyspaceId,
@@ -27,8 +27,8 @@ pub(super) struct Scanning {
 }
 
 impl Model {
-    /// Takes a scan on that came to `asked`, and fixes its version on every shard concerned: no later
-    /// write of them gets it, or a lower one.
+    /// Accepts a scan on node `asked` and fixes its version on every shard involved, so that later
+    /// writes get higher versions.
     pub(super) fn begin_scan(
         &mut self,
         asked: NodeId,
@@ -60,7 +60,7 @@ impl Model {
         };
         let mut highest = self.stamp();
         for shard in &shards {
-            // Whoever merges several shards asks their leaders, however it treats other requests.
+            // A multi-shard scan reaches the leaders even if forwarding is off.
             let merges = entity.is_none() && self.leader(*shard).is_some();
             let asked = self.leader(*shard).filter(|_| merges).unwrap_or(asked);
             self.leader_from(asked, *shard)?;
@@ -78,7 +78,7 @@ impl Model {
         Ok(Scanning { request, keyspace: keyspace.id, shards, token, done })
     }
 
-    /// The next page. Reads nothing that came after the scan began.
+    /// Returns the next page at the scan's version.
     pub(super) fn next_page(&self, scanning: &mut Scanning) -> v1::ScanResponse {
         let Scanning { request, keyspace, shards, token, .. } = &*scanning;
         let most = token.remaining.and_then(|left| usize::try_from(left).ok());
@@ -90,7 +90,7 @@ impl Model {
         let mut last = token.last_key.clone();
         let keys = self.keys_behind(request, *keyspace, &token.last_key);
         for (looked_at, key) in keys.enumerate() {
-            // As on servers, a page ends also after so many keys that are not shown: it may be empty.
+            // As on servers, skipped keys count against the page limit, so a page may be empty.
             if looked_at == self.page_entries || Some(entries.len()) == most {
                 more = true;
                 break;
@@ -131,7 +131,7 @@ impl Model {
         page
     }
 
-    /// The keys that are left of a scan, in its order; also those that it does not show.
+    /// Returns the scan's remaining keys in order, including invisible ones.
     fn keys_behind<'a>(
         &'a self,
         request: &v1::ScanRequest,

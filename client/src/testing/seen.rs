@@ -1,4 +1,4 @@
-//! Owns what a fake cluster has seen: the requests as they came, and counts of what became of them.
+//! Records and counts the requests that a fake cluster receives.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -10,59 +10,59 @@ use coracle_proto::v1::pipeline_request::Operation;
 use crate::session::{Consistency, RequestId};
 use crate::topology::NodeId;
 
-/// Requests that are kept for the test to look at. Beyond: the oldest go.
+/// Maximum recorded requests. The oldest are dropped.
 const REQUESTS_MAX: usize = 100_000;
 
-/// A request as a node saw it: one attempt of a call.
+/// One attempt of a call, as a node received it.
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct Request {
-    /// The node that it came to.
+    /// The receiving node.
     pub node: NodeId,
     /// `get`, `batch_get`, `put`, `delete`, `write`, `scan` or `delete_range`.
     pub method: &'static str,
     /// The keyspace's name.
     pub keyspace: String,
-    /// The first key; of a scan or a delete-range, its start or prefix.
+    /// The first key, or the start or prefix of a range.
     pub key: Bytes,
-    /// Of a write: the same on every attempt. A delete-range in steps has none.
+    /// A write's id, the same on every attempt. A stepwise delete-range has none.
     pub request_id: Option<RequestId>,
-    /// Of a write: the client's lowest sequence that was unanswered.
+    /// A write's client watermark: the lowest unanswered sequence number.
     pub lowest_unanswered: u64,
-    /// The shard's epoch as the client knew it; 0 where it did not say.
+    /// The shard epoch in the client's route; 0 if unset.
     pub shard_epoch: u64,
-    /// Of a read or scan at a version: that one; else 0.
+    /// The version of a historical read or scan; otherwise 0.
     pub at_version: u64,
-    /// Of a read: how fresh the answer must be; `None` where it did not say.
+    /// A read's consistency level, if set.
     pub consistency: Option<Consistency>,
 }
 
-/// How often what happened, since the cluster was made.
+/// Request counters since the cluster was created.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct Counts {
-    /// Requests that came to any node, retries included.
+    /// Requests received by all nodes, retries included.
     pub requests: u64,
-    /// Those of them that were writes.
+    /// Writes among those requests.
     pub writes: u64,
-    /// Writes that had been decided before, and were answered with their first result.
+    /// Retried writes answered with their stored result.
     pub duplicates: u64,
-    /// Hops from the node that was asked to the one that serves.
+    /// Requests forwarded to another node.
     pub forwards: u64,
-    /// Requests that were refused because the test said so.
+    /// Requests rejected by fault injection.
     pub refused: u64,
-    /// Requests that were lost because the test said so.
+    /// Requests dropped by fault injection.
     pub lost_requests: u64,
-    /// Requests that were carried out without an answer because the test said so.
+    /// Responses dropped by fault injection.
     pub lost_answers: u64,
 }
 
-/// What was seen.
+/// Recorded requests and counters.
 #[derive(Default)]
 pub(super) struct Log {
     requests: VecDeque<Request>,
     pub(super) counts: Counts,
-    /// By node: requests under way, and the most there were.
+    /// Current and peak requests in flight per node.
     at_once: BTreeMap<NodeId, (usize, usize)>,
 }
 

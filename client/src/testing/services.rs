@@ -1,4 +1,4 @@
-//! Owns the gRPC services of a fake node: decode, ask the cluster, encode. Does not decide anything.
+//! Implements a fake node's gRPC services by delegating to the cluster model.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub(super) struct Node {
 
 type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// What answers in pieces.
+/// A call with a streamed response.
 trait Walk: Send + 'static {
     type Answer: Send + 'static;
 
@@ -39,7 +39,7 @@ trait Walk: Send + 'static {
 
     fn next(&mut self, model: &mut Model) -> Result<Self::Answer, Fault>;
 
-    /// A fault that ends it here, with what is known of what it has done.
+    /// Sets the outcome of an error that ends the stream at this point.
     fn failed(&self, fault: Fault) -> Fault;
 }
 
@@ -75,21 +75,21 @@ impl Walk for Deleting {
     }
 }
 
-/// When the test ends a stream.
+/// The point at which the test ends a stream.
 enum End {
     AtItsOwn,
-    /// After so many answers.
+    /// After this many responses.
     After(usize, Ended),
 }
 
-/// How the test ends a stream.
+/// The way in which the test ends a stream.
 enum Ended {
     Cut,
     Refused(Refusal),
 }
 
 impl End {
-    /// After another answer; how it ends when there may be none.
+    /// Counts one response, or returns the scripted failure if it is due.
     fn one_less(self) -> Result<End, Ended> {
         match self {
             End::AtItsOwn => Ok(End::AtItsOwn),
@@ -100,7 +100,7 @@ impl End {
 }
 
 impl Node {
-    /// Serves one operation that did not come on a pipeline.
+    /// Serves one unary operation.
     async fn unary<T>(
         &self,
         operation: Operation,
@@ -118,7 +118,7 @@ impl Node {
         take(answer).map(Response::new).ok_or_else(mismatched)
     }
 
-    /// One operation of a pipeline; `None` when there is never an answer.
+    /// Serves one pipelined operation. Returns `None` if no response is to be sent.
     async fn pipelined(self, request: v1::PipelineRequest) -> Option<v1::PipelineResponse> {
         let v1::PipelineRequest { id, operation, .. } = request;
         let result = match operation {
@@ -131,7 +131,7 @@ impl Node {
         Some(v1::PipelineResponse { id, result: Some(result?) })
     }
 
-    /// The answers of a scan or a delete-range, each made when the one before has been taken.
+    /// Streams the responses of a scan or delete-range, producing each on demand.
     fn walk<W: Walk>(&self, walk: W, end: End) -> Boxed<W::Answer> {
         let start = (self.clone(), Some(walk), end);
         let answers = stream::unfold(start, |(node, walk, end)| async move {
@@ -139,7 +139,7 @@ impl Node {
             let end = match end.one_less() {
                 Ok(end) => end,
                 Err(Ended::Cut) => {
-                    // What has been sent before shall arrive.
+                    // Let earlier responses arrive first.
                     tokio::time::sleep(Duration::from_millis(1)).await;
                     node.cluster.cut(node.id);
                     std::future::pending().await
@@ -157,7 +157,7 @@ impl Node {
         Box::pin(answers)
     }
 
-    /// Begins a scan or a delete-range as the test wants it to go.
+    /// Starts a scan or delete-range under the test's scripted action.
     async fn begin<W: Walk>(
         &self,
         operation: Operation,
@@ -178,7 +178,7 @@ impl Node {
         };
         let mut walk = begin(&mut self.cluster.state.lock().model).map_err(Status::from)?;
         if matches!(act, Act::LoseAnswer | Act::ApplyAndCut) {
-            // As far as the first answer, which nobody gets.
+            // Produce the first response and drop it.
             drop(walk.next(&mut self.cluster.state.lock().model));
             if matches!(act, Act::ApplyAndCut) {
                 self.cluster.cut(self.id);

@@ -1,5 +1,5 @@
-//! Owns the network of a fake cluster: in-memory connections that a test can break, freeze and
-//! refuse, with a real gRPC server at their other end. Does not serve (see `services`).
+//! Connects clients to a fake cluster's gRPC servers over in-memory pipes that a test can break,
+//! freeze or refuse.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,13 +23,13 @@ use super::{FakeCluster, node_at};
 use crate::net::{Connecting, Net, Stream};
 use crate::topology::NodeId;
 
-/// What may be under way in one direction of a connection.
+/// Buffer size per direction of a connection.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Connecting takes a moment, so that nothing happens in no time.
+/// Connect latency, so that virtual time advances.
 const CONNECT_DELAY: Duration = Duration::from_millis(1);
 
-/// The ways to all nodes.
+/// The links to all nodes.
 pub(super) struct Links(BTreeMap<NodeId, Link>);
 
 struct Link {
@@ -54,17 +54,17 @@ impl Links {
         self.of(node).connections.drain(..).for_each(|connection| connection.abort());
     }
 
-    /// Whether a node takes connections.
+    /// Sets whether a node accepts connections.
     pub(super) fn set_up(&mut self, node: NodeId, is_up: bool) {
         self.of(node).is_up = is_up;
     }
 
-    /// Whether anything passes on a node's connections.
+    /// Sets whether a node's traffic is blocked.
     pub(super) fn set_frozen(&mut self, node: NodeId, is_frozen: bool) {
         self.of(node).is_frozen.send_replace(is_frozen);
     }
 
-    /// Connections that stand.
+    /// Counts the open connections.
     pub(super) fn count(&self) -> usize {
         let connections = self.0.values().flat_map(|link| &link.connections);
         connections.filter(|connection| !connection.is_finished()).count()
@@ -86,7 +86,7 @@ impl Net for FakeCluster {
             let (mut far, server) = duplex(BUFFER_BYTES);
             let mut is_frozen = link.is_frozen.subscribe();
             let passing = tokio::spawn(async move {
-                // Frozen for good: a paused process is cut off, and connected to anew, to be back.
+                // A frozen connection never resumes: thawing breaks it, and the client reconnects.
                 let frozen = tokio::select! {
                     biased;
                     frozen = is_frozen.wait_for(|frozen| *frozen) => frozen.is_ok(),

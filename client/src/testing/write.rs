@@ -1,5 +1,5 @@
-//! Owns what a write does to a fake cluster: the memory of request ids, the judgement of conditions,
-//! the change. The rules are those of the servers' state machine, in the same order.
+//! Implements writes for the fake cluster: deduplication, conditions and the update. Applies the
+//! rules of the server's state machine in the same order.
 
 use std::collections::BTreeMap;
 
@@ -17,19 +17,19 @@ use super::model::{Held, Model, Place, Step, ms_of, version_at};
 use super::range::Deleted;
 use crate::topology::NodeId;
 
-/// How long results are kept: as in the servers. Beyond: `RETRY_WINDOW_PASSED`.
+/// Retention of results, as on servers. Older ids get `RETRY_WINDOW_PASSED`.
 const RESULT_AGE_MS: u64 = 600_000;
 
-/// How many results a shard keeps: as in the servers. Beyond: `OVERLOADED`.
+/// Maximum results per shard, as on servers. Further writes get `OVERLOADED`.
 const RESULTS_MAX: usize = 200_000;
 
-/// When to come back after that.
+/// Retry delay of that error.
 const RETRY_AFTER_MS: u64 = 1_000;
 
 /// The last millisecond that a version can name.
 const LAST_MS: u64 = u64::MAX >> 16;
 
-/// A write, whichever of the three requests it came in.
+/// A put, delete or batch in a common form.
 pub(super) struct Write {
     keyspace: String,
     operations: Vec<v1::Operation>,
@@ -45,21 +45,21 @@ enum AnswerAs {
     Write,
 }
 
-/// What a shard remembers of the writes that it was sent.
+/// A shard's deduplication state.
 #[derive(Clone, Default)]
 pub(super) struct Memory {
-    /// By client, sequence and birth.
+    /// Results by client, sequence number and creation time.
     results: BTreeMap<(u64, u64, u64), Stored>,
-    /// By client: below this sequence nothing is asked for any more.
+    /// Client watermarks by client id.
     marks: BTreeMap<u64, u64>,
-    /// Ids born at or before it are refused unless their result is stored.
+    /// Eviction watermark: ids created at or before it are rejected unless their result is stored.
     floor_ms: u64,
 }
 
-/// What a write did, as its retries are told too.
+/// Stored result of a write, which retries also get.
 #[derive(Clone)]
 pub(super) struct Stored {
-    /// By an earlier attempt.
+    /// Whether an earlier attempt produced the result.
     pub(super) decided_before: bool,
     pub(super) step: Step,
     pub(super) version: u64,
@@ -71,14 +71,14 @@ pub(super) enum Verdict {
     Applied(Vec<v1::OperationResult>),
     ConditionFailed(Vec<v1::OperationResult>),
     Invalid(&'static str),
-    /// Of a delete-range.
+    /// A delete-range step was applied.
     RangeDeleted(Deleted),
-    /// Of an atomic delete-range over more keys than may be.
+    /// An atomic delete-range exceeded the key limit.
     RangeTooLarge,
 }
 
 impl Memory {
-    /// What two shards remember, as one.
+    /// Merges another shard's state into this one.
     pub(super) fn unite(&mut self, other: Memory) {
         self.results.extend(other.results);
         for (client, mark) in other.marks {
@@ -90,7 +90,7 @@ impl Memory {
 }
 
 impl Write {
-    /// From a put, its limits checked.
+    /// Validates and converts a put.
     pub(super) fn put(request: v1::PutRequest) -> Result<Write, Fault> {
         limits::check_put(&request)?;
         let put = v1::PutOperation { value: request.value, ttl_ms: request.ttl_ms };
@@ -104,7 +104,7 @@ impl Write {
         })
     }
 
-    /// From a delete, its limits checked.
+    /// Validates and converts a delete.
     pub(super) fn delete(request: v1::DeleteRequest) -> Result<Write, Fault> {
         limits::check_delete(&request)?;
         let kind = Some(Kind::Delete(v1::DeleteOperation {}));
@@ -118,7 +118,7 @@ impl Write {
         })
     }
 
-    /// From a batch, its limits checked.
+    /// Validates and converts a batch.
     pub(super) fn batch(request: v1::WriteRequest) -> Result<Write, Fault> {
         limits::check_batch(&request.operations)?;
         Ok(Write {
@@ -132,7 +132,7 @@ impl Write {
 }
 
 impl Model {
-    /// Carries out a write that came to `asked`.
+    /// Executes a write received by `asked`.
     pub(super) fn write(&mut self, asked: NodeId, write: &Write) -> Result<Answer, Fault> {
         let keyspace = self.keyspace(&write.keyspace)?;
         one_entity(keyspace, &write.operations)?;
@@ -146,7 +146,7 @@ impl Model {
         self.answer(place, node, write.answer, &stored)
     }
 
-    /// What a write did: now, as `judge` says, or when it first came.
+    /// Returns the write's stored result, or runs `judge` and stores its result.
     pub(super) fn decide(
         &mut self,
         place: Place,
@@ -181,7 +181,7 @@ impl Model {
         Ok(stored)
     }
 
-    /// Judges all conditions against the state before the write, and if they hold, writes.
+    /// Evaluates all conditions against the prior state and applies the write if they hold.
     fn judge(
         &mut self,
         keyspace: KeyspaceId,
@@ -266,7 +266,7 @@ impl Model {
 }
 
 impl Memory {
-    /// Nothing: the id is new. Else its first result, or why it cannot be served.
+    /// Returns `None` for a new id, the stored result for a retry, or the reason to reject the id.
     fn admit(&mut self, id: &v1::RequestId, now_ms: u64) -> Result<Option<Stored>, Fault> {
         if id.lowest_unanswered > id.sequence {
             let message = "the request id's lowest unanswered sequence lies above its sequence";
@@ -310,7 +310,7 @@ impl Memory {
         self.results.insert((id.client, id.sequence, id.birth), stored);
     }
 
-    /// Forgets what is too old, and refuses from then on whatever was born no later.
+    /// Evicts old results and raises the eviction watermark.
     fn forget_before(&mut self, horizon_ms: u64) {
         let mut floor_ms = self.floor_ms;
         self.results.retain(|(_, _, birth), _| {
@@ -324,13 +324,13 @@ impl Memory {
     }
 }
 
-/// The id was that of a delete-range, or of a write where that asks now.
+/// Returns the error for a request id shared by a delete-range and another write.
 pub(super) fn another_writes_id() -> Fault {
     let message = "the request id is that of another write, which was judged before";
     Fault::invalid("request_id", message)
 }
 
-/// What no state makes right.
+/// Rejects a malformed operation.
 fn check_operation(operation: &v1::Operation) -> Result<(), Fault> {
     use condition::Kind::IfAbsent;
     if operation.kind.is_none() {
@@ -349,7 +349,7 @@ fn check_operation(operation: &v1::Operation) -> Result<(), Fault> {
     }
 }
 
-/// The operations of an atomic batch are of one entity.
+/// Checks that all operations of a batch belong to one entity.
 fn one_entity(keyspace: &Keyspace, operations: &[v1::Operation]) -> Result<(), Fault> {
     let Some(first) = operations.first() else { return Ok(()) };
     let entity = keyspace.rule.entity(&first.key);
@@ -380,7 +380,7 @@ fn holds(condition: Option<&v1::Condition>, current: Option<&Held>) -> bool {
     }
 }
 
-/// Beyond the limit on their bytes, current values are left out, and that is said.
+/// Omits and flags the current values that exceed the response limit.
 fn leave_out(results: &mut [v1::OperationResult]) {
     let mut room = limits::BATCH_CURRENT_BYTES_MAX;
     for result in results {
@@ -392,7 +392,7 @@ fn leave_out(results: &mut [v1::OperationResult]) {
     }
 }
 
-/// The version at which a value written at `version` is gone; 0 for never.
+/// Returns the version at which a value written at `version` expires; 0 for never.
 fn expiry(version: u64, ttl_ms: u64) -> u64 {
     match ttl_ms {
         0 => 0,

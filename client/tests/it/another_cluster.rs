@@ -1,4 +1,4 @@
-//! Addresses of nodes that have gone over to another cluster: its data stay as they are, and are not served.
+//! Tests that a client neither reads nor changes another cluster that takes over a node's address.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,7 @@ use futures_util::TryStreamExt;
 
 use crate::start::{N1, N2, N3, shape};
 
-/// Two clusters at the same addresses: once node 3 of the first is dead, the second has its address.
+/// Two clusters, of which the second takes over the address of the first one's node 3.
 struct Moved {
     first: FakeCluster,
     second: FakeCluster,

@@ -1,4 +1,4 @@
-//! Single calls on a healthy cluster: what goes in, what comes out, where it goes.
+//! Tests the requests, results and routing of single calls.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -146,7 +146,7 @@ async fn a_keyspace_is_looked_for_again_before_it_is_missing() {
     let kv = cluster.client().await;
     let missing = kv.keyspace("orders").get("k").await.expect_err("no such keyspace");
     assert_eq!(missing.kind(), ErrorKind::NotFound);
-    // Made behind our back, and the watch has not told yet.
+    // Create the keyspace without notifying the client's watch.
     cluster.hold_map();
     cluster.create_keyspace("orders", EntityRule::Delimiter(b'/'));
     kv.keyspace("orders").put("7/a", "1").await.expect("found by asking again");
@@ -223,7 +223,7 @@ async fn in_flight_is_bounded_and_calls_fail_if_that_is_wanted() {
     kv.put("b", "1").await.expect("there is a place again");
 }
 
-/// It takes one at a time, for 700 ms.
+/// Starts ten puts against a leader that serves one at a time, in 700 ms each.
 async fn ten_puts_at_a_busy_leader() -> (FakeCluster, Vec<JoinHandle<Result<Written, Error>>>) {
     let cluster = start(3, 1);
     let kv = cluster.client_builder().max_in_flight_per_node(1).connect().await.expect("a client");
@@ -232,7 +232,7 @@ async fn ten_puts_at_a_busy_leader() -> (FakeCluster, Vec<JoinHandle<Result<Writ
     (cluster, (0..10).map(put).collect())
 }
 
-/// Others would pass them on to the same leader, which would have more to do for them, not less.
+/// Other nodes would only forward the calls to the same leader and add to its load.
 #[tokio::test(start_paused = true)]
 async fn calls_wait_for_a_busy_leader_and_ask_nobody_else() {
     let (cluster, calls) = ten_puts_at_a_busy_leader().await;
@@ -244,7 +244,7 @@ async fn calls_wait_for_a_busy_leader_and_ask_nobody_else() {
             late += 1;
         }
     }
-    // Of five seconds one is left for the answer.
+    // One of the five seconds is reserved for the response.
     assert_eq!(late, 4, "six get their place within four seconds");
     let seen = cluster.take_requests();
     assert!(seen.len() == 6 && seen.iter().all(|seen| seen.node == N1), "{seen:?}");
@@ -262,7 +262,7 @@ async fn whoever_waits_for_a_leader_follows_its_successor() {
     assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
 }
 
-/// Each call for a shard without a majority keeps its place until its time is up.
+/// Each call to a shard without a quorum holds its slot until it times out.
 #[tokio::test(start_paused = true)]
 async fn a_silent_shard_leaves_the_node_to_others() {
     let cluster = start(3, 4);
@@ -276,7 +276,7 @@ async fn a_silent_shard_leaves_the_node_to_others() {
     cluster.silence(silent);
     let put = |_| tokio::spawn(kv.put(key, "v").timeout(Duration::from_secs(30)).into_future());
     let calls: Vec<_> = (0..1_000).map(put).collect();
-    // The time of one attempt.
+    // Wait for one attempt timeout.
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     for _ in 0..100 {
         let started = Instant::now();
@@ -405,7 +405,7 @@ async fn a_read_at_a_version_says_so_whatever_the_handle_says() {
     let asked: Vec<_> =
         seen.iter().map(|seen| (seen.method, seen.at_version, seen.consistency)).collect();
     assert_eq!(asked, [("get", 7, None), ("batch_get", 8, None)]);
-    // The answers are those of the version, and of the leader alone.
+    // Only the leader serves historical reads, each at its requested version.
     let mut versions = Vec::new();
     for value in ["1", "2"] {
         versions.push(kv.put("a", value).await.expect("a put").version);

@@ -1,5 +1,5 @@
-//! The fake cluster keeps what every cluster promises: the same list runs against real processes in
-//! the tests of the program.
+//! Runs the conformance suite against the fake cluster. The CLI tests run it against real
+//! processes.
 
 use coracle_client::testing::{FakeCluster, conformance};
 

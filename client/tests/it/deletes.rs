@@ -1,5 +1,4 @@
-//! Delete-ranges: at once under one request id, or in steps that go on behind the last progress when
-//! a node fails.
+//! Tests atomic delete-ranges, and stepwise ones that resume after node failures.
 
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use crate::start::{N1, refuse, shape, start};
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-/// Steps take two keys, as pages show two.
+/// Starts a cluster with `count` keys. Steps and pages hold two keys.
 async fn filled(shards: u32, count: u32) -> (FakeCluster, Client) {
     let cluster = start(3, shards);
     let kv = cluster.client().await;
@@ -25,7 +24,7 @@ async fn filled(shards: u32, count: u32) -> (FakeCluster, Client) {
     (cluster, kv)
 }
 
-/// All of one entity.
+/// Writes `count` keys of one entity.
 async fn one_entity(cluster: &FakeCluster, kv: &Client, count: u32) -> Keyspace {
     cluster.create_keyspace("lists", EntityRule::Delimiter(b'/'));
     let lists = kv.keyspace("lists");
@@ -59,7 +58,7 @@ async fn a_range_is_deleted_in_steps_and_nothing_beyond_it() {
         kv.delete("other").await.expect("a delete");
         let done = kv.delete_range("k05".."k10").await.expect("a delete-range");
         assert_eq!(done.deleted, 5);
-        // Each shard has versions of its own.
+        // Versions are ordered only within a shard.
         assert!(shards > 1 || done.version > before, "{} after {before}", done.version);
         let served = done.served.expect("by a shard");
         assert_eq!((served.node, served.leader), (N1, true));
@@ -106,7 +105,7 @@ async fn a_broken_delete_range_goes_on_behind_its_last_progress() {
     while let Some(progress) = stream.try_next().await.expect("it goes on by itself") {
         told.push(progress.deleted);
         if told.len() == 5 {
-            // Behind it, and before it: neither is its own any more.
+            // New writes survive on both sides of the resume position.
             before = streams();
             other.put("k00", "newer").await.expect("a put");
             other.put("k19", "newer").await.expect("a put");
@@ -143,7 +142,7 @@ async fn a_broken_one_over_many_shards_goes_on_behind_its_last_progress() {
 #[tokio::test(start_paused = true)]
 async fn a_lost_progress_is_not_waited_for_and_what_it_did_stays_done() {
     let (cluster, kv) = filled(4, 12).await;
-    // Those of calls that fix the version, and those of others.
+    // First lose responses that fix the version, then responses of steps.
     cluster.lose_answers(2);
     let mut stream = kv.delete_range(..).stream();
     let mut last = stream.try_next().await.expect("the third is answered").expect("a progress");
@@ -166,7 +165,7 @@ async fn another_client_goes_on_with_the_token() {
     let mut stream = kv.delete_range(..).stream();
     let first = stream.try_next().await.expect("a progress").expect("not the end");
     assert_eq!((first.deleted, first.done), (0, false));
-    // Without it the node goes on for a while before it hears that nobody listens.
+    // Otherwise the node keeps deleting until it notices that the reader is gone.
     NODES.into_iter().for_each(|node| cluster.script(node, [Act::CutAfterPages(1)]));
     let first = stream.try_next().await.expect("a progress").expect("not the end");
     assert_eq!((first.deleted, first.done), (2, false));
@@ -189,14 +188,14 @@ async fn what_failed_says_whether_something_may_be_deleted() {
     NODES.into_iter().for_each(|node| cluster.script(node, [refuse("CROSS_ENTITY")]));
     let error = kv.delete_range(..).await.expect_err("refused");
     assert_eq!(refused(error), (ErrorKind::CrossEntity, Outcome::NotApplied));
-    // Whatever became of calls that fix the version.
+    // Lost responses that only fix the version leave the outcome known.
     let (cluster, kv) = filled(4, 6).await;
     let acts = [Act::LoseAnswer, refuse("NOT_ALLOWED")];
     NODES.into_iter().for_each(|node| cluster.script(node, acts.clone()));
     let error = kv.delete_range(..).await.expect_err("refused");
     assert_eq!(cluster.counts().lost_answers, 3);
     assert_eq!(refused(error), (ErrorKind::NotAllowed, Outcome::NotApplied));
-    // Whichever node comes next: after one that has deleted, a refusal is not the whole story.
+    // After a step has deleted keys, an error from any node leaves the outcome unknown.
     let later = |pages| {
         let never = Refusal::new("NOT_ALLOWED");
         [
@@ -225,7 +224,8 @@ async fn an_atomic_one_is_one_write_under_one_request_id() {
     let cluster = start(3, 4);
     let kv = cluster.client().await;
     let lists = one_entity(&cluster, &kv, 8).await;
-    // Carried out, and the answer lost; in between somebody writes one of the keys anew.
+    // The delete is applied but its response is lost. Another client rewrites a key before the
+    // retry.
     let retry = Hold::new();
     cluster.script(N1, [Act::ApplyAndCut, Act::Hold(retry.clone())]);
     let call = tokio::spawn(lists.delete_range("l/00002".."l/00005").atomic().into_future());
@@ -252,7 +252,7 @@ async fn an_atomic_one_is_one_write_under_one_request_id() {
     assert!(sent.iter().all(|seen| seen.method == "delete_range"), "{sent:?}");
     let ids: Vec<_> = sent.iter().map(|seen| seen.request_id.expect("a write")).collect();
     assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
-    // All at one version: the state before it has all of them.
+    // The delete has one version, so the preceding version still has all keys.
     let before: Vec<_> = lists
         .scan(..)
         .at(Version(done.version.0 - 1))

@@ -1,4 +1,4 @@
-//! Writes that are sent again: after long idleness, from one shard to another, and beside a shard that hangs.
+//! Tests write retries after a long idle period, across a merge, and next to a stuck shard.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use crate::start::{N1, refuse, start, until};
 
-/// A key of each shard, in the order of the ring.
+/// Returns one key per shard, in ring order.
 async fn keys_of(cluster: &FakeCluster, kv: &Client) -> Vec<String> {
     let mut keys: Vec<Option<String>> = vec![None; cluster.shards().len()];
     for number in 0.. {
@@ -24,7 +24,7 @@ async fn keys_of(cluster: &FakeCluster, kv: &Client) -> Vec<String> {
     keys.into_iter().flatten().collect()
 }
 
-/// Groups forget results ten minutes after they were born.
+/// Groups evict a result ten minutes after its request id was created.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_was_idle_for_long_still_writes_once() {
     let cluster = start(1, 1);
@@ -40,7 +40,7 @@ async fn a_client_that_was_idle_for_long_still_writes_once() {
     assert_eq!((counter.value, cluster.counts().duplicates), (2, 1));
 }
 
-/// The first answer was lost, and by the retry the keyspace's history has passed what the condition met.
+/// The first response is lost, and the compared value leaves the history before the retry.
 #[tokio::test(start_paused = true)]
 async fn a_condition_is_judged_anew_where_what_it_met_is_gone() {
     let cluster = start(1, 1);
@@ -51,7 +51,8 @@ async fn a_condition_is_judged_anew_where_what_it_met_is_gone() {
     let Cas::Mismatch { current: Some(current), .. } = judged else { panic!("{judged:?}") };
     assert_eq!((&current.value[..], current.version), (&b"theirs"[..], theirs));
 
-    // Servers of the first release return an empty value instead. In the answer to a first attempt it is the real one.
+    // Servers of the first release return an empty value instead. Only a first attempt's empty
+    // value can be trusted.
     let empty = kv.put("k", "").await.expect("a put").version;
     cluster.take_requests();
     cluster.script(N1, [Act::LoseAnswer]);
@@ -81,7 +82,7 @@ async fn a_write_keeps_its_id_on_the_shard_that_takes_its_own_in() {
     assert_eq!(cluster.shards().len(), 1);
 }
 
-/// Else its results would be kept until there is no more room for them.
+/// Otherwise the healthy shard's results would accumulate until its table is full.
 #[tokio::test(start_paused = true)]
 async fn a_shard_that_hangs_keeps_no_results_of_others() {
     let cluster = start(1, 2);

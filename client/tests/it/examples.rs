@@ -1,5 +1,4 @@
-//! The examples, run against a cluster in memory. They are what users copy: they must compile, and do
-//! what they say.
+//! Runs the examples against the fake cluster. Users copy them, so they must work.
 
 use std::time::Duration;
 
@@ -47,7 +46,7 @@ async fn counter_is_exact_though_answers_are_lost_and_leaders_move() {
 #[tokio::test(start_paused = true)]
 async fn session_is_handed_over_between_processes() {
     let fake = FakeCluster::start();
-    // Without the mark, these would show what was before.
+    // Without the session mark, these replicas would return old values.
     for node in fake.nodes() {
         fake.hold_back(node, Duration::from_millis(100));
     }

@@ -1,4 +1,5 @@
-//! Calls while nodes fail, move and forget: which attempts are made, and what is said of a write.
+//! Tests retries and reported write outcomes under node failures, leader changes and evicted
+//! results.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! Names the client's integration tests: the whole client against a cluster in memory, on a paused
-//! clock.
+//! Lists the client's integration tests, which run against the fake cluster on a paused clock.
 
 mod calls;
 mod another_cluster;

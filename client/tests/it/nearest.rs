@@ -1,4 +1,4 @@
-//! Reads that any replica may serve: who is asked, who is left out, when a second one is asked.
+//! Tests replica selection and hedging for reads that any replica may serve.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::start::{N1, N2, N3};
 
 const MS: Duration = Duration::from_millis(1);
 
-/// Node 1 leads; it, 2 and 3 vote; 4 and 5 are read replicas. Zones in turn.
+/// Starts five nodes in round-robin zones: leader 1, voters 2 and 3, read replicas 4 and 5.
 fn five(zones: &[&str]) -> FakeCluster {
     let shape = FakeCluster::shape().nodes(5).voters(3).led_by(N1).zones(zones.iter().copied());
     shape.start()
@@ -27,7 +27,7 @@ async fn client(fake: &FakeCluster, zone: &str) -> Client {
     kv.with_consistency(Consistency::Session)
 }
 
-/// Reads so often, and counts by node what was asked.
+/// Runs `reads` reads and returns the request count per node.
 async fn asked(fake: &FakeCluster, kv: &Client, reads: u32) -> Vec<usize> {
     for _ in 0..reads {
         assert_eq!(kv.get("k").await.expect("a get").expect("it is there").value, "v");
@@ -37,7 +37,7 @@ async fn asked(fake: &FakeCluster, kv: &Client, reads: u32) -> Vec<usize> {
     fake.nodes().iter().map(of).collect()
 }
 
-/// How long so many reads took, one after the other, shortest first.
+/// Runs `reads` sequential reads and returns their sorted latencies.
 async fn took(kv: &Client, reads: u32) -> Vec<Duration> {
     let mut all = Vec::new();
     for _ in 0..reads {
@@ -123,7 +123,7 @@ async fn a_node_that_goes_away_costs_one_detour_without_a_wait() {
 async fn behind_a_replica_that_is_too_stale_the_leader_is_asked_and_the_budget_is_spared() {
     let fake = five(&["a", "b"]);
     let kv = client(&fake, "b").await;
-    // Of the two in the zone, one.
+    // Both replicas in the client's zone lag.
     fake.hold_back(N2, Duration::from_secs(5));
     fake.hold_back(NodeId(4), Duration::from_secs(5));
     kv.put("k", "v").await.expect("a put");
@@ -133,7 +133,7 @@ async fn behind_a_replica_that_is_too_stale_the_leader_is_asked_and_the_budget_i
     assert_eq!((read.entry.expect("its own write").value, read.served.node), ("v".into(), N1));
     assert!((250 * MS..260 * MS).contains(&started.elapsed()), "{:?}", started.elapsed());
     assert_eq!(kv.stats().moved_on, 1);
-    // Both have failed just now, one after the other; then others are asked.
+    // Once both have failed, reads go to other replicas.
     kv.get("k").await.expect("a get");
     let seen = asked(&fake, &kv, 20).await;
     assert!(seen[1] + seen[3] <= 3, "{seen:?}");
@@ -270,7 +270,7 @@ async fn a_cluster_that_is_slow_as_a_whole_gets_two_of_a_hundred_reads_twice_at_
     fake.delay(MS);
     took(&kv, 500).await;
     fake.delay(50 * MS);
-    // More than two of a hundred are slower still, wherever they go.
+    // More than 2% of the requests are slower still, on any replica.
     fake.delay_every(25, 100 * MS);
     let before = kv.stats();
     let reads = (0..10_000).map(|_| async { kv.get("k").await.expect("a get") });
@@ -294,7 +294,7 @@ async fn writes_and_reads_of_the_leader_are_never_hedged() {
     assert_eq!((stats.hedges, stats.nearest, stats.requests), (0, 0, 1_000));
 }
 
-/// Its calls would hang each time that it is tried again.
+/// If reads were used to probe the node, each such read would hang.
 #[tokio::test(start_paused = true)]
 async fn while_a_machine_is_off_no_read_waits_for_it() {
     let fake = five(&["a", "b"]);
@@ -303,7 +303,7 @@ async fn while_a_machine_is_off_no_read_waits_for_it() {
     kv.put("k", "v").await.expect("a put");
     took(&kv, 20).await;
     fake.freeze(N2);
-    // It is found out once.
+    // Let the client detect the failure.
     took(&kv, 20).await;
     let readers = (0..20).map(|_| async {
         let started = Instant::now();

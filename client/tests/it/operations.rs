@@ -1,4 +1,4 @@
-//! What operators move: plans, moves, states of nodes, and what is told of operations.
+//! Tests the admin calls for plans, moves, node states, splits and merges.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::start::{N1, N2, N3};
 
 const N4: NodeId = NodeId(4);
 
-/// Three nodes that hold everything, and one that holds nothing.
+/// Starts three nodes with all replicas and one empty node.
 fn with_a_spare() -> FakeCluster {
     FakeCluster::shape().nodes(4).spares(1).start()
 }
@@ -123,7 +123,7 @@ async fn nodes_drain_leave_and_are_lost() {
 
     let alive = admin.mark_gone(N3).await.expect_err("it answers");
     assert_eq!(alive.kind(), ErrorKind::Conflict);
-    // Nobody can take what it holds, and a fake cluster does not wait.
+    // No node can take its replicas, and the fake cluster does not wait for one.
     let none = admin.decommission(N1).await.expect_err("nobody left");
     assert_eq!(none.kind(), ErrorKind::Unsupported);
     admin.undrain(N2).await.expect("back");

@@ -1,4 +1,4 @@
-//! The operators' calls.
+//! Tests the admin calls for bootstrap, maps, keyspaces, leadership and node status.
 
 use std::time::Duration;
 
@@ -80,7 +80,7 @@ async fn one_node_is_asked_for_itself() {
     let refused = kv.admin().inject_fault(&address(N2), &[NodeId(1)]).await.expect_err("refused");
     assert_eq!(refused.kind(), ErrorKind::NotAllowed);
     cluster.stop(N2);
-    // Until the break has been noticed, a request may still leave, and its outcome be unknown.
+    // Until the client notices the break, a request may still be sent and have an unknown outcome.
     tokio::time::sleep(Duration::from_millis(1)).await;
     let dead = kv.admin().inject_fault(&address(N2), &[]).await.expect_err("dead");
     assert_eq!((dead.kind(), dead.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied));

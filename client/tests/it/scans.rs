@@ -1,4 +1,4 @@
-//! Scans: order, limits, and going on behind the last page when a node fails.
+//! Tests scan order, limits, and resumption after node failures.
 
 use std::time::Duration;
 
@@ -92,7 +92,7 @@ async fn two_silent_nodes_leave_time_for_the_third() {
         for node in 1..=2 {
             cluster.script(NodeId(node), [Act::LoseRequest]);
         }
-        // A client that has not learnt yet who is silent.
+        // A new client does not know yet which nodes are unresponsive.
         let kv = cluster.client().await;
         let found = kv.scan(..).timeout(Duration::from_secs(2)).stream();
         let found: Result<Vec<_>, _> = found.try_collect().await;
@@ -110,7 +110,7 @@ async fn a_node_that_has_left_is_asked_for_nothing_though_it_is_a_seed() {
     kv.put("k00", "0").await.expect("a put");
     cluster.set_node_state(NodeId(4), NodeState::Decommissioned);
     let kv = cluster.client().await;
-    // Long enough that what failed once counts as well again.
+    // The pauses are long enough for a failed node to count as healthy again.
     cluster.take_requests();
     for _ in 0..40 {
         assert_eq!(keys(kv.scan(..).stream()).await, expected(0..1));
@@ -150,7 +150,7 @@ async fn empty_pages_are_passed_and_can_be_resumed_from() {
         assert_eq!(keys(scan().stream()).await, expected(left.clone()));
         let (mut found, mut empty, mut token) = (Vec::new(), 0, None);
         loop {
-            // Every page by a scan of its own.
+            // Fetch each page with a new scan.
             let scan = token.take().into_iter().fold(scan(), |scan, token| scan.resume(token));
             let page = scan.pages().try_next().await.expect("a page").expect("not the end");
             empty += usize::from(page.entries.is_empty());
@@ -202,7 +202,7 @@ async fn a_reader_that_was_away_goes_on_where_it_stood_within_its_page() {
     let mut stream = kv.scan(..).stream();
     let mut found = Vec::new();
     for away in 0..3 {
-        // Pages have two entries: one is taken, and the other waits here.
+        // Pages have two entries, so an odd count leaves one buffered in the client.
         for _ in 0..5 {
             found.push(stream.try_next().await.expect("an entry").expect("not the end"));
         }

@@ -1,5 +1,5 @@
-//! Owns the fake clusters that the tests begin with: node 1 leads every shard, nodes that do not lead
-//! say so, and pages are short.
+//! Builds the tests' fake clusters: node 1 leads every shard, followers redirect, and pages are
+//! short.
 
 use std::time::Duration;
 
@@ -19,12 +19,12 @@ pub(crate) fn start(nodes: u32, shards: u32) -> FakeCluster {
     shape(nodes, shards).start()
 }
 
-/// A refusal for the reason of this name.
+/// Returns an action that rejects a request with the named reason.
 pub(crate) fn refuse(reason: &str) -> Act {
     Act::Refuse(Refusal::new(reason))
 }
 
-/// A new leader for all shards, `None` for none. Nobody is told.
+/// Sets the leader of all shards, or none, without notifying map watchers.
 pub(crate) fn elect(cluster: &FakeCluster, node: Option<NodeId>) {
     cluster.hold_map();
     for shard in cluster.shards() {
@@ -35,7 +35,7 @@ pub(crate) fn elect(cluster: &FakeCluster, node: Option<NodeId>) {
     }
 }
 
-/// Waits until the cluster looks as wanted.
+/// Waits until the cluster satisfies `wanted`.
 pub(crate) async fn until(cluster: &FakeCluster, wanted: impl Fn(&FakeCluster) -> bool) {
     let looks = async {
         while !wanted(cluster) {

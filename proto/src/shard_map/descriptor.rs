@@ -1,5 +1,5 @@
-//! Owns the parts of a shard map, each checked by itself: ids, shards, replicas, keyspaces, nodes.
-//! Does not check what holds between them (see [`super::ShardMap`]).
+//! Defines and validates the parts of a shard map: ids, shards, replicas, keyspaces and nodes.
+//! [`super::ShardMap`] checks the invariants between them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,7 +16,7 @@ macro_rules! number {
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(pub $inner);
 
-        /// The plain number.
+        /// Formats the plain number.
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 self.0.fmt(f)
@@ -26,86 +26,88 @@ macro_rules! number {
 }
 
 number! {
-    /// A server process, by the id in its data directory, never by its address. From 1.
+    /// Id of a node, stored in its data directory and independent of its address. Starts at 1.
     NodeId(u64)
 }
 number! {
-    /// A shard and its group. [`META_SHARD`] is 0; the arcs' shards count from 1.
+    /// Id of a shard and its group. [`META_SHARD`] is 0; data shards start at 1.
     ShardId(u64)
 }
 number! {
-    /// A group's member on a node. From 1, allocated once, never reused.
+    /// Id of a replica. Starts at 1 and is never reused.
     ReplicaId(u64)
 }
 number! {
-    /// A keyspace. Never reused.
+    /// Id of a keyspace. Never reused.
     KeyspaceId(u32)
 }
 number! {
-    /// Counts the versions of a shard's descriptor, or of the whole map: the higher one is newer.
+    /// Change counter of a shard's descriptor or of the whole map. Higher is newer.
     Epoch(u64)
 }
 
 /// The meta group: holds the cluster's own records. It has no arc.
 pub const META_SHARD: ShardId = ShardId(0);
-/// The cluster's own records. Outside the ring, wholly in [`META_SHARD`]; clients may not write it.
+/// Keyspace of the cluster's records. It lives in [`META_SHARD`], outside the ring; clients may not
+/// write it.
 pub const SYSTEM_KEYSPACE: KeyspaceId = KeyspaceId(0);
 /// See [`SYSTEM_KEYSPACE`].
 pub const SYSTEM_KEYSPACE_NAME: &str = "system";
-/// What the names of deleted keyspaces begin with; no new one may.
+/// Reserved name prefix of deleted keyspaces.
 pub const DELETED_KEYSPACE_PREFIX: &str = "_deleted-";
-/// The keyspace that always exists, and that an empty name means.
+/// The keyspace that always exists. An empty name refers to it.
 pub const DEFAULT_KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// See [`DEFAULT_KEYSPACE`].
 pub const DEFAULT_KEYSPACE_NAME: &str = "default";
 
-/// What a replica may do.
+/// Role of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ReplicaRole {
     /// Votes and counts for the quorum.
     Voter,
     /// A read replica.
     Learner,
-    /// One of a newer version, in a client's map: nobody knows whether it can be read from.
+    /// A role from a newer version, which may not serve reads. Occurs only in a client's map.
     Newer,
 }
 
 /// One replica of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Replica {
-    /// Its own id.
+    /// The replica's id.
     pub id: ReplicaId,
     /// The node that holds it.
     pub node: NodeId,
-    /// What it may do.
+    /// The replica's role.
     pub role: ReplicaRole,
-    /// It does not hold what the others hold yet: readers go elsewhere.
+    /// Whether the replica is still catching up and serves no reads.
     pub joining: bool,
-    /// Of one that is joining: it will vote. Until then it is a learner.
+    /// Whether this joining learner will be promoted to voter.
     pub becomes_voter: bool,
-    /// Of one that will vote: the replica that goes when it does.
+    /// The replica that is removed when this one is promoted.
     pub replaces: Option<ReplicaId>,
-    /// Of a voter: it goes, and nobody takes its place.
+    /// Whether this voter is being removed without a replacement.
     pub goes: bool,
 }
 
-/// How many read replicas every shard of the ring shall have.
+/// Desired number of read replicas per data shard in one zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadReplicas {
-    /// On nodes of this zone; empty: on any nodes, beside those that zones ask for.
+    /// The zone. Empty means any node, in addition to the per-zone settings.
     pub zone: String,
-    /// Of each shard.
+    /// Read replicas per shard.
     pub learners: u32,
 }
 
-/// One shard and who replicates it.
+/// A shard and its replicas.
 ///
-/// Invariants: at least one voter, but in a client's map; at most one replica a node.
+/// Invariants: `replicas` has at most one entry per node and, except in a client's map, at least
+/// one voter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shard {
     /// Its id.
     pub id: ShardId,
-    /// Its stretch of the ring; `None` for [`META_SHARD`], and only for it.
+    /// The shard's arc; `None` exactly for [`META_SHARD`].
     pub arc: Option<Arc>,
     /// Raised by every split, merge and membership change.
     pub epoch: Epoch,
@@ -115,7 +117,7 @@ pub struct Shard {
     pub leader: Option<NodeId>,
     /// The term of that hint; 0 before the first.
     pub leader_term: u64,
-    /// True until every first replica has been made.
+    /// True until all initial replicas exist.
     pub forming: bool,
 }
 
@@ -126,15 +128,15 @@ pub struct Keyspace {
     pub id: KeyspaceId,
     /// `[a-z0-9_-]{1,64}`.
     pub name: String,
-    /// How its keys find their entities. Fixed at creation.
+    /// The entity rule. Fixed at creation.
     pub rule: EntityRule,
     /// How long old versions stay readable, in milliseconds.
     pub history_ms: u64,
-    /// Counts the changes of the settings; 0: the defaults.
+    /// Increases with every change of the settings; 0 means the defaults.
     pub revision: u64,
 }
 
-/// One server process as the map knows it. An address may be empty where none is known.
+/// A node's entry in the map. Unknown addresses are empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     /// Its id.
@@ -147,74 +149,74 @@ pub struct Node {
     pub http_address: String,
     /// Failure domain.
     pub zone: String,
-    /// What it is doing; `Unspecified` for a state of a newer version.
+    /// Lifecycle state; `Unspecified` for a state from a newer version.
     pub state: NodeState,
     /// Software version.
     pub version: String,
-    /// What it drew when it asked to join; 0 for a node of the first hour.
+    /// Random value of the node's join request; 0 for nodes present at bootstrap.
     pub join_nonce: u64,
-    /// Its share of replicas, in thousandths of an ordinary node's; 0 means 1,000.
+    /// Share of replicas in thousandths of the default; 0 means 1,000.
     pub weight: u32,
 }
 
-/// A map that would send somebody to a wrong place.
+/// A defect in a shard map that could misroute requests.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ShardMapError {
     /// The arcs do not tile the ring.
     #[error("shard map: {0}")]
     Tiling(#[from] TilingError),
-    /// A shard that cannot be one.
+    /// An invalid shard.
     #[error("shard map: shard {id}: {why}")]
     Shard {
         /// Its id.
         id: ShardId,
-        /// What is wrong with it.
+        /// The defect.
         why: &'static str,
     },
-    /// A keyspace that cannot be one.
+    /// An invalid keyspace.
     #[error("shard map: keyspace {id}: {why}")]
     Keyspace {
         /// Its id.
         id: KeyspaceId,
-        /// What is wrong with it.
+        /// The defect.
         why: &'static str,
     },
-    /// A keyspace's name that cannot be one.
+    /// An invalid keyspace name.
     #[error("shard map: {0}")]
     Name(#[from] KeyspaceNameError),
-    /// An entity rule that cannot be one.
+    /// An invalid entity rule.
     #[error("shard map: {0}")]
     Rule(#[from] EntityRuleError),
-    /// A node that cannot be one.
+    /// An invalid node.
     #[error("shard map: node {id}: {why}")]
     Node {
         /// Its id.
         id: NodeId,
-        /// What is wrong with it.
+        /// The defect.
         why: &'static str,
     },
-    /// The map of another cluster, or of none.
+    /// The cluster id is wrong or missing.
     #[error("shard map: of cluster {got:?}, not of {wanted:?}")]
     Cluster {
-        /// The cluster that is meant; empty when any is.
+        /// The expected cluster; empty if any is accepted.
         wanted: String,
         /// The cluster in the map.
         got: String,
     },
-    /// More than a map may be written with.
+    /// A count exceeds the limit for writing a map.
     #[error("shard map: {got} {what}, at most {max}")]
     TooMany {
-        /// Of what.
+        /// The counted items.
         what: &'static str,
         /// The limit.
         max: usize,
-        /// How many.
+        /// The actual count.
         got: usize,
     },
 }
 
 impl Shard {
-    /// Checks one descriptor by itself.
+    /// Validates one shard.
     pub fn from_proto(shard: &v1::Shard) -> Result<Shard, ShardMapError> {
         let checked = Shard::for_client(shard)?;
         let wrong = |why| Err(ShardMapError::Shard { id: checked.id, why });
@@ -227,7 +229,7 @@ impl Shard {
         Ok(checked)
     }
 
-    /// The same, where replicas may have roles of a newer version.
+    /// Validates one shard, allowing replica roles from a newer version.
     pub(super) fn for_client(shard: &v1::Shard) -> Result<Shard, ShardMapError> {
         let id = ShardId(shard.id);
         let wrong = |why| ShardMapError::Shard { id, why };
@@ -274,7 +276,7 @@ impl Shard {
         Ok(checked)
     }
 
-    /// As it travels.
+    /// Converts to the wire form.
     pub fn to_proto(&self) -> v1::Shard {
         let replica = |replica: &Replica| v1::Replica {
             id: replica.id.0,
@@ -302,29 +304,28 @@ impl Shard {
         }
     }
 
-    /// Whether a position of the ring lies in the shard. The meta group has none.
+    /// Returns whether the shard's arc holds the position. Always false for the meta group.
     pub fn contains(&self, position: Position) -> bool {
         self.arc.is_some_and(|arc| arc.contains(position))
     }
 
-    /// The replica on a node.
+    /// Returns the replica on a node.
     pub fn replica_on(&self, node: NodeId) -> Option<&Replica> {
         self.replicas.iter().find(|replica| replica.node == node)
     }
 
-    /// The replicas that vote.
+    /// Returns the voters.
     pub fn voters(&self) -> impl Iterator<Item = &Replica> {
         self.replicas.iter().filter(|replica| replica.role == ReplicaRole::Voter)
     }
 
-    /// The read replicas.
+    /// Returns the learners.
     pub fn learners(&self) -> impl Iterator<Item = &Replica> {
         self.replicas.iter().filter(|replica| replica.role == ReplicaRole::Learner)
     }
 
-    /// Takes a leader hint when its term is higher, or the same and none was known. True when it
-    /// changed something. Hints for nodes without a replica are dropped: the map is too old for
-    /// them, or they for the map.
+    /// Applies a leader hint if its term is higher, or equal while no leader is known. Returns
+    /// whether it did. Ignores a node without a replica: either the hint or the map is stale.
     pub fn learn_leader(&mut self, node: NodeId, term: u64) -> bool {
         let take = self.is_news(node, term);
         if take {
@@ -333,7 +334,7 @@ impl Shard {
         take
     }
 
-    /// Whether [`Shard::learn_leader`] would take the hint.
+    /// Returns whether [`Shard::learn_leader`] would apply the hint.
     pub fn is_news(&self, node: NodeId, term: u64) -> bool {
         let newer = term > self.leader_term || (term == self.leader_term && self.leader.is_none());
         newer && self.replica_on(node).is_some()
@@ -341,20 +342,20 @@ impl Shard {
 }
 
 impl Keyspace {
-    /// The name that a keyspace has from its deletion until its keys are gone. Clients of every version read a map
-    /// that holds it, and a node of the first release that writes the map leaves it as it is.
+    /// Returns the name that a deleted keyspace has until its keys are gone. Clients of every
+    /// version accept it, and nodes of the first release preserve it when they write the map.
     pub fn deleted_name(id: KeyspaceId) -> String {
         format!("{DELETED_KEYSPACE_PREFIX}{}", id.0)
     }
 
-    /// Whether it was deleted: for clients there is none.
+    /// Returns whether the keyspace is deleted and so hidden from clients.
     pub fn is_deleted(&self) -> bool {
         self.name
             .strip_prefix(DELETED_KEYSPACE_PREFIX)
             .is_some_and(|id| id == self.id.0.to_string())
     }
 
-    /// Checks a keyspace by itself.
+    /// Validates one keyspace.
     pub fn from_proto(keyspace: &v1::Keyspace) -> Result<Keyspace, ShardMapError> {
         let id = KeyspaceId(keyspace.id);
         check_keyspace_name(&keyspace.name)?;
@@ -380,7 +381,7 @@ impl Keyspace {
         })
     }
 
-    /// As it travels.
+    /// Converts to the wire form.
     pub fn to_proto(&self) -> v1::Keyspace {
         v1::Keyspace {
             id: self.id.0,
@@ -393,7 +394,7 @@ impl Keyspace {
 }
 
 impl Node {
-    /// Checks a node by itself.
+    /// Validates one node.
     pub fn from_proto(node: &v1::Node) -> Result<Node, ShardMapError> {
         let id = NodeId(node.id);
         if id.0 == 0 {
@@ -412,7 +413,7 @@ impl Node {
         })
     }
 
-    /// As it travels.
+    /// Converts to the wire form.
     pub fn to_proto(&self) -> v1::Node {
         v1::Node {
             id: self.id.0,

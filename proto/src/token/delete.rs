@@ -1,9 +1,9 @@
-//! Owns the token of a delete-range: up to which version it deletes, which arcs of the ring it is under
-//! way in, from which key each goes on, and where on the ring nothing was begun. Does not delete.
+//! Defines the resume token of a delete-range: its fixed version, the active arcs with their resume
+//! keys, and the start of the untouched part of the ring.
 //!
-//! It names arcs, not shards: so it stays true over splits, merges and moves, and on any node. It
-//! carries no request id: going on by it goes over what was done again, from where the last step was
-//! *told* of, and finds nothing there that is as old as its version.
+//! The token names arcs instead of shards, so it stays valid on any node across splits, merges and
+//! moves. It needs no request id: resuming repeats the work since the last reported step, and finds
+//! no keys there at or below its version.
 
 use bytes::{BufMut, Bytes};
 use xxhash_rust::xxh3::Xxh3;
@@ -14,53 +14,53 @@ use crate::ring::Arc;
 use crate::shard_map::KeyspaceId;
 use crate::v1;
 
-/// Where a delete-range stands.
+/// Progress of a delete-range.
 ///
-/// Invariants: the lanes are in ring order, do not overlap, and lie below `rest`; at most
+/// Invariants: `lanes` are in ring order, disjoint, below `rest`, and at most
 /// [`DELETE_RANGE_LANES_MAX`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeleteToken {
-    /// Of the delete-range.
+    /// The keyspace to delete from.
     pub keyspace: KeyspaceId,
-    /// Of the range: see [`DeleteToken::check`].
+    /// Hash of the range: see [`DeleteToken::check`].
     pub digest: u64,
-    /// Keys whose newest version lies above this one stay. 0 before it is fixed: such a token is of no
-    /// step, and does not travel.
+    /// Keys with a newer version survive. 0 until the version is fixed; such a token is never used
+    /// for a step or encoded.
     pub version: u64,
-    /// Under way.
+    /// The arcs in progress.
     pub lanes: Vec<Lane>,
-    /// From this position on nothing was begun; `None`: everything was.
+    /// Start of the untouched part of the ring; `None` if there is none.
     pub rest: Option<u64>,
 }
 
-/// An arc of which the keys below one are done.
+/// An arc in progress, whose keys below `from` are done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lane {
     /// The arc.
     pub arc: Arc,
-    /// Goes on from this key; empty: from the first.
+    /// Key to resume from; empty means the first key.
     pub from: Bytes,
 }
 
 impl DeleteToken {
-    /// The token of a delete-range over the whole ring that is about to begin.
+    /// Returns the initial token for the whole ring.
     pub fn begin(request: &v1::DeleteRangeRequest, keyspace: KeyspaceId) -> DeleteToken {
         let digest = digest(request);
         DeleteToken { keyspace, digest, version: 0, lanes: Vec::new(), rest: Some(0) }
     }
 
-    /// The token of one that is about to begin, and of this arc alone.
+    /// Returns the initial token for one arc.
     pub fn of_arc(request: &v1::DeleteRangeRequest, keyspace: KeyspaceId, arc: Arc) -> DeleteToken {
         let lanes = vec![Lane { arc, from: Bytes::new() }];
         DeleteToken { keyspace, digest: digest(request), version: 0, lanes, rest: None }
     }
 
-    /// Whether nothing is left.
+    /// Returns whether the delete-range is complete.
     pub fn is_done(&self) -> bool {
         self.lanes.is_empty() && self.rest.is_none()
     }
 
-    /// Begins with the rest of the ring up to the end of an arc that holds its first position.
+    /// Opens a lane from `rest` to the end of `holding`, which must contain `rest`.
     pub fn open_lane(&mut self, holding: Arc) {
         let Some(rest) = self.rest else { return };
         let end = holding.end();
@@ -69,9 +69,9 @@ impl DeleteToken {
         self.lanes.push(Lane { arc, from: Bytes::new() });
     }
 
-    /// A step that began where the lane at `start` does has covered the arc `covered`, and goes on
-    /// from a key, or is done with it. What the lane has beyond that arc stays as it was. False when
-    /// there is no such lane, or the arc does not hold its beginning: then nothing has changed.
+    /// Records a step on the lane at `start` that covered the arc `covered`, up to the key `next`
+    /// or completely. The part of the lane beyond that arc is unchanged. Returns false, changing
+    /// nothing, if no such lane exists or `covered` does not contain its start.
     pub fn settle(&mut self, start: u64, covered: Arc, next: Option<Bytes>) -> bool {
         let at = self.lanes.iter().position(|lane| lane.arc.start().0 == start);
         let Some(at) = at.filter(|at| covered.contains(self.lanes[*at].arc.start())) else {
@@ -93,8 +93,8 @@ impl DeleteToken {
         true
     }
 
-    /// A step on the lane at `start` has left these of it. False when there is no such lane: then
-    /// nothing has changed.
+    /// Replaces the lane at `start` with the lanes that a step left. Returns false, changing
+    /// nothing, if no such lane exists.
     pub fn replace(&mut self, start: u64, left: Vec<Lane>) -> bool {
         let Some(at) = self.lanes.iter().position(|lane| lane.arc.start().0 == start) else {
             return false;
@@ -104,19 +104,19 @@ impl DeleteToken {
         true
     }
 
-    /// Keeps the lanes within their limit: neighbours go on as one, from the lower key.
+    /// Enforces the lane limit by merging neighbours, which resume from the lower key.
     fn unite(&mut self) {
         while self.lanes.len() > DELETE_RANGE_LANES_MAX {
             let last = self.lanes.pop().expect("more than the limit");
             let before = self.lanes.last_mut().expect("more than the limit");
-            // What lies between them is done; to go over it again finds nothing as old as the version.
+            // The gap between them is done; repeating it finds no keys at or below the version.
             let arc = Arc::new(before.arc.start().0, last.arc.end());
             before.arc = arc.expect("lanes are in ring order");
             before.from = before.from.clone().min(last.from);
         }
     }
 
-    /// Whether the token belongs to this range. The size of the steps and the shard may differ.
+    /// Checks that the token belongs to this range. Step size and shard may differ.
     pub fn check(
         &self,
         request: &v1::DeleteRangeRequest,
@@ -131,10 +131,10 @@ impl DeleteToken {
         Ok(())
     }
 
-    /// As it travels.
+    /// Encodes the token.
     ///
     /// # Panics
-    /// When a key is longer than the first behind a key can be, or no version is fixed.
+    /// If a resume key is more than one byte over the key size limit, or no version is fixed.
     pub fn encode(&self) -> Bytes {
         assert!(self.version > 0, "a delete-range goes on under the version that was fixed for it");
         let keys: usize = self.lanes.iter().map(|lane| 20 + lane.from.len()).sum();
@@ -154,12 +154,12 @@ impl DeleteToken {
         finish(out, DELETE_TOKEN_BYTES_MAX)
     }
 
-    /// Reads what [`DeleteToken::encode`] wrote. Never panics.
+    /// Decodes the output of [`DeleteToken::encode`]. Never panics.
     pub fn decode(token: &[u8]) -> Result<DeleteToken, TokenError> {
         let mut body = open(KIND_DELETE, token, DELETE_TOKEN_BYTES_MAX)?;
         let (keyspace, digest) = (KeyspaceId(body.u32()?), body.u64()?);
         let version = body.u64()?;
-        // The highest is how an entry says that it has no fence.
+        // In a log entry, the maximum version means no fence.
         if version == 0 || version == u64::MAX {
             return Err(TokenError::Damaged("no version"));
         }
@@ -168,7 +168,7 @@ impl DeleteToken {
             return Err(TokenError::Damaged("a rest that is none"));
         }
         let mut lanes: Vec<Lane> = Vec::new();
-        // Where the next lane may begin; `None` behind the end of the ring.
+        // Lowest allowed start of the next lane; `None` past the end of the ring.
         let mut free = Some(0);
         while !body.0.is_empty() {
             let (start, end) = (body.u64()?, body.u64()?);
@@ -191,10 +191,10 @@ impl DeleteToken {
     }
 }
 
-/// The first key behind a key.
+/// Maximum size of a resume key: the successor of the longest key.
 const FROM_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 
-/// Tells ranges apart: XXH3-64 over each bound with its length before it.
+/// Hashes a range: XXH3-64 over each length-prefixed bound.
 fn digest(request: &v1::DeleteRangeRequest) -> u64 {
     let mut hash = Xxh3::new();
     for bound in [&request.start, &request.end, &request.prefix] {
@@ -296,7 +296,7 @@ mod tests {
             assert!(DeleteToken::decode(&bad.encode()).is_err(), "{bad:?}");
         }
         assert!(DeleteToken::decode(b"").is_err());
-        // One without a version would be one without a fence.
+        // A token without a version would delete without a fence.
         for byte in [0, u8::MAX] {
             let mut none = good.encode().to_vec();
             none.truncate(none.len() - 4);

@@ -1,10 +1,10 @@
-//! Entity rules: every key has one entity, and it is the same from wherever one looks.
+//! Tests that entity rules give consistent results for keys, prefixes and ranges.
 
 use coracle_proto::entity::{EntityRule, EntityRuleError, successor};
 use coracle_proto::v1;
 use proptest::prelude::*;
 
-/// Few byte values, so that delimiters, common prefixes and 0xff do occur.
+/// Generates keys from few byte values, so that delimiters, shared prefixes and 0xff occur.
 fn key() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(prop::sample::select(vec![0, b'/', b'a', b'b', 0xfe, 0xff]), 0..8)
 }

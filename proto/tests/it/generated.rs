@@ -1,6 +1,6 @@
-//! Owns the code generation: the checked-in code is what the `.proto` files say, and no `.proto`
-//! file takes back what an earlier one promised. With `CORACLE_REGENERATE=1` it writes instead of
-//! comparing (`./x fix` does that). Does not test what the messages mean.
+//! Checks that the generated code matches the `.proto` files and that those stay backward
+//! compatible. With `CORACLE_REGENERATE=1`, which `./x fix` sets, it regenerates instead of
+//! comparing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -10,10 +10,10 @@ use prost::Message;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 
-/// What gRPC serves, and so what reflection shows.
+/// The gRPC services, which reflection exposes.
 const PUBLIC: [&str; 3] =
     ["coracle/v1/kv.proto", "coracle/v1/cluster.proto", "coracle/v1/admin.proto"];
-/// Between nodes.
+/// The node-to-node protocol.
 const PEER: &str = "coracle/peer/v1/peer.proto";
 
 #[test]
@@ -38,8 +38,8 @@ fn generated_code_is_what_the_proto_files_say() {
     }
 }
 
-/// Numbers, types and names in use by some client may not change or vanish. The baseline only
-/// grows; to break a promise on purpose, its line has to be edited by hand, in sight of a reviewer.
+/// Published numbers, types and names must not change or disappear. The baseline only grows, so a
+/// deliberate break needs a manual edit that shows in review.
 #[test]
 fn nothing_promised_is_taken_back() {
     let mut files = PUBLIC.to_vec();
@@ -85,7 +85,7 @@ fn the_gate_sees_each_kind_of_break() {
     }
 }
 
-/// What would break a peer of another version, in a `.proto` file, and what the gate says.
+/// Applies breaking edits to the `.proto` files and checks that each is detected.
 #[test]
 fn a_proto_file_that_takes_something_back_does_not_pass() {
     let kv = PUBLIC[0];
@@ -112,7 +112,7 @@ fn a_proto_file_that_takes_something_back_does_not_pass() {
     }
 }
 
-/// A number that was given back must not be taken for something else.
+/// A reserved number must never be reused.
 #[test]
 fn what_is_reserved_stays_reserved() {
     let (file, from) = (PUBLIC[0], "message CheckOperation {}");
@@ -138,8 +138,8 @@ fn broken_by(file: &str, from: &str, to: &str, promised: BTreeMap<String, String
     broken_promises(&promised, &listing(&edited(file, from, to)))
 }
 
-/// A file with one place changed, beside the others as they are. What nobody uses any more is no
-/// matter of the compiler's; what does not compile at all would not pass either.
+/// Compiles `file` with one replacement, next to the unchanged other files. Unused definitions
+/// compile fine; an edit that does not compile would fail the check anyway.
 fn edited(file: &str, from: &str, to: &str) -> FileDescriptorSet {
     let dir = tempfile::tempdir().expect("a temporary directory");
     for name in PUBLIC.iter().chain([&PEER]) {
@@ -177,7 +177,7 @@ fn compile_in(dir: &Path, files: &[&str]) -> FileDescriptorSet {
     protox::compile(files, [dir]).expect("the .proto files compile")
 }
 
-/// Comments would make the descriptor three times as large and change it with every line moved.
+/// Strips comments, which would triple the descriptor's size and change it whenever a line moves.
 fn without_comments(mut set: FileDescriptorSet) -> FileDescriptorSet {
     for file in &mut set.file {
         file.source_code_info = None;
@@ -194,7 +194,7 @@ fn generate() -> BTreeMap<String, Vec<u8>> {
         .build_server(true)
         .bytes(".")
         .btree_map(".")
-        // Seldom there, and large: every operation and answer would be made larger by it.
+        // Box these rare, large fields, or they would enlarge every request and response.
         .boxed(".coracle.v1.FixVersionRequest.page")
         .boxed(".coracle.v1.FixVersionResponse.page")
         .emit_rerun_if_changed(false)
@@ -211,8 +211,8 @@ fn generate() -> BTreeMap<String, Vec<u8>> {
         .collect()
 }
 
-/// Everything that a peer of another version relies on: one line a field, enum value, RPC, and number
-/// or name that is reserved for ever.
+/// Lists everything that other versions rely on: one line per field, enum value, RPC, and reserved
+/// number or name.
 fn listing(set: &FileDescriptorSet) -> BTreeMap<String, String> {
     let mut lines = BTreeMap::new();
     for file in &set.file {
@@ -249,7 +249,7 @@ fn list_message(scope: &str, message: &DescriptorProto, lines: &mut BTreeMap<Str
         lines.insert(format!("field {name} {}", field.number()), describe(message, field));
     }
     for range in &message.reserved_range {
-        // The end of a message's range is the first number beyond it.
+        // A message's reserved range has an exclusive end.
         list_reserved(&name, range.start(), range.end() - 1, lines);
     }
     for reserved in &message.reserved_name {
@@ -277,7 +277,7 @@ fn list_enum(scope: &str, enumeration: &EnumDescriptorProto, lines: &mut BTreeMa
     }
 }
 
-/// A range that grows takes nothing back, so a line a number.
+/// Lists each number separately, so that growing a range is not a breaking change.
 fn list_reserved(name: &str, first: i32, last: i32, lines: &mut BTreeMap<String, String>) {
     assert!(last - first < 1_000, "reserve single numbers, not the rest of {name}");
     for number in first..=last {
@@ -285,7 +285,7 @@ fn list_reserved(name: &str, first: i32, last: i32, lines: &mut BTreeMap<String,
     }
 }
 
-/// `[repeated|optional] type name [oneof x] [not packed]`.
+/// Formats a field as `[repeated|optional] type name [oneof x] [not packed]`.
 fn describe(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
     let kind = match field.r#type() {
         Type::Message | Type::Enum => field.type_name().to_owned(),

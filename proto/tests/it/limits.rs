@@ -1,4 +1,4 @@
-//! Limits: each holds at its edge, names itself beyond it, and whatever is within them fits into a
+//! Tests each limit at its boundary, and that the largest valid requests and responses fit into a
 //! message.
 
 use bytes::Bytes;
@@ -140,7 +140,7 @@ fn names() {
     assert_eq!(limit(limits::check_shards(SHARDS_MAX as u32 + 1)), "SHARDS_MAX");
 }
 
-/// As long as a number gets on the wire.
+/// The number with the longest varint encoding.
 const MOST: u64 = u64::MAX;
 
 fn assert_fits(name: &str, message: &impl Message) {
@@ -148,7 +148,7 @@ fn assert_fits(name: &str, message: &impl Message) {
     assert!(len <= MESSAGE_BYTES_MAX, "{name}: {len} of {MESSAGE_BYTES_MAX}");
 }
 
-/// On a pipeline, behind as much as a message takes before it takes no more.
+/// Asserts that the operation fits into a pipeline message after a full batch of others.
 fn assert_ask_fits(name: &str, operation: v1::pipeline_request::Operation) {
     let key = vec![0; PIPELINE_FRAME_BYTES].into();
     let before = v1::GetRequest { key, ..Default::default() };

@@ -1,5 +1,5 @@
-//! The contract's tests. Each module tests the file of `src` that bears its name; `generated`
-//! holds the checked-in code to the `.proto` files, and those to the past.
+//! Lists the crate's tests. Each module tests the `src` file of the same name; `generated` checks
+//! code generation and backward compatibility.
 
 mod entity;
 mod generated;

@@ -1,5 +1,4 @@
-//! Reasons: nothing of an error is lost on its way, and what is foreign is never taken for more
-//! than it says.
+//! Tests that errors round-trip and that statuses from outside Coracle are read conservatively.
 
 use std::time::Duration;
 
@@ -60,7 +59,7 @@ fn no_reason_invites_a_blind_retry_of_what_may_have_happened() {
     }
 }
 
-/// Proxies and libraries repeat a call by themselves when they see these codes.
+/// Proxies and libraries retry these codes automatically.
 #[test]
 fn what_is_repeated_by_others_was_not_applied() {
     for &reason in Reason::ALL {
@@ -80,7 +79,7 @@ fn what_is_repeated_by_others_was_not_applied() {
     }
 }
 
-/// Clients in other languages rely on it: what changes here changes for them.
+/// Clients in other languages depend on this table.
 #[test]
 fn codes_and_meanings_as_published() {
     let table: Vec<String> = Reason::ALL
@@ -121,7 +120,7 @@ fn codes_and_meanings_as_published() {
     assert_eq!(table, expected);
 }
 
-/// So do the names of the facts beside a reason.
+/// Clients in other languages depend on these metadata keys.
 #[test]
 fn facts_go_by_the_names_as_published() {
     use metadata::*;
@@ -186,7 +185,7 @@ fn foreign_statuses_claim_nothing_about_a_write() {
     assert_eq!(Fault::from_status(&garbage).reason, Reason::Internal);
 }
 
-/// A newer server's reason goes by its code, but its outcome and facts are understood.
+/// A newer server's unknown reason falls back to its code but keeps its outcome and metadata.
 #[test]
 fn unknown_reasons_go_by_the_code() {
     let facts = [("outcome", "not_applied"), ("shard", "3")]

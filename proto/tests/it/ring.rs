@@ -1,4 +1,4 @@
-//! The ring: the hash is the published one, and arcs add up.
+//! Tests the position hash against the published vectors, and arc arithmetic.
 
 use coracle_proto::ring::{Arc, Position, TilingError, check_tiling, equal_arcs, position};
 use proptest::prelude::*;

@@ -1,4 +1,4 @@
-//! The shard map: good ones locate every key, bad ones are refused by name, none panics.
+//! Tests that valid maps locate every key, invalid ones get specific errors, and none panics.
 
 use coracle_proto::ring::{Position, TilingError, equal_arcs};
 use coracle_proto::shard_map::*;
@@ -9,7 +9,7 @@ fn replica(id: u64, node: u64) -> v1::Replica {
     v1::Replica { id, node, role: v1::ReplicaRole::Voter.into(), ..Default::default() }
 }
 
-/// Shard `id` on nodes 1 to 3.
+/// Builds shard `id` on nodes 1 to 3.
 fn shard(id: u64, start: u64, end: u64) -> v1::Shard {
     v1::Shard {
         id,
@@ -156,7 +156,7 @@ fn bad_maps_are_refused_by_name() {
     }
 }
 
-/// Clients of the first release refuse a whole map that is beyond one of these.
+/// Clients of the first release reject a whole map that exceeds one of these limits.
 #[test]
 fn limits_on_counts_are_those_of_the_first_release_and_hold_for_writers_alone() {
     type Fill = fn(&mut v1::ShardMap, u64);
@@ -208,7 +208,7 @@ fn an_old_client_does_without_what_it_does_not_understand() {
     let [first, second] = &read.shards()[..2] else { panic!("four shards") };
     assert_eq!((first.replicas.len(), first.voters().count()), (3, 2));
     assert_eq!((second.voters().count(), second.leader), (0, Some(NodeId(1))), "it may lead");
-    // What makes no sense at any version is still refused.
+    // A map that is invalid in every version is still rejected.
     newer.shards.pop();
     ShardMap::for_client(&newer).expect_err("a gap");
 }
@@ -310,7 +310,7 @@ proptest! {
         prop_assert_eq!(map.to_proto(), given);
     }
 
-    /// Small numbers, so that ids collide and arcs touch; whatever is accepted can be asked.
+    /// Small numbers make ids collide and arcs touch. Every accepted map must support lookups.
     #[test]
     fn no_map_panics(
         shards in prop::collection::vec(

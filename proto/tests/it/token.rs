@@ -1,4 +1,4 @@
-//! Tokens: what was seen is never forgotten, and no bytes make decoding panic.
+//! Tests that tokens round-trip, sessions only advance, and decoding never panics.
 
 use bytes::Bytes;
 use coracle_proto::limits::{
@@ -35,7 +35,7 @@ fn request() -> v1::ScanRequest {
     }
 }
 
-/// The format is part of the contract: tokens outlive the version that made them.
+/// The format is part of the API: tokens outlive the version that issued them.
 #[test]
 fn golden_bytes() {
     let mut session = SessionToken::default();
@@ -121,7 +121,7 @@ fn a_scan_token_belongs_to_its_scan() {
         |scan| scan.prefix = Bytes::new(),
         |scan| scan.limit = 99,
         |scan| scan.reverse = true,
-        // The same bytes, cut elsewhere.
+        // The same bytes with a different boundary.
         |scan| (scan.start, scan.end) = ("az".into(), "".into()),
     ];
     for change in others {
@@ -155,7 +155,7 @@ fn what_is_wrong_is_said() {
     assert_eq!(ScanToken::decode(&other_kind), damaged("of another kind"));
 }
 
-/// A frame that is whole, whatever stands in it.
+/// Wraps an arbitrary body in a valid frame.
 fn framed(kind: u8, body: &[u8]) -> Vec<u8> {
     let mut token = [&[kind, 1], body].concat();
     token.extend(crc32fast::hash(&token).to_be_bytes());
@@ -196,7 +196,7 @@ proptest! {
         prop_assert_eq!(ScanToken::decode(&token.encode()), Ok(token));
     }
 
-    /// Also past the checksum: whatever is accepted writes itself back the same.
+    /// Also tries valid checksums. Every accepted token must encode back to the same bytes.
     #[test]
     fn no_bytes_panic(bytes in prop::collection::vec(0..3_u8, 0..70), random: Vec<u8>) {
         for body in [&bytes, &random] {

@@ -1,5 +1,4 @@
-//! Owns the checks of what is deleted by ranges and of what can be read of the past. See the module
-//! above.
+//! Checks delete-ranges, historical reads and history retention.
 
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use crate::session::Consistency;
 /// The keyspace whose history changes.
 const HISTORY_KEYSPACE: &str = "conformance-history";
 
-/// How long the shards may take to follow, and what every keyspace keeps to be gone.
+/// Time allowed for shards to adopt a setting and for the minimum history to pass.
 const FOLLOWED_WITHIN: Duration = Duration::from_secs(60);
 
 async fn found(kv: &Keyspace, prefix: &str, at: Option<Version>) -> Vec<String> {
@@ -32,7 +31,7 @@ async fn found(kv: &Keyspace, prefix: &str, at: Option<Version>) -> Vec<String> 
 
 pub(super) async fn ranges_go_in_steps(kv: &Client) {
     let kv = kv.keyspace(KEYSPACE);
-    // Of several entities, and so of several shards.
+    // Several entities, so that the keys span shards.
     let all: Vec<String> = (0..40).map(|number| format!("d{number:02}/k")).collect();
     let fill = async || {
         for key in &all {
@@ -115,7 +114,7 @@ pub(super) async fn ranges_go_at_once(kv: &Client) {
 
 pub(super) async fn too_much_at_once_is_refused(kv: &Client) {
     let kv = kv.keyspace(KEYSPACE);
-    // Of this run alone: what another has deleted there would count.
+    // Use a new entity: tombstones from earlier runs would count against the limit.
     let entity = format!("z{}/", stamp());
     for part in 0..11 {
         let keys = part * 1_000..10_001.min((part + 1) * 1_000);
@@ -217,7 +216,7 @@ pub(super) async fn history_is_set(kv: &Client) {
     while !gone(past.get("k").at(old).await) {
         assert!(Instant::now() < deadline, "the old version stays for ever");
         sleep(Duration::from_millis(100)).await;
-        // The shard's clock moves on with what it does.
+        // Writes advance the shard's clock.
         ok(past.put("k", "new").await);
     }
     assert_eq!(value(&past, "k").await.as_deref(), Some(&b"new"[..]), "the newest is always there");
