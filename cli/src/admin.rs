@@ -1,4 +1,4 @@
-//! The operators' commands. Owns what they share: the picture of a cluster as its nodes tell it.
+//! Implements the operator commands, and collects the cluster state that they share.
 
 pub mod cluster;
 pub mod config;
@@ -30,21 +30,21 @@ use crate::args::Global;
 use crate::context::{Environment, Target, resolve};
 use crate::failure::Failure;
 
-/// How long a node may take to say how it is. Longer means that it is down, or as good as.
+/// Timeout of a node status request. A slower node is treated as down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A cluster, as the map has it and as its nodes see themselves.
+/// The shard map together with each node's own status report.
 pub struct Picture {
-    /// The map.
+    /// The shard map.
     pub map: ClusterMap,
-    /// The nodes that answered.
+    /// The status of each node that responded.
     pub nodes: BTreeMap<NodeId, NodeStatus>,
-    /// What those say that is wrong with them.
+    /// The problems that those nodes report about themselves.
     pub problems: Vec<(NodeId, NodeProblem)>,
 }
 
 impl Picture {
-    /// Asks every node, all at once.
+    /// Queries all nodes concurrently.
     pub async fn take(client: &Client) -> Result<Picture, Failure> {
         let admin = client.admin();
         let map = admin.map().await.map_err(|error| Failure::call("read the shard map", &error))?;
@@ -53,7 +53,7 @@ impl Picture {
             async move {
                 let report = admin.node_report(&node.address);
                 let report = tokio::time::timeout(STATUS_TIMEOUT, report).await.ok()?.ok()?;
-                // Another node may have got the address of one that is gone.
+                // Another node may have reused the address of a removed one.
                 (report.status.node.id == node.id).then_some((node.id, report))
             }
         });
@@ -66,7 +66,7 @@ impl Picture {
         Ok(Picture { map, nodes, problems })
     }
 
-    /// What the map and the node itself say that it is doing; apart from whether it answers.
+    /// Returns a node's state according to the map and its own report, ignoring reachability.
     pub fn state(&self, node: &Node) -> NodeState {
         match self.nodes.get(&node.id) {
             Some(status) if status.draining && node.state == NodeState::Active => {
@@ -76,21 +76,21 @@ impl Picture {
         }
     }
 
-    /// Who leads which shard.
+    /// Returns the leader of each shard that has one.
     pub fn leaders(&self) -> BTreeMap<ShardId, NodeId> {
         let shards = self.map.shards.iter();
         let led = shards.map(|shard| (shard.id, health::leader(shard, &self.nodes)));
         led.filter_map(|(shard, leader)| leader.map(|leader| (shard, leader))).collect()
     }
 
-    /// Takes the picture of the cluster that the command line means.
+    /// Queries the cluster that the global options select.
     pub async fn of(global: &Global) -> Result<Picture, Failure> {
         let (_, client) = client(global).await?;
         Picture::take(&client).await
     }
 }
 
-/// The cluster that the command line means, and a client for it.
+/// Resolves the target cluster from the global options and connects to it.
 pub async fn client(global: &Global) -> Result<(Target, Client), Failure> {
     let target = resolve(global, &Environment::read())?;
     let client = target.client(global).await?;

@@ -1,5 +1,5 @@
-//! Owns the command line: every command, flag and help text, and the reading of single values
-//! (durations, nodes, shards). Does nothing with them (see `main.rs`).
+//! Defines the command line: commands, flags, help texts, and parsers for values such as durations,
+//! nodes and shards. `main.rs` dispatches the commands.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -37,48 +37,48 @@ pub use files::{Column, Export, Import, RecordFormat, Table};
         `coracle COMMAND --help` says more. Exit codes and output formats: docs/cli.md"
 )]
 pub struct Cli {
-    /// What holds for every command.
+    /// Options shared by all commands.
     #[command(flatten)]
     pub global: Global,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// Options of every command.
+/// Options shared by all commands.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Global options")]
 pub struct Global {
-    /// Nodes to ask, host:port, separated by commas [env: CORACLE_ENDPOINTS]
+    /// Nodes to connect to, as comma-separated host:port [env: CORACLE_ENDPOINTS]
     #[arg(long, global = true, value_name = "A,B", value_delimiter = ',')]
     pub endpoints: Vec<String>,
-    /// Cluster to ask, from `coracle context ls` [env: CORACLE_CONTEXT]
+    /// Cluster to connect to, from `coracle context ls` [env: CORACLE_CONTEXT]
     #[arg(long, global = true, value_name = "NAME", conflicts_with = "endpoints")]
     pub context: Option<String>,
-    /// How long a call may take, retries included (default 10s)
+    /// Timeout of a request, including retries (default 10s)
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     pub timeout: Option<Duration>,
-    /// How results look
+    /// Output format
     #[arg(short, long, global = true, value_name = "FORMAT", default_value = "table")]
     pub output: Format,
-    /// Leave the headings of tables out
+    /// Omit table headers
     #[arg(long, global = true)]
     pub no_headers: bool,
     /// When to use colours (NO_COLOR is honoured)
     #[arg(long, global = true, value_name = "WHEN", default_value = "auto")]
     pub color: When,
-    /// Say more about what goes wrong
+    /// Show error details
     #[arg(short, long, global = true)]
     pub verbose: bool,
 }
 
-/// How results look.
+/// Output format.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Table,
-    /// For people, with more columns.
+    /// Human-readable text with more columns.
     Wide,
     /// One JSON document.
     Json,
@@ -89,21 +89,21 @@ pub enum Format {
 /// When to use colours.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, ValueEnum)]
 pub enum When {
-    /// On a terminal.
+    /// Only on a terminal.
     #[default]
     Auto,
-    /// Also into pipes.
+    /// Even when piped.
     Always,
-    /// Nowhere.
+    /// No colours.
     Never,
 }
 
-/// How keys and values are written as text.
+/// Text encoding of keys and values.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub enum Encoding {
-    /// The bytes as they are.
+    /// Raw bytes.
     Utf8,
-    /// Two digits a byte.
+    /// Two hex digits per byte.
     Hex,
     /// Standard alphabet with padding.
     Base64,
@@ -124,7 +124,7 @@ pub enum Command {
         coracle put lock/a me --if-absent"
     )]
     Put(Put),
-    /// Read a value, or several
+    /// Read one or more values
     #[command(after_help = "Examples:\n  \
         coracle get hello\n  \
         coracle get user/1 user/2 user/3\n  \
@@ -150,7 +150,7 @@ pub enum Command {
         coracle delete lock/a --if-value me"
     )]
     Delete(Delete),
-    /// Apply several operations, all or none
+    /// Apply several operations atomically
     #[command(after_help = "Examples:\n  \
         coracle batch -k orders 'put 7/state paid --if-value open' 'increment 7/events'\n  \
         coracle batch -k orders - <changes.txt\n\n\
@@ -163,27 +163,27 @@ pub enum Command {
         not hold, nothing is changed: exit code 8. What has blanks, or begins with -- or a quote,\n\
         stands in '…' or \"…\". All keys must share their entity: coracle keyspace create --help")]
     Batch(Batch),
-    /// Delete the keys of a range
+    /// Delete a range of keys
     #[command(after_help = "Examples:\n  \
         coracle delete-range --prefix user/7/ --atomic\n  \
         coracle delete-range --start a --end b --dry-run\n  \
         coracle delete-range --prefix tmp/ --resume tmp.state\n\n\
         Without --atomic in steps over all shards: what is written once they have begun stays.")]
     DeleteRange(DeleteRange),
-    /// List keys in order, at one version
+    /// List keys in order, at a consistent version
     #[command(after_help = "Examples:\n  \
         coracle scan --prefix user/ --limit 20\n  \
         coracle scan --start a --end b --keys-only\n  \
         coracle scan --prefix user/ -o jsonl | jq .key")]
     Scan(Scan),
-    /// Write a file of records
+    /// Import records from a file
     #[command(after_help = "Examples:\n  \
         coracle import users.ndjson --resume users.state\n  \
         coracle import table.tsv --skip-bad\n  \
         coracle import people.csv --key-column id --value-column name\n  \
         apt-cache dumpavail | coracle import - --format packages --keyspace packages")]
     Import(Import),
-    /// Write all keys at one version to a file
+    /// Export keys to a file, at a consistent version
     #[command(after_help = "Examples:\n  \
         coracle export all.ndjson --resume all.state\n  \
         coracle export --prefix user/ | gzip >users.ndjson.gz")]
@@ -194,43 +194,43 @@ pub enum Command {
         coracle server --config /etc/coracle.toml --set raft.heartbeat_interval=50ms\n\n\
         Every setting: coracle config init. After the first start of all nodes: coracle init.")]
     Server(Server),
-    /// Make a cluster of nodes that were started
+    /// Bootstrap a cluster from running nodes
     #[command(after_help = "Examples:\n  \
         coracle init --nodes 3\n  \
         coracle init --endpoints n1:7400 --nodes 5 --shards 64")]
     Init(Init),
-    /// How the cluster is, and what it can lose
+    /// Show cluster health and fault tolerance
     #[command(alias = "health")]
     Status {
-        /// Show it again every 2 seconds, until Ctrl-C
+        /// Refresh every 2 seconds until Ctrl-C
         #[arg(long)]
         watch: bool,
     },
-    /// Nodes
+    /// List, add, drain and remove nodes
     #[command(subcommand)]
     Node(Node),
-    /// Shards
+    /// Inspect, move, split and merge shards
     #[command(subcommand)]
     Shard(Shard),
-    /// Replicas, and how many are only for reads
+    /// List replicas and configure read replicas
     #[command(subcommand)]
     Replica(Replica),
     /// Balance replicas across nodes
     #[command(subcommand)]
     Rebalance(Rebalance),
-    /// Work of the cluster that goes on by itself
+    /// List, watch and cancel background operations
     #[command(subcommand)]
     Operation(Operation),
-    /// Keyspaces
+    /// Create, change and delete keyspaces
     #[command(subcommand)]
     Keyspace(Keyspace),
-    /// A server's settings: check, show, explain
+    /// Check, show and explain server settings
     #[command(subcommand)]
     Config(Config),
-    /// Clusters by name, so that nobody retypes addresses
+    /// Manage named cluster connections
     #[command(subcommand)]
     Context(Context),
-    /// A cluster on this machine, with a checked load and faults to inject
+    /// Run a local cluster with a verified load and fault injection
     #[command(after_help = "Examples:\n  \
         coracle demo\n  \
         coracle demo --nodes 3 --data-dir ./demo-data\n  \
@@ -240,60 +240,60 @@ pub enum Command {
     /// Print the version of this program
     #[command(after_help = "The versions of the nodes: coracle node ls -o wide")]
     Version,
-    /// Print a script for a shell's completion
+    /// Print a shell completion script
     #[command(after_help = "Example:\n  \
         coracle completion bash >/etc/bash_completion.d/coracle")]
     Completion {
-        /// The shell.
+        /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
     /// Print the manual page, or write all pages to a directory
     Man {
-        /// Where to write coracle.1, coracle-put.1, …
+        /// Directory for coracle.1, coracle-put.1, …
         dir: Option<PathBuf>,
     },
 }
 
-/// Where settings come from.
+/// Sources of server settings.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Settings {
-    /// The file of settings
+    /// Configuration file
     #[arg(long, value_name = "FILE", env = "CORACLE_CONFIG", hide_env_values = true)]
     pub config: Option<PathBuf>,
-    /// Identity, log and shards of this node
+    /// Directory for this node's identity, log and shards
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<String>,
-    /// gRPC for clients
+    /// Listen address for clients (gRPC)
     #[arg(long, value_name = "ADDR")]
     pub listen: Option<String>,
-    /// Other nodes
+    /// Listen address for other nodes
     #[arg(long, value_name = "ADDR")]
     pub peer_listen: Option<String>,
-    /// Metrics and health
+    /// Listen address for metrics and health checks
     #[arg(long, value_name = "ADDR")]
     pub http_listen: Option<String>,
-    /// What clients are told to dial
+    /// Address advertised to clients
     #[arg(long, value_name = "ADDR")]
     pub advertise: Option<String>,
-    /// What other nodes are told to dial
+    /// Address advertised to other nodes
     #[arg(long, value_name = "ADDR")]
     pub peer_advertise: Option<String>,
-    /// Peer addresses of some nodes of the cluster, separated by commas
+    /// Comma-separated peer addresses of some nodes in the cluster
     #[arg(long, value_name = "A,B")]
     pub join: Option<String>,
-    /// What fails together: a rack, an availability zone
+    /// Failure domain, such as a rack or an availability zone
     #[arg(long)]
     pub zone: Option<String>,
-    /// Listen beyond this machine although nothing is encrypted yet
+    /// Allow non-loopback listen addresses although traffic is not encrypted
     #[arg(long)]
     pub insecure: bool,
-    /// How log lines look: auto, text or json
+    /// Log format: auto, text or json
     #[arg(long, value_name = "HOW")]
     pub log_format: Option<String>,
-    /// What is logged, for example info,coracle_raft=debug
+    /// Log filter, for example info,coracle_raft=debug
     #[arg(long, value_name = "FILTER")]
     pub log: Option<String>,
-    /// Any setting by its name, for example raft.heartbeat_interval=50ms
+    /// Override any setting, for example raft.heartbeat_interval=50ms
     #[arg(long, value_name = "KEY=VALUE")]
     pub set: Vec<String>,
 }
@@ -301,10 +301,10 @@ pub struct Settings {
 /// See [`Command::Server`].
 #[derive(Debug, Args)]
 pub struct Server {
-    /// Where settings come from.
+    /// Sources of server settings.
     #[command(flatten)]
     pub settings: Settings,
-    /// End as soon as this process is no longer the parent
+    /// Exit when the given process is no longer the parent
     #[arg(long, value_name = "PID", hide = true)]
     pub exit_with_parent: Option<u32>,
 }
@@ -312,13 +312,13 @@ pub struct Server {
 /// See [`Command::Init`].
 #[derive(Debug, Args)]
 pub struct Init {
-    /// Wait until this many nodes are known
+    /// Wait until this many nodes are discovered
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub nodes: u32,
-    /// Shards (default 16)
+    /// Number of shards (default 16)
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub shards: u32,
-    /// Voters per shard (default 3, fewer with fewer nodes)
+    /// Voters per shard (default 3, or fewer in a smaller cluster)
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub replicas: u32,
 }
@@ -328,34 +328,35 @@ pub struct Init {
 pub enum Keyspace {
     /// List the keyspaces
     Ls,
-    /// Make a keyspace
+    /// Create a keyspace
     #[command(after_help = "Examples:\n  \
         coracle keyspace create orders --entity delimiter:/\n  \
         coracle keyspace create cache --history 0s\n\n\
         Keys that share that part are on one shard, and only they can be written in one batch.\n\
         The rule cannot be changed later. How to choose it, and its traps: docs/keys.md")]
     Create {
-        /// Its name: a to z, 0 to 9, _ and -
+        /// Keyspace name: a to z, 0 to 9, _ and -
         name: String,
-        /// Which part of a key decides its shard: whole, delimiter:/ or prefix:8
+        /// Part of a key that determines its shard: whole, delimiter:/ or prefix:8
         #[arg(long, value_name = "RULE", default_value = "whole", value_parser = parse_entity)]
         entity: EntityRule,
-        /// How long old versions stay readable (default 60s; requests under way keep 5s of any)
+        /// How long old versions stay readable (default 60s; 5s are always kept for in-flight
+        /// requests)
         #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         history: Option<Duration>,
-        /// Only check
+        /// Validate without changing anything
         #[arg(long)]
         dry_run: bool,
     },
     /// Change a keyspace's settings
     #[command(after_help = "Example:\n  coracle keyspace set cache --history 5m")]
     Set {
-        /// Which one
+        /// Keyspace name
         name: String,
-        /// How long old versions shall stay readable; a longer history begins to count now
+        /// How long old versions stay readable; an increase is not retroactive
         #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         history: Duration,
-        /// Only check
+        /// Validate without changing anything
         #[arg(long)]
         dry_run: bool,
     },
@@ -365,12 +366,12 @@ pub enum Keyspace {
         coracle keyspace delete orders --yes       for scripts\n\n\
         Its keys cannot be brought back. Its name can be used again at once, for a keyspace with another rule.")]
     Delete {
-        /// Which one
+        /// Keyspace name
         name: String,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
-        /// Only check
+        /// Validate without changing anything
         #[arg(long)]
         dry_run: bool,
     },
@@ -379,34 +380,34 @@ pub enum Keyspace {
 /// See [`Command::Config`].
 #[derive(Debug, Subcommand)]
 pub enum Config {
-    /// Check settings without starting anything
+    /// Validate settings without starting a server
     #[command(after_help = "Example:\n  coracle config check /etc/coracle.toml")]
     Check {
-        /// The file (the same as --config)
+        /// Configuration file (same as --config)
         file: Option<PathBuf>,
-        /// Where settings come from.
+        /// Sources of server settings.
         #[command(flatten)]
         settings: Box<Settings>,
     },
-    /// Show the settings as they would hold
+    /// Show the effective settings
     Show {
-        /// Say behind each where it came from
+        /// Show the source of each setting
         #[arg(long)]
         origin: bool,
-        /// Only what differs from the defaults
+        /// Show only settings that differ from the defaults
         #[arg(long)]
         diff_default: bool,
-        /// Where settings come from.
+        /// Sources of server settings.
         #[command(flatten)]
         settings: Box<Settings>,
     },
-    /// Say all about one setting
+    /// Describe one setting
     #[command(after_help = "Example:\n  coracle config explain raft.heartbeat_interval")]
     Explain {
-        /// Its name
+        /// Setting name
         key: String,
     },
-    /// Print a file with every setting, commented out
+    /// Print a configuration file with every setting commented out
     #[command(visible_alias = "sample")]
     Init,
 }
@@ -414,70 +415,70 @@ pub enum Config {
 /// See [`Command::Context`].
 #[derive(Debug, Subcommand)]
 pub enum Context {
-    /// List the clusters
+    /// List the contexts
     Ls,
-    /// Use a cluster from now on
+    /// Switch the current context
     #[command(after_help = "Examples:\n  coracle context use prod\n  coracle context use -")]
     Use {
-        /// Its name; - is the one before
+        /// Context name, or - for the previous context
         #[arg(allow_hyphen_values = true)]
         name: String,
     },
-    /// Add a cluster, or change one
+    /// Add or replace a context
     #[command(after_help = "Example:\n  coracle context add prod n1:7400,n2:7400")]
     Add {
-        /// Its name
+        /// Context name
         name: String,
-        /// Nodes, host:port, separated by commas
+        /// Nodes, as comma-separated host:port
         #[arg(required = true, value_delimiter = ',', value_name = "A,B")]
         nodes: Vec<String>,
-        /// The keyspace that commands mean
+        /// Default keyspace for commands
         #[arg(short, long, value_name = "NAME")]
         keyspace: Option<String>,
     },
-    /// Remove a cluster
+    /// Remove a context
     Rm {
-        /// Its name
+        /// Context name
         name: String,
     },
-    /// Show which cluster commands mean now, and why
+    /// Show which cluster is selected, and why
     Show,
 }
 
 /// See [`Command::Demo`].
 #[derive(Debug, Args)]
 pub struct Demo {
-    /// How many nodes, 1 to 9
+    /// Number of nodes, 1 to 9
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=9))]
     pub nodes: u8,
-    /// Zones, dealt out in turn
+    /// Zones, assigned to nodes round-robin
     #[arg(long, value_name = "A,B", value_delimiter = ',', default_value = "a,b,c")]
     pub zones: Vec<String>,
-    /// Keep the data here
+    /// Keep the data in this directory
     #[arg(long, value_name = "DIR", conflicts_with = "in_memory")]
     pub data_dir: Option<PathBuf>,
-    /// No disk at all
+    /// Store data only in memory
     #[arg(long)]
     pub in_memory: bool,
-    /// Operations per second; 0 for none
+    /// Operations per second; 0 disables the load
     #[arg(long, value_name = "N", default_value_t = 1000)]
     pub load: u32,
-    /// Nothing but plain lines
+    /// Print plain text without styling
     #[arg(long)]
     pub plain: bool,
-    /// Run by itself, and end with a verdict
+    /// Run a script unattended and report pass or fail
     #[arg(long, value_name = "NAME", conflicts_with = "in_memory")]
     pub script: Option<Script>,
 }
 
-/// What a demo can do by itself.
+/// Scripts that the demo can run.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub enum Script {
     /// Import, kill the busiest leader under load, restart it, check every acknowledged write.
     Tour,
 }
 
-/// Help lists the commands under these headings.
+/// Headings under which the help lists the commands.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Try it", &["demo"]),
     (
@@ -501,10 +502,10 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Utility", &["config", "context", "version", "completion", "man", "help"]),
 ];
 
-/// The whole command line with its grouped help.
+/// Builds the parser with its grouped help.
 pub fn command() -> clap::Command {
     let mut command = Cli::command();
-    // Adds `help`, which is a command like the others in the list below.
+    // Adds the `help` subcommand, which is listed below like any other.
     command.build();
     let width = GROUPS.iter().flat_map(|(_, names)| *names).map(|name| name.len()).max();
     let width = width.unwrap_or(0);
@@ -517,7 +518,7 @@ pub fn command() -> clap::Command {
             groups.push_str(&format!("  {name:width$}  {about}\n"));
         }
     }
-    // A template knows braces only as its own tags.
+    // Braces in a help template would be parsed as tags.
     assert!(!groups.contains('{'), "a command's short help has a brace: {groups}");
     let template = format!(
         "{{about}}\n\n{{usage-heading}} {{usage}}\n{groups}\nOptions:\n{{options}}{{after-help}}\n"
@@ -525,7 +526,7 @@ pub fn command() -> clap::Command {
     Cli::command().help_template(template)
 }
 
-/// A number with its unit: `250ms`, `30s`, `5m`, `12h`, `7d`.
+/// Parses a number with its unit: `250ms`, `30s`, `5m`, `12h`, `7d`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let wrong = || {
         format!(
@@ -545,19 +546,19 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     number.checked_mul(unit_ms).map(Duration::from_millis).ok_or_else(wrong)
 }
 
-/// A node as people write it: `n3` or `3`.
+/// Parses a node id: `n3` or `3`.
 pub fn parse_node(text: &str) -> Result<NodeId, String> {
     let number = text.strip_prefix('n').unwrap_or(text).parse().ok().filter(|id| *id > 0);
     number.map(NodeId).ok_or_else(|| format!("{text:?} is no node: write n3 or 3"))
 }
 
-/// A shard as people write it: `7` or `s7`; `0` is the meta group.
+/// Parses a shard id: `7` or `s7`. Shard `0` is the meta group.
 pub fn parse_shard(text: &str) -> Result<ShardId, String> {
     let number = text.strip_prefix('s').unwrap_or(text).parse().ok();
     number.map(ShardId).ok_or_else(|| format!("{text:?} is no shard: write its number"))
 }
 
-/// An entity rule: `whole`, `delimiter:/`, `delimiter:0x00`, `prefix:8`.
+/// Parses an entity rule: `whole`, `delimiter:/`, `delimiter:0x00`, `prefix:8`.
 pub fn parse_entity(text: &str) -> Result<EntityRule, String> {
     let wrong =
         || format!("{text:?} is no entity rule: whole, delimiter:/, delimiter:0x00 or prefix:8");

@@ -1,12 +1,13 @@
-//! Questions to the person at the terminal, above all before all keys of a keyspace are deleted: a person types its
-//! name, a script says `--yes`.
+//! Prompts for confirmation on the terminal. Before all keys of a keyspace are deleted, the user
+//! must type its name or pass `--yes`.
 
 use std::io::{self, BufRead, IsTerminal};
 
 use crate::failure::Failure;
 use crate::output::Output;
 
-/// Asks for the keyspace's name. `what` says what is about to be deleted, `next` what a script does.
+/// Asks the user to type the keyspace's name. `what` describes the deletion, and `next` is the hint
+/// shown if there is no terminal.
 pub(crate) async fn for_name(
     keyspace: &str,
     what: &str,
@@ -23,7 +24,7 @@ pub(crate) async fn for_name(
     }
 }
 
-/// Asks a question on the terminal. Returns the line that the person types.
+/// Prints a question and returns the line that the user types.
 pub(crate) async fn answer(question: &str, output: &Output) -> Result<String, Failure> {
     output.note(question);
     // On a blocking thread, so that Ctrl-C still works.

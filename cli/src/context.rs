@@ -1,5 +1,5 @@
-//! Owns clusters by name (`contexts.toml`), which cluster a command means and why, and the client
-//! for it. Does not print (see `admin::context`).
+//! Stores named clusters in `contexts.toml`, resolves a command's target cluster, and connects to
+//! it. The `coracle context` command is in `admin::context`.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -16,63 +16,63 @@ use serde::{Deserialize, Serialize};
 use crate::args::Global;
 use crate::failure::{Exit, Failure, init_command};
 
-/// Where a server listens that was given no address.
+/// Default client address of a server.
 const ENDPOINT_DEFAULT: &str = "127.0.0.1:7400";
 
-/// Where it comes from; JSON says so, too.
+/// Origin of the default endpoint. Also appears in JSON output.
 const ORIGIN_DEFAULT: &str = "default";
 
 const ENDPOINTS_FLAG: &str = "--endpoints";
 const ENDPOINTS_VARIABLE: &str = "CORACLE_ENDPOINTS";
 
-/// How long a call may take when the command line says nothing: twenty failovers long.
+/// Default request timeout: the duration of about twenty failovers.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
-/// How long a command waits for the first node to answer, at most: a cluster that has just lost a
-/// node answers at once from another, and a person has better things to do than to wait for none.
+/// Maximum wait for the first response. If only one node is down, another responds immediately, so
+/// a longer wait would only delay the error.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for asking each endpoint whether it is in a cluster, after the client found none: a running node answers at once.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The file of clusters.
+/// Contents of the contexts file.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Contexts {
-    /// The one that commands mean when nothing else is said.
+    /// The context that commands use by default.
     pub current: Option<String>,
-    /// The one before it: `coracle context use -`.
+    /// The previous context, for `coracle context use -`.
     pub previous: Option<String>,
-    /// All of them.
+    /// All contexts, by name.
     #[serde(default)]
     pub contexts: BTreeMap<String, Entry>,
 }
 
-/// One cluster.
+/// One named cluster.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Entry {
-    /// Some of its nodes, host:port.
+    /// Seed nodes, as host:port.
     pub endpoints: Vec<String>,
-    /// The keyspace that commands mean.
+    /// Default keyspace for commands.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keyspace: Option<String>,
 }
 
-/// The cluster that a command means.
+/// The cluster that a command connects to.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Target {
-    /// Nodes to begin with.
+    /// Seed nodes.
     pub endpoints: Vec<String>,
-    /// The keyspace, where the context names one.
+    /// The context's default keyspace, if any.
     pub keyspace: Option<String>,
-    /// The context, where it is one.
+    /// The context's name, if the target came from one.
     pub context: Option<String>,
-    /// What decided, for people.
+    /// The flag, variable or default that selected the target, for display.
     pub origin: String,
 }
 
-/// What the environment says about clusters.
+/// The environment variables that select a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
     /// `CORACLE_ENDPOINTS`.
@@ -86,7 +86,7 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// Of this process. Empty variables count as unset.
+    /// Reads the process environment. Empty variables count as unset.
     pub fn read() -> Environment {
         let os = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
         let text = |name: &str| os(name).and_then(|value| value.into_string().ok());
@@ -98,7 +98,7 @@ impl Environment {
         }
     }
 
-    /// Where the file of clusters is.
+    /// Returns the path of the contexts file.
     pub fn path(&self) -> Result<PathBuf, Failure> {
         let base = match (&self.config_home, &self.home) {
             (Some(config), _) => PathBuf::from(config),
@@ -113,13 +113,13 @@ impl Environment {
 }
 
 impl Contexts {
-    /// Reads the file; none is the same as an empty one.
+    /// Reads the file. A missing file counts as empty.
     pub fn load(path: &Path) -> Result<Contexts, Failure> {
         Contexts::parse(fs::read_to_string(path), path)
     }
 
-    /// For a command that needs none: a file that another user keeps to himself is the same as none (`sudo -u` and
-    /// service managers leave HOME as it was).
+    /// Parses the file for a command that needs no context. Permission errors count as a missing
+    /// file, because `sudo -u` and service managers may leave HOME pointing to another user.
     fn optional(read: std::io::Result<String>, path: &Path) -> Result<Contexts, Failure> {
         match read {
             Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
@@ -143,8 +143,7 @@ impl Contexts {
         })
     }
 
-    /// Replaces the file at once: readers see the old one or the new one. Only for this user's eyes:
-    /// tokens will stand in it.
+    /// Replaces the file atomically. Only the owner can read it, because it will hold tokens.
     pub fn save(&self, path: &Path) -> Result<(), Failure> {
         let text = toml::to_string(self).map_err(|error| {
             Failure::failed(format!("cannot write {}: {error}", path.display()))
@@ -162,14 +161,14 @@ impl Contexts {
         written().map_err(|error| Failure::io("write", path, &error))
     }
 
-    /// Makes this one current, and the current one previous.
+    /// Makes `name` the current context and remembers the previous one.
     pub fn choose(&mut self, name: &str) {
         if self.current.as_deref() != Some(name) {
             self.previous = self.current.replace(name.to_owned());
         }
     }
 
-    /// Takes one out. When it was current, the one before it is again.
+    /// Removes a context. If it was current, switches back to the previous one.
     pub fn remove(&mut self, name: &str) -> Option<Entry> {
         let entry = self.contexts.remove(name)?;
         if self.previous.as_deref() == Some(name) {
@@ -182,8 +181,7 @@ impl Contexts {
     }
 }
 
-/// Which cluster is meant: flag, environment, current context, this machine; the first that says
-/// anything.
+/// Resolves the target cluster. Precedence: flags, environment, current context, localhost.
 pub fn resolve(global: &Global, env: &Environment) -> Result<Target, Failure> {
     let plain = |endpoints: Vec<String>, origin: &str| Target {
         endpoints,
@@ -204,7 +202,7 @@ pub fn resolve(global: &Global, env: &Environment) -> Result<Target, Failure> {
     if let Some(name) = &env.context {
         return named(name, "CORACLE_CONTEXT", &Contexts::load(&env.path()?)?);
     }
-    // Without a home directory there simply are no contexts.
+    // Without a home directory there are no contexts.
     if let Ok(path) = env.path() {
         let contexts = Contexts::optional(fs::read_to_string(&path), &path)?;
         if let Some(name) = &contexts.current {
@@ -214,8 +212,8 @@ pub fn resolve(global: &Global, env: &Environment) -> Result<Target, Failure> {
     Ok(plain(vec![ENDPOINT_DEFAULT.to_owned()], ORIGIN_DEFAULT))
 }
 
-/// Addresses as people write them, as `host:port`: also with spaces behind commas, a comma at the end, or as a URL.
-/// `origin` is where they were written.
+/// Normalizes addresses to `host:port`. Accepts spaces after commas, a trailing comma, and URLs.
+/// `origin` names their source in errors.
 pub fn addresses(written: &[String], origin: &str) -> Result<Vec<String>, Failure> {
     let mut addresses = Vec::new();
     for text in written.iter().flat_map(|text| text.split(',')).map(str::trim) {
@@ -254,7 +252,7 @@ fn named(name: &str, origin: &str, contexts: &Contexts) -> Result<Target, Failur
 }
 
 impl Target {
-    /// For messages: which nodes, and why these.
+    /// Formats the endpoints and their origin for messages.
     pub fn describe(&self) -> String {
         let nodes = self.endpoints.join(", ");
         match &self.context {
@@ -266,7 +264,7 @@ impl Target {
         }
     }
 
-    /// A client that connects when it is first used: for a cluster that may not stand yet.
+    /// Creates a client that connects on first use, for a cluster that may not be bootstrapped yet.
     pub fn client_lazy(&self, global: &Global) -> Result<Client, Failure> {
         let builder = Client::builder()
             .seeds(self.endpoints.iter().cloned())
@@ -278,14 +276,14 @@ impl Target {
         })
     }
 
-    /// A client of a cluster that stands: fails soon when no node answers.
+    /// Connects to a bootstrapped cluster. Fails quickly if no node responds.
     pub async fn client(&self, global: &Global) -> Result<Client, Failure> {
         let timeout = global.timeout.unwrap_or(TIMEOUT_DEFAULT);
         let probe = Client::builder()
             .seeds(self.endpoints.iter().cloned())
             .operation_timeout(timeout.min(CONNECT_TIMEOUT));
-        // The timeout of a client holds for all that it does, so the one that waits for the cluster
-        // is another than the one that works with it.
+        // A client has one timeout for all requests, so the connection probe needs a separate
+        // client.
         let client = self.client_lazy(global)?;
         let Err(error) = probe.connect().await else { return Ok(client) };
         Err(match self.without_cluster(&client).await {
@@ -294,7 +292,7 @@ impl Target {
         })
     }
 
-    /// A node that runs and is in no cluster, where no other one that answers is in any.
+    /// Returns a running endpoint if none of the responding endpoints belongs to a cluster.
     async fn without_cluster(&self, client: &Client) -> Option<String> {
         let ask = self.endpoints.iter().map(|endpoint| {
             let admin = client.admin();
@@ -318,7 +316,7 @@ impl Target {
 
     fn no_answer(&self, failure: Failure) -> Failure {
         failure.next(match (&self.context, self.origin.as_str()) {
-            // One that was killed could not take its context back.
+            // A demo that was killed could not remove its context.
             (Some(name), _) if name.starts_with("demo") => {
                 format!("has the demo ended? coracle context rm {name} goes back to the context before")
             }
@@ -334,7 +332,7 @@ impl Target {
     }
 }
 
-/// Nodes run, and nobody has made a cluster of them.
+/// Builds the error for running nodes that have not been bootstrapped.
 fn no_cluster(node: &str) -> Failure {
     let what = format!("{node} runs, and there is no cluster yet");
     Failure::new(Exit::Unreachable, what)
@@ -421,7 +419,7 @@ mod tests {
             let written: Vec<String> = written.iter().map(|text| (*text).to_owned()).collect();
             addresses(&written, "--endpoints")
         };
-        // The shell and the parser have split the first one at its comma.
+        // The parser has already split the first case at its comma.
         for written in [
             ["n1:7400", " n2:7400"].as_slice(),
             &["n1:7400, n2:7400,"],

@@ -1,5 +1,4 @@
-//! Owns the data commands: put, get, increment, batch, delete, scan. Does not know files of records (see
-//! `import` and `export`).
+//! Implements the key-value commands: put, get, increment, batch, delete and scan.
 
 mod batch;
 
@@ -24,8 +23,8 @@ use crate::state;
 
 pub use batch::batch;
 
-/// The longest value that is read from a file or a pipe: far beyond what a server takes, so that the
-/// server's limit is what people hear of, and not the whole of an endless pipe.
+/// Maximum size of a value read from a file or pipe. It stops an endless pipe, and is far above the
+/// server's limit so that users normally see the server's error.
 const VALUE_BYTES_MAX: u64 = 64 << 20;
 
 #[derive(Serialize)]
@@ -34,7 +33,7 @@ struct EntryView {
     key: Text,
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<Text>,
-    /// A text: it is beyond what JavaScript and jq hold exactly.
+    /// A string, because JavaScript and jq cannot represent 64-bit integers exactly.
     version: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_ms: Option<u64>,
@@ -53,7 +52,7 @@ struct WrittenView {
 
 #[derive(Serialize)]
 struct CounterView {
-    /// Its new value, as a text: 64 bits are beyond what JavaScript and jq hold exactly.
+    /// The new value. A string, because JavaScript and jq cannot represent 64-bit integers exactly.
     value: Text,
     #[serde(flatten)]
     written: WrittenView,
@@ -72,7 +71,7 @@ impl WrittenView {
     }
 }
 
-/// Where a command's keys live, and the session that it goes on with.
+/// The client, keyspace and session of a command.
 struct Place<'a> {
     client: Client,
     keyspace: Keyspace,
@@ -87,7 +86,7 @@ impl<'a> Place<'a> {
         session: Option<&'a Path>,
     ) -> Result<Place<'a>, Failure> {
         let target = resolve(global, &Environment::read())?;
-        // Before anything is asked: a file that is no session's changes nothing.
+        // Load before connecting, so that an invalid session file changes nothing.
         let mark = session.map(state::load::<Text>).transpose()?.flatten();
         let client = target.client(global).await?;
         if let (Some(mark), Some(path)) = (mark, session) {
@@ -102,7 +101,7 @@ impl<'a> Place<'a> {
         Ok(Place { client, keyspace, addressing, session })
     }
 
-    /// Keeps what was seen, for the next command.
+    /// Saves the session mark for the next command.
     fn keep_session(&self) -> Result<(), Failure> {
         let Some(path) = self.session else { return Ok(()) };
         state::save(path, &Text::of(self.client.session_mark().as_bytes()))
@@ -112,12 +111,12 @@ impl<'a> Place<'a> {
         decode(self.addressing, what, text)
     }
 
-    /// A key in a message.
+    /// Quotes a key for a message.
     fn quoted(&self, key: &[u8]) -> String {
         format!("\"{}\"", encoding::escape(key))
     }
 
-    /// What a read says of keys that do not exist.
+    /// Builds the error for keys that do not exist.
     fn absent(&self, keys: &[Bytes]) -> Failure {
         let names: Vec<String> = keys.iter().map(|key| self.quoted(key)).collect();
         let what = format!("no key {} in keyspace {}", names.join(", "), self.keyspace.name());
@@ -125,21 +124,21 @@ impl<'a> Place<'a> {
     }
 }
 
-/// The keyspace that a command means: the flag's, the context's, `default`.
+/// Resolves the keyspace name. Precedence: flag, context, `default`.
 pub fn keyspace_name(target: &Target, flag: Option<&str>) -> String {
     flag.or(target.keyspace.as_deref()).unwrap_or("default").to_owned()
 }
 
-/// The bytes that an argument means.
+/// Decodes an argument with the selected encoding.
 pub fn decode(addressing: &Addressing, what: &str, text: &str) -> Result<Bytes, Failure> {
     let encoding = addressing.encoding.unwrap_or(Encoding::Utf8);
     let bytes = encoding::decode(encoding, text);
     bytes.map(Bytes::from).map_err(|error| Failure::usage(format!("{what}: {error}")))
 }
 
-/// `coracle put`.
+/// Runs `coracle put`.
 pub async fn put(put: Put, global: &Global, output: &Output) -> Result<(), Failure> {
-    // Before anything is asked: a value that cannot be read writes nothing.
+    // Read before connecting, so that an unreadable value writes nothing.
     let value = value(&put)?;
     let place = Place::new(global, &put.addressing, put.session.file.as_deref()).await?;
     let key = place.bytes("KEY", &put.key)?;
@@ -161,7 +160,7 @@ pub async fn put(put: Put, global: &Global, output: &Output) -> Result<(), Failu
     report(&what, &key, outcome, "written", output)
 }
 
-/// `coracle increment`.
+/// Runs `coracle increment`.
 pub async fn increment(
     increment: Increment,
     global: &Global,
@@ -180,12 +179,12 @@ pub async fn increment(
     output.item("Counter", &view, || value)
 }
 
-/// `coracle delete`.
+/// Runs `coracle delete`.
 pub async fn delete(delete: Delete, global: &Global, output: &Output) -> Result<(), Failure> {
     let place = Place::new(global, &delete.addressing, delete.session.file.as_deref()).await?;
     let key = place.bytes("KEY", &delete.key)?;
     let is_conditional = delete.if_version.is_some() || delete.if_value.is_some();
-    // A delete does not tell whether there was a key. A person who mistyped it wants to know.
+    // A delete does not report whether the key existed, but a user who mistyped it needs to know.
     if !is_conditional && !output.is_json() {
         let entry = place.keyspace.get(key.clone()).await;
         let what = || format!("delete {}", place.quoted(&key));
@@ -223,7 +222,7 @@ fn consistency(get: &Get) -> Result<Consistency, Failure> {
     })
 }
 
-/// `coracle get`.
+/// Runs `coracle get`.
 pub async fn get(get: Get, global: &Global, output: &Output) -> Result<(), Failure> {
     let consistency = consistency(&get)?;
     let place = Place::new(global, &get.addressing, get.session.file.as_deref()).await?;
@@ -244,7 +243,7 @@ pub async fn get(get: Get, global: &Global, output: &Output) -> Result<(), Failu
         return output.item("Entry", &view, String::new);
     }
     match get.addressing.encoding {
-        // A person must not get control characters; a pipe must get exactly the value.
+        // Escape control characters on a terminal. A pipe gets the exact bytes.
         None if output.is_terminal() => output.line(&encoding::escape(&value)),
         None => output.data(&value),
         Some(encoding) => {
@@ -254,7 +253,7 @@ pub async fn get(get: Get, global: &Global, output: &Output) -> Result<(), Failu
     }
 }
 
-/// `coracle get` of several keys: prints those that exist like a scan, in the order of the command line.
+/// Runs `coracle get` for several keys. Prints those that exist in scan format, in argument order.
 async fn get_each(
     get: &Get,
     consistency: Consistency,
@@ -272,7 +271,7 @@ async fn get_each(
     let mut found = Vec::with_capacity(keys.len());
     let mut absent = Vec::new();
     for (key, result) in keys.into_iter().zip(results) {
-        // All or nothing: half an answer would look like a whole one.
+        // Fail before printing anything: partial output would look complete.
         let entry = result
             .map_err(|error| Failure::call(format!("read {}", place.quoted(&key)), &error))?;
         match entry {
@@ -290,7 +289,7 @@ async fn get_each(
     if absent.is_empty() { Ok(()) } else { Err(place.absent(&absent)) }
 }
 
-/// `coracle scan`.
+/// Runs `coracle scan`.
 pub async fn scan(scan: Scan, global: &Global, output: &Output) -> Result<(), Failure> {
     let place = Place::new(global, &scan.addressing, None).await?;
     let prefix = place.bytes("--prefix", &scan.prefix)?;
@@ -326,7 +325,7 @@ pub async fn scan(scan: Scan, global: &Global, output: &Output) -> Result<(), Fa
     rows.end()
 }
 
-/// A scan's rows: they are printed as they come, so columns cannot be aligned.
+/// Printer of scan rows. Rows are streamed, so columns cannot be aligned.
 struct Rows<'a> {
     keys_only: bool,
     encoding: Encoding,
@@ -370,7 +369,7 @@ impl Rows<'_> {
     }
 }
 
-/// The value that `put` was given: itself, a file, or standard input.
+/// Reads the value of a `put` from the argument, a file or standard input.
 fn value(put: &Put) -> Result<Bytes, Failure> {
     let read = |name: &str, reader: &mut dyn Read| {
         let mut value = Vec::new();

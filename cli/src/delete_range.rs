@@ -1,5 +1,5 @@
-//! Owns the deletion of ranges: asking first, the progress, the remembered place. The steps over the
-//! shards are the service's.
+//! Implements `coracle delete-range`: confirmation, progress and resume state. The server performs
+//! the steps across shards.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -18,10 +18,10 @@ use crate::failure::Failure;
 use crate::output::{Output, count};
 use crate::state;
 
-/// How often the place is remembered: what a resumed command goes over again at most.
+/// Interval between state saves. Bounds the work that a resumed command repeats.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How far a delete-range is.
+/// Saved progress of a range deletion.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Progressed {
@@ -29,14 +29,14 @@ struct Progressed {
     /// See [`state::origin`].
     #[serde(default)]
     origin: String,
-    /// As hex, like the other bounds: they may be any bytes.
+    /// Hex-encoded like the other bounds, because keys are arbitrary bytes.
     prefix: String,
     start: String,
     end: Option<String>,
-    /// As hex; empty at the beginning.
+    /// Hex-encoded. Empty at the start.
     resume_token: String,
     deleted: u64,
-    /// Of the last step; a text, as everywhere in JSON.
+    /// Version of the last step. A string, like all versions in JSON.
     version: String,
     done: bool,
 }
@@ -46,7 +46,8 @@ struct Progressed {
 struct Summary {
     keyspace: String,
     deleted: u64,
-    /// Answers were lost, or an earlier run ended before it had written down all that it did.
+    /// Whether the count may be too low: responses were lost, or an earlier run ended before saving
+    /// its progress.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     may_be_more: bool,
     version: String,
@@ -60,7 +61,7 @@ struct DryRun {
     version: String,
 }
 
-/// The keys that are meant.
+/// The key range to delete.
 struct Range {
     keyspace: Keyspace,
     prefix: Bytes,
@@ -68,7 +69,7 @@ struct Range {
     end: Option<Bytes>,
 }
 
-/// `coracle delete-range`.
+/// Runs `coracle delete-range`.
 pub async fn run(delete: DeleteRange, global: &Global, output: &Output) -> Result<(), Failure> {
     let bytes = |what, text: &str| decode(&delete.addressing, what, text);
     let prefix = bytes("--prefix", &delete.prefix)?;
@@ -118,7 +119,7 @@ pub async fn run(delete: DeleteRange, global: &Global, output: &Output) -> Resul
 }
 
 impl Summary {
-    /// For people. `before`: deleted by earlier runs.
+    /// Formats the summary. `before` is the number of keys deleted by earlier runs.
     fn text(&self, before: u64) -> String {
         let at_least = if self.may_be_more { "at least " } else { "" };
         let (keyspace, deleted) = (&self.keyspace, count(self.deleted));
@@ -149,7 +150,7 @@ impl Range {
         Ok(call.resume(token.map_err(Failure::failed)?))
     }
 
-    /// How many keys there are, by a scan at one version.
+    /// Counts the keys with a scan at one version.
     async fn count(&self, output: &Output) -> Result<(), Failure> {
         let start = self.start.clone();
         let scan = match &self.end {
@@ -176,7 +177,7 @@ impl Range {
 }
 
 impl Progressed {
-    /// Nothing is deleted yet.
+    /// Creates the initial state.
     fn new(
         keyspace: &str,
         origin: String,
@@ -198,7 +199,8 @@ impl Progressed {
     }
 }
 
-/// What an earlier run has done. One that ended leaves nothing to go on with: keys may have come since.
+/// Loads the progress of an earlier run. A completed run is not resumed, because keys may have been
+/// written since.
 fn begin(fresh: Progressed, state: Option<&Path>) -> Result<Progressed, Failure> {
     let Some(path) = state else {
         return Ok(fresh);
@@ -222,7 +224,7 @@ fn begin(fresh: Progressed, state: Option<&Path>) -> Result<Progressed, Failure>
 }
 
 struct Run {
-    /// Deleted by earlier commands.
+    /// Keys deleted by earlier runs.
     before: u64,
     done: Progressed,
     state: Option<PathBuf>,

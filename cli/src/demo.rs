@@ -1,5 +1,5 @@
-//! `coracle demo`: a cluster of processes on this machine, a checked load, faults to inject; by hand or
-//! by a script. Owns the order of things, and that everything is gone at the end.
+//! Implements `coracle demo`: runs a local multi-process cluster under a verified load, injects
+//! faults interactively or from a script, and cleans up on exit.
 
 pub mod cluster;
 pub mod dataset;
@@ -33,22 +33,22 @@ use ledger::Ledger;
 use load::{Load, Verified, verify};
 use screen::{Command, HELP, Screen};
 
-/// What other terminals call the demo's cluster.
+/// Context name under which other terminals reach the demo cluster.
 const CONTEXT: &str = "demo";
 
-/// Writers of the load.
+/// Number of load writers.
 const WRITERS: usize = 32;
 
-/// Between two looks at the figures; the screen decides whether they are shown.
+/// Interval at which load statistics are offered to the screen, which decides whether to draw them.
 const TICK: Duration = Duration::from_millis(200);
 
-/// How long the last check may take when the demo is left.
+/// Timeout of the final verification when the user quits.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long a demo of an earlier day may take to show that it still runs.
+/// Connect timeout for checking whether an earlier demo is still running.
 const ALIVE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Runs it.
+/// Runs `coracle demo`.
 pub async fn run(demo: Demo, output: &Output) -> Result<(), Failure> {
     let program = std::env::current_exe()
         .map_err(|error| Failure::failed(format!("cannot find this program's file: {error}")))?;
@@ -61,7 +61,7 @@ pub async fn run(demo: Demo, output: &Output) -> Result<(), Failure> {
         settings: Vec::new(),
         ports: None,
     };
-    // Before anything is started: a signal from here on ends it in order.
+    // Install the handler before starting any node, so that a signal always shuts down cleanly.
     let mut terminate = signal(SignalKind::terminate())
         .map_err(|error| Failure::failed(format!("cannot wait for signals: {error}")))?;
     let screen = Screen::new(output, demo.plain);
@@ -106,7 +106,7 @@ async fn play(
     *context = write_context(cluster, screen).await;
     match demo.script {
         Some(Script::Tour) => {
-            // At least what the tour needs to end in time.
+            // The tour needs at least this rate to finish in time.
             tour::run(cluster, screen, output, demo.load.max(1_000)).await
         }
         None => by_hand(demo, cluster, screen).await,
@@ -128,7 +128,7 @@ fn announce(demo: &Demo, cluster: &Cluster, screen: &Screen<'_>) {
     }
 }
 
-/// The demo's entry among the contexts, for other terminals. Taken out when it is dropped.
+/// The demo's entry in the contexts file, for other terminals. Removed on drop.
 struct ContextGuard {
     path: PathBuf,
     name: String,
@@ -137,8 +137,7 @@ struct ContextGuard {
 
 impl Drop for ContextGuard {
     fn drop(&mut self) {
-        // A file that cannot be changed any more keeps an entry that leads nowhere; the next demo
-        // replaces it.
+        // If the file cannot be updated, a stale entry remains until the next demo replaces it.
         if let Ok(mut contexts) = Contexts::load(&self.path)
             && contexts.contexts.get(&self.name) == Some(&self.entry)
         {
@@ -148,8 +147,8 @@ impl Drop for ContextGuard {
     }
 }
 
-/// Adds the demo's entry. It becomes the current one only where none is: a command that another terminal means for a real
-/// cluster must not meet the demo, nor the other way round when the demo ends.
+/// Adds the demo's context. It becomes current only if no other is, so that commands meant for a
+/// real cluster never reach the demo, or the reverse after the demo ends.
 fn enter(contexts: &mut Contexts, name: &str, entry: &Entry) {
     contexts.contexts.insert(name.to_owned(), entry.clone());
     if contexts.current.is_none() {
@@ -157,7 +156,7 @@ fn enter(contexts: &mut Contexts, name: &str, entry: &Entry) {
     }
 }
 
-/// What is typed in a second terminal, line by line. `current` is the context that commands mean there.
+/// Returns the instructions for a second terminal. `current` is the context in effect there.
 fn second_terminal(
     name: &str,
     current: Option<&str>,
@@ -210,7 +209,7 @@ async fn write_context(cluster: &Cluster, screen: &Screen<'_>) -> Option<Context
             lines.iter().for_each(|line| screen.line(line));
             Some(guard)
         }
-        // The demo is worth as much without it.
+        // The demo still works without a context.
         Err(failure) => {
             screen.line(&format!(
                 "  other terminals need --endpoints {} ({})",
@@ -221,7 +220,7 @@ async fn write_context(cluster: &Cluster, screen: &Screen<'_>) -> Option<Context
     }
 }
 
-/// Whether another demo listens there.
+/// Returns whether another demo listens on any of the endpoints.
 async fn is_alive(endpoints: &[String]) -> bool {
     for endpoint in endpoints {
         let dialled = tokio::time::timeout(ALIVE_TIMEOUT, TcpStream::connect(endpoint)).await;
@@ -265,7 +264,7 @@ async fn by_hand(demo: &Demo, cluster: &mut Cluster, screen: &Screen<'_>) -> Res
                         }
                         Some(Ok(None)) => {}
                         Some(Err(what)) => screen.line(&what),
-                        // Nobody can type any more: it goes on until a signal ends it.
+                        // Standard input is closed. Keep running until a signal arrives.
                         None => typed = None,
                     }
         },
@@ -283,7 +282,7 @@ async fn by_hand(demo: &Demo, cluster: &mut Cluster, screen: &Screen<'_>) -> Res
     Ok(())
 }
 
-/// The next line; never one where there are no more.
+/// Returns the next input line. Never completes once input is closed.
 async fn next(typed: &mut Option<mpsc::Receiver<String>>) -> Option<String> {
     match typed {
         Some(typed) => typed.recv().await,
@@ -291,7 +290,7 @@ async fn next(typed: &mut Option<mpsc::Receiver<String>>) -> Option<String> {
     }
 }
 
-/// Everything that was acknowledged is read once more before the demo ends.
+/// Verifies all acknowledged writes before the demo exits.
 async fn last_check(
     cluster: &Cluster,
     ledger: &Ledger,
@@ -314,7 +313,7 @@ async fn last_check(
     }
 }
 
-/// Does what is typed.
+/// Executor of interactive commands.
 struct Hand<'a> {
     cluster: &'a mut Cluster,
     screen: &'a Screen<'a>,
@@ -347,7 +346,8 @@ impl Hand<'_> {
         }
     }
 
-    /// The node that was named, or the one that leads the busiest shard; it must run.
+    /// Returns the index of the given node, by default the leader of the busiest shard. Fails if it
+    /// is not running.
     fn place(&self, node: Option<NodeId>) -> Result<usize, Failure> {
         let busiest = || tour::busiest(self.ledger).map(|(node, _)| node);
         let running = || self.cluster.nodes().iter().find(|node| node.is_started());

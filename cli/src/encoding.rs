@@ -1,5 +1,5 @@
-//! Owns keys and values as text: the encodings of the command line, and `{"utf8":…}` or
-//! `{"base64":…}` in JSON. Does not know where the text goes.
+//! Converts keys and values to and from text: the command line encodings, and `{"utf8":…}` or
+//! `{"base64":…}` in JSON.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -7,18 +7,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::args::Encoding;
 
-/// Bytes as they stand in JSON.
+/// JSON form of a byte string.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 pub enum Text {
-    /// They are text.
+    /// Valid UTF-8.
     Utf8(String),
-    /// They are not.
+    /// Any other bytes.
     Base64(String),
 }
 
 impl Text {
-    /// As text where they are text.
+    /// Uses UTF-8 if the bytes are valid, otherwise base64.
     pub fn of(bytes: &[u8]) -> Text {
         match std::str::from_utf8(bytes) {
             Ok(text) => Text::Utf8(text.to_owned()),
@@ -26,7 +26,7 @@ impl Text {
         }
     }
 
-    /// The bytes again.
+    /// Decodes the original bytes.
     pub fn into_bytes(self) -> Result<Vec<u8>, String> {
         match self {
             Text::Utf8(text) => Ok(text.into_bytes()),
@@ -35,7 +35,7 @@ impl Text {
     }
 }
 
-/// Bytes as text for people or pipes. `Utf8` leaves them as they are.
+/// Encodes bytes for output. `Utf8` leaves them unchanged.
 pub fn encode(encoding: Encoding, bytes: &[u8]) -> Vec<u8> {
     match encoding {
         Encoding::Utf8 => bytes.to_vec(),
@@ -45,7 +45,7 @@ pub fn encode(encoding: Encoding, bytes: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The bytes that a text of the command line means.
+/// Decodes a command line argument.
 pub fn decode(encoding: Encoding, text: &str) -> Result<Vec<u8>, String> {
     match encoding {
         Encoding::Utf8 => Ok(text.as_bytes().to_vec()),
@@ -68,8 +68,8 @@ pub fn decode(encoding: Encoding, text: &str) -> Result<Vec<u8>, String> {
     }
 }
 
-/// Text as it is, with `\n`, `\r`, `\t`, `\\`, and `\x00` for what is not text. Never has a line
-/// break or a tab.
+/// Escapes bytes with `\n`, `\r`, `\t` and `\\`, and with `\x00` for non-text bytes. The result
+/// contains no line break or tab.
 pub fn escape(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -79,7 +79,7 @@ pub fn escape(bytes: &[u8]) -> String {
                 '\r' => out.push_str("\\r"),
                 '\t' => out.push_str("\\t"),
                 '\\' => out.push_str("\\\\"),
-                // At a file's beginning a byte order mark would not be read as text.
+                // An unescaped byte order mark would be stripped at the start of a file.
                 char if char.is_control() || char == '\u{feff}' => {
                     let mut utf8 = [0; 4];
                     for byte in char.encode_utf8(&mut utf8).bytes() {
@@ -96,7 +96,7 @@ pub fn escape(bytes: &[u8]) -> String {
     out
 }
 
-/// The bytes that [`escape`] was given.
+/// Reverses [`escape`].
 pub fn unescape(text: &[u8]) -> Result<Vec<u8>, String> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text;

@@ -1,6 +1,6 @@
-//! Owns exports: all keys with a prefix, at one version, to a file or a pipe, resumable. How a record is
-//! written is `import::record`, the remembered place `state`. A file is written beside the old one and
-//! takes its place when it is whole.
+//! Implements `coracle export`: writes all keys with a prefix, at one version, to a file or pipe. A
+//! file export is resumable, and replaces the old file only when complete. `import::record` formats
+//! the records.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufWriter, Seek, SeekFrom, Write};
@@ -21,24 +21,24 @@ use crate::import::record;
 use crate::output::{Output, Progress, bytes, count};
 use crate::state;
 
-/// How often the file is made durable and the place remembered.
+/// Interval at which the file is synced and progress is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How far an export is.
+/// Saved progress of an export.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Progressed {
     file: String,
     keyspace: String,
     format: String,
-    /// As hex: it may be any bytes.
+    /// Hex-encoded, because keys are arbitrary bytes.
     prefix: String,
-    /// As hex; empty at the beginning.
+    /// Hex-encoded. Empty at the start.
     resume_token: String,
-    /// Bytes of the file that belong to it. What stands behind them was written after the last save.
+    /// Valid length of the file. Any further bytes were written after the last save.
     bytes: u64,
     records: u64,
-    /// The one version of everything in the file; a text, as everywhere in JSON.
+    /// The version at which all records are read. A string, like all versions in JSON.
     version: String,
     done: bool,
 }
@@ -50,7 +50,7 @@ struct Summary {
     version: String,
 }
 
-/// Where records go.
+/// The output of an export.
 enum Sink<'a> {
     File(BufWriter<File>, Destination),
     Stdout(&'a Output),
@@ -66,14 +66,14 @@ impl Sink<'_> {
         }
     }
 
-    /// Durable, where it is a file.
+    /// Flushes the output, and syncs it if it is a regular file.
     fn sync(&mut self) -> Result<(), Failure> {
         match self {
             Sink::File(file, to) => {
                 let is_regular = to.written != to.wanted;
                 let synced = file.flush().and_then(|()| match is_regular {
                     true => file.get_ref().sync_data(),
-                    // Pipes and devices cannot be made durable.
+                    // Pipes and devices cannot be synced.
                     false => Ok(()),
                 });
                 synced.map_err(|error| Failure::io("write", &to.written, &error))
@@ -83,20 +83,22 @@ impl Sink<'_> {
     }
 }
 
-/// A file that is exported to.
+/// The output file of an export.
 #[derive(Debug)]
 struct Destination {
-    /// Where the records are to be in the end.
+    /// The final path.
     wanted: PathBuf,
-    /// Where they are written: beside it, or itself where it is a pipe or a device.
+    /// The path being written: a temporary file next to the final path, or the path itself for a
+    /// pipe or device.
     written: PathBuf,
-    /// This run made `written`, and no other goes on with it: it goes when the export fails.
+    /// Whether this run created `written` and cannot be resumed, so that a failure removes the
+    /// file.
     is_scratch: bool,
 }
 
 impl Destination {
     fn new(file: &Path) -> Destination {
-        // A link stays, and what it points to is replaced.
+        // Keep a symlink and replace its target.
         let wanted = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
         let is_special = fs::metadata(&wanted).is_ok_and(|metadata| !metadata.is_file());
         let mut written = wanted.as_os_str().to_owned();
@@ -106,7 +108,7 @@ impl Destination {
         Destination { wanted, written: written.into(), is_scratch: false }
     }
 
-    /// Puts the whole file in the place of the old one, with the permissions of that.
+    /// Replaces the old file with the completed one, preserving its permissions.
     fn finish(&self) -> Result<(), Failure> {
         if self.written == self.wanted {
             return Ok(());
@@ -124,19 +126,20 @@ impl Destination {
 impl Drop for Destination {
     fn drop(&mut self) {
         if self.is_scratch && self.written != self.wanted {
-            // After `finish` there is none; and a failure has been reported already.
+            // After `finish` the file no longer exists. Otherwise an error has already been
+            // reported.
             let _ = fs::remove_file(&self.written);
         }
     }
 }
 
-/// How a file's name ends that a spreadsheet will be asked to open.
+/// Returns the file's extension if it suggests a spreadsheet.
 fn sheet(file: &Path) -> Option<String> {
     let extension = file.extension()?.to_str()?.to_lowercase();
     ["csv", "xls", "xlsx", "ods"].contains(&extension.as_str()).then_some(extension)
 }
 
-/// `coracle export`.
+/// Runs `coracle export`.
 pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(), Failure> {
     let format = export.format.unwrap_or_else(|| format_of(&export.file));
     if matches!(format, RecordFormat::Packages | RecordFormat::Csv) {
@@ -196,7 +199,7 @@ pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(),
     summary(&run.done, output, is_stdout)
 }
 
-/// By the file's name.
+/// Derives the format from the file name.
 fn format_of(file: &Path) -> RecordFormat {
     match file.extension() {
         Some(extension) if extension.eq_ignore_ascii_case("tsv") => RecordFormat::Tsv,
@@ -204,7 +207,7 @@ fn format_of(file: &Path) -> RecordFormat {
     }
 }
 
-/// What an earlier run has done. One that ended leaves nothing to go on with: this is a new export.
+/// Loads the progress of an earlier run. After a completed run, starts a new export.
 fn begin(
     export: &Export,
     to: &Destination,
@@ -251,13 +254,13 @@ fn begin(
     Ok(then)
 }
 
-/// The file, cut to what the state knows of it.
+/// Opens the file and truncates it to the saved length.
 fn open(path: &Path, bytes: u64) -> Result<BufWriter<File>, Failure> {
     let failed = |error: std::io::Error| Failure::io("write", path, &error);
     let mut options = OpenOptions::new();
     let mut file = options.write(true).create(true).truncate(false).open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;
-    // Pipes and devices have no length, and take what comes.
+    // Pipes and devices have no length to check or truncate.
     if metadata.is_file() {
         if metadata.len() < bytes {
             let text = format!("{} is shorter than what was exported to it", path.display());
@@ -297,7 +300,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// The whole file takes its place before the state says so.
+    /// Moves the completed file into place, then marks the state as done.
     fn finish(&mut self) -> Result<(), Failure> {
         self.sink.sync()?;
         if let Sink::File(_, to) = &self.sink {
@@ -310,7 +313,7 @@ impl Run<'_> {
         }
     }
 
-    /// First the records, then that they are there.
+    /// Syncs the records, then saves the state that refers to them.
     fn save(&mut self) -> Result<(), Failure> {
         self.sink.sync()?;
         self.saved = Instant::now();

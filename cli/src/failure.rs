@@ -1,86 +1,86 @@
-//! Owns what is said when a command fails, and with which code the process ends: what failed, where,
-//! why, and what to do next. Does not print it (see `output`).
+//! Defines command errors and exit codes. An error states what failed, why, and what to do next.
+//! `output` prints it.
 
 use coracle_client::{Error, ErrorKind, Outcome, ShardId};
 
-/// How the process ends. Scripts rely on the numbers: they never change.
+/// Process exit codes. Scripts rely on the numbers, so they never change.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Exit {
-    /// Done.
+    /// Success.
     Done = 0,
-    /// Another failure.
+    /// Any failure not listed below.
     Failed = 1,
-    /// The command line, or what it asks for, makes no sense.
+    /// Invalid arguments or an invalid request.
     Usage = 2,
     /// `get` of a key that does not exist.
     NotFound = 3,
-    /// A check ran, and found something wrong.
+    /// A check found a problem.
     Unhealthy = 4,
-    /// No node within reach, no quorum, no cluster yet.
+    /// No node is reachable, there is no quorum, or the cluster is not bootstrapped.
     Unreachable = 5,
     /// A write may or may not have been applied.
     Unknown = 6,
-    /// Not for this caller.
+    /// The request is not allowed.
     Denied = 7,
-    /// A condition was not met, or something changed meanwhile.
+    /// A condition failed, or the state changed concurrently.
     Precondition = 8,
-    /// A quota, an overload, a full disk.
+    /// A quota is exceeded, the cluster is overloaded, or a disk is full.
     Overloaded = 9,
-    /// A plan was made, and there is something to do; only where that was asked for.
+    /// The plan contains changes. Only with `--exit-code`.
     Changes = 10,
-    /// Ctrl-C.
+    /// Interrupted by Ctrl-C.
     Interrupted = 130,
 }
 
-/// Why a command failed, for people.
+/// A command error, in a form for display.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Failure {
-    /// How the process ends.
+    /// The exit code.
     pub exit: Exit,
-    /// What failed and why. Empty: there is nothing to say.
+    /// The error message. If empty, nothing is printed.
     pub what: String,
-    /// What to do next.
+    /// Suggested next step.
     pub next: Option<String>,
-    /// For `--verbose`.
+    /// Details shown with `--verbose`.
     pub details: Option<String>,
-    /// The shard that a call was for, where that is known.
+    /// The shard that the request addressed, if known.
     pub shard: Option<ShardId>,
 }
 
 impl Failure {
-    /// With a code of its own.
+    /// Creates an error with the given exit code.
     pub fn new(exit: Exit, what: impl Into<String>) -> Failure {
         Failure { exit, what: what.into(), next: None, details: None, shard: None }
     }
 
-    /// Of no special kind.
+    /// Creates a generic error.
     pub fn failed(what: impl Into<String>) -> Failure {
         Failure::new(Exit::Failed, what)
     }
 
-    /// The caller has to write something else.
+    /// Creates a usage error.
     pub fn usage(what: impl Into<String>) -> Failure {
         Failure::new(Exit::Usage, what)
     }
 
-    /// The reader of our output has gone (`… | head`): end without a word.
+    /// Creates a silent, successful exit for a closed output pipe (`… | head`).
     pub fn pipe_closed() -> Failure {
         Failure::new(Exit::Done, "")
     }
 
-    /// Says what to do next.
+    /// Sets the suggested next step.
     #[must_use]
     pub fn next(mut self, next: impl Into<String>) -> Failure {
         self.next = Some(next.into());
         self
     }
 
-    /// A file could not be used: what was tried, which one.
+    /// Creates an I/O error that names the action and the file.
     pub fn io(what: &str, path: impl AsRef<std::path::Path>, error: &std::io::Error) -> Failure {
         Failure::failed(format!("cannot {what} {}: {error}", path.as_ref().display()))
     }
 
-    /// A call to the cluster failed.
+    /// Creates an error for a failed request to the cluster.
     pub fn call(what: impl std::fmt::Display, error: &Error) -> Failure {
         let mut failure = Failure::new(exit_of(error), format!("cannot {what}: {error}"));
         failure.next = next_of(error).map(str::to_owned);
@@ -90,13 +90,13 @@ impl Failure {
     }
 }
 
-/// The command that makes a cluster, as it may be typed: `nodes` is how many there are, `endpoint` one of them. Named,
-/// so that it fits whatever the current context is.
+/// Formats the `coracle init` command for a node count and an endpoint. The endpoint is explicit so
+/// that the command works in any context.
 pub fn init_command(nodes: &str, endpoint: &str) -> String {
     format!("coracle init --nodes {nodes} --endpoints {endpoint}")
 }
 
-/// How a command ends that met this error.
+/// Maps a client error to an exit code.
 pub fn exit_of(error: &Error) -> Exit {
     if error.outcome() == Outcome::Unknown {
         return Exit::Unknown;
@@ -109,7 +109,7 @@ pub fn exit_of(error: &Error) -> Exit {
         ErrorKind::NotAllowed => Exit::Denied,
         ErrorKind::Conflict | ErrorKind::VersionGone => Exit::Precondition,
         ErrorKind::Overloaded | ErrorKind::DiskFull => Exit::Overloaded,
-        // Not `NotFound`: that a keyspace is missing says nothing about a key.
+        // A missing keyspace does not map to `NotFound`, which is reserved for missing keys.
         _ => Exit::Failed,
     }
 }
@@ -119,7 +119,7 @@ fn next_of(error: &Error) -> Option<&'static str> {
         return Some("read the key to see whether the write was applied");
     }
     Some(match (error.reason(), error.kind()) {
-        // The client itself says so of a keyspace that is not in its map, without a reason.
+        // The client sets no reason when the keyspace is missing from its own shard map.
         (Some("UNKNOWN_KEYSPACE") | None, ErrorKind::NotFound) => {
             "coracle keyspace ls shows them, coracle keyspace create NAME makes one"
         }

@@ -1,5 +1,5 @@
-//! Owns the bound on what openraft logs of peers that do not answer: each group says so ten times a
-//! second, in several places. Leaves everything else, and what is asked for below warnings, as it is.
+//! Rate-limits openraft's warnings and errors. For an unreachable peer, each group logs ten times a
+//! second from several call sites. Other targets and lower levels are not limited.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,23 +10,23 @@ use tracing::callsite::Identifier;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Filter};
 
-/// Whose events are bounded.
+/// Prefix of the log targets to limit.
 const TARGET: &str = "openraft";
-/// So many events of one place in the code are shown...
+/// Maximum number of events logged per call site and window.
 const SHOWN_MAX: u32 = 5;
-/// ...in so long: enough to see that it goes on, and of whom. Beyond: they are counted.
+/// Length of a window. Short enough to show that a problem persists and which peer it affects.
+/// Excess events are only counted.
 const WINDOW: Duration = Duration::from_secs(30);
-/// Between two lines about what was left out.
+/// Interval between reports of suppressed events.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 
-/// The filter; clones share what they know.
+/// The rate-limiting filter. Clones share state.
 #[derive(Clone, Default)]
 pub(crate) struct Flood(Arc<Known>);
 
 #[derive(Default)]
 struct Known {
-    /// By place in the code, of which there are as many as openraft has: when its window began, and how
-    /// many were shown in it.
+    /// Window start and event count per call site. Bounded by the number of call sites in openraft.
     places: Mutex<HashMap<Identifier, (Instant, u32)>>,
     left_out: AtomicU64,
 }
@@ -36,7 +36,7 @@ impl Flood {
         if !metadata.target().starts_with(TARGET) || *metadata.level() > Level::WARN {
             return true;
         }
-        // A thread that panicked here has left nothing half done.
+        // A panic cannot leave the map inconsistent.
         let mut places = self.0.places.lock().unwrap_or_else(PoisonError::into_inner);
         let (began, shown) = places.entry(metadata.callsite()).or_insert((now, 0));
         if now.duration_since(*began) >= WINDOW {
@@ -48,7 +48,7 @@ impl Flood {
         shows
     }
 
-    /// Says again and again how many were left out. Never ends.
+    /// Periodically logs the number of suppressed events. Never returns.
     pub(crate) async fn tell(self) {
         loop {
             tokio::time::sleep(TOLD_EVERY).await;

@@ -1,9 +1,9 @@
-//! Owns imports: records of a file written to a keyspace, many at a time, in order where the order
-//! matters, resumable. Opening a file is `source`, what kind it is says `table`; reading records is
-//! `record`, the remembered place is `state`.
+//! Implements `coracle import`: writes a file's records concurrently, in file order per key, and
+//! can resume. `source` opens the file, `table` detects its format, `record` parses it, and `state`
+//! saves progress.
 //!
-//! A place in the file is passed only when everything before it is acknowledged, so that a resumed
-//! import misses nothing; it may write some records a second time, which changes nothing.
+//! The saved position advances only when all earlier records are acknowledged, so a resumed import
+//! misses nothing. It may write some records again, which is harmless.
 
 pub mod table;
 pub mod record;
@@ -36,84 +36,84 @@ use record::{Lifetime, Position, Record, Records, Step};
 use source::{Reader, Source, pass, recognised};
 use table::Layout;
 
-/// How often the state is written: what a resumed import does again at most.
+/// Interval between state saves. Bounds the work that a resumed import repeats.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a record is tried: through a failover and a rolling restart, but not for ever.
+/// Time limit for retrying a record. Long enough for a failover or a rolling restart.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Between two tries, beyond the client's own: the cluster is not well.
+/// Backoff after the client's own retries have failed.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// Values that may be unanswered, together: large values wait for each other.
+/// Maximum bytes in flight. Reduces concurrency for large values.
 const BYTES_IN_FLIGHT_MAX: usize = 16 << 20;
 
-/// Bad records that are reported one by one; beyond it they are only counted.
+/// Maximum number of bad records reported individually. Further ones are only counted.
 const REPORTED_MAX: u64 = 20;
 
-/// Records that the reading thread is ahead.
+/// Number of records that the reader thread may buffer.
 const READ_AHEAD: usize = 256;
 
-/// How an import is done.
+/// Options of an import.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The file; `-` is standard input.
+    /// The input file, or `-` for standard input.
     pub file: PathBuf,
-    /// How records stand in it; `None`: its name and its beginning say so.
+    /// The file format. `None` detects it from the name and the first bytes.
     pub format: Option<RecordFormat>,
-    /// Which columns of a table are read.
+    /// The table columns to read.
     pub table: Table,
-    /// Where the place is remembered.
+    /// The state file for resuming.
     pub resume: Option<PathBuf>,
-    /// Of the keyspace, for that; see [`state::origin`].
+    /// Identity of the keyspace, for the state file. See [`state::origin`].
     pub origin: String,
-    /// What is done with records that are bad, or that the cluster refuses.
+    /// Handling of malformed or rejected records.
     pub on_bad: OnBad,
-    /// At most this many records, those of earlier runs included.
+    /// Maximum number of records, including those of earlier runs.
     pub limit: Option<u64>,
-    /// Records that may be unanswered.
+    /// Maximum number of writes in flight.
     pub concurrency: usize,
 }
 
-/// What is done with a bad record.
+/// Handling of a bad record.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum OnBad {
-    /// The import ends.
+    /// Fail the import.
     Stop,
-    /// It is counted.
+    /// Skip and count the record.
     Skip,
-    /// It is copied to a file: this one, or one beside the source.
+    /// Skip the record and copy it to the given file, by default one next to the source.
     Keep(Option<PathBuf>),
 }
 
-/// How far an import is.
+/// Saved progress of an import.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Progressed {
-    /// The file, as it was named.
+    /// The input path as given.
     pub file: String,
     /// The keyspace.
     pub keyspace: String,
-    /// The form's name.
+    /// The format name.
     pub format: String,
-    /// Everything before it is acknowledged.
+    /// Position before which all records are acknowledged.
     pub position: Position,
     /// Records written.
     pub records: u64,
-    /// Bad records passed over.
+    /// Bad records skipped.
     pub skipped: u64,
     /// Records that had expired since they were exported.
     #[serde(default)]
     pub expired: u64,
-    /// Where bad records are kept, if there were any.
+    /// The file that holds the bad records, if any.
     #[serde(default)]
     pub bad_file: Option<PathBuf>,
     /// See [`state::origin`].
     #[serde(default)]
     pub origin: String,
-    /// Nothing was left.
+    /// Whether the end of the input was reached.
     pub done: bool,
-    /// Records of earlier runs.
+    /// Records written by earlier runs.
     #[serde(skip)]
     pub earlier: u64,
 }
@@ -128,7 +128,7 @@ struct Summary {
     seconds: f64,
 }
 
-/// `coracle import`.
+/// Runs `coracle import`.
 pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(), Failure> {
     let target = resolve(global, &Environment::read())?;
     let client = target.client(global).await?;
@@ -170,7 +170,7 @@ pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(),
     })
 }
 
-/// Writes all records that the state does not say are written. Returns when all are acknowledged.
+/// Writes all records after the saved position. Returns when all are acknowledged.
 pub async fn import_all(
     plan: &Plan,
     keyspace: &Keyspace,
@@ -211,12 +211,12 @@ pub async fn import_all(
         };
         failure.next.get_or_insert(next);
     }
-    // Also after a failure: what is acknowledged need not be done again.
+    // Save after a failure too, so that acknowledged records are not written again.
     run.save()?;
     result.map(|()| run.done)
 }
 
-/// Where bad records are kept, if they are: a resumed import goes on with the same file.
+/// Sets up the file for bad records, if requested. A resumed import appends to the same file.
 fn keep_bad(
     plan: &Plan,
     begun: &Progressed,
@@ -232,7 +232,7 @@ fn keep_bad(
     Ok(Some(bad))
 }
 
-/// What an earlier run has done, checked against what is asked now, and a beginning.
+/// Returns the saved state, validated against the current options, and an initial state.
 fn begin(plan: &Plan, layout: Layout, keyspace: &str) -> Result<(Progressed, Progressed), Failure> {
     let fresh = Progressed {
         file: plan.file.display().to_string(),
@@ -262,20 +262,21 @@ fn begin(plan: &Plan, layout: Layout, keyspace: &str) -> Result<(Progressed, Pro
     Ok((Progressed { earlier: state.records, done: false, origin, ..state }, fresh))
 }
 
-/// A thread of its own: a pipe may stay silent for long, and nothing can end a read of it.
+/// Runs `work` on a detached thread, because a pipe read can block indefinitely and cannot be
+/// cancelled.
 fn detached(work: impl FnOnce() + Send + 'static) -> Result<(), Failure> {
     let thread = std::thread::Builder::new().name("import-read".to_owned()).spawn(work);
     thread.map(drop).map_err(|error| Failure::failed(format!("cannot start a thread: {error}")))
 }
 
-/// What reading gives, without being in the way of Ctrl-C.
+/// Awaits a blocking read on a detached thread, so that Ctrl-C still works.
 async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
     let (tx, rx) = oneshot::channel();
     detached(move || drop(tx.send(work())))?;
     rx.await.map_err(|_| Failure::failed("the thread that reads the file has ended"))
 }
 
-/// Reads ahead of what is written.
+/// Parses records on a separate thread, ahead of the writes.
 fn read_ahead(records: Records<Reader>) -> Result<mpsc::Receiver<io::Result<Step>>, Failure> {
     let (tx, rx) = mpsc::channel(READ_AHEAD);
     detached(move || {
@@ -289,7 +290,7 @@ fn read_ahead(records: Records<Reader>) -> Result<mpsc::Receiver<io::Result<Step
     Ok(rx)
 }
 
-/// Records that are being written, in the order of the file.
+/// The writes in flight, in file order.
 #[derive(Default)]
 struct Flight {
     answers: FuturesOrdered<BoxFuture<'static, Answered>>,
@@ -297,9 +298,9 @@ struct Flight {
     bytes: usize,
 }
 
-/// A record's end.
+/// A completed record.
 struct Answered {
-    /// `None`: a bad one, which was passed over.
+    /// `None` for a skipped bad record.
     key: Option<Bytes>,
     bytes: usize,
     line: u64,
@@ -308,13 +309,13 @@ struct Answered {
     result: Result<Written, Failure>,
 }
 
-/// What has become of a record.
+/// The outcome of a record.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Written {
     Yes,
-    /// It had expired since it was exported.
+    /// The record expired after it was exported.
     Expired,
-    /// It cannot be read, and that was said.
+    /// The record is bad and has been reported.
     Bad,
 }
 
@@ -324,7 +325,7 @@ struct Run<'a> {
     output: &'a Output,
     done: Progressed,
     bad: Option<BadRecords>,
-    /// A record was not written: what stands behind it is written again by the next run.
+    /// Whether a write failed. The next run writes all later records again.
     failed: bool,
     flight: Flight,
     saved: Instant,
@@ -358,7 +359,7 @@ impl Run<'_> {
                     };
                     match took {
                         Ok(more) => taken += more,
-                        // What was sent before it is waited for: it counts.
+                        // Wait for earlier writes so that they count as progress.
                         Err(failure) => { self.drain().await?; return Err(failure) }
                     }
                     open = self.plan.limit.is_none_or(|limit| taken < limit);
@@ -368,7 +369,7 @@ impl Run<'_> {
         }
     }
 
-    /// Begins to write a record. Returns how many were begun.
+    /// Starts writing a record. Returns the number of writes started.
     async fn take(&mut self, step: Step) -> Result<u64, Failure> {
         let Step { line, start, end, record, doubt } = step;
         if let Some(doubt) = doubt {
@@ -390,7 +391,7 @@ impl Run<'_> {
                 return Ok(0);
             }
         };
-        // Two records of one key must not race: the later one of the file wins.
+        // Writes to the same key must not race: the later record in the file wins.
         while self.flight.keys.contains(&record.key) {
             let answered = self.flight.answers.next().await;
             self.passed(answered.expect("a key in flight has its answer there"))?;
@@ -416,7 +417,7 @@ impl Run<'_> {
             return Ok(());
         }
         let written = match answered.result {
-            // The cluster's limits are the same for the next try.
+            // The record violates a cluster limit, so a retry would fail too.
             Err(failure) if self.plan.on_bad != OnBad::Stop && failure.exit == Exit::Usage => {
                 self.bad(answered.line, &failure.what)?;
                 Written::Bad
@@ -424,7 +425,7 @@ impl Run<'_> {
             Err(mut failure) => {
                 self.failed = true;
                 if failure.exit == Exit::Usage {
-                    // The command line is right, the file is not.
+                    // The input file is at fault, so this is not a usage error.
                     failure.exit = Exit::Failed;
                     failure.next.get_or_insert("--skip-bad passes over such records".to_owned());
                 }
@@ -489,8 +490,7 @@ impl Run<'_> {
     }
 }
 
-/// Writes one record. That an attempt may have been applied does not matter: the next one writes the
-/// same.
+/// Writes one record. Retrying after an unknown outcome is safe because the value is the same.
 async fn put(keyspace: &Keyspace, record: Record, line: u64) -> Result<Written, Failure> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -498,7 +498,7 @@ async fn put(keyspace: &Keyspace, record: Record, line: u64) -> Result<Written, 
         let ttl = match record.lifetime {
             Lifetime::Forever => None,
             Lifetime::For(ttl) => Some(ttl),
-            // Expired since it was exported: it is not there to be read any more.
+            // The record expired after the export, so it must not reappear.
             Lifetime::UntilMs(ms) if ms <= now_ms => return Ok(Written::Expired),
             Lifetime::UntilMs(ms) => Some(Duration::from_millis(ms - now_ms)),
         };
@@ -520,7 +520,7 @@ async fn put(keyspace: &Keyspace, record: Record, line: u64) -> Result<Written, 
     }
 }
 
-/// The servers' time, by which records expire: the clock of the machine that imports may be wrong.
+/// Returns the server time, which determines expiry. The local clock may be wrong.
 fn now_ms(keyspace: &Keyspace) -> u64 {
     keyspace.server_time_ms().unwrap_or_else(|| {
         // A clock before 1970 expires nothing.

@@ -1,4 +1,4 @@
-//! Names the rooms of the command line, in the order in which they use each other. Holds no code.
+//! Lists the CLI's modules in dependency order.
 #![doc = include_str!("../README.md")]
 
 pub mod args;

@@ -1,4 +1,5 @@
-//! The program: parses the command line, dispatches, and ends with the exit code. Owns the runtime.
+//! Entry point: parses the command line, starts the runtime, runs the command and sets the exit
+//! code.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -10,8 +11,8 @@ use coracle_cli::failure::{Exit, Failure};
 use coracle_cli::output::Output;
 use coracle_cli::{data, delete_range, demo, export, import, server, watch};
 
-/// What is still under way when a command has ended is not worth more: reads of a terminal never
-/// end, and everything that matters was waited for.
+/// Maximum wait for remaining tasks at exit. Terminal reads never finish, and the command has
+/// already awaited everything important.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[cfg(feature = "jemalloc")]
@@ -25,7 +26,7 @@ fn main() -> ExitCode {
         Err(error) => {
             let error = tips::add(error);
             Output::usage(&error);
-            // 0 for help and version, 2 for what was not understood.
+            // 0 for help and version, 2 for a usage error.
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2));
         }
     };
@@ -43,7 +44,8 @@ fn main() -> ExitCode {
     match result {
         Ok(()) => code(Exit::Done),
         Err(failure) => {
-            // What was printed before it stands before it. Where that fails, this is all there is.
+            // Flush so that earlier output precedes the error. If that fails, still print the
+            // error.
             let _ = output.flush();
             output.failure(&failure);
             code(failure.exit)
@@ -106,13 +108,13 @@ async fn dispatch(cli: Cli, output: &Output) -> Result<(), Failure> {
         Command::Version => admin::pages::version(output),
         Command::Completion { shell } => admin::pages::completion(shell, output),
         Command::Man { dir } => admin::pages::man(dir.as_deref(), output),
-        // These two end by signals in their own way.
+        // These two commands handle signals themselves.
         Command::Server(server) => server::run(server, output).await,
         Command::Demo(demo) => demo::run(demo, output).await,
     }
 }
 
-/// A command that makes one call, and says what it waits for.
+/// Runs a single-request command, explaining delays caused by a lost quorum.
 async fn call(
     command: impl Future<Output = Result<(), Failure>>,
     global: &Global,
@@ -121,8 +123,8 @@ async fn call(
     interruptible(admin::quorum::explained(command, global, output)).await
 }
 
-/// Ctrl-C ends the command. A write that was under way may or may not have been applied. A command that
-/// has words of its own for that comes first.
+/// Runs a command until Ctrl-C. An in-flight write may or may not be applied. The command is polled
+/// first so that its own Ctrl-C handling takes precedence.
 async fn interruptible(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     tokio::select! {
         biased;

@@ -1,5 +1,5 @@
-//! What a service manager is told of this process, by systemd's protocol: one datagram to the socket that
-//! `$NOTIFY_SOCKET` names. Owns the socket and the words. Does nothing where nobody asks to be told.
+//! Notifies a service manager using systemd's protocol: one datagram to `$NOTIFY_SOCKET` per event.
+//! Does nothing if the variable is unset.
 
 use std::ffi::{OsStr, OsString};
 use std::os::linux::net::SocketAddrExt;
@@ -7,28 +7,28 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
-/// Tells the service manager, if there is one.
+/// Sender of notifications to the service manager, if there is one.
 pub struct Notifier {
     socket: Option<OsString>,
 }
 
 impl Notifier {
-    /// By this process's environment.
+    /// Reads the socket name from the environment.
     pub fn from_env() -> Notifier {
         Notifier { socket: std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) }
     }
 
-    /// The node is up: it listens, and what its log holds was replayed.
+    /// Reports that the node is listening and has replayed its log.
     pub fn ready(&self, status: &str) {
         self.tell(&format!("READY=1\nSTATUS={status}"));
     }
 
-    /// The process works. One that does not say so for `WatchdogSec` is ended and started again.
+    /// Sends a watchdog keep-alive. Without one for `WatchdogSec`, systemd restarts the process.
     pub fn works(&self) {
         self.tell("WATCHDOG=1");
     }
 
-    /// The node ends, within this time.
+    /// Reports that the node will stop within the given time.
     pub fn stopping(&self, status: &str, within: Duration) {
         let within = within.as_micros();
         self.tell(&format!("STOPPING=1\nSTATUS={status}\nEXTEND_TIMEOUT_USEC={within}"));
@@ -36,14 +36,14 @@ impl Notifier {
 
     fn tell(&self, what: &str) {
         let Some(name) = &self.socket else { return };
-        // Nobody who serves requests gives up because nobody listens here.
+        // A failed notification must not stop a serving node.
         if let Err(error) = send(name, what) {
             tracing::warn!(%error, socket = %name.display(), "the service manager is not told");
         }
     }
 }
 
-/// A name that begins with `@` is of the abstract namespace, any other is a path.
+/// Sends a datagram. A name that starts with `@` is in the abstract namespace; any other is a path.
 fn send(name: &OsStr, what: &str) -> std::io::Result<()> {
     let address = match name.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,

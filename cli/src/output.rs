@@ -1,7 +1,8 @@
-//! The only place that prints. Owns what goes to standard output and what to standard error, tables
-//! and JSON, progress, and whether anything may be coloured or redrawn. Does not know commands.
+//! Prints all CLI output: tables, JSON, errors and progress. Decides whether to use colours and
+//! redraw lines.
 //!
-//! Data go to standard output, everything else to standard error: a pipe sees nothing but data.
+//! Data goes to standard output and everything else to standard error, so a pipe receives only
+//! data.
 
 mod human;
 mod progress;
@@ -20,16 +21,16 @@ pub use human::{bytes, count, duration, latency};
 pub use progress::Progress;
 pub use table::{Column, render};
 
-/// Version of what `-o json` prints. Additive only: fields come, none goes.
+/// Version of the `-o json` schema. Fields may be added but never removed.
 const API_VERSION: &str = "coracle.cli/v1";
 
-/// To the top left, and empty from there on.
+/// Escape sequence that moves the cursor home and clears the screen.
 const CLEAR: &[u8] = b"\x1b[H\x1b[J";
 
-/// Columns where nobody knows better.
+/// Width in columns if the terminal size is unknown.
 const WIDTH_DEFAULT: usize = 80;
 
-/// Where a command's results go. One for the whole process.
+/// The output streams and options. One per process.
 pub struct Output {
     format: Format,
     headers: bool,
@@ -37,7 +38,7 @@ pub struct Output {
     colour: bool,
     stdout_terminal: bool,
     stderr_terminal: bool,
-    /// What is printed next replaces what is on the terminal.
+    /// Whether to clear the terminal before the next output.
     anew: AtomicBool,
     stdout: Mutex<BufWriter<io::Stdout>>,
 }
@@ -57,7 +58,7 @@ struct Items<'a, T> {
 }
 
 impl Output {
-    /// As the command line asks for it.
+    /// Creates the output from the global options.
     pub fn new(global: &Global) -> Output {
         let stderr_terminal = io::stderr().is_terminal() && !is_dumb();
         let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
@@ -77,34 +78,34 @@ impl Output {
         }
     }
 
-    /// What `-o` says.
+    /// Returns the format selected by `-o`.
     pub fn format(&self) -> Format {
         self.format
     }
 
-    /// Whether machines read the result.
+    /// Returns whether the format is JSON or JSON Lines.
     pub fn is_json(&self) -> bool {
         matches!(self.format, Format::Json | Format::Jsonl)
     }
 
-    /// Whether a person reads standard output.
+    /// Returns whether standard output is a terminal.
     pub fn is_terminal(&self) -> bool {
         self.stdout_terminal
     }
 
-    /// How many columns a picture may take: the terminal's, or as many as every one has.
+    /// Returns the terminal's width in columns, or the default.
     pub fn width(&self) -> usize {
         let size = self.stdout_terminal.then(|| rustix::termios::tcgetwinsize(io::stdout()));
         let columns = size.and_then(Result::ok).map_or(0, |size| usize::from(size.ws_col));
         if columns == 0 { WIDTH_DEFAULT } else { columns }
     }
 
-    /// What is printed next begins at the top of an empty terminal. Elsewhere it follows what was printed.
+    /// Clears the terminal before the next output. Has no effect on pipes and files.
     pub fn begin_anew(&self) {
         self.anew.store(self.stdout_terminal && !is_dumb(), Ordering::Relaxed);
     }
 
-    /// Bytes of standard output, as they are.
+    /// Writes raw bytes to standard output.
     pub fn data(&self, bytes: &[u8]) -> Result<(), Failure> {
         let mut stdout = self.stdout();
         let clear: &[u8] = if self.anew.swap(false, Ordering::Relaxed) { CLEAR } else { b"" };
@@ -112,17 +113,17 @@ impl Output {
         checked(written.and_then(|()| if self.stdout_terminal { stdout.flush() } else { Ok(()) }))
     }
 
-    /// A line of standard output.
+    /// Writes a line to standard output.
     pub fn line(&self, text: &str) -> Result<(), Failure> {
         self.data(format!("{text}\n").as_bytes())
     }
 
-    /// Everything printed so far leaves the process.
+    /// Flushes standard output.
     pub fn flush(&self) -> Result<(), Failure> {
         checked(self.stdout().flush())
     }
 
-    /// One result: a document for machines, the given text for people.
+    /// Prints one result as a JSON document or as `text`.
     pub fn item<T: Serialize>(
         &self,
         kind: &str,
@@ -135,7 +136,7 @@ impl Output {
         }
     }
 
-    /// A list: a document or lines for machines, a table for people.
+    /// Prints a list as JSON, JSON Lines or a table.
     pub fn list<T: Serialize>(
         &self,
         kind: &str,
@@ -152,35 +153,35 @@ impl Output {
         }
     }
 
-    /// One value on a line of its own.
+    /// Prints one JSON value on its own line.
     pub fn json_line<T: Serialize>(&self, item: &T) -> Result<(), Failure> {
         self.line(&json(item)?)
     }
 
-    /// The part before the items of a list that comes item by item; only for `-o json`.
+    /// Starts a streamed list. Only for `-o json`.
     pub fn list_begin(&self, kind: &str) -> Result<(), Failure> {
         let (version, kind) = (json(&API_VERSION)?, json(&kind)?);
         self.data(format!("{{\"apiVersion\":{version},\"kind\":{kind},\"items\":[").as_bytes())
     }
 
-    /// An item of such a list.
+    /// Prints an item of a streamed list.
     pub fn list_item<T: Serialize>(&self, is_first: bool, item: &T) -> Result<(), Failure> {
         let separator = if is_first { "" } else { "," };
         self.data(format!("{separator}\n{}", json(item)?).as_bytes())
     }
 
-    /// The part behind them.
+    /// Ends a streamed list.
     pub fn list_end(&self) -> Result<(), Failure> {
         self.data(b"\n]}\n")
     }
 
-    /// A remark, on standard error.
+    /// Prints a message to standard error.
     pub fn note(&self, text: &str) {
-        // Nobody can be told that standard error is gone.
+        // There is nowhere to report a failure to print this.
         let _ = writeln!(io::stderr().lock(), "{text}");
     }
 
-    /// Says why the command failed, on standard error.
+    /// Prints a command's error to standard error.
     pub fn failure(&self, failure: &Failure) {
         if failure.what.is_empty() {
             return;
@@ -195,18 +196,18 @@ impl Output {
         }
     }
 
-    /// The command line was not understood, or help was asked for: clap's own words.
+    /// Prints clap's usage error or help text.
     pub fn usage(error: &clap::Error) {
-        // The same: there is nobody left to tell.
+        // There is nowhere to report a failure to print this.
         let _ = error.print();
     }
 
-    /// Shows on standard error how far a long piece of work is.
+    /// Creates a progress indicator on standard error.
     pub fn progress(&self) -> Progress {
         Progress::new(self.stderr_terminal)
     }
 
-    /// Text in a colour (an SGR parameter), where colours are wanted.
+    /// Styles text with an SGR parameter if colours are enabled.
     pub fn paint(&self, text: &str, sgr: &str) -> String {
         match self.colour {
             true => format!("\x1b[{sgr}m{text}\x1b[0m"),

@@ -1,5 +1,5 @@
-//! `coracle server`. Owns the joint to the server crate: from flags, environment and file to its
-//! settings, and from its start to its end, by signal or by itself. Does not know what a node does.
+//! Implements `coracle server`: loads settings from flags, environment and file, starts the node,
+//! and handles signals and shutdown.
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
@@ -21,31 +21,32 @@ use crate::output::Output;
 
 mod seeds;
 
-/// How long a node may take to hand its leaderships over and to finish what is under way, beyond `node.stop_delay`,
-/// before it stops regardless. Handing over takes milliseconds a shard: what nobody has taken over by then, nobody will
-/// (the other nodes are going too), and service managers wait longer than this before they kill.
+/// Time after `node.stop_delay` for transferring leaderships and finishing in-flight requests,
+/// before the node stops regardless. A transfer takes milliseconds per shard, so one still pending
+/// has no target (the other nodes are stopping too). Service managers wait longer than this before
+/// killing.
 pub const DRAIN_DEADLINE: Duration = Duration::from_secs(10);
 
-/// What a service manager gives a node that stops, beyond `node.stop_delay`.
+/// Stop timeout requested from the service manager, in addition to `node.stop_delay`.
 const STOP_MARGIN: Duration = Duration::from_secs(20);
 
 /// Interval of the keep-alive messages to systemd's watchdog: less than half of the unit's `WatchdogSec`, which is a minute.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often a node of a demo looks whether its demo still lives.
+/// Interval at which a demo node checks that its parent is alive.
 const PARENT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs a node until a signal or a fatal error ends it.
 pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
     let config = load(&server.settings, None)?;
     let (flood, logs_json) = start_logs(&config)?;
-    // Before the start: a signal that arrives while the log is replayed must not be lost.
+    // Listen before starting, so that a signal during log replay is not lost.
     let mut terminate = listen(SignalKind::terminate())?;
     let mut interrupt = listen(SignalKind::interrupt())?;
     let settings = config.show(true, true);
     let banner = banner(&config, &settings);
     let join: BTreeSet<String> = config.cluster.join.iter().map(ToString::to_string).collect();
-    // Written when the node is taken into a cluster.
+    // The file is written when the node joins a cluster.
     let identity = config.node.data_dir.join("IDENTITY");
     let is_member = identity.exists();
     let node = tokio::select! {
@@ -60,7 +61,7 @@ pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
     let addresses = node.addresses();
     let first_step = (!is_member).then(|| first_step(&addresses.client, &addresses.peer, &join));
     match logs_json {
-        // A parser of JSON logs fails on lines of text.
+        // Plain text lines would break a JSON log parser.
         true => {
             let (client, peer, http) = (&addresses.client, &addresses.peer, &addresses.http);
             let version = env!("CARGO_PKG_VERSION");
@@ -81,13 +82,14 @@ pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
     }
     let notifier = Notifier::from_env();
     let told = async {
-        // A service manager that restarts node after node goes on when this one can lead again.
+        // Report readiness only once the node can lead again, because a rolling restart then
+        // proceeds.
         node.ready().await;
         notifier.ready(&format!("listens for clients at {}", addresses.client));
         let mut interval = tokio::time::interval(WATCHDOG_INTERVAL);
         loop {
             interval.tick().await;
-            // Silence is what has it restarted.
+            // Withholding the keep-alive makes systemd restart the node.
             if node.live().is_ok() {
                 notifier.works();
             }
@@ -102,7 +104,7 @@ pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
         }
         _ = terminate.recv() => drain(&node, "SIGTERM", &notifier, interrupt).await,
         _ = interrupt.recv() => drain(&node, "SIGINT", &notifier, interrupt).await,
-        // Nobody is left who would read its files: the scratch directory is the demo's.
+        // No drain is needed: the data is in the temporary directory of a demo that has exited.
         () = orphaned(server.exit_with_parent) => Ok(()),
     }
 }
@@ -111,7 +113,7 @@ async fn stopped(node: &RunningNode) {
     node.stopped().await;
 }
 
-/// Stops in good order; at once when somebody presses Ctrl-C meanwhile.
+/// Stops the node gracefully, or immediately on Ctrl-C.
 async fn drain(
     node: &RunningNode,
     signal: &str,
@@ -131,7 +133,7 @@ fn listen(kind: SignalKind) -> Result<Signal, Failure> {
     signal(kind).map_err(|error| Failure::failed(format!("cannot wait for signals: {error}")))
 }
 
-/// Returns when `parent` is no longer this process's parent; never without one.
+/// Returns when `parent` is no longer this process's parent. Never returns for `None`.
 async fn orphaned(parent: Option<u32>) {
     let Some(parent) = parent.and_then(|parent| i32::try_from(parent).ok()) else {
         return std::future::pending().await;
@@ -146,7 +148,7 @@ async fn orphaned(parent: Option<u32>) {
     }
 }
 
-/// All settings, checked together; every problem at once. `file` is one named beside `--config`.
+/// Loads and validates the settings, reporting all problems together. `file` overrides `--config`.
 pub fn load(settings: &Settings, file: Option<&Path>) -> Result<Config, Failure> {
     let path = file.or(settings.config.as_deref());
     let file = path.map(read).transpose()?;
@@ -212,7 +214,7 @@ fn flags(settings: &Settings) -> Vec<Flag> {
     given.chain(insecure).collect()
 }
 
-/// Logs go to standard error; what is logged stands in the settings. Also says whether they are JSON.
+/// Sets up logging to standard error. Returns the rate limiter and whether logs are JSON.
 fn start_logs(config: &Config) -> Result<(Flood, bool), Failure> {
     let filter = EnvFilter::try_new(&config.observability.log_filter)
         .map_err(|error| Failure::usage(format!("observability.log_filter: {error}")))?;
@@ -223,7 +225,7 @@ fn start_logs(config: &Config) -> Result<(Flood, bool), Failure> {
         LogFormat::Auto => !terminal,
     };
     let flood = Flood::default();
-    // Colours are for terminals; in a file they are noise.
+    // Use colours only on a terminal.
     let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(terminal);
     let logs = tracing_subscriber::registry().with(filter);
     match json {
@@ -233,7 +235,8 @@ fn start_logs(config: &Config) -> Result<(Flood, bool), Failure> {
     Ok((flood, json))
 }
 
-/// What a node waits for that has never been in a cluster. `client` and `peer` are where it is reached.
+/// Returns bootstrap instructions for a node that has never been in a cluster. `client` and `peer`
+/// are its addresses.
 fn first_step(client: &str, peer: &str, join: &BTreeSet<String>) -> String {
     if join.is_empty() {
         let init = init_command("1", client);
@@ -243,7 +246,7 @@ fn first_step(client: &str, peer: &str, join: &BTreeSet<String>) -> String {
                with others:    start them with --join {peer}, then the same with their number"
         );
     }
-    // Who lists itself lists all: the same flags on every node.
+    // A join list that includes this node is probably the full list, shared by all nodes.
     let nodes = match join.contains(peer) {
         true => join.len().to_string(),
         false => "N".to_owned(),
@@ -255,7 +258,7 @@ fn first_step(client: &str, peer: &str, join: &BTreeSet<String>) -> String {
     )
 }
 
-/// What is said once, when the node serves.
+/// Formats the startup banner.
 fn banner(config: &Config, settings: &str) -> String {
     let mut text = format!(
         "coracle {} · data {} · zone {}\n",
@@ -290,7 +293,7 @@ mod tests {
         assert!(alone.contains("--join n1:7500"), "{alone}");
         let all = said(&["n1:7500", "n2:7500", "n3:7500"]);
         assert!(all.ends_with("coracle init --nodes 3 --endpoints n1:7400"), "{all}");
-        // How many there are besides, nobody has said.
+        // The total number of nodes is unknown.
         assert!(said(&["n2:7500"]).contains("--nodes N "));
     }
 }

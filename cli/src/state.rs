@@ -1,6 +1,5 @@
-//! Owns small files that a command keeps for its next run (how far an import has come, what a session
-//! has seen): read, and replaced at once; and the name of the keyspace that such a file is of. Does not
-//! know what else is in them.
+//! Loads and atomically saves the state files that commands keep between runs, such as import
+//! progress and session marks. Also identifies the keyspace that a state file belongs to.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -12,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 use crate::failure::Failure;
 
-/// Reads the state; `None` when there is none yet.
+/// Reads the state. Returns `None` if the file does not exist.
 pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
     let text = match fs::read(path) {
         Ok(text) => text,
@@ -25,7 +24,7 @@ pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
     })
 }
 
-/// Replaces the state. After a crash there is the old one or the new one, never a half.
+/// Replaces the state atomically. A crash leaves either the old or the new state.
 pub fn save<T: Serialize>(path: &Path, state: &T) -> Result<(), Failure> {
     let text = serde_json::to_vec_pretty(state)
         .map_err(|error| Failure::failed(format!("cannot write {}: {error}", path.display())))?;
@@ -40,8 +39,8 @@ pub fn save<T: Serialize>(path: &Path, state: &T) -> Result<(), Failure> {
     written().map_err(|error| Failure::io("write", path, &error))
 }
 
-/// Tells a keyspace from others of its name, in another cluster or before it was deleted and made anew.
-/// Empty where there is none.
+/// Returns an id that distinguishes a keyspace from others with the same name, in another cluster
+/// or before it was recreated. Empty if the keyspace does not exist.
 pub async fn origin(client: &Client, keyspace: &str) -> Result<String, Failure> {
     let map = client.admin().map().await;
     let map = map.map_err(|error| Failure::call("read the shard map", &error))?;
@@ -49,7 +48,8 @@ pub async fn origin(client: &Client, keyspace: &str) -> Result<String, Failure> 
     Ok(known.map(|known| format!("{}/{}", map.cluster_id, known.id)).unwrap_or_default())
 }
 
-/// Refuses a state of another keyspace. One of the first release does not say which it is of.
+/// Rejects a state file of another keyspace. Files from the first release record no origin and are
+/// accepted.
 pub fn check_origin(path: &Path, then: &str, now: &str) -> Result<(), Failure> {
     if then.is_empty() || now.is_empty() || then == now {
         return Ok(());

@@ -1,15 +1,15 @@
-//! `--watch`: shows the same again and again. Does not know what is shown.
+//! Implements `--watch`, which reruns a command periodically.
 
 use std::time::Duration;
 
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
 
-/// Between two pictures: soon enough for a person, and next to nothing for the nodes.
+/// Refresh interval. Responsive enough for a user, and a negligible load on the nodes.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Shows something once, or until Ctrl-C. What is wrong with the cluster is shown and ends nothing:
-/// it is why people watch.
+/// Runs a command once, or repeatedly until Ctrl-C. Cluster problems are displayed but do not end
+/// the watch, since they are the reason for watching.
 pub async fn show(
     watch: bool,
     output: &Output,
@@ -30,7 +30,7 @@ async fn repeat(
         output.begin_anew();
         match once().await {
             Err(failure) if may_pass(failure.exit) => {
-                // Also where the command itself has printed nothing, the last picture goes.
+                // Clear the previous output even if the command printed nothing.
                 output.data(b"")?;
                 output.flush()?;
                 output.failure(&failure);

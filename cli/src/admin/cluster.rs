@@ -1,4 +1,4 @@
-//! `coracle init` and `coracle status`.
+//! Implements `coracle init` and `coracle status`.
 
 use std::time::{Duration, Instant};
 
@@ -15,10 +15,10 @@ use super::health::{Health, silent};
 use super::operation::{OperationView, now_ms, plural, progress, view as operation_view};
 use super::{Picture, STATUS_TIMEOUT, client};
 
-/// Between two attempts to reach a server that is starting.
+/// Delay between attempts to reach a server that is starting.
 const STARTING_PAUSE: Duration = Duration::from_millis(200);
 
-/// After so long `init` says what it waits for. Where all nodes run it is done sooner.
+/// Delay before `init` reports what it is waiting for. If all nodes are up, it finishes sooner.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Serialize)]
@@ -30,7 +30,7 @@ struct InitView {
     warnings: Vec<String>,
 }
 
-/// Makes a cluster.
+/// Bootstraps a cluster.
 pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<(), Failure> {
     let target = resolve(global, &Environment::read())?;
     let client = target.client_lazy(global)?;
@@ -53,7 +53,7 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
         output.note(&Delay::find(&client, &target, nodes).await.sentence());
         std::future::pending().await
     };
-    // Without --timeout the call has a longer time of its own: nodes have to come.
+    // Without --timeout the call uses its own longer timeout, because nodes may still be starting.
     let patience = global.timeout.unwrap_or(Duration::MAX);
     let made = tokio::select! {
         made = making => made,
@@ -95,25 +95,26 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
     })
 }
 
-/// Nobody listens there yet: whoever starts servers runs `init` right behind.
+/// Returns whether the server may not be listening yet: `init` often runs right after the servers
+/// are launched.
 fn is_starting(error: &Error) -> bool {
     error.reason() == Some("UNREACHABLE") && error.outcome() == Outcome::NotApplied
 }
 
-/// Why making a cluster takes its time.
+/// The reason why bootstrap has not finished.
 #[derive(Debug, Eq, PartialEq)]
 enum Delay {
-    /// No node answers.
+    /// No node responds.
     Silent { endpoints: String },
-    /// The node that is asked knows too few others.
+    /// The contacted node has discovered too few peers.
     Nodes {
         wanted: u32,
         endpoint: String,
         peer_address: String,
-        /// The others that it knows; none where a node of the first release is asked.
+        /// The discovered peers. Empty if the contacted node runs the first release.
         others: Vec<String>,
     },
-    /// The nodes are known, and shards have no leaders yet.
+    /// All nodes are discovered, but some shards have no leader yet.
     Leaders { endpoint: String },
 }
 
@@ -159,7 +160,7 @@ impl Delay {
         }
     }
 
-    /// What is said when nobody waits any longer: the call has failed, or `--timeout` is over.
+    /// Builds the error for a failed call or an expired `--timeout`.
     fn failure(&self, error: Option<&Error>, waited: Duration) -> Failure {
         let call = || match error {
             Some(error) => Failure::call("make the cluster", error),
@@ -199,31 +200,31 @@ struct StatusView {
     nodes: usize,
     nodes_answering: usize,
     shards: usize,
-    /// Of all shards.
+    /// Total over all shards.
     read_replicas: usize,
     keyspaces: usize,
     state_bytes: u64,
     log_bytes: u64,
-    /// Operations under way; absent where nobody could be asked.
+    /// Operations in progress. `None` if the controller could not be queried.
     operations: Option<Vec<OperationView>>,
     #[serde(skip)]
     moving: Vec<String>,
-    /// What becomes of nodes that do not answer.
+    /// Replacement notices for unreachable nodes.
     #[serde(skip)]
     outlook: Vec<String>,
-    /// Somebody has turned automatic balancing off.
+    /// Whether automatic balancing is turned off.
     #[serde(skip)]
     is_manual: bool,
     #[serde(flatten)]
     health: Health,
 }
 
-/// How the cluster is. Exit code 4 when anything is wrong.
+/// Prints the cluster's health. Exits with code 4 if there is any problem.
 pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     let (_, client) = client(global).await?;
     let picture = Picture::take(&client).await?;
     let health = Health::of(&picture);
-    // Without the meta group nobody knows: that is no reason to say less of the rest.
+    // This fails without the meta group. The rest of the status is still worth printing.
     let list = tokio::time::timeout(STATUS_TIMEOUT, client.admin().operations()).await;
     let list = list.ok().and_then(Result::ok);
     let balancing = list.as_ref().map(|list| list.balancing.clone());
@@ -240,12 +241,12 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     let groups = nodes.values().flat_map(|status| &status.groups);
     let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
     let learners = replicas.filter(|replica| !replica.voter).count();
-    // Who has left for good is not missed.
+    // Removed nodes do not count as missing.
     let members = map.nodes.iter().filter(|node| !node.state.has_left());
     let view = StatusView {
         nodes: members.clone().count(),
         nodes_answering: members.filter(|node| nodes.contains_key(&node.id)).count(),
-        // The meta group is none that holds keys.
+        // The meta group holds no user keys.
         shards: map.shards.len().saturating_sub(1),
         read_replicas: learners,
         keyspaces: map.keyspaces.len(),

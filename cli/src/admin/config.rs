@@ -1,4 +1,4 @@
-//! `coracle config`: a server's settings, looked at without a server.
+//! Implements `coracle config`, which inspects server settings without starting a server.
 
 use coracle_server::config::Config as ServerConfig;
 
@@ -7,7 +7,7 @@ use crate::failure::Failure;
 use crate::output::Output;
 use crate::server::load;
 
-/// Runs it.
+/// Runs a `config` subcommand.
 pub fn run(command: Config, output: &Output) -> Result<(), Failure> {
     match command {
         Config::Check { file, settings } => {
@@ -37,18 +37,18 @@ pub fn run(command: Config, output: &Output) -> Result<(), Failure> {
     }
 }
 
-/// The setting whose beginning is what was typed, but for one letter in six.
+/// Finds the setting that starts with `typed`, allowing one typo per six characters.
 fn abbreviated<'a>(typed: &str, keys: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    // A section alone stands for all its settings.
+    // A bare section name would match all of its settings.
     typed.split_once('.').filter(|(_, name)| !name.is_empty())?;
     let near = keys.map(|key| (distance_to_beginning(typed, key), key));
     let nearest = near.min_by_key(|(distance, _)| *distance);
     nearest.filter(|(distance, _)| *distance <= typed.len() / 6).map(|(_, key)| key)
 }
 
-/// Levenshtein's distance between what was typed and the beginning of `key` that is nearest to it.
+/// Returns the smallest Levenshtein distance between `typed` and any prefix of `key`.
 fn distance_to_beginning(typed: &str, key: &str) -> usize {
-    // One entry for each beginning of the key, the empty one first.
+    // One entry per prefix of the key, starting with the empty prefix.
     let mut row: Vec<usize> = (0..=key.len()).collect();
     for typed in typed.bytes() {
         let mut diagonal = row[0];

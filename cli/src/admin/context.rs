@@ -1,4 +1,5 @@
-//! `coracle context`: clusters by name. The file is `crate::context`'s.
+//! Implements `coracle context`, which manages named clusters. `crate::context` reads and writes
+//! the file.
 
 use serde::Serialize;
 
@@ -35,7 +36,7 @@ const COLUMNS: &[Column<ContextView>] = &[
     }),
 ];
 
-/// Runs it.
+/// Runs a `context` subcommand.
 pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Failure> {
     let environment = Environment::read();
     let path = environment.path()?;

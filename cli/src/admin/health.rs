@@ -1,5 +1,4 @@
-//! Owns the verdict on a cluster: what it can lose, and what is wrong. A plain function of the picture.
-//! Asks nobody.
+//! Computes a cluster's fault tolerance and problems from its collected state. Performs no I/O.
 
 mod sick;
 pub mod silent;
@@ -14,45 +13,45 @@ use serde::Serialize;
 use super::Picture;
 pub use sick::SickNode;
 
-/// How a cluster is.
+/// The health of a cluster.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Health {
-    /// Any so many more nodes may be lost, and every key is still served.
+    /// Number of additional nodes that can fail while all keys stay available.
     pub nodes_to_lose: usize,
-    /// Any one whole zone may be lost, and every key is still served.
+    /// Whether all keys stay available if any one zone fails.
     pub zone_to_lose: bool,
-    /// Shards of which fewer than a majority of voters answer.
+    /// Shards where no majority of voters is reachable.
     pub without_quorum: Vec<u64>,
-    /// Shards whose leader nobody knows, or is down.
+    /// Shards whose leader is unknown or down.
     pub without_leader: Vec<u64>,
-    /// Shards with voters that do not answer, or fewer than they shall have.
+    /// Shards with unreachable voters, or fewer voters than configured.
     pub under_replicated: Vec<u64>,
-    /// Shards that take no writes, for whatever reason.
+    /// Shards that reject writes, for any reason.
     pub refusing_writes: Vec<u64>,
-    /// Nodes that answer and do not do their part, each with the reason and what helps.
+    /// Reachable but unhealthy nodes, each with a cause and a remedy.
     pub sick_nodes: Vec<SickNode>,
-    /// Nodes of the map that do not answer.
+    /// Nodes in the shard map that are unreachable.
     pub silent_nodes: Vec<u64>,
-    /// What nodes say of damaged replicas.
+    /// Damaged replicas, as reported by their nodes.
     pub recovering: Vec<String>,
-    /// Nodes that give their leaderships away.
+    /// Nodes that are transferring their leaderships away.
     pub draining_nodes: Vec<u64>,
-    /// Nodes that give everything away: what they hold still counts.
+    /// Nodes that are moving all replicas away. Their remaining replicas still count.
     pub decommissioning_nodes: Vec<u64>,
-    /// Replicas that come.
+    /// Number of replicas being added.
     pub joining_replicas: usize,
-    /// How many nodes are missing for each shard to have all its voters.
+    /// Number of additional nodes needed to give every shard all of its voters.
     #[serde(skip)]
     pub nodes_missing: usize,
 }
 
 impl Health {
-    /// Judges.
+    /// Evaluates the cluster's health.
     pub fn of(picture: &Picture) -> Health {
         let Picture { map, nodes, .. } = picture;
         let answers = |node: NodeId| nodes.contains_key(&node);
-        // Nobody waits for a node that has left for good.
+        // Removed nodes do not count as missing.
         let stay = || map.nodes.iter().filter(|node| !node.state.has_left());
         let silent = stay().filter(|node| !answers(node.id));
         let is = |state: NodeState| {
@@ -92,7 +91,7 @@ impl Health {
             if live.len() < voters.len().max(wanted) {
                 health.under_replicated.push(id);
             }
-            // One more that goes leaves the sick ones to take writes.
+            // Exclude unhealthy voters: after another failure, writes would depend on them.
             let live: Vec<NodeId> = live.into_iter().filter(helps).collect();
             health.nodes_to_lose = health.nodes_to_lose.min(live.len().saturating_sub(majority));
             health.zone_to_lose &= zones.iter().all(|zone| {
@@ -110,12 +109,12 @@ impl Health {
         health
     }
 
-    /// Every key is served.
+    /// Returns whether all keys are available.
     pub fn is_available(&self) -> bool {
         self.without_quorum.is_empty() && self.without_leader.is_empty()
     }
 
-    /// Nothing is wrong.
+    /// Returns whether there are no problems.
     pub fn is_well(&self) -> bool {
         self.is_available()
             && self.under_replicated.is_empty()
@@ -125,7 +124,7 @@ impl Health {
             && self.recovering.is_empty()
     }
 
-    /// The worst that is wrong, and what to do next; `None` where nothing is.
+    /// Returns the most severe problem and its remedy, or `None` if the cluster is healthy.
     pub fn verdict(&self) -> Option<(&'static str, String)> {
         let look = || "coracle node ls and coracle shard ls show where".to_owned();
         if !self.is_available() {
@@ -152,7 +151,7 @@ impl Health {
         Some((what, next))
     }
 
-    /// The sentence that `status` begins with.
+    /// Returns the first line of the `status` output.
     pub fn sentence(&self) -> String {
         if !self.without_quorum.is_empty() {
             let shards = self.without_quorum.len();
@@ -180,7 +179,7 @@ impl Health {
         format!("Fault tolerance: can lose {nodes}{zone} and keep every key and every write")
     }
 
-    /// What is wrong, one line each.
+    /// Returns one line per problem.
     pub fn problems(&self) -> Vec<String> {
         let shards = |ids: &[u64], what: &str| {
             let names: Vec<String> = ids.iter().map(u64::to_string).collect();
@@ -205,13 +204,13 @@ fn plural(number: usize, one: &str, many: &str) -> String {
     if number == 1 { format!("1 {one}") } else { format!("{number} {many}") }
 }
 
-/// The nodes that vote on a shard.
+/// Returns the nodes that host a shard's voters.
 pub fn voters(shard: &Shard) -> impl Iterator<Item = NodeId> + '_ {
     shard.replicas.iter().filter(|replica| replica.voter).map(|replica| replica.node)
 }
 
-/// Whether a node that answers says that its replica of a shard does not run. One whose files are damaged votes
-/// all the same, as long as it knows its term.
+/// Returns whether a node reports that its replica of `shard` is not running. A replica with
+/// damaged files still votes if it knows its term.
 fn has_lost(status: &NodeStatus, shard: ShardId) -> bool {
     let mut its = status.groups.iter().filter(|group| group.shard == shard).peekable();
     let is_out = |group: &GroupStatus| match group.role.as_str() {
@@ -221,8 +220,8 @@ fn has_lost(status: &NodeStatus, shard: ShardId) -> bool {
     its.peek().is_some() && its.all(is_out)
 }
 
-/// Who leads a shard: of the nodes that say so of themselves, the one in the highest term. The map's
-/// word counts only where that node answers and does not deny it.
+/// Returns a shard's leader: among the voters that claim leadership, the one with the highest term.
+/// The leader hint in the shard map is not used.
 pub fn leader(shard: &Shard, nodes: &BTreeMap<NodeId, NodeStatus>) -> Option<NodeId> {
     let group = |node: NodeId, id: ShardId| {
         nodes.get(&node)?.groups.iter().find(move |group| group.shard == id)
@@ -242,7 +241,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// Five nodes in zones a, b, c, a, b; one shard on the first three, led by the first.
+    /// Builds a map of five nodes in zones a, b, c, a, b, with one shard on n1 to n3, led by n1.
     pub(crate) fn map() -> ClusterMap {
         let nodes = (1..=5).map(|id| Node {
             weight: 1_000,
@@ -275,7 +274,7 @@ pub(super) mod tests {
         ClusterMap { nodes: nodes.collect(), shards: vec![shard], ..ClusterMap::default() }
     }
 
-    /// What the nodes of these ids say, of which one leads.
+    /// Builds status reports for the nodes in `ids`.
     pub(crate) fn statuses(
         map: &ClusterMap,
         ids: &[u64],
@@ -312,7 +311,7 @@ pub(super) mod tests {
         ids.iter().map(|id| (NodeId(*id), status(*id))).collect()
     }
 
-    /// The health of a cluster whose nodes find nothing wrong with themselves.
+    /// Evaluates a cluster whose nodes report no problems.
     fn of(map: &ClusterMap, nodes: &BTreeMap<NodeId, NodeStatus>) -> Health {
         Health::of(&Picture { map: map.clone(), nodes: nodes.clone(), problems: Vec::new() })
     }
@@ -416,7 +415,7 @@ pub(super) mod tests {
         let health = of(&map, &statuses(&map, &[1, 2, 3, 4, 5], 1));
         assert_eq!((health.under_replicated.clone(), health.nodes_to_lose), (vec![1], 0));
         assert_eq!(health.problems(), ["a voter is missing: shards 1"]);
-        // Where there are not more nodes, none lacks.
+        // A shard is not under-replicated if the cluster has no further nodes.
         for node in &mut map.nodes[2..] {
             node.state = NodeState::Gone;
         }

@@ -1,4 +1,4 @@
-//! `coracle keyspace`.
+//! Implements `coracle keyspace`.
 
 use coracle_client::admin::NewKeyspace;
 use coracle_client::topology::KeyspaceInfo;
@@ -29,7 +29,7 @@ const COLUMNS: &[Column<KeyspaceView>] = &[
     Column::number("ID", |keyspace: &KeyspaceView| keyspace.id.to_string()).wide(),
 ];
 
-/// Runs it.
+/// Runs a `keyspace` subcommand.
 pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<(), Failure> {
     let (_, client) = client(global).await?;
     let admin = client.admin();
@@ -80,7 +80,7 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
         Keyspace::Create { name, entity, history, dry_run } => {
             let new = NewKeyspace { name, entity_rule: entity, history, validate_only: dry_run };
             let what = format!("make keyspace {:?}", new.name);
-            // Making it again with the same settings succeeds and changes nothing.
+            // Creating it again with the same settings succeeds and changes nothing.
             let known = admin.keyspaces().await;
             let known = known.is_ok_and(|all| all.iter().any(|known| known.name == new.name));
             let made = admin.create_keyspace(new).await;
@@ -101,7 +101,8 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
     }
 }
 
-/// Most often it was made with another entity rule before.
+/// Builds the error for a failed create. The usual cause is an existing keyspace with a different
+/// entity rule.
 fn not_made(what: String, error: &Error) -> Failure {
     let failure = Failure::call(what, error);
     match error.reason() {
@@ -126,7 +127,7 @@ fn view(keyspace: KeyspaceInfo) -> KeyspaceView {
     }
 }
 
-/// A history exactly, as it may be written again: `90s`, `2h`.
+/// Formats a history duration exactly, in a form that parses again: `90s`, `2h`.
 fn history(ms: u64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")];
     let fits = units.into_iter().find(|(unit_ms, _)| ms > 0 && ms.is_multiple_of(*unit_ms));

@@ -1,4 +1,5 @@
-//! Nodes that come, rest and leave: `coracle node add`, `drain`, `undrain`, `decommission`, `gone`.
+//! Implements the node lifecycle commands: `coracle node add`, `weight`, `drain`, `undrain`,
+//! `decommission` and `gone`.
 
 use std::io::{self, IsTerminal};
 use std::time::Instant;
@@ -23,14 +24,14 @@ use super::{Picture, STATUS_TIMEOUT, client, health, wait};
 struct LeaveView {
     node: u64,
     state: String,
-    /// What was begun; absent when nothing was to move.
+    /// The started operation. `None` if nothing had to move.
     operation: Option<OperationView>,
 }
 
 #[derive(Serialize)]
 struct WeightView {
     node: u64,
-    /// Its share beside others.
+    /// Weight relative to other nodes.
     weight: f64,
 }
 
@@ -45,7 +46,7 @@ struct HoldView {
     state_bytes: u64,
 }
 
-/// Runs it.
+/// Runs a node lifecycle subcommand.
 pub async fn run(command: Node, global: &Global, output: &Output) -> Result<(), Failure> {
     let (target, client) = client(global).await?;
     match command {
@@ -93,7 +94,8 @@ pub async fn run(command: Node, global: &Global, output: &Output) -> Result<(), 
     }
 }
 
-/// Why a node was not taken in. Most often it was named by the address that clients use.
+/// Builds the error for a failed `node add`. The usual cause is passing the client address instead
+/// of the peer address.
 async fn not_added(client: &Client, address: &str, error: &Error) -> Failure {
     if error.kind() != ErrorKind::Conflict {
         return begin_failure(format!("add {address}"), error);
@@ -159,7 +161,7 @@ async fn drain(
     })
 }
 
-/// How many shards a node leads, by its own word and the others'.
+/// Counts the shards that a node leads, according to the nodes' reports.
 fn led(picture: &Picture, node: NodeId) -> usize {
     let leads = |shard: &&coracle_client::topology::Shard| {
         health::leader(shard, &picture.nodes) == Some(node)
@@ -195,7 +197,7 @@ fn unknown(node: NodeId) -> Failure {
     Failure::failed(format!("there is no node n{node}")).next("coracle node ls")
 }
 
-/// Says what was begun, and waits until the node holds nothing where that is wanted.
+/// Reports the started decommission. With `wait`, waits until the node holds no replicas.
 async fn leave(
     client: &Client,
     (node, state, begun): (NodeId, NodeState, Option<ClusterOperation>),
@@ -247,7 +249,7 @@ fn safe(node: NodeId) -> String {
     format!("n{node} holds no data; safe to stop")
 }
 
-/// How many replicas a node holds, by the map and by its own word.
+/// Counts a node's replicas: the larger of the shard map's count and the node's own.
 fn held(picture: &Picture, node: NodeId) -> usize {
     let replicas = picture.map.shards.iter().flat_map(|shard| &shard.replicas);
     let mapped = replicas.filter(|replica| replica.node == node).count();
@@ -301,7 +303,7 @@ async fn gone(
     })
 }
 
-/// Shards that have no majority among the nodes that answer.
+/// Returns the node's shards that have no quorum among the reachable nodes.
 fn lost_without(map: &ClusterMap, picture: &Picture, node: NodeId) -> Vec<String> {
     let lost = map.shards.iter().filter(|shard| {
         let voters: Vec<NodeId> = health::voters(shard).collect();
@@ -311,7 +313,8 @@ fn lost_without(map: &ClusterMap, picture: &Picture, node: NodeId) -> Vec<String
     lost.map(|shard| shard.id.to_string()).collect()
 }
 
-/// What is lost is named by whoever loses it: the cluster's name, typed or said.
+/// Requires the cluster's name, typed at a prompt or passed as a flag, because the command can lose
+/// data.
 async fn confirm(
     target: &Target,
     cluster_id: &str,

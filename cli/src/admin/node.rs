@@ -1,4 +1,4 @@
-//! `coracle node`; what has nodes leave is in `leave`.
+//! Implements `coracle node ls` and dispatches the node lifecycle subcommands.
 
 use coracle_client::NodeId;
 use coracle_client::admin::PeerStatus;
@@ -15,9 +15,9 @@ use super::{Picture, leave};
 #[serde(rename_all = "camelCase")]
 struct NodeView {
     id: u64,
-    /// One word: of a node that does not answer `down`, unless it has left for good.
+    /// One-word state: `down` for an unreachable node, unless it was removed.
     state: String,
-    /// What the cluster has recorded of it.
+    /// The state recorded in the shard map.
     recorded_state: String,
     answers: bool,
     zone: String,
@@ -25,9 +25,9 @@ struct NodeView {
     peer_address: String,
     http_address: String,
     version: String,
-    /// Its share of replicas beside others.
+    /// Replica weight relative to other nodes.
     weight: f64,
-    /// The rest only of nodes that answer.
+    /// Fields that only reachable nodes provide.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
     answer: Option<Answer>,
 }
@@ -82,7 +82,7 @@ fn said(node: &NodeView, cell: impl FnOnce(&Answer) -> String) -> String {
     node.answer.as_ref().map_or_else(|| "-".to_owned(), cell)
 }
 
-/// Runs it.
+/// Runs a `node` subcommand.
 pub async fn run(command: Node, global: &Global, output: &Output) -> Result<(), Failure> {
     let Node::Ls { all, .. } = command else {
         return leave::run(command, global, output).await;
@@ -95,7 +95,7 @@ pub async fn run(command: Node, global: &Global, output: &Output) -> Result<(), 
     output.list("NodeList", COLUMNS, &views)
 }
 
-/// It has left for good, and does not run: nobody waits for it, and nothing is to be done.
+/// Returns whether a node is removed and stopped, and so needs no attention.
 fn is_past(picture: &Picture, node: &NodeView) -> bool {
     !node.answers && has_left(picture, NodeId(node.id))
 }
@@ -183,7 +183,7 @@ mod tests {
             "n1  active\nn2  draining\nn3  decommissioning\nn4  decommissioned\nn5  gone\n"
         );
         assert_eq!(words, "active draining decommissioning decommissioned gone");
-        // Who has left is not down: nobody waits for it.
+        // A removed node is not shown as down.
         let (rows, words) = table(&[]);
         let expected = "n1  down\nn2  draining, down\nn3  decommissioning, down\nn4  decommissioned\nn5  gone\n";
         assert_eq!(rows, expected);
@@ -204,7 +204,8 @@ mod tests {
         nodes.get_mut(&NodeId(1)).expect("it answers").peers = vec![peer(2), peer(3), peer(5)];
         let picture = Picture { map, nodes, problems: Vec::new() };
         let views = views(&picture);
-        // One that has given everything away and still runs is to be stopped; one that is down is missed.
+        // A decommissioned node that still runs must be stopped, and a down node is missing. Both
+        // are listed.
         let listed = views.iter().filter(|node| !is_past(&picture, node)).map(|node| node.id);
         assert_eq!(listed.collect::<Vec<_>>(), [1, 2, 3, 4]);
         let answer = views[0].answer.as_ref().expect("it answers");

@@ -1,4 +1,4 @@
-//! `coracle operation`, and operations as every command shows them.
+//! Implements `coracle operation`, and formats operations for all commands.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -15,31 +15,32 @@ use crate::output::{Column, Output, bytes, duration};
 use super::plan::TransferView;
 use super::{client, wait};
 
-/// An operation, for machines.
+/// JSON form of an operation.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct OperationView {
     id: u64,
-    /// rebalance, move, decommission, repair, balance, undo, split, merge.
+    /// One of rebalance, move, decommission, repair, balance, undo, split, merge.
     kind: String,
-    /// pending, running, paused, done, cancelled, failed.
+    /// One of pending, running, paused, done, cancelled, failed.
     state: String,
     cancelling: bool,
     moves_done: usize,
     moves_all: usize,
-    /// Of the moves that are remembered.
+    /// Covers only the moves that the record still lists.
     bytes_done: u64,
     bytes_all: u64,
     began_ms: u64,
     ended_ms: Option<u64>,
-    /// How much longer, by what it took so far; absent where that says nothing.
+    /// Remaining time, extrapolated from progress so far. `None` if there is no basis for an
+    /// estimate.
     estimate_ms: Option<u64>,
     node: Option<u64>,
     message: String,
     undoes: Option<u64>,
-    /// Of a split.
+    /// Set for a split.
     split: Option<SplitView>,
-    /// Of a merge.
+    /// Set for a merge.
     merge: Option<MergeView>,
     moves: Vec<MoveView>,
     transfers: Vec<TransferView>,
@@ -50,7 +51,7 @@ struct SplitView {
     shard: u64,
     /// The first position of the new shard, as 16 hex digits.
     at: String,
-    /// plan, split, done.
+    /// One of plan, split, done.
     step: String,
     /// The new shard, once it has an id.
     child: Option<u64>,
@@ -61,9 +62,9 @@ struct SplitView {
 struct MergeView {
     left: u64,
     right: u64,
-    /// gather, prepare, freeze, absorb, flush, end, cancel, done.
+    /// One of gather, prepare, freeze, absorb, flush, end, cancel, done.
     step: String,
-    /// How often it was cancelled by itself, to be tried again.
+    /// Number of times the merge was cancelled automatically for a retry.
     attempts: u32,
 }
 
@@ -81,7 +82,7 @@ struct MoveView {
     attempts: u32,
 }
 
-/// Operations as a table.
+/// Columns of the operations table.
 pub const COLUMNS: &[Column<OperationView>] = &[
     Column::number("ID", |operation| operation.id.to_string()),
     Column::text("KIND", |operation| match (operation.node, &operation.split, &operation.merge) {
@@ -112,7 +113,7 @@ pub const COLUMNS: &[Column<OperationView>] = &[
     Column::text("MESSAGE", |operation| operation.message.clone()),
 ];
 
-/// Runs it.
+/// Runs an `operation` subcommand.
 pub async fn run(command: Operation, global: &Global, output: &Output) -> Result<(), Failure> {
     let (_, client) = client(global).await?;
     match command {
@@ -128,10 +129,11 @@ pub async fn run(command: Operation, global: &Global, output: &Output) -> Result
     }
 }
 
-/// Said after an undo, and after a balance is cancelled: both turn automatic balancing off.
+/// Notice printed after an undo or a cancelled balance operation. Both turn automatic balancing
+/// off.
 pub const AUTOMATIC_OFF: &str = "automatic balancing is off now, or it would make the same moves again. On again: coracle rebalance auto on";
 
-/// Pauses, resumes or cancels an operation, and says so.
+/// Pauses, resumes or cancels an operation and prints the result.
 pub async fn control(
     client: &Client,
     which: Which,
@@ -160,7 +162,7 @@ pub async fn control(
     })
 }
 
-/// Asks for it.
+/// Sends the control request and returns the resulting operation.
 pub async fn controlled(
     client: &Client,
     which: Which,
@@ -215,7 +217,7 @@ async fn only_one(client: &Client) -> Result<OperationId, Failure> {
     }
 }
 
-/// Why something was not begun.
+/// Builds the error for an operation that failed to start.
 pub fn begin_failure(what: String, error: &coracle_client::Error) -> Failure {
     let failure = Failure::call(what, error);
     match (failure.exit, &failure.next) {
@@ -227,7 +229,7 @@ pub fn begin_failure(what: String, error: &coracle_client::Error) -> Failure {
     }
 }
 
-/// Says that an operation was begun, and what to do next.
+/// Formats the message for a started operation, including the next step.
 pub fn begun(operation: &ClusterOperation) -> String {
     let id = operation.id;
     let moves = match (&operation.split, &operation.merge) {
@@ -238,7 +240,7 @@ pub fn begun(operation: &ClusterOperation) -> String {
     format!("operation {id} is begun: {moves}. Next: coracle operation watch {id}")
 }
 
-/// Says that an operation was done.
+/// Formats the message for a finished operation.
 pub fn done(operation: &ClusterOperation) -> String {
     let took = operation.ended_ms.map(|ended| ended.saturating_sub(operation.began_ms));
     let took =
@@ -256,7 +258,7 @@ pub fn done(operation: &ClusterOperation) -> String {
     format!("operation {} is {}: {what}{took}", operation.id, operation.state)
 }
 
-/// How far an operation is: `3 of 12 moves, 40 MiB of 1.2 GiB, about 20 s left`.
+/// Formats an operation's progress: `3 of 12 moves, 40 MiB of 1.2 GiB, about 20 s left`.
 pub fn progress(operation: &ClusterOperation, now_ms: u64) -> String {
     let mut parts = Vec::new();
     let step = operation.split.as_ref().map(|split| split.step.to_string());
@@ -283,8 +285,8 @@ pub fn progress(operation: &ClusterOperation, now_ms: u64) -> String {
     parts.join(", ")
 }
 
-/// How much longer an operation takes, by what it took so far: by bytes, or by moves where they are
-/// empty. The clocks are those of two machines, so it is an estimate in any case.
+/// Extrapolates the remaining time from the bytes moved so far, or from the number of moves if no
+/// bytes moved. The result is approximate because it compares the clocks of two machines.
 pub fn estimate(operation: &ClusterOperation, now_ms: u64) -> Option<Duration> {
     if operation.state != OperationState::Running || operation.cancelling {
         return None;
@@ -299,13 +301,13 @@ pub fn estimate(operation: &ClusterOperation, now_ms: u64) -> Option<Duration> {
     Some(Duration::from_millis((took as f64 * left) as u64))
 }
 
-/// The wall clock, as operations are stamped.
+/// Returns the wall clock in the unit of operation timestamps.
 pub fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     since.as_millis() as u64
 }
 
-/// For machines.
+/// Converts an operation to its JSON form.
 pub fn view(operation: &ClusterOperation, now_ms: u64) -> OperationView {
     let (bytes_done, bytes_all) = operation.bytes();
     OperationView {
@@ -355,7 +357,7 @@ fn move_view(step: &OperationMove) -> MoveView {
     }
 }
 
-/// `1 move`, `3 moves`.
+/// Formats a count with its noun: `1 move`, `3 moves`.
 pub fn plural(number: usize, one: &str, many: &str) -> String {
     if number == 1 { format!("1 {one}") } else { format!("{number} {many}") }
 }

@@ -1,4 +1,5 @@
-//! `coracle version`, `coracle completion` and `coracle man`: made from the same definition as the parser.
+//! Implements `coracle version`, `coracle completion` and `coracle man` from the parser's
+//! definition.
 
 use std::path::Path;
 
@@ -14,7 +15,7 @@ struct VersionView {
     version: &'static str,
 }
 
-/// Prints what `--version` prints.
+/// Prints the same text as `--version`.
 pub fn version(output: &Output) -> Result<(), Failure> {
     let view = VersionView { version: env!("CARGO_PKG_VERSION") };
     output.item("Version", &view, || command().render_version().trim_end().to_owned())
@@ -27,7 +28,7 @@ pub fn completion(shell: Shell, output: &Output) -> Result<(), Failure> {
     output.data(&script)
 }
 
-/// Prints the manual's first page, or writes all of them.
+/// Prints the main man page, or writes all pages to `dir`.
 pub fn man(dir: Option<&Path>, output: &Output) -> Result<(), Failure> {
     if let Some(dir) = dir {
         let written =

@@ -1,5 +1,5 @@
-//! Owns plans of the balancer as files and as text: what `rebalance plan -o json` prints is what
-//! `rebalance apply` reads. Asks nobody.
+//! Converts rebalance plans to text and to and from JSON. `rebalance apply` reads the output of
+//! `rebalance plan -o json`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,13 +13,14 @@ use crate::output::{Column, bytes, duration, render};
 
 use super::operation::plural;
 
-/// The kind of a plan's document.
+/// The `kind` field of a plan's JSON document.
 pub const KIND: &str = "RebalancePlan";
 
-/// More moves than these are told by pairs of nodes; all of them with `-o wide`.
+/// Maximum number of moves listed individually. Larger plans are summarized by node pair, except
+/// with `-o wide`.
 const MOVES_SHOWN: usize = 12;
 
-/// A plan, for machines.
+/// JSON form of a plan.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PlanView {
@@ -28,7 +29,7 @@ pub struct PlanView {
     moves: Vec<MoveView>,
     transfers: Vec<TransferView>,
     nodes: Vec<NodeView>,
-    /// No plan to the same end needs fewer moves.
+    /// Lower bound on the moves of any plan with the same result.
     moves_min: u32,
     bytes: u64,
     estimate_ms: u64,
@@ -39,14 +40,14 @@ pub struct PlanView {
 #[serde(rename_all = "camelCase")]
 struct MoveView {
     shard: u64,
-    /// Absent where a voter is lacking.
+    /// `None` if the move adds a missing voter.
     from_node: Option<u64>,
-    /// Absent where there is a voter too many.
+    /// `None` if the move removes a surplus voter.
     to_node: Option<u64>,
     bytes: u64,
 }
 
-/// A leadership that moves, for machines.
+/// JSON form of a leadership transfer.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TransferView {
@@ -65,14 +66,14 @@ struct NodeView {
     leaders_after: u32,
     bytes_before: u64,
     bytes_after: u64,
-    /// Keys a second, of the shards that it leads.
+    /// Keys per second on the shards that the node leads.
     #[serde(default)]
     load_before: u64,
     #[serde(default)]
     load_after: u64,
 }
 
-/// The envelope of every document, as it is read.
+/// The envelope of a JSON document, for parsing.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Document {
@@ -101,7 +102,7 @@ fn change<T: PartialEq>(before: T, after: T, text: impl Fn(&T) -> String) -> Str
 }
 
 impl PlanView {
-    /// Of a plan.
+    /// Converts a plan to its JSON form.
     pub fn of(plan: &Plan) -> PlanView {
         let id = |node: Option<NodeId>| node.map(|node| node.0);
         let step = |step: &PlannedMove| MoveView {
@@ -134,7 +135,7 @@ impl PlanView {
         }
     }
 
-    /// From what was printed.
+    /// Parses a plan's JSON document.
     pub fn read(text: &[u8]) -> Result<PlanView, Failure> {
         let wrong = |why: String| {
             Failure::usage(format!("this is no plan: {why}"))
@@ -149,7 +150,7 @@ impl PlanView {
         serde_json::from_value(content).map_err(|error| wrong(error.to_string()))
     }
 
-    /// The plan.
+    /// Converts the JSON form back to a plan.
     pub fn plan(self) -> Plan {
         let id = |node: Option<u64>| node.map(NodeId);
         let step = |step: MoveView| PlannedMove {
@@ -189,7 +190,7 @@ impl PlanView {
 }
 
 impl TransferView {
-    /// Of a transfer.
+    /// Converts a transfer to its JSON form.
     pub fn of(transfer: &PlannedTransfer) -> TransferView {
         TransferView {
             shard: transfer.shard.0,
@@ -199,7 +200,7 @@ impl TransferView {
     }
 }
 
-/// A plan without nodes that have left for good and hold nothing.
+/// Returns the plan without removed nodes that hold no replicas.
 pub fn without_departed(plan: &Plan, map: &ClusterMap) -> Plan {
     let mut plan = plan.clone();
     plan.nodes.retain(|planned| {
@@ -209,7 +210,7 @@ pub fn without_departed(plan: &Plan, map: &ClusterMap) -> Plan {
     plan
 }
 
-/// A plan for people.
+/// Formats a plan as text.
 pub fn text(plan: &Plan, wide: bool) -> String {
     let mut lines = vec![heading(plan)];
     if wide || plan.moves.len() <= MOVES_SHOWN {
@@ -270,7 +271,7 @@ fn way(from: Option<NodeId>, to: Option<NodeId>) -> String {
     }
 }
 
-/// How many replicas go from which node to which.
+/// Summarizes the moves by source and target node.
 fn pairs(plan: &Plan) -> Vec<String> {
     let mut pairs: BTreeMap<(Option<NodeId>, Option<NodeId>), (usize, u64)> = BTreeMap::new();
     for step in &plan.moves {
@@ -286,7 +287,7 @@ fn pairs(plan: &Plan) -> Vec<String> {
     lines
 }
 
-/// How far the fullest node is from the emptiest, in percent of the mean.
+/// Returns the difference between the largest and smallest count, as a percentage of the mean.
 fn spread(plan: &Plan, count: impl Fn(&PlannedNode) -> u32) -> Option<u64> {
     let counts: Vec<u64> = plan.nodes.iter().map(|node| u64::from(count(node))).collect();
     let (least, most) = (*counts.iter().min()?, *counts.iter().max()?);

@@ -1,5 +1,5 @@
-//! Says why a call on a key takes long, or failed: its shard has no quorum, because of nodes that do not
-//! answer. What the client met last is as good as chance then.
+//! Explains a slow or failed key request when unreachable nodes have cost its shard the quorum. In
+//! that case the client's last error is arbitrary and does not show the cause.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::output::Output;
 use super::Picture;
 use super::health::{Health, voters};
 
-/// After so long it is said what is waited for. A failover is done sooner.
+/// Delay before reporting what the command is waiting for. A failover finishes sooner.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// Runs a command that makes one call.
+/// Runs a single-request command and adds a diagnosis if a quorum is lost.
 pub async fn explained(
     command: impl Future<Output = Result<(), Failure>>,
     global: &Global,
@@ -48,7 +48,8 @@ pub async fn explained(
     }
 }
 
-/// The shards without a quorum, or this one of them, and the nodes that they wait for.
+/// Describes the shards without a quorum, optionally restricted to `only`, and their unreachable
+/// voters.
 fn lost(picture: &Picture, only: Option<ShardId>) -> Option<String> {
     let lost = Health::of(picture).without_quorum;
     let is_lost = |id: ShardId| lost.contains(&id.0) && only.is_none_or(|only| only == id);

@@ -1,4 +1,4 @@
-//! `coracle rebalance`: plans, and what becomes of them.
+//! Implements `coracle rebalance`: creates, applies and controls rebalance plans.
 
 use std::io::{self, IsTerminal, Read};
 use std::path::Path;
@@ -18,24 +18,25 @@ use super::operation::{self, OperationView, now_ms};
 use super::plan::{self, PlanView};
 use super::{client, wait};
 
-/// A plan's file has a line for each replica of a large cluster at most. Beyond: it is none.
+/// Maximum size of a plan file, which has at most one entry per replica of a large cluster. A
+/// larger file is rejected as invalid.
 const PLAN_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct BalancingView {
-    /// off, ready, starting, in_progress, stalled.
+    /// One of off, ready, starting, in_progress, stalled.
     state: String,
     reasons: Vec<String>,
     automatic: bool,
     moves_at_a_time: u32,
     down_after_ms: u64,
-    /// A part: 0.85.
+    /// A fraction, such as 0.85.
     disk_fill_max: f64,
-    /// A part; 0: everything counts.
+    /// A fraction. 0 means that any imbalance counts.
     threshold: f64,
     split_bytes: u64,
-    /// Keys a second.
+    /// Keys per second.
     split_load: u64,
     split_pause_ms: u64,
 }
@@ -43,11 +44,11 @@ struct BalancingView {
 #[derive(Serialize)]
 struct StatusView {
     balancer: BalancingView,
-    /// Those under way.
+    /// Operations in progress.
     operations: Vec<OperationView>,
 }
 
-/// Runs it.
+/// Runs a `rebalance` subcommand.
 pub async fn run(command: Rebalance, global: &Global, output: &Output) -> Result<(), Failure> {
     if let Rebalance::Apply(apply) = command {
         return self::apply(apply, global, output).await;
@@ -97,7 +98,7 @@ async fn show(plan: &Plan, client: &Client, output: &Output) -> Result<(), Failu
     output.item(plan::KIND, &PlanView::of(plan), || plan::text(&members, wide))
 }
 
-/// The plan without nodes that have left for good, as people want to see it.
+/// Returns the plan without removed nodes, for display.
 async fn members(plan: &Plan, client: &Client) -> Result<Plan, Failure> {
     let map = client.admin().map().await;
     let map = map.map_err(|error| Failure::call("read the shard map", &error))?;
@@ -105,7 +106,7 @@ async fn members(plan: &Plan, client: &Client) -> Result<Plan, Failure> {
 }
 
 async fn apply(apply: Apply, global: &Global, output: &Output) -> Result<(), Failure> {
-    // A file that is none is found before anybody is asked.
+    // Reject an invalid file before contacting the cluster.
     let given = apply.file.as_deref().map(read).transpose()?;
     let (target, client) = client(global).await?;
     let plan = match given {
@@ -131,7 +132,7 @@ async fn apply(apply: Apply, global: &Global, output: &Output) -> Result<(), Fai
     follow(&client, begun, apply.wait, global, output).await
 }
 
-/// Says what was begun, and waits for it where that is wanted.
+/// Reports a started operation. With `wait`, waits for it to finish.
 pub async fn follow(
     client: &Client,
     begun: ClusterOperation,
@@ -153,7 +154,7 @@ pub async fn follow(
     output.item("Operation", &operation::view(&ended, now_ms()), || operation::done(&ended))
 }
 
-/// Whether a plan still holds. The answer may be another one when it is carried out.
+/// Checks that a plan is still current. It may still become stale before it is applied.
 async fn check(client: &Client, plan: &Plan) -> Result<(), Failure> {
     let map = client.admin().map().await;
     let map = map.map_err(|error| Failure::call("read the shard map", &error))?;
@@ -180,7 +181,7 @@ fn refused(error: &Error) -> Failure {
     }
 }
 
-/// The plan in a file, or on standard input.
+/// Reads a plan from a file or standard input.
 fn read(path: &Path) -> Result<Plan, Failure> {
     let mut text = Vec::new();
     let read = match path.as_os_str() == "-" {
@@ -192,7 +193,7 @@ fn read(path: &Path) -> Result<Plan, Failure> {
     PlanView::read(&text).map(PlanView::plan)
 }
 
-/// A person says yes; a script says `--yes`.
+/// Asks for confirmation on the terminal. Scripts must pass `--yes`.
 async fn confirm(question: &str, apply: &Apply, output: &Output) -> Result<(), Failure> {
     let from_stdin = apply.file.as_deref().is_some_and(|file| file.as_os_str() == "-");
     if from_stdin || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
@@ -285,7 +286,7 @@ fn balancing_text(balancing: &Balancing) -> String {
     )
 }
 
-/// The balancer and its operations, for people.
+/// Formats the balancer's state and operations as text.
 pub fn status_text(list: &Operations, now_ms: u64) -> String {
     let mut lines = vec![balancing_text(&list.balancing)];
     lines.extend(list.balancing.reasons.iter().map(|reason| format!("! {reason}")));

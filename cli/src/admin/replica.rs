@@ -1,4 +1,5 @@
-//! `coracle replica`: where replicas are and how far, and how many read replicas there shall be.
+//! Implements `coracle replica`: lists replicas with their lag, and sets the number of read
+//! replicas.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -13,10 +14,10 @@ use crate::output::{Column, Output};
 
 use super::{Picture, client, health};
 
-/// Between two looks while waiting.
+/// Polling interval while waiting.
 const LOOK_INTERVAL: Duration = Duration::from_millis(300);
 
-/// A replica, for machines.
+/// JSON form of a replica.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaView {
@@ -24,16 +25,16 @@ pub struct ReplicaView {
     replica: u64,
     node: u64,
     zone: String,
-    /// voter, learner, or joining: a learner that will vote.
+    /// One of voter, learner, joining (a learner that will become a voter).
     role: &'static str,
-    /// leader, following, joining, missing, damaged, down.
+    /// One of leader, following, joining, missing, damaged, down.
     state: &'static str,
-    /// What its leader says it lacks; absent where no leader says anything.
+    /// Lag reported by the leader. `None` if no leader reports it.
     lag_entries: Option<u64>,
     lag_ms: Option<u64>,
 }
 
-/// Replicas as a table.
+/// Columns of the replicas table.
 pub const COLUMNS: &[Column<ReplicaView>] = &[
     Column::text("SHARD", |replica| match replica.shard {
         0 => "0 meta".to_owned(),
@@ -67,10 +68,10 @@ struct SetView {
     warnings: Vec<String>,
 }
 
-/// What is set for a zone.
+/// The read replica setting of one zone.
 #[derive(Serialize)]
 struct RuleView {
-    /// Empty: any zone.
+    /// Empty means any zone.
     zone: String,
     learners: u32,
 }
@@ -90,7 +91,7 @@ struct ChangeView {
     replica: Option<u64>,
 }
 
-/// Runs it.
+/// Runs a `replica` subcommand.
 pub async fn run(command: Replica, global: &Global, output: &Output) -> Result<(), Failure> {
     let (_, client) = client(global).await?;
     match command {
@@ -107,7 +108,7 @@ pub async fn run(command: Replica, global: &Global, output: &Output) -> Result<(
                 return set(&client, asked, output).await;
             }
             let until = global.timeout.map(|timeout| Instant::now() + timeout);
-            // Somebody may be elected just now: whoever waits for the replicas waits for that too.
+            // An election may be in progress. With --wait, retry until it is over.
             while let Err(failure) = set(&client, asked, output).await {
                 if !passes(&failure) || until.is_some_and(|until| Instant::now() >= until) {
                     return Err(failure);
@@ -130,7 +131,7 @@ async fn list(client: &Client, shard: Option<ShardId>, output: &Output) -> Resul
     output.list("ReplicaList", COLUMNS, &views)
 }
 
-/// The cluster, and its replicas by the map.
+/// Fetches the cluster state and the replicas in the shard map.
 pub async fn look(client: &Client) -> Result<(Picture, Replicas), Failure> {
     let picture = Picture::take(client).await?;
     let replicas = client.admin().replicas().await;
@@ -138,7 +139,7 @@ pub async fn look(client: &Client) -> Result<(Picture, Replicas), Failure> {
     Ok((picture, replicas))
 }
 
-/// How a replica is.
+/// Derives a replica's role, state and lag.
 pub fn view(place: &ReplicaPlace, picture: &Picture) -> ReplicaView {
     let shard = picture.map.shard(place.shard);
     let leader = shard.and_then(|shard| health::leader(shard, &picture.nodes));
@@ -173,7 +174,7 @@ pub fn view(place: &ReplicaPlace, picture: &Picture) -> ReplicaView {
     }
 }
 
-/// How many read replicas are asked for, by zone.
+/// Returns the configured number of read replicas per zone.
 async fn rules(client: &Client) -> Result<Vec<RuleView>, Failure> {
     let replicas = client.admin().replicas().await;
     let replicas = replicas.map_err(|error| Failure::call("read the shard map", &error))?;
@@ -181,7 +182,7 @@ async fn rules(client: &Client) -> Result<Vec<RuleView>, Failure> {
     Ok(asked.map(|rule| RuleView { zone: rule.zone, learners: rule.learners }).collect())
 }
 
-/// A mistyped zone would get none, and a warning for ever.
+/// Rejects an unknown zone. A mistyped one would get no replicas and cause a permanent warning.
 async fn check_zone(client: &Client, zone: &str) -> Result<(), Failure> {
     if zone.is_empty() {
         return Ok(());
@@ -202,7 +203,7 @@ async fn check_zone(client: &Client, zone: &str) -> Result<(), Failure> {
         .next(format!("start a node there first: coracle server --zone {zone}")))
 }
 
-/// Whether it may go well a moment later.
+/// Returns whether a retry may succeed.
 fn passes(failure: &Failure) -> bool {
     matches!(failure.exit, Exit::Unreachable | Exit::Overloaded)
 }
@@ -230,7 +231,7 @@ async fn set(
         removed: set.removed.iter().map(change).collect(),
         warnings: set.warnings,
     };
-    // Each zone has a setting of its own.
+    // Each zone has a separate setting.
     let kept = match learners == 0 && zone.is_empty() && !output.is_json() {
         true => rules(client).await?,
         false => Vec::new(),
@@ -259,7 +260,8 @@ async fn set(
     })
 }
 
-/// Waits until every replica is made and can be read from, and every other one has left its node.
+/// Waits until all new read replicas can serve reads and all removed ones are deleted from their
+/// nodes.
 async fn wait_for(
     client: &Client,
     zone: &str,
@@ -272,7 +274,7 @@ async fn wait_for(
         let left = match still_to_do(client, zone, learners).await {
             Ok(left) if left.is_empty() => return Ok(()),
             Ok(left) => left,
-            // Somebody is elected meanwhile, or a node restarts.
+            // An election or a node restart is in progress.
             Err(failure) if passes(&failure) => failure.what,
             Err(failure) => return Err(failure),
         };
@@ -290,7 +292,7 @@ async fn still_to_do(client: &Client, zone: &str, learners: u32) -> Result<Strin
     let planned = client.admin().set_read_replicas(zone, learners, true).await;
     let planned = planned.map_err(|error| Failure::call("look at the read replicas", &error))?;
     let (picture, replicas) = look(client).await?;
-    // Those that will vote come with an operation, not with this setting.
+    // Future voters are added by operations, not by this setting.
     let joining = replicas.places.iter().filter(|place| place.joining && !place.becomes_voter);
     let groups = picture.nodes.values().flat_map(|status| &status.groups);
     let leaving =

@@ -1,4 +1,4 @@
-//! `coracle shard split` and `coracle shard merge`.
+//! Implements `coracle shard split` and `coracle shard merge`.
 
 use coracle_client::admin::SplitAt;
 use coracle_client::{Client, ShardId};
@@ -13,19 +13,19 @@ use crate::output::{Output, bytes};
 use super::operation::plural;
 use super::{client, operation, rebalance};
 
-/// A split as it is asked for.
+/// Arguments of a split.
 pub struct Split {
-    /// The shard.
+    /// The shard to split.
     pub shard: ShardId,
-    /// A position.
+    /// Ring position to split at.
     pub at: Option<u64>,
-    /// A key, and its keyspace.
+    /// Key to split at, and its keyspace.
     pub key: Option<(String, Option<String>)>,
-    /// What is halved.
+    /// The quantity to divide evenly.
     pub by: Option<SplitBy>,
-    /// Nothing is done.
+    /// Whether to only report the split point.
     pub dry_run: bool,
-    /// Until it is done.
+    /// Whether to wait for completion.
     pub wait: bool,
 }
 
@@ -33,11 +33,11 @@ pub struct Split {
 #[serde(rename_all = "camelCase")]
 struct SplitView {
     shard: u64,
-    /// First position of its arc, as 16 hex digits.
+    /// Start of the shard's arc, as 16 hex digits.
     start: String,
     /// The first position of the new shard.
     at: String,
-    /// One past its last; 0 is the ring's end.
+    /// Exclusive end of the arc. 0 means the end of the ring.
     end: String,
     state_bytes: u64,
 }
@@ -49,7 +49,7 @@ struct MergeView {
     right: u64,
     /// First position of the merged arc, as 16 hex digits.
     start: String,
-    /// One past its last; 0 is the ring's end.
+    /// Exclusive end of the arc. 0 means the end of the ring.
     end: String,
     moves: Vec<MoveView>,
 }
@@ -63,7 +63,7 @@ struct MoveView {
     bytes: u64,
 }
 
-/// Splits.
+/// Runs `coracle shard split`.
 pub async fn split(asked: Split, global: &Global, output: &Output) -> Result<(), Failure> {
     let (target, client) = client(global).await?;
     let at = where_to(&client, &target, &asked).await?;
@@ -115,7 +115,7 @@ async fn where_to(client: &Client, target: &Target, asked: &Split) -> Result<Spl
     })
 }
 
-/// Merges.
+/// Runs `coracle shard merge`.
 pub async fn merge(
     (left, right): (ShardId, ShardId),
     (dry_run, wait): (bool, bool),

@@ -1,6 +1,6 @@
-//! Owns the picture of the ring: the arcs clockwise from the top, each in the letter of the node that
-//! leads it, and beneath them who holds what and what moves. A plain function of what is known, as
-//! wide as it is told to be; plain text, so that it can be pasted anywhere.
+//! Draws the hash ring as plain text of a given width. Arcs run clockwise from the top, each drawn
+//! with its leader's letter. Replica placement and moves are listed below the ring. Performs no
+//! I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::f64::consts::TAU;
@@ -8,32 +8,32 @@ use std::f64::consts::TAU;
 use coracle_client::topology::{Node, NodeState, Replica, Shard};
 use coracle_client::{ClusterMap, NodeId, ShardId};
 
-/// Narrower than this there is no ring, only the table.
+/// Minimum width for the ring. Narrower output has only the table.
 const RING_WIDTH_MIN: usize = 56;
 
-/// What is said of a node or a move takes so much. Narrower terminals fold the lines.
+/// Minimum width, needed by a line about a node or a move. Narrower terminals wrap lines.
 const WIDTH_MIN: usize = 48;
 
-/// A wider ring says no more.
+/// Maximum width of the ring. A wider one adds no information.
 const RING_WIDTH_MAX: usize = 72;
 
-/// A character is about twice as high as it is wide.
+/// Ratio of a character's width to its height.
 const ASPECT: f64 = 0.45;
 
-/// The letters of nodes, in the order of their ids. Beyond: `*`.
+/// Letters assigned to nodes in id order. Further nodes get `*`.
 const LETTERS: &[u8] = b"123456789abcdefghijklmnopqrstuvwxyz";
 
-/// What the picture is of.
+/// Input of the drawing.
 pub struct Ring<'a> {
-    /// The map.
+    /// The shard map.
     pub map: &'a ClusterMap,
-    /// Who leads which shard, where anybody does.
+    /// The leader of each shard that has one.
     pub leaders: &'a BTreeMap<ShardId, NodeId>,
-    /// The nodes that answer.
+    /// The reachable nodes.
     pub answering: &'a BTreeSet<NodeId>,
 }
 
-/// The picture, `width` columns wide (but 48 at least); no end of line behind the last.
+/// Draws the ring in `width` columns (at least 48), without a trailing newline.
 pub fn draw(ring: &Ring<'_>, width: usize) -> String {
     let width = width.max(WIDTH_MIN);
     let mut lines = Vec::new();
@@ -52,19 +52,19 @@ pub fn draw(ring: &Ring<'_>, width: usize) -> String {
     lines.iter().map(|line| line.trim_end()).collect::<Vec<_>>().join("\n")
 }
 
-/// The shards that have arcs, in ring order.
+/// Returns the data shards in ring order.
 fn arcs(map: &ClusterMap) -> Vec<&Shard> {
     let mut arcs: Vec<&Shard> = map.shards.iter().filter(|shard| shard.id != ShardId(0)).collect();
     arcs.sort_by_key(|shard| shard.start);
     arcs
 }
 
-/// Positions of the ring go up to 2^64.
+/// Converts a position to a fraction of the ring, whose size is 2^64.
 fn share(position: u64) -> f64 {
     position as f64 / (u64::MAX as f64 + 1.0)
 }
 
-/// Those that have left for good are not missed, and hold nothing.
+/// Returns the nodes to list, omitting removed nodes that hold no replicas.
 fn listed(map: &ClusterMap) -> Vec<&Node> {
     let holds = |node: &Node| {
         map.shards.iter().any(|shard| shard.replicas.iter().any(|replica| replica.node == node.id))
@@ -95,7 +95,7 @@ impl Canvas {
         }
     }
 
-    /// Writes a text where it touches nothing, or not at all.
+    /// Writes `text`, unless it would touch other content.
     fn write(&mut self, column: i64, row: i64, text: &str) {
         let (Ok(row), Ok(column)) = (usize::try_from(row), usize::try_from(column)) else {
             return;
@@ -118,7 +118,7 @@ impl Canvas {
 fn circle(ring: &Ring<'_>, width: usize) -> Vec<String> {
     let arcs = arcs(ring.map);
     let labels = arcs.iter().map(|shard| shard.id.to_string().len()).max().unwrap_or(1) + 2;
-    // Room for a number on both sides.
+    // Leave space for a shard id on both sides.
     let across = (width.saturating_sub(2 * labels + 1) / 2) as f64;
     let up = (across * ASPECT).round();
     let (middle, centre) = (across + labels as f64, up + 1.0);
@@ -130,7 +130,7 @@ fn circle(ring: &Ring<'_>, width: usize) -> Vec<String> {
         let row = centre - (up + by) * cos;
         (column.round() as i64, row.round() as i64)
     };
-    // More steps than cells: none is left out.
+    // Use more steps than cells so that no cell is skipped.
     let steps = 16 * width;
     for step in 0..steps {
         let turn = step as f64 / steps as f64;
@@ -148,7 +148,7 @@ fn circle(ring: &Ring<'_>, width: usize) -> Vec<String> {
         let turn = (share(shard.start) + end) / 2.0;
         let (column, row) = place(turn, 1.0);
         let text = shard.id.to_string();
-        // A number on the left ends at its place, one on the right begins there.
+        // Labels are right-aligned on the left side and left-aligned on the right side.
         let length = text.len() as f64;
         let column = column as f64 - length * (1.0 - (turn * TAU).sin()) / 2.0 + 0.5;
         canvas.write(column.floor() as i64, row, &text);
@@ -170,7 +170,7 @@ fn circle(ring: &Ring<'_>, width: usize) -> Vec<String> {
     canvas.cells.iter().map(|cells| cells.iter().collect()).collect()
 }
 
-/// Which letter is which node, and how it is.
+/// Lists each node's letter and state.
 fn legend(ring: &Ring<'_>, width: usize) -> Vec<String> {
     let text = |node: &&Node| {
         let led = ring.leaders.iter().filter(|(shard, _)| **shard != ShardId(0));
@@ -190,7 +190,7 @@ fn legend(ring: &Ring<'_>, width: usize) -> Vec<String> {
     flow(&listed(ring.map).iter().map(text).collect::<Vec<_>>(), width)
 }
 
-/// Several texts in a line, as many as fit.
+/// Packs as many texts into each line as fit.
 fn flow(texts: &[String], width: usize) -> Vec<String> {
     let column = texts.iter().map(|text| text.chars().count()).max().unwrap_or(0) + 3;
     let in_a_line = (width / column).max(1);
@@ -198,7 +198,7 @@ fn flow(texts: &[String], width: usize) -> Vec<String> {
     texts.chunks(in_a_line).map(line).collect()
 }
 
-/// Who holds what: a column for every node where they fit, else names.
+/// Renders replica placement: one column per node if that fits, otherwise a list of names.
 fn table(ring: &Ring<'_>, width: usize) -> Vec<String> {
     let nodes: Vec<NodeId> = listed(ring.map).iter().map(|node| node.id).collect();
     let cell = nodes.last().map_or(0, |node| node.to_string().len()) + 3;
@@ -254,12 +254,12 @@ fn mark(ring: &Ring<'_>, shard: &Shard, replica: &Replica) -> char {
     }
 }
 
-/// Whether a replica is to go.
+/// Returns whether a replica is being removed.
 fn goes(shard: &Shard, replica: &Replica) -> bool {
     replica.goes || shard.replicas.iter().any(|other| other.replaces == Some(replica.id))
 }
 
-/// What moves, by the map.
+/// Lists the moves in progress according to the shard map.
 fn moves(map: &ClusterMap) -> Vec<String> {
     let mut lines = Vec::new();
     for shard in &map.shards {

@@ -1,4 +1,4 @@
-//! `coracle shard`.
+//! Implements `coracle shard`.
 
 use coracle_client::topology::{self, Replica};
 use coracle_client::{ClusterMap, NodeId, ShardId};
@@ -17,30 +17,30 @@ use super::{Picture, client, health, operation, rebalance, replica, reshape};
 #[serde(rename_all = "camelCase")]
 struct ShardView {
     id: u64,
-    /// First position of its arc, as 16 hex digits.
+    /// Start of the shard's arc, as 16 hex digits.
     start: String,
-    /// One past the last; 0 is the ring's end.
+    /// Exclusive end of the arc. 0 means the end of the ring.
     end: String,
     epoch: u64,
     leader: Option<u64>,
     term: u64,
     voters: Vec<u64>,
     learners: Vec<u64>,
-    /// Nodes that get a voter.
+    /// Nodes on which a voter is being added.
     joining: Vec<u64>,
-    /// Nodes whose voter goes then.
+    /// Nodes whose voter is being removed.
     leaving: Vec<u64>,
-    /// Between two sets of voters, by the leader's word.
+    /// Whether the leader reports a joint configuration.
     joint: bool,
-    /// Voters that answer.
+    /// Number of reachable voters.
     live: usize,
     state_bytes: u64,
-    /// Keys read a second, on all its replicas together.
+    /// Keys read per second, summed over all replicas.
     reads_per_second: u64,
-    /// Keys written a second.
+    /// Keys written per second.
     writes_per_second: u64,
     applied_index: u64,
-    /// Entries between the first replica and the last.
+    /// Difference between the highest and lowest applied index.
     lag: u64,
     #[serde(skip)]
     is_meta: bool,
@@ -87,7 +87,7 @@ struct TransferView {
     leader: u64,
 }
 
-/// Runs it.
+/// Runs a `shard` subcommand.
 pub async fn run(command: Shard, global: &Global, output: &Output) -> Result<(), Failure> {
     match command {
         Shard::Ls => {
@@ -150,15 +150,15 @@ async fn show(shard: ShardId, global: &Global, output: &Output) -> Result<(), Fa
     })
 }
 
-/// Where a key lives.
+/// The location of a key.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct KeyView {
     key: Text,
     keyspace: String,
-    /// The part of the key that decides its shard.
+    /// The part of the key that determines its shard.
     entity: Text,
-    /// Of the entity on the ring, as 16 hex digits.
+    /// The entity's ring position, as 16 hex digits.
     position: String,
     shard: u64,
     leader: Option<u64>,
@@ -205,7 +205,7 @@ async fn of_key(
     output.item("KeyShard", &view, || where_it_is(&view, &key, entity))
 }
 
-/// The shard whose arc has this position; the meta group has none.
+/// Returns the shard whose arc contains `position`. The meta group has no arc.
 fn holder(map: &ClusterMap, position: u64) -> Option<&topology::Shard> {
     let holds = |shard: &&topology::Shard| {
         let is_before_end = shard.end == 0 || position < shard.end;
@@ -266,7 +266,7 @@ const COMPACT_COLUMNS: &[Column<CompactView>] = &[
     Column::number("AFTER", |done| bytes(done.bytes_after)),
 ];
 
-/// One replica after the other, the leader's first: the others follow its clock.
+/// Compacts one replica at a time. The leader goes first because the others follow its clock.
 async fn compact(shard: ShardId, global: &Global, output: &Output) -> Result<(), Failure> {
     let picture = Picture::of(global).await?;
     let unknown = || Failure::failed(format!("no shard {shard}")).next("coracle shard ls");

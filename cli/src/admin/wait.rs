@@ -1,5 +1,5 @@
-//! Owns waiting for the cluster's own work: looking again and again, through elections and restarts, and
-//! the words when somebody stops looking. The work itself does not notice.
+//! Waits for background work in the cluster by polling across elections and restarts. Ending the
+//! wait does not affect the work.
 
 use std::time::{Duration, Instant};
 
@@ -12,30 +12,30 @@ use crate::output::Output;
 
 use super::operation::{now_ms, progress};
 
-/// Between two looks.
+/// Polling interval.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Between two looks while no node answers: they restart, or somebody is elected. Longer would keep
-/// people waiting after the cluster is back.
+/// Maximum polling interval while the cluster is unreachable during a restart or election. A longer
+/// one would keep the user waiting after recovery.
 const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
-/// What a look has shown.
+/// The result of one poll.
 pub enum Look<T> {
-    /// It is so far: this is what was waited for.
+    /// Finished, with the awaited value.
     Done(T),
-    /// Not yet; how far it is, for people.
+    /// Still in progress, with a progress message.
     NotYet(String),
 }
 
-/// What is said to those who stop waiting.
+/// Messages for a wait that times out or is interrupted.
 pub struct Words {
-    /// What is waited for: `operation 7`.
+    /// The subject of the wait, such as `operation 7`.
     pub what: String,
-    /// How to come back, and how to end it.
+    /// Hint on how to resume waiting and how to cancel the work.
     pub back: String,
 }
 
-/// Looks until it is so far. Nodes that do not answer meanwhile are asked again.
+/// Polls until the work is done. Retries while the cluster is unreachable.
 pub async fn until<T>(
     words: &Words,
     global: &Global,
@@ -45,7 +45,7 @@ pub async fn until<T>(
     let ends = global.timeout.map(|timeout| Instant::now() + timeout);
     let mut progress = output.progress();
     let mut pause = LOOK_INTERVAL;
-    // One for the whole wait: none that comes between two looks is lost.
+    // Use one listener for the whole wait so that no Ctrl-C is lost between polls.
     let interrupt = tokio::signal::ctrl_c();
     tokio::pin!(interrupt);
     loop {
@@ -83,7 +83,8 @@ fn detached(words: &Words) -> Failure {
     Failure::new(Exit::Interrupted, what).next(words.back.clone())
 }
 
-/// Waits until an operation has ended; fails when not all of it was done. `seen` is told of every look.
+/// Waits for an operation to end, and fails if it did not complete. Calls `seen` whenever the
+/// operation changes.
 pub async fn operation(
     client: &Client,
     id: OperationId,

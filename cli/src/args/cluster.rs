@@ -1,4 +1,4 @@
-//! Owns the arguments of the commands that look at nodes, shards and replicas, and move them.
+//! Defines the arguments of the node, shard, replica, rebalance and operation commands.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,85 +14,85 @@ use super::{Addressing, parse_duration, parse_node, parse_shard};
 pub enum Node {
     /// List the nodes
     Ls {
-        /// Also nodes that have left for good and run no more; JSON always has them
+        /// Include removed nodes that have stopped (JSON output always does)
         #[arg(long)]
         all: bool,
-        /// Show it again every 2 seconds, until Ctrl-C
+        /// Refresh every 2 seconds until Ctrl-C
         #[arg(long)]
         watch: bool,
     },
-    /// Take in a node that runs and has no cluster
+    /// Add a running node that is not yet in a cluster
     #[command(after_help = "Example:\n  coracle node add n6:7500\n\n\
         A node that is started with --join does not need this: it joins by itself.")]
     Add {
-        /// Where it listens to other nodes (its --peer-listen), host:port
+        /// Peer address of the node (its --peer-listen), as host:port
         #[arg(value_name = "ADDR")]
         address: String,
     },
-    /// Move all leaders off a node, and keep new ones away
+    /// Transfer all leaderships off a node and give it no new ones
     #[command(after_help = "Examples:\n  \
         coracle node drain n3 --wait\n  \
         coracle node undrain n3\n\n\
         It goes on voting and serving reads. Before a planned stop nothing of this is needed: a\n\
         server drains by itself on SIGTERM.")]
     Drain {
-        /// The node
+        /// Node id, such as n3
         #[arg(value_parser = parse_node)]
         node: NodeId,
-        /// Wait until it leads nothing (--timeout ends the wait)
+        /// Wait until the node leads no shards (limited by --timeout)
         #[arg(long)]
         wait: bool,
     },
-    /// End a drain or a decommission: the node serves as before
+    /// Cancel a drain or decommission and return the node to service
     #[command(after_help = "Example:\n  coracle node undrain n3")]
     Undrain {
-        /// The node
+        /// Node id, such as n3
         #[arg(value_parser = parse_node)]
         node: NodeId,
     },
-    /// Give a node more or fewer replicas than others
+    /// Set a node's share of replicas
     #[command(after_help = "Examples:\n  \
         coracle node weight n3 0.5\n  \
         coracle node weight n3 1\n\n\
         With automatic balancing on, replicas move at once; else by the next plan.")]
     Weight {
-        /// The node
+        /// Node id, such as n3
         #[arg(value_parser = parse_node)]
         node: NodeId,
-        /// Its share beside others: 1 for an ordinary node
+        /// Relative weight; an ordinary node has 1
         #[arg(value_parser = parse_weight)]
         weight: u32,
     },
-    /// Move everything that a node holds to others, until it is safe to stop for good
+    /// Move all replicas off a node so that it can be removed
     #[command(after_help = "Examples:\n  \
         coracle node decommission n3 --dry-run\n  \
         coracle node decommission n3 --wait\n\n\
         Nothing is lost or unavailable meanwhile. coracle node undrain n3 takes it back.")]
     Decommission {
-        /// The node
+        /// Node id, such as n3
         #[arg(value_parser = parse_node)]
         node: NodeId,
-        /// Only say what it holds, and would give away
+        /// Only show what would move
         #[arg(long)]
         dry_run: bool,
-        /// Wait until it holds nothing (--timeout ends the wait)
+        /// Wait until the node holds no replicas (limited by --timeout)
         #[arg(long, conflicts_with = "dry_run")]
         wait: bool,
     },
-    /// Give a node up that is down and never comes back: its replicas are made elsewhere
+    /// Mark a down node as permanently lost and rebuild its replicas elsewhere
     #[command(after_help = "Examples:\n  \
         coracle node gone n3\n  \
         coracle node gone n3 --yes-i-mean prod --wait\n\n\
         It is never let in again, and what only it held is lost. Asks for the cluster's name: that of\n\
         the context, or the cluster's id. Of a node that may come back: wait, or start it again.")]
     Gone {
-        /// The node
+        /// Node id, such as n3
         #[arg(value_parser = parse_node)]
         node: NodeId,
-        /// The cluster's name, in place of typing it
+        /// Confirm with the cluster's name instead of prompting
         #[arg(long, value_name = "CLUSTER")]
         yes_i_mean: Option<String>,
-        /// Wait until all its replicas are made elsewhere (--timeout ends the wait)
+        /// Wait until all its replicas are rebuilt (limited by --timeout)
         #[arg(long)]
         wait: bool,
     },
@@ -103,10 +103,10 @@ pub enum Node {
 pub enum Shard {
     /// List the shards
     Ls,
-    /// Show one shard: its arc, its replicas, and how far each is
+    /// Show a shard's arc, its replicas and their lag
     #[command(after_help = "Example:\n  coracle shard show 7")]
     Show {
-        /// The shard
+        /// Shard id
         #[arg(value_parser = parse_shard)]
         shard: ShardId,
     },
@@ -116,46 +116,46 @@ pub enum Shard {
         coracle shard of 7/state --keyspace orders -o json\n\n\
         The keyspace's entity rule says which part of a key decides its shard.")]
     Of {
-        /// The key
+        /// Key to locate
         key: String,
-        /// Where, and how the key is written.
+        /// Keyspace and key encoding.
         #[command(flatten)]
         addressing: Addressing,
     },
-    /// Draw the ring: its shards, who leads them, who holds them, what moves
+    /// Draw the hash ring with its shards, leaders, replicas and moves
     #[command(after_help = "Examples:\n  coracle shard ring\n  coracle shard ring --width 60")]
     Ring {
-        /// Columns to draw in (default: the terminal's, or 80)
+        /// Width in columns (default: terminal width, or 80)
         #[arg(long, value_name = "N")]
         width: Option<usize>,
     },
-    /// Hand a shard's leadership to another of its voters
+    /// Transfer a shard's leadership to another voter
     #[command(after_help = "Example:\n  coracle shard transfer-leader 7 --to n2")]
     TransferLeader {
-        /// The shard
+        /// Shard id
         #[arg(value_parser = parse_shard)]
         shard: ShardId,
-        /// The node that shall lead (default: the leader chooses)
+        /// Node to become leader (default: chosen by the current leader)
         #[arg(long, value_name = "NODE", value_parser = parse_node)]
         to: Option<NodeId>,
     },
     /// Move one voter of a shard to another node
     #[command(after_help = "Example:\n  coracle shard move 7 --from n1 --to n4 --wait")]
     Move {
-        /// The shard
+        /// Shard id
         #[arg(value_parser = parse_shard)]
         shard: ShardId,
-        /// The node whose replica goes
+        /// Node to move the replica from
         #[arg(long, value_name = "NODE", value_parser = parse_node)]
         from: NodeId,
-        /// The node that takes its place
+        /// Node to move the replica to
         #[arg(long, value_name = "NODE", value_parser = parse_node)]
         to: NodeId,
-        /// Wait until it has moved (--timeout ends the wait)
+        /// Wait until the move finishes (limited by --timeout)
         #[arg(long)]
         wait: bool,
     },
-    /// Make two shards of one; without --at, --key or --by: with as many bytes on each side
+    /// Split a shard in two, by default into halves of equal size
     #[command(after_help = "Examples:\n  \
         coracle shard split 7 --wait\n  \
         coracle shard split 7 --by load --dry-run\n  \
@@ -164,87 +164,87 @@ pub enum Shard {
         coracle shard of KEY shows which shard holds a key.\n\
         No data is copied, and no request fails. coracle rebalance undo merges them again.")]
     Split {
-        /// The shard
+        /// Shard id
         #[arg(value_parser = parse_shard)]
         shard: ShardId,
-        /// The first position of the new shard, as shard ls writes it
+        /// First ring position of the new shard, as printed by shard ls
         #[arg(long, value_name = "POSITION", value_parser = parse_position, group = "where")]
         at: Option<u64>,
-        /// Where this key's entity stands: it begins the new shard (with --keyspace)
+        /// Start the new shard at this key's entity (see --keyspace)
         #[arg(long, value_name = "KEY", group = "where")]
         key: Option<String>,
-        /// The key's keyspace (default: the context's, else `default`)
+        /// Keyspace of --key (default: from the context, otherwise `default`)
         #[arg(long, value_name = "NAME", requires = "key")]
         keyspace: Option<String>,
-        /// Halve the bytes, or what there is to do
+        /// Split evenly by size or by load
         #[arg(long, value_name = "WHAT", group = "where")]
         by: Option<SplitBy>,
-        /// Only say where it would be split
+        /// Only show the split point
         #[arg(long)]
         dry_run: bool,
-        /// Wait until the map has both (--timeout ends the wait)
+        /// Wait until both shards are in the shard map (limited by --timeout)
         #[arg(long, conflicts_with = "dry_run")]
         wait: bool,
     },
-    /// Make one shard of two neighbours: the right one's replicas move to the left one's nodes first
+    /// Merge two adjacent shards, first moving the right shard's replicas to the left shard's nodes
     #[command(after_help = "Examples:\n  \
         coracle shard merge 7 8 --dry-run\n  \
         coracle shard merge 7 8 --wait\n\n\
         The right one serves nothing for half a second at most; clients wait that long.")]
     Merge {
-        /// The shard that stays
+        /// Left shard, which remains
         #[arg(value_parser = parse_shard)]
         left: ShardId,
-        /// Its right neighbour
+        /// Right shard, which is absorbed
         #[arg(value_parser = parse_shard)]
         right: ShardId,
-        /// Only say what would move and come of it
+        /// Only show the required moves and the resulting shard
         #[arg(long)]
         dry_run: bool,
-        /// Wait until it is done (--timeout ends the wait)
+        /// Wait until the merge finishes (limited by --timeout)
         #[arg(long, conflicts_with = "dry_run")]
         wait: bool,
     },
-    /// Rewrite a shard's state without what nobody can read any more, replica by replica
+    /// Compact a shard to drop obsolete data, one replica at a time
     #[command(after_help = "Example:\n  coracle shard compact 7")]
     Compact {
-        /// The shard
+        /// Shard id
         #[arg(value_parser = parse_shard)]
         shard: ShardId,
     },
 }
 
-/// What a split halves.
+/// The quantity that a split divides evenly.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub enum SplitBy {
-    /// Bytes.
+    /// Stored bytes.
     Size,
-    /// What was read and written of late.
+    /// Recent reads and writes.
     Load,
 }
 
 /// See [`Command::Replica`](super::Command::Replica).
 #[derive(Debug, Subcommand)]
 pub enum Replica {
-    /// List the replicas, and how far each is behind its leader
+    /// List the replicas and their lag behind the leader
     #[command(after_help = "Examples:\n  coracle replica ls\n  coracle replica ls 7 -o json")]
     Ls {
-        /// Only of this shard
+        /// Only list the replicas of this shard
         #[arg(value_parser = parse_shard)]
         shard: Option<ShardId>,
     },
-    /// Set how many read replicas every shard has: they never vote, and serve reads that need not
-    /// be the newest; without --learners: show what is set
+    /// Set the number of read replicas per shard, which serve reads but never vote; without
+    /// --learners, show the current setting
     #[command(after_help = "Examples:\n  \
         coracle replica set\n  \
         coracle replica set --learners 1 --zone c --wait\n  \
         coracle replica set --learners 0 --zone c\n  \
         coracle replica set --learners 2 --dry-run")]
     Set {
-        /// How many of each shard; 0 removes them
+        /// Read replicas per shard; 0 removes them
         #[arg(long, value_name = "N")]
         learners: Option<u32>,
-        /// On nodes of this zone (default: on any, beside those that zones ask for)
+        /// Zone to place them in (default: any zone, in addition to the per-zone settings)
         #[arg(
             long,
             value_name = "ZONE",
@@ -253,10 +253,10 @@ pub enum Replica {
             requires = "learners"
         )]
         zone: String,
-        /// Only say what would be made and removed
+        /// Only show which replicas would be created and removed
         #[arg(long, requires = "learners")]
         dry_run: bool,
-        /// Wait until all are there, and those that go are gone (--timeout ends the wait)
+        /// Wait until all replicas are created or removed (limited by --timeout)
         #[arg(long, conflicts_with = "dry_run", requires = "learners")]
         wait: bool,
     },
@@ -272,60 +272,60 @@ pub enum Rebalance {
         coracle rebalance plan --threshold 5% --weight n3=0.5\n  \
         coracle rebalance plan --exit-code >/dev/null || coracle rebalance apply --yes")]
     Plan {
-        /// No more moves than so many
+        /// Maximum number of moves
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
         max_moves: Option<u32>,
-        /// Leave alone what is even within so much (default: as it is set)
+        /// Tolerate an imbalance up to this percentage (default: the cluster setting)
         #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
         threshold: Option<u32>,
-        /// As if a node had this weight, as n3=0.5; more than once for several nodes
+        /// Plan as if a node had this weight, such as n3=0.5; can be repeated
         #[arg(long, value_name = "NODE=WEIGHT", value_parser = parse_node_weight)]
         weight: Vec<(NodeId, u32)>,
-        /// End with exit code 10 when there is something to move
+        /// Exit with code 10 if there is anything to move
         #[arg(long)]
         exit_code: bool,
     },
-    /// Carry out a plan: the one in a file, or a new one that is shown first
+    /// Apply a plan from a file, or create, show and apply a new one
     #[command(after_help = "Examples:\n  \
         coracle rebalance apply\n  \
         coracle rebalance apply plan.json --yes --wait\n  \
         coracle rebalance plan -o json | coracle rebalance apply - --yes\n\n\
         A plan holds for the map that it was made for. When that has changed: exit code 8.")]
     Apply(Apply),
-    /// What the balancer does, why it is stalled, and the operations under way
+    /// Show the balancer's state, reasons for stalls, and operations in progress
     Status,
-    /// Begin nothing more of an operation; what was begun is finished
+    /// Pause an operation; moves in progress still finish
     #[command(after_help = "Example:\n  coracle rebalance pause")]
     Pause(Which),
-    /// Go on with an operation that was paused
+    /// Resume a paused operation
     #[command(after_help = "Example:\n  coracle rebalance resume")]
     Resume(Which),
-    /// Give an operation up: what was done stands, what is half done is taken back
+    /// Cancel an operation: keep completed moves and roll back unfinished ones
     #[command(after_help = "Example:\n  coracle rebalance cancel 7")]
     Cancel(Which),
-    /// Move everything back that an operation has moved
+    /// Revert all moves of an operation
     #[command(
         after_help = "Examples:\n  coracle rebalance undo\n  coracle rebalance undo 7 --wait\n\n\
         Turns automatic balancing off, or it would make the same moves again.\n\
         coracle rebalance auto on turns it on again."
     )]
     Undo {
-        /// Which one.
+        /// The operation to undo.
         #[command(flatten)]
         which: Which,
-        /// Wait until all is back (--timeout ends the wait)
+        /// Wait until all moves are reverted (limited by --timeout)
         #[arg(long)]
         wait: bool,
     },
-    /// Have the cluster balance itself, or not
+    /// Turn automatic balancing on or off
     #[command(after_help = "Example:\n  \
         coracle rebalance auto off\n\n\
         Replicas of lost nodes are replaced in any case.")]
     Auto {
-        /// Whether
+        /// New state
         switch: Switch,
     },
-    /// Change how balancing is set; what is not said stays
+    /// Change balancer settings; omitted ones keep their value
     #[command(after_help = "Examples:\n  \
         coracle rebalance set --moves-at-a-time 4\n  \
         coracle rebalance set --automatic on --down-after 10m")]
@@ -335,15 +335,15 @@ pub enum Rebalance {
 /// See [`Rebalance::Apply`].
 #[derive(Debug, Args)]
 pub struct Apply {
-    /// What `rebalance plan -o json` printed; - reads standard input (default: a new plan)
+    /// Output of `rebalance plan -o json`, or - for standard input (default: a new plan)
     pub file: Option<PathBuf>,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     pub yes: bool,
-    /// Only show it
+    /// Only check and show the plan
     #[arg(long, conflicts_with_all = ["yes", "wait"])]
     pub dry_run: bool,
-    /// Wait until all has moved (--timeout ends the wait)
+    /// Wait until all moves finish (limited by --timeout)
     #[arg(long)]
     pub wait: bool,
 }
@@ -352,37 +352,37 @@ pub struct Apply {
 #[derive(Debug, Default, Args)]
 #[group(required = true, multiple = true)]
 pub struct Setting {
-    /// Balance without being asked
+    /// Balance automatically
     #[arg(long, value_name = "ON")]
     pub automatic: Option<Switch>,
-    /// Moves under way at a time, over the whole cluster
+    /// Maximum number of concurrent moves in the cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub moves_at_a_time: Option<u32>,
-    /// How long a node may be silent before its replicas are made elsewhere
+    /// How long a node may be unreachable before its replicas are replaced
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub down_after: Option<Duration>,
-    /// How full a disk may get by moves; 8 GiB free, or twice the largest shard, are always enough
+    /// Maximum disk usage after a move; 8 GiB free, or twice the largest shard, is always enough
     #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
     pub disk_max: Option<u32>,
-    /// Move nothing for balance as long as no node is so much above its share
+    /// Rebalance only if a node exceeds its share by this percentage
     #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
     pub threshold: Option<u32>,
-    /// Split a shard by itself that is as large as this, with automatic balancing on
+    /// Shard size that triggers a split when automatic balancing is on
     #[arg(long, value_name = "BYTES", value_parser = parse_size)]
     pub split_size: Option<u64>,
-    /// Split one by itself of which so many keys a second are read and written for a minute, and twice
-    /// as many as of others
+    /// Keys read and written per second that trigger a split, if sustained for a minute and twice
+    /// the load of other shards
     #[arg(long, value_name = "KEYS", value_parser = clap::value_parser!(u64).range(1..))]
     pub split_load: Option<u64>,
-    /// How long a node rests between two splits or merges, at most 10s
+    /// Pause between splits or merges on a node, at most 10s
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub split_pause: Option<Duration>,
 }
 
-/// An operation, or the only one that is meant.
+/// An optional operation id.
 #[derive(Debug, Args)]
 pub struct Which {
-    /// The operation (default: the only one that this makes sense for)
+    /// Operation id (default: the only applicable operation)
     #[arg(value_parser = parse_operation)]
     pub operation: Option<OperationId>,
 }
@@ -390,30 +390,30 @@ pub struct Which {
 /// On or off.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub enum Switch {
-    /// It does.
+    /// Enabled.
     On,
-    /// It does not.
+    /// Disabled.
     Off,
 }
 
 /// See [`Command::Operation`](super::Command::Operation).
 #[derive(Debug, Subcommand)]
 pub enum Operation {
-    /// List the operations under way, then the last ones that ended
+    /// List operations in progress, followed by recently finished ones
     Ls {
-        /// Show it again every 2 seconds, until Ctrl-C
+        /// Refresh every 2 seconds until Ctrl-C
         #[arg(long)]
         watch: bool,
     },
-    /// Show how an operation goes on until it ends
+    /// Show an operation's progress until it ends
     #[command(after_help = "Examples:\n  coracle operation watch\n  coracle operation watch 7")]
     Watch(Which),
-    /// Give an operation up: what was done stands, what is half done is taken back
+    /// Cancel an operation: keep completed moves and roll back unfinished ones
     #[command(after_help = "Example:\n  coracle operation cancel 7")]
     Cancel(Which),
 }
 
-/// A position on the ring, as people write it: 16 hex digits, with or without 0x.
+/// Parses a ring position: up to 16 hex digits, with or without 0x.
 fn parse_position(text: &str) -> Result<u64, String> {
     let digits = text.strip_prefix("0x").unwrap_or(text);
     let is_hex = digits.len() <= 16 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
@@ -421,7 +421,7 @@ fn parse_position(text: &str) -> Result<u64, String> {
     position.ok_or_else(|| format!("{text:?} is no position: write up to 16 hex digits"))
 }
 
-/// Bytes as people write them: `64GiB`, `500MiB`, `1048576`.
+/// Parses a size: `64GiB`, `500MiB`, `1048576`.
 fn parse_size(text: &str) -> Result<u64, String> {
     let wrong = || format!("{text:?} is no size: write 64GiB, 500MiB or a number of bytes");
     let at = text.find(|digit: char| !digit.is_ascii_digit()).unwrap_or(text.len());
@@ -438,13 +438,13 @@ fn parse_size(text: &str) -> Result<u64, String> {
     bytes.filter(|bytes| *bytes > 0).ok_or_else(wrong)
 }
 
-/// Thousandths, of a percentage as people write it: `5%`, `12.5`.
+/// Parses a percentage (`5%`, `12.5`) into thousandths.
 fn parse_percent(text: &str) -> Result<u32, String> {
     let number = text.trim_end_matches('%').trim_end();
     thousandths(number, 10.0).ok_or_else(|| format!("{text:?} is no percentage: write 5% or 12.5%"))
 }
 
-/// Thousandths, of a weight as people write it: `0.5`.
+/// Parses a weight (`0.5`) into thousandths.
 fn parse_weight(text: &str) -> Result<u32, String> {
     let weight = thousandths(text, 1_000.0).filter(|weight| (1..=0xffff).contains(weight));
     weight.ok_or_else(|| format!("{text:?} is no weight: write a number between 0.001 and 65.535"))
@@ -460,7 +460,7 @@ fn parse_node_weight(text: &str) -> Result<(NodeId, u32), String> {
     Ok((parse_node(node)?, parse_weight(weight)?))
 }
 
-/// An operation as people write it: `7`.
+/// Parses an operation id, such as `7`.
 pub fn parse_operation(text: &str) -> Result<OperationId, String> {
     let number = text.parse().ok().filter(|id| *id > 0);
     number.map(OperationId).ok_or_else(|| format!("{text:?} is no operation: write its number"))

@@ -1,4 +1,4 @@
-//! Owns the flags of the commands that touch data: keys, values, ranges.
+//! Defines the arguments of the commands that read and write keys and ranges.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,34 +7,34 @@ use clap::{Args, ValueEnum};
 
 use super::{Encoding, parse_duration};
 
-/// Which keyspace, and how keys and values are written.
+/// The keyspace, and the encoding of keys and values.
 #[derive(Clone, Debug, Args)]
 pub struct Addressing {
-    /// The keyspace (default: the context's, else `default`)
+    /// Keyspace (default: from the context, otherwise `default`)
     #[arg(short, long, value_name = "NAME")]
     pub keyspace: Option<String>,
-    /// How keys and values are written, here and in the result
+    /// Encoding of keys and values in arguments and output
     #[arg(long, value_name = "HOW")]
     pub encoding: Option<Encoding>,
 }
 
-/// How fresh a read is.
+/// Consistency level of a read.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub enum Freshness {
-    /// Everything that was acknowledged to anybody before.
+    /// Sees every write acknowledged before the read.
     Linearizable,
-    /// Everything that the session file has seen; any replica serves.
+    /// Sees everything recorded in the session file; any replica may serve it.
     Session,
-    /// Nothing older than --max-staleness; any replica that is fresh enough serves.
+    /// At most --max-staleness behind; any sufficiently fresh replica may serve it.
     Bounded,
-    /// Whatever some replica has.
+    /// No freshness guarantee.
     Any,
 }
 
-/// What commands that follow each other have seen.
+/// The file that carries a session across commands.
 #[derive(Clone, Debug, Args)]
 pub struct SessionFile {
-    /// Keeps what was seen, for the next command with this file: its session reads are not behind
+    /// Keep the session in this file, so that later session reads with it never see older data
     #[arg(long = "session-file", value_name = "FILE")]
     pub file: Option<PathBuf>,
 }
@@ -42,27 +42,28 @@ pub struct SessionFile {
 /// See [`super::Command::Put`].
 #[derive(Debug, Args)]
 pub struct Put {
-    /// The key
+    /// Key to write
     pub key: String,
-    /// The value; - reads standard input, @FILE a file (\x40 is an @ with --encoding escape)
+    /// Value; - reads standard input, @FILE reads a file (for a literal @, use \x40 with --encoding
+    /// escape)
     #[arg(allow_hyphen_values = true)]
     pub value: String,
-    /// Where, and how it is written.
+    /// Keyspace and encoding.
     #[command(flatten)]
     pub addressing: Addressing,
-    /// Expires after this long: 30s, 12h, 7d
+    /// Time to live, such as 30s, 12h or 7d
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub ttl: Option<Duration>,
-    /// Only when the key is absent
+    /// Only if the key does not exist
     #[arg(long, group = "condition")]
     pub if_absent: bool,
-    /// Only when the key's version is this one
+    /// Only if the key has this version
     #[arg(long, value_name = "VERSION", group = "condition")]
     pub if_version: Option<u64>,
-    /// Only when the key's value is this one
+    /// Only if the key has this value
     #[arg(long, value_name = "VALUE", group = "condition", allow_hyphen_values = true)]
     pub if_value: Option<String>,
-    /// What was seen.
+    /// Session file.
     #[command(flatten)]
     pub session: SessionFile,
 }
@@ -70,22 +71,22 @@ pub struct Put {
 /// See [`super::Command::Get`].
 #[derive(Debug, Args)]
 pub struct Get {
-    /// The key; several are printed as key, tab, value on a line
+    /// Keys to read; several keys are printed as tab-separated key and value, one per line
     #[arg(required = true, value_name = "KEY")]
     pub keys: Vec<String>,
-    /// Where, and how it is written.
+    /// Keyspace and encoding.
     #[command(flatten)]
     pub addressing: Addressing,
-    /// How fresh the answer must be (default: linearizable; with --session-file, session)
+    /// Read consistency (default: linearizable, or session with --session-file)
     #[arg(long, value_name = "HOW")]
     pub consistency: Option<Freshness>,
-    /// With --consistency bounded: the answer lacks nothing that was acknowledged so long ago: 100ms
+    /// Maximum staleness for --consistency bounded, such as 100ms
     #[arg(long, value_name = "TIME", value_parser = parse_duration, required_if_eq("consistency", "bounded"))]
     pub max_staleness: Option<Duration>,
-    /// The state at this version, not the newest
+    /// Read at this version instead of the latest
     #[arg(long, value_name = "VERSION", conflicts_with = "consistency", value_parser = clap::value_parser!(u64).range(1..))]
     pub at: Option<u64>,
-    /// What was seen.
+    /// Session file.
     #[command(flatten)]
     pub session: SessionFile,
 }
@@ -93,18 +94,18 @@ pub struct Get {
 /// See [`super::Command::Delete`].
 #[derive(Debug, Args)]
 pub struct Delete {
-    /// The key
+    /// Key to delete
     pub key: String,
-    /// Where, and how it is written.
+    /// Keyspace and encoding.
     #[command(flatten)]
     pub addressing: Addressing,
-    /// Only when the key's version is this one
+    /// Only if the key has this version
     #[arg(long, value_name = "VERSION", group = "condition")]
     pub if_version: Option<u64>,
-    /// Only when the key's value is this one
+    /// Only if the key has this value
     #[arg(long, value_name = "VALUE", group = "condition", allow_hyphen_values = true)]
     pub if_value: Option<String>,
-    /// What was seen.
+    /// Session file.
     #[command(flatten)]
     pub session: SessionFile,
 }
@@ -112,15 +113,15 @@ pub struct Delete {
 /// See [`super::Command::Increment`].
 #[derive(Debug, Args)]
 pub struct Increment {
-    /// The key
+    /// Key of the counter
     pub key: String,
-    /// What is added; -5 subtracts
+    /// Amount to add; may be negative
     #[arg(default_value = "1", allow_negative_numbers = true, value_parser = parse_increment)]
     pub by: i64,
-    /// Where, and how the key is written.
+    /// Keyspace and encoding.
     #[command(flatten)]
     pub addressing: Addressing,
-    /// What was seen.
+    /// Session file.
     #[command(flatten)]
     pub session: SessionFile,
 }
@@ -128,18 +129,18 @@ pub struct Increment {
 /// See [`super::Command::Batch`].
 #[derive(Debug, Args)]
 pub struct Batch {
-    /// An operation in quotes; - reads standard input, one operation a line
+    /// Operations, each in quotes; - reads one operation per line from standard input
     #[arg(required = true, value_name = "OPERATION")]
     pub operations: Vec<String>,
-    /// Where, and how it is written.
+    /// Keyspace and encoding.
     #[command(flatten)]
     pub addressing: Addressing,
-    /// What was seen.
+    /// Session file.
     #[command(flatten)]
     pub session: SessionFile,
 }
 
-/// A whole number as people write it: `5`, `+5`, `-5`.
+/// Parses an integer: `5`, `+5`, `-5`.
 pub fn parse_increment(text: &str) -> Result<i64, String> {
     let wrong = |_| format!("{text:?} is not a whole number of 64 bits: write 5 or -5");
     text.parse().map_err(wrong)
@@ -148,28 +149,28 @@ pub fn parse_increment(text: &str) -> Result<i64, String> {
 /// See [`super::Command::DeleteRange`].
 #[derive(Debug, Args)]
 pub struct DeleteRange {
-    /// Only keys that begin with this
+    /// Only keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     pub prefix: String,
-    /// The first key
+    /// Start of the range (inclusive)
     #[arg(long, default_value = "", hide_default_value = true)]
     pub start: String,
-    /// The first key behind the range
+    /// End of the range (exclusive)
     #[arg(long)]
     pub end: Option<String>,
-    /// All or nothing: of one entity, and at most 10,000 keys
+    /// Delete atomically; limited to one entity and 10,000 keys
     #[arg(long)]
     pub atomic: bool,
-    /// Only count the keys, and delete none
+    /// Count the keys without deleting them
     #[arg(long)]
     pub dry_run: bool,
-    /// Do not ask before a whole keyspace is emptied
+    /// Do not ask for confirmation before emptying a whole keyspace
     #[arg(long)]
     pub yes: bool,
-    /// Remember here how far it is, and go on from there
+    /// Save progress to this file and resume from it
     #[arg(long, value_name = "STATE", conflicts_with_all = ["atomic", "dry_run"])]
     pub resume: Option<PathBuf>,
-    /// Where, and how bounds are written.
+    /// Keyspace and encoding.
     #[command(flatten)]
     pub addressing: Addressing,
 }
@@ -177,28 +178,28 @@ pub struct DeleteRange {
 /// See [`super::Command::Scan`].
 #[derive(Debug, Args)]
 pub struct Scan {
-    /// Only keys that begin with this
+    /// Only keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     pub prefix: String,
-    /// The first key
+    /// Start of the range (inclusive)
     #[arg(long, default_value = "", hide_default_value = true)]
     pub start: String,
-    /// The first key behind the range
+    /// End of the range (exclusive)
     #[arg(long)]
     pub end: Option<String>,
-    /// At most this many keys
+    /// Maximum number of keys
     #[arg(long, value_name = "N")]
     pub limit: Option<u64>,
-    /// From the last key to the first
+    /// Scan in descending order
     #[arg(long)]
     pub reverse: bool,
-    /// Without the values
+    /// Omit the values
     #[arg(long)]
     pub keys_only: bool,
-    /// The state at this version, not the newest
+    /// Read at this version instead of the latest
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     pub at: Option<u64>,
-    /// Where, and how it is written.
+    /// Keyspace and encoding.
     #[command(flatten)]
     pub addressing: Addressing,
 }

@@ -1,4 +1,4 @@
-//! Owns the flags of `import` and `export`: files of records.
+//! Defines the arguments of `import` and `export`.
 
 use std::path::PathBuf;
 
@@ -6,45 +6,45 @@ use clap::{Args, ValueEnum};
 
 use super::Addressing;
 
-/// How records stand in a file.
+/// File format of records.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, ValueEnum)]
 pub enum RecordFormat {
-    /// {"key":"a","value":"b"} on a line; {"base64":"…"} in place of a text
+    /// One {"key":"a","value":"b"} per line; {"base64":"…"} may replace a string
     #[default]
     Ndjson,
-    /// key, tab, value on a line; \t, \n, \\ and \x00 as escapes, no quotes
+    /// Tab-separated key and value per line, with escapes \t, \n, \\ and \x00 and no quoting
     Tsv,
-    /// A table as spreadsheets save it: quotes, commas or semicolons, a header (only import)
+    /// Spreadsheet table with quoting, commas or semicolons, and a header (import only)
     Csv,
-    /// Debian control records: the key is package/version/architecture (only import)
+    /// Debian control records, keyed by package/version/architecture (import only)
     Packages,
 }
 
 /// A column of a table.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Column {
-    /// From 1.
+    /// Column number, starting at 1.
     Number(usize),
-    /// As the header calls it.
+    /// Column name in the header.
     Name(String),
 }
 
-/// What of a table are records.
+/// Mapping of table columns to records.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Args)]
 pub struct Table {
-    /// Column of the keys, by name or number (default: key; in tsv 1)
+    /// Key column, by name or number (default: key, or 1 for tsv)
     #[arg(long, value_name = "COLUMN", value_parser = parse_column)]
     pub key_column: Option<Column>,
-    /// Column of the values (default: value; in tsv 2)
+    /// Value column, by name or number (default: value, or 2 for tsv)
     #[arg(long, value_name = "COLUMN", value_parser = parse_column)]
     pub value_column: Option<Column>,
-    /// Column that says when a record expires, in ms since 1970
+    /// Column with the expiry time, in milliseconds since 1970
     #[arg(long, value_name = "COLUMN", value_parser = parse_column)]
     pub expires_column: Option<Column>,
-    /// The first row is a header, and columns are chosen by number
+    /// Skip the first row when columns are selected by number
     #[arg(long)]
     pub skip_header: bool,
-    /// What separates the columns of csv (default: recognised)
+    /// Column delimiter for csv (default: detected)
     #[arg(long, value_name = "CHARACTER", value_parser = parse_delimiter)]
     pub delimiter: Option<u8>,
 }
@@ -69,30 +69,30 @@ fn parse_delimiter(text: &str) -> Result<u8, String> {
 /// See [`super::Command::Import`].
 #[derive(Debug, Args)]
 pub struct Import {
-    /// The file; - is standard input
+    /// Input file, or - for standard input
     pub file: PathBuf,
-    /// How records stand in it (default: recognised by name and content)
+    /// File format (default: detected from name and content)
     #[arg(long)]
     pub format: Option<RecordFormat>,
-    /// What of a table are records.
+    /// Mapping of table columns to records.
     #[command(flatten)]
     pub table: Table,
-    /// The keyspace (default: the context's, else `default`)
+    /// Keyspace (default: from the context, otherwise `default`)
     #[arg(short, long, value_name = "NAME")]
     pub keyspace: Option<String>,
-    /// Remember here how far it is, and go on from there
+    /// Save progress to this file and resume from it
     #[arg(long, value_name = "STATE")]
     pub resume: Option<PathBuf>,
-    /// Go on behind records that cannot be read, or are refused; they are kept in a file beside this one
+    /// Skip malformed or rejected records, and save them to a file next to the input
     #[arg(long)]
     pub skip_bad: bool,
-    /// Keep those records in this file
+    /// Save skipped records to this file
     #[arg(long, value_name = "FILE", requires = "skip_bad")]
     pub bad_file: Option<PathBuf>,
-    /// At most this many records
+    /// Maximum number of records
     #[arg(long, value_name = "N")]
     pub limit: Option<u64>,
-    /// Records that may be unanswered
+    /// Maximum number of writes in flight
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub concurrency: u16,
 }
@@ -100,19 +100,19 @@ pub struct Import {
 /// See [`super::Command::Export`].
 #[derive(Debug, Args)]
 pub struct Export {
-    /// The file; - is standard output
+    /// Output file, or - for standard output
     #[arg(default_value = "-")]
     pub file: PathBuf,
-    /// Only keys that begin with this
+    /// Only keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     pub prefix: String,
-    /// How records stand in it (default: by the file's name, else ndjson)
+    /// File format (default: from the file name, otherwise ndjson)
     #[arg(long)]
     pub format: Option<RecordFormat>,
-    /// Remember here how far it is, and go on from there
+    /// Save progress to this file and resume from it
     #[arg(long, value_name = "STATE")]
     pub resume: Option<PathBuf>,
-    /// Where, and how the prefix is written.
+    /// Keyspace and prefix encoding.
     #[command(flatten)]
     pub addressing: Addressing,
 }

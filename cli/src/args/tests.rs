@@ -1,4 +1,4 @@
-//! What the command line accepts and refuses.
+//! Tests which arguments the parser accepts and rejects.
 
 use super::*;
 

@@ -1,8 +1,8 @@
-//! Adds to what the parser refuses a tip with what was most likely meant.
+//! Adds tips for common mistakes to parser errors.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-/// Adds the tip, where there is one. It takes the place of the parser's own, which goes by spelling.
+/// Adds a tip if one applies. It replaces clap's suggestion, which is based only on spelling.
 pub fn add(mut error: clap::Error) -> clap::Error {
     let text = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
     let wrong = match error.kind() {
@@ -17,7 +17,8 @@ pub fn add(mut error: clap::Error) -> clap::Error {
     error
 }
 
-/// `usage` is how the command is written that was refused, `wrong` the word that it does not know.
+/// Selects a tip. `usage` is the rejected command's usage line, and `wrong` is the unrecognised
+/// word.
 fn tip(kind: ErrorKind, usage: &str, wrong: &str) -> Option<String> {
     let is = |command: &str| usage.contains(&format!("coracle {command} "));
     Some(match (kind, wrong) {

@@ -1,4 +1,5 @@
-//! `coracle batch`: reads operations as people write them, one a line, and applies all or none.
+//! Implements `coracle batch`: parses one operation per argument or line, and applies them
+//! atomically.
 
 use std::io::Read;
 use std::time::Duration;
@@ -13,10 +14,10 @@ use crate::encoding::{self, Text};
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
 
-/// The longest input: far beyond what a server takes in one batch, so that an endless pipe ends.
+/// Maximum input size. It stops an endless pipe, and is far above the server's batch limit.
 const INPUT_BYTES_MAX: u64 = 64 << 20;
 
-/// What an operation is, in help texts and messages.
+/// Syntax of an operation, for messages.
 const FORMS: &str = "put KEY VALUE, delete KEY, increment KEY [BY] or check KEY";
 
 #[derive(Serialize)]
@@ -33,12 +34,12 @@ struct BatchView {
 struct OperationView {
     operation: &'static str,
     key: Text,
-    /// The new value of a counter, as a text.
+    /// The new value of a counter, as a string.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<Text>,
 }
 
-/// An operation and how messages name it.
+/// A parsed operation, with its verb and key for messages.
 #[derive(Debug)]
 struct Change {
     verb: &'static str,
@@ -46,9 +47,9 @@ struct Change {
     operation: Operation,
 }
 
-/// `coracle batch`.
+/// Runs `coracle batch`.
 pub async fn batch(batch: Batch, global: &Global, output: &Output) -> Result<(), Failure> {
-    // Before anything is asked: a batch with a mistake writes nothing.
+    // Parse before connecting, so that a malformed batch writes nothing.
     let encoding = batch.addressing.encoding.unwrap_or(Encoding::Utf8);
     let changes = match &*batch.operations {
         [one] if one == "-" => from_lines(&standard_input()?, encoding)?,
@@ -98,7 +99,7 @@ fn standard_input() -> Result<String, Failure> {
     })
 }
 
-/// One operation a line; empty lines are left out.
+/// Parses one operation per line, skipping empty lines.
 fn from_lines(text: &str, encoding: Encoding) -> Result<Vec<Change>, Failure> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
@@ -114,15 +115,15 @@ fn from_lines(text: &str, encoding: Encoding) -> Result<Vec<Change>, Failure> {
     Ok(changes)
 }
 
-/// A word of an operation. Only one without quotes can be a flag.
+/// A token of an operation. Only an unquoted token can be a flag.
 #[derive(Debug, Eq, PartialEq)]
 struct Word<'a> {
     text: &'a str,
     is_quoted: bool,
 }
 
-/// Takes an operation apart at its blanks. A word that begins with a quote goes up to the same quote,
-/// and all between them stands for itself; elsewhere a quote is a character like others.
+/// Splits an operation at whitespace. A token that starts with a quote extends to the matching
+/// quote and is taken literally. Quotes elsewhere are ordinary characters.
 fn words(text: &str) -> Result<Vec<Word<'_>>, String> {
     let mut words = Vec::new();
     let mut rest = text.trim();
@@ -161,7 +162,7 @@ enum Condition<'a> {
 }
 
 impl<'a> Flags<'a> {
-    /// Takes a flag and the value behind it.
+    /// Consumes a flag and its value.
     fn take(
         &mut self,
         flag: &'a str,
@@ -205,7 +206,7 @@ impl<'a> Flags<'a> {
     }
 }
 
-/// Reads one operation.
+/// Parses one operation.
 fn change(text: &str, encoding: Encoding) -> Result<Change, String> {
     let mut words = words(text)?.into_iter();
     let verb = words.next().map_or("", |word| word.text);
@@ -291,7 +292,7 @@ fn text(changes: &[Change], outcome: &BatchOutcome, version: Version) -> String 
     text
 }
 
-/// Says which conditions did not hold.
+/// Builds the error that lists the failed conditions.
 fn refused(changes: &[Change], outcome: &BatchOutcome) -> Failure {
     let numbered = changes.iter().zip(&outcome.results).enumerate();
     let failed = numbered.filter(|(_, (_, result))| result.condition_failed);

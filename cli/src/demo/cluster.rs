@@ -1,5 +1,4 @@
-//! Owns a cluster of processes on this machine: where its data live, its start, and the faults that can
-//! be done to it. Does not know load or people (see `load` and `screen`).
+//! Manages a local cluster of server processes: data directories, startup and fault injection.
 
 use std::fs;
 use std::ops::Range;
@@ -16,23 +15,23 @@ use crate::failure::{Exit, Failure};
 use super::ports::{self, Ports};
 use super::process::{NodePlan, NodeProcess};
 
-/// How long a start may take, on a slow machine with slow disks.
+/// Startup timeout, sized for a slow machine with slow disks.
 const START_DEADLINE: Duration = Duration::from_secs(60);
 
-/// How long nodes may take to stop when their data are kept. All go at once, so the last ones find
-/// nobody to hand over to; nothing is lost by killing them.
+/// Timeout of a graceful stop when data is kept. All nodes stop together, so the last ones have no
+/// target for leadership transfers. Killing them loses nothing.
 const STOP_PATIENCE: Duration = Duration::from_secs(3);
 
-/// Between two looks at something that is waited for.
+/// Polling interval.
 const POLL: Duration = Duration::from_millis(50);
 
-/// How long one node may take to say how it is.
+/// Timeout of a node status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Shards of a demo, the default of every cluster.
+/// Number of shards, the same as a cluster's default.
 pub const SHARDS: u32 = 16;
 
-/// Small budgets: many nodes share this machine, with everything else that runs on it.
+/// Node settings. Budgets are small because many nodes share the machine with other programs.
 const SETTINGS: &[&str] = &[
     "test.fault_injection=true",
     "storage.memory_budget=128MiB",
@@ -43,22 +42,22 @@ const SETTINGS: &[&str] = &[
     "observability.log_filter=info,openraft=error",
 ];
 
-/// What a cluster shall be.
+/// Configuration of a local cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterPlan {
-    /// The program: this one.
+    /// Path of the `coracle` executable.
     pub program: PathBuf,
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// Dealt out in turn.
+    /// Zones, assigned round-robin.
     pub zones: Vec<String>,
-    /// Where data are kept; without it they go when the cluster does.
+    /// Directory in which to keep data. `None` uses a temporary directory.
     pub data_dir: Option<PathBuf>,
-    /// No disk at all.
+    /// Whether nodes store data only in memory.
     pub in_memory: bool,
-    /// Further settings, `key=value`.
+    /// Additional settings, as `key=value`.
     pub settings: Vec<String>,
-    /// Ports to choose from; without it those to be remembered, where they are free.
+    /// Port range to choose from. `None` uses the default ports if they are free.
     pub ports: Option<Range<u16>>,
 }
 
@@ -68,41 +67,41 @@ pub struct Cluster {
     client: Client,
     keep: bool,
     is_preferred: bool,
-    // Last: the processes are killed before their directory goes.
+    // Declared last so that the processes are killed before their directory is removed.
     scratch: Option<TempDir>,
 }
 
 /// One node.
 pub struct Node {
-    /// In the cluster; 0 until it has one.
+    /// The node id, or 0 until one is assigned.
     pub id: NodeId,
     process: NodeProcess,
 }
 
 impl Node {
-    /// As people call it.
+    /// Returns the display name, such as `n3`.
     pub fn name(&self) -> String {
         format!("n{}", self.id)
     }
 
-    /// Where clients find it.
+    /// Returns the client address.
     pub fn address(&self) -> String {
         self.process.plan().ports.client.to_string()
     }
 
-    /// Its failure domain.
+    /// Returns the node's zone.
     pub fn zone(&self) -> &str {
         &self.process.plan().zone
     }
 
-    /// Whether it is meant to run.
+    /// Returns whether the node is expected to be running.
     pub fn is_started(&self) -> bool {
         self.process.is_started()
     }
 }
 
 impl Cluster {
-    /// Chooses directories and ports. Starts nothing.
+    /// Chooses directories and ports without starting any node.
     pub fn prepare(plan: &ClusterPlan) -> Result<Cluster, Failure> {
         let (dir, scratch) = match &plan.data_dir {
             Some(dir) => (kept_dir(dir, plan.nodes)?, None),
@@ -132,29 +131,29 @@ impl Cluster {
         Ok(Cluster { nodes: nodes.collect(), client, keep, is_preferred, scratch })
     }
 
-    /// Whether all ports are those to be remembered.
+    /// Returns whether the cluster got its preferred ports.
     pub fn has_preferred_ports(&self) -> bool {
         self.is_preferred
     }
 
-    /// Where the nodes' directories and logs are.
+    /// Returns the directory that contains the nodes' data and logs.
     pub fn dir(&self) -> &Path {
         let data_dir = &self.nodes[0].process.plan().data_dir;
         data_dir.parent().unwrap_or(data_dir)
     }
 
-    /// A client of all nodes.
+    /// Returns a client seeded with all nodes.
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// The nodes, by id.
+    /// Returns the nodes, ordered by id.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// Starts all nodes, makes the cluster if it does not stand yet, and waits until every shard is
-    /// led. `ready` hears of each node, with the time that it took.
+    /// Starts all nodes, bootstraps the cluster if needed, and waits until every shard has a
+    /// leader. Calls `ready` with each node and its startup time.
     pub async fn start(
         &mut self,
         mut ready: impl FnMut(&Node, Duration),
@@ -169,7 +168,7 @@ impl Cluster {
             let status = self.wait_answer(at, deadline).await?;
             stands &= !status.cluster_id.is_empty();
             self.nodes[at].id = match status.node.id {
-                // It gets the ids in the order of the addresses, which is this one.
+                // Bootstrap assigns ids in address order, which matches this order.
                 NodeId(0) => NodeId(at as u64 + 1),
                 id => id,
             };
@@ -189,7 +188,7 @@ impl Cluster {
         Ok(started.elapsed())
     }
 
-    /// Where a node stands in [`Cluster::nodes`].
+    /// Returns a node's index in [`Cluster::nodes`].
     pub fn find(&self, id: NodeId) -> Result<usize, Failure> {
         self.nodes.iter().position(|node| node.id == id).ok_or_else(|| {
             let names: Vec<String> = self.nodes.iter().map(Node::name).collect();
@@ -197,18 +196,18 @@ impl Cluster {
         })
     }
 
-    /// SIGKILL, now.
+    /// Sends SIGKILL to a node and returns the time of the signal.
     pub fn kill(&mut self, at: usize) -> Instant {
         self.nodes[at].process.kill();
         Instant::now()
     }
 
-    /// Waits for the end of a node that was killed.
+    /// Waits for a killed node to exit.
     pub async fn reap(&mut self, at: usize) {
         self.nodes[at].process.reap().await;
     }
 
-    /// Starts nodes that were killed, all at once, and waits until each answers.
+    /// Restarts killed nodes concurrently and waits until each responds.
     pub async fn restart(&mut self, places: &[usize]) -> Result<(), Failure> {
         let deadline = Instant::now() + START_DEADLINE;
         for at in places {
@@ -220,17 +219,17 @@ impl Cluster {
         Ok(())
     }
 
-    /// A setting, `key=value`, that holds from a node's next start on.
+    /// Adds a `key=value` setting that applies from the node's next start.
     pub fn set(&mut self, at: usize, setting: &str) {
         self.nodes[at].process.set(setting);
     }
 
-    /// The process of a node, to be ended gently or looked at.
+    /// Returns a node's process, to stop or inspect it.
     pub fn process(&mut self, at: usize) -> &mut NodeProcess {
         &mut self.nodes[at].process
     }
 
-    /// Cuts a node off from all others.
+    /// Isolates a node from all its peers.
     pub async fn partition(&self, at: usize) -> Result<(), Failure> {
         let node = &self.nodes[at];
         let others = self.nodes.iter().map(|node| node.id).filter(|id| *id != node.id);
@@ -239,7 +238,7 @@ impl Cluster {
         cut.map_err(|error| Failure::call(format!("cut off {}", node.name()), &error))
     }
 
-    /// Ends every partition.
+    /// Heals all partitions.
     pub async fn heal(&self) -> Result<(), Failure> {
         for node in self.nodes.iter().filter(|node| node.is_started()) {
             let healed = self.client.admin().inject_fault(&node.address(), &[]).await;
@@ -248,14 +247,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// What each node says of itself, in the order of [`Cluster::nodes`].
+    /// Returns each node's status, in the order of [`Cluster::nodes`].
     pub async fn statuses(&self) -> Vec<Option<NodeStatus>> {
         let admin = self.client.admin();
         join_all(self.nodes.iter().map(|node| status(&admin, node.address()))).await
     }
 
-    /// Waits until a node has applied, in each of its groups, all that the group's leader had when
-    /// this was called.
+    /// Waits until each of a node's replicas reaches the index that its leader had applied at the
+    /// time of the call.
     pub async fn wait_caught_up(&self, at: usize, deadline: Instant) -> Result<(), Failure> {
         let others = self.statuses().await;
         let wanted = |own: &GroupStatus| {
@@ -266,7 +265,7 @@ impl Cluster {
         let admin = self.client.admin();
         loop {
             let status = status(&admin, self.nodes[at].address()).await;
-            // A group without a leader has nothing to be caught up with, and is waited for.
+            // A leaderless group has no target index, so wait until it has a leader.
             let caught_up = status.is_some_and(|status| {
                 !status.groups.is_empty()
                     && status.groups.iter().all(|group| {
@@ -282,15 +281,15 @@ impl Cluster {
         }
     }
 
-    /// Keeps the scratch directory, for its logs.
+    /// Keeps the temporary directory so that its logs can be inspected.
     pub fn keep_logs(&mut self) {
         if let Some(scratch) = self.scratch.take() {
-            // The nodes' plans know the path.
+            // The nodes' configurations already hold the path.
             let _ = scratch.keep();
         }
     }
 
-    /// Stops all nodes: gently where their data are kept, at once where they go anyway.
+    /// Stops all nodes: gracefully if their data is kept, otherwise with SIGKILL.
     pub async fn stop(mut self) {
         let stops = self.nodes.iter_mut().map(|node| async {
             if self.keep {
@@ -303,12 +302,12 @@ impl Cluster {
         join_all(stops).await;
         self.client.close().await;
         if let Some(scratch) = self.scratch {
-            // What cannot be removed lies in the system's temporary directory, which is cleaned.
+            // Any leftovers are in the system's temporary directory, which the system cleans.
             let _ = scratch.close();
         }
     }
 
-    /// Waits until a node answers, and gives up at once when its process has ended.
+    /// Waits until a node responds. Fails immediately if its process exits.
     async fn wait_answer(&mut self, at: usize, deadline: Instant) -> Result<NodeStatus, Failure> {
         let admin = self.client.admin();
         loop {
@@ -327,7 +326,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until every shard of the map has a leader that says so itself.
+    /// Waits until every shard has a replica that reports itself as leader.
     async fn wait_led(&self, deadline: Instant) -> Result<(), Failure> {
         loop {
             if let Ok(map) = self.client.admin().map().await {
@@ -379,8 +378,8 @@ fn plans(plan: &ClusterPlan, dir: &Path, ports: &[Ports]) -> Vec<NodePlan> {
     ports.iter().enumerate().map(node).collect()
 }
 
-/// The directory to keep data in: absolute, and, where a cluster lies in it already, of as many
-/// nodes.
+/// Creates the data directory and returns its absolute path. Fails if it holds a cluster with a
+/// different number of nodes.
 fn kept_dir(dir: &Path, nodes: usize) -> Result<PathBuf, Failure> {
     let failed = |error: std::io::Error| Failure::io("use", dir, &error);
     fs::create_dir_all(dir).map_err(failed)?;
@@ -405,7 +404,7 @@ mod tests {
             data_dir,
             in_memory: false,
             settings: vec!["raft.heartbeat_interval=50ms".to_owned()],
-            // Apart from the ranges of the tests that start real nodes.
+            // Disjoint from the ranges of tests that start real nodes.
             ports: Some(31_000..32_000),
         }
     }

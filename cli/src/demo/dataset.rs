@@ -1,5 +1,5 @@
-//! Owns the tour's data: a real set that any Debian machine has, one record per package. Finds it, reads
-//! it, and compares it with what a cluster gives back. Writes nothing to the cluster (see `import`).
+//! Finds and reads the tour's data set, the package records of any Debian machine, and compares it
+//! with the cluster's contents. `import` does the writing.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -16,19 +16,19 @@ use crate::args::RecordFormat;
 use crate::failure::Failure;
 use crate::import::record::{Position, Records};
 
-/// Names another file of control records.
+/// Environment variable that selects another file of control records.
 const OVERRIDE: &str = "CORACLE_TOUR_DATA";
 
-/// What the package manager keeps about installed packages.
+/// The package manager's database of installed packages.
 const STATUS: &str = "/var/lib/dpkg/status";
 
-/// Records that a tour takes at most: with more of them it would take minutes on a small machine.
+/// Maximum number of records in a tour. More would take minutes on a small machine.
 pub const RECORDS_MAX: usize = 20_000;
 
-/// Records that make a tour worth its name.
+/// Minimum number of records for a meaningful tour.
 pub const RECORDS_MIN: usize = 1_000;
 
-/// Bad matches that are named one by one.
+/// Maximum number of mismatches listed individually.
 const NAMED_MAX: usize = 5;
 
 /// A set of records.
@@ -36,27 +36,27 @@ const NAMED_MAX: usize = 5;
 pub struct Dataset {
     /// The file that is imported.
     pub file: PathBuf,
-    /// Where it came from.
+    /// The source of the records, for display.
     pub origin: String,
-    /// What it says, by key; of records with one key the last.
+    /// Values by key. The last record with a key wins.
     pub records: BTreeMap<Bytes, Bytes>,
-    /// Records, those with the same key included.
+    /// Number of records, including duplicate keys.
     pub count: usize,
 }
 
-/// What a cluster gave back.
+/// Result of comparing the data set with the cluster's contents.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Compared {
-    /// Records that are there, byte for byte.
+    /// Number of records that match byte for byte.
     pub equal: u64,
-    /// Some that are not, and how.
+    /// Descriptions of the first mismatches.
     pub wrong: Vec<String>,
-    /// How many are not.
+    /// Total number of mismatches.
     pub wrong_count: u64,
 }
 
 impl Dataset {
-    /// The data of this machine; `dir` takes a copy where they come from a command.
+    /// Loads this machine's package data. If it comes from a command, saves a copy in `dir`.
     pub async fn find(dir: &Path) -> Result<Dataset, Failure> {
         if let Some(path) = std::env::var_os(OVERRIDE).map(PathBuf::from) {
             return Dataset::read(&path, format!("{} ({OVERRIDE})", path.display()));
@@ -78,7 +78,7 @@ impl Dataset {
         let steps = Records::new(reader, RecordFormat::Packages, Position::default());
         let mut records = BTreeMap::new();
         let mut count = 0;
-        // Those that cannot be read are passed over, here as in the import, and only good ones count.
+        // Skip malformed records without counting them, as the import does.
         for step in steps {
             if let Ok(record) = step.map_err(unreadable)?.record {
                 records.insert(record.key, record.value);
@@ -91,14 +91,14 @@ impl Dataset {
         Ok(Dataset { file: file.to_owned(), origin, records, count })
     }
 
-    /// Reads all of it back and compares it byte for byte.
+    /// Reads all records back and compares them byte for byte.
     pub async fn compare(&self, keyspace: &Keyspace) -> Result<Compared, Failure> {
         let mut compared = Compared::default();
         let mut missing = self.records.clone();
         let mut found = keyspace.scan(..).stream();
         let failed = |error| Failure::call("read the records back", &error);
         while let Some(pair) = found.try_next().await.map_err(failed)? {
-            // What else is in the keyspace comes from an earlier tour on the same data.
+            // Any other keys come from an earlier tour in the same data directory.
             if let Some(value) = missing.remove(&pair.key) {
                 match value == pair.value {
                     true => compared.equal += 1,
@@ -122,7 +122,7 @@ impl Compared {
     }
 }
 
-/// The package lists of this machine, written to a file; `None` where there are none.
+/// Writes this machine's package lists to a file. Returns `None` if they are unavailable.
 async fn dumpavail(dir: &Path) -> Option<PathBuf> {
     let mut command = Command::new("apt-cache");
     command.arg("dumpavail").stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);

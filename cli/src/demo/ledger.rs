@@ -1,12 +1,11 @@
-//! Owns the client's own account of a load: for every key what was acknowledged last, what may have
-//! been written, and what is under way. Judges what is read back. Asks nobody, and knows no clock but
-//! the instants that it is given.
+//! Tracks a load's acknowledged, unknown and in-flight writes per key, and checks reads against
+//! them. Performs no I/O and reads no clock.
 //!
-//! **Why its verdict holds.** A key has one writer, which waits for each answer before it writes again,
-//! so the acknowledged writes of a key have one order and the last one is what a later read must find.
-//! A write whose outcome is unknown may take effect at any time after it was sent. Such a key is
-//! *retired*: it is never written again, and from then on either of two values is right: the last one
-//! that was acknowledged, or that of the unknown write. Everything else is a loss.
+//! **Why the check is sound.** Each key has one writer, which waits for a response before it writes
+//! again. A key's acknowledged writes are therefore totally ordered, and a later read must return
+//! the last one. A write with an unknown outcome may take effect at any time after it was sent, so
+//! its key is *retired* and never written again. A retired key may hold the last acknowledged value
+//! or that of the unknown write. Any other value is a lost write.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,19 +15,19 @@ use bytes::Bytes;
 use coracle_client::NodeId;
 use coracle_client::topology::ShardId;
 
-/// Bytes of a value: a small record.
+/// Value size, typical of a small record.
 const VALUE_BYTES: usize = 128;
 
 /// A key of the load.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Ord, PartialOrd, Hash)]
 pub struct KeyId(pub u64);
 
-/// A write under way.
+/// A write in flight.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    /// Its key.
+    /// The key's id.
     pub id: KeyId,
-    /// Counts the writes of its key, from 1.
+    /// Sequence number among the key's writes, starting at 1.
     pub sequence: u64,
     /// The key's bytes.
     pub key: Bytes,
@@ -37,53 +36,53 @@ pub struct Attempt {
     number: u64,
 }
 
-/// What may be read of a key.
+/// The values that a read of a key may return.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Expected {
-    /// The last write that was acknowledged; 0 for none.
+    /// Sequence number of the last acknowledged write, or 0 if there is none.
     pub acknowledged: u64,
-    /// How many were.
+    /// Number of acknowledged writes.
     pub acknowledgements: u64,
-    /// A write after it that may have been applied.
+    /// A later write that may have been applied.
     pub unknown: Option<u64>,
 }
 
-/// What a read says about a key.
+/// Result of checking a read.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Verdict {
-    /// The last acknowledged write is there (or the key was never written, and is absent).
+    /// The read returned the last acknowledged write, or nothing if there was none.
     Kept,
-    /// The unknown one after it is there.
+    /// The read returned the write with the unknown outcome.
     UnknownApplied,
-    /// An acknowledged write is not there.
+    /// An acknowledged write is missing.
     Lost,
 }
 
-/// Where a shard's answers came from, and how many.
+/// Write statistics of one shard.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ShardSeen {
-    /// The node that answered last.
+    /// The node that acknowledged the latest write.
     pub node: NodeId,
     /// Acknowledged writes.
     pub writes: u64,
 }
 
-/// A node was killed: what its shards did afterwards.
+/// Recovery of the shards that a killed node led.
 #[derive(Clone, Debug)]
 pub struct Failover {
-    /// The node.
+    /// The killed node.
     pub victim: NodeId,
-    /// When.
+    /// Time of the kill.
     pub at: Instant,
     /// The shards that it led.
     pub led: BTreeSet<ShardId>,
-    /// For each, from the kill to the first write that another node acknowledged.
+    /// Per shard, the time from the kill to the first write acknowledged by another node.
     pub first_writes: BTreeMap<ShardId, Duration>,
 }
 
-/// See the head of this file. Shared by all writers.
+/// The record of all writes, shared by the writers. See the module documentation.
 pub struct Ledger {
-    /// Tells this run's keys from those of others.
+    /// Key prefix that separates this run from others.
     run: String,
     state: Mutex<State>,
 }
@@ -92,7 +91,7 @@ pub struct Ledger {
 struct State {
     keys: Vec<Expected>,
     next_sequence: HashMap<KeyId, u64>,
-    /// Where a key's last answer came from.
+    /// The shard that last acknowledged each key.
     shard_of: HashMap<KeyId, ShardId>,
     shards: BTreeMap<ShardId, ShardSeen>,
     in_flight: BTreeMap<u64, KeyId>,
@@ -102,24 +101,24 @@ struct State {
 }
 
 impl Ledger {
-    /// Empty. `run` must differ from every other run on the same cluster.
+    /// Creates an empty ledger. `run` must be unique among runs on the same cluster.
     pub fn new(run: impl Into<String>) -> Ledger {
         Ledger { run: run.into(), state: Mutex::default() }
     }
 
-    /// A key that nobody has written, for one writer alone.
+    /// Allocates an unused key for a single writer.
     pub fn new_key(&self) -> KeyId {
         let mut state = self.state();
         state.keys.push(Expected::default());
         KeyId(state.keys.len() as u64 - 1)
     }
 
-    /// The key's bytes.
+    /// Returns the key's bytes.
     pub fn key(&self, id: KeyId) -> Bytes {
         Bytes::from(format!("load/{}/{:06}", self.run, id.0))
     }
 
-    /// The next write of a key begins now.
+    /// Records the start of a key's next write.
     pub fn begin(&self, id: KeyId) -> Attempt {
         let mut state = self.state();
         assert!(state.keys[id.0 as usize].unknown.is_none(), "a retired key is not written again");
@@ -132,7 +131,7 @@ impl Ledger {
         Attempt { id, sequence, key: self.key(id), value: value(id, sequence), number }
     }
 
-    /// It was acknowledged, by this node.
+    /// Records that `node` acknowledged the write.
     pub fn acknowledged(&self, attempt: &Attempt, shard: ShardId, node: NodeId, at: Instant) {
         let mut state = self.state();
         state.in_flight.remove(&attempt.number);
@@ -145,7 +144,7 @@ impl Ledger {
         seen.node = node;
         seen.writes += 1;
         if let Some(failover) = &mut state.failover {
-            // An answer of the victim's may still have been on its way.
+            // A response from the killed node may still have been in flight.
             if node != failover.victim && failover.led.contains(&shard) {
                 let after = at.saturating_duration_since(failover.at);
                 failover.first_writes.entry(shard).or_insert(after);
@@ -153,24 +152,24 @@ impl Ledger {
         }
     }
 
-    /// It was surely not applied, and never will be.
+    /// Records that the write was not applied and never will be.
     pub fn refused(&self, attempt: &Attempt) {
         self.state().in_flight.remove(&attempt.number);
     }
 
-    /// It may have been applied, or may still be. Retires the key.
+    /// Records that the write's outcome is unknown, and retires the key.
     pub fn unknown(&self, attempt: &Attempt) {
         let mut state = self.state();
         state.in_flight.remove(&attempt.number);
         state.keys[attempt.id.0 as usize].unknown = Some(attempt.sequence);
     }
 
-    /// What may be read of a key now.
+    /// Returns the values that a read of the key may return now.
     pub fn expected(&self, id: KeyId) -> Expected {
         self.state().keys[id.0 as usize]
     }
 
-    /// Every key that was written, and what may be read of it.
+    /// Returns every written key with its expected values.
     pub fn all(&self) -> Vec<(KeyId, Expected)> {
         let state = self.state();
         let keys =
@@ -178,41 +177,41 @@ impl Ledger {
         keys.filter(|(_, expected)| *expected != Expected::default()).collect()
     }
 
-    /// Writes that were acknowledged.
+    /// Returns the number of acknowledged writes.
     pub fn acknowledgements(&self) -> u64 {
         self.state().acknowledged
     }
 
-    /// Each shard that took a write.
+    /// Returns the statistics of each shard that acknowledged a write.
     pub fn shards(&self) -> BTreeMap<ShardId, ShardSeen> {
         self.state().shards.clone()
     }
 
-    /// The writes under way whose key was last seen on one of these shards, by number.
+    /// Returns the numbers of the in-flight writes whose key was last seen on one of `shards`.
     pub fn in_flight_on(&self, shards: &BTreeSet<ShardId>) -> BTreeSet<u64> {
         let state = self.state();
         let on = |id: &KeyId| state.shard_of.get(id).is_some_and(|shard| shards.contains(shard));
         state.in_flight.iter().filter(|(_, id)| on(id)).map(|(number, _)| *number).collect()
     }
 
-    /// A node was killed: from now on the first writes of the shards that it led are noted.
+    /// Starts recording the first write on each shard that a killed node led.
     pub fn watch_failover(&self, victim: NodeId, led: BTreeSet<ShardId>, at: Instant) {
         let first_writes = BTreeMap::new();
         self.state().failover = Some(Failover { victim, at, led, first_writes });
     }
 
-    /// What has been noted since.
+    /// Returns the failover measurements so far.
     pub fn failover(&self) -> Option<Failover> {
         self.state().failover.clone()
     }
 
-    /// Judges what was read of a key while nobody was writing it.
+    /// Checks a value that was read while no write to the key was in flight.
     pub fn judge(&self, id: KeyId, found: Option<&[u8]>) -> Verdict {
         judge(id, &self.expected(id), found)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // A writer that panicked did so outside: every change above is whole.
+        // No method panics partway through an update, so poisoned state is still consistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -231,7 +230,7 @@ fn judge(id: KeyId, expected: &Expected, found: Option<&[u8]>) -> Verdict {
     }
 }
 
-/// The value of one write: no other write has the same.
+/// Returns the unique value of one write.
 fn value(id: KeyId, sequence: u64) -> Bytes {
     let mut text = format!("{:06}:{sequence}:", id.0).into_bytes();
     text.resize(VALUE_BYTES.max(text.len()), b'.');

@@ -1,5 +1,5 @@
-//! Owns the load: writers that note everything in the ledger, the checks while it runs, figures over a
-//! window, and the reading back at the end. Does not judge (see `ledger`) and prints nothing.
+//! Generates the demo load: runs writers that record every write in the `ledger`, checks reads,
+//! collects statistics, and verifies all keys at the end.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -15,25 +15,25 @@ use crate::failure::{Exit, Failure};
 
 use super::ledger::{KeyId, Ledger, Verdict};
 
-/// Keys of each writer: few enough that many are overwritten again and again.
+/// Keys per writer. Few enough that they are overwritten often.
 const KEYS_PER_WRITER: usize = 16;
 
-/// One of so many operations reads a key back and judges it.
+/// On average, one in this many operations is a checked read.
 const READ_ONE_OF: u32 = 4;
 
-/// After a refusal: the cluster is not well, and the figures need no flood of failures.
+/// Backoff after a failure, so that an unhealthy cluster does not flood the statistics with errors.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Keys that are read back in one call.
+/// Keys per request during verification.
 const VERIFY_CHUNK: usize = 256;
 
-/// How long the reading back may take.
+/// Timeout of the verification.
 const VERIFY_DEADLINE: Duration = Duration::from_secs(60);
 
-/// The longest latency that the histogram tells apart, in microseconds: beyond every timeout.
+/// Upper bound of the latency histogram in microseconds. Exceeds every timeout.
 const LATENCY_MAX_US: u64 = 120_000_000;
 
-/// Writers at work. Dropping it aborts them.
+/// A running load. Dropping it aborts the writers.
 pub struct Load {
     ledger: Arc<Ledger>,
     window: Arc<Mutex<Window>>,
@@ -41,20 +41,20 @@ pub struct Load {
     writers: JoinSet<()>,
 }
 
-/// What happened since the last look.
+/// Load statistics of one time window.
 #[derive(Clone)]
 pub struct Window {
-    /// When it began.
+    /// Start of the window.
     pub since: Instant,
-    /// Operations that were answered as they should.
+    /// Operations that succeeded.
     pub ok: u64,
     /// Operations that failed.
     pub failed: u64,
     /// Reads that found an acknowledged write missing.
     pub lost: u64,
-    /// In microseconds, of all operations.
+    /// Latencies of all operations, in microseconds.
     latencies: Histogram<u64>,
-    /// Why the last one failed.
+    /// The most recent error.
     pub last_failure: Option<String>,
 }
 
@@ -71,17 +71,17 @@ impl Window {
         }
     }
 
-    /// The latency that this share of the operations did not pass.
+    /// Returns the latency at the given quantile.
     pub fn quantile(&self, quantile: f64) -> Duration {
         Duration::from_micros(self.latencies.value_at_quantile(quantile))
     }
 
-    /// Operations per second.
+    /// Returns operations per second.
     pub fn rate(&self) -> f64 {
         (self.ok + self.failed) as f64 / self.since.elapsed().as_secs_f64().max(0.001)
     }
 
-    /// In percent; 100 where nothing happened.
+    /// Returns the success rate in percent, or 100 if there were no operations.
     pub fn success(&self) -> f64 {
         let all = self.ok + self.failed;
         if all == 0 { 100.0 } else { self.ok as f64 * 100.0 / all as f64 }
@@ -89,8 +89,8 @@ impl Window {
 }
 
 impl Load {
-    /// Starts a writer on each of these, which make so many operations per second together; 0 makes
-    /// as many as go.
+    /// Starts one writer per keyspace handle. `rate` is the total number of operations per second;
+    /// 0 means unlimited.
     pub fn start(writers: Vec<Keyspace>, ledger: Arc<Ledger>, rate: u32) -> Load {
         let (stop, stopped) = watch::channel(false);
         let window = Arc::new(Mutex::new(Window::new()));
@@ -109,26 +109,26 @@ impl Load {
         Load { ledger, window, stop, writers: tasks }
     }
 
-    /// What happened since the last call.
+    /// Returns the statistics since the previous call.
     pub fn take_window(&self) -> Window {
         let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::replace(&mut window, Window::new())
     }
 
-    /// The account of it.
+    /// Returns the load's ledger.
     pub fn ledger(&self) -> &Arc<Ledger> {
         &self.ledger
     }
 
-    /// Lets every writer finish what it has under way.
+    /// Stops the writers after their in-flight operations finish.
     pub async fn finish(mut self) {
-        // Without receivers there is nobody left to stop.
+        // Sending fails only if all writers have already exited.
         let _ = self.stop.send(true);
         while self.writers.join_next().await.is_some() {}
     }
 }
 
-/// One writer, with keys of its own. One operation at a time.
+/// A writer with exclusive keys and one operation in flight at a time.
 struct Writer {
     keyspace: Keyspace,
     ledger: Arc<Ledger>,
@@ -139,7 +139,7 @@ struct Writer {
 impl Writer {
     async fn run(mut self, interval: Option<Duration>, mut stopped: watch::Receiver<bool>) {
         let mut ticks = interval.map(|interval| {
-            // Writers begin at different moments: all at once would be a saw, not a load.
+            // Stagger the writers so that the load does not arrive in bursts.
             let first = interval.mul_f64(rand::rng().random_range(0.0..1.0));
             let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + first, interval);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -187,7 +187,7 @@ impl Writer {
         self.note(started, written.as_ref().err(), false)
     }
 
-    /// Nobody else writes the key, so the last acknowledged write must be there, exactly.
+    /// Reads and checks a key. It has no other writer, so it must hold the last acknowledged write.
     async fn read(&self, id: KeyId) -> bool {
         let started = Instant::now();
         let found = self.keyspace.get(self.ledger.key(id)).await;
@@ -213,22 +213,22 @@ impl Writer {
     }
 }
 
-/// What the reading back found.
+/// Result of the final verification.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Verified {
     /// Keys that were read.
     pub keys: u64,
-    /// Acknowledged writes that their values account for.
+    /// Total acknowledged writes to those keys.
     pub acknowledged: u64,
-    /// Keys whose acknowledged write is not there.
+    /// Keys that lost an acknowledged write.
     pub lost: Vec<String>,
     /// Unknown writes that turned out to have been applied.
     pub unknown_applied: u64,
-    /// Unknown writes in all.
+    /// Total writes with an unknown outcome.
     pub unknown: u64,
 }
 
-/// Reads every key of the ledger back, linearizably, and judges it. Nobody may be writing.
+/// Checks every key in the ledger with a linearizable read. All writers must have stopped.
 pub async fn verify(client: &Client, keyspace: &str, ledger: &Ledger) -> Result<Verified, Failure> {
     let keyspace = client.keyspace(keyspace);
     let deadline = Instant::now() + VERIFY_DEADLINE;

@@ -1,5 +1,5 @@
-//! Owns the ports of a demo's nodes: the same each time where those are free. Does not hold them: a server that starts
-//! later may still find one taken, and says so.
+//! Chooses ports for the demo's nodes, preferring fixed defaults. Ports are not reserved, so a
+//! server may still report one as in use when it starts.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,18 +11,18 @@ use rand::Rng;
 /// The ports of one node.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Ports {
-    /// gRPC for clients.
+    /// Address for clients (gRPC).
     pub client: SocketAddr,
-    /// Other nodes.
+    /// Address for other nodes.
     pub peer: SocketAddr,
-    /// Metrics and health.
+    /// Address for metrics and health checks.
     pub http: SocketAddr,
 }
 
-/// First client, peer and HTTP port of a demo: easy to remember, beside those of a lone server.
+/// First client, peer and HTTP port. Easy to remember, and next to a standalone server's defaults.
 const PREFERRED: [u16; 3] = [7401, 7501, 7601];
 
-/// The ports to be remembered, or others where one of those is taken. Says which it was.
+/// Returns the preferred ports and `true`, or other free ports and `false` if any is in use.
 pub fn preferred_or_free(nodes: usize, rng: &mut impl Rng) -> io::Result<(Vec<Ports>, bool)> {
     let preferred: Vec<Ports> = (0..nodes as u16)
         .map(|node| {
@@ -37,7 +37,7 @@ pub fn preferred_or_free(nodes: usize, rng: &mut impl Rng) -> io::Result<(Vec<Po
     }
 }
 
-/// Free ports of a range for so many nodes, in rising order.
+/// Returns free ports in `range` for each node, in ascending order.
 pub fn free(nodes: usize, range: Range<u16>, rng: &mut impl Rng) -> io::Result<Vec<Ports>> {
     let ports = free_addresses(Ipv4Addr::LOCALHOST.into(), range, nodes * 3, rng)?;
     let (client, rest) = ports.split_at(nodes);
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn one_that_is_taken_moves_them_all() {
-        // Whoever else holds it, it is taken now.
+        // If the bind fails, another process holds the port. Either way it is in use.
         let _held = TcpListener::bind(local(PREFERRED[0]));
         let (ports, is_preferred) = preferred_or_free(1, &mut rand::rng()).unwrap();
         assert!(!is_preferred);

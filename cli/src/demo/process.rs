@@ -1,5 +1,5 @@
-//! Owns one node as a process of this program: start, SIGKILL, SIGTERM, and what its log says when it
-//! ends. Does not know the cluster it belongs to. The end-to-end tests use it too.
+//! Runs one node as a child process: starts it, sends SIGKILL or SIGTERM, and reads its log. Also
+//! used by the end-to-end tests.
 
 use std::fs::{self, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
@@ -14,19 +14,19 @@ use crate::failure::Failure;
 
 use super::ports::Ports;
 
-/// The end of a log that is looked at when a node does not start.
+/// Size of the log tail shown when a node fails to start.
 const LOG_TAIL_BYTES: u64 = 4 << 10;
 
-/// How a node is started.
+/// Launch configuration of a node.
 #[derive(Clone, Debug)]
 pub struct NodePlan {
-    /// The program: this one.
+    /// Path of the `coracle` executable.
     pub program: PathBuf,
-    /// Identity, log and shards; the log file of the process stands beside it.
+    /// The data directory. The process's log file is placed next to it.
     pub data_dir: PathBuf,
-    /// Where it listens.
+    /// Listen addresses.
     pub ports: Ports,
-    /// Its failure domain.
+    /// The node's zone.
     pub zone: String,
     /// Peer addresses of all nodes.
     pub join: Vec<String>,
@@ -35,7 +35,7 @@ pub struct NodePlan {
 }
 
 impl NodePlan {
-    /// The command line behind the program's name.
+    /// Returns the command line arguments.
     pub fn args(&self) -> Vec<String> {
         let mut args = vec![
             "server".to_owned(),
@@ -52,13 +52,13 @@ impl NodePlan {
         args
     }
 
-    /// Where the process's output goes.
+    /// Returns the path of the process's log file.
     pub fn log(&self) -> PathBuf {
         self.data_dir.with_extension("log")
     }
 }
 
-/// A node that runs, or ran. Killed when it is dropped.
+/// A node's process, running or not. Killed on drop.
 #[derive(Debug)]
 pub struct NodeProcess {
     plan: NodePlan,
@@ -66,22 +66,22 @@ pub struct NodeProcess {
 }
 
 impl NodeProcess {
-    /// Not started yet.
+    /// Creates the handle without starting the process.
     pub fn new(plan: NodePlan) -> NodeProcess {
         NodeProcess { plan, child: None }
     }
 
-    /// How it is started.
+    /// Returns the launch configuration.
     pub fn plan(&self) -> &NodePlan {
         &self.plan
     }
 
-    /// A setting, `key=value`, that holds from the next start on.
+    /// Adds a `key=value` setting that applies from the next start.
     pub fn set(&mut self, setting: &str) {
         self.plan.settings.push(setting.to_owned());
     }
 
-    /// Starts it. Returns at once: that it serves shows when it answers.
+    /// Spawns the process without waiting for it to serve.
     pub fn start(&mut self) -> Result<(), Failure> {
         assert!(self.child.is_none(), "a node is started when it does not run");
         let path = self.plan.log();
@@ -95,9 +95,10 @@ impl NodeProcess {
         let [out, err] = opened().map_err(|error| Failure::io("write", &path, &error))?;
         let mut command = Command::new(&self.plan.program);
         command.args(self.plan.args()).stdin(Stdio::null()).stdout(out).stderr(err);
-        // Ctrl-C is for whoever started it, who then ends it in its own way.
+        // Use a separate process group so that Ctrl-C reaches only the parent, which stops the
+        // node.
         command.process_group(0).kill_on_drop(true);
-        // What is set for a node of the user's own is not meant for this one.
+        // Do not inherit settings that are meant for the user's own nodes.
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("CORACLE_") {
                 command.env_remove(name);
@@ -109,35 +110,35 @@ impl NodeProcess {
         Ok(())
     }
 
-    /// Whether it was started and not yet ended by us.
+    /// Returns whether the process was started and has not been stopped or reaped.
     pub fn is_started(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Why it ended by itself, with the end of its log; `None` while it runs.
+    /// Returns the exit status and log tail if the process has exited, or `None` while it runs.
     pub fn ended(&mut self) -> Option<String> {
         let status = self.child.as_mut()?.try_wait().ok()??;
         self.child = None;
         Some(format!("it ended ({status}); its log ends with:\n{}", self.log_tail()))
     }
 
-    /// SIGKILL, now: it is on its way when this returns. Then [`NodeProcess::reap`].
+    /// Sends SIGKILL without waiting. Follow with [`NodeProcess::reap`].
     pub fn kill(&mut self) {
         if let Some(child) = &mut self.child {
-            // It fails only where the process has ended already.
+            // Fails only if the process has already exited.
             let _ = child.start_kill();
         }
     }
 
-    /// Waits for the end of a node that was killed.
+    /// Waits for a killed process to exit.
     pub async fn reap(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // The kernel ends what SIGKILL was sent to; of a wait that fails nothing follows.
+            // SIGKILL always ends the process, so a failed wait can be ignored.
             let _ = child.wait().await;
         }
     }
 
-    /// SIGTERM; SIGKILL when it has not ended after so long. Returns how it ended.
+    /// Sends SIGTERM, then SIGKILL after the timeout. Returns the exit status.
     pub async fn stop(&mut self, patience: Duration) -> Option<ExitStatus> {
         let mut child = self.child.take()?;
         self.signal(&child, Signal::TERM);
@@ -148,14 +149,14 @@ impl NodeProcess {
         child.wait().await.ok()
     }
 
-    /// Waits until it has ended by itself; `None` when it has not after so long.
+    /// Waits for the process to exit. Returns `None` on timeout.
     pub async fn wait(&mut self, patience: Duration) -> Option<ExitStatus> {
         let status = tokio::time::timeout(patience, self.child.as_mut()?.wait()).await.ok()?;
         self.child = None;
         status.ok()
     }
 
-    /// The last lines of its log.
+    /// Returns the last lines of the log.
     pub fn log_tail(&self) -> String {
         let read = || -> std::io::Result<String> {
             let mut log = fs::File::open(self.plan.log())?;
@@ -169,7 +170,7 @@ impl NodeProcess {
     }
 
     fn signal(&self, child: &Child, signal: Signal) {
-        // A child that is waited for keeps its id to itself: no other process can have it.
+        // The pid cannot be reused until the child is reaped.
         let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         if let Some(pid) = pid {
             let _ = kill_process(pid, signal);

@@ -1,5 +1,5 @@
-//! Owns how a demo looks: lines with the time since its start, and one line of figures that is redrawn
-//! on a terminal. Formats; `output` prints. Reads the commands that people type.
+//! Formats the demo's output, timestamped events and a live statistics line, and parses interactive
+//! commands.
 
 use std::io::{BufRead, IsTerminal};
 use std::sync::{Mutex, PoisonError};
@@ -13,26 +13,26 @@ use crate::output::{Output, Progress, count, latency};
 
 use super::load::Window;
 
-/// What can be typed.
+/// An interactive command.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Command {
-    /// SIGKILL, by default to the node that leads the busiest shard.
+    /// Sends SIGKILL to a node, by default the leader of the busiest shard.
     Kill(Option<NodeId>),
-    /// Start again, by default every node that was killed.
+    /// Restarts a node, by default all killed nodes.
     Restart(Option<NodeId>),
-    /// Cut off from all others, by default the node that leads the busiest shard.
+    /// Isolates a node, by default the leader of the busiest shard.
     Partition(Option<NodeId>),
-    /// End every partition.
+    /// Heals all partitions.
     Heal,
-    /// How the cluster is.
+    /// Shows cluster health.
     Status,
-    /// What can be typed.
+    /// Lists the commands.
     Help,
-    /// End.
+    /// Exits the demo.
     Quit,
 }
 
-/// The keys, for people.
+/// Help text for the interactive commands.
 pub const HELP: &str = "\
 k  kill -9 the node that leads the busiest shard   :kill n3
 r  restart what was killed                         :restart n3
@@ -42,7 +42,7 @@ s  how the cluster is                              :status
 q  quit                                            (each followed by Enter)";
 
 impl Command {
-    /// Reads one line; `None` for an empty one.
+    /// Parses one line. Returns `None` if it is empty.
     pub fn parse(line: &str) -> Result<Option<Command>, String> {
         let mut words = line.split_whitespace();
         let Some(word) = words.next() else {
@@ -63,10 +63,10 @@ impl Command {
     }
 }
 
-/// Lines of standard input, until it ends.
+/// Streams the lines of standard input until it closes.
 pub fn typed() -> mpsc::Receiver<String> {
     let (tx, rx) = mpsc::channel(16);
-    // Detached: a read of a terminal cannot be ended, and the process does not wait for it.
+    // Detach the thread: a terminal read cannot be cancelled and must not block exit.
     let reading = std::thread::Builder::new().name("keys".to_owned()).spawn(move || {
         for line in std::io::stdin().lock().lines() {
             let Ok(line) = line else { return };
@@ -75,7 +75,7 @@ pub fn typed() -> mpsc::Receiver<String> {
             }
         }
     });
-    // Without the thread nothing is typed; Ctrl-C still ends the demo.
+    // If the spawn failed there is no input, but Ctrl-C still ends the demo.
     drop(reading);
     rx
 }
@@ -89,7 +89,7 @@ pub struct Screen<'a> {
 }
 
 impl<'a> Screen<'a> {
-    /// Its clock starts now.
+    /// Creates the screen. Event times are relative to this call.
     pub fn new(output: &'a Output, plain: bool) -> Screen<'a> {
         let figures = Mutex::new(match std::io::stdin().is_terminal() {
             true => output.progress().with_prompt(),
@@ -98,20 +98,20 @@ impl<'a> Screen<'a> {
         Screen { output, started: Instant::now(), figures, plain: plain || !output.is_terminal() }
     }
 
-    /// A line without the time.
+    /// Prints a line without a timestamp.
     pub fn line(&self, text: &str) {
         self.figures.lock().unwrap_or_else(PoisonError::into_inner).clear();
-        // When nobody reads any more, the demo still ends in order.
+        // The demo must shut down cleanly even if its output is closed.
         let _ = self.output.line(text).and_then(|()| self.output.flush());
     }
 
-    /// Something happened.
+    /// Prints a timestamped event.
     pub fn event(&self, text: &str) {
         let seconds = self.started.elapsed().as_secs_f64();
         self.line(&format!("  {seconds:6.1} s  {text}"));
     }
 
-    /// Says what comes next, in a script.
+    /// Prints the heading of a script step.
     pub fn caption(&self, text: &str) {
         let text = match self.plain {
             true => format!("== {text}"),
@@ -121,7 +121,7 @@ impl<'a> Screen<'a> {
         self.line(&text);
     }
 
-    /// Shows the figures, if it is time to. Takes the window only then.
+    /// Draws the load statistics if an update is due. Calls `take` only in that case.
     pub fn figures(&self, take: impl FnOnce() -> Window) {
         let mut figures = self.figures.lock().unwrap_or_else(PoisonError::into_inner);
         figures.update(|| {
@@ -133,13 +133,13 @@ impl<'a> Screen<'a> {
         });
     }
 
-    /// Somebody has typed a line.
+    /// Records that the user entered a line.
     pub fn entered(&self) {
         self.figures.lock().unwrap_or_else(PoisonError::into_inner).entered();
     }
 }
 
-/// A window in one line.
+/// Formats a window's statistics as one line.
 pub fn figures_line(window: &Window) -> String {
     let mut line = format!(
         "  load {} op/s   ok {:.2} %   p50 {}   p99 {}",

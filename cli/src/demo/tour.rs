@@ -1,5 +1,5 @@
-//! Owns the tour: a demo that runs by itself, says what it does, and ends with a verdict. Each step is
-//! a function; what they measure is judged in `verdict`.
+//! Runs the tour, a scripted demo that narrates its steps and ends with pass or fail. `verdict`
+//! evaluates the measurements.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,37 +20,37 @@ use super::load::{Load, verify};
 use super::screen::{Screen, figures_line};
 use super::verdict::{Figures, WRITES_MIN};
 
-/// Where the imported records go: apart from the load's.
+/// Keyspace for the imported records, separate from the load's keys.
 const KEYSPACE: &str = "packages";
 
-/// Writers of the load: enough that writes are always in flight on every shard.
+/// Number of writers. Enough to keep writes in flight on every shard.
 const WRITERS: usize = 64;
 
-/// Load before the kill: long enough to know which shard is busiest, and who leads it.
+/// Duration of the load before the kill. Long enough to find the busiest shard and its leader.
 const BEFORE_KILL: Duration = Duration::from_secs(4);
 
-/// Acknowledged writes that are aimed at: a fifth more than are wanted.
+/// Target number of acknowledged writes: 20% above the required minimum.
 const WRITES_AIM: u64 = WRITES_MIN + WRITES_MIN / 5;
 
-/// How long the shards of a killed node may take until each has taken a write.
+/// Timeout for all shards of the killed node to accept a write again.
 const FAILOVER_DEADLINE: Duration = Duration::from_secs(20);
 
-/// How long the restarted node may take to catch up.
+/// Timeout for the restarted node to catch up.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(60);
 
-/// How long the load may take to reach its aim.
+/// Timeout for the load to reach its target.
 const LOAD_DEADLINE: Duration = Duration::from_secs(60);
 
-/// How long to wait for a moment with a write in flight on the busiest leader.
+/// Maximum wait for a write to be in flight on the busiest leader.
 const KILL_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Between two looks.
+/// Polling interval.
 const POLL: Duration = Duration::from_millis(5);
 
-/// Between two lines of figures.
+/// Interval between statistics lines.
 const FIGURES_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Takes the tour on a cluster that stands. `rate` is in operations per second.
+/// Runs the tour on a bootstrapped cluster. `rate` is in operations per second.
 pub async fn run(
     cluster: &mut Cluster,
     screen: &Screen<'_>,
@@ -110,7 +110,7 @@ pub async fn run(
     }
 }
 
-/// Imports the data through one node, and reads them back through another.
+/// Imports the data through one node, and reads it back through another.
 async fn import(
     cluster: &Cluster,
     screen: &Screen<'_>,
@@ -153,7 +153,7 @@ async fn import(
     Ok(compared)
 }
 
-/// A client that knows only one node to begin with.
+/// Creates a client seeded with a single node.
 fn client(cluster: &Cluster, at: usize) -> Result<Client, Failure> {
     let node = &cluster.nodes()[at];
     let builder = Client::builder().seeds([node.address()]).name("coracle-tour");
@@ -163,7 +163,7 @@ fn client(cluster: &Cluster, at: usize) -> Result<Client, Failure> {
         .map_err(|error| Failure::call("make a client", &error))
 }
 
-/// The node whose shard took most writes, and all shards that it leads.
+/// Returns the leader of the shard with the most writes, and all shards that it leads.
 pub fn busiest(ledger: &Ledger) -> Option<(NodeId, BTreeSet<coracle_client::ShardId>)> {
     let shards = ledger.shards();
     let node = shards.values().max_by_key(|seen: &&ShardSeen| seen.writes)?.node;
@@ -171,8 +171,8 @@ pub fn busiest(ledger: &Ledger) -> Option<(NodeId, BTreeSet<coracle_client::Shar
     Some((node, led.collect()))
 }
 
-/// Kills the node that leads the busiest shard, at a moment when writes to it are unanswered. Returns
-/// its place, and how many were: those that were under way before the signal and still after it.
+/// Kills the leader of the busiest shard while writes to it are in flight. Returns the node's index
+/// and the number of writes that were in flight both before and after the signal.
 async fn kill(
     cluster: &mut Cluster,
     ledger: &Ledger,
@@ -183,8 +183,8 @@ async fn kill(
         if let Some((node, led)) = busiest(ledger) {
             let at = cluster.find(node)?;
             let before = ledger.in_flight_on(&led);
-            // Without a write in flight the kill would prove nothing; at the deadline it is done
-            // anyway, and the verdict says so.
+            // A kill without a write in flight proves nothing. At the deadline kill anyway, and let
+            // the verdict report it.
             if !before.is_empty() || Instant::now() >= deadline {
                 let killed = cluster.kill(at);
                 let after = ledger.in_flight_on(&led);
@@ -205,7 +205,7 @@ async fn kill(
     }
 }
 
-/// Waits until every shard that the killed node led has taken a write again.
+/// Waits until every shard that the killed node led accepts a write again.
 async fn watch_failover(watch: &mut Watch<'_>, ledger: &Ledger, screen: &Screen<'_>) -> Failover {
     let done = |ledger: &Ledger| {
         ledger.failover().is_some_and(|failover| failover.first_writes.len() == failover.led.len())
@@ -226,7 +226,7 @@ async fn watch_failover(watch: &mut Watch<'_>, ledger: &Ledger, screen: &Screen<
     failover
 }
 
-/// Shows the load's figures while something is waited for.
+/// Printer of load statistics while the tour waits.
 struct Watch<'a> {
     load: &'a Load,
     screen: &'a Screen<'a>,
@@ -240,7 +240,7 @@ impl<'a> Watch<'a> {
         Watch { load, screen, shown: Instant::now(), lost: 0 }
     }
 
-    /// Waits so long, or until `done`. Returns the acknowledged writes.
+    /// Waits until `done` or for at most `limit`. Returns the number of acknowledged writes.
     async fn until(&mut self, limit: Duration, done: impl Fn(&Ledger) -> bool) -> u64 {
         let deadline = Instant::now() + limit;
         let ledger = self.load.ledger();

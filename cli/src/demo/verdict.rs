@@ -1,5 +1,4 @@
-//! Owns the tour's verdict: what it must have shown, and what it says when it has not. A plain function
-//! of the figures. Measures nothing.
+//! Evaluates the tour's measurements against its pass criteria and formats the result.
 
 use std::time::Duration;
 
@@ -8,39 +7,39 @@ use crate::output::{count, duration};
 use super::dataset::{Compared, RECORDS_MIN};
 use super::load::Verified;
 
-/// Acknowledged writes below which a tour proves too little.
+/// Minimum number of acknowledged writes for a meaningful tour.
 pub const WRITES_MIN: u64 = 10_000;
 
-/// What a tour has measured.
+/// Measurements of a tour.
 #[derive(Clone, Debug, Default)]
 pub struct Figures {
     /// Records read back after the import.
     pub imported: Compared,
-    /// The same after the failover.
+    /// Records read back after the failover.
     pub imported_after: Compared,
-    /// The load's ledger, read back.
+    /// Result of verifying the load's ledger.
     pub verified: Verified,
     /// Reads under load that found an acknowledged write missing.
     pub lost_under_load: u64,
-    /// Writes to shards of the killed node that were unanswered when it was killed, and still after.
+    /// Writes to the killed node's shards that were in flight both before and after the kill.
     pub in_flight_at_kill: usize,
     /// Shards that the killed node led.
     pub shards_led: usize,
-    /// From the kill to the first acknowledged write on one of them; `None`: there was none.
+    /// Time from the kill until the first of those shards acknowledged a write. `None` if none did.
     pub failover_first: Option<Duration>,
-    /// To the first on the last of them; `None`: not on all.
+    /// Time until all of those shards had acknowledged a write. `None` if some never did.
     pub failover_last: Option<Duration>,
-    /// From its restart until the killed node had caught up.
+    /// Time that the killed node took to catch up after its restart.
     pub caught_up: Duration,
 }
 
 impl Figures {
-    /// Acknowledged writes that were not there.
+    /// Returns the number of lost acknowledged writes.
     pub fn lost(&self) -> u64 {
         self.verified.lost.len() as u64 + self.lost_under_load + self.imported_after.wrong_count
     }
 
-    /// What was not shown. Empty: the tour has passed.
+    /// Returns the unmet criteria. The tour passes if there are none.
     pub fn shortcomings(&self) -> Vec<String> {
         let mut wrong = Vec::new();
         let mut expect = |holds: bool, text: String| {
@@ -70,7 +69,7 @@ impl Figures {
         wrong
     }
 
-    /// The block at the end.
+    /// Formats the final report.
     pub fn block(&self) -> String {
         let seconds = |span: Option<Duration>| {
             span.map_or_else(|| "never".to_owned(), |span| format!("{:.2} s", span.as_secs_f64()))

@@ -1,5 +1,4 @@
-//! Owns what an import could not write: copies bad records as they stand in its source to a file, to be
-//! corrected and imported. What is bad is decided by `import`.
+//! Copies an import's bad records verbatim to a file, so that they can be fixed and imported again.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read};
@@ -12,30 +11,32 @@ use rustix::fs::{FallocateFlags, fallocate};
 use crate::args::RecordFormat;
 use crate::failure::Failure;
 
-/// What is copied at once: a record may be larger than memory.
+/// Chunk size for copying, because a record may be larger than memory.
 const COPY_BYTES: u64 = 1 << 20;
 
-/// The beginning of a pipe stays on disk: its header stands there.
+/// Size of the spool's prefix that is never freed, because it contains the header.
 const HEADER_BYTES: u64 = 1 << 20;
 
-/// What is forgotten of a pipe at once.
+/// Amount of spooled input that is freed at a time.
 const FORGOTTEN_BYTES: u64 = 64 << 20;
 
-/// Files of earlier imports that are still there. Beyond: another place is tried.
+/// Maximum number of file names tried in one directory, where earlier imports may have left files.
+/// After that the next directory is tried.
 const NAMES_MAX: u32 = 1_000;
 
-/// What was read of a pipe, on disk, so that a bad record can be copied once it is known to be bad.
+/// A reader that spools piped input to disk, so that a record can be copied once it turns out to be
+/// bad.
 pub(super) struct Spool<R> {
     reader: R,
     file: File,
-    /// Bytes that were used.
+    /// Bytes consumed.
     offset: u64,
-    /// Bytes that are on disk.
+    /// Bytes written to the spool file.
     written: u64,
 }
 
 impl<R: BufRead> Spool<R> {
-    /// Also returns the file.
+    /// Wraps `reader`, and also returns a handle to the spool file.
     pub(super) fn new(reader: R) -> io::Result<(Spool<R>, File)> {
         let file = tempfile::tempfile().or_else(|_| tempfile::tempfile_in("."))?;
         let copy = file.try_clone()?;
@@ -52,7 +53,7 @@ impl<R: BufRead> Read for Spool<R> {
 }
 
 impl<R: BufRead> BufRead for Spool<R> {
-    /// Every byte is on disk before it can be used: `consume` cannot fail.
+    /// Spools every byte before returning it, because `consume` cannot report errors.
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         let available = self.reader.fill_buf()?;
         let new = &available[(self.written - self.offset) as usize..];
@@ -71,22 +72,22 @@ impl<R: BufRead> BufRead for Spool<R> {
     }
 }
 
-/// Bad records of one source, in a file.
+/// Writer of one source's bad records.
 pub(super) struct BadRecords {
     from: File,
-    /// `from` is a copy of a pipe, of which everything before this is forgotten.
+    /// If `from` is a spool file, the offset up to which it has been freed.
     forgotten: Option<u64>,
     header_lines: u64,
     to: To,
 }
 
 enum To {
-    /// It is made when there is something to keep: the first of these names that can be.
+    /// Not created yet. The first bad record creates it under the first usable name.
     Later(Vec<Names>),
     File(File, PathBuf),
 }
 
-/// Names in one folder, of which one is free: `people.bad.csv`, `people.bad-2.csv`.
+/// Candidate file names in one directory: `people.bad.csv`, `people.bad-2.csv`.
 struct Names {
     dir: PathBuf,
     stem: String,
@@ -94,7 +95,8 @@ struct Names {
 }
 
 impl Names {
-    /// Beside the source, so that they are found, or else where everybody may write.
+    /// Returns candidates next to the source, where they are easy to find, then in the temporary
+    /// directory.
     fn of(source: &Path, is_file: bool, format: RecordFormat) -> Vec<Names> {
         let text = |part: Option<&std::ffi::OsStr>| {
             part.map(|part| part.to_string_lossy().into_owned()).unwrap_or_default()
@@ -111,7 +113,7 @@ impl Names {
     fn make(&self) -> io::Result<(File, PathBuf)> {
         let Names { dir, stem, extension } = self;
         let mut options = OpenOptions::new();
-        // They may hold what only the owner of the source may see.
+        // The records may be private to the source's owner.
         options.write(true).create_new(true).mode(0o600);
         let extension = if extension.is_empty() { String::new() } else { format!(".{extension}") };
         for number in 1..=NAMES_MAX {
@@ -127,7 +129,8 @@ impl Names {
 }
 
 impl BadRecords {
-    /// Of a source whose first lines are a header. `spool`: what is read of it, where it is no file.
+    /// Creates a writer for a source with `header_lines` header lines. `spool` is the spool file if
+    /// the source is not a regular file.
     pub(super) fn new(
         source: &Path,
         spool: Option<File>,
@@ -141,7 +144,7 @@ impl BadRecords {
         Ok(BadRecords { from, forgotten, header_lines, to })
     }
 
-    /// Keeps them in this file: behind what is there, or in place of it.
+    /// Sets the output file, either appending to it or truncating it.
     pub(super) fn name(
         &mut self,
         source: &Path,
@@ -165,7 +168,7 @@ impl BadRecords {
         Ok(())
     }
 
-    /// Where they are, if there are any.
+    /// Returns the output file's path, once it exists.
     pub(super) fn path(&self) -> Option<&Path> {
         match &self.to {
             To::Later(_) => None,
@@ -173,7 +176,7 @@ impl BadRecords {
         }
     }
 
-    /// Copies these bytes of the source, and ends their last line.
+    /// Copies a byte range of the source, adding a final newline if needed.
     pub(super) fn keep(&mut self, bytes: Range<u64>) -> Result<(), Failure> {
         if let To::Later(names) = &self.to {
             let made = names.iter().find_map(|names| names.make().ok());
@@ -190,7 +193,7 @@ impl BadRecords {
         self.copy(bytes, to).map_err(|error| Failure::io("write", path, &error))
     }
 
-    /// Nothing before this is asked for any more: a pipe may be longer than the disk is large.
+    /// Frees spooled input before `offset`, because piped input may be larger than the disk.
     pub(super) fn passed(&mut self, offset: u64) {
         let Some(forgotten) =
             self.forgotten.filter(|forgotten| offset > forgotten + FORGOTTEN_BYTES)
@@ -198,7 +201,7 @@ impl BadRecords {
             return;
         };
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        // Where a file system cannot, it keeps all.
+        // A file system without hole punching keeps the whole spool.
         let _ = fallocate(&self.from, flags, forgotten, offset - forgotten);
         self.forgotten = Some(offset);
     }
@@ -225,7 +228,7 @@ impl BadRecords {
     }
 }
 
-/// Reads a file from an offset of its own. Other readers and writers of the file do not move it.
+/// A file reader with a private offset, which other users of the file do not affect.
 struct At<'a> {
     file: &'a File,
     offset: u64,

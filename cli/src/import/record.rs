@@ -1,5 +1,4 @@
-//! Owns records in files: where one ends and the next begins, and what each says. Reads bytes in order,
-//! sends nothing. The rows of tables are split by `table`.
+//! Parses and formats the records of import and export files. `table` splits rows into fields.
 
 use std::io::{self, BufRead};
 use std::time::Duration;
@@ -13,15 +12,15 @@ use crate::encoding::{Text, escape, unescape};
 
 use super::table::{self, BYTE_ORDER_MARK, Layout, Row};
 
-/// How a TSV is read that a spreadsheet wrote.
+/// Hint for importing a TSV file that a spreadsheet wrote.
 const AS_SHEET: &str = "as a spreadsheet means it: --key-column 1 --value-column 2, and --skip-header where a header is above";
 
-/// The longest record: a value of 1 MiB whose every byte is written `\u0000`, and a key. A longer one
-/// is bad, and is skipped without being held in memory.
+/// Maximum record size. Fits a key and a 1 MiB value with every byte escaped as `\u0000`. A longer
+/// record is bad and is skipped without being buffered.
 pub const RECORD_BYTES_MAX: usize = 8 << 20;
 
-/// How long ago a record may have expired: since it was exported. It is left out, and counted. An older
-/// time is refused.
+/// Maximum age of an expiry time. A more recent one may have passed since the export, so the record
+/// is skipped and counted. An older one is rejected.
 const EXPIRED_MS_MAX: u64 = 30 * 86_400_000;
 
 /// A key and its value.
@@ -29,26 +28,26 @@ const EXPIRED_MS_MAX: u64 = 30 * 86_400_000;
 pub struct Record {
     /// The key.
     pub key: Bytes,
-    /// Its value.
+    /// The value.
     pub value: Bytes,
-    /// How long it lives.
+    /// The expiry.
     pub lifetime: Lifetime,
 }
 
-/// How long a record lives.
+/// The expiry of a record.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Lifetime {
-    /// For ever.
+    /// Never expires.
     #[default]
     Forever,
-    /// From when it is written.
+    /// Time to live, counted from the write.
     For(Duration),
-    /// Until then, in milliseconds since 1970.
+    /// Absolute expiry time, in milliseconds since 1970.
     UntilMs(u64),
 }
 
 impl Lifetime {
-    /// A time that passed long ago was never meant: it is in another unit, or another column.
+    /// Rejects an expiry time far in the past, which indicates the wrong unit or column.
     pub fn check(self, now_ms: u64) -> Result<(), String> {
         match self {
             Lifetime::UntilMs(ms) if ms < now_ms.saturating_sub(EXPIRED_MS_MAX) => Err(format!(
@@ -59,35 +58,35 @@ impl Lifetime {
     }
 }
 
-/// One record of the file, read or not.
+/// The result of parsing one record, with its location in the file.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Step {
-    /// Its first line, from 1.
+    /// The record's first line, starting at 1.
     pub line: u64,
-    /// The bytes before that.
+    /// Byte offset of the record.
     pub start: u64,
-    /// Where the next one begins.
+    /// Start of the next record.
     pub end: Position,
-    /// What it says, or why that cannot be read.
+    /// The record, or the parse error.
     pub record: Result<Record, String>,
-    /// What in it may be meant otherwise; said once for a file.
+    /// A warning about ambiguous content. Reported once per file.
     pub doubt: Option<String>,
 }
 
-/// A place between two records.
+/// A position between two records.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 pub struct Position {
     /// Bytes before it.
     pub offset: u64,
     /// Lines before it.
     pub lines: u64,
-    /// CRC-32 of the bytes before it: a resumed import knows by it that the file is the same.
+    /// CRC-32 of the preceding bytes. A resumed import uses it to detect a changed file.
     #[serde(default)]
     pub crc: u32,
 }
 
 impl Position {
-    /// Behind some more bytes.
+    /// Advances the position over `bytes`.
     pub fn pass(&mut self, bytes: &[u8]) {
         let mut crc = crc32fast::Hasher::new_with_initial(self.crc);
         crc.update(bytes);
@@ -96,32 +95,32 @@ impl Position {
     }
 }
 
-/// The records of a file, in order. Empty lines are passed over.
+/// An iterator over a file's records. Skips empty lines.
 pub struct Records<R> {
     reader: R,
     layout: Layout,
     position: Position,
     line: Vec<u8>,
-    /// The lines behind the first one of a row that goes on, as they were read.
+    /// The raw continuation lines of the current multi-line row.
     passed: Option<Vec<u8>>,
-    /// Something in the file may be meant otherwise, and that was said.
+    /// Whether an ambiguity has been reported.
     is_doubted: bool,
-    /// Read once more, before the reader: lines that a quote without an end had taken in.
+    /// Lines consumed by an unterminated quote. They are parsed again before reading continues.
     again: io::Cursor<Vec<u8>>,
 }
 
-/// A line that was read.
+/// The result of reading a line.
 enum Line {
-    /// It stands in the buffer, without its end.
+    /// The line is in the buffer, without its terminator.
     Whole,
-    /// It was too long to be held.
+    /// The line is too long to buffer.
     TooLong,
-    /// There is none.
+    /// End of input.
     End,
 }
 
 impl<R: BufRead> Records<R> {
-    /// `reader` stands at `position`.
+    /// Creates the iterator. `reader` must be at `position`.
     pub fn new(reader: R, layout: impl Into<Layout>, position: Position) -> Records<R> {
         let (layout, again) = (layout.into(), io::Cursor::default());
         Records {
@@ -166,7 +165,7 @@ impl<R: BufRead> Records<R> {
             } else {
                 self.reader.consume(used);
             }
-            // A row that is too long is read again from its second line: its end need not be found.
+            // An oversized row is parsed again from its second line, so its end is not needed.
             if end.is_some() || (too_long && self.passed.is_some()) {
                 break;
             }
@@ -219,7 +218,8 @@ impl<R: BufRead> Records<R> {
         }
     }
 
-    /// What is to be said of a row. Refuses one that no export has written, and that was meant otherwise.
+    /// Returns a warning for an ambiguous TSV row. Rejects a row that no export could have written,
+    /// unless the format was explicit.
     fn doubt(&mut self, fields: &[Vec<u8>]) -> Result<Option<String>, String> {
         let Layout { format, is_certain, is_from_windows, .. } = self.layout;
         if format != RecordFormat::Tsv || (self.is_doubted && is_certain) {
@@ -243,7 +243,8 @@ impl<R: BufRead> Records<R> {
         Ok((!std::mem::replace(&mut self.is_doubted, true)).then_some(what))
     }
 
-    /// Reads the lines that belong to a row, too. False: it has no end, and only its first line counts.
+    /// Reads a row's continuation lines. Returns `false` if the row is unterminated, in which case
+    /// only its first line is consumed.
     fn read_rest(&mut self, row: &mut Row) -> io::Result<bool> {
         let first = self.position;
         self.passed = Some(Vec::new());
@@ -264,7 +265,7 @@ impl<R: BufRead> Records<R> {
         Ok(is_whole)
     }
 
-    /// A control record goes to the next empty line.
+    /// Reads a control record, which ends at the next empty line.
     fn next_package(&mut self) -> io::Result<Option<Step>> {
         let mut text = Vec::new();
         let mut first = None;
@@ -310,7 +311,7 @@ fn too_long() -> String {
     format!("the record is longer than {} MiB", RECORD_BYTES_MAX >> 20)
 }
 
-/// A key or value in JSON: a text, or one of the two objects.
+/// A key or value in JSON: a string, or a `utf8` or `base64` object.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Written {
@@ -348,7 +349,7 @@ fn ndjson(line: &[u8]) -> Result<Record, String> {
     }
     let parsed: NdjsonLine = serde_json::from_slice(line).map_err(|error| {
         let why = error.to_string();
-        // It is always the first line that it sees.
+        // The JSON parser sees one line at a time, so its line number is always 1.
         let (why, column) = why.split_once(" at line 1 column ").unwrap_or((&why, "0"));
         match error.classify() {
             Category::Eof => format!(
@@ -422,7 +423,7 @@ fn package(text: Vec<u8>) -> Result<Record, String> {
     let field = |name: &str| -> Result<String, String> {
         let line = text.split(|byte| *byte == b'\n').find_map(|line| {
             let (field, value) = line.split_at(line.iter().position(|byte| *byte == b':')?);
-            // Lines that continue a field begin with a space and so never have its name.
+            // Continuation lines start with a space, so they never match a field name.
             field.eq_ignore_ascii_case(name.as_bytes()).then(|| value[1..].trim_ascii())
         });
         let value = line.filter(|value| !value.is_empty());
@@ -433,7 +434,7 @@ fn package(text: Vec<u8>) -> Result<Record, String> {
     Ok(Record { key: Bytes::from(key), value: Bytes::from(text), lifetime: Lifetime::Forever })
 }
 
-/// A record as it stands in a file, with the end of its line. What [`Records`] reads back.
+/// Formats a record, including its newline, in a form that [`Records`] can parse.
 pub fn write(format: RecordFormat, key: &[u8], value: &[u8], expires_at_ms: Option<u64>) -> String {
     #[derive(Serialize)]
     struct Line {
@@ -460,7 +461,7 @@ mod tests {
     use super::*;
 
     fn read(layout: impl Into<Layout>, text: &[u8]) -> Vec<Step> {
-        // A buffer of three bytes: every boundary falls everywhere.
+        // A three-byte buffer puts buffer boundaries inside every token.
         let reader = io::BufReader::with_capacity(3, text);
         Records::new(reader, layout, Position::default()).map(Result::unwrap).collect()
     }

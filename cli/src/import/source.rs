@@ -1,5 +1,4 @@
-//! Owns what is imported, before its records are read: opens it, recognises how records stand in it, and
-//! passes what an earlier run has done.
+//! Opens an import's input, detects its format, and skips the part that an earlier run imported.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -13,12 +12,12 @@ use super::record::Position;
 use super::table::{self, Layout};
 use super::{OnBad, Plan};
 
-/// What is read of a file at once. The first of it says what kind of file it is.
+/// Size of the read buffer, and of the prefix used for format detection.
 const HEAD_BYTES: usize = 256 << 10;
 
 pub(super) type Reader = Box<dyn BufRead + Send>;
 
-/// It can be read again from anywhere.
+/// Returns whether the input is a regular file, which can be read again.
 fn is_file(path: &Path) -> bool {
     path != Path::new("-") && std::fs::metadata(path).is_ok_and(|metadata| metadata.is_file())
 }
@@ -31,17 +30,17 @@ fn open(path: &Path) -> Result<Reader, Failure> {
     Ok(Box::new(BufReader::with_capacity(HEAD_BYTES, file)))
 }
 
-/// What is imported.
+/// An opened input.
 pub(super) struct Source {
     pub(super) reader: Reader,
     pub(super) layout: Layout,
-    /// What is read as a record, and may be none.
+    /// A warning if the first record looks like a title or header.
     pub(super) title: Option<String>,
-    /// What was read of a pipe, where bad records are kept.
+    /// The spool file, if the input is a pipe and bad records are saved.
     pub(super) spool: Option<File>,
 }
 
-/// Opens a file and looks at its beginning.
+/// Opens the input and detects its format.
 pub(super) fn recognised(plan: &Plan) -> Result<Source, Failure> {
     let path = &*plan.file;
     let mut reader = open(path)?;
@@ -51,7 +50,7 @@ pub(super) fn recognised(plan: &Plan) -> Result<Source, Failure> {
         let (spooled, file) = Spool::new(reader).map_err(failed)?;
         (reader, spool) = (Box::new(spooled), Some(file));
     }
-    // A pipe may give less than a line at once.
+    // A pipe may deliver less than a line per read.
     let mut head = Vec::new();
     while head.len() < HEAD_BYTES && !is_enough(&head, plan) {
         let available = reader.fill_buf().map_err(|error| Failure::io("read", path, &error))?;
@@ -70,8 +69,8 @@ pub(super) fn recognised(plan: &Plan) -> Result<Source, Failure> {
     Ok(Source { reader, layout, title, spool })
 }
 
-/// Whether a file's beginning shows how records stand in it. A header may come late, and records one by one
-/// over hours.
+/// Returns whether `head` suffices to detect the layout. A header may follow several rows, but
+/// records may also trickle in over hours, so read no more than needed.
 fn is_enough(head: &[u8], plan: &Plan) -> bool {
     let text = head.strip_prefix(table::BYTE_ORDER_MARK).unwrap_or(head).trim_ascii_start();
     let is_plain = match plan.format {
@@ -84,7 +83,8 @@ fn is_enough(head: &[u8], plan: &Plan) -> bool {
     head.iter().filter(|byte| **byte == b'\n').count() >= rows
 }
 
-/// Passes what was imported. False: the file has other bytes there, and stands at its beginning.
+/// Skips the input that was already imported. If that part has changed, returns `false` and a
+/// reader at the start of the file.
 pub(super) fn pass(
     mut reader: Reader,
     path: &Path,
@@ -102,7 +102,7 @@ pub(super) fn pass(
         passed.pass(&available[..used]);
         reader.consume(used);
     }
-    // A last line without an end may have grown since.
+    // An unterminated last line may have grown since.
     let has_grown = last != b'\n' && !reader.fill_buf().map_err(unreadable)?.is_empty();
     if (passed.offset, passed.crc) == (to.offset, to.crc) && !has_grown {
         return Ok((reader, true));

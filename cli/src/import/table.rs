@@ -1,38 +1,40 @@
-//! Recognises by a file's first bytes how records stand in it, and splits the rows of tables into
-//! fields. Reads nothing itself.
+//! Detects a file's layout from its first bytes, and splits table rows into fields. Performs no
+//! I/O.
 
 use std::path::Path;
 
 use crate::args::{Column, RecordFormat, Table};
 use crate::encoding::escape;
 
-/// What some programs put in front of UTF-8.
+/// The byte order mark that some programs prepend to UTF-8.
 pub const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// Rows in which a header is looked for: titles and notes may stand above it.
+/// Number of rows searched for a header, which may follow titles and notes.
 pub const HEADER_ROWS_MAX: usize = 20;
 
-/// What may separate columns of CSV.
+/// Candidate CSV delimiters.
 const DELIMITERS: &[u8] = b",;\t|";
 
-/// How records stand in a file.
+/// The layout of records in a file.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Layout {
-    /// Its format.
+    /// The file format.
     pub format: RecordFormat,
-    /// Lines before the first record, the header among them.
+    /// Lines before the first record, including the header.
     pub lines_before: u64,
-    /// Stands between two fields.
+    /// The field delimiter.
     pub delimiter: u8,
-    /// Where the key is, from 0.
+    /// Index of the key column, starting at 0.
     pub key: usize,
-    /// Where the value is.
+    /// Index of the value column.
     pub value: usize,
-    /// Where it says when a record expires.
+    /// Index of the expiry column.
     pub expires: Option<usize>,
-    /// Other columns are passed over; else they must be empty.
+    /// Whether columns were selected explicitly. If so, other columns are ignored; otherwise they
+    /// must be empty.
     pub is_chosen: bool,
-    /// Somebody said that it is this format: what a spreadsheet would mean otherwise is read all the same.
+    /// Whether the user specified the format. If so, fields that look like spreadsheet syntax are
+    /// accepted.
     pub is_certain: bool,
     /// The file has a byte order mark or Windows line ends, so it is not an export.
     pub is_from_windows: bool,
@@ -55,7 +57,7 @@ impl From<RecordFormat> for Layout {
 }
 
 impl Layout {
-    /// What a resumed import must find the same.
+    /// Returns a description that must match when an import resumes.
     pub fn name(&self) -> String {
         let format = format!("{:?}", self.format).to_lowercase();
         match (self.key, self.value, self.expires) {
@@ -68,7 +70,7 @@ impl Layout {
     }
 }
 
-/// Recognises a file by its first bytes, its name, and what was asked for.
+/// Detects the layout from the file's first bytes, its name and the flags.
 pub fn recognise(
     head: &[u8],
     name: &Path,
@@ -98,8 +100,8 @@ pub fn recognise(
     layout.map(|layout| Layout { is_certain, is_from_windows, ..layout })
 }
 
-/// Whether a TSV comes from a spreadsheet, with quotes and without escapes. Only there are columns chosen:
-/// an export has a key and a value.
+/// Returns whether to read TSV in spreadsheet style, with quoting and without escapes. Selecting
+/// columns implies this, because an export has only a key and a value.
 fn is_sheet(table: &Table, is_certain: bool) -> bool {
     let columns = [&table.key_column, &table.value_column, &table.expires_column];
     let has_names = columns.iter().any(|column| matches!(column, Some(Column::Name(_))));
@@ -107,7 +109,7 @@ fn is_sheet(table: &Table, is_certain: bool) -> bool {
     has_names || (is_chosen && !is_certain)
 }
 
-/// What is no text in UTF-8, by name.
+/// Rejects known kinds of unsupported input with a specific message.
 fn refuse(head: &[u8]) -> Result<(), String> {
     Err(match head {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, 1..=255, ..] | [1..=255, 0, ..] => {
@@ -145,16 +147,16 @@ fn format_of(name: &Path, text: &[u8]) -> Result<RecordFormat, String> {
     }
 }
 
-/// A field of TSV that a spreadsheet has meant otherwise.
+/// A TSV field that would mean something else in a spreadsheet.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Doubt {
-    /// How it is read.
+    /// Description of how the field is read.
     pub what: String,
     /// The quoting is typical of spreadsheets and rare in data.
     pub is_sure: bool,
 }
 
-/// Finds the first of them in a row.
+/// Finds the first ambiguous field in a row.
 pub fn doubt(fields: &[Vec<u8>]) -> Option<Doubt> {
     fields.iter().enumerate().find_map(|(column, field)| {
         let shown = || escape(&field[..field.len().min(40)]);
@@ -176,12 +178,13 @@ pub fn doubt(fields: &[Vec<u8>]) -> Option<Doubt> {
         let is_doubled = inside.windows(2).any(|two| two == b"\"\"");
         let is_sure = !inside.is_empty() && (column == 0 || is_doubled);
         let what = || format!("in tsv the quotes of {} belong to it", shown());
-        // For a comma a spreadsheet writes quotes, too; but so may JSON stand there.
+        // Spreadsheets also quote fields with a comma, but the field could be a JSON string.
         (is_sure || inside.contains(&b',')).then(|| Doubt { what: what(), is_sure })
     })
 }
 
-/// A first line of TSV that looks like a header, or a title, and is read as a record.
+/// Returns a warning if the first TSV line, which is imported as a record, looks like a header or
+/// title.
 pub fn title(head: &[u8]) -> Option<String> {
     let text = head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(head);
     let rows = rows(text, false, b'\t');
@@ -197,7 +200,7 @@ pub fn title(head: &[u8]) -> Option<String> {
     (is_title || (is(0, "key") && is(1, "value"))).then_some(text)
 }
 
-/// A row of the head, and the lines up to its end.
+/// One of the first rows: its last line number and its fields.
 type HeadRow = (u64, Vec<Vec<u8>>);
 
 fn layout(
@@ -215,11 +218,11 @@ fn layout(
     let value = column(&table.value_column, "value", 2);
     let columns: Vec<Column> =
         [key, value].into_iter().chain(table.expires_column.clone()).collect();
-    // Excel's own line above everything.
+    // Excel may declare the delimiter in the first line.
     let separator = text.strip_prefix(b"sep=").and_then(|rest| rest.first()).filter(|_| is_csv);
     let has_names = columns.iter().any(|column| matches!(column, Column::Name(_)));
     let delimiters: &[u8] = match table.delimiter.as_ref().or(separator) {
-        // A wrong name does not matter where the header is found.
+        // Tolerate a wrong file extension if the header can be found.
         _ if !is_csv && has_names => b"\t,;|",
         _ if !is_csv => b"\t",
         Some(delimiter) => std::slice::from_ref(delimiter),
@@ -268,7 +271,7 @@ fn by_name(
         let found = columns.iter().filter(|column| is_name_in(column, fields)).count();
         // A title has as many fields as the table, but most of them are empty.
         let filled = fields.iter().filter(|field| !field.trim_ascii().is_empty()).count();
-        // Of equal rows the first: it is the header, if there is one.
+        // On a tie prefer the first row, which is the most likely header.
         (found, filled, std::cmp::Reverse(*line))
     });
     let (line, fields) = nearest.expect("a table without rows has been passed over");
@@ -292,12 +295,12 @@ fn is_name_in(column: &Column, header: &[Vec<u8>]) -> bool {
     matches!(column, Column::Name(_)) && place(column, header).is_some()
 }
 
-/// Finds the delimiter that gives the most rows their columns.
+/// Finds the delimiter with which the most rows have enough columns.
 fn by_number<'a>(
     tables: &'a [(u8, Vec<HeadRow>)],
     columns: &[Column],
 ) -> Result<(u8, &'a [HeadRow]), String> {
-    // The time to live may be missing in rows that keep for ever.
+    // Rows that never expire may omit the expiry column.
     let width = columns.iter().take(2).filter_map(|column| place(column, &[])).max();
     let width = width.map_or(0, |last| last + 1);
     let fitting = |rows: &[HeadRow]| rows.iter().filter(|(_, row)| row.len() >= width).count();
@@ -312,7 +315,7 @@ fn by_number<'a>(
     }
 }
 
-/// Where a column is: the one of this name, if there is one only. Capitals matter only between two.
+/// Returns a column's index. A name must match exactly one column; case only breaks ties.
 fn place(column: &Column, header: &[Vec<u8>]) -> Option<usize> {
     match column {
         Column::Number(number) => Some(number - 1),
@@ -330,7 +333,7 @@ fn place(column: &Column, header: &[Vec<u8>]) -> Option<usize> {
     }
 }
 
-/// Rows of a file's head that are not empty.
+/// Parses the first non-empty rows of a file.
 fn rows(text: &[u8], has_quotes: bool, delimiter: u8) -> Vec<HeadRow> {
     let mut rows = Vec::new();
     let mut row = Row::new(delimiter, has_quotes);
@@ -349,7 +352,7 @@ fn rows(text: &[u8], has_quotes: bool, delimiter: u8) -> Vec<HeadRow> {
     rows
 }
 
-/// One row of a table, line by line: a field in quotes may have several.
+/// A line-by-line parser of one row. A quoted field may span lines.
 #[derive(Debug)]
 pub struct Row {
     delimiter: u8,
@@ -365,20 +368,20 @@ enum At {
     Begin,
     Plain,
     Quoted,
-    /// Behind a quote that ends the field, or is the first of two that mean one.
+    /// After a quote that either closes the field or starts an escaped quote.
     Quote,
-    /// Behind a space after the field's last quote.
+    /// After a space that follows the closing quote.
     Closed,
 }
 
 impl Row {
-    /// A row without text.
+    /// Creates an empty row.
     pub fn new(delimiter: u8, has_quotes: bool) -> Row {
         let fields = vec![Vec::new()];
         Row { delimiter, has_quotes, at: At::Begin, is_torn: false, fields }
     }
 
-    /// Takes a line without its end. False: the row goes on in the next one.
+    /// Parses a line without its terminator. Returns `false` if the row continues on the next line.
     pub fn take(&mut self, line: &[u8]) -> bool {
         let mut field = self.fields.pop().unwrap_or_default();
         if self.at == At::Quoted {
@@ -409,7 +412,7 @@ impl Row {
         self.at != At::Quoted
     }
 
-    /// Spaces around a field count only in quotes.
+    /// Finishes a field. In formats with quoting, trims unquoted spaces.
     fn end(&mut self, mut field: Vec<u8>) {
         while self.has_quotes && self.at == At::Plain && field.last() == Some(&b' ') {
             field.pop();
@@ -417,7 +420,7 @@ impl Row {
         self.fields.push(field);
     }
 
-    /// Nothing stands in it.
+    /// Returns whether all fields are empty.
     pub fn is_empty(&self) -> bool {
         // An exported key may be a space.
         let counts_spaces = !self.has_quotes && self.fields.len() > 1;
@@ -427,7 +430,7 @@ impl Row {
         })
     }
 
-    /// Its fields, without their quotes.
+    /// Returns the unquoted fields.
     pub fn fields(self) -> Result<Vec<Vec<u8>>, String> {
         match self.is_torn {
             true => Err("a field has text outside its quotes".to_owned()),

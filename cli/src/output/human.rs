@@ -1,8 +1,8 @@
-//! Owns numbers as people read them: bytes, durations, counts. JSON never sees these.
+//! Formats sizes, durations and counts for display. JSON output uses raw numbers.
 
 use std::time::Duration;
 
-/// `512 B`, `1.5 KiB`, `23 MiB`.
+/// Formats a size: `512 B`, `1.5 KiB`, `23 MiB`.
 pub fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     if bytes < 1024 {
@@ -10,7 +10,7 @@ pub fn bytes(bytes: u64) -> String {
     }
     let mut value = bytes as f64 / 1024.0;
     let mut unit = 0;
-    // What would be printed as 1024 is one of the next unit.
+    // A value that would round to 1024 uses the next unit.
     while value >= 1023.5 && unit + 1 < UNITS.len() {
         value /= 1024.0;
         unit += 1;
@@ -21,7 +21,7 @@ pub fn bytes(bytes: u64) -> String {
     }
 }
 
-/// How long something took or lasted: `0.3 ms`, `850 ms`, `2.4 s`, `5 min`, `3 h`, `12 d`.
+/// Formats a duration: `0.3 ms`, `850 ms`, `2.4 s`, `5 min`, `3 h`, `12 d`.
 pub fn duration(span: Duration) -> String {
     let seconds = span.as_secs_f64();
     match span.as_secs() {
@@ -33,7 +33,7 @@ pub fn duration(span: Duration) -> String {
     }
 }
 
-/// A latency, in milliseconds: `0.4 ms`, `12 ms`, `1 203 ms`.
+/// Formats a latency in milliseconds: `0.4 ms`, `12 ms`, `1 203 ms`.
 pub fn latency(span: Duration) -> String {
     let ms = span.as_secs_f64() * 1e3;
     match ms < 9.95 {
@@ -42,7 +42,7 @@ pub fn latency(span: Duration) -> String {
     }
 }
 
-/// With a space between thousands: `63 666`.
+/// Formats a count with a space between thousands: `63 666`.
 pub fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::with_capacity(digits.len() + digits.len() / 3);

@@ -1,30 +1,30 @@
-//! Owns the display of progress on standard error: one line that is redrawn on a terminal, else a
-//! line every few seconds. Does not know what progresses.
+//! Displays progress on standard error: one redrawn line on a terminal, otherwise a new line every
+//! few seconds.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-/// On a terminal: smooth to the eye, cheap.
+/// Update interval on a terminal. Looks smooth and is cheap.
 const REDRAW: Duration = Duration::from_millis(200);
 
-/// Elsewhere, logs mostly: enough to see that it goes on.
+/// Update interval for logs and pipes. Frequent enough to show progress.
 const LINE: Duration = Duration::from_secs(5);
 
-/// How far a long piece of work is. Erases itself when it is dropped.
+/// A progress line. Erased on drop.
 pub struct Progress {
     terminal: bool,
-    /// Somebody types meanwhile: on a line of its own beneath, which is never redrawn.
+    /// Whether there is an input prompt below the progress line. The prompt is never redrawn.
     has_prompt: bool,
     last: Instant,
     drawn: bool,
 }
 
-/// What shows a text on a terminal, in the place of the one before.
+/// Returns the terminal sequence that replaces the previous text.
 fn redrawn(text: &str, has_prompt: bool, drawn: bool) -> String {
     match (has_prompt, drawn) {
         (false, _) => format!("\r\x1b[K{text}"),
         (true, false) => format!("\r\x1b[K{text}\n> "),
-        // Back to where the cursor was: behind what was typed.
+        // Restore the cursor to the end of the user's input.
         (true, true) => format!("\x1b7\x1b[A\r\x1b[K{text}\x1b8"),
     }
 }
@@ -34,18 +34,18 @@ impl Progress {
         Progress { terminal, has_prompt: false, last: Instant::now(), drawn: false }
     }
 
-    /// With a line beneath for what is typed. Texts must fit into one line.
+    /// Adds an input prompt below the progress line. Progress texts must then fit on one line.
     #[must_use]
     pub fn with_prompt(self) -> Progress {
         Progress { has_prompt: true, ..self }
     }
 
-    /// Enter was pressed: the cursor has left the prompt, and what comes next stands beneath it.
+    /// Records that Enter moved the cursor off the prompt, so the next update starts below it.
     pub fn entered(&mut self) {
         self.drawn = false;
     }
 
-    /// Shows the text if it is time to.
+    /// Shows the text if an update is due.
     pub fn update(&mut self, text: impl FnOnce() -> String) {
         let interval = if self.terminal { REDRAW } else { LINE };
         if self.last.elapsed() < interval {
@@ -53,7 +53,7 @@ impl Progress {
         }
         self.last = Instant::now();
         let mut stderr = io::stderr().lock();
-        // Nobody can be told that standard error is gone.
+        // There is nowhere to report a failed write to standard error.
         let _ = match self.terminal {
             true => write!(stderr, "{}", redrawn(&text(), self.has_prompt, self.drawn))
                 .and_then(|()| stderr.flush()),
@@ -62,7 +62,7 @@ impl Progress {
         self.drawn = true;
     }
 
-    /// Makes room for a line of text above.
+    /// Erases the progress line so that other text can be printed.
     pub fn clear(&mut self) {
         if self.terminal && self.drawn {
             let mut stderr = io::stderr().lock();

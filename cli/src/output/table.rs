@@ -1,30 +1,29 @@
-//! Owns tables: columns aligned, headings in capitals, numbers to the right, no borders. Makes text,
-//! prints nothing.
+//! Renders borderless tables with aligned columns, upper-case headings and right-aligned numbers.
 
 /// A column of a table of `T`.
 pub struct Column<T> {
-    /// In capitals.
+    /// The heading, in upper case.
     pub title: &'static str,
-    /// Numbers stand to the right.
+    /// Whether cells are right-aligned.
     pub right: bool,
-    /// Only in the wide table.
+    /// Whether the column appears only with `-o wide`.
     pub wide: bool,
-    /// What stands in a row.
+    /// Formatter of a row's cell.
     pub cell: fn(&T) -> String,
 }
 
 impl<T> Column<T> {
-    /// Of words.
+    /// Creates a left-aligned column.
     pub const fn text(title: &'static str, cell: fn(&T) -> String) -> Column<T> {
         Column { title, right: false, wide: false, cell }
     }
 
-    /// Of numbers.
+    /// Creates a right-aligned column.
     pub const fn number(title: &'static str, cell: fn(&T) -> String) -> Column<T> {
         Column { title, right: true, wide: false, cell }
     }
 
-    /// Only in the wide table.
+    /// Restricts the column to `-o wide`.
     #[must_use]
     pub const fn wide(mut self) -> Column<T> {
         self.wide = true;
@@ -32,10 +31,10 @@ impl<T> Column<T> {
     }
 }
 
-/// Between two columns.
+/// Separator between columns.
 const GAP: &str = "  ";
 
-/// The table as text, each line with its end. Without items only the headings.
+/// Renders the table, ending each line with a newline. An empty table has only headings.
 pub fn render<T>(columns: &[Column<T>], items: &[T], wide: bool, headers: bool) -> String {
     let columns: Vec<&Column<T>> = columns.iter().filter(|column| wide || !column.wide).collect();
     let mut rows: Vec<Vec<String>> = Vec::with_capacity(items.len() + 1);

@@ -1,4 +1,5 @@
-//! Looks whether `--join` names addresses at which nodes serve clients: no node can be joined there, and none says so.
+//! Warns if `--join` lists client addresses instead of peer addresses, which would otherwise fail
+//! silently.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -6,14 +7,14 @@ use std::time::Duration;
 
 use coracle_client::Client;
 
-/// Between two looks, and before the first: nodes that are started together are up by then.
+/// Delay before each check. Nodes that were started together are up by the first one.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long an address may take to answer.
+/// Timeout for probing an address.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Says once which of the addresses are wrong, and never returns. Looks only as long as `identity` is missing, which is
-/// written when the node is taken into a cluster.
+/// Warns once about wrong addresses, and never returns. Stops checking when `identity` exists,
+/// which means that the node has joined a cluster.
 pub(super) async fn watch(join: &BTreeSet<String>, identity: &Path) {
     while !join.is_empty() && !identity.exists() {
         tokio::time::sleep(INTERVAL).await;
@@ -29,7 +30,7 @@ pub(super) async fn watch(join: &BTreeSet<String>, identity: &Path) {
     std::future::pending().await
 }
 
-/// What is wrong with an address: it answers as only a client's does.
+/// Returns a warning if `address` serves the client API.
 async fn mistake(address: &str) -> Option<String> {
     let client = Client::builder().seeds([address]).connect_lazy().ok()?;
     let admin = client.admin();

@@ -1,5 +1,5 @@
-//! What `deploy/` hands to service managers, held against the program: units and images name commands,
-//! files and times that the program must know. And the program tells a service manager how it is.
+//! Checks that the commands, files and timeouts in `deploy/` match the binary, and that the server
+//! notifies its service manager.
 
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixDatagram;
@@ -14,14 +14,14 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::lone::coracle;
 
-/// A start on a slow machine.
+/// Timeout, sized for startup on a slow machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn deploy(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(name)
 }
 
-/// The unit's settings by section; one that is set twice is a mistake.
+/// Parses the systemd unit's settings by section. Panics on duplicates.
 fn unit() -> BTreeMap<(String, String), String> {
     let text = std::fs::read_to_string(deploy("coracle.service")).unwrap();
     let (mut section, mut settings) = (String::new(), BTreeMap::new());
@@ -47,7 +47,7 @@ fn the_unit_starts_a_server_that_drains_before_it_is_killed() {
     assert_eq!((get("Type"), get("NotifyAccess")), ("notify".to_owned(), "main".to_owned()));
     assert_eq!(get("KillSignal"), "SIGTERM");
     let stop: u64 = get("TimeoutStopSec").parse().unwrap();
-    // The process has a few seconds of its own to end.
+    // Allow the process a few more seconds to exit.
     assert!(stop >= DRAIN_DEADLINE.as_secs() + 5, "{stop} s is shorter than a drain");
     assert_eq!(get("User"), "coracle");
     let start = get("ExecStart");
@@ -56,7 +56,7 @@ fn the_unit_starts_a_server_that_drains_before_it_is_killed() {
     let config = server.settings.config.unwrap();
     let dir = get("ConfigurationDirectory");
     assert_eq!(config.parent(), Some(Path::new("/etc").join(dir).as_path()));
-    // Nothing else of the file system can be written to.
+    // The rest of the file system is read-only.
     let text = std::fs::read_to_string(deploy("coracle.toml")).unwrap();
     let data = format!("data_dir = \"/var/lib/{}\"", get("StateDirectory"));
     assert!(text.contains(&data), "{text}");
@@ -68,7 +68,7 @@ fn the_settings_beside_the_unit_are_settings() {
     let home = tempfile::tempdir().unwrap();
     let file = deploy("coracle.toml");
     let text = std::fs::read_to_string(&file).unwrap();
-    // With every line that is only suggested.
+    // Also check the file with all commented-out settings enabled.
     let lines = text.lines().map(|line| match line.strip_prefix('#') {
         Some(setting) if !setting.starts_with(' ') => setting,
         _ => line,
@@ -118,7 +118,7 @@ fn the_image_runs_the_program_as_nobody_special() {
     command.extend(words(&line("CMD")));
     let parsed = Cli::try_parse_from(&command).unwrap();
     assert!(matches!(parsed.command, Command::Server(_)), "{command:?}");
-    // The settings of its environment are known ones, and fit to each other.
+    // The settings in the image's environment must be known and consistent.
     let home = tempfile::tempdir().unwrap();
     let asked = ["--insecure", "--advertise", "n1:7400", "--peer-advertise", "n1:7500"];
     let mut show = coracle(home.path(), &["config", "show"]);
@@ -133,7 +133,7 @@ fn the_image_runs_the_program_as_nobody_special() {
     assert!(text.contains("/dev/tcp/127.0.0.1/7600") && text.contains("GET /livez"));
 }
 
-/// A process that is killed when a test ends before it.
+/// A child process that is killed on drop.
 struct Killed(Child);
 
 impl Drop for Killed {
@@ -143,7 +143,7 @@ impl Drop for Killed {
     }
 }
 
-/// What a log parser gets of a first start.
+/// Asserts that the log of a first start is all JSON and mentions `coracle init`.
 fn is_json(log: &str) {
     assert!(log.contains("coracle init --nodes 1"), "{log}");
     for line in log.lines() {

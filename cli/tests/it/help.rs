@@ -1,17 +1,17 @@
-//! The help texts and `docs/cli.md`, against what the program says. Only this finds that a command was
-//! added, renamed or lost without anybody meaning it, and that the reference page has drifted.
+//! Compares the golden help text and `docs/cli.md` with the parser's help. Detects accidental
+//! changes to commands and an outdated reference page.
 //!
-//! `CORACLE_REGENERATE=1 cargo test -p coracle-cli help` writes both anew.
+//! `CORACLE_REGENERATE=1 cargo test -p coracle-cli help` regenerates both.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use coracle_cli::args::command;
 
-/// Everything behind this line of the page is generated.
+/// Marker after which the page is generated.
 const MARK: &str = "<!-- From here on generated from the program: CORACLE_REGENERATE=1 cargo test -p coracle-cli help -->\n";
 
-/// The same on every terminal.
+/// Fixed width, so that the output does not depend on the terminal.
 const COLUMNS: usize = 100;
 
 #[test]
@@ -58,7 +58,7 @@ fn sections(command: &mut clap::Command, out: &mut String) {
         }
         let name = sub.get_bin_name().unwrap_or(sub.get_name()).to_owned();
         let help = sub.render_help().to_string();
-        // What holds for every command stands at the top of the page.
+        // Global options are documented once, at the top of the page.
         let (help, global, behind) = match help.split_once("\nGlobal options:\n") {
             None => (help.as_str(), "", ""),
             Some((before, rest)) => match rest.split_once("\n\n") {
@@ -72,7 +72,7 @@ fn sections(command: &mut clap::Command, out: &mut String) {
     }
 }
 
-/// Compares, or writes when asked to.
+/// Compares text with a golden file, or rewrites the file if `CORACLE_REGENERATE` is set.
 #[track_caller]
 pub(crate) fn same(path: &Path, before: &str, now: &str) {
     let now = format!("{before}{}", trimmed(now));
@@ -94,7 +94,7 @@ pub(crate) fn same(path: &Path, before: &str, now: &str) {
     );
 }
 
-/// clap leaves spaces at the ends of lines.
+/// Removes the trailing spaces that clap leaves.
 fn trimmed(text: &str) -> String {
     text.lines().map(|line| format!("{}\n", line.trim_end())).collect()
 }

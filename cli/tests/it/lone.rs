@@ -1,5 +1,5 @@
-//! The program without a cluster: exit codes, what goes to which stream, contexts, settings, files that
-//! make no sense. Only this sees the real command line and the real exit codes.
+//! Tests the binary without a cluster: exit codes, output streams, contexts, settings and invalid
+//! files.
 
 use std::fs;
 use std::io::Write;
@@ -10,7 +10,7 @@ use std::process::{Command, Output, Stdio};
 
 use tempfile::TempDir;
 
-/// The program, with a home of its own and nothing of the user's environment.
+/// Builds a `coracle` command with its own home directory and none of the user's Coracle settings.
 pub(crate) fn coracle(home: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_coracle"));
     for (name, _) in std::env::vars_os() {
@@ -39,7 +39,7 @@ fn home() -> TempDir {
     tempfile::tempdir().unwrap()
 }
 
-/// An address where nobody listens.
+/// Returns a local address with no listener.
 fn nobody() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap().to_string()
@@ -110,7 +110,7 @@ fn settings_are_checked_together() {
     for wanted in ["heartbeat_interval", "memory_budget", "INSECURE", "coracle.toml:2"] {
         assert!(stderr.contains(wanted), "{wanted} in {stderr}");
     }
-    // The server itself refuses the same in the same words, and leaves nothing behind.
+    // The server rejects the same settings with the same message, and creates no files.
     let data = home.path().join("data");
     let data_dir = data.display().to_string();
     let args = ["server", "--config", &path, "--listen", "0.0.0.0:7400", "--data-dir", &data_dir];
@@ -191,7 +191,7 @@ fn values_that_cannot_be_read_write_nothing() {
         .unwrap();
     let mut stdin = child.stdin.take().unwrap();
     let block = vec![0; 1 << 20];
-    // It stops reading at its bound, and then the pipe breaks.
+    // The command stops reading at its limit, which breaks the pipe.
     while stdin.write_all(&block).is_ok() {}
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(2));

@@ -1,5 +1,4 @@
-//! The one integration test binary of this crate. Owns the list of its modules; each module says
-//! for itself what only it can find.
+//! Lists the modules of this crate's single integration test binary.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

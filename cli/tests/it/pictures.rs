@@ -1,8 +1,8 @@
-//! What people see of plans, operations, the balancer and the ring, against what was agreed: the files
-//! of `golden`. Only this finds that a picture has moved by a column. The functions are given what a
-//! cluster would tell, so that every state can be shown.
+//! Compares the rendering of plans, operations, the balancer and the ring with the files in
+//! `golden`, to detect layout changes. Uses synthetic cluster state so that every case can be
+//! covered.
 //!
-//! `CORACLE_REGENERATE=1 cargo test -p coracle-cli pictures` writes the files anew.
+//! `CORACLE_REGENERATE=1 cargo test -p coracle-cli rendering` regenerates the files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -49,7 +49,7 @@ fn voter(shard: u64, node: u64) -> Replica {
     }
 }
 
-/// So many equal shards on nodes 1, 2 and 3, and the meta group.
+/// Builds a map with the meta group and `shards` equal shards on nodes 1, 2 and 3.
 fn map(shards: u64, nodes: Vec<Node>) -> ClusterMap {
     let start = |id: u64| ((u128::from(id - 1) << 64) / u128::from(shards)) as u64;
     let shard = |id: u64| Shard {
@@ -185,7 +185,7 @@ fn a_plan_comes_back_from_its_file() {
     let mut document = serde_json::to_value(PlanView::of(&plan)).unwrap();
     document["apiVersion"] = "coracle.cli/v1".into();
     document["kind"] = "RebalancePlan".into();
-    // Fields of a newer version are passed over.
+    // Fields from a newer version are ignored.
     document["another"] = 7.into();
     let read = PlanView::read(document.to_string().as_bytes()).unwrap();
     assert_eq!(read.plan(), plan);

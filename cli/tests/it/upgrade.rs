@@ -1,6 +1,6 @@
-//! A node's directory as the first release wrote it, and the newest program on it: everything is there,
-//! it serves and writes, and what it leaves is of the formats that it found. So the first release can
-//! go back on it, as long as nobody has raised the cluster's active version.
+//! Runs the current binary on a data directory from the first release. All data must be readable,
+//! writes must work, and file formats must stay the same. This permits a downgrade until the
+//! cluster's active version is raised.
 //!
 //! `golden/first-release.txt` holds the directory, one file per line, and is never regenerated. It
 //! has two shards with `key-0` to `key-19`, the deleted key `gone`, and the keyspace `orders`.
@@ -19,9 +19,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::e2e::free_ports;
 use crate::lone::{coracle, text};
 
-/// A start on a slow machine.
+/// Timeout, sized for startup on a slow machine.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Of the log. The rest of a segment is zero, and not kept.
+/// Log segment size. A segment's trailing zeros are not stored in the golden file.
 const SEGMENT: &str = "--set=storage.log_segment_bytes=1MiB";
 const MEMORY: &str = "--set=storage.memory_budget=64MiB";
 
@@ -29,7 +29,7 @@ fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/golden/first-release.txt")
 }
 
-/// Every file of a directory, by its path in it.
+/// Reads all files under `dir`, keyed by relative path.
 fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let (mut found, mut dirs) = (BTreeMap::new(), vec![dir.to_owned()]);
     while let Some(at) = dirs.pop() {
@@ -58,7 +58,7 @@ fn unpack(packed: &str, dir: &Path) {
     }
 }
 
-/// The formats that files of a directory say they are of, kind by kind.
+/// Returns the format version that each kind of file declares.
 fn formats(dir: &Path) -> BTreeMap<String, String> {
     let mut formats = BTreeMap::new();
     for (name, bytes) in files(dir) {
@@ -69,7 +69,7 @@ fn formats(dir: &Path) -> BTreeMap<String, String> {
             assert!(known.is_none_or(|known| known == version.to_string()), "{name}: {version}");
         }
         if ["IDENTITY", "PEERS", "MAP", "SALT"].contains(&&*name) {
-            // Text or not: what says the format stands before everything else.
+            // Both text and binary files start with their format marker.
             let head = &bytes[..bytes.len().min(16)];
             let first = head.split(|byte| *byte == b'\n').next().unwrap_or_default();
             formats.insert(name, format!("{:?}", String::from_utf8_lossy(first)));
@@ -78,7 +78,7 @@ fn formats(dir: &Path) -> BTreeMap<String, String> {
     formats
 }
 
-/// A node on a directory. Dropping it kills it.
+/// A running node. Killed on drop.
 struct Node {
     child: Child,
     home: PathBuf,
@@ -108,7 +108,7 @@ impl Node {
         loop {
             let bytes = self.told.recv(&mut buffer).expect("the node tells its service manager");
             let told = String::from_utf8_lossy(&buffer[..bytes]);
-            // That it lives, it says all the time.
+            // Skip the periodic watchdog keep-alives.
             if told.trim_end() != "WATCHDOG=1" {
                 assert!(told.starts_with(what), "{told}");
                 return;
@@ -116,7 +116,7 @@ impl Node {
         }
     }
 
-    /// Runs a command until it ends with 0; what it printed.
+    /// Runs a command, asserts success and returns its output.
     #[track_caller]
     fn run(&self, args: &[&str]) -> String {
         let mut args = args.to_vec();
@@ -158,7 +158,7 @@ fn the_newest_program_takes_over_what_the_first_release_left_and_leaves_it_to_it
     unpack(&packed, &dir);
     let first = formats(&dir);
     assert!(first.contains_key("log") && first.contains_key("IDENTITY"), "{first:?}");
-    // Forward, and back: whoever reads these formats reads what was written meanwhile.
+    // The formats never change, so the first release can read whatever each round writes.
     for turn in 0..3 {
         let node = Node::start(home.path(), &dir);
         for number in 0..20 {

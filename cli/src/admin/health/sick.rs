@@ -1,5 +1,5 @@
-//! Finds nodes that answer and do not do their part: by what they say of themselves, by what their peers say of
-//! them, and by how far their replicas are behind.
+//! Finds reachable but unhealthy nodes, using their own reports, their peers' reports and
+//! replication lag.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,26 +10,27 @@ use serde::Serialize;
 
 use super::super::Picture;
 
-/// A peer that is silent for longer is cut off, or down.
+/// Time without contact after which a peer counts as partitioned or down.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// A voter that lacks something older is no help when another one goes. Longer than a restart's catching up.
+/// Lag beyond which a voter no longer adds fault tolerance. Longer than catch-up after a restart.
 const LAG_MAX: Duration = Duration::from_secs(10);
 
-/// Under this name a leader says that its shard takes no writes: a consequence, listed by shards.
+/// Problem name under which a leader reports that its shard rejects writes. This is a symptom, so
+/// it is listed by shard and not by node.
 const WRITES_REFUSED: &str = "writes_refused";
 
-/// A node that does not do its part.
+/// A sick node: reachable but unhealthy.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SickNode {
-    /// The node.
+    /// The node id.
     pub node: u64,
-    /// In a word, such as `disk_full`.
+    /// Short problem name, such as `disk_full`.
     pub problem: String,
-    /// With figures.
+    /// Description, including measured values.
     pub detail: String,
-    /// What helps.
+    /// Suggested remedy.
     pub next: String,
 }
 
@@ -39,26 +40,26 @@ impl SickNode {
         SickNode { node: node.0, problem: name, detail, next }
     }
 
-    /// Whether its replicas still take writes, so that another node may be lost.
+    /// Returns whether the node's replicas still accept writes and so count toward fault tolerance.
     pub(super) fn counts(&self) -> bool {
         const NO_HELP: [&str; 5] =
             ["disk_full", "disk_slow", "isolated", "old_copy", "replica_lagging"];
         !NO_HELP.contains(&self.problem.as_str())
     }
 
-    /// For people, in one line.
+    /// Formats the problem as one line.
     pub(super) fn sentence(&self) -> String {
         format!("n{}: {}. next: {}", self.node, self.detail, self.next)
     }
 }
 
-/// Every node that is sick, once for each cause.
+/// Returns the unhealthy nodes, with one entry per cause.
 pub(super) fn find(picture: &Picture) -> Vec<SickNode> {
     let said = picture.problems.iter().filter(|(_, problem)| problem.name != WRITES_REFUSED);
     let mut sick: Vec<SickNode> =
         said.map(|(node, problem)| SickNode::new(*node, problem)).collect();
     for found in unheard(picture).into_iter().chain(lagging(picture)) {
-        // What the node says of itself is the cause of what others see.
+        // A problem that the node reports itself explains the symptoms that its peers observe.
         if !sick.iter().any(|known| known.node == found.node && !known.counts()) {
             sick.push(found);
         }
@@ -67,13 +68,14 @@ pub(super) fn find(picture: &Picture) -> Vec<SickNode> {
     sick
 }
 
-/// Shards of which the leader says that they take no writes.
+/// Returns the shards whose leader reports that it rejects writes.
 pub(super) fn refusing(picture: &Picture) -> impl Iterator<Item = u64> {
     let refused = picture.problems.iter().filter(|(_, problem)| problem.name == WRITES_REFUSED);
     refused.flat_map(|(_, problem)| problem.shards.iter().map(|shard| shard.0))
 }
 
-/// The damaged replicas that nodes report. A problem of the whole node is listed once, by the node, and not for each replica.
+/// Returns the damaged replicas that nodes report. A node-wide problem is listed once for the node,
+/// not per replica.
 pub(super) fn recovering(picture: &Picture) -> Vec<String> {
     let texts = picture.nodes.iter().flat_map(|(node, status)| {
         let its = picture.problems.iter().filter(move |(of, _)| of == node);
@@ -85,7 +87,7 @@ pub(super) fn recovering(picture: &Picture) -> Vec<String> {
     texts.collect()
 }
 
-/// Nodes that answer this program, and that most of the others do not hear.
+/// Finds nodes that the CLI can reach but most of their peers cannot.
 fn unheard(picture: &Picture) -> Vec<SickNode> {
     let others = picture.nodes.len().saturating_sub(1);
     let silent_to = |node: NodeId| {
@@ -106,7 +108,7 @@ fn unheard(picture: &Picture) -> Vec<SickNode> {
     picture.nodes.keys().filter_map(cut).collect()
 }
 
-/// Nodes whose voters lack what their leaders have had for long.
+/// Finds nodes whose voters lag far behind their leaders.
 fn lagging(picture: &Picture) -> Vec<SickNode> {
     let mut behind: BTreeMap<NodeId, (usize, Duration)> = BTreeMap::new();
     let groups = picture.nodes.values().flat_map(|status| &status.groups);

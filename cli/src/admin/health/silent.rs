@@ -1,5 +1,5 @@
-//! Says what becomes of nodes that do not answer: when others take their replicas over, and what has that sooner; and
-//! of those that answer after they were given up.
+//! Explains when unreachable nodes will be replaced and how to speed that up. Also reports nodes
+//! that run again after being marked as gone.
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ use coracle_client::topology::{Node, NodeState};
 
 use super::super::Picture;
 
-/// One sentence for each member that does not answer. `down_after`: a node that is silent for so long is replaced. Only
-/// where every shard has a majority: others replace nobody.
+/// Returns one message per unreachable member. A node is replaced after `down_after` without
+/// contact. Call only if every shard has a quorum, because replacement requires one.
 pub fn outlook(picture: &Picture, down_after: Duration) -> Vec<String> {
     let Picture { map, nodes, .. } = picture;
     let is_silent = |node: &&Node| !node.state.has_left() && !nodes.contains_key(&node.id);
     let takes = |node: &&Node| node.state == NodeState::Active && nodes.contains_key(&node.id);
-    // A node holds one replica of a shard at most.
+    // A node holds at most one replica per shard.
     let voters = map.shards.iter().map(|shard| super::voters(shard).count()).max();
     let is_replaceable =
         map.nodes.iter().filter(takes).count() >= voters.unwrap_or(0).max(map.voters_wanted);
@@ -46,7 +46,7 @@ pub fn outlook(picture: &Picture, down_after: Duration) -> Vec<String> {
     map.nodes.iter().filter(is_silent).map(one).collect()
 }
 
-/// One sentence for each node that was given up as lost, and runs again.
+/// Returns one message per node that was marked as gone but is running again.
 pub fn returned(picture: &Picture) -> Vec<String> {
     let is_gone =
         |node: &&Node| node.state == NodeState::Gone && picture.nodes.contains_key(&node.id);
@@ -56,7 +56,7 @@ pub fn returned(picture: &Picture) -> Vec<String> {
     };
     gone.map(|node| {
         let id = node.id;
-        // Stopped before, it would take majorities along.
+        // Stopping it earlier could cost shards their quorum.
         let first = match votes(id) {
             true => {
                 "It votes until other nodes have its replicas: where there are too few, start another with --join. Then stop it"
@@ -70,18 +70,18 @@ pub fn returned(picture: &Picture) -> Vec<String> {
     .collect()
 }
 
-/// How long nobody has heard a node; `None` where nobody knows it.
+/// Returns the time since any peer last had contact with `node`, or `None` if unknown.
 fn silence(picture: &Picture, node: NodeId) -> Option<Duration> {
     let peers = picture.nodes.values().flat_map(|status| &status.peers);
     let silences = peers.filter(|peer| peer.node == node).map(|peer| peer.silent);
-    // A node that was started after it fell silent has never heard it.
+    // A peer that started after the node went down has never had contact with it.
     silences.min().filter(|silence| *silence < NEVER)
 }
 
-/// Beyond: it was never heard.
+/// Times since last contact above this value mean that there never was any.
 const NEVER: Duration = Duration::from_secs(10 * 365 * 86_400);
 
-/// In minutes and seconds, as one waits.
+/// Formats a waiting time in minutes and seconds.
 fn span(span: Duration) -> String {
     match (span.as_secs() / 60, span.as_secs() % 60) {
         (0, seconds) => format!("{seconds} s"),
@@ -100,7 +100,7 @@ mod tests {
 
     const DOWN_AFTER: Duration = Duration::from_secs(300);
 
-    /// What is said of n2, silent for so long, while these answer.
+    /// Returns the messages when n2 has been unreachable for `silent` and the given nodes respond.
     fn said(answering: &[u64], silent: Duration) -> Vec<String> {
         let map = map();
         let mut nodes = statuses(&map, answering, 1);

@@ -1,4 +1,4 @@
-//! Files as people, Windows and spreadsheets save them.
+//! Tests format detection on files written by hand, on Windows and by spreadsheets.
 
 use std::io::BufReader;
 
@@ -14,7 +14,7 @@ fn table(key: &str, value: &str) -> Table {
     Table { key_column: column(key), value_column: column(value), ..Table::default() }
 }
 
-/// Each record as `key=value`, each bad one as its line.
+/// Returns `key=value` for each good record and the line number for each bad one.
 fn read(name: &str, text: &[u8], table: &Table) -> Result<Vec<String>, String> {
     let layout = recognise(text, Path::new(name), None, table)?;
     let records = Records::new(BufReader::with_capacity(3, text), layout, Position::default());
@@ -61,14 +61,14 @@ fn columns_by_number_and_by_their_usual_names() {
     let skips = Table { skip_header: true, ..table("1", "2") };
     assert_eq!(read("a.csv", b"id,name\n1,a\n2,b\n", &skips), all("1=a 2=b"));
     assert_eq!(read("a.tsv", b"id\tname\n1\ta\t\n2\tb\n", &table("id", "name")), all("1=a 2=b"));
-    // As an export writes it, without any flag.
+    // Export format needs no flags.
     assert_eq!(read("a.tsv", b"1\ta\n2\t\\tb\n", &Table::default()), all("1=a 2=\\tb"));
-    // A key of one space is a key; a row without any text is none.
+    // A single space is a valid key. A blank row is skipped.
     assert_eq!(
         read("a.tsv", b" \t\n\t\t\n \n2\tb\n", &Table::default()),
         Ok(vec![" =".to_owned(), "2=b".to_owned()])
     );
-    // A third column is never taken for a time to live.
+    // A third column is never implicitly read as an expiry time.
     assert_eq!(read("a.tsv", b"1\ta\n2\tb\t36\n", &Table::default()), all("1=a 2"));
 }
 
@@ -87,7 +87,7 @@ fn the_content_says_what_the_name_does_not() {
             assert_eq!(layout.map(|layout| layout.format), Ok(format), "{name}: {text}");
         }
     }
-    // An export into a file of that name is NDJSON.
+    // An export to a `.csv` file contains NDJSON.
     let layout = recognise(b"{\"key\":\"a\",\"value\":\"b\"}", Path::new("a.csv"), None, &none);
     assert_eq!(layout.map(|layout| layout.format), Ok(RecordFormat::Ndjson));
     let layout = recognise(b"[Report]\nkey,value\na,b\n", Path::new("a.csv"), None, &none);
@@ -103,7 +103,7 @@ fn what_cannot_be_read_names_the_cause_and_the_flag() {
         ("a.csv", b"PK\x03\x04", "", "workbook"),
         ("a.csv", b"id,name\n1,a\n", "", "line 1 has: id, name. Choose with --key-column"),
         ("a.csv", b"key,value,key\n1,a,2\n", "", "once each"),
-        // The title above the header has as many fields, and the record no empty one.
+        // The title has as many fields as the header, and the record has no empty field.
         ("a.csv", b"Report;;\n\nId;Name;\n1;a;b\n", "id", "line 3 has: Id, Name, ."),
         ("a.csv", b"Report;;\n\nId;Name;Town\n1;a;b\n", "", "line 3 has: Id, Name, Town."),
         ("a.csv", b"a;b,c\na;b,c\n", "1", "--delimiter"),
@@ -134,18 +134,18 @@ fn what_a_spreadsheet_means_otherwise_is_refused_or_said() {
         assert!(refused[0].record.is_ok());
         let why = refused[1].record.as_ref().unwrap_err();
         assert!(why.contains("--key-column 1") && why.contains("--format tsv"), "{why}");
-        // Asked for, it is read as it stands, and that is said once.
+        // With an explicit format the field is read literally, with one warning.
         let read = steps(text, Some(RecordFormat::Tsv));
         assert!(read[1].record.is_ok() && read[1].doubt.is_some(), "{read:?}");
     }
-    // Excel saves "Text (tab delimited)" in the code page of Windows.
+    // Excel saves "Text (tab delimited)" in the Windows code page.
     let foreign = steps(b"a\tM\xfcller\n", None).remove(0).record;
     assert!(foreign.is_err_and(|why| why.contains("UTF-8") && why.contains("--format tsv")));
     for text in [&b"a\tC:\\temp\\new\n"[..], b"a\t\"Bonn, Rhein\"\n"] {
         let read = steps(&text.repeat(2), None);
         assert!(read[0].record.is_ok() && read[0].doubt.is_some() && read[1].doubt.is_none());
     }
-    // As an export writes such a path, a value with a tab, and JSON.
+    // Exported forms of such a path, of a value with a tab, and of JSON.
     for exported in
         [&b"a\tC:\\\\temp\n"[..], b"a\tb\\tc\n", b"C:\\n\t1\n", b"b\t\"d\"\nc\t{\"d\":\"\"}\n"]
     {

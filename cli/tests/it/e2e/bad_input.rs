@@ -1,5 +1,5 @@
-//! What makes no sense is refused with the limit and the mend, changes nothing, and the process lives on
-//! (or does not start). Only here do such inputs pass through the whole program.
+//! Tests invalid input end to end: the error names the limit and a remedy, nothing changes, and the
+//! server keeps running or refuses to start.
 
 use std::net::TcpListener;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use coracle_cli::demo::process::{NodePlan, NodeProcess};
 
 use super::{Bench, free_ports, plan, until};
 
-/// How long a server may take to refuse.
+/// Timeout for a server to refuse to start.
 const REFUSAL: Duration = Duration::from_secs(30);
 
-/// A lone node that is not started yet.
+/// Returns the configuration of a standalone node.
 fn node(dir: &std::path::Path) -> NodePlan {
     NodePlan {
         program: env!("CARGO_BIN_EXE_coracle").into(),
@@ -23,7 +23,7 @@ fn node(dir: &std::path::Path) -> NodePlan {
     }
 }
 
-/// Starts it, and expects that it refuses, in these words.
+/// Asserts that the node fails to start and logs all of `words`.
 async fn refuses(plan: NodePlan, words: &[&str]) {
     let mut process = NodeProcess::new(plan);
     process.start().unwrap_or_else(|failure| panic!("{failure:?}"));
@@ -94,7 +94,7 @@ async fn a_directory_that_cannot_be_used_is_named() {
     std::fs::write(&file, "").unwrap();
     let under_a_file = file.join("data");
     let mut plan = node(&dir.path().join("log"));
-    // The log of the process stands beside its directory, so that one must be possible.
+    // The log file goes next to the configured directory, so that path must stay valid.
     plan.settings.push(format!("node.data_dir={}", under_a_file.display()));
     let mut process = tokio::process::Command::new(&plan.program);
     let args = plan.args().into_iter().filter(|arg| !arg.starts_with("--data-dir"));
@@ -109,7 +109,7 @@ async fn a_directory_that_cannot_be_used_is_named() {
 async fn a_directory_that_is_in_use_is_refused() {
     let mut bench = Bench::start(1).await;
     let data_dir = bench.cluster.process(0).plan().data_dir.clone();
-    // Beside it, so that the log of the second process is another file.
+    // Use a symlink so that the second process gets its own log file.
     let alias = bench.home.path().join("alias");
     std::os::unix::fs::symlink(&data_dir, &alias).unwrap();
     refuses(node(&alias), &["is in use by process"]).await;
@@ -117,7 +117,7 @@ async fn a_directory_that_is_in_use_is_refused() {
     bench.stop().await;
 }
 
-/// A node never changes its cluster: it says which one it met, and goes on in its own.
+/// A node never switches clusters. It logs the foreign cluster's id and keeps serving its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_of_another_cluster_is_kept_out_and_told_so() {
     let mut bench = Bench::start(1).await;
@@ -144,7 +144,7 @@ async fn a_node_of_another_cluster_is_kept_out_and_told_so() {
     let there = bench.cluster.client().admin().map_of(&address).await.unwrap();
     assert_ne!(there.cluster_id, here.cluster_id);
     let after = bench.cluster.client().admin().map().await.unwrap();
-    // Not the whole map: its leaders are hints, which may come later.
+    // Do not compare the whole map: leader hints may arrive later.
     assert_eq!((&after.cluster_id, &after.nodes), (&here.cluster_id, &here.nodes));
     bench.expect(&["put", "alive", "1"], 0).await;
     stray.stop(Duration::from_secs(40)).await;
@@ -156,7 +156,7 @@ async fn a_full_disk_refuses_writes_and_recovers() {
     let mut bench = Bench::start(1).await;
     bench.expect(&["put", "kept", "1"], 0).await;
     bench.cluster.process(0).stop(Duration::from_secs(40)).await;
-    // As good as full: no disk has so much room as shall be kept free.
+    // Simulate a full disk with a reserve that is larger than the disk.
     bench.cluster.set(0, "storage.disk_reserve_bytes=15TiB");
     bench.cluster.restart(&[0]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     let (_, err) = bench.expect(&["put", "kept", "2"], 9).await;

@@ -1,5 +1,4 @@
-//! The commands against a real cluster: what is printed, with which code they end, and that an import
-//! and an export bring everything there and back.
+//! Tests the commands' output and exit codes against a real cluster, and import/export round trips.
 
 use serde_json::Value;
 
@@ -28,7 +27,7 @@ async fn keys_go_in_and_come_out() {
     bench.expect(&["delete", "hello", "--if-value", "again"], 0).await;
     bench.expect(&["get", "hello"], 3).await;
 
-    // A session goes from command to command, and whoever serves it has seen what it has.
+    // The session carries across commands, so any replica that serves it returns its writes.
     let session = bench.home.path().join("session").display().to_string();
     for round in 0..6 {
         let value = round.to_string();
@@ -42,7 +41,7 @@ async fn keys_go_in_and_come_out() {
     assert!(err.contains("--max-staleness"), "{err}");
     let (_, err) = bench.expect(&["get", "seen", "--max-staleness", "1s"], 2).await;
     assert!(err.contains("--consistency bounded"), "{err}");
-    // The last write is older than the bound by then, or the leader serves it.
+    // Either the last write is older than the bound by now, or the leader serves the read.
     let (found, _) = bench.expect(&[&bounded[..], &["--max-staleness", "1ms"]].concat(), 0).await;
     assert_eq!(found, "5");
     std::fs::write(&session, "{\"utf8\":\"x\"}").unwrap();
@@ -119,7 +118,7 @@ async fn the_cluster_shows_itself() {
     bench.expect(&["keyspace", "create", "orders", "--entity", "delimiter:/"], 0).await;
     let (_, exists) = bench.expect(&["keyspace", "create", "orders"], 8).await;
     assert!(exists.contains("next: coracle keyspace ls"), "{exists}");
-    // What no map may hold changes nothing, and the next one is made as before.
+    // A reserved name is rejected without affecting later creates.
     bench.expect(&["keyspace", "create", "system"], 2).await;
     bench.expect(&["keyspace", "create", "long", "--history", "1h"], 0).await;
     bench.expect(&["keyspace", "create", "long", "--history", "2h"], 8).await;
@@ -175,11 +174,11 @@ async fn files_go_in_and_come_out_the_same() {
         bench.expect(&["export", &path(name), "--prefix", "key/"], 0).await;
     }
     assert_eq!(std::fs::read_to_string(path("out.tsv")).unwrap(), table);
-    // An export that fails leaves the last good file, and nothing beside it.
+    // A failed export keeps the previous file and leaves no partial file.
     bench.expect(&["export", &path("out.tsv"), "-k", "misspelt"], 1).await;
     assert_eq!(std::fs::read_to_string(path("out.tsv")).unwrap(), table);
     assert!(!dir.join("out.tsv.part").exists());
-    // One that has ended is followed by a new one, also with the state of the last.
+    // Rerunning a completed export with the same state file starts a new one.
     let (again, state) = (path("again.tsv"), path("again.state"));
     let again = ["export", &again, "--prefix", "key/", "--resume", &state];
     bench.expect(&again, 0).await;
@@ -201,7 +200,7 @@ async fn files_go_in_and_come_out_the_same() {
     assert_eq!(bench.expect(&["get", "b", "-k", "copy"], 0).await.0, "2");
     assert_eq!(std::fs::read_to_string(path("bad.bad.tsv")).unwrap(), "bad\n");
 
-    // A record that is not written ends what counts as done, whatever behind it was written already.
+    // Progress stops at a failed record, even if later records were written.
     let large = "x".repeat(2 << 20);
     std::fs::write(path("large.tsv"), format!("a\t1\nlarge\t{large}\nc\t1\nc\t2\n")).unwrap();
     let (source, state) = (path("large.tsv"), path("large.state"));
@@ -209,7 +208,7 @@ async fn files_go_in_and_come_out_the_same() {
     assert!(err.contains("line 2"), "{err}");
     let saved = json(&std::fs::read_to_string(&state).unwrap());
     assert_eq!((&saved["records"], &saved["done"]), (&1.into(), &false.into()));
-    // Passed over, it is kept, and the rest is written.
+    // With --skip-bad the record is saved and the rest is written.
     let kept = path("kept.tsv");
     let skips = ["import", &source, "-k", "copy", "--skip-bad", "--bad-file", &kept];
     bench.expect(&[&skips[..], &["--resume", &state]].concat(), 0).await;
@@ -231,7 +230,7 @@ async fn a_sheet_is_imported_as_it_was_saved() {
     let import = [&["import", &sheet][..], &columns].concat();
     bench.expect(&import, 0).await;
     assert_eq!(bench.expect(&["get", "1"], 0).await.0, "Bonn; Rhein");
-    // The same file has nothing new; one that has grown, its new rows; another one, all of them.
+    // An unchanged file imports nothing, a grown file its new rows, and a changed file all rows.
     let (said, _) = bench.expect(&import, 0).await;
     assert_eq!(said, "1 records in keyspace default, 1 of them by earlier runs\n");
     std::fs::write(&sheet, format!("{rows}2;Kiel;Bo\r\n")).unwrap();
@@ -242,7 +241,7 @@ async fn a_sheet_is_imported_as_it_was_saved() {
     assert!(err.contains("imported anew"), "{err}");
     assert_eq!(bench.expect(&["get", "1"], 0).await.0, "Trier");
 
-    // A third column is no time to live unless it is asked for, and 1970 is none.
+    // A third column is an expiry time only on request, and a time in 1970 is rejected.
     let table = path("table.tsv");
     std::fs::write(&table, "ada\tLondon\t36\n").unwrap();
     let (_, err) = bench.expect(&["import", &table], 1).await;

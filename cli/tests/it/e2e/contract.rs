@@ -1,6 +1,5 @@
-//! What every cluster promises to its clients, asked of real processes: the same list, and the same
-//! examples, that the client library's cluster in memory is held to. So the one may stand for the other
-//! in the tests of services.
+//! Runs the client's conformance suite and examples against real processes. The in-memory fake
+//! cluster passes the same checks, so applications can use it in their tests.
 
 use coracle_client::Client;
 use coracle_client::testing::conformance;

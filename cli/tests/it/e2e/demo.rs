@@ -1,5 +1,5 @@
-//! The demo as a person has it: a second terminal needs no flags, Ctrl-C leaves nothing behind, and nodes
-//! do not outlive a demo that was killed.
+//! Tests the interactive demo: a second terminal needs no flags, Ctrl-C cleans up, and nodes exit
+//! when the demo is killed.
 
 use std::net::TcpStream;
 use std::path::Path;
@@ -13,11 +13,11 @@ use tokio::process::{Child, ChildStdout, Command};
 use super::{ALONE, run, until};
 use crate::lone::{coracle, text};
 
-/// A demo on its way.
+/// A running demo.
 struct Demo {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
-    /// Everything that it said so far.
+    /// All output so far.
     said: String,
 }
 
@@ -30,7 +30,7 @@ impl Demo {
         Demo { child, lines, said: String::new() }
     }
 
-    /// Reads until a line with this text; returns it.
+    /// Reads output until a line contains `wanted`, and returns that line.
     async fn says(&mut self, wanted: &str) -> String {
         let read = async {
             while let Some(line) = self.lines.next_line().await.unwrap() {
@@ -61,7 +61,7 @@ impl Demo {
         ended.expect("a demo ends within seconds").unwrap().code()
     }
 
-    /// Where its first node listens.
+    /// Waits for startup and returns the first node's address.
     async fn ready(&mut self) -> String {
         let line = self.says("n1  zone a").await;
         let address = line.split_whitespace().find(|word| word.starts_with("127.0.0.1:"));

@@ -1,5 +1,5 @@
-//! A leader that is killed and one that is cut off, under load: writes go on, nothing is lost, and the
-//! node catches up. Only here do clients, elections and real time meet.
+//! Kills or isolates a leader under load, with real clients, elections and time. Writes must
+//! resume, none may be lost, and the node must catch up.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use coracle_cli::demo::tour::busiest;
 
 use super::{Bench, until};
 
-/// Far beyond what is promised, because the machine of a test may be busy: the promise itself is
-/// measured by a command of its own.
+/// Failover timeout. Far above the target because the test machine may be busy; a separate command
+/// measures the actual time.
 const FAILOVER: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy)]

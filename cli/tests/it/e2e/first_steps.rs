@@ -1,5 +1,5 @@
-//! Nodes that nobody has made a cluster of: the node, a command that comes too early, and an `init` that waits each say
-//! what comes next.
+//! Tests the hints before bootstrap: the server, a premature command and a waiting `init` each
+//! print the next step.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -44,7 +44,7 @@ async fn what_comes_next_is_said_before_there_is_a_cluster() {
         "the same init goes on when the other node comes"
     );
     bench.expect(&["put", "a", "b"], 0).await;
-    // The address that clients use is the one that people know.
+    // Users are likely to pass the client address by mistake.
     let (_, err) = bench.expect(&["node", "add", &endpoint], 8).await;
     assert!(err.contains("listens to clients") && err.contains(&peer), "{err}");
     bench.stop().await;

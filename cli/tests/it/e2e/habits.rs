@@ -1,5 +1,5 @@
-//! Commands that people know from other stores, against a real cluster: counters, several keys at once,
-//! atomic batches, where a key lives, and what is said when there was nothing to do.
+//! Tests commands familiar from other stores against a real cluster: counters, multi-key gets,
+//! atomic batches, key lookup, and messages for no-ops.
 
 use serde_json::Value;
 

@@ -1,5 +1,5 @@
-//! A node with few file handles and many clients: it goes on, and those whom it has served go on with it. Only this sees the
-//! kernel's limit.
+//! Tests that a node with more clients than its file descriptor limit allows keeps running and
+//! serves its existing connections.
 
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
@@ -26,7 +26,7 @@ async fn gauge(http: std::net::SocketAddr, name: &str) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn more_clients_than_file_handles_do_not_end_a_node() {
-    // This process holds the other ends.
+    // The test process needs descriptors for the client ends.
     let own = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: own.maximum, ..own }).unwrap();
     let alone = super::ALONE.lock().await;
@@ -56,7 +56,7 @@ async fn more_clients_than_file_handles_do_not_end_a_node() {
     for at in 0..200 {
         known.put(format!("during/{at}"), vec![0; 1 << 10]).await.unwrap();
     }
-    // Each store opens and writes files for it.
+    // Compaction makes each store open and write files.
     let address = bench.cluster.nodes()[0].address();
     for shard in 1..=4 {
         let compacted =

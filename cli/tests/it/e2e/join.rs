@@ -1,5 +1,5 @@
-//! A node that is started with the addresses of a running cluster joins it: it serves every key, keeps
-//! its id over a restart, and makes no cluster of its own.
+//! Tests joining a running cluster: the new node serves every key, keeps its id across a restart,
+//! and cannot bootstrap another cluster.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use crate::lone::text;
 const JOINS: Duration = Duration::from_secs(30);
 
 impl Bench {
-    /// A node that is not there yet, and knows the address of one that is.
+    /// Prepares a new node that joins through one existing node.
     pub(super) fn newcomer(&mut self, data_dir: &Path) -> NodeProcess {
         let other = self.cluster.process(1).plan().clone();
         NodeProcess::new(NodePlan {
             data_dir: data_dir.to_owned(),
             ports: free_ports(),
-            // One address is enough: it tells of the others.
+            // One seed is enough to discover the other nodes.
             join: vec![other.ports.peer.to_string()],
             ..other
         })
@@ -35,13 +35,13 @@ async fn a_node_that_knows_nobody_is_added() {
     assert!(nobody.contains("no node without a cluster answers"), "{nobody}");
     let mut node = NodeProcess::new(NodePlan { join: Vec::new(), ..plan });
     node.start().unwrap_or_else(|failure| panic!("{failure:?}"));
-    // The second time it is in already.
+    // The second add finds the node already in the cluster.
     for _ in 0..2 {
         until("it is in", JOINS, async || {
             bench.run_with(&["node", "add", &address], b"").await.status.success()
         })
         .await;
-        // Whichever node is asked has heard of it.
+        // Any node that is queried knows the new member.
         let (nodes, _) = bench.expect(&["node", "ls"], 0).await;
         assert!(nodes.contains("n4 ") && !nodes.contains("n5 "), "{nodes}");
     }

@@ -1,5 +1,5 @@
-//! All nodes killed at once, again and again, under load. Only this finds an acknowledgement that was
-//! given before the disk had it: a majority of survivors hides that in every other test.
+//! Repeatedly kills all nodes at once under load. Detects writes that were acknowledged before
+//! reaching disk, which a surviving majority hides in other tests.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ const NODES: usize = 3;
 const CLIENTS: usize = 64;
 const ACKNOWLEDGEMENTS_MIN: u64 = 1_000;
 
-/// `CORACLE_KILL_ROUNDS` makes it longer.
+/// Returns the number of rounds. `CORACLE_KILL_ROUNDS` overrides it.
 fn rounds() -> u32 {
     let rounds = std::env::var("CORACLE_KILL_ROUNDS").ok();
     rounds.map_or(20, |rounds| rounds.parse().expect("CORACLE_KILL_ROUNDS is a number"))
@@ -39,7 +39,7 @@ async fn what_was_acknowledged_survives_the_kill_of_all_nodes() {
             ledger.acknowledgements() >= before + ACKNOWLEDGEMENTS_MIN
         })
         .await;
-        // A random moment, as the test says: in the middle of whatever the nodes are doing then.
+        // Kill at a random moment, to interrupt arbitrary work.
         let moment = Duration::from_micros(rand::rng().random_range(0..250_000));
         tokio::time::sleep(moment).await;
         let acknowledged = ledger.acknowledgements() - before;

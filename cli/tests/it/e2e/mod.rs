@@ -1,5 +1,5 @@
-//! Real server processes of this program, real sockets, real disks, SIGKILL. Owns how the tests get a
-//! cluster of them. Only these tests see the kernel, real time and the program as a whole.
+//! Provides the testbed for end-to-end tests, which use real server processes, sockets, disks, time
+//! and SIGKILL.
 
 mod bad_input;
 mod commands;
@@ -38,10 +38,10 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use crate::lone::{coracle, text};
 
-/// One cluster at a time: several would take each other's processor and time out.
+/// Allows one cluster at a time. Concurrent clusters would compete for CPU and time out.
 static ALONE: Mutex<()> = Mutex::const_new(());
 
-/// Nodes of a test, and the right to run.
+/// A test's cluster, with the lock that excludes other tests.
 struct Bench {
     cluster: Cluster,
     home: tempfile::TempDir,
@@ -49,14 +49,14 @@ struct Bench {
 }
 
 impl Bench {
-    /// A cluster that stands.
+    /// Starts and bootstraps a cluster.
     async fn start(nodes: usize) -> Bench {
         let mut bench = Bench::prepare(nodes, &[]).await;
         bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
         bench
     }
 
-    /// A cluster that has not been started.
+    /// Prepares a cluster without starting it.
     async fn prepare(nodes: usize, settings: &[&str]) -> Bench {
         let alone = ALONE.lock().await;
         let cluster = Cluster::prepare(&plan(nodes, None, settings));
@@ -77,7 +77,7 @@ impl Bench {
         run(self.home.path(), &args, input).await
     }
 
-    /// Runs a command and expects its exit code; returns standard output and standard error.
+    /// Runs a command and asserts its exit code. Returns standard output and standard error.
     #[track_caller]
     fn expect(&self, args: &[&str], code: i32) -> impl Future<Output = (String, String)> {
         let place = std::panic::Location::caller();
@@ -90,7 +90,7 @@ impl Bench {
         }
     }
 
-    /// The place of the node that leads the meta group.
+    /// Returns the index of the node that leads the meta group.
     async fn meta_leader(&self) -> usize {
         loop {
             let statuses = self.cluster.statuses().await;
@@ -110,7 +110,7 @@ impl Bench {
     }
 }
 
-/// Ends a load, and finds that nothing that it was told is lost.
+/// Stops the load and asserts that no acknowledged write was lost.
 async fn nothing_is_lost(load: Load, client: &Client, ledger: &Arc<Ledger>) {
     let window = load.take_window();
     load.finish().await;
@@ -121,12 +121,13 @@ async fn nothing_is_lost(load: Load, client: &Client, ledger: &Arc<Ledger>) {
     assert_eq!(verified.lost, Vec::<String>::new());
 }
 
-/// Ports for one node.
+/// Returns free ports for one node.
 pub(crate) fn free_ports() -> Ports {
     ports::free(1, port_range(), &mut rand::rng()).unwrap()[0]
 }
 
-/// Ports of their own for each cluster: one that was chosen and not yet taken is nobody else's.
+/// Returns a separate port range per cluster, so that no other test takes a port that is chosen but
+/// not yet bound.
 fn port_range() -> Range<u16> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     const EACH: u16 = 200;
@@ -146,7 +147,7 @@ fn plan(nodes: usize, data_dir: Option<&Path>, settings: &[&str]) -> ClusterPlan
     }
 }
 
-/// Runs the program to its end.
+/// Runs the binary to completion.
 async fn run(home: &Path, args: &[&str], input: &[u8]) -> Output {
     use tokio::io::AsyncWriteExt;
     let mut command = tokio::process::Command::from(coracle(home, args));
@@ -155,7 +156,7 @@ async fn run(home: &Path, args: &[&str], input: &[u8]) -> Output {
     let mut child = command.spawn().unwrap();
     let mut stdin = child.stdin.take().unwrap();
     let write = async {
-        // A command that does not read its input may have ended before it was written.
+        // A command that ignores its input may exit before this write.
         let _ = stdin.write_all(input).await;
         drop(stdin);
     };
@@ -165,7 +166,7 @@ async fn run(home: &Path, args: &[&str], input: &[u8]) -> Output {
     ended.await.unwrap_or_else(|_| panic!("{args:?} has not ended within a minute")).unwrap()
 }
 
-/// Polls until `done`, or fails.
+/// Polls until `done`. Panics after `limit`.
 async fn until(what: &str, limit: Duration, mut done: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + limit;
     while !done().await {

@@ -1,6 +1,6 @@
-//! Voters of real processes move: by themselves to a node that is new, by one command, off a node that is decommissioned while the node that
-//! sees to it is killed, back by a plan, and away from a node that is lost for good. Nothing that was
-//! acknowledged is lost meanwhile, and nothing is left of what went.
+//! Tests voter moves between real processes: automatic moves to a new node, a manual move, a
+//! decommission while the controller is killed, a rebalance plan, and repair of a lost node. No
+//! acknowledged write is lost, and removed replicas leave no files.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::{Bench, nothing_is_lost, until};
 const COMES_TRUE: Duration = Duration::from_secs(120);
 const SHARDS: usize = 16;
 
-/// The nodes that vote in each shard, the meta group first.
+/// Returns each shard's voter nodes, starting with the meta group.
 async fn voters(client: &Client) -> Vec<BTreeSet<u64>> {
     let map = client.admin().map().await.expect("somebody knows it");
     let voters = |shard: &Shard| {
@@ -68,7 +68,7 @@ async fn voters_move_and_nodes_leave_without_a_loss() {
     assert!(said.contains("coracle rebalance auto on"), "{said}");
     until("it is undone", COMES_TRUE, async || voters(&client).await == before).await;
 
-    // The fifth goes, and whoever sees to it is killed on the way.
+    // Decommission n5 and kill the controller midway.
     let held = holds(&client, 5).await;
     assert!(held > 0);
     bench.expect(&["node", "decommission", "n5"], 0).await;
@@ -81,7 +81,7 @@ async fn voters_move_and_nodes_leave_without_a_loss() {
     assert!(voters(&client).await.iter().all(|voters| voters.len() == 3));
     until("nothing is left there", COMES_TRUE, async || bench.directories_of(4) == 0).await;
 
-    // It comes back, and a plan brings it its share.
+    // Return n5 to service. A plan gives it its share.
     bench.expect(&["node", "undrain", "n5"], 0).await;
     bench.expect(&["rebalance", "plan", "--exit-code"], 10).await;
     bench.expect(&["rebalance", "apply", "--yes", "--wait", "--timeout", "50s"], 0).await;
@@ -89,7 +89,7 @@ async fn voters_move_and_nodes_leave_without_a_loss() {
     let (plan, _) = bench.expect(&["rebalance", "plan"], 0).await;
     assert!(plan.contains(": 0 replica moves"), "{plan}");
 
-    // The fourth is lost for good: what it held is made elsewhere by itself.
+    // Kill n4. Its replicas are rebuilt elsewhere automatically.
     bench.cluster.kill(3);
     bench.cluster.reap(3).await;
     bench.expect(&["rebalance", "set", "--down-after", "10s"], 0).await;
@@ -98,7 +98,7 @@ async fn voters_move_and_nodes_leave_without_a_loss() {
         voters.iter().all(|voters| voters.len() == 3 && !voters.contains(&4))
     })
     .await;
-    // When it does come back it has nothing to hold.
+    // When n4 returns, it deletes its obsolete replicas.
     bench.cluster.restart(&[3]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     until("it has removed what it held", COMES_TRUE, async || bench.directories_of(3) == 0).await;
     assert!(client.admin().map().await.expect("known").node(NodeId(4)).is_some());
@@ -118,7 +118,7 @@ async fn a_node_that_is_added_fills_by_itself() {
     let dir = tempfile::tempdir().expect("a scratch directory");
     let mut node = bench.newcomer(&dir.path().join("n4"));
     node.start().unwrap_or_else(|failure| panic!("{failure:?}"));
-    // It shares its zone's 17 voters with another node; nobody asks for anything.
+    // The new node automatically shares its zone's 17 voters with one other node.
     until("it has its share", COMES_TRUE, async || holds(&client, 4).await >= 8).await;
     until("all is done", COMES_TRUE, async || {
         let list = client.admin().operations().await.expect("somebody knows them");
@@ -130,7 +130,7 @@ async fn a_node_that_is_added_fills_by_itself() {
     assert!(voters(&client).await.iter().all(|voters| voters.len() == 3));
     let (plan, _) = bench.expect(&["rebalance", "plan"], 0).await;
     assert!(plan.contains("Nothing to move") || plan.contains(": 0 replica moves"), "{plan}");
-    // Half a node gives some of it back.
+    // Halving the weight moves some replicas away.
     bench.expect(&["node", "weight", "n4", "0.5"], 0).await;
     until("it has less", COMES_TRUE, async || holds(&client, 4).await < 8).await;
     nothing_is_lost(load, &client, &ledger).await;

@@ -1,5 +1,5 @@
-//! The Python example, run as its README says. Only this sees the protos and the service through
-//! somebody else's gRPC. Owns the packages that it needs, which are kept per user.
+//! Runs the Python example as its README describes, to test the protos and the service with an
+//! independent gRPC implementation. Installs the required packages in a per-user cache.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::Bench;
 use crate::lone::text;
 
-/// How long the example may take; it takes two seconds where nothing else runs.
+/// Timeout of the example, which takes two seconds on an idle machine.
 const EXAMPLE_DEADLINE: Duration = Duration::from_secs(120);
 
 /// Keys that one run of the example leaves behind under `python/`.
@@ -27,11 +27,11 @@ async fn a_generated_client_uses_any_node_for_any_key() {
     }
     said("8 threads: 200 increments, each applied once");
     said(&format!("ok: {KEYS} keys through 3 nodes"));
-    // What it says that it wrote, seen by another client.
+    // Verify the example's writes with another client.
     let scan = ["scan", "--prefix", "python/", "--keys-only"];
     assert_eq!(bench.expect(&scan, 0).await.0.lines().count(), KEYS);
 
-    // It retries elsewhere, under the same request ids.
+    // The example retries on other nodes with the same request ids.
     bench.cluster.kill(1);
     bench.cluster.reap(1).await;
     example(&python, &bench).await;
@@ -39,7 +39,7 @@ async fn a_generated_client_uses_any_node_for_any_key() {
     bench.stop().await;
 }
 
-/// Runs the example to its end against all nodes; returns what it printed.
+/// Runs the example against all nodes and returns its output.
 async fn example(python: &Path, bench: &Bench) -> String {
     let mut command = tokio::process::Command::from(clean(python));
     command.arg(example_dir().join("example.py")).kill_on_drop(true);
@@ -53,8 +53,8 @@ pub(super) fn example_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/python")
 }
 
-/// A Python that has the example's packages. They are installed once per user, for each set of
-/// packages and each Python.
+/// Returns a Python interpreter with the example's packages. They are installed once per user,
+/// package set and interpreter.
 pub(super) fn python() -> PathBuf {
     let requirements = example_dir().join("requirements.txt");
     let mut hash = clean(Path::new("python3"));
@@ -65,7 +65,7 @@ pub(super) fn python() -> PathBuf {
     let lock = File::create(dir.with_extension("lock")).unwrap();
     lock.lock().unwrap();
     let python = dir.join("bin/python");
-    // Written last: what an interrupted installation left behind is made anew.
+    // The marker is written last, so an interrupted installation is redone.
     let complete = dir.join("complete");
     if !complete.exists() {
         if dir.exists() {
@@ -84,12 +84,12 @@ pub(super) fn python() -> PathBuf {
     python
 }
 
-/// Prints the name of what is to be installed for what.
+/// Script that prints a hash of the requirements and the interpreter.
 const HASH: &str = "import hashlib, sys; \
     what = open(sys.argv[1], 'rb').read() + (sys.version + sys.executable).encode(); \
     print(hashlib.sha256(what).hexdigest()[:16])";
 
-/// As `./x` has it.
+/// Returns the same cache directory as `./x`.
 fn cache() -> PathBuf {
     let dir = |name: &str| std::env::var_os(name).filter(|dir| !dir.is_empty()).map(PathBuf::from);
     let user = || {
@@ -99,7 +99,7 @@ fn cache() -> PathBuf {
     dir("CORACLE_CACHE").unwrap_or_else(|| user().join("coracle"))
 }
 
-/// A Python that sees no packages but its own, and leaves nothing in the checkout.
+/// Builds a Python command that sees only its own packages and writes nothing to the checkout.
 pub(super) fn clean(python: &Path) -> Command {
     let mut command = Command::new(python);
     command.env_remove("PYTHONPATH").env_remove("PYTHONHOME").env("PYTHONDONTWRITEBYTECODE", "1");

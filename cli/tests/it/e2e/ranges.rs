@@ -1,4 +1,5 @@
-//! Deleting ranges against a real cluster: asking first, one entity at once, steps with a state.
+//! Tests `delete-range` against a real cluster: confirmation, atomic deletion of an entity, and
+//! resuming.
 
 use serde_json::Value;
 
@@ -19,7 +20,7 @@ async fn ranges_are_counted_deleted_and_gone_on_with() {
     let delete = ["delete-range", "-k", "orders"];
     let with = |more: &[&'static str]| [&delete[..], more].concat();
 
-    // All of a keyspace only after asking, and nobody is there to be asked.
+    // Emptying a keyspace needs confirmation, and there is no terminal.
     let (_, err) = bench.expect(&delete, 2).await;
     assert!(err.contains("every key of keyspace orders") && err.contains("--yes"), "{err}");
     let counted = json(&bench.expect(&with(&["--dry-run", "-o", "json"]), 0).await.0);
@@ -40,7 +41,7 @@ async fn ranges_are_counted_deleted_and_gone_on_with() {
     assert_eq!((&done["kind"], &done["deleted"]), (&"DeletedRange".into(), &66.into()), "{done}");
     let saved = json(&std::fs::read_to_string(&state).unwrap());
     assert_eq!((&saved["deleted"], &saved["done"]), (&66.into(), &true.into()));
-    // It is done: the same command is a new one, for what was written since.
+    // After completion, the same command starts over and deletes newer keys.
     bench.expect(&["put", "1/299", "x", "-k", "orders"], 0).await;
     let (said, _) = bench.expect(&resumed, 0).await;
     assert_eq!(said, "1 keys of keyspace orders deleted\n");

@@ -1,5 +1,5 @@
-//! Read replicas of real processes: they come and go by one command, while the node that sees to it is
-//! killed; they serve sessions; nothing is left of those that went.
+//! Tests read replicas in real processes: they are added and removed while the controller is
+//! killed, serve session reads, and leave no files after removal.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ impl Bench {
         list["items"].as_array().expect("a list").clone()
     }
 
-    /// Read replicas that can be read from.
+    /// Returns the shard and node of each read replica that can serve reads.
     async fn learners(&self) -> Vec<(u64, u64)> {
         let replicas = self.replicas().await;
         let learners = replicas
@@ -47,7 +47,8 @@ impl Bench {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_replicas_come_and_go_while_their_controller_is_killed() {
-    // Zones a, b, c, a, b: in zone a every shard has a voter on n1 or n4, and room on the other.
+    // Zones are a, b, c, a, b. In zone a, each shard has a voter on n1 or n4, leaving the other
+    // free.
     let mut bench = Bench::start(5).await;
     let before = bench.directories();
     let ledger = Arc::new(Ledger::new("replicas"));
@@ -76,7 +77,7 @@ async fn read_replicas_come_and_go_while_their_controller_is_killed() {
     assert!(learners.iter().all(|(_, node)| [1, 4].contains(node)), "{learners:?}");
     assert_eq!(bench.directories(), before + SHARDS);
 
-    // A learner's node serves a session by itself.
+    // A learner's node serves session reads locally.
     let learner = bench.cluster.nodes()[3].address();
     let reader = Client::builder().seeds([learner]).connect().await.expect("a healthy cluster");
     let reader = reader.with_consistency(Consistency::Session);
@@ -91,7 +92,7 @@ async fn read_replicas_come_and_go_while_their_controller_is_killed() {
     }
     assert!(by_learners > 0, "no learner has served");
     let mut status = String::new();
-    // A group may just be electing: then some keys are not served, and the exit code says so.
+    // During an election some keys are unavailable and `status` exits with an error.
     until("all keys are served", COMES_TRUE, async || {
         let run = bench.run_with(&["status"], b"").await;
         status = text(&run.stdout);
@@ -115,7 +116,7 @@ async fn read_replicas_come_and_go_while_their_controller_is_killed() {
     bench.stop().await;
 }
 
-/// One read replica is asked for in zone c.
+/// Checks the output of `replica set`, given one read replica configured in zone c.
 async fn settings_are_shown(bench: &Bench) {
     let (shown, _) = bench.expect(&["replica", "set"], 0).await;
     assert!(shown.lines().any(|line| line.split_whitespace().eq(["c", "1"])), "{shown}");
@@ -127,7 +128,7 @@ async fn settings_are_shown(bench: &Bench) {
     bench.expect(&["replica", "set", "--zone", "c"], 2).await;
 }
 
-/// A replica's place: its number, and the directory of its state.
+/// Returns the shard and replica id of a learner on `node`.
 fn learner_on(replicas: &[Value], node: u64) -> Option<(u64, u64)> {
     let on_node = |replica: &&Value| replica["role"] == "learner" && replica["node"] == node;
     let number = |replica: &Value, field: &str| replica[field].as_u64().expect("a number");
@@ -138,7 +139,7 @@ fn learner_on(replicas: &[Value], node: u64) -> Option<(u64, u64)> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_read_replica_comes_anew() {
     let mut bench = Bench::start(4).await;
-    // Three vote for each shard; the fourth node, of zone a, reads along for those that n1 votes for.
+    // Each shard has three voters. n4, in zone a, gets learners for the shards with a voter on n1.
     let set = ["replica", "set", "--learners", "1", "--zone", "a", "--wait", "--timeout", "50s"];
     bench.expect(&set, 0).await;
     let replicas = bench.replicas().await;

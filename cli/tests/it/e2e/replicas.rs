@@ -1,5 +1,5 @@
-//! Reads by whichever replica is asked: the newest state, bounded ones, and keys that expire, each as
-//! true as the leader's answer would be.
+//! Tests that any replica serves linearizable reads, bounded reads and expiring keys as correctly
+//! as the leader.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ async fn every_replica_serves_the_newest_state() {
             let (key, value) = (format!("k{number}"), format!("{round}"));
             let put = client.put(key.clone(), value.clone());
             match number % 4 {
-                // Judged at a version that the leader fixes.
+                // Expiry is evaluated at a version that the leader fixes.
                 0 => put.ttl(Duration::from_secs(600)).await.expect("a healthy cluster"),
                 _ => put.await.expect("a healthy cluster"),
             };
@@ -45,7 +45,7 @@ async fn bounded_reads_are_no_older_than_they_may_be() {
     let bound = Duration::from_millis(200);
     let bounded = client.with_consistency(Consistency::Bounded(bound));
     let (mut by_followers, mut behind) = (0, 0);
-    // What was acknowledged, and when.
+    // Acknowledged values, with the time of acknowledgement.
     let mut acknowledged: Vec<(Instant, u32)> = Vec::new();
     for number in 0..600 {
         client.put("k", number.to_string()).await.expect("a healthy cluster");
@@ -61,7 +61,7 @@ async fn bounded_reads_are_no_older_than_they_may_be() {
         assert!(read.served.staleness <= bound, "{:?}", read.served);
         by_followers += u32::from(!read.served.leader);
         behind += u32::from(seen < number);
-        // Expired is expired, for every replica that may look so far back.
+        // This key must read as expired on every replica once the bound has passed.
         client.put("e", "x").ttl(Duration::from_millis(1)).await.expect("a healthy cluster");
     }
     assert!(by_followers > 200, "only {by_followers} of 600 by followers");

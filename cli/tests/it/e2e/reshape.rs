@@ -1,6 +1,6 @@
-//! Shards of real processes are split and merged again under a load, while the node that sees to it is
-//! killed. Nothing that was acknowledged is lost, every key is found where the map says, scans hold each key
-//! once, and nothing is left of what went.
+//! Splits and merges shards of real processes under load while the controller is killed. No
+//! acknowledged write is lost, keys are where the shard map says, scans return each key once, and
+//! removed replicas leave no files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,7 +47,7 @@ async fn median_key(client: &Client) -> (ShardId, u64, String) {
     (shard, position, key)
 }
 
-/// Directories of replicas, and replicas in the map, on all nodes.
+/// Counts the replica directories on all nodes and the replicas in the shard map.
 async fn leftovers(bench: &mut Bench, client: &Client) -> (usize, usize) {
     let map = client.admin().map().await.expect("somebody knows it");
     let wanted = map.shards.iter().map(|shard| shard.replicas.len()).sum();
@@ -72,7 +72,7 @@ async fn shards_are_split_under_a_load_whoever_sees_to_it() {
     let load = Load::start(vec![client.keyspace("default")], ledger.clone(), 200);
     let before = shards(&client).await;
 
-    // Where, and that nothing is done.
+    // A dry run reports the split point and changes nothing.
     let (looked, _) = bench.expect(&["shard", "split", "1", "--dry-run", "-o", "json"], 0).await;
     let looked: serde_json::Value = serde_json::from_str(&looked).expect("JSON");
     let at = looked["at"].as_str().expect("a position").to_owned();
@@ -84,7 +84,7 @@ async fn shards_are_split_under_a_load_whoever_sees_to_it() {
     assert_eq!(after.len(), before.len() + 1);
     has_all(&client).await;
 
-    // By a key; what makes no sense has exit codes of its own.
+    // Check the exit codes of invalid requests, then split at a key.
     bench.expect(&["shard", "split", "99"], 1).await;
     bench.expect(&["shard", "split", "1", "--at", "nowhere"], 2).await;
     bench.expect(&["shard", "merge", "1", "1"], 2).await;
@@ -93,7 +93,7 @@ async fn shards_are_split_under_a_load_whoever_sees_to_it() {
     let map = client.admin().map().await.expect("somebody knows it");
     assert!(map.shards.iter().any(|shard| shard.start == position));
 
-    // Several at once, and whoever sees to them is killed.
+    // Start several splits and kill the controller.
     let controller = bench.meta_leader().await;
     let some: Vec<String> = after.iter().skip(2).take(6).map(|shard| shard.0.to_string()).collect();
     for shard in &some {
@@ -124,7 +124,7 @@ async fn shards_are_split_under_a_load_whoever_sees_to_it() {
     bench.stop().await;
 }
 
-/// Each of these takes its right neighbour in, though whoever sees to it is killed.
+/// Merges each of `lefts` with its right neighbour while the controller is killed.
 async fn merged_again(bench: &mut Bench, client: &Client, lefts: &[String]) {
     let before = client.admin().map().await.expect("somebody knows it");
     let find = |id: &str| before.shards.iter().find(|shard| shard.id.0.to_string() == id);
@@ -151,7 +151,7 @@ async fn merged_again(bench: &mut Bench, client: &Client, lefts: &[String]) {
         let there = shards(client).await;
         let open = pairs.iter().filter(|(_, right)| there.contains(right));
         let open: Vec<_> = open.map(|(left, right)| (left.parse::<u64>(), *right)).collect();
-        // One whose freeze was too slow each time, on a machine that has much else to do.
+        // Retry merges whose freeze timed out on every attempt, which happens on a busy machine.
         for (left, right) in &open {
             let left = ShardId(*left.as_ref().expect("a number"));
             let asked = client.admin().merge_shards(left, *right, false).await;

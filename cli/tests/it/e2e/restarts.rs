@@ -1,5 +1,5 @@
-//! Nodes that stop, and connections that have their age, cost no client a call: neither ours, which knows the nodes, nor a
-//! plain one behind a balancer. Owns the balancer, which sees what nodes say of themselves late.
+//! Tests that node restarts and the connection age limit fail no request, for both the smart client
+//! and a plain gRPC client behind a load balancer with delayed health checks.
 
 use std::net::SocketAddr;
 use std::process::Stdio;
@@ -17,16 +17,16 @@ use super::python::{clean, example_dir, python};
 use super::{Bench, nothing_is_lost};
 use crate::lone::text;
 
-/// How late the balancer sees that a node is ready, or is not.
+/// Delay before the load balancer sees a change in readiness.
 const LATE: Duration = Duration::from_millis(700);
-/// Between two looks.
+/// Health check interval.
 const LOOK: Duration = Duration::from_millis(50);
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Gives each connection to the next node that was ready a moment ago.
+/// A round-robin TCP load balancer over the nodes that were recently ready.
 struct Balancer {
     address: SocketAddr,
-    /// As it sees them.
+    /// The balancer's delayed view of each node's readiness.
     ready: Arc<Mutex<Vec<bool>>>,
     tasks: tokio::task::JoinSet<()>,
 }
@@ -128,7 +128,7 @@ async fn restarts_and_old_connections_fail_no_call() {
     let window = load.take_window();
     println!("p99 {:?}, longest {:?}", window.quantile(0.99), window.quantile(1.0));
     assert_eq!((window.failed, window.last_failure), (0, None));
-    // Some thousands; on a machine that has much else to do a few hundred.
+    // Expect thousands of calls, or a few hundred on a busy machine.
     assert!(window.ok > 100, "{} calls are no load", window.ok);
     nothing_is_lost(load, &client, &ledger).await;
     drop(balancer.tasks);

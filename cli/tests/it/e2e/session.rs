@@ -1,5 +1,5 @@
-//! Reads in a session: any replica serves them, and none is behind what the client has seen, nor behind
-//! what another client handed over to it.
+//! Tests session reads: any replica serves them, and they are never behind the client's session
+//! mark or one imported from another client.
 
 use coracle_client::Consistency;
 

@@ -1,4 +1,4 @@
-//! How nodes end and come back: SIGTERM, the end of the parent, new addresses. Only this sees signals.
+//! Tests graceful shutdown on SIGTERM, and restarting a cluster at new addresses.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ async fn a_whole_cluster_comes_back_at_new_addresses() {
     for (round, args) in
         [["put", "key", "value"].as_slice(), &["get", "key"]].into_iter().enumerate()
     {
-        // Ports are chosen anew each time.
+        // Each round uses new ports.
         let plan = super::plan(3, Some(dir.path()), &[]);
         let mut cluster = coracle_cli::demo::cluster::Cluster::prepare(&plan).unwrap();
         let started = cluster.start(|_, _| {}).await;

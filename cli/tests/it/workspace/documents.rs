@@ -1,19 +1,19 @@
-//! Documents that keep up with the code: every path, item and link that they name exists, and the
-//! first ones to be read stay short. Owns those rules; what documents say is reviewed by people.
+//! Checks that the paths, items and links in documents exist, and that the introductory documents
+//! stay short.
 
 use std::collections::BTreeSet;
 
 use super::tree::{self, File};
 use super::{expect_none, expect_one};
 
-/// Documents whose names of files and items are checked.
+/// Documents whose references to files and items are checked.
 const MAPS: &[&str] =
     &["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "docs/splits-and-merges.md"];
 
-/// Document → words at most. Longer ones are not read.
+/// Maximum word count per document. Readers skip longer ones.
 const WORDS_MAX: &[(&str, usize)] = &[("README.md", 400), ("ARCHITECTURE.md", 3_500)];
 
-/// A code span with one of these endings means a file, also without a folder before it.
+/// Extensions that mark a code span as a file name, even without a directory.
 const ENDINGS: &[&str] = &[".rs", ".proto", ".md"];
 
 #[test]
@@ -102,7 +102,7 @@ fn stale(files: &[File]) -> Vec<String> {
     problems
 }
 
-/// Lines outside of fenced blocks, with their numbers.
+/// Returns the numbered lines outside fenced code blocks.
 fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let mut fenced = false;
     text.lines().enumerate().filter_map(move |(number, line)| {
@@ -112,12 +112,12 @@ fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// What stands between back-ticks.
+/// Returns the code spans of a line.
 fn spans(line: &str) -> impl Iterator<Item = &str> {
     line.split('`').skip(1).step_by(2)
 }
 
-/// Every file and folder of the checkout.
+/// Returns every file and directory in the checkout.
 fn places(files: &[File]) -> BTreeSet<&str> {
     let mut places = BTreeSet::new();
     for file in files {
@@ -127,14 +127,14 @@ fn places(files: &[File]) -> BTreeSet<&str> {
     places
 }
 
-/// The first path in this span that looks like one of ours and does not exist. A path may begin
-/// at any folder (`src/apply.rs`), as documents of one crate do.
+/// Returns the first path in `span` that looks like a repository path but does not exist. A path
+/// may start at any directory (`src/apply.rs`), as in a crate's own documents.
 fn missing_path(places: &BTreeSet<&str>, span: &str) -> Option<String> {
     let fits = |char: char| char.is_ascii_alphanumeric() || "._-/{},*:".contains(char);
     if !span.chars().all(fits) || span.contains("::") || span.starts_with('/') {
         return None;
     }
-    // `apply.rs:12` is a place in a file.
+    // Strip a line number, as in `apply.rs:12`.
     let path =
         span.split(':').next().unwrap_or(span).trim_start_matches("./").trim_end_matches('/');
     let top = path.split('/').next().unwrap_or(path);
@@ -151,7 +151,7 @@ fn missing_path(places: &BTreeSet<&str>, span: &str) -> Option<String> {
     })
 }
 
-/// `a/{b,c}.rs` → `a/b.rs`, `a/c.rs`.
+/// Expands `a/{b,c}.rs` to `a/b.rs` and `a/c.rs`.
 fn braces(path: &str) -> Vec<String> {
     let Some((before, rest)) = path.split_once('{') else {
         return vec![path.to_owned()];
@@ -162,7 +162,7 @@ fn braces(path: &str) -> Vec<String> {
     inside.split(',').flat_map(|choice| braces(&format!("{before}{choice}{after}"))).collect()
 }
 
-/// One path segment against a pattern with at most one `*`.
+/// Matches one path segment against a pattern with at most one `*`.
 fn matches(name: &str, pattern: &str) -> bool {
     match pattern.split_once('*') {
         Some((before, after)) => {
@@ -174,7 +174,7 @@ fn matches(name: &str, pattern: &str) -> bool {
     }
 }
 
-/// The first segment of `raft::apply::judge()` that no source of that crate contains as a word.
+/// Returns the first segment of an item path that appears in no source file of its crate.
 fn missing_item(files: &[File], crates: &[&str], span: &str) -> Option<String> {
     let mut segments = span.split("::");
     let top = segments.next()?;
@@ -216,7 +216,7 @@ fn dead_links(files: &[File]) -> Vec<String> {
     problems
 }
 
-/// `target` as seen from `document`.
+/// Resolves `target` relative to `document`.
 fn resolve(document: &str, target: &str) -> String {
     let mut segments: Vec<&str> = document.split('/').collect();
     segments.pop();

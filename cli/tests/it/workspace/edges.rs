@@ -1,12 +1,12 @@
-//! Which crate may know which, and which packages only one crate may name. Owns the graph that
-//! ARCHITECTURE.md describes; the reasons stand there.
+//! Checks the dependencies between our crates, and which crates may use certain packages.
+//! ARCHITECTURE.md gives the reasons.
 
 use std::collections::BTreeSet;
 
 use super::graph::{self, Kind, PREFIX, Package};
 use super::{expect_none, expect_one};
 
-/// Crate → the crates that it is built on.
+/// The workspace dependencies of each crate.
 const EDGES: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("storage", &[]),
@@ -18,8 +18,8 @@ const EDGES: &[(&str, &[&str])] = &[
     ("benches", &["client", "proto", "server", "storage"]),
 ];
 
-/// Package → the only crates that may name it, so that replacing it touches one crate. `benches`
-/// measures RocksDB itself, as the limit of what stands on it.
+/// Packages restricted to certain crates, so that replacing one stays local. `benches` measures raw
+/// RocksDB as an upper bound.
 const CONTAINED: &[(&str, &[&str])] = &[
     ("openraft", &["raft"]),
     ("openraft-rt", &["raft"]),
@@ -44,8 +44,8 @@ fn openraft_and_rocksdb_stay_in_one_crate() {
     );
 }
 
-/// Its script generates nothing: it asks whether `./x setup` has compiled RocksDB's fault-injecting
-/// environment, without which the tests that cut its power cannot be built.
+/// The only crate with a build script. The script generates nothing: it checks whether `./x setup`
+/// compiled RocksDB's fault-injection environment, which the power-loss tests need.
 const ASKS_THE_SETUP: &str = "storage";
 
 #[test]
@@ -85,7 +85,7 @@ fn the_rules_can_fail() {
     expect_one(&build_scripts(&[scripted]), "proto");
 }
 
-/// A crate has all its edges, and its tests may use no more than it.
+/// Reports missing and unexpected dependencies, including those of tests.
 fn wrong_edges(packages: &[Package], edges: &[(&str, &[&str])]) -> Vec<String> {
     let mut problems = Vec::new();
     let mut seen = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! The dependency graph as cargo resolved it. Owns asking cargo; does not judge the answer.
+//! Reads the resolved dependency graph from cargo.
 
 use std::process::Command;
 
@@ -9,10 +9,10 @@ use super::tree;
 /// Our packages are `coracle-<folder>`.
 pub(super) const PREFIX: &str = "coracle-";
 
-/// Where the programs run; what only other platforms need is not looked at.
+/// Supported platforms. Dependencies that only other platforms need are ignored.
 pub(super) const PLATFORMS: &[&str] = &["x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu"];
 
-/// What a package needs another one for.
+/// The kind of a dependency.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(super) enum Kind {
     Normal,
@@ -20,15 +20,15 @@ pub(super) enum Kind {
     Build,
 }
 
-/// One version of one package. Fixtures make theirs with [`Package::new`].
+/// One version of one package. Fixtures use [`Package::new`].
 pub(super) struct Package {
     pub(super) name: String,
     pub(super) version: String,
     /// The SPDX expression of its manifest.
     pub(super) licence: Option<String>,
-    /// What its manifest asks for, by the packages' own names.
+    /// Declared dependencies, by package name.
     pub(super) dependencies: Vec<(String, Kind)>,
-    /// It runs a program of its own when it is built.
+    /// Whether the package has a build script.
     pub(super) build_script: bool,
     /// The native library that it declares to link.
     pub(super) links: Option<String>,
@@ -46,13 +46,13 @@ impl Package {
         }
     }
 
-    /// For fixtures: the same package with one more dependency.
+    /// Adds a dependency to a fixture.
     pub(super) fn needs(mut self, name: &str, kind: Kind) -> Package {
         self.dependencies.push((name.to_owned(), kind));
         self
     }
 
-    /// The folder of one of our crates; `None` for a package of others.
+    /// Returns the directory of a workspace crate, or `None` for a third-party package.
     pub(super) fn folder(&self) -> Option<&str> {
         self.name.strip_prefix(PREFIX)
     }
@@ -83,7 +83,7 @@ impl Package {
     }
 }
 
-/// Every package of the resolved graph, ours included.
+/// Returns every package in the resolved graph, including ours.
 pub(super) fn packages() -> Vec<Package> {
     let mut arguments = vec!["metadata", "--format-version", "1"];
     for platform in PLATFORMS {
@@ -95,7 +95,7 @@ pub(super) fn packages() -> Vec<Package> {
     packages.expect("metadata lists packages").iter().map(Package::read).collect()
 }
 
-/// What cargo prints, without the network and without touching `Cargo.lock`.
+/// Runs cargo offline, without changing `Cargo.lock`, and returns its output.
 pub(super) fn cargo(arguments: &[&str]) -> String {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)

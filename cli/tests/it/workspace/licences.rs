@@ -1,13 +1,12 @@
-//! What we may build on: licences of every package in the resolved graph, packages that are
-//! banned, packages that may be there only once. Owns those lists. Does not look for security
-//! advisories: that needs a database from the network.
+//! Checks all resolved packages for allowed licences, bans and duplicate versions. Does not check
+//! security advisories, which would need network access.
 
 use std::collections::BTreeMap;
 
 use super::graph::{self, Package};
 use super::{expect_none, expect_one};
 
-/// Permissive, and compatible with both of our licences.
+/// Permissive licences that are compatible with both of ours.
 const ALLOWED: &[&str] = &[
     "Apache-2.0",
     "Apache-2.0 WITH LLVM-exception",
@@ -20,7 +19,7 @@ const ALLOWED: &[&str] = &[
     "Zlib",
 ];
 
-/// Package, and why it must not come in.
+/// Banned packages, with the reason.
 const BANNED: &[(&str, &str)] = &[
     ("openssl", "a system library; TLS is rustls"),
     ("openssl-sys", "a system library; TLS is rustls"),
@@ -32,7 +31,7 @@ const BANNED: &[(&str, &str)] = &[
     ("fs2", "no longer maintained"),
 ];
 
-/// Two versions of these in one program do not fit together, or double its size.
+/// Packages limited to one version, because two would be incompatible or double the binary's size.
 const ONCE: &[&str] = &[
     "openraft",
     "prost",
@@ -44,8 +43,8 @@ const ONCE: &[&str] = &[
     "tonic-prost",
 ];
 
-/// Native libraries that packages may declare, and what they bring. Of these only RocksDB, LZ4
-/// and the runtime-loaded libclang are built; the others are options of RocksDB that are off.
+/// Allowed native libraries, with their purpose. Only RocksDB, LZ4 and the runtime-loaded libclang
+/// are used; the others are disabled RocksDB options.
 const NATIVE: &[(&str, &str)] = &[
     ("rocksdb", "a replica's state"),
     ("lz4", "RocksDB's compression"),
@@ -175,8 +174,8 @@ fn unlisted_native(packages: &[Package]) -> Vec<String> {
     problems
 }
 
-/// Whether the SPDX expression can be met with licences that we allow. `AND` binds tighter than
-/// `OR`; the old `/` means `OR`.
+/// Returns whether allowed licences satisfy the SPDX expression. `AND` binds tighter than `OR`, and
+/// the legacy `/` means `OR`.
 fn allowed(expression: &str) -> Result<bool, ()> {
     let spaced = expression.replace('(', " ( ").replace(')', " ) ").replace('/', " OR ");
     let mut tokens: Vec<&str> = spaced.split_whitespace().rev().collect();

@@ -1,5 +1,5 @@
-//! Limits explain themselves: every constant of `proto::limits` says why it has this value and
-//! what happens beyond it. Owns that rule; the limits are `proto`'s.
+//! Checks that every constant in `proto::limits` has a doc comment, which should explain the value
+//! and what happens beyond it.
 
 use super::tree::{self, File};
 use super::{expect_none, expect_one};

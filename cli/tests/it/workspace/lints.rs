@@ -1,6 +1,5 @@
-//! The bans in the `clippy.toml` files. Clippy enforces them; a crate's own `clippy.toml`
-//! *replaces* the root's, so what the root bans must be repeated in it. Owns the rules that this
-//! is done, that every ban gives its reason, and that no seam loses its ban.
+//! Checks the `clippy.toml` files. A crate's file *replaces* the root's, so it must repeat the
+//! root's bans. Every ban needs a reason, and calls that bypass the env must stay banned.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +8,10 @@ use toml::{Table, Value};
 use super::tree::{self, File};
 use super::{expect_none, expect_one};
 
-/// The crates whose nodes must run in a simulation: everything from outside comes in by a seam.
+/// Crates that run in simulation, and so must reach the outside world only through the env.
 const SIMULATED: &[&str] = &["raft", "storage", "server"];
 
-/// One call of each kind that would go around a seam. The files hold many more.
+/// One example of each kind of call that bypasses the env. The files ban many more.
 const SEAMS: &[&str] = &[
     "std::time::Instant::now",
     "std::time::SystemTime::now",
@@ -126,7 +125,7 @@ fn settings(file: &File) -> Table {
     parsed.unwrap_or_else(|error| panic!("{}: {error}", file.path))
 }
 
-/// The paths in one list of bans.
+/// Returns the paths in one ban list.
 fn bans(settings: &Table, key: &str) -> BTreeSet<String> {
     let entries = settings.get(key).and_then(Value::as_array);
     let paths = entries.into_iter().flatten().filter_map(|entry| {

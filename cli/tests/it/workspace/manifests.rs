@@ -1,6 +1,5 @@
-//! What holds for every `Cargo.toml`: dependencies are chosen once, with a reason, in the root's;
-//! the crates take them and the lints from there. Owns those rules; licences and edges are
-//! `licences.rs` and `edges.rs`.
+//! Checks that the root `Cargo.toml` declares every dependency with a reason, and that crates
+//! inherit dependencies and lints from it.
 
 use toml::{Table, Value};
 

@@ -1,11 +1,10 @@
-//! The rules of this workspace, as tests: what a reviewer would otherwise have to remember.
+//! Enforces workspace conventions that a reviewer would otherwise have to remember.
 //!
-//! Owns the checks over the sources, the documents and the dependency graph as a whole. Does not
-//! check what rustfmt, clippy or rustdoc already see (`./x verify`), nor what a program does.
+//! Covers sources, documents and the dependency graph. Does not repeat the checks of rustfmt,
+//! clippy or rustdoc (`./x verify`).
 //!
-//! A rule is a plain function over the files (or over the dependency graph) that returns what is
-//! wrong. Beside every rule stands a small fixture that breaks it: a rule that can't fail is no
-//! rule.
+//! Each rule is a function from the files or the dependency graph to a list of violations. A small
+//! fixture shows that the rule can fail.
 
 mod documents;
 mod edges;
@@ -20,13 +19,13 @@ mod sources;
 mod third_party;
 mod tree;
 
-/// Fails with the rule, what breaks it, and how to mend it.
+/// Panics with the rule and its violations, if there are any.
 #[track_caller]
 fn expect_none(rule: &str, problems: &[String]) {
     assert!(problems.is_empty(), "{rule}\n\n  {}\n", problems.join("\n  "));
 }
 
-/// For fixtures: the rule reports exactly one problem, and names `what`.
+/// Asserts that a fixture has exactly one violation, which mentions `what`.
 #[track_caller]
 fn expect_one(problems: &[String], what: &str) {
     assert!(

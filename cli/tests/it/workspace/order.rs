@@ -1,7 +1,5 @@
-//! Reading order inside a crate: `lib.rs` lists its modules from the top down, and a module uses
-//! only what is listed above it. So every crate reads from the first file to the last, and no two
-//! modules need each other. Owns that rule for the modules of `lib.rs`; the order inside a module
-//! with files of its own is left to its `mod.rs`.
+//! Checks that each module uses only modules listed above it in `lib.rs`. A crate can then be read
+//! in order and has no module cycles. Submodules are not checked.
 
 use std::collections::BTreeMap;
 
@@ -87,7 +85,7 @@ fn upward_uses(files: &[File]) -> Vec<String> {
     problems
 }
 
-/// What `lib.rs` says: its modules in order, and which of them its re-exports come from.
+/// The modules of a `lib.rs` in order, and the source module of each re-export.
 struct Root {
     modules: Vec<String>,
     exports: BTreeMap<String, String>,
@@ -113,11 +111,11 @@ impl Root {
         self.modules.iter().position(|known| known == module)
     }
 
-    /// The modules below `module` that this text of it names, each once.
+    /// Returns the distinct modules listed below `module` that `text` refers to.
     fn upward(&self, module: usize, inside: &str, text: &str) -> Vec<String> {
         let code = without_tests(&code(text));
         let mut starts = vec!["crate::"];
-        // In a module's own file `super` is the crate; deeper down it is the module.
+        // In a top-level module `super` is the crate. In a submodule it is the parent module.
         if !inside.contains('/') || inside.matches('/').count() == 1 && inside.ends_with("/mod.rs")
         {
             starts.push("super::");
@@ -145,7 +143,7 @@ impl Root {
     }
 }
 
-/// The first segment that names something.
+/// Returns the first path segment other than `self` and `crate`.
 fn first(path: &str) -> &str {
     path.split("::")
         .map(str::trim)
@@ -153,7 +151,7 @@ fn first(path: &str) -> &str {
         .unwrap_or("")
 }
 
-/// What follows each `word` that is not the end of a longer one.
+/// Returns the text after each occurrence of `word` that is not the suffix of a longer name.
 fn words_after<'a>(code: &'a str, word: &'a str) -> impl Iterator<Item = &'a str> {
     code.match_indices(word).filter_map(move |(at, _)| {
         let before = code[..at].chars().next_back().unwrap_or(' ');

@@ -1,7 +1,7 @@
-//! Just enough of Rust's surface to read names out of it. Owns blanking of comments, literals and
-//! test modules; is no parser, and errs on the side of seeing less.
+//! Scans Rust source for names, ignoring comments, literals and test modules. It is not a full
+//! parser, and errs toward missing a name.
 
-/// The text with comments and the insides of literals blanked; lines stay where they are.
+/// Replaces comments and literals with spaces, preserving line numbers.
 pub(super) fn code(text: &str) -> String {
     let chars: Vec<char> = text.chars().collect();
     let mut out = String::with_capacity(text.len());
@@ -21,7 +21,7 @@ pub(super) fn code(text: &str) -> String {
     out
 }
 
-/// Where the comment or literal that starts at `at` ends; `at` when none does.
+/// Returns the end of the comment or literal that starts at `at`, or `at` if there is none.
 fn literal_or_comment(chars: &[char], at: usize) -> usize {
     let next = |offset: usize| chars.get(at + offset).copied().unwrap_or('\0');
     let after_name = at > 0 && is_name(chars[at - 1]);
@@ -74,7 +74,7 @@ fn string(chars: &[char], start: usize) -> usize {
     at + 1
 }
 
-/// `start` when it is a raw name (`r#type`) and no string.
+/// Returns the end of a raw string, or `start` for a raw identifier (`r#type`).
 fn raw_string(chars: &[char], start: usize) -> usize {
     let hashes = chars[start + 1..].iter().take_while(|c| **c == '#').count();
     if chars.get(start + 1 + hashes) != Some(&'"') {
@@ -88,13 +88,13 @@ pub(super) fn is_name(char: char) -> bool {
     char.is_alphanumeric() || char == '_'
 }
 
-/// The name at the front of `text`; empty when there is none.
+/// Returns the identifier at the start of `text`, which may be empty.
 pub(super) fn name(text: &str) -> &str {
     let end = text.find(|char| !is_name(char)).unwrap_or(text.len());
     &text[..end]
 }
 
-/// `code` without the items under `#[cfg(test)]`. Tests may use what they like.
+/// Removes the items under `#[cfg(test)]`, because tests may use any module.
 pub(super) fn without_tests(code: &str) -> String {
     const MARK: &str = "#[cfg(test)]";
     let mut out = String::with_capacity(code.len());
@@ -111,7 +111,7 @@ pub(super) fn without_tests(code: &str) -> String {
     out
 }
 
-/// From the brace at the front of `code` to the one that closes it.
+/// Returns the text from the opening brace at the start of `code` to its closing brace.
 pub(super) fn group(code: &str) -> &str {
     let mut depth = 0;
     for (at, char) in code.char_indices() {
@@ -127,8 +127,8 @@ pub(super) fn group(code: &str) -> &str {
     code
 }
 
-/// The leaves of a `use` tree: full path and the name that it gets here.
-/// `a::{b, c::D as E}` → `a::b` as `b`, `a::c::D` as `E`.
+/// Returns the full path and local name of each leaf of a `use` tree: `a::{b, c::D as E}` → `a::b`
+/// as `b`, `a::c::D` as `E`.
 pub(super) fn leaves(tree: &str) -> Vec<(String, String)> {
     let tree = tree.trim();
     if let Some(open) = tree.find('{') {
@@ -153,7 +153,7 @@ pub(super) fn leaves(tree: &str) -> Vec<(String, String)> {
     vec![(path.to_owned(), renamed.unwrap_or(last).to_owned())]
 }
 
-/// At the commas outside of braces.
+/// Splits at commas outside braces.
 fn split(list: &str) -> Vec<&str> {
     let (mut depth, mut start, mut parts) = (0, 0, Vec::new());
     for (at, char) in list.char_indices() {

@@ -1,19 +1,19 @@
-//! What holds for every source file: header, size, nothing left over. Owns the list of files that
-//! are allowed to be long. How long a function may be stands in clippy.toml.
+//! Checks every source file for a header, its size and leftover stubs. The limit on function length
+//! is in clippy.toml.
 
 use super::tree::{self, File};
 use super::{expect_none, expect_one};
 
-/// Beyond this a file owns more than one thing. 400 is what to aim for.
+/// Maximum lines per file. A longer file usually has several responsibilities. Aim for 400.
 const LINES_MAX: usize = 650;
 
-/// Files that may be longer: path, lines at most, reason. Entries and numbers only go down.
+/// Exceptions to the line limit: path, limit, reason. The list and its limits may only shrink.
 const LONG: &[(&str, usize, &str)] = &[];
 
-/// A repository is read and cloned by people; bulk belongs elsewhere.
+/// Maximum file size, which keeps the repository quick to clone.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Names that say nothing about what lives in a file, and so collect everything.
+/// Banned file names. They describe nothing, and so attract unrelated code.
 const VAGUE: &[&str] = &["util.rs", "utils.rs", "common.rs", "helper.rs", "helpers.rs", "misc.rs"];
 
 #[test]
@@ -95,7 +95,7 @@ fn the_rules_can_fail() {
     assert!(extra_binaries(&[manifest(), File::new("a/tests/it/main.rs", "")]).is_empty());
 }
 
-/// A crate's header may be its README, so that both show one text.
+/// Accepted file headers. A crate may use its README, to avoid duplicating the text.
 const HEADERS: &[&str] = &["//!", "#![doc = include_str!("];
 
 fn headless(files: &[File]) -> Vec<String> {
@@ -139,7 +139,7 @@ fn bulk(files: &[File]) -> Vec<String> {
         .collect()
 }
 
-/// In pieces, so that this file does not break its own rule.
+/// Banned markers, split so that this file does not violate the rule.
 const LEFTOVERS: &[&str] = &[
     concat!("to", "do!"),
     concat!("unimplement", "ed!"),

@@ -1,5 +1,5 @@
-//! `THIRD-PARTY-LICENSES.md`: what others wrote, and under which terms we pass it on. Owns its
-//! text; `./x fix` writes it anew. Whether a licence is allowed is judged in `licences.rs`.
+//! Checks that `THIRD-PARTY-LICENSES.md` is current. `./x fix` regenerates it, and `licences.rs`
+//! checks that the licences are allowed.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -26,7 +26,7 @@ take under Apache-2.0 (it is also offered under GPL-2.0), with parts of LevelDB 
 
 #[test]
 fn third_party_licences_are_current() {
-    // As it is released.
+    // The configuration of a release build.
     let released = ["-p", "coracle-cli", "--features", "jemalloc", "-e", "normal,no-proc-macro"];
     let program = listed(&released);
     let all = listed(&["--workspace", "-e", "normal,build,dev"]);
@@ -66,7 +66,8 @@ fn the_rule_can_fail() {
 /// Name, version, licence.
 type Lines = BTreeSet<(String, String, String)>;
 
-/// `cargo tree` and not `cargo metadata`: the latter also lists options that are off.
+/// Lists packages with `cargo tree`, because `cargo metadata` includes disabled optional
+/// dependencies.
 fn listed(selection: &[&str]) -> Lines {
     let mut arguments = vec!["tree", "--prefix", "none", "--no-dedupe", "--format", "{p}|{l}"];
     arguments.extend(selection);

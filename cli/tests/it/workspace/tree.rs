@@ -1,16 +1,15 @@
-//! The files of the checkout. Owns reading them and the crates' names; does not judge them.
+//! Reads the files and crate names of the checkout.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Folders that hold nothing of ours: version control, what builds and demos leave behind. The
-/// folders are walked and not asked from git, so that the rules hold in an unpacked archive too, and
-/// in a checkout that belongs to another user.
+/// Directories to skip: version control, and build and demo output. The tests walk the tree instead
+/// of asking git, so that they also work in an unpacked archive or another user's checkout.
 const SKIPPED: &[&str] = &[".git", "target", "demo-data", "__pycache__", ".venv"];
 
-/// One file. Fixtures make theirs with [`File::new`].
+/// One file. Fixtures use [`File::new`].
 pub(super) struct File {
-    /// From the root of the checkout, with `/`.
+    /// Path relative to the checkout root, separated by `/`.
     pub(super) path: String,
     /// Size on disk.
     pub(super) bytes: u64,
@@ -27,13 +26,13 @@ impl File {
         self.path.ends_with(".rs")
     }
 
-    /// Written by the code generator, which knows nothing of our rules.
+    /// Returns whether the file is generated, and so exempt from style rules.
     pub(super) fn is_generated(&self) -> bool {
         self.path.contains("/src/generated/")
     }
 }
 
-/// The root of the checkout.
+/// Returns the root of the checkout.
 pub(super) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
@@ -41,7 +40,7 @@ pub(super) fn root() -> PathBuf {
         .to_owned()
 }
 
-/// Every file of the checkout, in the order of its path.
+/// Returns every file in the checkout, sorted by path.
 pub(super) fn files() -> Vec<File> {
     let root = root();
     let mut found = Vec::new();
@@ -66,7 +65,7 @@ pub(super) fn files() -> Vec<File> {
     found
 }
 
-/// `None` for a file that went away since its folder was listed (an editor's, a running build's).
+/// Reads a file. Returns `None` if an editor or a build removed it after the directory was listed.
 fn read(root: &Path, path: &Path) -> Option<File> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
@@ -81,12 +80,12 @@ fn read(root: &Path, path: &Path) -> Option<File> {
     })
 }
 
-/// The file of that path.
+/// Finds a file by path.
 pub(super) fn find<'a>(files: &'a [File], path: &str) -> Option<&'a File> {
     files.iter().find(|file| file.path == path)
 }
 
-/// The folders of the crates: those that have a manifest beside the root's.
+/// Returns the top-level directories that contain a manifest.
 pub(super) fn crates(files: &[File]) -> Vec<&str> {
     files
         .iter()
