@@ -1,33 +1,33 @@
-//! Owns the aims and how far they are reached. Measures nothing: it reads [`Results`].
+//! Defines the performance aims and evaluates them against [`Results`].
 
 use crate::results::{Quantile, Results};
 
-/// One line of the table.
+/// One row of the table of aims.
 #[derive(Clone, Debug)]
 pub struct Aim {
-    /// What is done.
+    /// Workload description; also the key in a baseline file.
     pub work: String,
-    /// What is compared.
+    /// Unit of comparison.
     pub measure: &'static str,
-    /// What shall be reached.
+    /// Target value.
     pub aim: f64,
-    /// Whether it is the least, or the most.
+    /// True if the target is a lower bound, false if it is an upper bound.
     pub at_least: bool,
-    /// What was reached; `None` where it was not measured.
+    /// Measured value; `None` if not measured.
     pub reached: Option<f64>,
-    /// The figures behind it.
+    /// The raw figures behind the measured value.
     pub figures: String,
 }
 
 impl Aim {
-    /// Whether it is reached; `None` where it was not measured.
+    /// Returns whether the aim is met; `None` if not measured.
     pub fn holds(&self) -> Option<bool> {
         let reached = self.reached?;
         Some(if self.at_least { reached >= self.aim } else { reached <= self.aim })
     }
 }
 
-/// The aims of the project, with what these results say of them.
+/// Evaluates all aims of the project against `results`.
 pub fn all(results: &Results) -> Vec<Aim> {
     let mut aims = vec![
         at_least(results, "linearizable get, 256 clients, pipeline", 40.0, "get"),
@@ -56,7 +56,7 @@ pub fn all(results: &Results) -> Vec<Aim> {
     aims
 }
 
-/// Those of [`crate::overload`].
+/// Evaluates the aims measured by [`crate::overload`].
 pub fn of_overload(results: &Results) -> [Aim; 2] {
     [
         overload(results, "goodput during 3 × overload", 0.9, "overload/during"),
@@ -111,7 +111,7 @@ fn part(results: &Results, work: &str, aim: f64, cell: &str) -> Aim {
     }
 }
 
-/// One after the other: the frames, echoed empty, then the reads from RocksDB.
+/// Compares gets with the limit of two serial stages: a gRPC echo, then a RocksDB read.
 fn get_limit(results: &Results) -> Aim {
     let [ours, echo, rocksdb] = ["get/coracle", "get/echo", "get/rocksdb"].map(|c| results.rate(c));
     let limit = echo.zip(rocksdb).map(|(echo, rocksdb)| 1.0 / (1.0 / echo + 1.0 / rocksdb));

@@ -1,5 +1,6 @@
-//! Owns baselines: figures of an earlier run that are checked in, and what changed since. Figures of
-//! different machines do not compare, so a baseline holds ratios, and times only beside their machine.
+//! Stores the figures of a run as a checked-in baseline and compares later runs with it. Timings
+//! are not comparable across machines, so a baseline holds ratios, and names the machine of its
+//! timings.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,26 +11,26 @@ use serde_json::{Value, json};
 use crate::failure::Failure;
 use crate::report;
 
-/// Below this a change is what two runs differ by anyway, on a machine that is not only ours.
+/// Relative change that counts as run-to-run noise on a shared machine.
 const NOISE: f64 = 0.15;
-/// The same of instructions, which no other process changes.
+/// Noise threshold for instruction counts, which other processes do not affect.
 const NOISE_COUNTED: f64 = 0.05;
 
-/// Figures by name, and where they are from.
+/// Named figures and the machine they were measured on.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Baseline {
-    /// The processor.
+    /// CPU model.
     pub machine: String,
-    /// What is better when it is higher.
+    /// Ratios; higher is better.
     pub ratios: BTreeMap<String, f64>,
-    /// Nanoseconds: better when they are lower.
+    /// Nanoseconds; lower is better.
     pub nanos: BTreeMap<String, f64>,
-    /// Better when they are fewer.
+    /// Instruction counts; lower is better.
     pub instructions: BTreeMap<String, f64>,
 }
 
 impl Baseline {
-    /// Reads one that was written.
+    /// Reads a baseline from a JSON file.
     pub fn read(path: &Path) -> Result<Baseline, Failure> {
         let what = format!("read {}", path.display());
         let text = fs::read_to_string(path).map_err(Failure::of(&what))?;
@@ -43,7 +44,7 @@ impl Baseline {
         Ok(Baseline { machine, ratios, nanos, instructions })
     }
 
-    /// Writes it.
+    /// Writes the baseline as JSON.
     pub fn write(&self, path: &Path) -> Result<(), Failure> {
         let round = |figures: &BTreeMap<String, f64>| -> BTreeMap<String, f64> {
             let round = |figure: f64| format!("{figure:.4}").parse().unwrap_or(figure);
@@ -58,7 +59,7 @@ impl Baseline {
         report::write_json(path, &value)
     }
 
-    /// What changed since an earlier one, for people; and how many became clearly worse.
+    /// Returns a table of changes since `earlier` and the number of regressions beyond noise.
     pub fn since(&self, earlier: &Baseline) -> (String, usize) {
         let (mut rows, mut worse) = (Vec::new(), 0);
         let kinds = [

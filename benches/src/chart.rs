@@ -1,5 +1,4 @@
-//! Owns pictures: lines over an axis, and bars, as SVG that any browser and GitHub show. Knows no
-//! measurement.
+//! Renders line and bar charts as SVG for browsers and GitHub.
 
 use std::fmt::Write as _;
 
@@ -10,38 +9,38 @@ const RIGHT: f64 = 150.0;
 const TOP: f64 = 34.0;
 const BOTTOM: f64 = 46.0;
 
-/// Told apart on white and on black, also by most who see few colours.
+/// Distinguishable on light and dark backgrounds, and with most forms of colour blindness.
 const COLOURS: [&str; 6] = ["#3b75af", "#d9832c", "#519e3e", "#c53a32", "#8d69b8", "#84584e"];
 
-/// Lines over an axis with a logarithmic scale.
+/// A line chart with a logarithmic x axis.
 #[derive(Clone, Debug)]
 pub struct Lines {
-    /// Above the picture.
+    /// Chart title.
     pub title: String,
-    /// Below it.
+    /// Label of the x axis.
     pub across: String,
-    /// Beside it.
+    /// Label of the y axis.
     pub up: String,
-    /// Whether the upward scale is logarithmic as well.
+    /// Whether the y axis is logarithmic too.
     pub is_log: bool,
-    /// Names, and points that rise in the first number.
+    /// Named series, with points in ascending order of x.
     pub lines: Vec<(String, Vec<(f64, f64)>)>,
 }
 
-/// Groups of bars from left to right.
+/// A grouped bar chart.
 #[derive(Clone, Debug)]
 pub struct Bars {
-    /// Above the picture.
+    /// Chart title.
     pub title: String,
-    /// Beside it.
+    /// Label of the y axis.
     pub up: String,
-    /// What each bar of a group stands for.
+    /// Legend entry for each bar of a group.
     pub names: Vec<String>,
-    /// Names below, and the bars' heights; `None` leaves a gap.
+    /// Group labels and bar heights; `None` leaves a gap.
     pub groups: Vec<(String, Vec<Option<f64>>)>,
 }
 
-/// From a value to a place on the picture.
+/// Mapping from a value to an SVG coordinate.
 #[derive(Clone, Copy)]
 struct Scale {
     is_log: bool,
@@ -91,7 +90,7 @@ impl Scale {
     }
 }
 
-/// A number for people: 1.5 k, 20 M.
+/// Abbreviates a number: 1.5 k, 20 M.
 pub fn short(value: f64) -> String {
     let (value, unit) = match value.abs() {
         large if large >= 1e6 => (value / 1e6, " M"),
@@ -165,7 +164,7 @@ impl Picture {
 }
 
 impl Lines {
-    /// The picture.
+    /// Renders the chart.
     pub fn svg(&self) -> String {
         let points = || self.lines.iter().flat_map(|(_, points)| points);
         let across =
@@ -202,7 +201,8 @@ impl Lines {
 }
 
 impl Bars {
-    /// The picture, on a logarithmic scale from 1 below the lowest bar's decade.
+    /// Renders the chart on a logarithmic scale that starts at the power of ten below the lowest
+    /// bar.
     pub fn svg(&self) -> String {
         let heights = || self.groups.iter().flat_map(|(_, bars)| bars.iter().flatten().copied());
         let lowest = heights().filter(|height| *height > 0.0).fold(f64::MAX, f64::min);

@@ -1,5 +1,5 @@
-//! Owns a cluster of server processes on this machine: directories, ports, start and end. The
-//! processes are the same binary that people run; nothing here reaches into a node.
+//! Starts and stops a cluster of local server processes. It runs the shipped binary and uses only
+//! public interfaces.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -13,29 +13,29 @@ use crate::failure::Failure;
 use crate::metrics::Page;
 use crate::process::{Process, START_DEADLINE, free_ports};
 
-/// Several nodes share this machine; all else is as it comes. The caches hold a million keys of 256 bytes on every node,
-/// since each has a replica of all, with room for older versions.
+/// Overrides for nodes that share one machine. Every node has a replica of every shard, so its
+/// caches are sized for a million keys of 256 bytes, plus older versions.
 const SETTINGS: &[&str] = &["storage.memory_budget=2GiB", "observability.log_filter=warn"];
 
-/// What a cluster shall be.
+/// Options for starting a cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterPlan {
-    /// The binary `coracle`.
+    /// Path of the `coracle` binary.
     pub program: PathBuf,
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// How many shards; 0 means as many as by default.
+    /// Number of shards; 0 for the default.
     pub shards: u32,
-    /// The directory in which the cluster gets one of its own.
+    /// Parent of the cluster's temporary directory.
     pub dir: PathBuf,
-    /// Further settings, `key=value`.
+    /// Extra server settings, as `key=value`.
     pub settings: Vec<String>,
 }
 
-/// A cluster that stands. Dropping it kills the nodes and removes their data.
+/// A running cluster. Dropping it kills the nodes and removes their data.
 pub struct Cluster {
     nodes: Vec<Node>,
-    // Last: the processes are killed before their directory goes.
+    // Declared last, so that the processes are killed before their directory is removed.
     _dir: TempDir,
 }
 
@@ -46,7 +46,7 @@ struct Node {
 }
 
 impl Cluster {
-    /// Starts the nodes and makes a cluster of them.
+    /// Starts the nodes and bootstraps the cluster.
     pub async fn start(plan: &ClusterPlan) -> Result<Cluster, Failure> {
         let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(&plan.dir);
         let dir =
@@ -71,22 +71,22 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Where clients find the nodes.
+    /// Returns the nodes' client addresses.
     pub fn addresses(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.client.to_string()).collect()
     }
 
-    /// How many nodes it has.
+    /// Returns the number of nodes.
     pub fn nodes(&self) -> usize {
         self.nodes.len()
     }
 
-    /// The processes' numbers.
+    /// Returns the nodes' process ids.
     pub fn pids(&self) -> Vec<u32> {
         self.nodes.iter().filter_map(|node| node.process.id()).collect()
     }
 
-    /// All nodes' metrics, added up.
+    /// Returns the metrics summed over all nodes.
     pub async fn metrics(&self) -> Result<Page, Failure> {
         let mut all = Page::default();
         for node in &self.nodes {
@@ -95,17 +95,17 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Processor time that all nodes have used so far.
+    /// Returns the total CPU time of all nodes.
     pub fn processor_time(&self) -> Duration {
         self.nodes.iter().map(|node| node.process.processor_time()).sum()
     }
 
-    /// Memory that all nodes hold.
+    /// Returns the total memory use of all nodes.
     pub fn memory_bytes(&self) -> u64 {
         self.nodes.iter().map(|node| node.process.memory_bytes()).sum()
     }
 
-    /// Kills the nodes and waits for their end. Their data go.
+    /// Kills the nodes, waits for them to exit, and removes their data.
     pub async fn stop(mut self) {
         for node in &mut self.nodes {
             node.process.stop().await;
@@ -141,7 +141,7 @@ impl Node {
     }
 }
 
-/// Clients of a cluster, each with connections of its own.
+/// Creates clients that do not share connections.
 pub fn connect(seeds: &[String], connections: usize) -> Result<Vec<Client>, Failure> {
     let client = |_| Client::builder().seeds(seeds).name("coracle-bench").connect_lazy();
     let clients = (0..connections).map(client).collect::<Result<_, _>>();

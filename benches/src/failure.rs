@@ -1,19 +1,19 @@
-//! Owns the failure of a run: what was tried and why it did not work. Failed operations of a load are
-//! no failure of the run (see `tally`).
+//! Defines the error that aborts a benchmark run. Failed operations of a load do not abort it;
+//! `tally` counts them.
 
 use std::fmt;
 
-/// Why a run gave no figures.
+/// The reason a run produced no figures.
 #[derive(Clone, Debug)]
 pub struct Failure(String);
 
 impl Failure {
-    /// Says what is wrong.
+    /// Creates a failure from a message.
     pub fn new(text: impl Into<String>) -> Failure {
         Failure(text.into())
     }
 
-    /// For `map_err`: what was tried, in front of why it failed.
+    /// Returns a `map_err` adapter that prefixes the error with the attempted action.
     pub fn of<E: fmt::Display>(what: impl fmt::Display) -> impl FnOnce(E) -> Failure {
         move |error| Failure(format!("{what}: {error}"))
     }

@@ -1,4 +1,4 @@
-//! Owns the axes of growth: one thing grows while all else stays, on clusters of their own. Ours only.
+//! Measures how Coracle scales: varies one parameter at a time, on dedicated clusters.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,30 +14,31 @@ use crate::suite::CALLERS;
 use crate::witness::Witness;
 use crate::workload::{Distribution, Mix, Workload};
 
-/// Keys of the axes that are not about keys: enough that few are written twice at a time.
+/// Key count when another parameter varies: large enough that concurrent writes to one key are
+/// rare.
 const KEYS: u64 = 50_000;
 
-/// Free space that the largest step wants, for each key: three replicas, their logs and compactions.
+/// Free disk space required per key: three replicas with their logs and compactions.
 const DISK_BYTES_PER_KEY: u64 = 1_500;
 
-/// What grows.
+/// The parameter that varies.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
 pub enum Axis {
-    /// Shards of the cluster.
+    /// Number of shards.
     Shards,
-    /// Keys, from what fits every cache to what fits none.
+    /// Number of keys, from fitting every cache to fitting none.
     Keys,
-    /// Callers.
+    /// Number of concurrent callers.
     Clients,
-    /// Bytes of a value.
+    /// Value size in bytes.
     Values,
 }
 
 impl Axis {
-    /// All of them.
+    /// All axes.
     pub const ALL: [Axis; 4] = [Axis::Shards, Axis::Keys, Axis::Clients, Axis::Values];
 
-    /// As in cells and names of files.
+    /// Returns the name used in cell and file names.
     pub fn name(self) -> &'static str {
         match self {
             Axis::Shards => "shards",
@@ -47,7 +48,7 @@ impl Axis {
         }
     }
 
-    /// Its steps.
+    /// Returns the parameter values to measure.
     pub fn steps(self) -> &'static [u64] {
         match self {
             Axis::Shards => &[1, 4, 16, 64],
@@ -58,7 +59,7 @@ impl Axis {
     }
 }
 
-/// Measures an axis.
+/// Measures every step of an axis.
 pub async fn run(
     axis: Axis,
     plan: &RigPlan,
@@ -75,7 +76,7 @@ pub async fn run(
             Axis::Clients => callers = step as usize,
             Axis::Values => {
                 value = step as usize;
-                // As many bytes as at 4 KiB, from there on.
+                // Above 4 KiB per value, keep the total data size constant.
                 keys = KEYS.min(KEYS * (4 << 10) / step).max(100);
                 callers = if step > 4 << 10 { 64 } else { CALLERS };
             }
@@ -86,7 +87,7 @@ pub async fn run(
             continue;
         }
         let workload = Workload::new(Mix::reads(0), Distribution::Uniform, keys, value, 1)?;
-        // Only callers grow on a cluster that stands.
+        // Only the clients axis reuses the running cluster.
         if axis != Axis::Clients || standing.is_none() {
             drop(standing.take());
             let cluster = Cluster::start(&cluster_plan(plan, 3, shards)).await?;

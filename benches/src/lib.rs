@@ -1,4 +1,4 @@
-//! Names the rooms of the benchmarks, in the order in which they use each other. Holds no code.
+//! Lists the benchmark modules in dependency order.
 #![doc = include_str!("../README.md")]
 
 pub mod failure;

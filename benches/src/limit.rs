@@ -1,5 +1,5 @@
-//! What the parts below a node allow on this machine, measured alone: no cluster can be faster for
-//! longer than they are. Names its rooms; holds no code.
+//! Measures the components under a node in isolation. They bound the sustained throughput of any
+//! cluster on this machine.
 
 pub mod alone;
 pub mod disk;

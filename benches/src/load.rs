@@ -1,6 +1,5 @@
-//! Owns the load: callers that do operations, one at a time each, either as fast as they are answered
-//! (closed loop) or at a constant rate (open loop). Does not choose the operations (see `workload`) and
-//! does not judge answers (see `witness`).
+//! Generates load. Each caller runs one operation at a time, back to back (closed loop) or at a
+//! constant rate (open loop). `workload` chooses the operations and `witness` checks the responses.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,64 +18,64 @@ use crate::tally::Tally;
 use crate::witness::{self, Witness, Write};
 use crate::workload::{Choices, Kind, Workload, key};
 
-/// Writers that fill the keys in before a load; fewer where their values would hold more than so much at a time,
-/// which nodes refuse.
+/// Concurrent writers during the preload. Fewer run if their values would exceed `FILL_BYTES` in
+/// flight, which nodes would refuse.
 const FILLERS: usize = 1_024;
 const FILL_BYTES: usize = 16 << 20;
 
-/// Those that write many keys in a call: etcd allows 128.
+/// Preload writers for systems that accept many keys per call; etcd allows 128.
 const FILLERS_IN_BATCHES: usize = 16;
 const FILL_BATCH: usize = 128;
 
-/// Calls that read all keys, each as many as it may.
+/// Concurrent maximum-size batch gets when reading all keys.
 const READERS: usize = 8;
 
-/// How often a key is tried: a cluster that was just made has its leaders soon.
+/// Retries per preload write: a new cluster may still be electing leaders.
 const FILL_TRIES_MAX: u32 = 20;
 
-/// What no caller came to in time.
+/// Error label for operations that were due but not started before the run ended.
 pub const NOT_STARTED: &str = "not started";
 
-/// Tallies that callers share: on a few cores no two of them want one at a time.
+/// Number of lock stripes for the statistics: enough to avoid contention on a few cores.
 const TALLIES: usize = 16;
 
-/// How the load is put on.
+/// Options of a load run.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// Callers, each with one operation under way.
+    /// Number of callers, each with one operation in flight.
     pub callers: usize,
-    /// Operations per second of all callers together; 0 is a closed loop.
+    /// Total operations per second; 0 for a closed loop.
     pub rate: u64,
-    /// Runs before anything is counted.
+    /// Warm-up time, not measured.
     pub warmup: Duration,
-    /// How long is counted.
+    /// Measurement time.
     pub window: Duration,
-    /// Keys of one call, of gets and puts.
+    /// Keys per get or put call.
     pub batch: usize,
 }
 
-/// What the operations of a run did.
+/// Statistics of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Tallies {
-    /// Of those that began, or were due, within the window.
+    /// Operations that started, or were due, within the window.
     by_kind: BTreeMap<Kind, Tally>,
-    /// How many were answered well within the window, whenever they began: what gets done under an overload, where each
-    /// waits for long.
+    /// Operations that succeeded within the window, whenever they started. This is the goodput
+    /// under overload, when every operation queues for a long time.
     pub answered: u64,
 }
 
 impl Tallies {
-    /// Those of a kind.
+    /// Returns the statistics of one operation type.
     pub fn of(&self, kind: Kind) -> Tally {
         self.by_kind.get(&kind).cloned().unwrap_or_default()
     }
 
-    /// Those that did anything.
+    /// Iterates over the operation types that occurred.
     pub fn each(&self) -> impl Iterator<Item = (Kind, &Tally)> {
         self.by_kind.iter().map(|(kind, tally)| (*kind, tally))
     }
 
-    /// All together.
+    /// Returns the statistics of all types combined.
     pub fn all(&self) -> Tally {
         let mut all = Tally::default();
         self.by_kind.values().for_each(|tally| all.add(tally));
@@ -91,13 +90,13 @@ impl Tallies {
     }
 }
 
-/// Does something for a caller; what went wrong is an error's kind, or `None`.
+/// Executor of one caller's operations. An operation returns an error label, or `None` on success.
 trait Operate: Send + 'static {
     fn operate(&mut self, kind: Kind) -> impl Future<Output = Option<String>> + Send;
     fn next_kind(&mut self) -> Kind;
 }
 
-/// A caller of a system.
+/// One caller of the system under test.
 struct Caller {
     port: Port,
     witness: Arc<Witness>,
@@ -190,12 +189,12 @@ impl Caller {
     }
 
     async fn put_many(&mut self) -> Result<(), String> {
-        // No key twice in one call, which etcd refuses.
+        // etcd rejects duplicate keys in one call.
         let mut writes: BTreeMap<u64, Write> = BTreeMap::new();
         while writes.len() < self.batch {
             let number = self.choices.number();
             let write = self.witness.begin(number, self.at, self.callers);
-            // The one before, of the same key, is never sent.
+            // Replaces any earlier write of this key, which is then never sent.
             writes.insert(write.number, write);
         }
         let writes: Vec<Write> = writes.into_values().collect();
@@ -207,7 +206,7 @@ impl Caller {
     }
 }
 
-/// Runs a load on a system; its ports are dealt out to the callers in turn.
+/// Runs a load. The system's bindings are assigned to callers round-robin.
 pub async fn run(system: &System, workload: &Workload, plan: Plan) -> Result<Tallies, Failure> {
     if system.ports.is_empty() || plan.callers == 0 || plan.window.is_zero() || plan.batch == 0 {
         return Err(Failure::new("there must be a client, a connection and a second at least"));
@@ -256,7 +255,7 @@ pub async fn fill(system: &System, workload: &Workload) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reads every key once, as single keys are read: into the caches, where a cluster that has run for a while has them.
+/// Reads every key once with point reads, to warm the caches as in a long-running cluster.
 pub async fn read_all(system: &System, workload: &Workload) -> Result<(), Failure> {
     let firsts = (0..workload.keys).step_by(BATCH_GET_KEYS_MAX).enumerate();
     let reads = firsts.map(|(at, first)| {
@@ -283,11 +282,11 @@ async fn put_surely(port: &mut Port, entries: Vec<Entry>) -> Result<(), String> 
     }
 }
 
-/// What all callers of a run share.
+/// State shared by all callers of a run.
 struct Run {
     plan: Plan,
     begin: Instant,
-    /// The next operation of an open loop that nobody has taken.
+    /// Number of the next unclaimed operation of an open loop.
     next: AtomicU64,
     tallies: Vec<Mutex<Tallies>>,
 }
@@ -349,7 +348,7 @@ impl Run {
             let now = Instant::now();
             let kind = operator.next_kind();
             if now >= end && !slept {
-                // It waited at least so long: left out, the worst would be missing.
+                // Record the wait so far; omitting it would hide the worst latencies.
                 self.note(at, kind, due, end, Some(NOT_STARTED.to_owned()));
                 continue;
             }
@@ -358,7 +357,7 @@ impl Run {
         }
     }
 
-    /// Counts what began within the window, and what was answered within it.
+    /// Records an operation that started or succeeded within the window.
     fn note(&self, at: usize, kind: Kind, began: Instant, ended: Instant, error: Option<String>) {
         let window = self.begin + self.plan.warmup..self.end();
         let (is_answered, is_counted) =
@@ -384,7 +383,7 @@ impl Run {
 mod tests {
     use super::*;
 
-    /// A service with one stall: between two moments it answers nothing; else it takes 1 ms.
+    /// A service that responds in 1 ms, except during one stall.
     struct Stalling {
         begin: Instant,
         stall: std::ops::Range<Duration>,
@@ -427,7 +426,7 @@ mod tests {
         for callers in [1, 8] {
             let tally = with_stall(100, callers).await;
             assert!((995..=1_001).contains(&tally.operations()), "{}", tally.operations());
-            // A tenth of the operations was due within the stall: half of them for over half of it.
+            // A tenth of the operations are due in the stall; half of those wait over half of it.
             let p95 = tally.quantile(0.95).as_millis();
             assert!((400..=600).contains(&p95), "{callers}: {p95}");
             assert!(tally.quantile(0.99) >= Duration::from_millis(850));
@@ -447,11 +446,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_was_due_and_not_begun_is_counted() {
-        // One caller gets at most 1,000 a second done.
+        // One caller completes at most 1,000 operations per second.
         let tally = with_stall(3_000, 1).await;
         let missed = tally.errors[NOT_STARTED];
         assert_eq!(tally.errors.len(), 1);
-        // By the end of the run of 12 s, 11,000 at most of 36,000 are done.
+        // At most 11,000 of 36,000 operations complete in the 12 s run.
         assert!(missed >= 25_000, "{missed}");
         assert!(tally.max() >= Duration::from_secs(7), "{:?}", tally.max());
         assert_eq!(tally.ok + missed, tally.operations());
@@ -459,10 +458,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn of_an_overload_counts_what_is_answered_while_it_lasts() {
-        // Eight callers get at most 8,000 a second done of 16,000, in 9 of 10 s.
+        // Eight callers complete at most 8,000 of 16,000 per second, during 9 of the 10 s.
         let tallies = all_with_stall(16_000, 8).await;
         assert!((35_000..=72_000).contains(&tallies.answered), "{}", tallies.answered);
-        // Most of that was due before the window, or is late for it.
+        // Most of those were due before the window, or are too late for it.
         assert!(tallies.of(Kind::Put).ok < tallies.answered, "{}", tallies.of(Kind::Put).ok);
     }
 }

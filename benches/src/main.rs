@@ -1,5 +1,5 @@
-//! The program `coracle-bench`: reads the command line, runs what it names, prints, and ends with 0, or
-//! with 1 when there are no figures or an answer was wrong. Owns the flags and their defaults.
+//! Parses the `coracle-bench` command line and runs the benchmark. Exits with 1 if the run produced
+//! no figures or a response was wrong.
 
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
@@ -30,7 +30,7 @@ use coracle_benches::suite::{self, Pace, Suite};
 use coracle_benches::witness::Witness;
 use coracle_benches::workload::{self, Distribution, Mix, Workload};
 
-/// How fast a cluster is, and how fast it could be on this machine.
+/// Benchmarks a Coracle cluster and the limits of this machine.
 #[derive(Debug, Parser)]
 #[command(name = "coracle-bench", version)]
 struct Cli {
@@ -42,63 +42,63 @@ struct Cli {
 enum Command {
     /// Writes keys
     Put(Load),
-    /// Reads keys, linearizably, after writing each once
+    /// Preloads keys, then reads them linearizably
     Get(Load),
     /// Reads and writes keys
     Mixed {
-        /// Of a hundred operations so many are reads
+        /// Percentage of operations that are reads
         #[arg(long, default_value_t = 50, value_name = "PERCENT")]
         reads: u32,
         #[command(flatten)]
         load: Load,
     },
-    /// Reads all keys in order, again and again
+    /// Scans all keys repeatedly
     Scan {
-        /// Nodes to begin with, host:port, separated by commas
+        /// Seed nodes, as comma-separated host:port
         #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:7400", value_name = "A,B")]
         endpoints: Vec<String>,
-        /// How often
+        /// Number of scans
         #[arg(long, default_value_t = 5, value_name = "N")]
         times: u32,
     },
-    /// One of YCSB's core workloads
+    /// Runs a YCSB core workload
     Ycsb {
-        /// a to f
+        /// Workload letter, a to f
         workload: char,
         #[command(flatten)]
         load: Load,
     },
-    /// What the disk, or RocksDB, allows on this machine
+    /// Measures the limit of the disk or of RocksDB on this machine
     #[command(subcommand)]
     Limit(Limit),
-    /// Starts servers here and shows where the time of their puts goes, beside the syncs of the disk
+    /// Starts a local cluster and shows put latency by stage, next to the disk's sync rate
     Stages(StagesArgs),
-    /// Measures everything beside etcd, Redis, RocksDB and an echo, and writes docs/performance.md
+    /// Compares with etcd, Redis, RocksDB and a gRPC echo, and writes docs/performance.md
     Report(Report),
-    /// Starts servers here, asks three times as much of them as they can do, and shows what gets done
+    /// Starts a local cluster, offers three times its peak load, and shows the goodput
     Overload(OverloadArgs),
-    /// Measures what the baseline holds, and shows what changed
+    /// Repeats the baseline's measurements and shows the changes
     Compare(Compare),
-    /// Single parts, each alone
+    /// Runs the microbenchmarks
     Micro {
-        /// The directory on the disk concerned
+        /// Directory on the disk under test
         #[arg(long, default_value = ".", value_name = "D")]
         dir: PathBuf,
     },
-    /// Prints the versions of the peers, or what is missing
+    /// Prints the installed versions of etcd and Redis
     Peers,
-    /// Does operations of one part of `micro`, and prints how many: what instructions are counted of
+    /// Runs one microbenchmark for instruction counting and prints the number of operations
     #[command(hide = true)]
     Part {
-        /// As `micro` names it
+        /// Name of the microbenchmark
         part: String,
-        /// At least so many
+        /// Minimum number of operations
         operations: u64,
-        /// The directory on the disk concerned
+        /// Directory on the disk under test
         #[arg(long, default_value = ".", value_name = "D")]
         dir: PathBuf,
     },
-    /// A server that answers everything with nothing: what `report` measures gRPC with
+    /// Runs the echo server that `report` uses to measure gRPC overhead
     #[command(hide = true)]
     Echo {
         /// ip:port
@@ -110,95 +110,95 @@ enum Command {
 enum Skew {
     /// All keys are equally likely
     Uniform,
-    /// A few are hot
+    /// A few keys are hot
     Zipfian,
-    /// The newest are hot
+    /// The newest keys are hot
     Latest,
 }
 
 #[derive(Debug, Args)]
 struct Load {
-    /// Nodes to begin with, host:port, separated by commas
+    /// Seed nodes, as comma-separated host:port
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:7400", value_name = "A,B")]
     endpoints: Vec<String>,
-    /// Callers, each with one operation under way
+    /// Number of callers, each with one operation in flight
     #[arg(long, default_value_t = 64, value_name = "N")]
     clients: usize,
-    /// Connected clients that the callers share
+    /// Number of client instances shared by the callers
     #[arg(long, default_value = "1", value_name = "N")]
     connections: NonZeroUsize,
-    /// Plain unary calls to the endpoints in turn, as from a client that knows no shards
+    /// Use plain unary calls, spread over the endpoints without shard routing
     #[arg(long, conflicts_with = "keyspace")]
     unary: bool,
-    /// How long is counted
+    /// Measurement time
     #[arg(long, default_value_t = 10, value_name = "S")]
     seconds: u64,
-    /// How long the load runs before that
+    /// Warm-up time before the measurement
     #[arg(long, default_value_t = 2, value_name = "S")]
     warmup: u64,
-    /// Operations per second of all callers together; 0: as fast as they are answered (closed loop)
+    /// Total operations per second; 0 for a closed loop
     #[arg(long, default_value_t = 0, value_name = "R")]
     rate: u64,
     #[command(flatten)]
     data: Data,
-    /// Which keys are hot [default: none, or as the workload has it]
+    /// Key distribution [default: uniform, or the YCSB workload's]
     #[arg(long, value_enum, value_name = "HOW")]
     skew: Option<Skew>,
-    /// The keyspace, which must exist
+    /// Name of an existing keyspace
     #[arg(long, default_value = "default", value_name = "NAME")]
     keyspace: String,
-    /// Also write the figures there, as JSON
+    /// Also write the results to this JSON file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 struct Data {
-    /// Length of a value
+    /// Value size
     #[arg(long, default_value_t = 100, value_name = "BYTES")]
     value: usize,
-    /// How many keys there are, all equally likely
+    /// Number of keys
     #[arg(long, default_value_t = 10_000, value_name = "K")]
     keys: u64,
-    /// Keys and values follow from this
+    /// Random seed for keys and values
     #[arg(long, default_value_t = 1, value_name = "N")]
     seed: u64,
 }
 
 #[derive(Debug, Subcommand)]
 enum Limit {
-    /// Writes blocks one after the other and syncs each, as the Raft log does
+    /// Writes blocks sequentially and syncs each, as the Raft log does
     Disk {
-        /// The directory on the disk concerned
+        /// Directory on the disk under test
         #[arg(long, default_value = ".", value_name = "D")]
         dir: PathBuf,
-        /// Writers, each with a file of its own
+        /// Number of writers, each with its own file
         #[arg(long, default_value_t = 1, value_name = "N")]
         writers: usize,
-        /// Length of a block
+        /// Block size
         #[arg(long, default_value_t = 4_096, value_name = "BYTES")]
         block: usize,
-        /// How long
+        /// Measurement time
         #[arg(long, default_value_t = 5, value_name = "S")]
         seconds: u64,
-        /// Also write the figures there, as JSON
+        /// Also write the results to this JSON file
         #[arg(long, value_name = "FILE")]
         json: Option<PathBuf>,
     },
     /// Writes batches to a state store, without a write-ahead log
     Rocksdb {
-        /// The directory on the disk concerned
+        /// Directory on the disk under test
         #[arg(long, default_value = ".", value_name = "D")]
         dir: PathBuf,
-        /// Puts of a batch
+        /// Puts per batch
         #[arg(long, default_value_t = 100, value_name = "N")]
         batch: usize,
-        /// How long
+        /// Measurement time
         #[arg(long, default_value_t = 5, value_name = "S")]
         seconds: u64,
         #[command(flatten)]
         data: Data,
-        /// Also write the figures there, as JSON
+        /// Also write the results to this JSON file
         #[arg(long, value_name = "FILE")]
         json: Option<PathBuf>,
     },
@@ -206,96 +206,96 @@ enum Limit {
 
 #[derive(Debug, Args)]
 struct StagesArgs {
-    /// The directory on the disk concerned
+    /// Directory on the disk under test
     #[arg(long, default_value = ".", value_name = "D")]
     dir: PathBuf,
-    /// Servers
+    /// Number of nodes
     #[arg(long, default_value_t = 3, value_name = "N")]
     nodes: usize,
-    /// Shards; 0: as many as by default
+    /// Number of shards; 0 for the default
     #[arg(long, default_value_t = 0, value_name = "N")]
     shards: u32,
-    /// Callers of each step
+    /// Number of callers in each step
     #[arg(long, value_delimiter = ',', default_value = "1,8,64,256", value_name = "N,M")]
     clients: Vec<usize>,
-    /// Connected clients that the callers share
+    /// Number of client instances shared by the callers
     #[arg(long, default_value = "1", value_name = "N")]
     connections: NonZeroUsize,
-    /// How long each step is counted
+    /// Measurement time per step
     #[arg(long, default_value_t = 10, value_name = "S")]
     seconds: u64,
     #[command(flatten)]
     data: Data,
-    /// The servers' program; without it `coracle` beside this one
+    /// Server binary [default: `coracle` next to this binary]
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
-    /// A further setting of the servers, key=value
+    /// Extra server setting, as key=value
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Also write the figures there, as JSON
+    /// Also write the results to this JSON file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 struct Report {
-    /// One round of short cells over fewer keys, without the axes of growth: at most 8 minutes
+    /// One short round with fewer keys and no scaling runs; takes at most 8 minutes
     #[arg(long)]
     quick: bool,
-    /// Keys that are loaded [default: 1,000,000, quick: 100,000]
+    /// Keys to preload [default: 1,000,000, quick: 100,000]
     #[arg(long, value_name = "K")]
     keys: Option<u64>,
-    /// The directory on the disk concerned
+    /// Directory on the disk under test
     #[arg(long, default_value = ".", value_name = "D")]
     dir: PathBuf,
-    /// Where performance.md is written
+    /// Output directory for performance.md
     #[arg(long, default_value = "docs", value_name = "D")]
     docs: PathBuf,
-    /// Every row that was measured, as lines of JSON
+    /// Output file for all measured rows, as NDJSON
     #[arg(long, default_value = "bench-rows.ndjson", value_name = "FILE")]
     rows: PathBuf,
-    /// The servers' program; without it `coracle` beside this one
+    /// Server binary [default: `coracle` next to this binary]
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
-    /// Only the axes of growth named
+    /// Measure only these scaling axes
     #[arg(long, value_delimiter = ',', value_name = "AXIS,AXIS")]
     only_growth: Vec<Axis>,
 }
 
 #[derive(Debug, Args)]
 struct OverloadArgs {
-    /// Rounds of the most that gets done, the overload, and the most again
+    /// Number of rounds; each measures peak load, overload, and peak load again
     #[arg(long, default_value_t = 3, value_name = "N")]
     rounds: usize,
-    /// How long each of them is counted
+    /// Measurement time per phase
     #[arg(long, default_value_t = 30, value_name = "S")]
     seconds: u64,
-    /// Keys that are loaded
+    /// Keys to preload
     #[arg(long, default_value_t = 1_000_000, value_name = "K")]
     keys: u64,
-    /// The directory on the disk concerned
+    /// Directory on the disk under test
     #[arg(long, default_value = ".", value_name = "D")]
     dir: PathBuf,
-    /// The servers' program; without it `coracle` beside this one
+    /// Server binary [default: `coracle` next to this binary]
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 struct Compare {
-    /// The baseline
+    /// Baseline file
     #[arg(long, default_value = "benches/baselines/quick.json", value_name = "FILE")]
     baseline: PathBuf,
-    /// Writes what is measured as the new baseline
+    /// Save the results as the new baseline
     #[arg(long)]
     save: bool,
-    /// Only the parts that are measured alone: half a minute
+    /// Run only the microbenchmarks; takes half a minute
     #[arg(long)]
     micro: bool,
-    /// The directory on the disk concerned
+    /// Directory on the disk under test
     #[arg(long, default_value = ".", value_name = "D")]
     dir: PathBuf,
-    /// The servers' program; without it `coracle` beside this one
+    /// Server binary [default: `coracle` next to this binary]
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
 }
@@ -476,7 +476,7 @@ async fn run_report(args: Report) -> Result<(), Failure> {
     }
     for axis in Axis::ALL {
         if args.only_growth.contains(&axis) || (!args.quick && args.only_growth.is_empty()) {
-            // What was measured until then is not thrown away.
+            // Keep the results so far if an axis fails.
             if let Err(failure) = grow::run(axis, &plan, pace.window / 2, &mut results, &said).await
             {
                 said(&format!("{} ends early: {failure}", axis.name()));
@@ -518,7 +518,7 @@ async fn run_overload(args: OverloadArgs) -> Result<(), Failure> {
     verdict(&results)
 }
 
-/// Slow answers are figures, wrong ones are not.
+/// Fails if any response was wrong. Slow responses do not fail a run.
 fn verdict(results: &Results) -> Result<(), Failure> {
     match results.wrong() {
         wrong if wrong.is_empty() => Ok(()),
@@ -546,7 +546,7 @@ async fn run_compare(args: Compare) -> Result<(), Failure> {
     let counted = |part: &Part| Some((part.name.clone(), part.instructions?));
     let instructions = parts.iter().filter_map(counted).collect();
     let ratio = |aim: Aim| {
-        // What is better when it is lower is turned round.
+        // Invert figures for which lower is better.
         let reached = aim.reached.filter(|reached| *reached > 0.0)?;
         Some((aim.work, if aim.at_least { reached } else { 1.0 / reached }))
     };

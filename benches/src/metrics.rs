@@ -1,5 +1,4 @@
-//! Owns the reading of a node's `/metrics`, as far as a comparison needs it: sums over series, and the
-//! processor time of a process. Knows the text form, and no metric by name.
+//! Scrapes a node's `/metrics`, sums and subtracts series, and reads the CPU time of a process.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,21 +10,21 @@ use tokio::net::TcpStream;
 
 use crate::failure::Failure;
 
-/// A node that takes longer is not well.
+/// Scrape timeout; a slower node is unhealthy.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A page is a few dozen kilobytes.
+/// Size limit of a scrape; a typical one is a few dozen kilobytes.
 const PAGE_BYTES_MAX: u64 = 16 << 20;
 
-/// What the kernel counts processor time in, on every architecture, whatever its own clock does.
+/// Unit of CPU time in `/proc`, independent of the architecture and the kernel's tick rate.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The values of a page, by series: `name{label="value"}`.
+/// Scraped values, keyed by series: `name{label="value"}`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Page(BTreeMap<String, f64>);
 
 impl Page {
-    /// Reads the page of a node.
+    /// Scrapes a node.
     pub async fn read(http: SocketAddr) -> Result<Page, Failure> {
         let page = tokio::time::timeout(TIMEOUT, get(http)).await;
         let page = page.map_err(Failure::of(format!("read the metrics of {http}")))?;
@@ -44,7 +43,7 @@ impl Page {
         Page(text.lines().filter(|line| !line.starts_with('#')).filter_map(line).collect())
     }
 
-    /// The sum of all series of that name, or of the one series of that name with its labels.
+    /// Sums all series of a metric. If `name` includes labels, selects that one series.
     pub fn sum(&self, name: &str) -> f64 {
         let is_meant = |series: &str| {
             let rest = series.strip_prefix(name);
@@ -53,7 +52,7 @@ impl Page {
         self.0.iter().filter(|(series, _)| is_meant(series)).map(|(_, value)| value).sum()
     }
 
-    /// What was added since an earlier page. Several nodes' pages can be added to one.
+    /// Returns the increase since an earlier scrape.
     pub fn since(&self, earlier: &Page) -> Page {
         let added = |(series, value): (&String, &f64)| {
             (series.clone(), value - earlier.0.get(series).copied().unwrap_or(0.0))
@@ -61,7 +60,7 @@ impl Page {
         Page(self.0.iter().map(added).collect())
     }
 
-    /// Adds another node's page to this one.
+    /// Adds another node's values to these.
     pub fn add(&mut self, other: &Page) {
         for (series, value) in &other.0 {
             *self.0.entry(series.clone()).or_default() += value;
@@ -78,14 +77,14 @@ async fn get(http: SocketAddr) -> std::io::Result<String> {
     Ok(page)
 }
 
-/// Processor time that a process, or this one (`None`), has used so far. 0 once it has ended.
+/// Returns the CPU time of a process (`None` for this one), or 0 if it has exited.
 pub fn processor_time(process: Option<u32>) -> Duration {
     let who = process.map_or("self".to_owned(), |id| id.to_string());
     let stat = fs::read_to_string(format!("/proc/{who}/stat")).unwrap_or_default();
     Duration::from_secs_f64(ticks(&stat) / TICKS_PER_SECOND)
 }
 
-/// User and system time; the name before them may hold anything, also spaces and brackets.
+/// Sums user and system ticks. The process name before them may contain spaces and parentheses.
 fn ticks(stat: &str) -> f64 {
     let behind_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
     let fields = behind_name.split_whitespace().skip(11).take(2);

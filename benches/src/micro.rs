@@ -1,5 +1,4 @@
-//! Owns the measurement of single parts, each alone in this process: what one call costs at best, in time and
-//! in instructions. No sockets, no cluster.
+//! Runs in-process microbenchmarks: the best-case cost of one call, in time and in instructions.
 
 use std::hint::black_box;
 use std::path::Path;
@@ -21,28 +20,27 @@ use crate::workload::{Choices, Distribution, Mix, Workload, key};
 
 mod instructions;
 
-/// How long each part is measured at a time, and how often: the fastest time counts, since nothing
-/// makes a part faster than it is.
+/// Length and number of timing samples. The fastest counts, because noise only adds time.
 const SLICE: Duration = Duration::from_millis(if cfg!(test) { 2 } else { 100 });
 const SLICES: usize = 5;
 
-/// Keys of the store that is read.
+/// Number of keys in the store for the read benchmarks.
 const KEYS: u64 = if cfg!(test) { 1_000 } else { 100_000 };
 
-/// Operations of a frame, puts of a batch, entries of an append.
+/// Operations per frame, write batch or view.
 const TOGETHER: usize = 100;
 
-/// Instructions are counted over what takes so long, not counted.
+/// Native run time of the operations whose instructions are counted.
 const COUNTED: Duration = Duration::from_millis(50);
 
-/// What one operation of a part costs.
+/// Per-operation cost of one microbenchmark.
 #[derive(Clone, Debug)]
 pub struct Part {
-    /// What it does.
+    /// Benchmark name; also the key in a baseline file.
     pub name: String,
-    /// How long it takes.
+    /// Nanoseconds per operation.
     pub nanos: f64,
-    /// What all threads execute for it; `None` where nothing counts them.
+    /// Instructions per operation, over all threads; `None` without `valgrind`.
     pub instructions: Option<f64>,
 }
 
@@ -50,7 +48,7 @@ impl Part {
     /// Headings of [`Part::cells`].
     pub const HEADING: [&str; 3] = ["part, alone", "ns", "instructions"];
 
-    /// As in a table.
+    /// Formats a table row.
     pub fn cells(&self) -> Vec<String> {
         let instructions =
             self.instructions.map_or("–".to_owned(), |count| format!("{count:.0}"));
@@ -58,13 +56,13 @@ impl Part {
     }
 }
 
-/// Measures all parts.
+/// Runs all microbenchmarks.
 pub async fn run(dir: &Path) -> Result<Vec<Part>, Failure> {
     let mut parts = Vec::new();
     for group in GROUPS {
         let mut timed = Parts::default();
         timed.measure_all(&[group], dir)?;
-        // What they need costs the same for each of them.
+        // The benchmarks of a group have the same setup cost.
         let mut without = None;
         for (name, nanos) in timed.found {
             let operations = (COUNTED.as_nanos() as f64 / nanos).ceil() as u64;
@@ -75,7 +73,8 @@ pub async fn run(dir: &Path) -> Result<Vec<Part>, Failure> {
     Ok(parts)
 }
 
-/// Does at least so many operations of one part, for whoever counts from outside; tells how many.
+/// Runs at least `operations` operations of one benchmark, for an external instruction counter.
+/// Returns the number run.
 pub fn operate(dir: &Path, part: &str, operations: u64) -> Result<u64, Failure> {
     let mut parts = Parts { only: Some((part.to_owned(), operations)), found: Vec::new() };
     parts.measure_all(&GROUPS, dir)?;
@@ -83,18 +82,18 @@ pub fn operate(dir: &Path, part: &str, operations: u64) -> Result<u64, Failure> 
     done.ok_or_else(|| Failure::new(format!("there is no part {part:?}")))
 }
 
-/// Measures parts that need the same things.
+/// A group of benchmarks that share their setup.
 type Group = fn(&mut Parts, &Path, &Workload) -> Result<(), Failure>;
 
-/// The one that needs most comes last: whoever looks for a part passes those before it.
+/// The most expensive setup comes last: running one benchmark also sets up all earlier groups.
 const GROUPS: [Group; 4] = [routing, frames, appends, state];
 
-/// The parts, as they are measured.
+/// Runner that collects the results.
 #[derive(Default)]
 struct Parts {
-    /// Only this one is carried out, so many times.
+    /// Name and operation count, if only one benchmark is to run.
     only: Option<(String, u64)>,
-    /// Nanoseconds of one operation, or how many were carried out.
+    /// Nanoseconds per operation, or the operation count if `only` is set.
     found: Vec<(&'static str, f64)>,
 }
 
@@ -109,7 +108,7 @@ impl Parts {
         Ok(())
     }
 
-    /// `step` says how many operations it did.
+    /// Runs one benchmark. `step` returns the number of operations it performed.
     fn measure(&mut self, name: &'static str, mut step: impl FnMut() -> u64) {
         let figure = match &self.only {
             None => nanos(step),
@@ -126,7 +125,7 @@ impl Parts {
     }
 }
 
-/// The fastest of some slices; `step` says how many operations it did.
+/// Returns nanoseconds per operation in the fastest sample. `step` returns its operation count.
 fn nanos(mut step: impl FnMut() -> u64) -> f64 {
     let slice = |_| {
         let (began, mut done) = (Instant::now(), 0);
@@ -154,7 +153,7 @@ fn routing(parts: &mut Parts, _: &Path, workload: &Workload) -> Result<(), Failu
     Ok(())
 }
 
-/// A map of so many equal shards on three nodes.
+/// Builds a shard map with `shards` equal shards on three nodes.
 fn map(shards: u64) -> v1::ShardMap {
     let width = u64::MAX / shards + 1;
     let replicas = |shard: u64| {
@@ -243,7 +242,7 @@ fn frames(parts: &mut Parts, _: &Path, workload: &Workload) -> Result<(), Failur
     Ok(())
 }
 
-/// Both ways of a message with [`TOGETHER`] operations.
+/// Measures encoding and decoding of a message with [`TOGETHER`] operations.
 fn frame<M: Message + Default>(parts: &mut Parts, [there, back]: [&'static str; 2], message: &M) {
     let encoded = Bytes::from(message.encode_to_vec());
     parts.measure(there, || {
@@ -256,7 +255,7 @@ fn frame<M: Message + Default>(parts: &mut Parts, [there, back]: [&'static str; 
     });
 }
 
-/// A store with a node's options.
+/// Opens a store with a node's options.
 fn open_store(dir: &Path) -> Result<ReplicaState, Failure> {
     let on_fatal = |error: &coracle_storage::Error| eprintln!("the store failed: {error}");
     let engines = RocksEngines::on_disk(&StateOptions::default(), Arc::new(on_fatal));

@@ -1,5 +1,5 @@
-//! Owns the overload: a cluster of its own that is held to a share of the machine, and asked for three times as much as
-//! it can do. Ours only.
+//! Measures goodput under overload: offers a dedicated, CPU-limited Coracle cluster three times its
+//! peak load.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,31 +15,32 @@ use crate::rig::{RigPlan, SHARDS, cluster_plan, load};
 use crate::witness::Witness;
 use crate::workload::{Distribution, Mix};
 
-/// What all nodes get together, so that the generator has more.
+/// CPU quota of all nodes together, chosen so that the load generator has more.
 const CORES: f64 = 0.6;
 
-/// Callers at the peak: a cluster gets more done for so many than for fewer, since they fill its entries.
+/// Callers for measuring the peak. More callers fill Raft entries better and raise throughput.
 const CALLERS: usize = 8_192;
 
-/// For so long each operation of the overload can have a caller of its own, as long as clients try it: the surplus reaches
-/// them and the servers, and does not wait outside.
+/// Time for which each operation can occupy its own caller; equals the client's timeout. The excess
+/// load therefore reaches clients and servers instead of queueing in the generator.
 const HELD: Duration = Duration::from_secs(5);
 
-/// Between the end of the overload and the next look at the peak.
+/// Recovery time between the overload and the next peak measurement.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// How the overload is put on.
+/// Options of the overload benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Overload {
-    /// Rounds of peak, overload, and peak again: compactions come in waves, and meet one or the other.
+    /// Rounds of peak, overload and peak. Several are needed because compactions come in bursts and
+    /// hit the phases unevenly.
     pub rounds: usize,
-    /// How long each of them is counted.
+    /// Measurement time per phase.
     pub window: Duration,
 }
 
 impl Overload {
-    /// Measures `overload/before`, `during` and `after`, and the nodes' memory. Without the right to hold processes to a
-    /// share of the machine it is left out.
+    /// Measures `overload/before`, `during` and `after`, and the nodes' memory. Skipped without
+    /// permission to set a CPU quota.
     pub async fn run(
         self,
         plan: &RigPlan,
@@ -58,15 +59,15 @@ impl Overload {
         let witness = Arc::new(Witness::new(plan.workload.keys));
         let system = System::of_clients(&clients, "default", witness);
         load(&system, &plan.workload, said).await?;
-        // As everywhere: an overload that also warms caches says little of either.
+        // Warm the caches first, so that cache misses do not distort the result.
         read_all(&system, &plan.workload).await?;
         let workload = plan.workload.doing(Mix::reads(50), Distribution::Uniform);
-        // Until its first compactions a new cluster does more than ever again: that is no peak to compare with.
+        // A new cluster is unrepresentatively fast until its first compactions.
         let (callers, window) = (CALLERS, self.window * 2);
         let settling = Plan { callers, rate: 0, warmup: Duration::ZERO, window, batch: 1 };
         load::run(&system, &workload, settling).await?;
         let mut measure = async |cell: &str, rate: f64| {
-            // By then the callers of an overload wait as long as they ever do.
+            // After this warm-up, queueing delay under overload has reached its maximum.
             let warmup = if rate > 0.0 { HELD } else { self.window / 10 };
             let (rate, window) = (rate as u64, self.window);
             let callers = CALLERS.max(rate as usize * HELD.as_secs() as usize);

@@ -1,4 +1,4 @@
-//! Owns `docs/performance.md` and its pictures: what was measured, for people. Decides nothing.
+//! Generates `docs/performance.md` and its charts from the results.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -18,30 +18,30 @@ use crate::rig::SHARDS;
 use crate::stages::{STAGES, Seen};
 use crate::workload::Workload;
 
-/// What was done to make it faster, written by hand.
+/// Static text on the optimisations made.
 const OPTIMISATIONS: &str = include_str!("../optimisations.md");
 
-/// What bends each curve, written by hand.
+/// Static text that explains the scaling curves.
 const CURVES: &str = include_str!("../curves.md");
 
-/// What a page is about.
+/// Input of the performance page.
 pub struct Page<'a> {
-    /// The figures.
+    /// Measured results.
     pub results: &'a Results,
-    /// What was loaded.
+    /// The preloaded data set.
     pub workload: &'a Workload,
-    /// Rounds of each cell.
+    /// Rounds per cell.
     pub rounds: usize,
-    /// How long each cell was counted.
+    /// Measurement time per cell.
     pub window: Duration,
-    /// How long all of it took.
+    /// Duration of the whole run.
     pub took: Duration,
-    /// Single parts.
+    /// Microbenchmark results.
     pub micro: &'a [Part],
 }
 
 impl Page<'_> {
-    /// Writes the page, and its pictures beside it.
+    /// Writes the page and its charts into `docs`.
     pub fn write(&self, docs: &Path) -> Result<(), Failure> {
         let pictures = docs.join("performance");
         let failed = || Failure::of(format!("write into {}", docs.display()));
@@ -52,7 +52,7 @@ impl Page<'_> {
         fs::write(docs.join("performance.md"), self.text()).map_err(failed())
     }
 
-    /// The page.
+    /// Renders the page as Markdown.
     pub fn text(&self) -> String {
         let mut text = String::from(
             "# Performance\n\nWritten by `./x bench report`; do not edit. Everything stands on one \
@@ -201,7 +201,7 @@ impl Page<'_> {
         steps.filter_map(point).collect()
     }
 
-    /// All pictures, by name.
+    /// Renders all charts as pairs of name and SVG.
     pub fn pictures(&self) -> Vec<(String, String)> {
         let rate = |cell: String| self.results.rate(&cell);
         let systems = ["coracle", "etcd", "redis", "rocksdb", "echo"];
@@ -244,7 +244,7 @@ impl Page<'_> {
     }
 }
 
-/// The row whose rate is the middle one.
+/// Returns the row with the median rate.
 fn middle(rows: &[Row]) -> Option<Row> {
     let mut rows = rows.to_vec();
     rows.sort_by(|a, b| a.per_second.total_cmp(&b.per_second));
@@ -252,7 +252,7 @@ fn middle(rows: &[Row]) -> Option<Row> {
     Some(rows.swap_remove(at))
 }
 
-/// The table of aims, as Markdown.
+/// Renders the table of aims as Markdown.
 pub fn aims_table(aims: &[Aim]) -> String {
     let mut text = String::from("| work | aim | reached | | figures |\n|---|---|---|---|---|\n");
     for aim in aims {

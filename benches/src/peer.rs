@@ -1,5 +1,5 @@
-//! The systems beside which this one is measured: as Debian ships them, on this machine, under the same
-//! load. Names its rooms, and finds their programs; starts nothing.
+//! Locates the systems that Coracle is compared with. They run as Debian ships them, on the same
+//! machine and under the same load.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,10 +10,10 @@ pub mod etcd;
 pub mod etcd_api;
 pub mod redis;
 
-/// Where Debian puts servers' programs, beside what `PATH` names.
+/// Debian's directories for server binaries, searched after `PATH`.
 const PLACES: [&str; 4] = ["/usr/bin", "/usr/sbin", "/usr/local/bin", "/usr/local/sbin"];
 
-/// The program of a peer.
+/// Finds the binary of a peer system.
 pub fn find(program: &str) -> Result<PathBuf, Failure> {
     let path = std::env::var("PATH").unwrap_or_default();
     let places = path.split(':').chain(PLACES).map(Path::new);
@@ -21,7 +21,7 @@ pub fn find(program: &str) -> Result<PathBuf, Failure> {
     found.ok_or_else(|| Failure::new(format!("{program} is not there: run ./x bench setup")))
 }
 
-/// What a program says of its version, in one line.
+/// Returns the first line of a program's `--version` output.
 pub fn version(program: &Path) -> String {
     let said = Command::new(program).arg("--version").output();
     let said = said.map(|said| String::from_utf8_lossy(&said.stdout).into_owned());

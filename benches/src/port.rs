@@ -1,5 +1,4 @@
-//! Owns the ways to a system under load: the same few operations over each one's own API. Measures
-//! nothing and checks nothing.
+//! Maps the benchmark's operations to the API of each system under test.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,47 +21,48 @@ use crate::witness::Witness;
 /// A key with its value.
 pub type Entry = (Bytes, Bytes);
 
-/// One caller's way to a system.
+/// One caller's binding to a system.
 #[derive(Clone)]
 pub enum Port {
-    /// Through the smart client: its pipelines.
+    /// The smart client, which uses pipelines.
     Coracle(Keyspace),
-    /// A plain gRPC client's unary calls, to whichever node it is connected to.
+    /// A plain gRPC client that sends unary calls to one node.
     Unary(KvServiceClient<Channel>),
-    /// etcd's own API.
+    /// etcd's gRPC API.
     Etcd(Kv),
-    /// Redis' own.
+    /// The Redis protocol.
     Redis(redis::Port),
 }
 
-/// A system under load: ways that callers share, and what it was told.
+/// A system under test: its bindings and the record of writes sent to it.
 #[derive(Clone)]
 pub struct System {
-    /// As in tables.
+    /// Name shown in tables.
     pub name: &'static str,
-    /// Dealt out to the callers in turn.
+    /// Bindings, assigned to callers round-robin.
     pub ports: Vec<Port>,
-    /// Judges its answers.
+    /// Checker for the system's responses.
     pub witness: Arc<Witness>,
-    /// How many keys were added to it.
+    /// Number of keys inserted so far.
     pub added: Arc<AtomicU64>,
-    /// How many callers it has had: each chooses anew, so that no load meets what the one before has left warm.
+    /// Number of callers so far. Each gets a new random sequence, so that a run does not replay the
+    /// keys that the previous run left cached.
     pub callers: Arc<AtomicU64>,
 }
 
 impl System {
-    /// Over these ports, nothing added yet.
+    /// Creates a system with no inserted keys.
     pub fn new(name: &'static str, ports: Vec<Port>, witness: Arc<Witness>) -> System {
         System { name, ports, witness, added: Arc::default(), callers: Arc::default() }
     }
 
-    /// The keyspace of some clients.
+    /// Binds to a keyspace through smart clients.
     pub fn of_clients(clients: &[Client], keyspace: &str, witness: Arc<Witness>) -> System {
         let port = |client: &Client| Port::Coracle(client.keyspace(keyspace));
         System::new("Coracle", clients.iter().map(port).collect(), witness)
     }
 
-    /// So many plain connections to nodes, in turn.
+    /// Binds through `connections` plain gRPC connections, round-robin over `nodes`.
     pub fn of_unary(
         nodes: &[String],
         connections: usize,
@@ -116,7 +116,7 @@ impl Port {
         }
     }
 
-    /// Reads up to so many keys from one on, in order.
+    /// Reads up to `keys` keys in order, starting at `from`.
     pub async fn scan(&mut self, from: Bytes, keys: u64) -> Result<Vec<Entry>, String> {
         match self {
             Port::Coracle(keyspace) => {
@@ -125,7 +125,7 @@ impl Port {
                 Ok(found.into_iter().map(|found| (found.key, found.value)).collect())
             }
             Port::Etcd(kv) => {
-                // From the key to the end of all.
+                // In etcd, a zero byte means no upper bound.
                 let (range_end, limit) = (Bytes::from_static(b"\0"), keys as i64);
                 let request = RangeRequest { key: from, range_end, limit };
                 let answer = kv.range(request).await.map_err(status_kind)?;
@@ -135,7 +135,7 @@ impl Port {
         }
     }
 
-    /// Reads keys in one call, in their order.
+    /// Reads several keys in one call; results are in request order.
     pub async fn get_many(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>, String> {
         match self {
             Port::Etcd(kv) => {
@@ -157,7 +157,7 @@ impl Port {
         }
     }
 
-    /// Writes different keys in one call.
+    /// Writes distinct keys in one call.
     pub async fn put_many(&mut self, entries: Vec<Entry>) -> Result<(), String> {
         match self {
             Port::Etcd(kv) => {
@@ -166,13 +166,13 @@ impl Port {
                 kv.txn(request).await.map(|_| ()).map_err(status_kind)
             }
             Port::Redis(port) => port.put(entries).await,
-            // A batch is of one entity; these keys are of as many.
+            // A batch is limited to one entity, and each of these keys is its own entity.
             Port::Coracle(_) | Port::Unary(_) => Err("no batches over entities".to_owned()),
         }
     }
 }
 
-/// As it stands in the report: what it was, why, and what is known of a write.
+/// Returns an error's label for the report: kind, reason, and whether the outcome is unknown.
 pub fn error_kind(error: Error) -> String {
     let reason = error.reason().map(|reason| format!(" {reason}")).unwrap_or_default();
     let outcome = if error.outcome() == Outcome::Unknown { ", outcome unknown" } else { "" };

@@ -1,5 +1,4 @@
-//! Owns processes on this machine that a measurement starts: their end with ours, their logs, free
-//! ports, and a share of a core where they are held to one.
+//! Manages a benchmark's child processes: lifetime, logs, free ports and CPU quota.
 
 use std::fs::{self, File};
 use std::net::{IpAddr, SocketAddr};
@@ -13,13 +12,13 @@ use tokio::process::{Child, Command};
 use crate::failure::Failure;
 use crate::metrics::processor_time;
 
-/// How long a start may take, on a slow machine with slow disks.
+/// Startup timeout, sized for a slow machine with slow disks.
 pub const START_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Between two looks at something that is waited for.
+/// Polling interval.
 const POLL: Duration = Duration::from_millis(50);
 
-/// A process; dropping it kills it.
+/// A child process, killed on drop.
 pub struct Process {
     child: Child,
     name: String,
@@ -27,8 +26,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts a program that writes its output to a file. It is killed with this process, however
-    /// that ends, where `setpriv` is there to ask for it.
+    /// Starts a program with its output redirected to `log`. If `setpriv` is installed, the kernel
+    /// kills it when this process exits for any reason.
     pub fn start(program: &Path, args: &[String], log: PathBuf) -> Result<Process, Failure> {
         let name = program.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let file = File::create(&log).map_err(Failure::of(format!("write {}", log.display())))?;
@@ -43,7 +42,7 @@ impl Process {
             false => Command::new(program),
         };
         command.args(args).stdin(Stdio::null()).stdout(file).stderr(copy).kill_on_drop(true);
-        // What is set for a server of the user's own is not meant for this one.
+        // Do not inherit settings meant for the user's own servers.
         for (variable, _) in std::env::vars_os() {
             let variable = variable.to_string_lossy().into_owned();
             if variable.starts_with("CORACLE_") || variable.starts_with("ETCD_") {
@@ -55,7 +54,8 @@ impl Process {
         Ok(Process { child, name, log })
     }
 
-    /// Waits until it `answers`; fails with the end of its log when it ends before or takes too long.
+    /// Waits until `answers` returns true. Fails with the tail of the log if the process exits or
+    /// the deadline passes.
     pub async fn wait_for<F: Future<Output = bool>>(
         &mut self,
         deadline: Instant,
@@ -79,17 +79,17 @@ impl Process {
         }
     }
 
-    /// Its number; `None` once it has ended.
+    /// Returns the process id; `None` after exit.
     pub fn id(&self) -> Option<u32> {
         self.child.id()
     }
 
-    /// Processor time that it has used so far.
+    /// Returns the CPU time used so far.
     pub fn processor_time(&self) -> Duration {
         self.id().map(|id| processor_time(Some(id))).unwrap_or_default()
     }
 
-    /// Memory that it holds, in bytes: resident, without what it only maps from files.
+    /// Returns resident memory in bytes, excluding file mappings.
     pub fn memory_bytes(&self) -> u64 {
         let of = |id| fs::read_to_string(format!("/proc/{id}/status")).unwrap_or_default();
         let status = self.id().map(of).unwrap_or_default();
@@ -98,14 +98,14 @@ impl Process {
         kib.unwrap_or(0) << 10
     }
 
-    /// Kills it and waits for its end.
+    /// Kills the process and waits for it to exit.
     pub async fn stop(&mut self) {
-        // It fails only where the process has ended already.
+        // Fails only if the process has already exited.
         let _ = self.child.kill().await;
     }
 }
 
-/// Addresses at which nobody listens.
+/// Returns `count` addresses with unused ports.
 pub fn free_ports(ip: IpAddr, count: usize) -> Result<Vec<SocketAddr>, Failure> {
     let free = free_addresses(ip, QUIET_PORTS, count, &mut rand::rng());
     free.map_err(Failure::of("choose ports"))
@@ -114,19 +114,19 @@ pub fn free_ports(ip: IpAddr, count: usize) -> Result<Vec<SocketAddr>, Failure> 
 const ROOT_V1: &str = "/sys/fs/cgroup/cpu";
 const ROOT_V2: &str = "/sys/fs/cgroup";
 
-/// In microseconds. Short, so that a process that has used its share waits for milliseconds, and not
-/// as long as a heartbeat may take.
+/// Quota period. Short, so that a throttled process waits for milliseconds, well below the
+/// heartbeat timeout.
 const PERIOD_US: u64 = 10_000;
 
-/// Processes held to a share of the processor together, by the kernel's control groups of version 1
-/// or 2, as root. Dropping it gives them back all there is.
+/// A CPU quota shared by several processes, using cgroups v1 or v2. Requires root. Dropping it
+/// lifts the limit.
 pub struct Quota {
     group: PathBuf,
     root: &'static Path,
 }
 
 impl Quota {
-    /// Holds all of them together to so many cores.
+    /// Limits the processes to `cores` cores in total.
     pub fn hold(pids: &[u32], cores: f64) -> Result<Quota, Failure> {
         let is_v2 = Path::new(ROOT_V2).join("cgroup.controllers").exists();
         let root = Path::new(if is_v2 { ROOT_V2 } else { ROOT_V1 });
@@ -161,7 +161,7 @@ impl Drop for Quota {
     fn drop(&mut self) {
         let pids = fs::read_to_string(self.group.join("cgroup.procs")).unwrap_or_default();
         for pid in pids.lines() {
-            // It may have ended meanwhile.
+            // The process may have exited.
             let _ = fs::write(self.root.join("cgroup.procs"), pid);
         }
         let _ = fs::remove_dir(&self.group);

@@ -1,5 +1,4 @@
-//! Owns what is shown: tables for people, JSON for machines, and what to know of the machine that the
-//! figures are from. Measures nothing.
+//! Formats results as text tables and JSON, and describes the machine they were measured on.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,25 +10,25 @@ use serde_json::{Value, json};
 use crate::failure::Failure;
 use crate::tally::Tally;
 
-/// The figures of one kind of operation, under one load.
+/// Results for one operation type under one load.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Row {
-    /// What was done.
+    /// Row label.
     pub name: String,
-    /// Operations that were answered as they should, per second.
+    /// Successful operations per second.
     pub per_second: f64,
-    /// Latencies that half of the operations, 99 %, 99.9 %, and all of them did not pass.
+    /// Latencies: p50, p99, p99.9 and maximum.
     pub latencies: [Duration; 4],
-    /// Their mean.
+    /// Mean latency.
     pub mean: Duration,
-    /// Operations that failed, by what went wrong.
+    /// Failed operations by error label.
     pub errors: BTreeMap<String, u64>,
 }
 
 const LATENCY_NAMES: [&str; 4] = ["p50", "p99", "p99.9", "max"];
 
 impl Row {
-    /// The figures of a tally that was taken over so long.
+    /// Summarises statistics collected over `window`.
     pub fn new(name: impl Into<String>, tally: &Tally, window: Duration) -> Row {
         let at = |quantile| tally.quantile(quantile);
         Row {
@@ -41,7 +40,7 @@ impl Row {
         }
     }
 
-    /// One figure without latencies.
+    /// Creates a row with one figure and no latencies.
     pub fn figure(name: impl Into<String>, per_second: f64) -> Row {
         Row { per_second, ..Row::new(name, &Tally::default(), Duration::from_secs(1)) }
     }
@@ -54,7 +53,7 @@ impl Row {
         heading
     }
 
-    /// As in a table.
+    /// Formats a table row.
     pub fn cells(&self) -> Vec<String> {
         let mut cells = vec![self.name.clone(), rate(self.per_second)];
         cells.extend(self.latencies.map(duration));
@@ -62,7 +61,7 @@ impl Row {
         cells
     }
 
-    /// For machines: latencies in microseconds.
+    /// Converts the row to JSON, with latencies in microseconds.
     pub fn json(&self) -> Value {
         let micros = self.latencies.map(|latency| latency.as_micros() as u64);
         let ([p50, p99, p999, max], mean) = (micros, self.mean.as_micros() as u64);
@@ -75,7 +74,7 @@ impl Row {
     }
 }
 
-/// Rows under one title, with the errors by kind below them.
+/// Formats rows as a titled table, followed by the error counts.
 pub fn text(title: &str, rows: &[Row]) -> String {
     let cells: Vec<Vec<String>> = rows.iter().map(Row::cells).collect();
     let mut text = format!("{title}\n{}\n{}", machine(), table(&Row::heading(), &cells));
@@ -87,50 +86,50 @@ pub fn text(title: &str, rows: &[Row]) -> String {
     text
 }
 
-/// The same for machines.
+/// Formats rows as JSON.
 pub fn json(title: &str, rows: &[Row]) -> Value {
     let rows: Vec<Value> = rows.iter().map(Row::json).collect();
     json!({ "title": title, "machine": machine(), "command": command(), "rows": rows })
 }
 
-/// Writes what [`json()`] made.
+/// Writes the output of [`json()`] to a file.
 pub fn write_json(path: &Path, value: &Value) -> Result<(), Failure> {
     fs::write(path, format!("{value:#}\n"))
         .map_err(Failure::of(format!("write {}", path.display())))
 }
 
-/// What the figures depend on besides the program. The load average says who else was at work: on a
-/// busy machine latencies are the scheduler's.
+/// Describes the machine and the build. Includes the load average, because scheduling dominates
+/// latency on a busy machine.
 pub fn machine() -> String {
     let cores = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
     let memory = coracle_server::machine_memory_bytes().unwrap_or(0) >> 30;
-    // Cargo's release profile is the one without them.
+    // Only the release profile disables debug assertions.
     let profile = if cfg!(debug_assertions) { "not a release build" } else { "release build" };
     let loads = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let load = loads.split_whitespace().next().unwrap_or("unknown");
     format!("{cores} cores, load average {load}, {memory} GiB, {profile}")
 }
 
-/// The processor, as the kernel names it.
+/// Returns the CPU model name.
 pub fn processor() -> String {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let name = cpus.lines().find_map(|line| line.strip_prefix("model name"));
     name.and_then(|name| name.split_once(": ")).map_or("unknown", |(_, name)| name).to_owned()
 }
 
-/// The kernel's version.
+/// Returns the kernel version.
 pub fn kernel() -> String {
     let version = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     version.trim().to_owned()
 }
 
-/// How to get the same figures again.
+/// Returns the command line that repeats this run.
 pub fn command() -> String {
     let args = std::env::args().skip(1);
     std::iter::once("./x bench".to_owned()).chain(args).collect::<Vec<_>>().join(" ")
 }
 
-/// Columns: the first to the left, figures to the right.
+/// Formats a table with the first column left-aligned and the others right-aligned.
 pub fn table(heading: &[&str], rows: &[Vec<String>]) -> String {
     let cells =
         |row: &[String], column: usize| row.get(column).map_or(0, |cell| cell.chars().count());
@@ -156,7 +155,7 @@ pub fn table(heading: &[&str], rows: &[Vec<String>]) -> String {
     text
 }
 
-/// A rate for people: three digits, or whole ones.
+/// Formats a rate with three digits, or as an integer from 100 up.
 pub fn rate(per_second: f64) -> String {
     match per_second {
         small if small < 10.0 => format!("{small:.2}"),
@@ -165,7 +164,7 @@ pub fn rate(per_second: f64) -> String {
     }
 }
 
-/// A latency for people.
+/// Formats a latency in a suitable unit.
 pub fn duration(latency: Duration) -> String {
     match latency.as_micros() {
         us @ 0..1_000 => format!("{us} µs"),
@@ -186,7 +185,7 @@ mod tests {
         }
         tally.note(Duration::from_secs(5), Some("TimedOut".to_owned()));
         let row = Row::new("put", &tally, Duration::from_secs(4));
-        // What failed is in the latencies, not in the rate.
+        // Failed operations count in the latencies but not in the rate.
         assert_eq!((row.per_second, row.errors["TimedOut"]), (25.0, 1));
         assert_eq!(row.cells()[..2], ["put", "25.0"]);
         assert_eq!(row.cells()[6], "1");

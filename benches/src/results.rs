@@ -1,5 +1,5 @@
-//! Owns what was measured: a row for each cell and round, medians and ratios over the rounds, and the
-//! lines of NDJSON in which everything is kept. Judges nothing (see `aims`).
+//! Stores one row per cell and round, logs the rows as NDJSON, and computes medians and ratios over
+//! the rounds. A cell is one workload on one system.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,12 +13,12 @@ use crate::failure::Failure;
 use crate::report::Row;
 use crate::stages::Seen;
 
-/// Which latency of a row.
+/// A latency quantile of a row.
 #[derive(Clone, Copy, Debug)]
 pub enum Quantile {
-    /// The middle.
+    /// The median.
     P50,
-    /// All but one of a hundred.
+    /// The 99th percentile.
     P99,
 }
 
@@ -30,7 +30,7 @@ pub struct Results {
     lines: Option<File>,
 }
 
-/// The middle of some values; of an even number, the mean of the two in the middle.
+/// Returns the median; for an even count, the mean of the two middle values.
 pub fn median(mut values: Vec<f64>) -> Option<f64> {
     values.retain(|value| value.is_finite());
     values.sort_by(f64::total_cmp);
@@ -43,7 +43,7 @@ pub fn median(mut values: Vec<f64>) -> Option<f64> {
 }
 
 impl Results {
-    /// Keeps every row in a file, too.
+    /// Creates empty results that also log every row to `path`.
     pub fn to_file(path: &Path) -> Result<Results, Failure> {
         let lines = File::create(path).map_err(Failure::of(format!("write {}", path.display())))?;
         Ok(Results { lines: Some(lines), ..Results::default() })
@@ -62,7 +62,7 @@ impl Results {
         self.note(cell, Row::figure(cell, figure));
     }
 
-    /// Keeps what the nodes counted during a cell; the last round's stays.
+    /// Stores the node metrics of a cell, replacing those of the previous round.
     pub fn note_seen(&mut self, cell: &str, seen: Seen) {
         self.seen.insert(cell.to_owned(), seen);
     }
@@ -71,22 +71,22 @@ impl Results {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         line["at_ms"] = json!(now.as_millis() as u64);
         if let Some(lines) = &mut self.lines {
-            // A full disk does not end a run whose figures are still printed.
+            // A full disk must not abort the run: the figures are still printed.
             let _ = writeln!(lines, "{line}");
         }
     }
 
-    /// The cells, and their rows.
+    /// Iterates over the cells and their rows.
     pub fn rows(&self) -> impl Iterator<Item = (&str, &[Row])> {
         self.rows.iter().map(|(cell, rows)| (cell.as_str(), rows.as_slice()))
     }
 
-    /// What the nodes counted during a cell.
+    /// Returns the node metrics of a cell.
     pub fn seen(&self, cell: &str) -> Option<&Seen> {
         self.seen.get(cell)
     }
 
-    /// The mean latency in a cell's last round, which is the one that was seen.
+    /// Returns the mean latency of a cell's last round, which the node metrics also cover.
     pub fn mean(&self, cell: &str) -> Option<Duration> {
         self.of(cell).last().map(|row| row.mean)
     }
@@ -95,32 +95,32 @@ impl Results {
         self.rows.get(cell).map_or(&[], Vec::as_slice)
     }
 
-    /// The median rate, or figure, of a cell.
+    /// Returns the median rate or figure of a cell.
     pub fn rate(&self, cell: &str) -> Option<f64> {
         median(self.of(cell).iter().map(|row| row.per_second).collect())
     }
 
-    /// The median of a latency.
+    /// Returns the median of a latency quantile over the rounds.
     pub fn latency(&self, cell: &str, quantile: Quantile) -> Option<Duration> {
         let of = |row: &Row| row.latencies[quantile as usize].as_secs_f64();
         let median = median(self.of(cell).iter().map(of).collect());
         median.map(Duration::from_secs_f64)
     }
 
-    /// The median over the rounds of one cell's rate by another's.
+    /// Returns the median of the per-round ratios between two cells' rates.
     pub fn ratio(&self, cell: &str, by: &str) -> Option<f64> {
         let pairs = self.of(cell).iter().zip(self.of(by));
         median(pairs.map(|(row, by)| row.per_second / by.per_second).collect())
     }
 
-    /// The same of a latency.
+    /// Returns the median of the per-round ratios between two cells' latencies.
     pub fn latency_ratio(&self, cell: &str, by: &str, quantile: Quantile) -> Option<f64> {
         let of = |row: &Row| row.latencies[quantile as usize].as_secs_f64();
         let pairs = self.of(cell).iter().zip(self.of(by));
         median(pairs.map(|(row, by)| of(row) / of(by)).collect())
     }
 
-    /// Answers that were found wrong, and where.
+    /// Lists the wrong responses with their cells.
     pub fn wrong(&self) -> Vec<String> {
         let rows =
             self.rows.iter().flat_map(|(cell, rows)| rows.iter().map(move |row| (cell, row)));

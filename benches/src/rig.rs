@@ -1,8 +1,8 @@
-//! Owns everything that one report measures, side by side on this machine: a cluster of ours, its peers,
-//! an echo server and RocksDB alone, all with the same keys. Measures nothing itself.
+//! Sets up all systems of a report on this machine, with the same keys: Coracle, etcd, Redis, an
+//! echo server and plain RocksDB.
 //!
-//! All of them stay up while each is measured in its turn, so that the turns can be short and what else
-//! happens on the machine hits all alike. What they do meanwhile is seen in [`Rig::idle_cores`].
+//! All systems stay up and are measured in short turns, so that background noise affects them
+//! equally. [`Rig::idle_cores`] measures their idle CPU use.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -23,50 +23,50 @@ use crate::process::{Process, START_DEADLINE, free_ports};
 use crate::witness::Witness;
 use crate::workload::Workload;
 
-/// Connections of callers of unary calls, ours and etcd's.
+/// Connections for unary calls, to Coracle and to etcd.
 const CONNECTIONS: usize = 64;
 
-/// The smart client: one, whose callers share a pipeline to each node.
+/// Number of smart clients. All callers share one pipeline per node.
 const CLIENTS: usize = 1;
 
-/// Shards of a cluster that is compared: as many as nodes. Two cores are little, and each shard costs some of them
-/// (the axis of shards shows it); etcd has one.
+/// Shards of the compared cluster: one per node. Each shard costs CPU (see the shards axis), which
+/// is scarce on two cores; etcd has a single Raft group.
 pub const SHARDS: u32 = 3;
 
-/// What is put up.
+/// Options of a testbed.
 #[derive(Clone, Debug)]
 pub struct RigPlan {
-    /// The binary `coracle`.
+    /// Path of the `coracle` binary.
     pub program: PathBuf,
-    /// Where everything keeps its data.
+    /// Parent of all data directories.
     pub dir: PathBuf,
-    /// Keys and values.
+    /// The data set to preload.
     pub workload: Workload,
 }
 
-/// Everything, loaded and warm. Dropping it ends all and removes their data.
+/// All systems, preloaded and warm. Dropping it stops them and removes their data.
 pub struct Rig {
-    /// Three nodes of ours.
+    /// Three Coracle nodes.
     pub cluster: Cluster,
-    /// Through the smart client.
+    /// Coracle through the smart client.
     pub coracle: System,
-    /// Through plain unary calls.
+    /// Coracle through plain unary calls.
     pub unary: System,
-    /// Three nodes of etcd.
+    /// Three etcd nodes.
     pub etcd: Etcd,
-    /// Its callers.
+    /// Bindings to etcd.
     pub etcd_callers: System,
-    /// One node of Redis.
+    /// One Redis node.
     pub redis: Redis,
-    /// Its callers.
+    /// Bindings to Redis.
     pub redis_callers: System,
-    /// Answers with nothing.
+    /// Address of the echo server.
     pub echo: SocketAddr,
-    /// Callers of unary calls that are answered with nothing.
+    /// Unary bindings to the echo server.
     pub echo_callers: System,
-    /// RocksDB alone.
+    /// Plain RocksDB.
     pub alone: Alone,
-    /// What was loaded.
+    /// The preloaded data set.
     pub workload: Workload,
     clients: Vec<Client>,
     dir: PathBuf,
@@ -74,7 +74,7 @@ pub struct Rig {
 }
 
 impl Rig {
-    /// Starts and loads everything. `said` hears what is going on.
+    /// Starts and preloads all systems. `said` receives progress messages.
     pub async fn start(plan: &RigPlan, said: &dyn Fn(&str)) -> Result<Rig, Failure> {
         let (dir, workload) = (&plan.dir, &plan.workload);
         let keys = workload.keys;
@@ -103,7 +103,7 @@ impl Rig {
         load(&redis_callers, workload, said).await?;
 
         let (_echo, echo) = start_echo(dir).await?;
-        // It has no keys that could be wrong.
+        // The echo server has no keys to check.
         let none = Arc::new(Witness::new(0));
         let echo_callers = System::of_unary(&[echo.to_string()], CONNECTIONS, none)?;
         let echo_callers = System { name: "echo", ..echo_callers };
@@ -127,17 +127,17 @@ impl Rig {
         })
     }
 
-    /// Where everything keeps its data.
+    /// Returns the parent of all data directories.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The smart clients.
+    /// Returns the smart clients.
     pub fn clients(&self) -> &[Client] {
         &self.clients
     }
 
-    /// Cores that each system keeps busy with nothing to do: ours, etcd, Redis.
+    /// Measures the idle CPU use of Coracle, etcd and Redis, in cores.
     pub async fn idle_cores(&self, window: Duration) -> [f64; 3] {
         let used = || {
             let (cluster, etcd, redis) = (&self.cluster, &self.etcd, &self.redis);
@@ -150,13 +150,13 @@ impl Rig {
     }
 }
 
-/// A cluster in the rig's place.
+/// Returns options for a cluster with the testbed's binary and directory.
 pub fn cluster_plan(plan: &RigPlan, nodes: usize, shards: u32) -> ClusterPlan {
     let (program, dir) = (plan.program.clone(), plan.dir.clone());
     ClusterPlan { program, nodes, shards, dir, settings: Vec::new() }
 }
 
-/// Writes every key, and says how fast.
+/// Preloads every key and reports the rate.
 pub async fn load(
     system: &System,
     workload: &Workload,
@@ -171,7 +171,8 @@ pub async fn load(
     Ok(())
 }
 
-/// Reads everything once, in order: also into the caches. How many keys were found, and the bytes of keys and values.
+/// Scans all keys, which also warms the caches. Returns the key count and the bytes of keys and
+/// values.
 pub async fn scan(client: &Client) -> Result<(u64, u64), Failure> {
     let mut pages = client.scan(..).pages();
     let (mut keys, mut bytes) = (0, 0);
@@ -190,7 +191,7 @@ async fn start_echo(dir: &Path) -> Result<(Process, SocketAddr), Failure> {
     let mut process = Process::start(&this, &args, log.clone())?;
     let answers = || async move { tokio::net::TcpStream::connect(address).await.is_ok() };
     process.wait_for(Instant::now() + START_DEADLINE, answers).await?;
-    // It is open, and has no further use once the server runs.
+    // The log is only needed to diagnose a failed start.
     let _ = std::fs::remove_file(log);
     Ok((process, address))
 }

@@ -1,27 +1,28 @@
-//! Owns the moments at which operations are due when their rate is fixed, and from when on a latency
-//! counts. Pure: the clock is the caller's.
+//! Computes when open-loop operations are due and when their latency starts. Pure: the caller
+//! supplies the time.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Waking up this much late is the timer's granularity and the load's own scheduling, and no wait
-/// for the service. Beyond it the load itself is overloaded, which must show.
+/// Wake-up delay attributed to timer granularity and scheduling, not to the service. A longer delay
+/// means that the generator is overloaded, which must show in the latencies.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
 
-/// How long after the beginning the `number`th operation (from 0) is due, at `rate` per second.
+/// Returns the time after the start at which operation `number` (from 0) is due, at `rate` per
+/// second.
 ///
-/// Exact for each number, so that nothing drifts over a long run.
+/// Computed from `number` alone, so that rounding errors do not accumulate.
 pub fn offset(number: u64, rate: u64) -> Duration {
     assert!(rate > 0, "a closed loop has no schedule");
     let nanos = u128::from(number) * 1_000_000_000 / u128::from(rate);
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
-/// From when on the latency of an operation counts that was `due` and that a caller began `now`.
+/// Returns the start of the latency of an operation that was `due` and starts `now`.
 ///
-/// From when it was due: a caller that was held up by the operation before must not hide that
-/// (coordinated omission). Only one that `slept` until it was due, and was woken late, begins now.
+/// This is the due time, so that a delay caused by the previous operation is not hidden
+/// (coordinated omission). It is `now` only if the caller `slept` and woke slightly late.
 pub fn counted_from(due: Instant, now: Instant, slept: bool) -> Instant {
     if slept && now.saturating_duration_since(due) <= TIMER_SLACK { now } else { due }
 }
@@ -34,7 +35,7 @@ mod tests {
     fn the_rate_is_exact_and_never_drifts() {
         assert_eq!(offset(0, 3), Duration::ZERO);
         assert_eq!(offset(1, 4), Duration::from_millis(250));
-        // A hundred days of a rate that no number of nanoseconds divides.
+        // A hundred days at rates whose interval is not a whole number of nanoseconds.
         let days = 100 * 24 * 3_600;
         assert_eq!(offset(3 * days, 3), Duration::from_secs(days));
         assert_eq!(offset(7_001 * days, 7_001), Duration::from_secs(days));

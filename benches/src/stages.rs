@@ -1,6 +1,5 @@
-//! Owns the view into a cluster under load: what its nodes count meanwhile, and the disk's limit beside a
-//! cluster on the same disk under more and more callers. Shows what group commit earns, and where the
-//! time goes. Judges nothing.
+//! Breaks down put latency by stage using node metrics, at increasing concurrency. Compares
+//! throughput with the sync rate of the same disk to show the gain from group commit.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,96 +17,96 @@ use crate::report::{self, Row};
 use crate::witness::Witness;
 use crate::workload::{Kind, Workload};
 
-/// Of the disk: what one short command appends to the log.
+/// Block size of the disk benchmark: the size of a log append for one small command.
 const BLOCK_BYTES: usize = 4 << 10;
 
-/// Syncs of all nodes' logs, and their time.
+/// Metrics for the count and total time of log syncs.
 const SYNCS: &str = "coracle_log_fsync_duration_seconds_count";
 const SYNC_SECONDS: &str = "coracle_log_fsync_duration_seconds_sum";
 
-/// Requests of all nodes, and their time.
+/// Metrics for the count and total time of requests.
 const REQUESTS: &str = "coracle_request_duration_seconds_count";
 const REQUEST_SECONDS: &str = "coracle_request_duration_seconds_sum";
 
-/// Stages of a request, in its order.
+/// The stages of a request, in order.
 pub const STAGES: [&str; 7] =
     ["admission", "queue", "propose", "log_sync", "replicate", "apply", "read"];
 
-/// What shall be looked at.
+/// Options of the stages benchmark.
 #[derive(Clone, Debug)]
 pub struct StagesPlan {
-    /// The servers, and the directory on the disk concerned.
+    /// The cluster, including the directory on the disk under test.
     pub cluster: ClusterPlan,
-    /// One step for each: so many callers.
+    /// Number of callers in each step.
     pub callers: Vec<usize>,
-    /// Connected clients that the callers share.
+    /// Number of client instances shared by the callers.
     pub connections: usize,
-    /// Of each step; half as long goes before it uncounted.
+    /// Measurement time per step, preceded by a warm-up half as long.
     pub window: Duration,
 }
 
-/// The disk alone, with one writer, and with one for each node.
+/// Raw disk sync rates, with one writer and with one writer per node.
 #[derive(Clone, Debug)]
 pub struct DiskLimit {
-    /// How many writers the second one has.
+    /// Number of writers measured in `all`.
     pub writers: usize,
-    /// One writer.
+    /// Result with one writer.
     pub one: Row,
-    /// As many as there are nodes, all together.
+    /// Combined result with one writer per node.
     pub all: Row,
 }
 
-/// Two measurements of an undisturbed disk differ by less than this.
+/// Largest expected ratio between two measurements of an otherwise idle disk.
 const SCATTER: f64 = 1.25;
 
 impl DiskLimit {
-    /// Whether one writer was slower than the disk. Several writers share a disk, so that each gets
-    /// at most what one alone gets; where they get more, it was not the disk that the one waited
-    /// for. On a busy machine it is the processor: woken after each sync, a writer waits for the
-    /// scheduler's next tick, which takes many times as long as the sync.
+    /// Returns whether the single writer was limited by something other than the disk. Writers that
+    /// share a disk cannot each be faster than a single one. If they are, the single writer waited
+    /// for a CPU: on a busy machine, each wake-up after a sync waits for a scheduler tick, which is
+    /// far longer than the sync.
     pub fn is_disturbed(&self) -> bool {
         self.all.per_second > self.one.per_second * self.writers as f64 * SCATTER
     }
 }
 
-/// A step of the comparison.
+/// Result at one concurrency level.
 #[derive(Clone, Debug)]
 pub struct Step {
-    /// So many callers.
+    /// Number of callers.
     pub callers: usize,
-    /// Their puts.
+    /// Put throughput and latency.
     pub puts: Row,
-    /// What the nodes counted.
+    /// Node metrics during the step.
     pub seen: Seen,
 }
 
-/// What the nodes of a cluster counted while something was done to them.
+/// Node and client metrics over one measurement.
 #[derive(Clone, Debug)]
 pub struct Seen {
-    /// Syncs per second of one node's log, on average; `None` where the nodes counted none.
+    /// Mean log syncs per second per node; `None` if there were none.
     pub syncs_per_second: Option<f64>,
-    /// How long one took, on average.
+    /// Mean duration of a sync.
     pub sync_mean: Duration,
-    /// Cores that all servers, and that the load kept busy.
+    /// Cores used by all servers, and by the load generator.
     pub cores: [f64; 2],
-    /// How long a request took on average, from its arrival to its answer.
+    /// Mean server time of a request, from arrival to response.
     pub request: Duration,
-    /// How long it had waited in the client before.
+    /// Mean time that a request was queued in the client.
     pub client_queue: Duration,
-    /// How long each stage took on average, where the nodes measured it.
+    /// Mean duration of each stage that the nodes measured.
     pub stages: Vec<(&'static str, Duration)>,
 }
 
-/// What was found.
+/// Results of the stages benchmark.
 #[derive(Clone, Debug)]
 pub struct Comparison {
-    /// The limit.
+    /// The disk's limit.
     pub disk: DiskLimit,
-    /// In the order of the plan.
+    /// One result per concurrency level, in the order requested.
     pub steps: Vec<Step>,
 }
 
-/// Measures the disk, then the cluster. `said` hears what is going on.
+/// Measures the disk, then the cluster. `said` receives progress messages.
 pub async fn run(
     plan: &StagesPlan,
     workload: &Workload,
@@ -156,7 +155,7 @@ async fn step(
     callers: usize,
 ) -> Result<Step, Failure> {
     let window = plan.window;
-    // A run of its own, so that the servers' counts are of what is counted here, too.
+    // Warm up in a separate run, so that the node metrics cover only the measured operations.
     let warmup = Plan { callers, rate: 0, warmup: Duration::ZERO, window: window / 2, batch: 1 };
     load::run(system, workload, warmup).await?;
     let counted = load::run(system, workload, Plan { window, ..warmup });
@@ -165,7 +164,7 @@ async fn step(
     Ok(Step { callers, puts, seen })
 }
 
-/// Does something through clients, and tells what they and the nodes counted meanwhile.
+/// Awaits `doing` and returns its result with the client and node metrics for that period.
 pub async fn watch<T>(
     cluster: &Cluster,
     clients: &[Client],
@@ -185,7 +184,7 @@ pub async fn watch<T>(
     let stages = stages(&metrics);
     let admission = stages.iter().find(|(stage, _)| *stage == STAGES[0]);
     let admission = admission.map_or(Duration::ZERO, |(_, mean)| *mean);
-    // Its own time begins with its turn.
+    // The request duration metric starts after admission.
     let request = admission + mean(metrics.sum(REQUEST_SECONDS), metrics.sum(REQUESTS));
     let seen = Seen {
         syncs_per_second: (syncs > 0.0).then(|| syncs / cluster.nodes() as f64 / seconds),
@@ -198,7 +197,7 @@ pub async fn watch<T>(
     Ok((done, seen))
 }
 
-/// Requests that clients have sent, and the seconds that these waited before, all together.
+/// Returns the clients' total request count and total queueing time in seconds.
 fn queued(clients: &[Client]) -> [f64; 2] {
     let stats = clients.iter().map(Client::stats);
     stats.fold([0.0; 2], |[requests, seconds], stats| {
@@ -224,14 +223,14 @@ fn mean(sum_seconds: f64, count: f64) -> Duration {
 }
 
 impl Step {
-    /// How many acknowledged puts shared one sync of a node's log.
+    /// Returns the acknowledged puts per sync of a node's log.
     pub fn puts_per_sync(&self) -> Option<f64> {
         self.seen.syncs_per_second.map(|syncs| self.puts.per_second / syncs)
     }
 
-    /// Acknowledged puts, against what one writer gets done that syncs every one of them; `None`
-    /// where that is not known, since it was disturbed. One caller waits for a sync at least each
-    /// time, so a limit that it passes is none.
+    /// Returns put throughput as a multiple of one writer's sync rate, or `None` if that rate is
+    /// unreliable. A single caller waits for at least one sync per put, so it cannot exceed a valid
+    /// limit.
     pub fn times_disk(&self, disk: &DiskLimit) -> Option<f64> {
         let times = self.puts.per_second / disk.one.per_second;
         let is_impossible = self.callers == 1 && times > SCATTER;
@@ -292,7 +291,7 @@ the disk's limit is not known: one writer was slower than each of several, so it
 processor.\nAll figures are those of a busy machine: run it again on an idle one.\n";
 
 impl Comparison {
-    /// For people.
+    /// Formats the results as text.
     pub fn text(&self) -> String {
         let disk = report::text("the disk alone", &[self.disk.one.clone(), self.disk.all.clone()]);
         let steps: Vec<_> = self.steps.iter().map(|step| step.cells(&self.disk)).collect();
@@ -323,7 +322,7 @@ impl Comparison {
         std::iter::once(step.callers.to_string()).chain(STAGES.iter().map(of)).collect()
     }
 
-    /// For machines.
+    /// Formats the results as JSON.
     pub fn json(&self) -> Value {
         let steps: Vec<Value> = self.steps.iter().map(|step| step.json(&self.disk)).collect();
         json!({
@@ -364,13 +363,13 @@ mod tests {
 
     #[test]
     fn no_ratio_is_given_to_a_limit_that_is_none() {
-        // Measured while others compiled: the disk did 10,000.
+        // Figures taken during a build, on a disk capable of 10,000 syncs per second.
         let disturbed = DiskLimit { writers: 3, one: row(196), all: row(2_434) };
         assert!(disturbed.is_disturbed());
         assert_eq!(step(256, 5_278).times_disk(&disturbed), None);
         let text = Comparison { disk: disturbed, steps: vec![step(256, 5_278)] }.text();
         assert!(text.contains("busy machine"), "{text}");
-        // Not to be seen from the writers, but no caller syncs faster than the disk.
+        // The writers look consistent, but one caller cannot sync faster than the disk.
         let slow = DiskLimit { writers: 3, one: row(196), all: row(400) };
         assert!(!slow.is_disturbed());
         assert_eq!(step(1, 276).times_disk(&slow), None);

@@ -1,5 +1,5 @@
-//! Owns the rounds of a report: every cell in its turn, the systems that are compared right behind each
-//! other. Does not put them up (see `rig`) and does not judge (see `aims`).
+//! Runs the rounds of a report: every cell in turn, with compared systems back to back. `rig`
+//! starts the systems and `aims` evaluates the results.
 
 use std::time::{Duration, Instant};
 
@@ -16,30 +16,30 @@ use crate::rig::{Rig, RigPlan, cluster_plan, scan};
 use crate::stages::{self, Seen};
 use crate::workload::{Distribution, Kind, Mix, Workload, ycsb};
 
-/// Callers of most rows.
+/// Number of callers in most cells.
 pub const CALLERS: usize = 256;
 
-/// Of the rows with batches: as many operations under way as eight batches of etcd's largest have.
+/// Callers in the batch cells: as many operations in flight as eight maximum-size etcd batches.
 const CALLERS_WIDE: usize = 1_024;
 const BATCH: usize = 128;
 
-/// How long and how often is measured.
+/// Duration and repetition of the measurements.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
     /// Rounds over all cells.
     pub rounds: usize,
-    /// How long each cell is counted.
+    /// Measurement time per cell.
     pub window: Duration,
-    /// How long its load runs before that.
+    /// Warm-up time per cell.
     pub warmup: Duration,
-    /// How long the overload lasts.
+    /// Duration of the overload.
     pub overload: Duration,
-    /// How long an idle cluster is watched.
+    /// Measurement time for an idle cluster.
     pub idle: Duration,
 }
 
 impl Pace {
-    /// Within 8 minutes, all in all.
+    /// Finishes within 8 minutes.
     pub const QUICK: Pace = Pace {
         rounds: 1,
         window: Duration::from_secs(3),
@@ -47,7 +47,7 @@ impl Pace {
         overload: Duration::from_secs(10),
         idle: Duration::from_secs(8),
     };
-    /// Within 75 minutes, with the axes of growth.
+    /// Finishes within 75 minutes, including the scaling axes.
     pub const FULL: Pace = Pace {
         rounds: 3,
         window: Duration::from_secs(8),
@@ -59,18 +59,18 @@ impl Pace {
 
 /// A run of the suite.
 pub struct Suite<'a> {
-    /// What is measured.
+    /// The systems under test.
     pub rig: &'a Rig,
-    /// How long.
+    /// Durations and rounds.
     pub pace: Pace,
-    /// Where it goes.
+    /// Destination of the results.
     pub results: &'a mut Results,
-    /// Hears what is going on.
+    /// Callback for progress messages.
     pub said: &'a dyn Fn(&str),
 }
 
 impl Suite<'_> {
-    /// All rounds.
+    /// Runs all rounds.
     pub async fn run(&mut self) -> Result<(), Failure> {
         let idle = self.rig.idle_cores(self.pace.warmup * 3).await;
         for (name, cores) in ["coracle", "etcd", "redis"].iter().zip(idle) {
@@ -80,7 +80,7 @@ impl Suite<'_> {
             (self.said)(&format!("round {round} of {}", self.pace.rounds));
             self.disk().await?;
             self.gets().await?;
-            // Before the puts, whose compactions go on for a while beside what follows.
+            // Scan before the puts, whose compactions continue into the following cells.
             self.scans().await?;
             self.puts().await?;
             self.unary().await?;
@@ -99,7 +99,7 @@ impl Suite<'_> {
         Plan { callers, rate: 0, warmup, window, batch: 1 }
     }
 
-    /// Loads a system and keeps the row of all operations; its rate.
+    /// Runs a load, records one row for all its operations, and returns the rate.
     async fn cell(
         &mut self,
         cell: &str,
@@ -111,7 +111,7 @@ impl Suite<'_> {
         Ok(self.keep(cell, &tallies, plan))
     }
 
-    /// The same of our cluster, with what its nodes count.
+    /// Runs a cell on Coracle and also records the node metrics.
     async fn seen(
         &mut self,
         cell: &str,
@@ -174,7 +174,7 @@ impl Suite<'_> {
         Ok(())
     }
 
-    /// Frames as a pipeline to three nodes sends them, echoed.
+    /// Measures the echo server with the frames that pipelines to three nodes would carry.
     async fn echo(&mut self, kind: Kind, workload: &Workload) -> Result<(), Failure> {
         let window = self.pace.window;
         let (streams, in_flight) = (3, 2);
@@ -197,7 +197,7 @@ impl Suite<'_> {
         Ok(())
     }
 
-    /// Three RocksDBs with as many puts to a sync as our nodes had.
+    /// Measures three plain RocksDBs at the puts per sync that the nodes reached.
     fn three(&mut self, cell: &str, seen: &Seen, workload: &Workload) -> Result<(), Failure> {
         let puts = self.results.rate(&format!("{cell}/coracle")).unwrap_or(0.0);
         let batch = seen.syncs_per_second.map_or(1.0, |syncs| (puts / syncs).round().max(1.0));
@@ -232,7 +232,7 @@ impl Suite<'_> {
         Ok(())
     }
 
-    /// At half of what etcd gets done at most, due at a constant rate.
+    /// Measures an open loop at half of etcd's peak rate.
     async fn half_rate(&mut self) -> Result<(), Failure> {
         let rig = self.rig;
         for (name, reads) in [("put", 0), ("get", 100)] {
@@ -283,7 +283,7 @@ impl Suite<'_> {
     }
 }
 
-/// Of whole scans, one behind the other, warm as all that is measured.
+/// Measures the throughput of back-to-back full scans, after a warm-up.
 async fn bytes_per_second(
     pace: Pace,
     scan: impl AsyncFn() -> Result<u64, Failure>,
@@ -299,12 +299,12 @@ async fn bytes_per_second(
     Ok(bytes as f64 / began.elapsed().as_secs_f64())
 }
 
-/// Cores of this machine.
+/// Returns the number of cores on this machine.
 pub fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
 }
 
-/// What five nodes with nothing to do cost, by shards: cores of one, and memory of all.
+/// Measures five idle nodes by shard count: CPU per node and total memory.
 pub async fn idle(
     plan: &RigPlan,
     window: Duration,
@@ -313,7 +313,7 @@ pub async fn idle(
 ) -> Result<(), Failure> {
     for shards in [16, 64] {
         let cluster = Cluster::start(&cluster_plan(plan, 5, shards)).await?;
-        // Leaders are chosen and dealt out.
+        // Let elections and leader balancing finish.
         tokio::time::sleep(window).await;
         let (began, before) = (Instant::now(), cluster.processor_time());
         tokio::time::sleep(window).await;

@@ -1,22 +1,21 @@
-//! Owns the counting: operations, latencies, errors by kind. Does not know where they come from, and
-//! does not print (see `report`).
+//! Counts operations, latencies, and errors by kind.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-/// The longest latency that is told apart, in microseconds: beyond every timeout.
+/// Upper bound of the histogram, above every timeout.
 const LATENCY_MAX_US: u64 = 120_000_000;
 
-/// What operations of one kind did.
+/// Statistics of one operation type.
 #[derive(Clone, Debug)]
 pub struct Tally {
-    /// Operations that were answered as they should.
+    /// Successful operations.
     pub ok: u64,
-    /// The others, by what went wrong.
+    /// Failed operations by error label.
     pub errors: BTreeMap<String, u64>,
-    /// In microseconds, of all of them.
+    /// Latencies of all operations, in microseconds.
     latencies: Histogram<u64>,
 }
 
@@ -37,7 +36,7 @@ impl Tally {
         self.note_many(latency, 1, error);
     }
 
-    /// Counts operations that went in one call.
+    /// Counts operations that were sent in one call.
     pub fn note_many(&mut self, latency: Duration, count: u64, error: Option<String>) {
         let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         self.latencies.saturating_record_n(us, count);
@@ -47,7 +46,7 @@ impl Tally {
         }
     }
 
-    /// Adds what was counted elsewhere.
+    /// Merges `other` into these statistics.
     pub fn add(&mut self, other: &Tally) {
         self.ok += other.ok;
         for (error, count) in &other.errors {
@@ -57,22 +56,22 @@ impl Tally {
         added.expect("both have the same bounds");
     }
 
-    /// Operations, failed ones included.
+    /// Returns the number of operations, including failed ones.
     pub fn operations(&self) -> u64 {
         self.latencies.len()
     }
 
-    /// The latency that this share of the operations did not pass, to three digits.
+    /// Returns a latency quantile, to three significant digits.
     pub fn quantile(&self, quantile: f64) -> Duration {
         Duration::from_micros(self.latencies.value_at_quantile(quantile))
     }
 
-    /// The mean latency, to three digits.
+    /// Returns the mean latency, to three significant digits.
     pub fn mean(&self) -> Duration {
         Duration::from_secs_f64(self.latencies.mean() / 1e6)
     }
 
-    /// The longest latency, to three digits.
+    /// Returns the maximum latency, to three significant digits.
     pub fn max(&self) -> Duration {
         Duration::from_micros(self.latencies.max())
     }
@@ -85,7 +84,7 @@ mod tests {
     #[test]
     fn quantiles_are_right_to_three_digits() {
         let mut tally = Tally::default();
-        // Not in order: 1 to 10,000 µs.
+        // 1 to 10,000 µs, shuffled.
         (0..10_000_u64)
             .for_each(|n| tally.note(Duration::from_micros(n * 7_919 % 10_000 + 1), None));
         for (quantile, us) in [(0.5, 5_000_u64), (0.99, 9_900), (0.999, 9_990), (1.0, 10_000)] {
@@ -118,7 +117,7 @@ mod tests {
         for _ in 0..2 {
             tally.note(Duration::from_secs(5), Some("TimedOut".to_owned()));
         }
-        // Longer than anything that can be told apart.
+        // Above the histogram's upper bound.
         tally.note(Duration::from_secs(1_000_000), Some("Closed".to_owned()));
         assert_eq!((tally.ok, tally.operations()), (1, 4));
         assert_eq!(tally.errors["TimedOut"], 2);

@@ -1,22 +1,22 @@
-//! Owns the check that answers are right while they are measured: every value says of which key it is,
-//! and of some keys the sequence of its writes. Knows no system.
+//! Checks responses during a benchmark. Every value embeds its key number and, for tracked keys, a
+//! write sequence number.
 //!
-//! Of every 64th key one caller is the only writer, so that its writes have an order: a read that begins
-//! after one of them was acknowledged must find it or a later one. That is linearizability of a register
-//! with one writer, for the price of two atomics on every 64th operation.
+//! Every 64th key is tracked and has a single writer, so its writes are ordered: a read that starts
+//! after a write was acknowledged must return that write or a later one. This checks
+//! linearizability of a single-writer register at the cost of two atomics per 64 operations.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Of so many keys one is watched.
+/// One key in this many is tracked.
 const EVERY: u64 = 64;
 
-/// Length of what stands in front of a value.
+/// Length of the value header.
 pub const HEAD_BYTES: usize = 16;
 
-/// Nothing can be said any more: it is not known which write came last.
+/// Marks a key whose write order is unknown, which disables its staleness check.
 const LOST: u64 = u64::MAX;
 
-/// What one system was told, and may answer.
+/// The writes sent to one system, which determine its valid responses.
 #[derive(Debug)]
 pub struct Witness {
     keys: u64,
@@ -29,7 +29,7 @@ struct Watched {
     acknowledged: AtomicU64,
 }
 
-/// A write that was begun.
+/// A write in flight.
 #[derive(Debug)]
 pub struct Write {
     /// The key to write.
@@ -38,13 +38,13 @@ pub struct Write {
 }
 
 impl Write {
-    /// What stands in front of the value.
+    /// Returns the value header for this write.
     pub fn head(&self) -> [u8; HEAD_BYTES] {
         head(self.number, self.sequence)
     }
 }
 
-/// What stands in front of a value that was loaded.
+/// Returns the header of a preloaded value.
 pub fn loaded(number: u64) -> [u8; HEAD_BYTES] {
     head(number, 0)
 }
@@ -57,7 +57,7 @@ fn head(number: u64, sequence: u64) -> [u8; HEAD_BYTES] {
 }
 
 impl Witness {
-    /// For a system with so many keys loaded.
+    /// Creates a checker for a system preloaded with `keys` keys.
     pub fn new(keys: u64) -> Witness {
         let watched = (0..keys / EVERY).map(|_| Watched::default()).collect();
         Witness { keys, watched }
@@ -67,7 +67,7 @@ impl Witness {
         (number % EVERY == EVERY - 1).then(|| self.watched.get((number / EVERY) as usize)).flatten()
     }
 
-    /// Begins a caller's write of a key, or of a watched key nearby that is this caller's.
+    /// Starts a write. A tracked key is replaced by a nearby tracked key that belongs to `caller`.
     pub fn begin(&self, number: u64, caller: usize, callers: usize) -> Write {
         if self.of(number).is_none() {
             return Write { number, sequence: 0 };
@@ -79,33 +79,33 @@ impl Witness {
                 number: own * EVERY + EVERY - 1,
                 sequence: watched.issued.fetch_add(1, Ordering::SeqCst) + 1,
             },
-            // The caller has no place among the last keys.
+            // The last, partial group of tracked keys has none for this caller.
             None => Write { number: number - 1, sequence: 0 },
         }
     }
 
-    /// A write was acknowledged, or not.
+    /// Records whether a write was acknowledged.
     pub fn end(&self, write: &Write, acknowledged: bool) {
         if write.sequence == 0 {
             return;
         }
         let Some(watched) = self.of(write.number) else { return };
         if watched.acknowledged.load(Ordering::SeqCst) != LOST {
-            // One whose outcome is open may come after the next: then nothing is known of the key.
+            // A write with an unknown outcome may be applied after the next, so the order is lost.
             let now = if acknowledged { write.sequence } else { LOST };
             watched.acknowledged.store(now, Ordering::SeqCst);
         }
     }
 
-    /// What a read that begins now must find at least.
+    /// Returns the lowest sequence number that a read starting now may return.
     pub fn floor(&self, number: u64) -> u64 {
         self.of(number).map_or(0, |watched| watched.acknowledged.load(Ordering::SeqCst))
     }
 
-    /// Whether a read may have found this; what is wrong, otherwise.
+    /// Checks the result of a read and describes the violation, if any.
     pub fn judge(&self, number: u64, floor: u64, found: Option<&[u8]>) -> Result<(), &'static str> {
         let Some(value) = found else {
-            // One that is being inserted may not be there yet.
+            // The key's insert may still be in flight.
             return if number < self.keys { Err("wrong: a key is gone") } else { Ok(()) };
         };
         let Some(of) = value.first_chunk() else { return Ok(()) };
@@ -168,7 +168,7 @@ mod tests {
                 _ => assert_eq!(writers.len(), 4),
             }
         }
-        // Short values say nothing, and are not found wrong.
+        // Values too short for a header are not checked.
         assert_eq!(witness.judge(63, 9, Some(b"short")), Ok(()));
     }
 }

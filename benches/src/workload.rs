@@ -1,5 +1,5 @@
-//! Owns what the callers do: which operation, on which key, with which value. Pure but for the seed and
-//! for the count of keys that a load has added; when they do it is `schedule`'s and `load`'s.
+//! Chooses each operation's type, key and value. The choices depend only on the seed and the number
+//! of inserted keys; `schedule` and `load` decide the timing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,35 +11,36 @@ use rand::{Rng, RngExt, SeedableRng};
 
 use crate::failure::Failure;
 
-/// Values are filled from a block that is longer by this, from any place: hardly two are equal.
+/// Range of random offsets into the block that values are copied from, so that few values are
+/// equal.
 const VALUE_VARIETY: usize = 64 << 10;
 
-/// Keys of a short scan: 1 to so many, as YCSB has it.
+/// Maximum length of a short scan, as in YCSB.
 const SCAN_KEYS_MAX: u64 = 100;
 
 /// YCSB's skew: of a million keys the first gets 7 % of the operations.
 const ZIPFIAN: f64 = 0.99;
 
-/// What an operation is.
+/// Type of an operation.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Ord, PartialOrd)]
 pub enum Kind {
     /// Reads a key, linearizably.
     Get,
-    /// Writes a key that is there.
+    /// Overwrites an existing key.
     Put,
     /// Writes a new key.
     Insert,
-    /// Reads 1 to 100 keys from one on.
+    /// Reads 1 to 100 consecutive keys.
     Scan,
     /// Reads a key, then writes it.
     Modify,
 }
 
 impl Kind {
-    /// All of them, in the order of [`Mix`].
+    /// All types, in the order of [`Mix`].
     pub const ALL: [Kind; 5] = [Kind::Get, Kind::Put, Kind::Insert, Kind::Scan, Kind::Modify];
 
-    /// As in tables.
+    /// Returns the name shown in tables.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Get => "get",
@@ -51,29 +52,29 @@ impl Kind {
     }
 }
 
-/// Of a hundred operations so many of each kind, in the order of [`Kind::ALL`].
+/// Percentage of each operation type, in the order of [`Kind::ALL`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Mix(pub [u32; 5]);
 
 impl Mix {
-    /// Reads and writes only.
+    /// Returns a mix of `percent` percent gets; the rest are puts.
     pub fn reads(percent: u32) -> Mix {
         Mix([percent, 100_u32.saturating_sub(percent), 0, 0, 0])
     }
 }
 
-/// How keys are chosen.
+/// Key distribution.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Distribution {
-    /// All equally likely.
+    /// All keys are equally likely.
     Uniform,
-    /// A few are hot (0.99), spread over all.
+    /// A few keys are hot (skew 0.99), scattered over the key range.
     Zipfian,
-    /// The newest are hot.
+    /// The newest keys are hot.
     Latest,
 }
 
-/// One of YCSB's core workloads, `a` to `f`.
+/// Returns a YCSB core workload, `a` to `f`.
 pub fn ycsb(letter: char) -> Option<(Mix, Distribution)> {
     Some(match letter.to_ascii_lowercase() {
         'a' => (Mix([50, 50, 0, 0, 0]), Distribution::Zipfian),
@@ -86,24 +87,24 @@ pub fn ycsb(letter: char) -> Option<(Mix, Distribution)> {
     })
 }
 
-/// What a load does. Clones share the count of keys that were added.
+/// Description of a workload. Clones share the count of inserted keys.
 #[derive(Clone, Debug)]
 pub struct Workload {
-    /// What is done.
+    /// Operation mix.
     pub mix: Mix,
-    /// On which keys.
+    /// Key distribution.
     pub distribution: Distribution,
-    /// How many keys there are before it begins.
+    /// Number of preloaded keys.
     pub keys: u64,
     value_bytes: usize,
     block: Bytes,
     seed: u64,
     zipfian: Option<Arc<Zipfian>>,
-    /// Where the next new key goes: shared by all loads on one set of keys.
+    /// Number of inserted keys, shared by all workloads on one data set.
     added: Arc<AtomicU64>,
 }
 
-/// One caller's choices. Two callers choose independently of each other.
+/// One caller's operation generator, independent of those of other callers.
 #[derive(Debug)]
 pub struct Choices {
     workload: Workload,
@@ -111,7 +112,7 @@ pub struct Choices {
 }
 
 impl Workload {
-    /// A workload in which everything follows from the seed.
+    /// Creates a workload that is determined by `seed`.
     pub fn new(
         mix: Mix,
         distribution: Distribution,
@@ -145,7 +146,7 @@ impl Workload {
         })
     }
 
-    /// The same keys and values under another load.
+    /// Returns the same data set with another mix and distribution.
     pub fn doing(&self, mix: Mix, distribution: Distribution) -> Workload {
         let zipfian = match (&self.zipfian, distribution) {
             (Some(known), Distribution::Zipfian | Distribution::Latest) => Some(known.clone()),
@@ -154,22 +155,22 @@ impl Workload {
         Workload { mix, distribution, zipfian, ..self.clone() }
     }
 
-    /// The same, with new keys counted there.
+    /// Returns a copy that counts inserted keys in `added`.
     pub fn adding_to(&self, added: Arc<AtomicU64>) -> Workload {
         Workload { added, ..self.clone() }
     }
 
-    /// The key of a number, 16 bytes; in the order of the numbers.
+    /// Returns the 16-byte key for `number`. Keys sort in numeric order.
     pub fn key(&self, number: u64) -> Bytes {
         key(number)
     }
 
-    /// Length of a value.
+    /// Returns the value size.
     pub fn value_bytes(&self) -> usize {
         self.value_bytes
     }
 
-    /// The choices of a caller.
+    /// Creates the generator for one caller.
     pub fn choices(&self, caller: usize) -> Choices {
         let random = StdRng::seed_from_u64(self.seed ^ (caller as u64 + 1).rotate_left(32));
         Choices { workload: self.clone(), random }
@@ -180,7 +181,7 @@ fn zipfian_of(distribution: Distribution, keys: u64) -> Option<Arc<Zipfian>> {
     (distribution != Distribution::Uniform).then(|| Arc::new(Zipfian::new(keys)))
 }
 
-/// The key of a number.
+/// Returns the key for `number`.
 pub fn key(number: u64) -> Bytes {
     let mut key = *b"key/000000000000";
     let mut left = number;
@@ -192,7 +193,7 @@ pub fn key(number: u64) -> Bytes {
 }
 
 impl Choices {
-    /// What to do next.
+    /// Draws the next operation type.
     pub fn next_kind(&mut self) -> Kind {
         let mut left = self.random.random_range(0..100);
         for (kind, share) in Kind::ALL.into_iter().zip(self.workload.mix.0) {
@@ -204,7 +205,7 @@ impl Choices {
         unreachable!("the shares are a hundred together")
     }
 
-    /// The number of some key that is there.
+    /// Draws the number of an existing key.
     pub fn number(&mut self) -> u64 {
         let keys = self.workload.keys;
         let Some(zipfian) = &self.workload.zipfian else {
@@ -216,22 +217,22 @@ impl Choices {
                 let all = keys + self.workload.added.load(Ordering::Relaxed);
                 all.saturating_sub(1 + rank)
             }
-            // Which keys are hot has nothing to do with their order.
+            // Decouple a key's popularity from its sort order.
             _ => scatter(rank) % keys,
         }
     }
 
-    /// The number of a new key.
+    /// Allocates the number of a new key.
     pub fn new_number(&mut self) -> u64 {
         self.workload.keys + self.workload.added.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// How many keys the next scan reads.
+    /// Draws the length of the next scan.
     pub fn scan_keys(&mut self) -> u64 {
         self.random.random_range(1..=SCAN_KEYS_MAX)
     }
 
-    /// Some value that begins with `head`, as far as it is long enough.
+    /// Draws a value that starts with `head`, truncated to the value size.
     pub fn value(&mut self, head: &[u8]) -> Bytes {
         let (bytes, from) =
             (self.workload.value_bytes, self.random.random_range(0..=VALUE_VARIETY));
@@ -246,7 +247,7 @@ impl Choices {
     }
 }
 
-/// Ranks 0, 1, … with falling probability, by Gray's method, as YCSB draws them.
+/// Zipfian rank generator that uses Gray's method, as YCSB does.
 #[derive(Debug)]
 struct Zipfian {
     items: f64,
@@ -263,7 +264,7 @@ impl Zipfian {
         Zipfian { items, alpha: 1.0 / (1.0 - ZIPFIAN), zeta, eta }
     }
 
-    /// The rank that a number in `[0, 1)` stands for.
+    /// Maps a number in `[0, 1)` to a rank.
     fn rank(&self, uniform: f64) -> u64 {
         let scaled = uniform * self.zeta;
         if scaled < 1.0 {
@@ -277,7 +278,7 @@ impl Zipfian {
     }
 }
 
-/// A permutation of the 64-bit numbers without any order to be seen (splitmix64's last steps).
+/// Permutes the 64-bit numbers pseudo-randomly (the splitmix64 finalizer).
 fn scatter(number: u64) -> u64 {
     let mixed = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -343,7 +344,8 @@ mod tests {
         let mut by_count: Vec<u32> = counts.values().copied().collect();
         by_count.sort_unstable_by(|a, b| b.cmp(a));
         let share = |count: u32| f64::from(count) / f64::from(draws);
-        // 1 / zeta(1 M, 0.99) = 6.5 %, the second half of it, and a third of all within 100 keys.
+        // The hottest key gets 1 / zeta(1 M, 0.99) = 6.5 %, the second half that, the top 100 a
+        // third.
         assert!((share(by_count[0]) - 0.065).abs() < 0.005, "{}", by_count[0]);
         assert!((share(by_count[1]) - 0.033).abs() < 0.004, "{}", by_count[1]);
         let hundred: u32 = by_count[..100].iter().sum();

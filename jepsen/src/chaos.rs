@@ -1,9 +1,9 @@
-//! Real processes under every fault that a Linux machine can do to them, with all workloads beside each
-//! other, and a verdict. Owns the order of rooms; `run` runs, `replay` judges again, `table` writes the
-//! page.
+//! Runs all workloads concurrently against real processes, injects faults through Linux, and checks
+//! the histories. `run` runs a campaign, `replay` rechecks its histories, and `table` writes the
+//! failover page.
 //!
-//! Everything stands in namespaces of its own: what is done there happens to nobody else on the machine,
-//! and the kernel takes it back when the last process in them ends.
+//! Everything runs in private namespaces, so faults do not affect the rest of the machine, and the
+//! kernel cleans up when the last process in them exits.
 
 mod shell;
 mod tools;

@@ -1,4 +1,4 @@
-//! The judges of histories. Owns what they return; each judge has a file of its own.
+//! Defines the violation type that all history checkers return. Each checker has its own file.
 
 pub mod scans;
 pub mod sets;
@@ -14,22 +14,22 @@ pub mod shrink;
 
 use std::fmt;
 
-/// The rule that matters most. All judges name it alike, so that losses can be counted.
+/// The most important rule. All checkers use this text, so that lost writes can be counted.
 pub const LOST: &str = "an acknowledged write is never lost";
 
-/// A history that says nothing of its end could hide any loss.
+/// The rule that requires a final read: a history without one could hide any loss.
 pub const UNSEEN: &str = "what is there in the end has been read";
 
-/// A rule that a history breaks.
+/// A violation of a rule in a history.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Violation {
     /// The rule, as a sentence.
     pub rule: &'static str,
-    /// The key on which.
+    /// The affected key.
     pub key: String,
-    /// What was found.
+    /// Details of the violation.
     pub why: String,
-    /// The operations that show it.
+    /// The operations that prove it.
     pub calls: Vec<u64>,
 }
 

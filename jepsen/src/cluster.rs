@@ -1,6 +1,6 @@
-//! Clusters to do harm to. Owns nothing itself: simulated ones are in `sim`, real ones in `process`.
-//! What is done to those without touching them: `relay` makes one hear late, `quota` holds them to a
-//! share of a core, `proxy` stands between them and their clients.
+//! Provides the clusters under test: simulated in `sim`, real processes in `process`. Three tools
+//! act on real nodes from outside: `relay` delays traffic to a node, `quota` limits CPU, and
+//! `proxy` sits between nodes and clients.
 
 mod relay;
 pub mod process;

@@ -1,5 +1,5 @@
-//! The commands: their arguments, what they print, and how the process ends: 0 when all held, 1 when
-//! something did not, 2 when it could not be tried.
+//! Defines and dispatches the harness's commands. The exit code is 0 if all checks pass, 1 if one
+//! fails, and 2 if the test could not run.
 
 mod cases;
 mod chaos;
@@ -33,13 +33,13 @@ pub use sim::Sim;
 #[derive(Debug, Parser)]
 #[command(name = "coracle-jepsen", version, max_term_width = 100)]
 pub struct Args {
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
 impl Args {
-    /// The one seed that this process is to run.
+    /// Returns the seed if this process is to simulate exactly one.
     pub fn seed(&self) -> Option<u64> {
         match &self.command {
             Command::Sim(sim) if !sim.shrink => sim.seed,
@@ -48,72 +48,72 @@ impl Args {
     }
 }
 
-/// What can be done.
+/// The harness's commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Whole clusters in one thread, under faults that a seed decides
+    /// Simulates whole clusters in one thread, with faults determined by a seed
     #[command(after_help = "Examples:\n  \
         coracle-jepsen sim --seeds 1000\n  \
         coracle-jepsen sim --seed 17 --trace")]
     Sim(Sim),
-    /// The same with one of our own defects put in on purpose after the other: each must be found
+    /// Simulates with one deliberate bug at a time; each must be detected
     #[command(after_help = "Examples:\n  \
         coracle-jepsen mutants\n  \
         coracle-jepsen mutants --only forgets-votes --seeds 50")]
     Mutants(Mutants),
-    /// Judges a history in a file again, or all that a run has left in a folder
+    /// Rechecks a history file, or all histories in the directory of a run
     #[command(visible_alias = "replay")]
     Check(Check),
-    /// Real processes under every fault that this machine can do to them, with all workloads; as root
+    /// Real processes: all workloads under every fault this machine supports; requires root
     #[command(after_help = "Examples:\n  \
         coracle-jepsen run                        # 25 minutes; --quick: some five\n  \
         coracle-jepsen run --only stall --times 5\n  \
         coracle-jepsen run --resume coracle-run-1")]
     Run(Run),
-    /// Real processes: disks that are full, are filled, or were never large enough; as root
+    /// Real processes: full, filling and undersized disks; requires root
     Disk(Cases),
-    /// Real processes: clocks that are wrong, from the start or later, and are set right; as root
+    /// Real processes: clocks that start wrong or jump, and are corrected; requires root
     Clocks(Cases),
-    /// Real processes: data directories that were restored, cloned or moved; as root
+    /// Real processes: restored, cloned and moved data directories; requires root
     Copies(Cases),
-    /// Writes the page of a run: how long shards do not serve under each fault
+    /// Writes the page on downtime per fault from the results of a run
     Table(Table),
-    /// Random crash histories of the shared log, held against a model
+    /// Checks random crash histories of the shared log against a model
     LogHistories(LogHistories),
-    /// Real processes: the leader of a shard under load is killed, again and again
+    /// Real processes: repeatedly kills the leader of a shard under load
     Failover(Failover),
-    /// Real processes: as much load as goes, and no election
+    /// Real processes: checks that maximum load causes no election
     Saturation(Saturation),
-    /// Real processes: increments by many clients, lost answers, doubled requests, leaders that change
+    /// Real processes: concurrent increments with lost responses, duplicates and leader changes
     ExactlyOnce(ExactlyOnce),
-    /// Real processes: what expired or is overwritten leaves the disk, and never comes back
+    /// Real processes: checks that expired and overwritten data is reclaimed and never reappears
     Reclaim(Reclaim),
-    /// Real processes: scans of everything while it is written, with failovers, with a reader that stops
+    /// Real processes: full scans during writes, with failovers and with a stalled reader
     Scan(Scan),
-    /// One scan, told line by line to whoever started this process
+    /// Runs one scan and reports it line by line to the parent process
     #[command(hide = true)]
     ScanReader(ScanReader),
-    /// Real processes: session and bounded reads with a follower that is held back; what they bring
+    /// Real processes: session and bounded reads with a lagging follower, and their throughput
     Reads(Reads),
-    /// Real processes: nodes come, go and restart under a checked load, and no request fails
+    /// Real processes: checks that no request fails while nodes join, leave and restart
     Elastic(Elastic),
-    /// Real processes: whoever takes part in a move is killed, between any two of its steps
+    /// Real processes: kills each participant of a move between any two of its steps
     Steps(Steps),
-    /// Real processes: what a plan of the balancer foretells, and what happens
+    /// Real processes: compares a rebalance plan with its execution
     Plan(Plan),
-    /// Real processes: a shard that takes most of the load is split and spread by itself
+    /// Real processes: checks that a hot shard is split and spread automatically
     Hot(Hot),
-    /// Real processes: a node is lost with its disk, and what it held comes back by itself
+    /// Real processes: checks that the replicas of a lost node are rebuilt automatically
     Lost(Lost),
 }
 
 /// See [`Command::Check`].
 #[derive(Debug, clap::Args)]
 pub struct Check {
-    /// The history, one JSON object a line, as `sim --history` writes it; or the folder of a `run`
+    /// A history file as written by `sim --history`, or the directory of a `run`
     #[arg(value_name = "FILE")]
     pub history: PathBuf,
-    /// Where to draw the smallest part of it that has no explanation
+    /// Draw the smallest non-linearizable part of the history into this file
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
 }
@@ -121,21 +121,21 @@ pub struct Check {
 /// See [`Command::LogHistories`].
 #[derive(Debug, clap::Args)]
 pub struct LogHistories {
-    /// How many
+    /// Number of histories
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     pub count: u64,
     /// The first seed
     #[arg(long, value_name = "SEED", default_value_t = 0)]
     pub from: u64,
-    /// A fault put in on purpose: the command must then fail
+    /// Inject a deliberate bug; the command must then fail
     #[arg(long, value_name = "FAULT")]
     pub sabotage: Option<Fault>,
 }
 
-/// Faults of the log that its histories must find.
+/// Deliberate bugs in the log that the crash histories must detect.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub enum Fault {
-    /// Answers a batch before its sync.
+    /// Acknowledges a batch before its sync.
     AckBeforeSync,
     /// Acknowledges votes without writing them.
     LostVote,
@@ -146,47 +146,47 @@ pub enum Fault {
 /// See [`Command::Failover`].
 #[derive(Debug, clap::Args)]
 pub struct Failover {
-    /// How many times
+    /// Number of failovers
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub kills: u32,
-    /// What is done to the leader
+    /// Fault to inject into the leader
     #[arg(long, value_enum, default_value_t = How::Kill)]
     pub how: How,
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 5)]
     pub nodes: usize,
-    /// Fails when the 99th percentile is longer, in milliseconds
+    /// Fail if the p99 write gap exceeds this, in milliseconds
     #[arg(long, value_name = "MS")]
     pub p99_ms_max: Option<u64>,
-    /// The server's program (default: `coracle` beside this one)
+    /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
 }
 
-/// What is done to a leader.
+/// A fault injected into a leader.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub enum How {
     /// SIGKILL.
     Kill,
     /// SIGSTOP, and SIGCONT later.
     Stop,
-    /// Cut off from all other nodes.
+    /// A partition from all other nodes.
     Cut,
 }
 
 /// See [`Command::Saturation`].
 #[derive(Debug, clap::Args)]
 pub struct Saturation {
-    /// For how long
+    /// Duration in minutes
     #[arg(long, value_name = "N", default_value_t = 10.0)]
     pub minutes: f64,
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 5)]
     pub nodes: usize,
-    /// Writers, each with one write under way
+    /// Number of writers, each with one write in flight
     #[arg(long, value_name = "N", default_value_t = 256)]
     pub writers: u32,
-    /// The server's program (default: `coracle` beside this one)
+    /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
 }
@@ -194,40 +194,40 @@ pub struct Saturation {
 /// See [`Command::ExactlyOnce`].
 #[derive(Debug, clap::Args)]
 pub struct ExactlyOnce {
-    /// How many increments (default: 1,000,000; with --fresh-ids 50,000)
+    /// Number of increments (default: 1,000,000; with --fresh-ids 50,000)
     #[arg(long, value_name = "N")]
     pub increments: Option<u64>,
-    /// Clients, each with an id and connections of its own
+    /// Number of clients, each with its own id and connections
     #[arg(long, value_name = "N", default_value_t = 64)]
     pub clients: u64,
-    /// Increments that each client has under way
+    /// Increments in flight per client
     #[arg(long, value_name = "N", default_value_t = 16)]
     pub in_flight: u64,
-    /// Counters
+    /// Number of counters
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub counters: usize,
-    /// At least so many changes of leaders, by kills and transfers in turn
+    /// Minimum number of leader changes, alternating kills and transfers
     #[arg(long, value_name = "N", default_value_t = 12)]
     pub changes: u64,
-    /// At least so many answers dropped on the way back
+    /// Minimum number of dropped responses
     #[arg(long, value_name = "N", default_value_t = 1_000)]
     pub drops: u64,
-    /// At least so many requests sent twice
+    /// Minimum number of duplicated requests
     #[arg(long, value_name = "N", default_value_t = 1_000)]
     pub duplicates: u64,
-    /// The control: a fresh request id on every attempt; it holds when the sum drifts in every run
+    /// Negative control: use a new request id per attempt; passes if the sum drifts in every run
     #[arg(long)]
     pub fresh_ids: bool,
-    /// How many runs (default: 1; with --fresh-ids 3)
+    /// Number of runs (default: 1; with --fresh-ids 3)
     #[arg(long, value_name = "N")]
     pub runs: Option<u64>,
-    /// What faults, counters and victims are drawn from
+    /// Random seed for faults, counters and victims
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub nodes: usize,
-    /// The server's program (default: `coracle` beside this one)
+    /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
 }
@@ -255,28 +255,28 @@ impl ExactlyOnce {
 /// See [`Command::Reads`].
 #[derive(Debug, clap::Args)]
 pub struct Reads {
-    /// At least so many session reads are judged
+    /// Minimum number of session reads to check
     #[arg(long, value_name = "N", default_value_t = 100_000)]
     pub checks: u64,
-    /// At least so many bounded reads are judged
+    /// Minimum number of bounded reads to check
     #[arg(long, value_name = "N", default_value_t = 20_000)]
     pub bounded: u64,
-    /// How late one follower hears the others, in milliseconds
+    /// Delay of one follower's incoming peer traffic, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 2_000)]
     pub delay: u64,
-    /// Sessions, each with a client that writes and another that reads
+    /// Number of sessions, each with a writing and a reading client
     #[arg(long, value_name = "N", default_value_t = 48)]
     pub sessions: u32,
-    /// Rounds of the comparison of rates, as root; 0 leaves it out
+    /// Rounds of the throughput comparison, which requires root; 0 skips it
     #[arg(long, value_name = "N", default_value_t = 5)]
     pub rounds: u32,
-    /// Three replicas must serve so many times what the leader alone does
+    /// Minimum throughput of three replicas, as a multiple of the leader's alone
     #[arg(long, value_name = "TIMES", default_value_t = 2.0)]
     pub ratio_min: f64,
-    /// What is drawn
+    /// Random seed
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
-    /// The server's program (default: `coracle` beside this one)
+    /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
 }
@@ -301,29 +301,29 @@ impl Reads {
 /// See [`Command::Reclaim`].
 #[derive(Debug, clap::Args)]
 pub struct Reclaim {
-    /// Without servers: one store with so many GiB of what has expired or was deleted, and writes beside. Takes a little
-    /// more on the disk
+    /// Test one store without servers: reclaim this amount of expired or deleted data during
+    /// writes. Needs somewhat more free disk space
     #[arg(long, value_name = "GIB")]
     pub store: Option<u64>,
-    /// Keys that expire; as much again in versions that are overwritten
+    /// Number of expiring keys; the same number of versions is overwritten
     #[arg(long, value_name = "N", default_value_t = 20_000)]
     pub keys: u32,
-    /// The keys' time to live, in seconds: longer than it takes to write and read them all
+    /// TTL of the keys in seconds; must exceed the time to write and read them all
     #[arg(long, value_name = "N", default_value_t = 60)]
     pub ttl: u64,
-    /// The keyspace's history, in seconds
+    /// History retention of the keyspace, in seconds
     #[arg(long, value_name = "N", default_value_t = 60)]
     pub history: u64,
-    /// At most so many percent of the bytes may be left
+    /// Maximum percentage of the bytes that may remain
     #[arg(long, value_name = "PERCENT", default_value_t = 10.0)]
     pub left_max: f64,
-    /// How many shards
+    /// Number of shards
     #[arg(long, value_name = "N", default_value_t = 4)]
     pub shards: u32,
-    /// What values are drawn from
+    /// Random seed for values
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
-    /// The server's program (default: `coracle` beside this one)
+    /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
 }
@@ -331,25 +331,25 @@ pub struct Reclaim {
 /// See [`Command::Scan`].
 #[derive(Debug, clap::Args)]
 pub struct Scan {
-    /// Keys of 16 bytes, each with a value of 100
+    /// Number of 16-byte keys, each with a 100-byte value
     #[arg(long, value_name = "N", default_value_t = 1_000_000)]
     pub keys: u64,
-    /// How many shards
+    /// Number of shards
     #[arg(long, value_name = "N", default_value_t = 16)]
     pub shards: u32,
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub nodes: usize,
-    /// Writes a second while it is scanned
+    /// Writes per second during scans
     #[arg(long, value_name = "N", default_value_t = 200)]
     pub rate: u32,
-    /// Servers that are killed during a scan, one after the other
+    /// Number of servers killed during a scan, one at a time
     #[arg(long, value_name = "N", default_value_t = 4)]
     pub kills: u32,
-    /// How long a reader stops, in seconds: longer than the history of 60 needs pins
+    /// Pause of the stalled reader in seconds; above the 60 s retention it needs a pin
     #[arg(long, value_name = "N", default_value_t = 90)]
     pub pause: u64,
-    /// The server's program (default: `coracle` beside this one)
+    /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
 }
@@ -371,16 +371,16 @@ impl Reclaim {
 /// See [`Command::ScanReader`].
 #[derive(Debug, clap::Args)]
 pub struct ScanReader {
-    /// Nodes to begin with
+    /// Seed nodes
     #[arg(long)]
     pub seeds: String,
-    /// Entries a second; 0 is as fast as they come
+    /// Entries per second; 0 for no limit
     #[arg(long)]
     pub per_second: u64,
-    /// Stops once after so many entries; 0 is never
+    /// Pause once after this number of entries; 0 for never
     #[arg(long)]
     pub stop_after: u64,
-    /// For so long
+    /// Length of the pause in milliseconds
     #[arg(long)]
     pub stop_ms: u64,
 }
@@ -454,7 +454,7 @@ pub fn run(args: Args) -> ExitCode {
     }
 }
 
-/// Processes that run beside each other when nobody says how many.
+/// Returns the default number of parallel processes.
 fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }

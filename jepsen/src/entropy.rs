@@ -1,10 +1,10 @@
-//! The system's randomness, as this program gives it to itself. Owns one symbol of the C library.
+//! Overrides the C library's `getrandom` to make system randomness deterministic.
 //!
-//! A simulation hands a seed to everything that takes one. Two things take none: the standard
-//! library's hash maps, and the runtime, whose fair `select!` and wake order of watchers are drawn from
-//! those same hash seeds. Both ask the C library's `getrandom`, and the linker prefers ours. Seeded, it
-//! is a function of the seed, so that two processes with one seed do the same; until then it passes on
-//! what the kernel gives. Why not the runtime's own seed: it needs a build flag for the whole workspace.
+//! A simulation seeds everything that accepts a seed. Two things do not: the standard library's
+//! hash maps, and the runtime, which derives `select!` fairness and watcher wake order from the
+//! same hash seeds. Both call `getrandom`, and the linker prefers our definition. Once seeded, its
+//! output depends only on the seed, so two processes behave identically; before that it reads from
+//! the kernel. Seeding the runtime directly would need a build flag for the whole workspace.
 
 use std::fs::File;
 use std::io::Read;
@@ -14,7 +14,7 @@ use coracle_storage::fs::faulty::Dice;
 
 static SEEDED: Mutex<Option<Dice>> = Mutex::new(None);
 
-/// From now on the system's randomness follows from the seed, for threads that begin after this.
+/// Derives system randomness from `seed`, for threads started after this call.
 pub(crate) fn seed(seed: u64) {
     *SEEDED.lock().unwrap_or_else(PoisonError::into_inner) = Some(Dice::new(seed));
 }
@@ -32,7 +32,7 @@ fn fill(bytes: &mut [u8]) -> bool {
     }
 }
 
-/// See the module.
+/// Fills `buffer` with random bytes; see the module documentation.
 ///
 /// # Safety
 /// As in the C library: `buffer` is valid for `length` bytes.
@@ -42,7 +42,7 @@ pub(crate) unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags
     if length == 0 {
         return 0;
     }
-    // SAFETY: the caller vouches for the buffer, and keeps it to itself during the call.
+    // SAFETY: the caller guarantees that the buffer is valid and not accessed during the call.
     let bytes = unsafe { std::slice::from_raw_parts_mut(buffer, length) };
     if fill(bytes) { length as isize } else { -1 }
 }

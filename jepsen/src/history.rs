@@ -1,8 +1,8 @@
-//! Owns what a workload did and saw, as a list of events that can be written line by line. Does not
-//! judge (see `checker`) and does not act (see `workload`).
+//! Records a workload's operations as a list of events that can be stored one per line. `workload`
+//! produces histories and `checker` checks them.
 //!
-//! The order of the list is the order in which things happened: an operation that completed before
-//! another began stands before it, also within one microsecond.
+//! The list is in real-time order: an operation that completed before another started precedes it,
+//! even within one microsecond.
 
 pub mod calls;
 
@@ -13,33 +13,33 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// What an event says of its operation.
+/// The type of an event.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
-    /// It began.
+    /// The operation started.
     Invoke,
-    /// It was answered.
+    /// The operation succeeded.
     Ok,
-    /// It surely did not happen.
+    /// The operation definitely did not happen.
     Fail,
-    /// Whether it happened is not known, and it may still happen later.
+    /// The outcome is unknown; the operation may still take effect.
     Info,
 }
 
-/// What an operation does.
+/// The request of an operation.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub enum Action {
     /// Reads the key, linearizably.
     Get,
-    /// Reads the key, linearizably, from whichever replica comes next.
+    /// Reads the key, linearizably, from any replica.
     ReplicaGet,
-    /// Reads the key, not behind what its client has seen.
+    /// Reads the key with session consistency.
     SessionGet,
-    /// Reads the key, lacking nothing that was acknowledged so long before.
+    /// Reads the key with bounded staleness.
     BoundedGet {
-        /// The bound.
+        /// The staleness bound.
         ms: u64,
     },
     /// Reads the key as it was at a version.
@@ -52,31 +52,31 @@ pub enum Action {
         /// The value.
         value: String,
     },
-    /// The same, only where the key is absent.
+    /// Writes a unique value if the key is absent.
     PutIfAbsent {
         /// The value.
         value: String,
     },
-    /// The same, only where the key stands at a version.
+    /// Writes a unique value if the key has the given version.
     PutIfVersion {
         /// The value.
         value: String,
         /// The version expected.
         version: u64,
     },
-    /// Deletes the key, also an absent one.
+    /// Deletes the key, even if it is absent.
     Delete,
-    /// The same, as an atomic delete-range that only the key is in.
+    /// Deletes the key with an atomic delete-range that covers only this key.
     DeleteRange,
 }
 
 impl Action {
-    /// Whether the key is gone behind it.
+    /// Returns whether the action deletes the key.
     pub fn is_delete(&self) -> bool {
         matches!(self, Action::Delete | Action::DeleteRange)
     }
 
-    /// What it writes; a delete and a read write no value.
+    /// Returns the value written; `None` for deletes and reads.
     pub fn value(&self) -> Option<&str> {
         match self {
             Action::Put { value }
@@ -93,56 +93,56 @@ impl Action {
     }
 }
 
-/// Where an answer stands in the order of its shard's log.
+/// A response's position in its shard's log.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 pub struct Position {
     /// The shard.
     pub shard: u64,
     /// The term of the entry.
     pub term: u64,
-    /// The entry that a write is in, or up to which was read.
+    /// The index of a write's entry, or the applied index of a read.
     pub index: u64,
-    /// The write is in an earlier entry: a retry was told what had been decided before its shard was split or
-    /// merged, and the shard no longer knows where.
+    /// Whether the write is in an earlier entry: a retry got a result from before a split or merge,
+    /// whose position the shard no longer knows.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub or_earlier: bool,
 }
 
-/// A value that was seen.
+/// An observed value.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 pub struct Seen {
     /// The value.
     pub value: String,
-    /// The version that came with it.
+    /// The value's version.
     pub version: u64,
 }
 
-/// What an operation was told.
+/// The response to an operation.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "answer", rename_all = "snake_case")]
 pub enum Answer {
-    /// A read's; without a value the key was absent.
+    /// A read succeeded.
     Read {
-        /// What was there.
+        /// The value; `None` if the key was absent.
         seen: Option<Seen>,
-        /// Up to where was read.
+        /// The applied position that served the read.
         at: Position,
-        /// How old what was read is at most, as far as that was told.
+        /// The maximum staleness, if reported.
         #[serde(skip_serializing_if = "Option::is_none", default)]
         age_ms: Option<u64>,
     },
     /// A write was applied.
     Written {
-        /// Its version.
+        /// The write's version.
         version: u64,
-        /// Its entry.
+        /// The write's entry.
         at: Position,
     },
     /// A condition did not hold: nothing was written.
     Mismatch {
-        /// What was there instead.
+        /// The current value.
         seen: Option<Seen>,
-        /// Where it was judged.
+        /// The entry in which the condition was evaluated.
         at: Position,
     },
 }
@@ -150,22 +150,22 @@ pub enum Answer {
 /// One line of a history.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 pub struct Event {
-    /// Since the run began.
+    /// Time since the start of the run.
     pub time_us: u64,
-    /// Who.
+    /// The client's number.
     pub client: u32,
-    /// Which operation: the same number when it begins and when it ends.
+    /// The operation's number, shared by its start and end events.
     pub call: u64,
-    /// What of it.
+    /// The event type.
     pub kind: Kind,
-    /// On which key.
+    /// The key.
     pub key: String,
-    /// What it does.
+    /// The request.
     pub action: Action,
-    /// With [`Kind::Ok`].
+    /// The response; set with [`Kind::Ok`].
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub answer: Option<Answer>,
-    /// With [`Kind::Fail`] and [`Kind::Info`].
+    /// The error; set with [`Kind::Fail`] and [`Kind::Info`].
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub error: Option<String>,
 }
@@ -173,39 +173,39 @@ pub struct Event {
 /// How an operation ended.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Outcome {
-    /// Answered.
+    /// Succeeded.
     Ok(Answer),
-    /// Surely did not happen.
+    /// Definitely did not happen.
     Fail,
-    /// Not known, or not ended.
+    /// Unknown, or still pending.
     Unknown,
 }
 
-/// Begin and end of an operation together.
+/// An operation, combined from its start and end events.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Operation {
-    /// Its number.
+    /// The operation's number.
     pub call: u64,
-    /// Who.
+    /// The client's number.
     pub client: u32,
-    /// On which key.
+    /// The key.
     pub key: String,
-    /// What it does.
+    /// The request.
     pub action: Action,
-    /// Its place in the list of events.
+    /// Index of the start event.
     pub begin: usize,
-    /// The place of its end; beyond all places where the outcome is not known, because it may still
-    /// happen.
+    /// Index of the end event; `usize::MAX` for an unknown outcome, because the operation may still
+    /// take effect.
     pub end: usize,
-    /// When it began.
+    /// Start time.
     pub begin_us: u64,
-    /// When it ended, as far as it has.
+    /// End time; `u64::MAX` unless the operation succeeded.
     pub end_us: u64,
-    /// How it ended.
+    /// The outcome.
     pub outcome: Outcome,
 }
 
-/// The events of a run, in their order.
+/// The events of a run, in order.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct History {
     /// The events.
@@ -213,7 +213,7 @@ pub struct History {
 }
 
 impl History {
-    /// Every operation, in the order in which they began.
+    /// Returns all operations, sorted by start.
     pub fn operations(&self) -> Vec<Operation> {
         let mut operations: Vec<Operation> = Vec::new();
         let mut places: BTreeMap<u64, usize> = BTreeMap::new();
@@ -250,7 +250,7 @@ impl History {
         operations
     }
 
-    /// Writes one JSON object a line.
+    /// Writes one JSON object per line.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         for event in &self.events {
             serde_json::to_writer(&mut *out, event)?;
@@ -269,12 +269,12 @@ impl History {
     }
 }
 
-/// Takes down a history while it happens. Clones write into the same one.
+/// A recorder for a running history. Clones append to the same history.
 #[derive(Clone, Default)]
 pub struct Recorder(Arc<Mutex<History>>);
 
 impl Recorder {
-    /// An operation begins; returns its number.
+    /// Records the start of an operation and returns its number.
     pub fn invoke(&self, time_us: u64, client: u32, key: &str, action: &Action) -> u64 {
         let mut history = self.0.lock();
         let call = history.events.len() as u64;
@@ -291,12 +291,12 @@ impl Recorder {
         call
     }
 
-    /// It was answered.
+    /// Records a success.
     pub fn ok(&self, time_us: u64, call: u64, answer: Answer) {
         self.end(time_us, call, Kind::Ok, Some(answer), None);
     }
 
-    /// It failed; `may_have_happened` makes it unknown.
+    /// Records a failure; `may_have_happened` makes the outcome unknown.
     pub fn failed(&self, time_us: u64, call: u64, may_have_happened: bool, error: String) {
         let kind = if may_have_happened { Kind::Info } else { Kind::Fail };
         self.end(time_us, call, kind, None, Some(error));
@@ -315,12 +315,12 @@ impl Recorder {
         history.events.push(Event { time_us, kind, answer, error, ..begun });
     }
 
-    /// The newest event.
+    /// Returns the newest event.
     pub fn last(&self) -> Option<Event> {
         self.0.lock().events.last().cloned()
     }
 
-    /// What was taken down so far.
+    /// Returns the history recorded so far.
     pub fn history(&self) -> History {
         self.0.lock().clone()
     }

@@ -1,5 +1,5 @@
-//! What must hold in every run, beside what the checkers of histories say. One sentence, one file.
-//! Owns the looks at the nodes while they run; each invariant owns what it remembers of them.
+//! Samples the running nodes and checks the invariants that must hold in every run, in addition to
+//! the history checkers. Each invariant has its own file and keeps its own state.
 
 mod a_replica_stays;
 mod applied_only_forward;
@@ -46,45 +46,45 @@ use restarted_give_no_vote::RestartedGiveNoVote;
 use terms_rise_with_the_log::TermsRiseWithTheLog;
 use the_deposed_read_nothing::TheDeposedReadNothing;
 
-/// One replica, as it shows itself at a moment.
+/// A sample of one replica's state.
 #[derive(Clone, Debug)]
 pub struct Look {
-    /// The machine it is on.
+    /// The index of its machine.
     pub node: usize,
     /// Its shard.
     pub shard: u64,
-    /// Its own number.
+    /// The replica id.
     pub replica: u64,
-    /// Which start of its machine it belongs to: with the replica, a name for its process.
+    /// The machine's boot count; with the replica id it identifies the process.
     pub boot: u64,
-    /// The moment.
+    /// The time of the sample.
     pub now: Instant,
-    /// When it last passed a check that it leads.
+    /// When the replica last passed a leadership check.
     pub checked: Option<Instant>,
-    /// What it says.
+    /// The Raft status.
     pub status: GroupStatus,
-    /// What it holds, as of what it has applied.
+    /// The applied descriptor.
     pub descriptor: Option<Descriptor>,
-    /// The group's clock, as of the same.
+    /// The applied group clock.
     pub clock: u64,
     /// Whether its node has a reason to stop.
     pub node_stops: bool,
-    /// Whether it says that it gives no vote yet.
+    /// Whether the replica is under the vote embargo.
     pub is_under_embargo: bool,
-    /// Its disk went back to an earlier state, and nobody can get its vote.
+    /// Whether its disk was rolled back and no candidate can get its vote.
     pub is_old_and_mute: bool,
 }
 
-/// Something that must hold at every moment.
+/// A property that must always hold.
 pub trait Invariant {
-    /// The sentence.
+    /// Returns the invariant as a sentence.
     fn sentence(&self) -> &'static str;
 
-    /// Looks at a replica, and says what is wrong.
+    /// Checks a sample and returns a description of any violation.
     fn look(&mut self, look: &Look) -> Option<String>;
 }
 
-/// All of them, over one run.
+/// The monitor of all invariants during one run.
 pub struct Watch {
     invariants: Vec<Box<dyn Invariant>>,
     broken: Vec<String>,
@@ -120,13 +120,14 @@ impl Default for Watch {
 }
 
 impl Watch {
-    /// Looks at every replica of every node that runs.
+    /// Samples and checks every replica of every running node.
     pub fn look(&mut self, cluster: &Cluster) {
         let mut looks = Vec::new();
         for node in 0..cluster.len() {
             let Some(running) = cluster.node(node) else { continue };
             let boot = cluster.boots(node);
-            // One whose disk has just died may not have noticed yet; one whose disk was full has lost replicas.
+            // A node may not have noticed its dead disk yet, and a node whose disk was full has
+            // lost replicas.
             let node_stops = cluster.why_stopped(node).is_some()
                 || cluster.files(node).crashed()
                 || cluster.points.was_refused(node);
@@ -135,7 +136,8 @@ impl Watch {
             }
             let Some(host) = running.host() else { continue };
             let is_old = cluster.has_older_disk(node);
-            // Votes are asked for by nodes that let this one in: those have told it what it lacks.
+            // Only peers that accepted this node request its votes, and their handshake has
+            // reported the rollback.
             let is_let_in = || running.status().peers.iter().any(|peer| peer.connected);
             let is_alone = is_old && !is_let_in();
             self.broken.extend(log_is_bounded::check(node, &host.log_stats()));
@@ -173,7 +175,7 @@ impl Watch {
             if let Some(why) = invariant.look(look) {
                 let sentence = invariant.sentence();
                 let broken = format!("{sentence}: shard {}: {why}", look.shard);
-                // Most of it stays as it is, and is seen again at every look.
+                // Most violations persist and appear in every sample.
                 if !self.broken.contains(&broken) {
                     self.broken.push(broken);
                 }
@@ -181,17 +183,17 @@ impl Watch {
         }
     }
 
-    /// What did not hold.
+    /// Returns the violations found.
     pub fn broken(&self) -> &[String] {
         &self.broken
     }
 
-    /// Leaders so far, of all shards: how often somebody was elected.
+    /// Returns the number of elections won so far, over all shards.
     pub fn elections(&self) -> u64 {
         self.elections.leaders()
     }
 
-    /// The machine on which a shard is led, as of the last look.
+    /// Returns the machine that led a shard in the latest sample.
     pub fn leader(&self, shard: u64) -> Option<usize> {
         self.elections.leader(shard)
     }
@@ -213,7 +215,7 @@ mod tests {
         Some(Position { term, index })
     }
 
-    /// A leader that is well, as the first replica of three.
+    /// Returns a healthy leader, the first of three replicas.
     fn good() -> Look {
         let member = |node| {
             let node = NodeId(node);

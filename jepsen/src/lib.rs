@@ -1,4 +1,4 @@
-//! Names the rooms of the fault harness, in the order in which they use each other. Holds no code.
+//! Lists the modules of the fault harness in dependency order.
 #![doc = include_str!("../README.md")]
 
 pub mod luck;

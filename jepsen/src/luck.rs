@@ -1,12 +1,12 @@
-//! Owns how a seed becomes dice: one set for each aspect of a run, so that what is drawn for one, or not drawn at all, shifts
-//! no other.
+//! Derives an independent RNG for each aspect of a run, so that the draws of one aspect never shift
+//! another's.
 
 use coracle_storage::fs::faulty::Dice;
 
-/// Dice for one aspect of a seed.
+/// Returns the RNG for one aspect of a seed.
 pub fn of(seed: u64, aspect: &str) -> Dice {
     let mix = |seed: u64, byte: u8| Dice::new(seed ^ u64::from(byte)).roll();
-    // Neighbouring seeds differ by as little as letters do.
+    // Mix the seed first: adjacent seeds differ by as little as adjacent letters.
     Dice::new(aspect.bytes().fold(Dice::new(seed).roll(), mix))
 }
 

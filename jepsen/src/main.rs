@@ -1,4 +1,4 @@
-//! The program `coracle-jepsen`: parses, runs, exits. What the commands do stands in `command`.
+//! Parses the arguments of `coracle-jepsen` and runs a command from `command`.
 
 mod entropy;
 
@@ -11,12 +11,12 @@ fn main() -> ExitCode {
     let args = Args::parse();
     let Some(seed) = args.seed() else { return run(args) };
     entropy::seed(seed);
-    // A thread of its own: this one has taken hash seeds already.
+    // Use a new thread: this one has already drawn its hash seeds.
     let simulation = std::thread::Builder::new().name("simulation".to_owned()).spawn(|| run(args));
     let ended = simulation.map(std::thread::JoinHandle::join);
     match ended {
         Ok(Ok(code)) => code,
-        // Whoever panicked has said so.
+        // The panic has already been printed.
         Ok(Err(_)) => ExitCode::from(1),
         Err(error) => {
             eprintln!("coracle-jepsen: the system refuses a thread: {error}");

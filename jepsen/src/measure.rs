@@ -1,4 +1,4 @@
-//! Figures from real processes. Owns the load that they share and how figures are summed up.
+//! Lists the measurements on real processes, and provides their runtime and latency summary.
 
 pub mod exactly_once;
 pub mod failover;
@@ -29,24 +29,24 @@ pub mod stolen;
 
 use std::time::Duration;
 
-/// What is told of many durations.
+/// Summary of a set of durations.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Quantiles {
-    /// Half are shorter.
+    /// The median.
     pub p50: Duration,
-    /// 99 of 100 are shorter.
+    /// The 99th percentile.
     pub p99: Duration,
-    /// The longest.
+    /// The maximum.
     pub max: Duration,
 }
 
 impl Quantiles {
-    /// Of these; zeros where there are none.
+    /// Summarises `durations`; all zero if there are none.
     pub fn of(durations: &[Duration]) -> Quantiles {
         let mut sorted = durations.to_vec();
         sorted.sort_unstable();
         let at = |share: f64| {
-            // The nearest rank: of 100 the 99th, never one that was not measured.
+            // Nearest rank, without interpolation: the p99 of 100 samples is the 99th.
             let rank = (share * sorted.len() as f64).ceil() as usize;
             sorted.get(rank.saturating_sub(1)).copied().unwrap_or_default()
         };
@@ -67,7 +67,7 @@ impl std::fmt::Display for Quantiles {
     }
 }
 
-/// Runs a measurement on a runtime of its own.
+/// Runs a measurement on a new runtime.
 fn block_on(run: impl Future<Output = Result<bool, String>>) -> Result<bool, String> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     runtime.map_err(|error| format!("a runtime: {error}"))?.block_on(run)

@@ -1,5 +1,5 @@
-//! What goes wrong, and when. Owns the mix that a seed draws, the calendar of faults, and their end.
-//! How each fault is done stands in a file of its own; what must hold meanwhile is not its business.
+//! Draws the fault mix for a seed, schedules the faults, and ends them. Each kind of fault has its
+//! own file.
 
 mod answers;
 mod copies;
@@ -32,20 +32,20 @@ use crate::luck;
 use crate::trace::Trace;
 pub use times::set_one_wrong;
 
-/// Shards whose leaders are sought out: most runs have no more.
+/// Number of shards whose leaders are targeted; most runs have no more.
 const SHARDS_LOOKED_AT: u64 = 8;
 
-/// A kind of faults, or of work that faults interrupt. Not every run has every kind: some bugs show only where nothing
-/// else happens.
+/// A kind of fault, or of work that faults interrupt. A run has only some kinds, because some bugs
+/// appear only when nothing else happens.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Ord, PartialOrd, ValueEnum)]
 pub enum Fault {
-    /// Nodes crash and come back
+    /// Nodes crash and restart
     Crashes,
-    /// What was not synced is lost in crashes; else only the process dies
+    /// Crashes lose unsynced writes; without this, only the process dies
     PowerCuts,
-    /// A crash hits a node in the middle of an operation of its disk, or in its recovery
+    /// Nodes crash during a disk operation or during recovery
     CrashPoints,
-    /// Nodes end, are held up or refused between two named steps
+    /// Nodes are killed, delayed or given an error at failpoints
     Points,
     /// Links are cut, both ways or one way
     Partitions,
@@ -55,19 +55,19 @@ pub enum Fault {
     Clocks,
     /// Disks hang for a while
     Stalls,
-    /// Disks are full, or below their reserve, for a while
+    /// Disks are temporarily full or below their reserve
     FullDisks,
-    /// Clients that say nothing take all connections of a node
+    /// Idle clients use up a node's connections
     Crowds,
-    /// Nodes are slow for long, and live
+    /// Nodes stay up but are slow for a long time
     Sluggish,
-    /// A disk goes back to an earlier state
+    /// A disk is rolled back to an earlier state
     Copies,
-    /// Several things at once, as the worst moment wants them
+    /// Several faults are combined with worst-case timing
     Scenes,
-    /// Leaderships are handed over
+    /// Leaderships are transferred
     Handovers,
-    /// Read replicas come and go
+    /// Read replicas are added and removed
     Replicas,
     /// Voters move from node to node
     Moves,
@@ -76,20 +76,20 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// As command lines call it.
+    /// Returns the name used on the command line.
     pub fn name(self) -> String {
         let value = self.to_possible_value().expect("none is hidden");
         value.get_name().to_owned()
     }
 }
 
-/// Which kinds a run has.
+/// The kinds of faults in a run.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Mix(pub BTreeSet<Fault>);
 
 impl Mix {
-    /// Each kind with two chances out of three, but never none. Each has dice of its own: a run without one of them
-    /// has the others as before.
+    /// Includes each kind with probability 2/3, and at least one. Each kind has its own RNG, so
+    /// omitting one leaves the others unchanged.
     pub fn draw(seed: u64) -> Mix {
         let has = |fault: &Fault| luck::of(seed, &format!("{fault:?}")).below(3) != 0;
         let mut mix = Mix(Fault::value_variants().iter().copied().filter(has).collect());
@@ -100,49 +100,49 @@ impl Mix {
         mix
     }
 
-    /// As command lines call its kinds.
+    /// Returns the command-line names of the kinds.
     pub fn names(&self) -> Vec<String> {
         self.0.iter().map(|fault| fault.name()).collect()
     }
 
-    /// Whether it has a kind.
+    /// Returns whether the mix includes a kind.
     pub fn has(&self, fault: Fault) -> bool {
         self.0.contains(&fault)
     }
 }
 
-/// A clock that is further off than this when a cluster stands has been so from the start.
+/// Clock error after bootstrap above which the clock must have been wrong from the start.
 const FAR_OFF_MS: u64 = 1_000;
 
 fn is_far_off(cluster: &Cluster, at: usize) -> bool {
     cluster.clock(at).error_ms().unsigned_abs() > FAR_OFF_MS
 }
 
-/// The faults of one run.
+/// The fault injector of one run.
 pub struct Nemesis<'a> {
     cluster: &'a Cluster,
     watch: &'a RefCell<Watch>,
     trace: Trace,
     mix: Mix,
-    /// Hosts of clients: they too can be cut off. The last one only reads.
+    /// Client hosts, which can be partitioned too. The last one only reads.
     clients: Vec<String>,
     seed: u64,
     /// Faults applied, by kind.
     applied: RefCell<BTreeMap<&'static str, u64>>,
-    /// Machines whose crash somebody is busy with.
+    /// Machines that an injector is crashing or restarting.
     claimed: RefCell<BTreeSet<usize>>,
-    /// Machines whose disk was made to hang.
+    /// Machines whose disk has been stalled.
     stalled: RefCell<BTreeSet<usize>>,
-    /// The machine whose clock is far off since before its first start. No other one's is meanwhile: against a majority
-    /// of wrong clocks nothing helps.
+    /// The machine whose clock has been wrong since before its first boot. No other clock jumps
+    /// meanwhile, because a majority of wrong clocks cannot be tolerated.
     wrong_clock: Cell<Option<usize>>,
-    /// No hand begins anything: a node hears of all others what it has forgotten.
+    /// Whether new faults are suspended, so that a rolled-back node can reach all its peers.
     calm: Cell<bool>,
-    /// What happened that no fault explains.
+    /// Failures that no injected fault explains.
     unexplained: RefCell<Vec<String>>,
 }
 
-/// One kind at work, with luck of its own.
+/// The injector for one kind of fault, with its own RNG.
 struct Hand<'a> {
     nemesis: &'a Nemesis<'a>,
     dice: RefCell<Dice>,
@@ -157,7 +157,7 @@ impl<'a> Deref for Hand<'a> {
 }
 
 impl<'a> Nemesis<'a> {
-    /// A nemesis that has done nothing yet.
+    /// Creates an idle nemesis.
     pub fn new(
         cluster: &'a Cluster,
         watch: &'a RefCell<Watch>,
@@ -186,7 +186,7 @@ impl<'a> Nemesis<'a> {
         Hand { nemesis: self, dice: RefCell::new(luck::of(self.seed, aspect)) }
     }
 
-    /// Does harm for so long. Kinds of faults go on beside each other, so they meet.
+    /// Injects faults for the given time. The kinds run concurrently, so they overlap.
     pub async fn rage(&'a self, lasts: Duration) {
         let end = Instant::now() + lasts;
         let hand = |aspect| self.hand(aspect);
@@ -218,7 +218,7 @@ impl<'a> Nemesis<'a> {
         );
     }
 
-    /// Ends every fault, and brings everybody back.
+    /// Ends all faults and restarts all stopped nodes.
     pub async fn relent(&'a self) {
         self.trace.event(format_args!("all faults end"));
         self.cluster.points.withdraw();
@@ -234,7 +234,7 @@ impl<'a> Nemesis<'a> {
         let hand = self.hand("end");
         for at in 0..self.cluster.len() {
             let has_stopped = self.cluster.why_stopped(at).is_some();
-            // One whose disk has died may not have noticed yet.
+            // A node may not have noticed its dead disk yet.
             let is_lost = has_stopped || self.cluster.files(at).crashed();
             if is_lost || self.cluster.node(at).is_none() {
                 hand.bury(at);
@@ -243,12 +243,12 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Faults applied, by kind.
+    /// Returns the number of injected faults by kind.
     pub fn applied(&self) -> BTreeMap<&'static str, u64> {
         self.applied.borrow().clone()
     }
 
-    /// What happened that no fault explains.
+    /// Returns the failures that no injected fault explains.
     pub fn unexplained(&self) -> Vec<String> {
         self.unexplained.borrow().clone()
     }
@@ -257,13 +257,13 @@ impl<'a> Nemesis<'a> {
         *self.applied.borrow_mut().entry(kind).or_default() += 1;
     }
 
-    /// The shards that a node leads, as of the last look.
+    /// Returns the shards that a node led in the latest sample.
     fn led_by(&self, at: usize) -> Vec<u64> {
         let watch = self.watch.borrow();
         (0..SHARDS_LOOKED_AT).filter(|shard| watch.leader(*shard) == Some(at)).collect()
     }
 
-    /// Whether a node that lives no longer leads one of them, because another does.
+    /// Returns whether the node is running and another node now leads one of `led`.
     fn is_replaced(&self, at: usize, led: &[u64]) -> bool {
         let watch = self.watch.borrow();
         let replaced = |shard: &u64| watch.leader(*shard).is_some_and(|leader| leader != at);
@@ -288,18 +288,18 @@ impl Hand<'_> {
         self.below(self.cluster.len() as u64) as usize
     }
 
-    /// A node that leads something; most of the harm that can be done is done to leaders.
+    /// Picks a node that leads a shard; faults do the most damage on leaders.
     fn some_leader(&self) -> usize {
         let shard = self.below(SHARDS_LOOKED_AT);
         self.watch.borrow().leader(shard).unwrap_or_else(|| self.any_node())
     }
 
-    /// Whether a machine may be crashed by this hand, which then sees to it that it comes back.
+    /// Tries to claim a machine for a crash. On success this injector must restart it.
     fn claim(&self, at: usize) -> bool {
         !self.calm.get() && self.claimed.borrow_mut().insert(at)
     }
 
-    /// Waits for a while, but not beyond the end; false when the end has come.
+    /// Sleeps for a random time, at most until `end`; returns false once `end` is reached.
     async fn pause(&self, least_ms: u64, most_ms: u64, end: Instant) -> bool {
         let ms = least_ms + self.below(most_ms - least_ms + 1);
         tokio::time::sleep_until(end.min(Instant::now() + Duration::from_millis(ms))).await;

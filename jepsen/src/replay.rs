@@ -1,5 +1,5 @@
-//! Judges a history that stands in a file. Owns what is printed of it, and the page that shows what is
-//! wrong. The judges are in `checker`.
+//! Runs the checkers of `checker` on a stored history, prints the violations, and draws a
+//! counterexample.
 
 use std::fs::File;
 use std::io::{BufReader, Error, ErrorKind};
@@ -9,11 +9,11 @@ use crate::checker::{search, shrink, witness};
 use crate::history::{History, Operation};
 use crate::timeline;
 
-/// Violations that are printed; how many there are is printed too.
+/// Maximum number of violations printed; the rest are counted.
 const SHOWN_MAX: usize = 20;
 
-/// Reads a history and tells what it breaks; false when it breaks anything. The first key without an
-/// explanation is drawn in `html`.
+/// Checks a history file and prints its violations; returns false if there are any. Draws the first
+/// non-linearizable key to `html`.
 pub fn check(path: &Path, html: Option<&Path>) -> Result<bool, String> {
     let failed = |error: Error| match error.kind() {
         ErrorKind::InvalidData => format!("{}: no history: {error}", path.display()),

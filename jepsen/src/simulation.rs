@@ -1,6 +1,6 @@
-//! One seed: a cluster, a load, a mix of faults, and what must hold while they go on and after they
-//! end. Owns the run and its report. Everything in it follows from the seed, on one thread and the
-//! runtime's paused clock; where another run of the seed goes another way, that is a defect.
+//! Runs one seed: a cluster, a workload and a fault mix, with checks during and after the faults.
+//! The run uses one thread and the runtime's paused clock, and depends only on the seed; any
+//! nondeterminism is a bug.
 
 mod asked;
 mod draw;
@@ -32,65 +32,65 @@ use crate::trace::{Detail, Trace};
 use crate::workload::register::{Caller, Load, Worker};
 pub use asked::{Asked, named};
 
-/// Between two looks at the nodes.
+/// Interval between samples of the nodes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Making a cluster on healthy machines takes a second or two.
+/// Bootstrap timeout; healthy machines need a second or two.
 const FORM_DEADLINE: Duration = Duration::from_secs(40);
 
-/// A client that was told to stop finishes its call first, which has a timeout of its own.
+/// Timeout for stopping the clients. Each first finishes its call, which has its own timeout.
 const STOP_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Calls give up after so long: longer than a failover, short enough that clients get on.
+/// Call timeout: longer than a failover, short enough for clients to make progress.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Between two replicas that are flushed and compacted, at most: what the history has passed is gone
-/// soon after.
+/// Maximum pause between forced compactions of a replica, so that versions below the GC threshold
+/// disappear soon.
 const RECLAIM_PAUSE_MS_MAX: u64 = 1_000;
 
-/// What a run is told, beside its seed.
+/// The options of a run, other than its seed.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How large it is, and what goes wrong.
+    /// The run's size and faults.
     pub asked: Asked,
-    /// What is printed.
+    /// The trace verbosity.
     pub detail: Detail,
     /// Where the history is written.
     pub history: Option<PathBuf>,
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
     /// The seed.
     pub seed: u64,
-    /// What did not hold; empty is well.
+    /// The violations; empty if the run passed.
     pub violations: Vec<String>,
-    /// Of everything that happened.
+    /// Hash of all events and messages.
     pub trace_hash: String,
     /// Messages delivered.
     pub messages: u64,
-    /// How long the run was, in its own time.
+    /// Duration in virtual time.
     pub virtual_ms: u64,
-    /// Operations answered.
+    /// Operations that succeeded.
     pub ok: u64,
-    /// Operations that surely did not happen.
+    /// Operations that definitely did not happen.
     pub failed: u64,
-    /// Operations of which nobody knows.
+    /// Operations with unknown outcome.
     pub unknown: u64,
     /// Writes that were acknowledged.
     pub acknowledged: u64,
-    /// Elections, of all groups.
+    /// Elections in all groups.
     pub elections: u64,
     /// Faults applied, by kind.
     pub faults: BTreeMap<String, u64>,
-    /// The mix that was drawn, by the names of command lines.
+    /// The fault mix, as command-line names.
     #[serde(default)]
     pub mix: Vec<String>,
-    /// Situations that it came to, and how often.
+    /// How often each situation was reached.
     #[serde(default)]
     pub situations: BTreeMap<String, u64>,
-    /// Points that nodes came by, and how often they were cut short there.
+    /// How often each failpoint was reached and triggered.
     #[serde(default)]
     pub points: BTreeMap<String, [u64; 2]>,
 }
@@ -124,10 +124,10 @@ struct Run {
     mix: Mix,
     load: Load,
     clients: u32,
-    /// Clients beside them, also such that came later to look whether all is served.
+    /// Number of extra clients, including those of the final checks.
     helpers: u32,
     history_ms: Option<u64>,
-    /// What other clients do beside all these.
+    /// The side workload, which has its own clients.
     beside: beside::Beside,
     trace: Trace,
     cluster: Cluster,
@@ -138,7 +138,7 @@ struct Run {
 }
 
 impl Run {
-    /// Within the runtime: the trace begins with its clock.
+    /// Creates the run. Must be called inside the runtime, whose clock the trace uses.
     fn new(seed: u64, options: &Options) -> Run {
         let trace = Trace::begin(options.detail);
         let settings: Settings = draw::settings(seed, &options.asked);
@@ -159,7 +159,7 @@ impl Run {
             mix,
             load,
             clients,
-            // The first only reads.
+            // The first extra client only reads.
             helpers: 1,
             history_ms,
             beside,
@@ -187,7 +187,8 @@ impl Run {
         self.report()
     }
 
-    /// Gives the registers' keyspace the history that was drawn, and the other workload one of its own.
+    /// Sets the drawn retention on the registers' keyspace, and creates the side workload's
+    /// keyspace.
     async fn set_keyspaces(&mut self) {
         let set = async {
             let client = self.cluster.client("settings").connect_lazy()?;
@@ -208,7 +209,7 @@ impl Run {
         }
     }
 
-    /// The load, with the faults beside it.
+    /// Runs the workloads while injecting faults.
     async fn suffer(&mut self) {
         let (stop, stopped) = watch::channel(false);
         let mut workers = JoinSet::new();
@@ -228,7 +229,7 @@ impl Run {
         if let Err(why) = self.beside.begin(self, &stopped, &mut workers) {
             self.violations.push(why);
         }
-        // The one that only reads is the last of them.
+        // The read-only client must be last.
         let beside = self.beside.clients.iter().cloned();
         let clients = beside.chain((1..=reader).map(client_name)).collect();
         let seed = luck::of(self.seed, "nemesis").roll();
@@ -251,7 +252,7 @@ impl Run {
                 let groups = host.groups();
                 let at = reclaim_dice.below(groups.len().max(1) as u64);
                 if let Some(group) = groups.get(at as usize) {
-                    // It fails where the node crashes meanwhile, or has no quorum.
+                    // Fails if the node crashes meanwhile or has no quorum.
                     let reclaimed = host.reclaim(group.clone());
                     let _ = tokio::time::timeout(OPERATION_TIMEOUT, reclaimed).await;
                 }
@@ -327,7 +328,7 @@ impl Run {
     }
 }
 
-/// Writes of which nobody learned the outcome, and whose value was seen. All values are unique.
+/// Counts the writes with unknown outcome whose value was read. All values are unique.
 fn resolved(history: &History) -> usize {
     let seen = history.events.iter().filter_map(|event| match &event.answer {
         Some(Answer::Read { seen: Some(Seen { value, .. }), .. }) => Some(value.as_str()),
@@ -354,7 +355,7 @@ fn write_history(history: &History, path: &std::path::Path) -> std::io::Result<(
     std::io::Write::flush(&mut file)
 }
 
-/// Polls until it holds; false when it does not in time.
+/// Polls the condition; returns false on timeout.
 async fn until(within: Duration, mut holds: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + within;
     while !holds() {

@@ -1,8 +1,8 @@
-//! Situations that runs must come to: those in which protocols lose data when they are wrong. Owns their list, and how
-//! often each was reached. What leads to one is noticed where it happens: by what nodes pass (`trail`), by what
-//! dies with one (`cluster::sim`), by whoever did it (`nemesis`), or in the history (`simulation`).
+//! Lists and counts the situations that runs must cover: those in which a faulty protocol loses
+//! data. They are detected from failpoints (`trail`), crashes (`cluster::sim`), injected faults
+//! (`nemesis`) and the history (`simulation`).
 //!
-//! A sweep that never comes to one proves nothing about it, whatever else it says.
+//! A sweep proves nothing about a situation that it never reaches.
 
 mod trail;
 
@@ -18,24 +18,24 @@ pub use trail::Unfinished;
 
 macro_rules! situations {
     ($($(#[doc = $what:literal])+ $situation:ident = $name:literal,)+) => {
-        /// A situation.
+        /// A situation that sweeps must cover.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Situation {
             $($(#[doc = $what])+ $situation,)+
         }
 
         impl Situation {
-            /// All of them.
+            /// All situations.
             pub const ALL: &'static [Situation] = &[$(Situation::$situation,)+];
 
-            /// As reports call it.
+            /// Returns the name used in reports.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Situation::$situation => $name,)+
                 }
             }
 
-            /// What it is, in a sentence.
+            /// Returns a one-sentence description.
             pub fn what(self) -> &'static str {
                 match self {
                     $(Situation::$situation => concat!($($what,)+).trim_ascii(),)+
@@ -46,69 +46,69 @@ macro_rules! situations {
 }
 
 situations! {
-    /// A leader dies when a follower has its last entry, and its own disk has not.
+    /// A leader crashes after a follower has its last entry, before its own sync.
     DiesBeforeItsOwnSync = "dies-before-its-own-sync",
-    /// A leader loses its power within 20 ms behind the answer to a write.
+    /// A leader loses power within 20 ms of acknowledging a write.
     PowerLostBehindAnAnswer = "power-lost-behind-an-answer",
-    /// A majority of the nodes loses its power within 100 ms.
+    /// A majority of the nodes loses power within 100 ms.
     MajorityLosesPower = "majority-loses-power",
-    /// No node runs.
+    /// All nodes are down.
     AllAreDown = "all-are-down",
-    /// A node dies while it comes back from another death.
+    /// A node crashes during crash recovery.
     DiesInRecovery = "dies-in-recovery",
-    /// A node dies between a vote and its sync.
+    /// A node crashes between a vote and its sync.
     DiesWithAVote = "dies-with-a-vote",
-    /// A start finds a batch that is torn, and cuts it off.
+    /// Recovery finds a torn batch and truncates it.
     TornTailCut = "torn-tail-cut",
-    /// The log finds no room on its disk.
+    /// The log runs out of disk space.
     LogFull = "log-full",
-    /// What a deposed leader had written is cut off.
+    /// A deposed leader's entries are truncated.
     EntriesCutOff = "entries-cut-off",
-    /// A node dies while a state is made durable.
+    /// A node crashes during a flush.
     DiesInAFlush = "dies-in-a-flush",
-    /// A replica that had a log takes a snapshot, because its leader's begins later.
+    /// An existing replica installs a snapshot because the leader has purged its log.
     SnapshotBehindThePurge = "snapshot-behind-the-purge",
-    /// A node dies while it takes a snapshot.
+    /// A node crashes while it receives or installs a snapshot.
     DiesInASnapshot = "dies-in-a-snapshot",
-    /// A replica that takes itself for the leader is asked for a read when another leads.
+    /// A deposed leader that has not stepped down receives a read.
     DeposedLeaderIsAsked = "deposed-leader-is-asked",
     /// A leader that is cut off from its peers is replaced while clients still reach it.
     CutOffLeaderIsReplaced = "cut-off-leader-is-replaced",
-    /// A leader whose disk hangs is replaced while it lives.
+    /// A running leader with a stalled disk is replaced.
     HungLeaderIsReplaced = "hung-leader-is-replaced",
     /// A retry finds that it was applied under an earlier leader.
     RetryFindsItsResult = "retry-finds-its-result",
     /// A write whose outcome its client never learned was applied.
     UnknownWasApplied = "unknown-was-applied",
-    /// Somebody sends on a connection whose other end has lost its power.
+    /// A host sends on a connection whose other end has lost power.
     HalfOpenConnection = "half-open-connection",
-    /// A change of voters was left half done by a leader, and is ended by another.
+    /// A leader completes a joint configuration that its predecessor left.
     JointLeftBehind = "joint-left-behind",
-    /// A node makes the store of a child ahead of its split.
+    /// A node prepares a child's store ahead of the split.
     ChildMadeAhead = "child-made-ahead",
-    /// A node dies in the middle of a split.
+    /// A node crashes during a split.
     DiesInASplit = "dies-in-a-split",
-    /// A split is applied again, and finds its child.
+    /// A split is replayed and finds its child.
     SplitRepeated = "split-repeated",
-    /// A node dies while it takes a neighbour in.
+    /// A node crashes while it absorbs a neighbour.
     DiesInAMerge = "dies-in-a-merge",
-    /// A neighbour is taken in again.
+    /// The absorption of a neighbour is replayed.
     AbsorbRepeated = "absorb-repeated",
     /// A merge is cancelled when its right side is frozen.
     CancelledWhenFrozen = "cancelled-when-frozen",
-    /// Keys change hands while no answer reaches a client.
+    /// A split or merge completes while responses to clients are lost.
     AnswersLostBeforeAReshape = "answers-lost-before-a-reshape",
-    /// A follower that lags, its clock behind, leads for a moment.
+    /// A follower with a lagging log and clock leads briefly.
     LedForAMoment = "led-for-a-moment",
-    /// A disk goes back to an earlier state.
+    /// A disk is rolled back to an earlier state.
     DiskWentBack = "disk-went-back",
-    /// A node has no connection left for clients that come.
+    /// A node reaches its client connection limit.
     ConnectionsRunOut = "connections-run-out",
-    /// A store is written to while it is copied or rewritten.
+    /// A store takes a write during a checkpoint or compaction.
     WrittenWhileCopied = "written-while-copied",
 }
 
-/// What a run has come to. Clones are the same.
+/// The situations that a run has reached. Clones share the counts.
 #[derive(Clone, Default)]
 pub struct Sightings(Arc<Mutex<Seen>>);
 
@@ -119,19 +119,19 @@ struct Seen {
 }
 
 impl Sightings {
-    /// It was reached.
+    /// Records a situation once.
     pub fn saw(&self, situation: Situation) {
         self.saw_times(situation, 1);
     }
 
-    /// It was reached so often.
+    /// Records a situation `times` times.
     pub fn saw_times(&self, situation: Situation, times: u64) {
         if times > 0 {
             *self.0.lock().situations.entry(situation).or_default() += times;
         }
     }
 
-    /// A node has come by a point.
+    /// Records that a node reached a failpoint.
     pub fn passed(&self, node: usize, point: Point, of: u64) {
         let mut seen = self.0.lock();
         if let Some(situation) = seen.trail.pass(node, point, of) {
@@ -139,32 +139,32 @@ impl Sightings {
         }
     }
 
-    /// A replica leads its group in a term.
+    /// Records that a replica leads its group in a term.
     pub fn leads(&self, shard: u64, term: u64, replica: u64) {
         self.0.lock().trail.leads(shard, term, replica);
     }
 
-    /// A write was answered by the leader of a shard.
+    /// Records that a shard acknowledged a write.
     pub fn answered(&self, shard: u64) {
         self.0.lock().trail.answered.insert(shard, Instant::now());
     }
 
-    /// When a write of a shard was answered last.
+    /// Returns when a shard last acknowledged a write.
     pub fn last_answer(&self, shard: u64) -> Option<Instant> {
         self.0.lock().trail.answered.get(&shard).copied()
     }
 
-    /// When a replica last passed a check that it leads.
+    /// Returns when a replica last passed a leadership check.
     pub fn last_check(&self, replica: u64) -> Option<Instant> {
         self.0.lock().trail.checked.get(&replica).copied()
     }
 
-    /// A node's life has ended; returns what it had under way.
+    /// Records a node's crash and returns its work in progress.
     pub fn died(&self, node: usize) -> Unfinished {
         self.0.lock().trail.die(node)
     }
 
-    /// How often each was reached.
+    /// Returns how often each situation was reached.
     pub fn counts(&self) -> BTreeMap<String, u64> {
         let seen = self.0.lock();
         seen.situations.iter().map(|(it, times)| (it.name().to_owned(), *times)).collect()

@@ -1,5 +1,5 @@
-//! Owns how a seed that fails is made smaller: a shorter run, fewer nodes, shards, clients, keys and kinds of faults, as
-//! long as the same sentence does not hold. Every try is a run of its own.
+//! Minimizes a failing seed: reduces duration, nodes, shards, clients, keys and fault kinds while
+//! the same rule is still violated. Each attempt is a separate run.
 
 use std::time::Instant;
 
@@ -9,13 +9,13 @@ use crate::simulation::{Asked, Report};
 /// The smallest run that was found.
 #[derive(Clone, Debug)]
 pub struct Smaller {
-    /// What to ask for.
+    /// The run's parameters.
     pub asked: Asked,
-    /// How many runs it took.
+    /// Number of runs tried.
     pub tries: u32,
 }
 
-/// Makes a run smaller that has failed, as far as `until` lets it. `run` runs the same seed again.
+/// Minimizes a failed run, stopping at `until`. `run` reruns the same seed.
 pub fn make(
     asked: &Asked,
     failed: &Report,
@@ -50,7 +50,7 @@ pub fn make(
 
 type Change = Box<dyn Fn(Asked) -> Asked>;
 
-/// What may be left out, that which saves most first.
+/// Returns the candidate reductions, largest saving first.
 fn changes(asked: &Asked, mix: &[String]) -> Vec<Change> {
     let mut changes: Vec<Change> = Vec::new();
     for part in [4, 2] {
@@ -75,7 +75,8 @@ fn changes(asked: &Asked, mix: &[String]) -> Vec<Change> {
     changes
 }
 
-/// What did not hold, without where and how: what follows on the sentence differs from run to run. Of a panic, its place.
+/// Returns a violation's rule without the details, which differ between runs. For a panic, returns
+/// its location.
 pub fn sentence(violation: &str) -> &str {
     match violation.strip_prefix("panic: ") {
         Some(panic) => panic.lines().next().unwrap_or(panic),
@@ -97,7 +98,7 @@ mod tests {
             mix: mix.clone(),
             ..Report::default()
         };
-        // It takes crashes, four seconds and two clients; with moves something else fails.
+        // The failure needs crashes, four seconds and two clients; with moves another rule fails.
         let run = |asked: &Asked| {
             let is_there = |fault| !asked.without.contains(&fault);
             match is_there(Fault::Crashes) && asked.seconds >= 4 && asked.clients != Some(1) {

@@ -1,5 +1,5 @@
-//! Many seeds: each in a process of its own, so that nothing leaks from one into the next, one that
-//! hangs can be ended, and all cores work. Owns the processes, the summary and the verdict.
+//! Runs many seeds and summarizes them. One process per seed isolates the runs, lets a hung run be
+//! killed, and uses all cores.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -15,40 +15,40 @@ use coracle_storage::Point;
 use crate::simulation::{Asked, Report};
 use crate::situation::Situation;
 
-/// A run that takes so long in real time is caught in a circle: a usual one takes seconds.
+/// Real-time limit after which a run counts as hung; a normal run takes seconds.
 const SEED_DEADLINE: Duration = Duration::from_secs(600);
 
-/// The mark before the report in a child's output.
+/// The prefix of the report line in a child's output.
 pub const REPORT_MARK: &str = "report: ";
 
-/// Which seeds, and how.
+/// The parameters of a sweep.
 #[derive(Clone, Debug)]
 pub struct Sweep {
-    /// The harness itself.
+    /// The harness executable.
     pub program: PathBuf,
     /// The first seed.
     pub from: u64,
-    /// How many.
+    /// Number of seeds.
     pub seeds: u64,
-    /// Processes at a time.
+    /// Number of concurrent processes.
     pub jobs: usize,
-    /// No seed is begun after one on which something did not hold.
+    /// Whether to start no more seeds after a failure.
     pub until_failure: bool,
-    /// What each is asked for, beside its seed.
+    /// The parameters of every run.
     pub asked: Asked,
 }
 
-/// What came of them.
+/// The results of a sweep.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
     /// Reports, by seed.
     pub reports: BTreeMap<u64, Report>,
-    /// How long it took.
+    /// Elapsed real time.
     pub took: Duration,
 }
 
 impl Sweep {
-    /// Runs all seeds; `each` hears of every report.
+    /// Runs all seeds and calls `each` with every report.
     pub fn run(&self, each: impl Fn(&Report) + Sync) -> Summary {
         let began = Instant::now();
         let (next, ends) = (AtomicU64::new(0), AtomicBool::new(false));
@@ -114,19 +114,19 @@ impl Sweep {
     }
 }
 
-/// The command that runs a seed again.
+/// Returns the command that reproduces a run.
 pub fn reproduction(seed: u64, asked: &Asked) -> String {
     format!("coracle-jepsen sim --seed {seed} {} --trace", asked.args().join(" "))
 }
 
 fn text(pipe: &mut dyn Read) -> String {
     let mut bytes = Vec::new();
-    // What came before the pipe broke is all there is.
+    // If the pipe breaks, keep the partial output.
     let _ = pipe.read_to_end(&mut bytes);
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// False when it had to be ended.
+/// Waits for the child; returns false if it had to be killed.
 fn wait(child: &mut Child) -> io::Result<bool> {
     let deadline = Instant::now() + SEED_DEADLINE;
     while child.try_wait()?.is_none() {
@@ -141,13 +141,13 @@ fn wait(child: &mut Child) -> io::Result<bool> {
 }
 
 impl Summary {
-    /// The seeds on which something did not hold.
+    /// Returns the seeds with violations.
     pub fn failed(&self) -> Vec<u64> {
         let failed = self.reports.values().filter(|report| !report.violations.is_empty());
         failed.map(|report| report.seed).collect()
     }
 
-    /// Faults applied in all runs together, by kind.
+    /// Returns the number of faults in all runs, by kind.
     pub fn faults(&self) -> BTreeMap<&str, u64> {
         let mut faults = BTreeMap::new();
         for report in self.reports.values() {
@@ -158,28 +158,28 @@ impl Summary {
         faults
     }
 
-    /// Acknowledged writes of the median seed.
+    /// Returns the median number of acknowledged writes per seed.
     pub fn median_acknowledged(&self) -> u64 {
         let mut acknowledged: Vec<u64> = self.reports.values().map(|r| r.acknowledged).collect();
         acknowledged.sort_unstable();
         acknowledged.get(acknowledged.len() / 2).copied().unwrap_or(0)
     }
 
-    /// Of a situation: in how many runs it was reached, and how often.
+    /// Returns how many runs reached a situation, and how often in total.
     fn reached(&self, situation: Situation) -> (usize, u64) {
         let times = |report: &Report| report.situations.get(situation.name()).copied();
         let times: Vec<u64> = self.reports.values().filter_map(times).collect();
         (times.len(), times.iter().sum())
     }
 
-    /// Of a point: how often it was reached, and nodes were cut short there.
+    /// Returns how often a failpoint was reached and triggered.
     fn passed(&self, point: Point) -> [u64; 2] {
         let name = point.name();
         let times = self.reports.values().filter_map(|report| report.points.get(&name));
         times.fold([0, 0], |sum, times| [sum[0] + times[0], sum[1] + times[1]])
     }
 
-    /// Situations and points that no run has come to.
+    /// Returns the situations and failpoints that no run reached.
     pub fn missing(&self) -> Vec<String> {
         let situations = Situation::ALL.iter().filter(|it| self.reached(**it).0 == 0);
         let points = Point::ALL.iter().filter(|point| self.passed(**point)[0] == 0);
@@ -187,7 +187,7 @@ impl Summary {
         situations.chain(points.map(|point| point.name())).collect()
     }
 
-    /// The situations, as a table.
+    /// Formats the situation counts as a table.
     pub fn situations(&self) -> String {
         let row = |it: &Situation| {
             let (runs, times) = self.reached(*it);
@@ -197,7 +197,7 @@ impl Summary {
         format!("  runs    times  situation\n{}", rows.join("\n"))
     }
 
-    /// The points, in a few lines.
+    /// Formats the failpoint counts.
     pub fn points(&self) -> String {
         let row = |point: &Point| {
             let [passed, cut] = self.passed(*point);
@@ -207,7 +207,7 @@ impl Summary {
         format!("points, passed/cut short: {}", rows.join(", "))
     }
 
-    /// As one prints it.
+    /// Formats the summary.
     pub fn text(&self) -> String {
         let sum = |of: fn(&Report) -> u64| self.reports.values().map(of).sum::<u64>();
         let median = self.median_acknowledged();
@@ -230,7 +230,7 @@ impl Summary {
     }
 }
 
-/// One report in a line.
+/// Formats a report as one line.
 pub fn line(report: &Report) -> String {
     let verdict = if report.violations.is_empty() { "ok" } else { "FAILED" };
     let faults: u64 = report.faults.values().sum();

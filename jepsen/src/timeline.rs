@@ -1,12 +1,11 @@
-//! Draws operations on one key over time, as a page that any browser shows. Owns the drawing; what to
-//! draw, and why, comes from the judges.
+//! Draws the operations on one key as an HTML timeline. The checkers select the operations.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use crate::history::{Action, Answer, Operation, Outcome, Seen};
 
-/// Pixels from one begin or end to the next: what happened at once is told apart by order, not by time.
+/// Pixels between consecutive events. Spacing by order, not time, separates simultaneous events.
 const STEP: usize = 90;
 const ROW: usize = 46;
 const LEFT: usize = 90;
@@ -16,9 +15,9 @@ const STYLE: &str = "body{font:14px system-ui,sans-serif;margin:2em}svg{font:12p
     .ok{fill:#cfe8cf}.unknown{fill:#f3e3b5}.fail{fill:#ddd}.culprit{fill:#f2b3b3;stroke:#a00}\
     .lane{stroke:#ccc}";
 
-/// A page with the operations, one row for each client; the one that cannot be explained stands out.
+/// Renders a page with one row per client, highlighting the operation that cannot be linearized.
 pub fn page(title: &str, why: &str, operations: &[Operation], culprit: Option<u64>) -> String {
-    // Only the order of begins and ends is drawn.
+    // Only the order of starts and ends is drawn.
     let places = operations.iter().flat_map(|one| [one.begin, one.end]);
     let mut places: Vec<usize> = places.filter(|place| *place != usize::MAX).collect();
     places.sort_unstable();
@@ -77,7 +76,7 @@ fn line(page: &mut String, what: std::fmt::Arguments<'_>) {
     writeln!(page, "{what}").expect("a String takes all");
 }
 
-/// An operation and its answer, in a few words.
+/// Returns a short label for an operation and its response.
 pub fn label(one: &Operation) -> String {
     let action = match &one.action {
         Action::Get => "get".to_owned(),
@@ -105,7 +104,7 @@ pub fn label(one: &Operation) -> String {
     format!("{action} → {answer}")
 }
 
-/// Values are padded to some length: their beginning tells them apart.
+/// Truncates a value. Values are padded, and their prefix identifies them.
 fn short(value: &str) -> &str {
     let end = value.char_indices().nth(12).map_or(value.len(), |(at, _)| at);
     &value[..end]

@@ -1,5 +1,5 @@
-//! Owns the trace of a run: every fault, operation and delivered message, folded into one hash, and
-//! printed where that is asked for. Two runs of a seed must have the same. Does not judge.
+//! Hashes every fault, operation and delivered message of a run, and optionally prints them. Two
+//! runs of one seed must produce the same hash.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing_subscriber::EnvFilter;
 
-/// With `RUST_LOG`, prints what simulated nodes log: for tests that fail.
+/// Prints the logs of simulated nodes if `RUST_LOG` is set, for debugging tests.
 pub fn log_by_env() {
     if let Ok(filter) = EnvFilter::try_from_default_env() {
         let log = tracing_subscriber::fmt().with_env_filter(filter);
-        // Another test of the process has begun it.
+        // Another test in this process may have installed the subscriber.
         let _ = log.without_time().with_ansi(false).try_init();
     }
 }
@@ -26,11 +26,11 @@ pub enum Detail {
     Silent,
     /// Faults, operations, elections.
     Events,
-    /// Every delivered message as well: to find where two runs part.
+    /// Also every delivered message, to find where two runs diverge.
     Messages,
 }
 
-/// The trace of one run. Clones are the same trace.
+/// The trace of one run. Clones share it.
 #[derive(Clone)]
 pub struct Trace {
     began: Instant,
@@ -45,29 +45,29 @@ struct State {
 }
 
 impl Trace {
-    /// Begins now, on the runtime's clock.
+    /// Starts a trace at the runtime's current time.
     pub fn begin(detail: Detail) -> Trace {
         // The offset basis of FNV-1a.
         let state = State { hash: 0xcbf2_9ce4_8422_2325, events: 0, messages: 0 };
         Trace { began: Instant::now(), detail, state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Time since the run began.
+    /// Returns the time since the start of the run.
     pub fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
 
-    /// The same in microseconds.
+    /// Returns the time since the start of the run, in microseconds.
     pub fn now_us(&self) -> u64 {
         self.elapsed().as_micros() as u64
     }
 
-    /// Something worth a line.
+    /// Records an event.
     pub fn event(&self, what: fmt::Arguments<'_>) {
         self.line(what, Detail::Events);
     }
 
-    /// Something worth a line only where messages are looked at.
+    /// Records an event that is printed only at message verbosity.
     pub fn detail(&self, what: fmt::Arguments<'_>) {
         self.line(what, Detail::Messages);
     }
@@ -85,7 +85,7 @@ impl Trace {
         }
     }
 
-    /// One of the many: numbers that say what was delivered.
+    /// Records a delivered message, identified by `numbers`.
     pub fn message(&self, numbers: &[u64]) {
         let now = self.now_us();
         let mut state = self.state.lock();
@@ -100,12 +100,12 @@ impl Trace {
         }
     }
 
-    /// The hash so far.
+    /// Returns the current hash.
     pub fn hash(&self) -> u64 {
         self.state.lock().hash
     }
 
-    /// Messages delivered so far.
+    /// Returns the number of messages delivered.
     pub fn messages(&self) -> u64 {
         self.state.lock().messages
     }

@@ -1,5 +1,5 @@
-//! What clients do while things go wrong. Owns what all workloads share: a client's seat. Each workload
-//! has a file of its own; their judges are in `checker`.
+//! Defines the workload trait and the per-client state. Each workload has its own file, and its
+//! checker is in `checker`.
 
 pub mod register;
 pub mod set;
@@ -25,29 +25,30 @@ use tokio::sync::watch;
 use crate::checker::Violation;
 use crate::history::calls::{Call, Calls, End};
 
-/// One client at work.
+/// The state of one workload client.
 pub struct Seat {
-    /// Its number in the history, from 1.
+    /// The client's number in the history, from 1.
     pub number: u32,
-    /// Its way to the cluster, and its session.
+    /// The cluster client, with its session.
     pub client: Client,
-    /// Its luck.
+    /// The client's RNG.
     pub dice: Dice,
-    /// Says when to stop.
+    /// The stop signal.
     pub stop: watch::Receiver<bool>,
-    /// Between two operations, on average.
+    /// Mean pause between operations.
     pub pause: Duration,
 }
 
 impl Seat {
-    /// Pauses; false when it is time to stop.
+    /// Pauses; returns false if the client should stop.
     pub async fn goes_on(&mut self) -> bool {
         let most_us = 2 * self.pause.as_micros() as u64;
         tokio::time::sleep(Duration::from_micros(self.dice.below(most_us + 1))).await;
         !*self.stop.borrow()
     }
 
-    /// The same while calls of this client are open, which go on meanwhile; never more than so many.
+    /// Pauses likewise while polling the calls in `open`. First waits until fewer than `open_max`
+    /// are in flight.
     pub async fn goes_on_beside<C: Future>(
         &mut self,
         open: &mut FuturesUnordered<C>,
@@ -66,42 +67,42 @@ impl Seat {
         }
     }
 
-    /// A number that no other client of the workload has: this one's `turn`-th.
+    /// Returns this client's `turn`-th number, unique among the workload's clients.
     fn own(&self, turn: u64) -> u64 {
         turn << 8 | u64::from(self.number)
     }
 }
 
-/// Something that clients do together, in a keyspace of its own, and that can be judged.
+/// A checkable workload with its own keyspace.
 pub trait Workload: 'static {
-    /// What is taken down of each call.
+    /// The record of one call.
     type Act: Clone + Send + Serialize + DeserializeOwned + 'static;
-    /// Its name, also of its keyspace and its history.
+    /// The name of the workload, its keyspace and its history.
     const NAME: &'static str;
-    /// How many clients.
+    /// Number of clients.
     const CLIENTS: u32;
-    /// Between two operations of one client.
+    /// Mean pause between a client's operations.
     const PAUSE: Duration;
 
-    /// The keyspace that it needs.
+    /// Returns the keyspace that the workload needs.
     fn keyspace() -> NewKeyspace {
         NewKeyspace::new(Self::NAME)
     }
 
-    /// One client's work, until it is told to stop.
+    /// Runs one client until the stop signal.
     fn work(seat: Seat, calls: Calls<Self::Act>) -> impl Future<Output = ()> + Send;
 
-    /// Reads what is there when all have stopped; an error when that can't be read.
+    /// Reads the final state after all clients have stopped.
     fn look(
         client: Client,
         calls: Calls<Self::Act>,
     ) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// What a history breaks.
+    /// Returns the violations in a history.
     fn judge(calls: &[Call<Self::Act>]) -> Vec<Violation>;
 }
 
-/// What an error leaves known of a write.
+/// Maps a write's error to its outcome.
 fn end_of(error: &Error) -> End {
     match error.outcome() {
         Outcome::NotApplied => End::Fail,

@@ -1,5 +1,5 @@
-//! Owns what RocksDB does alone, used as its own users would: a plain database with a write-ahead log,
-//! the same keys and values, nothing of ours around it.
+//! Benchmarks plain RocksDB: a typical configuration with a write-ahead log, the same keys and
+//! values, and no Coracle code.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use crate::tally::Tally;
 use crate::witness;
 use crate::workload::{Workload, key};
 
-/// As much as a node of a measured cluster has.
+/// Block cache size: the memory budget of a benchmarked node.
 const CACHE_BYTES: usize = 2 << 30;
 
-/// Keys of one batch while it is loaded.
+/// Keys per write batch during the initial load.
 const LOAD_BATCH: u64 = 1_000;
 
-/// A database with every key written once. Dropping it removes it.
+/// A preloaded database. Dropping it removes its files.
 pub struct Alone {
     db: Arc<DB>,
     workload: Workload,
@@ -46,7 +46,7 @@ fn synced() -> WriteOptions {
 }
 
 impl Alone {
-    /// A database with the keys of a workload.
+    /// Creates a database that holds the workload's keys.
     pub fn load(dir: &Path, workload: &Workload) -> Result<Alone, Failure> {
         let dir = tempfile::Builder::new().prefix("coracle-bench-rocksdb-").tempdir_in(dir);
         let dir = dir.map_err(Failure::of("make a directory"))?;
@@ -64,12 +64,12 @@ impl Alone {
         db.flush().map_err(Failure::of("flush RocksDB"))?;
         db.compact_range(None::<&[u8]>, None::<&[u8]>);
         let alone = Alone { db: Arc::new(db), workload: workload.clone(), _dir: dir };
-        // Into the cache, as what it is compared with has it.
+        // Warm the cache, as for the other systems.
         alone.scan()?;
         Ok(alone)
     }
 
-    /// Reads keys from so many threads; the rate is that of all of them.
+    /// Reads keys from `threads` threads and returns their combined rate.
     pub fn gets(&self, threads: usize, window: Duration) -> Result<f64, Failure> {
         rate(threads, window, |thread| {
             let (db, mut choices) = (self.db.clone(), self.workload.choices(thread));
@@ -86,12 +86,12 @@ impl Alone {
         })
     }
 
-    /// Writes batches of so many puts from so many threads, each batch with a sync.
+    /// Writes synced batches of `batch` puts from `threads` threads and returns puts per second.
     pub fn puts(&self, threads: usize, batch: usize, window: Duration) -> Result<f64, Failure> {
         rate(threads, window, |thread| writer(self.db.clone(), &self.workload, thread, batch))
     }
 
-    /// Walks over everything, by one iterator: bytes of keys and values.
+    /// Scans all keys with one iterator and returns the bytes of keys and values.
     pub fn scan(&self) -> Result<u64, Failure> {
         let mut bytes = 0;
         let mut iterator = self.db.raw_iterator_opt(ReadOptions::default());
@@ -105,8 +105,8 @@ impl Alone {
     }
 }
 
-/// Three databases, each written by one thread in batches of so many puts with one sync each: what
-/// three replicas would do that had nothing else to do. Puts a second that all three have.
+/// Models three replicas without overhead: three databases, each written by one thread in synced
+/// batches of `batch` puts. Returns puts per second per database.
 pub fn three(
     dir: &Path,
     workload: &Workload,
@@ -140,7 +140,7 @@ fn writer(
     }
 }
 
-/// Lets threads do the same for so long; what they count, per second, together.
+/// Runs a step repeatedly on `threads` threads for `window` and returns their combined rate.
 fn rate<F: FnMut() -> Result<u64, Failure> + Send>(
     threads: usize,
     window: Duration,
@@ -166,7 +166,7 @@ fn rate<F: FnMut() -> Result<u64, Failure> + Send>(
     rates.into_iter().sum()
 }
 
-/// Synced writes, one at a time, from one thread: what a put costs that shares its sync with none.
+/// Measures the latency of a put without group commit: one thread, one sync per put.
 pub fn singly(alone: &Alone, window: Duration) -> Result<Tally, Failure> {
     let mut write = writer(alone.db.clone(), &alone.workload, 0, 1);
     let (began, mut tally) = (Instant::now(), Tally::default());

@@ -1,5 +1,5 @@
-//! Owns the disk's limit: blocks written one after the other into a reserved file, as the Raft log
-//! does it, and each synced before the next. Goes through the log's own file seam.
+//! Measures the disk's sync rate with the Raft log's access pattern: sequential writes to a
+//! preallocated file, each synced before the next. Uses the same `Fs` as the log.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,11 +10,11 @@ use coracle_storage::fs::{File, Fs, OpenMode, RealFs};
 use crate::failure::Failure;
 use crate::tally::Tally;
 
-/// A segment's length: then the writer begins again at the front.
+/// File size, equal to a log segment. The writer wraps around at the end.
 const FILE_BYTES: u64 = 64 << 20;
 
-/// Writes blocks of `block_bytes` for so long, by so many writers with a file each in `dir`. The
-/// tally is of all of them together.
+/// Writes blocks of `block_bytes` for `window`, with one file in `dir` per writer. Returns the
+/// combined statistics.
 pub fn run(
     dir: &Path,
     writers: usize,

@@ -1,5 +1,5 @@
-//! Owns the limit of gRPC on this machine: a server that answers every operation with nothing, and
-//! callers that send it the frames that a pipeline would.
+//! Measures the gRPC limit of this machine: callers send pipeline frames to a server that returns
+//! empty responses.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::peer::etcd::dial;
 use crate::witness;
 use crate::workload::{Choices, Kind, Workload, key};
 
-/// A server that does nothing.
+/// A server that returns empty responses.
 struct Nothing;
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -86,7 +86,7 @@ impl KvService for Nothing {
     }
 }
 
-/// Serves until the process ends.
+/// Serves until the process exits.
 pub async fn serve(address: SocketAddr) -> Result<(), Failure> {
     let listener = TcpListener::bind(address).await;
     let listener = listener.map_err(Failure::of(format!("listen on {address}")))?;
@@ -96,22 +96,22 @@ pub async fn serve(address: SocketAddr) -> Result<(), Failure> {
     served.map_err(Failure::of("serve"))
 }
 
-/// How frames are sent.
+/// Options for sending frames.
 #[derive(Clone, Copy, Debug)]
 pub struct Frames {
-    /// Streams, each on a connection of its own: one for each node.
+    /// Number of streams. Each models one node and has its own connection.
     pub streams: usize,
-    /// Frames of a stream that are unanswered.
+    /// Frames in flight per stream.
     pub in_flight: usize,
-    /// Operations of a frame.
+    /// Operations per frame.
     pub operations: usize,
-    /// What they are: gets or puts.
+    /// Operation type: get or put.
     pub kind: Kind,
-    /// How long.
+    /// Measurement time.
     pub window: Duration,
 }
 
-/// Sends frames of a workload's operations to a server that echoes; operations a second.
+/// Sends the workload's operations to an echo server and returns operations per second.
 pub async fn frames(
     address: SocketAddr,
     workload: &Workload,
@@ -154,7 +154,7 @@ async fn stream_of(
     Ok(done)
 }
 
-/// What a pipeline sends: keys and values as the client would, one buffer each.
+/// Builds a pipeline frame as the client would, with one buffer per key and value.
 fn frame(choices: &mut Choices, frames: Frames) -> v1::PipelineRequests {
     let request = |id| {
         let (number, keyspace) = (choices.number(), "default".to_owned());
@@ -202,7 +202,7 @@ mod tests {
         for kind in [Kind::Get, Kind::Put] {
             let plan = Frames { streams: 2, in_flight: 2, operations: 10, kind, window };
             let mut echoed = frames(address, &workload, plan).await;
-            // It may not listen yet.
+            // The server may not be listening yet.
             while echoed.is_err() && !serving.is_finished() {
                 tokio::task::yield_now().await;
                 echoed = frames(address, &workload, plan).await;

@@ -1,5 +1,5 @@
-//! Owns the limit of one replica's state store: batches of versions, as `apply` writes them, into a
-//! store with a node's options and without a write-ahead log. One writer, since a replica has one.
+//! Measures the write limit of one replica's state store: batches of versions as `apply` writes
+//! them, with a node's options and no write-ahead log. Uses one writer, as a replica does.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,18 +11,18 @@ use crate::failure::Failure;
 use crate::tally::Tally;
 use crate::workload::Workload;
 
-/// What was measured.
+/// Result of a run.
 #[derive(Clone, Debug)]
 pub struct Written {
-    /// Of the batches.
+    /// Count and latencies of the write batches.
     pub batches: Tally,
-    /// Puts in all of them, per second that the store was at work.
+    /// Puts per second of time spent in the store.
     pub puts_per_second: f64,
-    /// The flush behind them, which makes the rest durable.
+    /// Duration of the final flush, which makes the remaining writes durable.
     pub flush: Duration,
 }
 
-/// Writes batches of so many puts for so long, to a store in `dir`.
+/// Writes batches of `batch_puts` puts to a store in `dir` for `window`.
 pub fn run(
     dir: &Path,
     workload: &Workload,
@@ -50,7 +50,7 @@ pub fn run(
             let (number, head) = (choices.number(), version.to_be_bytes());
             batch.put(key::data(1, &workload.key(number), version), choices.value(&head));
         }
-        // Only the store's part counts, not the making of what it is given.
+        // Time only the write, not building the batch.
         let handed_over = Instant::now();
         if handed_over.duration_since(began) >= window {
             break;

@@ -1,6 +1,5 @@
-//! Owns the counting of instructions: this program runs one part again under `valgrind`, which counts what
-//! all threads execute, once with the part's operations and once without. Their difference hardly depends
-//! on what else the machine does.
+//! Counts the instructions of a microbenchmark over all threads. Runs this binary under `valgrind`
+//! with and without the operations; the difference barely depends on other load on the machine.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -9,8 +8,8 @@ use tokio::process::Command;
 
 use crate::failure::Failure;
 
-/// What one operation of a part executes; `None` where `valgrind` is not installed. `without`: what this program
-/// executes without any, once that is known.
+/// Returns instructions per operation, or `None` if `valgrind` is not installed. `without` caches
+/// the count for a run with no operations.
 pub(super) async fn of(
     dir: &Path,
     part: &str,
@@ -18,7 +17,7 @@ pub(super) async fn of(
     without: &mut Option<u64>,
 ) -> Result<Option<f64>, Failure> {
     if cfg!(test) {
-        // This program is the tests'.
+        // The current executable is the test binary.
         return Ok(None);
     }
     if without.is_none() {
@@ -29,7 +28,7 @@ pub(super) async fn of(
     Ok(counted.map(|(with, done)| with.saturating_sub(without) as f64 / done.max(1) as f64))
 }
 
-/// Instructions of the whole run, and the operations that it did.
+/// Returns the instruction count and the operation count of one run.
 async fn run(dir: &Path, part: &str, operations: u64) -> Result<Option<(u64, u64)>, Failure> {
     let this = std::env::current_exe().map_err(Failure::of("find this program"))?;
     let mut valgrind = Command::new("valgrind");
@@ -51,7 +50,7 @@ async fn run(dir: &Path, part: &str, operations: u64) -> Result<Option<(u64, u64
     }
 }
 
-/// From what valgrind says in the end: `==7== I   refs:      1,234`.
+/// Parses valgrind's summary line: `==7== I   refs:      1,234`.
 fn instructions(said: &str) -> Option<u64> {
     let refs = said.lines().find_map(|line| {
         let (name, count) = line.rsplit_once(" refs:")?;

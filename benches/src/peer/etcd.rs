@@ -1,5 +1,5 @@
-//! Owns an etcd cluster of three processes on this machine, with etcd's defaults but for the quota
-//! that it needs to hold the data.
+//! Runs a local three-node etcd cluster with default settings, except for a quota large enough for
+//! the data.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -14,13 +14,13 @@ use crate::peer::etcd_api::{Kv, PutRequest};
 use crate::peer::{find, version};
 use crate::process::{Process, START_DEADLINE, free_ports};
 
-/// As etcd recommends for most.
+/// The cluster size that etcd recommends for most uses.
 const NODES: u8 = 3;
 
-/// As large as etcd allows it without a warning.
+/// The largest quota that etcd accepts without a warning.
 const QUOTA_BYTES: u64 = 8 << 30;
 
-/// A cluster that stands. Dropping it kills the nodes and removes their data.
+/// A running etcd cluster. Dropping it kills the nodes and removes their data.
 pub struct Etcd {
     nodes: Vec<Process>,
     addresses: Vec<SocketAddr>,
@@ -28,7 +28,7 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Starts a cluster and waits until it takes writes.
+    /// Starts a cluster and waits until it accepts writes.
     pub async fn start(dir: &Path) -> Result<Etcd, Failure> {
         let program = find("etcd")?;
         let dir = tempfile::Builder::new().prefix("coracle-bench-etcd-").tempdir_in(dir);
@@ -72,24 +72,24 @@ impl Etcd {
         Ok(Etcd { nodes, addresses, _dir: dir })
     }
 
-    /// What it is.
+    /// Returns the installed version.
     pub fn version() -> String {
         find("etcd").map_or("none".to_owned(), |program| version(&program))
     }
 
-    /// So many connections, to the nodes in turn.
+    /// Opens `connections` connections, round-robin over the nodes.
     pub fn connect(&self, connections: usize) -> Result<Vec<Kv>, Failure> {
         let addresses = self.addresses.iter().cycle().take(connections);
         addresses.map(|address| dial(*address).map(Kv::new)).collect()
     }
 
-    /// Processor time that all nodes have used so far.
+    /// Returns the total CPU time of all nodes.
     pub fn processor_time(&self) -> Duration {
         self.nodes.iter().map(Process::processor_time).sum()
     }
 }
 
-/// A connection that stands when it is first used.
+/// Creates a channel that connects on first use.
 pub fn dial(address: SocketAddr) -> Result<Channel, Failure> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
     let endpoint = endpoint.map_err(Failure::of(format!("dial {address}")))?;

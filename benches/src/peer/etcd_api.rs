@@ -1,6 +1,5 @@
-//! Owns the part of etcd's gRPC API that a load needs: the messages of `etcdserverpb.KV`, by their
-//! published field numbers, and the calls. Written by hand: of seven methods three are used, and of
-//! their fields few.
+//! Defines the subset of etcd's `etcdserverpb.KV` gRPC API that the load needs, with the published
+//! field numbers. Not generated, because only three methods and a few fields are used.
 
 use bytes::Bytes;
 use prost::Message;
@@ -27,18 +26,18 @@ pub struct RangeRequest {
     /// The first key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
-    /// Behind the last key; empty for the one key.
+    /// Exclusive end of the range; empty for a single key.
     #[prost(bytes = "bytes", tag = "2")]
     pub range_end: Bytes,
-    /// At most so many; 0 for all.
+    /// Maximum number of keys; 0 for no limit.
     #[prost(int64, tag = "3")]
     pub limit: i64,
 }
 
-/// What a range holds.
+/// Response to a range request.
 #[derive(Clone, PartialEq, Message)]
 pub struct RangeResponse {
-    /// In key order.
+    /// Entries in key order.
     #[prost(message, repeated, tag = "2")]
     pub kvs: Vec<KeyValue>,
 }
@@ -54,19 +53,19 @@ pub struct PutRequest {
     pub value: Bytes,
 }
 
-/// It was written.
+/// Response to a put.
 #[derive(Clone, PartialEq, Message)]
 pub struct PutResponse {}
 
 /// One operation of a transaction.
 #[derive(Clone, PartialEq, Message)]
 pub struct RequestOp {
-    /// Which.
+    /// The operation.
     #[prost(oneof = "Op", tags = "1, 2")]
     pub op: Option<Op>,
 }
 
-/// Which operation.
+/// Type of a transaction operation.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Op {
     /// See [`RangeRequest`].
@@ -77,39 +76,39 @@ pub enum Op {
     Put(PutRequest),
 }
 
-/// Operations that are done together, here without a condition.
+/// A transaction without conditions.
 #[derive(Clone, PartialEq, Message)]
 pub struct TxnRequest {
-    /// What is done.
+    /// The operations to run.
     #[prost(message, repeated, tag = "2")]
     pub success: Vec<RequestOp>,
 }
 
-/// What one of them did.
+/// Response to one operation of a transaction.
 #[derive(Clone, PartialEq, Message)]
 pub struct ResponseOp {
-    /// Of a range.
+    /// Set for a range request.
     #[prost(message, optional, tag = "1")]
     pub range: Option<RangeResponse>,
 }
 
-/// What they did.
+/// Response to a transaction.
 #[derive(Clone, PartialEq, Message)]
 pub struct TxnResponse {
-    /// Whether the conditions held: always, without any.
+    /// Whether the conditions held; always true without conditions.
     #[prost(bool, tag = "2")]
     pub succeeded: bool,
-    /// In their order.
+    /// Responses in request order.
     #[prost(message, repeated, tag = "3")]
     pub responses: Vec<ResponseOp>,
 }
 
-/// A caller of etcd's key-value service. Clones share the connection.
+/// A client of etcd's key-value service. Clones share the connection.
 #[derive(Clone)]
 pub struct Kv(Grpc<Channel>);
 
 impl Kv {
-    /// Over a connection.
+    /// Creates a client on `channel`.
     pub fn new(channel: Channel) -> Kv {
         Kv(Grpc::new(channel).max_decoding_message_size(64 << 20))
     }
@@ -155,7 +154,7 @@ mod tests {
         assert_eq!(txn.encode_to_vec(), b"\x12\x08\x12\x06\x0a\x01k\x12\x01v");
         let range = RangeRequest { key: "k".into(), range_end: Bytes::new(), limit: 3 };
         assert_eq!(range.encode_to_vec(), b"\x0a\x01k\x18\x03");
-        // A header, then a key with revisions, then count: as a server answers.
+        // A server's response: header, one key with revisions, count.
         let answer = b"\x0a\x02\x08\x01\x12\x0a\x0a\x01k\x10\x02\x18\x02\x20\x01\x2a\x01v\x20\x01";
         let mut answer = answer.to_vec();
         // The inner message's length: key, three numbers, value.

@@ -1,5 +1,5 @@
-//! Owns a single Redis server that syncs every write, and the few commands of its protocol that a load
-//! needs. The yardstick for one node: it replicates nothing.
+//! Runs a single Redis server that syncs every write, and implements the commands that the load
+//! needs. It is the reference for one node without replication.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -14,10 +14,10 @@ use crate::failure::Failure;
 use crate::peer::{find, version};
 use crate::process::{Process, START_DEADLINE, free_ports};
 
-/// Longest value that an answer may hold: beyond it the stream is out of step.
+/// Longest value accepted in a reply; a larger length means that framing was lost.
 const BULK_BYTES_MAX: usize = 64 << 20;
 
-/// A server that runs. Dropping it kills it and removes its data.
+/// A running Redis server. Dropping it kills the server and removes its data.
 pub struct Redis {
     process: Process,
     address: SocketAddr,
@@ -46,23 +46,23 @@ impl Redis {
         Ok(Redis { process, address, _dir: dir })
     }
 
-    /// What it is.
+    /// Returns the installed version.
     pub fn version() -> String {
         find("redis-server").map_or("none".to_owned(), |program| version(&program))
     }
 
-    /// A caller, with a connection of its own.
+    /// Returns a client with its own connection.
     pub fn port(&self) -> Port {
         Port::new(self.address)
     }
 
-    /// Processor time that it has used so far.
+    /// Returns the server's CPU time.
     pub fn processor_time(&self) -> Duration {
         self.process.processor_time()
     }
 }
 
-/// A caller. A clone has a connection of its own, made when it is first used.
+/// A Redis client. Each clone opens its own connection on first use.
 pub struct Port {
     address: SocketAddr,
     stream: Option<BufStream<TcpStream>>,
@@ -79,7 +79,7 @@ impl Port {
         Port { address, stream: None }
     }
 
-    /// `GET`.
+    /// Sends `GET`.
     pub async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, String> {
         match self.call(&[Bytes::from_static(b"GET"), key]).await? {
             Reply::Bulk(value) => Ok(value),
@@ -87,7 +87,7 @@ impl Port {
         }
     }
 
-    /// `SET`, or `MSET` of several.
+    /// Sends `MSET`.
     pub async fn put(&mut self, entries: Vec<(Bytes, Bytes)>) -> Result<(), String> {
         let mut command = vec![Bytes::from_static(b"MSET")];
         command.extend(entries.into_iter().flat_map(|(key, value)| [key, value]));
@@ -100,7 +100,7 @@ impl Port {
     async fn call(&mut self, command: &[Bytes]) -> Result<Reply, String> {
         let answer = self.exchange(command).await;
         if answer.is_err() {
-            // What comes next on it would be the answer to this.
+            // Reconnect, or the next command would read this command's reply.
             self.stream = None;
         }
         answer.map_err(|error| error.to_string())

@@ -1,6 +1,6 @@
-//! Nodes that are sick in a way that lasts: no room on the disk, a wrong clock, a directory from a copy.
-//! Owns what the commands `disk`, `clocks` and `copies` share: their namespaces, the order of their cases,
-//! and the verdict. Each case is a cluster of its own under a checked load.
+//! Tests persistent node problems: a full disk, a wrong clock, a copied data directory. Sets up the
+//! namespaces, runs the cases and prints the verdict for the commands `disk`, `clocks` and
+//! `copies`. Each case has its own cluster and checked load.
 
 mod status;
 mod scene;
@@ -17,39 +17,39 @@ use super::guard::Guard;
 use super::{clock, shell, tools};
 use crate::cluster::process;
 
-/// Findings that are told of a case.
+/// Maximum number of violations printed per case.
 const WRONG_MAX: usize = 12;
 
-/// Which command.
+/// A suite of cases; one per command.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Sickness {
-    /// Disks without room.
+    /// Full disks.
     Disk,
     /// Wrong clocks.
     Clocks,
-    /// Directories from copies.
+    /// Copied data directories.
     Copies,
 }
 
-/// What is asked for.
+/// Options for running a suite.
 #[derive(Clone, Debug)]
 pub struct Asked {
-    /// The server's program; `None` for the one beside this.
+    /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
-    /// Only these cases; empty for all.
+    /// Cases to run; empty for all.
     pub only: Vec<String>,
-    /// Only the cases that show most.
+    /// Whether to run only the most revealing cases.
     pub quick: bool,
-    /// What is drawn.
+    /// Random seed.
     pub seed: u64,
 }
 
-/// Why a case says nothing good.
+/// The reason a case did not pass.
 #[derive(Clone, Debug, Eq, PartialEq)]
 enum Broke {
-    /// The cluster did not do what it owes.
+    /// The cluster violated a guarantee.
     Finding(String),
-    /// The machine or the harness failed: nothing is known.
+    /// The machine or the harness failed, so the result is inconclusive.
     Untried(String),
 }
 
@@ -59,25 +59,25 @@ impl From<String> for Broke {
     }
 }
 
-/// Where a case plays.
+/// Inputs of one case.
 struct Room {
-    /// Its own folder.
+    /// The case's private directory.
     dir: PathBuf,
     program: PathBuf,
     seed: u64,
 }
 
-/// What a case has shown.
+/// Result of one case.
 #[derive(Debug, Default)]
 struct Shown {
     operations: u64,
-    /// By what it is known that the case was one, and how long things took.
+    /// Evidence that the fault took effect, and timings.
     told: Vec<String>,
     wrong: Vec<String>,
 }
 
 struct Case {
-    /// As it is asked for.
+    /// Name on the command line.
     name: &'static str,
     what: &'static str,
     is_quick: bool,
@@ -109,7 +109,7 @@ impl Sickness {
         }
     }
 
-    /// Those that are asked for; an error where there is no such case.
+    /// Returns the selected cases, or an error for an unknown name.
     fn wanted(self, asked: &Asked) -> Result<Vec<&'static Case>, String> {
         let (all, only) = (self.cases(), &asked.only);
         if let Some(other) = only.iter().find(|name| all.iter().all(|case| case.name != **name)) {
@@ -124,8 +124,8 @@ impl Sickness {
     }
 }
 
-/// Runs the cases, and says whether all held. `inside` says that it is already in namespaces of its own,
-/// and `flag` asks this program to say so.
+/// Runs the cases and returns whether all passed. Unless `inside` is set, re-executes this program
+/// in private namespaces with `flag` appended.
 pub fn run_cases(
     sickness: Sickness,
     asked: Asked,
@@ -143,9 +143,9 @@ pub fn run_cases(
     let prefix = format!("coracle-{}-", sickness.name());
     let scratch = tempfile::Builder::new().prefix(&prefix).tempdir();
     let scratch = scratch.map_err(|error| format!("a scratch directory: {error}"))?;
-    // Whatever ends this process: nothing is left of it but the logs of what went wrong.
+    // However this process exits, nothing remains except the logs of failed cases.
     let _guard = Guard::over(scratch.path())?;
-    // Clusters make folders of their own. Nobody has asked for another place before.
+    // Clusters create their own temporary directories. No earlier override exists.
     let _ = tempfile::env::override_temp_dir(scratch.path());
     clock::contain(scratch.path())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
@@ -169,7 +169,7 @@ pub fn run_cases(
         tell(&shown, began.elapsed().as_secs_f64());
         wrong += shown.wrong.len();
         if shown.wrong.is_empty() {
-            // It fails where it is gone already.
+            // Fails if the directory is already gone.
             let _ = std::fs::remove_dir_all(&dir);
         }
     }
@@ -194,7 +194,7 @@ fn tell(shown: &Shown, took: f64) {
     wrong.iter().take(WRONG_MAX).for_each(|line| println!("  WRONG: {line}"));
 }
 
-/// Leaves logs and histories behind, and nothing large.
+/// Keeps logs and histories and removes everything else.
 fn keep(scratch: tempfile::TempDir) -> PathBuf {
     let dir = scratch.keep();
     let is_told =
@@ -202,7 +202,7 @@ fn keep(scratch: tempfile::TempDir) -> PathBuf {
     for case in std::fs::read_dir(&dir).into_iter().flatten().flatten() {
         for entry in std::fs::read_dir(case.path()).into_iter().flatten().flatten() {
             let path = entry.path();
-            // What can't be removed is left over.
+            // Cleanup is best effort.
             let _ = match path.is_dir() {
                 true => std::fs::remove_dir_all(&path),
                 false if is_told(&path) => Ok(()),

@@ -1,5 +1,6 @@
-//! A chapter: a fresh cluster, all workloads, every fault a few times, and a verdict. Owns that order,
-//! and what is kept of it: histories always, disks where something was wrong.
+//! Executes one test run: starts a new cluster and all workloads, injects each fault a few times,
+//! and checks the histories. Always keeps the histories, and the disks after a violation. The
+//! journal and directory names call a test run a "chapter".
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,10 +19,10 @@ use super::net::Net;
 use super::round;
 use super::site::{NODES, Site};
 
-/// Before the first fault: caches fill, connections are made.
+/// Time before the first fault, for caches to fill and connections to open.
 const WARM_UP: Duration = Duration::from_secs(2);
 
-/// What a chapter needs from its run.
+/// Campaign state that a test run needs.
 pub(super) struct Frame<'a> {
     pub(super) dir: &'a Path,
     pub(super) net: Net,
@@ -29,14 +30,14 @@ pub(super) struct Frame<'a> {
     pub(super) journal: &'a mut Journal,
 }
 
-/// Runs the chapter of this number, with these strokes in their order.
+/// Executes the test run with the given number, injecting the faults in order.
 pub(super) async fn play(
     frame: &mut Frame<'_>,
     chapter: u32,
     strokes: &[&'static Kind],
 ) -> Result<Closed, String> {
     let dir = frame.dir.join(format!("chapter-{chapter}"));
-    // What an interrupted run has left.
+    // Remove leftovers of an interrupted campaign.
     let _ = fs::remove_dir_all(&dir);
     fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     let disks: Vec<PathBuf> = (0..NODES).map(|at| dir.join(format!("n{}", at + 1))).collect();
@@ -70,12 +71,12 @@ pub(super) async fn play(
 /// A cluster with its load.
 struct Stage {
     chapter: u32,
-    /// Of the chapter.
+    /// Seed of this test run.
     seed: u64,
     began: Instant,
     site: Site,
     load: Load,
-    /// How often each fault has struck.
+    /// Number of injections so far, by fault.
     times: BTreeMap<&'static str, u64>,
 }
 
@@ -92,7 +93,7 @@ impl Stage {
     async fn strike(&mut self, kind: &'static Kind) -> Result<Round, String> {
         let time = self.times.entry(kind.name).or_default();
         *time += 1;
-        // The same whichever faults come before it, so that it can be asked for alone.
+        // Independent of earlier faults, so that one fault can be reproduced alone.
         let dice = Dice::new(luck(self.seed, kind.name, *time));
         let (mut round, from) =
             round::strike(&mut self.site, &self.load.probes, kind, dice).await?;
@@ -102,7 +103,7 @@ impl Stage {
         Ok(round)
     }
 
-    /// Ends the load, and has everything judged.
+    /// Stops the load and runs the checkers.
     async fn clear(self, dir: &Path, rounds: &[Round], closed: &mut Closed) -> Result<(), String> {
         let judged = self.load.end(&self.site.cluster, dir).await?;
         closed.operations = judged.operations;
@@ -113,7 +114,8 @@ impl Stage {
     }
 }
 
-/// Losses by the fault under which the lost was written; by the one before, where it was none.
+/// Counts lost writes by the fault that was active when they were written, or else the preceding
+/// one.
 fn losses(found: &[Finding], rounds: &[Round]) -> BTreeMap<String, u64> {
     let mut lost = BTreeMap::new();
     for finding in found.iter().filter(|finding| finding.is_loss) {
@@ -125,7 +127,7 @@ fn losses(found: &[Finding], rounds: &[Round]) -> BTreeMap<String, u64> {
     lost
 }
 
-/// Disks that nobody has to look at take room.
+/// Removes disks that are not needed for debugging.
 fn clear(disks: &[PathBuf]) {
     for disk in disks {
         let _ = fs::remove_file(disk.with_extension("img"));
@@ -133,7 +135,7 @@ fn clear(disks: &[PathBuf]) {
     }
 }
 
-/// What is drawn for one stroke (FNV-1a).
+/// Derives the seed of one injection (FNV-1a).
 fn luck(seed: u64, fault: &str, time: u64) -> u64 {
     let bytes = seed.to_le_bytes().into_iter().chain(fault.bytes()).chain(time.to_le_bytes());
     let fold = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);

@@ -1,6 +1,5 @@
-//! The time that a node is told. Owns the file that says how wrong it is; the node's process reads it
-//! through a library that stands between it and the system. Time that only runs (timeouts, leases) is
-//! as ever.
+//! Shifts a node's wall clock with libfaketime, which reads the offset from a file. Monotonic time
+//! (timeouts, leases) is unaffected.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,14 +9,15 @@ use tokio::time::Instant;
 use super::{shell, tools};
 use crate::cluster::process::http_get;
 
-/// How far ahead of its own clock a node finds another one's.
+/// Metric for how far a peer's clock is ahead of the node's own.
 const METRIC: &str = "coracle_clock_offset_seconds{";
 const POLL: Duration = Duration::from_millis(50);
 
-/// Where the library keeps something for each process, for ever where that is killed.
+/// Directory of libfaketime's per-process files, which leak when a process is killed.
 const SHARED: &str = "/dev/shm";
 
-/// What is left there goes with our mounts. `dir` is where the run has its files.
+/// Mounts a private `/dev/shm`, so that leaked files vanish with the namespace. Skipped if it would
+/// hide the working directory `dir`.
 pub(super) fn contain(dir: &Path) -> Result<(), String> {
     if dir.starts_with(SHARED) {
         return Ok(());
@@ -32,14 +32,14 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// One that is right.
+    /// Creates a clock with no offset.
     pub(super) fn make(file: PathBuf) -> Result<Clock, String> {
         let clock = Clock { file, library: tools::faketime() };
         clock.set(0)?;
         Ok(clock)
     }
 
-    /// What starts a program by this clock, as the same process.
+    /// Returns the command prefix that execs a program under this clock.
     pub(super) fn through(&self) -> Vec<String> {
         let Some(library) = &self.library else { return Vec::new() };
         vec![
@@ -47,12 +47,12 @@ impl Clock {
             format!("LD_PRELOAD={}", library.display()),
             format!("FAKETIME_TIMESTAMP_FILE={}", self.file.display()),
             "FAKETIME_DONT_FAKE_MONOTONIC=1".to_owned(),
-            // The file counts at once, and not some seconds later.
+            // Apply changes to the file immediately, not after several seconds.
             "FAKETIME_NO_CACHE=1".to_owned(),
         ]
     }
 
-    /// An error where nothing stands between process and system.
+    /// Fails if libfaketime is not available.
     pub(super) fn is_ours(&self) -> Result<(), String> {
         match self.library {
             Some(_) => Ok(()),
@@ -60,22 +60,22 @@ impl Clock {
         }
     }
 
-    /// From now on it is wrong by so much.
+    /// Sets the clock's offset.
     pub(super) fn set(&self, seconds: i64) -> Result<(), String> {
         let new = self.file.with_extension("new");
         let written = std::fs::write(&new, format!("{seconds:+}\n"));
-        // At once: half a file would be another time.
+        // Replace the file atomically: a partial one would mean a different offset.
         let written = written.and_then(|()| std::fs::rename(&new, &self.file));
         written.map_err(|error| format!("{}: {error}", self.file.display()))
     }
 }
 
-/// Waits until the node at this address finds its clock wrong by so much, beside another one's: it compares
-/// them all the time. An error when it does not in time.
+/// Waits until the node's metrics show an offset of `seconds` relative to a peer. Fails after
+/// `within`.
 pub(super) async fn is_noticed(http: &str, seconds: i64, within: Duration) -> Result<(), String> {
     let began = Instant::now();
     loop {
-        // It may only just start.
+        // The node may still be starting.
         let metrics = http_get(http, "/metrics").await.unwrap_or_default();
         if offsets(&metrics).any(|offset| (offset + seconds as f64).abs() < 1.0) {
             return Ok(());

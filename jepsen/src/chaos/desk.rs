@@ -1,4 +1,5 @@
-//! The workloads of a run, side by side. Owns the list, their clients, and the files of their histories.
+//! Lists the concurrent workloads, starts their clients, and writes and rechecks their history
+//! files.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Write};
@@ -22,21 +23,21 @@ use crate::trace::{Detail, Trace};
 use crate::workload::register::{Caller, Load, Worker};
 use crate::workload::{Seat, Workload, bank, counter, expiry, list, scan, session, set};
 
-/// Registers are read by so many clients at a time; more make the search for an order dear.
+/// Concurrent register clients; more would make the linearizability search expensive.
 const REGISTER_CLIENTS: u32 = 5;
 const REGISTERS: Load = Load { keys: 12, value_bytes: 32, pause_ms_max: 150, open_max: 1 };
 
-/// What a judge has found.
+/// A violation found by a checker.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) struct Finding {
     pub(super) text: String,
-    /// An acknowledged write is gone.
+    /// Whether an acknowledged write was lost.
     pub(super) is_loss: bool,
-    /// When what it is about was done.
+    /// Time of the operation involved.
     pub(super) at_us: Option<u64>,
 }
 
-/// Everything that a workload needs to begin.
+/// Context for starting a workload.
 pub(super) struct Opening<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) dice: &'a mut Dice,
@@ -44,30 +45,30 @@ pub(super) struct Opening<'a> {
     pub(super) tasks: &'a mut JoinSet<()>,
 }
 
-/// One workload, whatever it takes down.
+/// A workload, independent of its history type.
 pub(super) trait Desk {
     fn name(&self) -> &'static str;
 
-    /// Seats its clients.
+    /// Starts the workload's clients.
     fn open(&self, opening: Opening<'_>) -> Result<(), String>;
 
-    /// Reads what is there when all have stopped.
+    /// Reads the final state after all clients have stopped.
     fn look(&self, client: Client) -> BoxFuture<'static, Result<(), String>>;
 
-    /// How many operations have ended.
+    /// Returns the number of completed operations.
     fn count(&self) -> usize;
 
-    /// Writes its history, one JSON object a line.
+    /// Writes the history, one JSON object per line.
     fn write(&self, out: &mut dyn Write) -> std::io::Result<()>;
 
-    /// Judges what was taken down.
+    /// Checks the recorded history.
     fn judge(&self) -> Vec<Finding>;
 
-    /// Judges what was written.
+    /// Checks a history file.
     fn judge_file(&self, file: File) -> Result<Vec<Finding>, String>;
 }
 
-/// All workloads, with nothing taken down yet.
+/// Creates all workloads with empty histories.
 pub(super) fn all(began: Instant) -> Vec<Box<dyn Desk>> {
     vec![
         Box::new(Registers { recorder: Recorder::default(), trace: Trace::begin(Detail::Silent) }),
@@ -81,7 +82,7 @@ pub(super) fn all(began: Instant) -> Vec<Box<dyn Desk>> {
     ]
 }
 
-/// Makes the keyspaces of all of them, and the probes'. Registers are in the default one.
+/// Creates the keyspaces of the workloads and probes. Registers use the default keyspace.
 pub(super) async fn keyspaces(client: &Client, probes: &str) -> Result<(), String> {
     let names = [set::Set::NAME, counter::Counter::NAME, bank::Bank::NAME, list::List::NAME];
     let more = [session::Session::NAME, scan::Scan::NAME, expiry::Expiry::NAME, probes];
@@ -96,7 +97,7 @@ pub(super) async fn keyspaces(client: &Client, probes: &str) -> Result<(), Strin
     Ok(())
 }
 
-/// A workload that takes down calls.
+/// Adapter for a workload that records calls.
 struct Of<W: Workload>(Calls<W::Act>);
 
 impl<W: Workload> Desk for Of<W> {
@@ -153,7 +154,7 @@ fn finding(name: &str, violation: &Violation, at: impl Fn(u64) -> Option<u64>) -
     }
 }
 
-/// Registers have both judges, and a history of their own kind.
+/// The register workload, which has its own history type and two checkers.
 struct Registers {
     recorder: Recorder,
     trace: Trace,
@@ -164,7 +165,7 @@ impl Registers {
 
     fn worker(&self, number: u32, client: Client, luck: u64) -> Worker {
         let (recorder, trace) = (self.recorder.clone(), self.trace.clone());
-        // Situations are what simulated nodes tell of themselves.
+        // Only simulated nodes report situations.
         let sightings = Sightings::default();
         let caller = Caller { number, client, recorder, trace, sightings };
         Worker::new(caller, Dice::new(luck), REGISTERS)
@@ -218,7 +219,7 @@ fn judge_registers(history: &History) -> Vec<Finding> {
     found.map(|violation| finding(Registers::NAME, &violation, at)).collect()
 }
 
-/// Writes all histories into a folder.
+/// Writes all histories into `dir`.
 pub(super) fn write(desks: &[Box<dyn Desk>], dir: &Path) -> Result<(), String> {
     for desk in desks {
         let path = dir.join(desk.name()).with_extension("jsonl");
@@ -232,7 +233,7 @@ pub(super) fn write(desks: &[Box<dyn Desk>], dir: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Judges again what a run has written; false when anything is wrong.
+/// Rechecks the histories of a campaign. Returns false if there is a violation.
 pub fn replay(dir: &Path) -> Result<bool, String> {
     let failed = |error: std::io::Error| format!("{}: {error}", dir.display());
     let mut folders = vec![dir.to_owned()];

@@ -1,5 +1,5 @@
-//! A small disk for each node: a sparse file with a file system in it. Owns what disks can suffer. Where
-//! the machine has no loop devices, a node has a plain folder, and its disk suffers nothing.
+//! Gives each node a small disk, a file system in a sparse file, and injects disk faults. Without
+//! loop devices, a node gets a plain directory that supports no such faults.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -12,15 +12,15 @@ use rustix::io::Errno;
 
 use super::shell::{run, sh};
 
-/// Room for what a node keeps in a run, thrice.
+/// Disk size: three times a node's data in one test run.
 pub(super) const BYTES: u64 = 1 << 30;
-/// What fills a disk.
+/// Name of the file that fills a disk.
 const FILLER: &str = "filler";
-/// Less is no room for anything.
+/// Free space below which a disk counts as full.
 const FULL_BELOW: u64 = 64 << 10;
-/// A node may give room back while its disk is filled: that is taken as well, so often.
+/// Maximum attempts to fill a disk, because the node may free space concurrently.
 const FILLS_MAX: usize = 10;
-/// What was written and not synced.
+/// Name of an unsynced file that a power cut must lose.
 const WITNESS: &str = "unsynced";
 const LOST: &[u8] = b"lost";
 
@@ -28,12 +28,12 @@ const LOST: &[u8] = b"lost";
 pub(super) struct Disk {
     image: PathBuf,
     folder: PathBuf,
-    /// Why it is none; see the module.
+    /// The mount error, if this is a plain directory.
     missing: Option<String>,
 }
 
 impl Disk {
-    /// Makes and mounts one of this size: `NAME.img`, and the folder `NAME`.
+    /// Creates the image `NAME.img` of the given size and mounts it at `NAME`.
     pub(super) fn make(dir: &Path, name: &str, bytes: u64) -> Result<Disk, String> {
         let (image, folder) = (dir.join(name).with_extension("img"), dir.join(name));
         let failed = |error: io::Error| format!("{}: {error}", folder.display());
@@ -45,12 +45,12 @@ impl Disk {
         Ok(disk)
     }
 
-    /// Where its files are.
+    /// Returns the mount point.
     pub(super) fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// An error where it is a plain folder.
+    /// Fails if this is a plain directory.
     pub(super) fn is_real(&self) -> Result<(), String> {
         self.missing.clone().map_or(Ok(()), |why| Err(format!("no loop devices: {why}")))
     }
@@ -60,19 +60,19 @@ impl Disk {
         run(&["mount", "-o", "loop", &image.to_string(), &folder.to_string()]).map(drop)
     }
 
-    /// Lets every write hang, or go on.
+    /// Blocks or unblocks all writes.
     pub(super) fn freeze(&self, frozen: bool) -> Result<(), String> {
         let how = if frozen { "--freeze" } else { "--unfreeze" };
         run(&["fsfreeze", how, &self.folder.display().to_string()]).map(drop)
     }
 
-    /// Lets writes go on, if they hang.
+    /// Unblocks writes if the disk is frozen.
     pub(super) fn thaw(&self) {
-        // It fails where they do not.
+        // Fails if the disk is not frozen.
         let _ = self.freeze(false);
     }
 
-    /// Takes all room that is left; an error where there is some afterwards.
+    /// Consumes all free space; fails if some remains.
     pub(super) fn fill(&self) -> Result<(), String> {
         for _ in 0..FILLS_MAX {
             self.take(u64::MAX)?;
@@ -83,18 +83,18 @@ impl Disk {
         Err(format!("{} bytes are still free", self.free()?))
     }
 
-    /// Takes room until no more than this is free, as far as there is so much.
+    /// Consumes space until at most `bytes` are free.
     pub(super) fn leave(&self, bytes: u64) -> Result<(), String> {
         self.take(self.free()?.saturating_sub(bytes))
     }
 
-    /// Takes so much room, or all that there is, on top of what was taken before.
+    /// Grows the filler file by `bytes`, or by all free space.
     fn take(&self, bytes: u64) -> Result<(), String> {
         let filler = self.folder.join(FILLER);
         let failed = |error: io::Error| format!("{}: {error}", filler.display());
         let file = OpenOptions::new().create(true).append(true).open(&filler).map_err(failed)?;
         let began = file.metadata().map_err(failed)?.len();
-        // In smaller and smaller pieces: what does not fit whole is not taken at all.
+        // Use ever smaller pieces, because an allocation that does not fit fails entirely.
         let (mut taken, mut piece) = (0, 64 << 20);
         while piece >= 4_096 && taken < bytes {
             let next = bytes.saturating_sub(taken).clamp(4_096, piece);
@@ -107,33 +107,33 @@ impl Disk {
         Ok(())
     }
 
-    /// What is free, in bytes.
+    /// Returns the free space in bytes.
     pub(super) fn free(&self) -> Result<u64, String> {
         let space = statvfs(&self.folder).map_err(|error| error.to_string())?;
         Ok(space.f_bavail * space.f_frsize)
     }
 
-    /// Ends [`Disk::fill`], for good: what is not synced comes back when the power is cut.
+    /// Undoes [`Disk::fill`] durably: without a sync, a power cut would bring the filler back.
     pub(super) fn empty(&self) -> Result<(), String> {
         let removed = fs::remove_file(self.folder.join(FILLER))
             .and_then(|()| File::open(&self.folder)?.sync_all());
         removed.map_err(|error| error.to_string())
     }
 
-    /// Keeps it as it is at this moment, in a file, as the snapshot of a volume does. Whoever writes to it is stopped.
+    /// Copies the disk to a file, like a volume snapshot. The caller must pause the node first.
     pub(super) fn snapshot(&self, to: &Path) -> Result<(), String> {
         run(&["sync", "--file-system", &self.folder.display().to_string()])?;
         copy(&self.image, to)
     }
 
-    /// Puts it back to such a file, with no process on it.
+    /// Reverts the disk to a snapshot. No process may be using it.
     pub(super) fn revert(&self, from: &Path) -> Result<(), String> {
         sh(&format!("umount {}", self.folder.display()))?;
         copy(from, &self.image)?;
         self.mount()
     }
 
-    /// From now on nothing reaches the disk, and what was not synced never does.
+    /// Simulates a power cut: discards unsynced data and rejects further writes.
     pub(super) fn cut_power(&self) -> Result<(), String> {
         let failed = |error: io::Error| format!("{}: {error}", self.folder.display());
         fs::write(self.folder.join(WITNESS), LOST).map_err(failed)?;
@@ -141,11 +141,12 @@ impl Disk {
         shut_down(&folder).map_err(|error| failed(error.into()))
     }
 
-    /// The power is back, with no process on the disk. An error when what was not synced is there.
+    /// Remounts after a power cut. No process may be using the disk. Fails if unsynced data
+    /// survived.
     pub(super) fn restore_power(&self) -> Result<(), String> {
         sh(&format!("umount {}", self.folder.display()))?;
         self.mount()?;
-        // Its name may be there: whoever syncs another file writes the names out, and not the bytes.
+        // The file may exist: syncing another file persists its name, but not its data.
         match fs::read(self.folder.join(WITNESS)) {
             Ok(bytes) if bytes == LOST => {
                 Err("the power cut lost nothing: what was not synced is there".to_owned())
@@ -157,29 +158,29 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // It is not mounted where it could not be; and nothing is left of our mounts when we end.
+        // The mount may have failed; any remaining mount vanishes with the namespace.
         let _ = run(&["umount", &self.folder.display().to_string()]);
     }
 }
 
-/// With its holes, or every copy would take the whole size.
+/// Copies a file sparsely, so that the copy does not occupy the full disk size.
 fn copy(from: &Path, to: &Path) -> Result<(), String> {
     let (from, to) = (from.display().to_string(), to.display().to_string());
     run(&["cp", "--sparse=always", &from, &to]).map(drop)
 }
 
-/// Stops an ext4 as a power cut does: not even its own journal is written out.
+/// Shuts down an ext4 file system as a power cut would, without flushing its journal.
 #[allow(unsafe_code, reason = "the kernel's interface; no safe one has this call")]
 fn shut_down(folder: &File) -> Result<(), Errno> {
     use rustix::ioctl::{Setter, ioctl, opcode};
     const EXT4_IOC_SHUTDOWN: rustix::ioctl::Opcode = opcode::read::<u32>(b'X', 125);
     const WITHOUT_LOG_FLUSH: u32 = 2;
-    // SAFETY: the call reads one `u32` behind the pointer, which is what it is given.
+    // SAFETY: the ioctl reads one `u32` through its pointer, and `Setter` passes one.
     unsafe { ioctl(folder, Setter::<EXT4_IOC_SHUTDOWN, u32>::new(WITHOUT_LOG_FLUSH)) }
 }
 
-/// Turns some bits of a file around, in places that hold something; returns the first place. The file
-/// system does not notice. The last `spared` bytes that hold something stay as they are.
+/// Flips `bits` bits in nonzero bytes of a file, unnoticed by the file system, and returns the
+/// lowest offset changed. Leaves the last `spared` bytes of data intact.
 pub(super) fn flip(
     path: &Path,
     bits: usize,
@@ -205,7 +206,7 @@ pub(super) fn flip(
     Ok(first)
 }
 
-/// All files below a folder with this ending.
+/// Lists all files with the given extension under a directory, recursively.
 pub(super) fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut folders = vec![folder.to_owned()];

@@ -1,8 +1,8 @@
-//! What can be done to a site. Owns the list of faults and what each has to say of itself; each stands
-//! in a file of its own.
+//! Defines the fault interface and lists the faults that can be injected into a testbed. The
+//! submodules implement them.
 //!
-//! A fault answers whether it was installed, and has looked whether it bites: one that did nothing says
-//! nothing about the cluster. What it has done, it undoes.
+//! Each fault verifies that it took effect, because an ineffective fault proves nothing about the
+//! cluster. Each fault also undoes its own changes.
 
 mod bits;
 mod clocks;
@@ -21,12 +21,12 @@ use futures_util::future::LocalBoxFuture;
 
 use super::site::{Site, Target};
 
-/// Why a fault says nothing.
+/// The reason an injection does not count.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum Missed {
-    /// This machine can't do it.
+    /// This machine does not support the fault.
     Skipped(String),
-    /// It may have struck, or not.
+    /// The fault may or may not have taken effect.
     Indeterminate(String),
 }
 
@@ -36,14 +36,14 @@ impl From<String> for Missed {
     }
 }
 
-/// What a fault has seen of itself.
+/// Observations from a successful injection.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(super) struct Installed {
-    /// By what it is known to bite.
+    /// Evidence that the fault took effect.
     pub(super) evidence: String,
-    /// Promises of the cluster that it saw broken.
+    /// Violated guarantees seen during the injection.
     pub(super) broken: Vec<String>,
-    /// How long the struck node went on leading, where that is measured.
+    /// Time for which the target stayed leader, if measured.
     pub(super) led_on: Option<Duration>,
 }
 
@@ -53,43 +53,43 @@ impl Installed {
     }
 }
 
-/// What faults do takes time.
+/// Future returned by a fault's methods.
 type Doing<'a, T> = LocalBoxFuture<'a, T>;
 
-/// One stroke.
+/// One injection of a fault.
 pub(super) trait Fault {
-    /// Strikes, and looks whether it bites.
+    /// Injects the fault and verifies its effect.
     fn install<'a>(
         &'a mut self,
         site: &'a mut Site,
         target: &'a Target,
     ) -> Doing<'a, Result<Installed, Missed>>;
 
-    /// Undoes it, also where it was installed in part. Nodes that have ended are started by others.
+    /// Undoes the fault, even after a partial injection. The caller restarts exited nodes.
     fn heal<'a>(&'a mut self, site: &'a mut Site) -> Doing<'a, Result<(), String>>;
 }
 
-/// What a cluster owes while a fault lasts.
+/// Availability required while a fault is active.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Owes {
-    /// All reads and writes flow again before it ends.
+    /// Reads and writes must resume before the fault is healed.
     All,
-    /// Reads flow.
+    /// Reads must resume.
     Reads,
-    /// Nothing: no majority is left.
+    /// None, because no majority remains.
     Nothing,
 }
 
 /// A kind of fault.
 pub(super) struct Kind {
-    /// As it is asked for.
+    /// Name on the command line.
     pub(super) name: &'static str,
-    /// As the table tells it.
+    /// Description in the failover table.
     pub(super) what: &'static str,
-    /// It lasts at least so long.
+    /// Minimum duration.
     pub(super) lasts: Duration,
     pub(super) owes: Owes,
-    /// Nodes may end by themselves meanwhile.
+    /// Whether nodes may exit on their own during the fault.
     pub(super) may_end: bool,
     pub(super) make: fn() -> Box<dyn Fault>,
 }
@@ -104,7 +104,7 @@ const fn kind(
     Kind { name, what, lasts, owes: Owes::All, may_end: false, make }
 }
 
-/// All of them; short ones first.
+/// All faults, shortest first.
 pub(super) const KINDS: &[Kind] = &[
     kind("crash", "the leader is killed (SIGKILL)", 1_000, crash::leader),
     kind("pause", "the leader is stopped for 2 s (SIGSTOP)", 2_000, pause::make),
@@ -134,7 +134,7 @@ pub(super) const KINDS: &[Kind] = &[
 const FULL: &str = "the leader's disk is full for 2 s";
 const BITS: &str = "bits flip in the leader's tables, while it runs or not";
 
-/// The names of all faults.
+/// Returns the names of all faults.
 pub fn names() -> impl Iterator<Item = &'static str> {
     KINDS.iter().map(|kind| kind.name)
 }

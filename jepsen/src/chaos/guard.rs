@@ -1,15 +1,16 @@
-//! The guard: a process that outlives the harness by a moment. Owns what is undone when that dies.
+//! Starts a guard process that briefly outlives the harness and cleans up if the harness dies.
 //!
-//! The kernel takes namespaces, mounts and loop devices back when the last process in them has ended.
-//! Two kinds of process would never end: those that were stopped, and those that wait for a frozen disk.
+//! The kernel releases namespaces, mounts and loop devices when their last process exits. Without
+//! the guard, stopped processes and processes blocked on a frozen disk would never exit.
 
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// Reads until the harness has said a word, or is gone. Then it thaws the disks, ends whoever shares
-/// its mount namespace, which is ours alone, and removes the scratch folder, if there is one.
+/// The guard's script. It exits if the harness writes a line. If the harness dies instead, it thaws
+/// the disks, kills every process in the harness's private mount namespace, and removes the scratch
+/// directory, if any.
 const SCRIPT: &str = r#"
 trap '' HUP INT TERM QUIT
 read -r word && exit 0
@@ -27,16 +28,16 @@ done </proc/mounts
 rm -rf --one-file-system "$scratch"
 "#;
 
-/// Dropping it lets the guard go.
+/// Handle of the guard process. Dropping it dismisses the guard.
 pub(super) struct Guard(Child);
 
 impl Guard {
-    /// From now on these mount points are thawed, and nobody is left over.
+    /// Starts a guard that thaws `disks` and kills leftover processes.
     pub(super) fn post(disks: &[PathBuf]) -> Result<Guard, String> {
         Guard::stand(Path::new(""), disks)
     }
 
-    /// From now on nobody is left over, nor anything in this folder.
+    /// Starts a guard that kills leftover processes and removes `scratch`.
     pub(super) fn over(scratch: &Path) -> Result<Guard, String> {
         Guard::stand(scratch, &[])
     }
@@ -44,7 +45,7 @@ impl Guard {
     fn stand(scratch: &Path, disks: &[PathBuf]) -> Result<Guard, String> {
         let mut command = Command::new("sh");
         command.args(["-c", SCRIPT, "coracle-jepsen-guard"]).arg(scratch).args(disks);
-        // A group of its own: what the terminal sends to the harness is not for it.
+        // A separate process group shields the guard from terminal signals to the harness.
         let guard = command.stdin(Stdio::piped()).process_group(0).spawn();
         guard.map(Guard).map_err(|error| format!("a guard: {error}"))
     }
@@ -53,7 +54,7 @@ impl Guard {
 impl Drop for Guard {
     fn drop(&mut self) {
         if let Some(mut stdin) = self.0.stdin.take() {
-            // It is gone already where this fails.
+            // Fails only if the guard has already exited.
             let _ = stdin.write_all(b"done\n");
         }
         let _ = self.0.wait();

@@ -1,5 +1,5 @@
-//! The journal of a run: one JSON object a line, written as things happen, so that a run that was
-//! interrupted goes on, and a table can be made of it at any time.
+//! Appends a campaign's events to a journal, one JSON object per line. The journal allows resuming
+//! an interrupted campaign and generating the table at any time.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -10,24 +10,24 @@ use serde::{Deserialize, Serialize};
 
 const NAME: &str = "journal.jsonl";
 
-/// What a run is.
+/// Parameters of a campaign.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 pub(super) struct Opened {
     pub(super) program: Option<PathBuf>,
     pub(super) seed: u64,
-    /// Each fault so often.
+    /// Injections per fault.
     pub(super) times: u32,
-    /// Their names.
+    /// Names of the selected faults.
     pub(super) faults: Vec<String>,
-    /// Those that may be missing.
+    /// Faults that may be skipped.
     pub(super) allow_skip: Vec<String>,
-    /// What the servers are told besides.
+    /// Extra server settings.
     pub(super) settings: Vec<String>,
     pub(super) machine: String,
     pub(super) date: String,
 }
 
-/// Whether a fault struck.
+/// Whether an injection took effect.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Struck {
@@ -36,36 +36,36 @@ pub(super) enum Struck {
     Indeterminate,
 }
 
-/// One stroke, and what came of it. Times are milliseconds.
+/// One injection and its outcome. Times are in milliseconds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Round {
     pub(super) chapter: u32,
     pub(super) fault: String,
     pub(super) struck: Struck,
-    /// By what it is known to bite, or why it does not.
+    /// Evidence that the fault took effect, or the reason it did not.
     pub(super) why: String,
-    /// Since the chapter's load began.
+    /// Time since the test run's load started.
     pub(super) began_ms: u64,
     pub(super) ended_ms: u64,
-    /// The longest time without an answer.
+    /// Longest gap between responses.
     pub(super) reads_ms: f64,
     pub(super) writes_ms: f64,
-    /// How long a struck leader led on, where that is measured.
+    /// Time for which the target stayed leader, if measured.
     pub(super) led_on_ms: Option<f64>,
-    /// Promises that were broken.
+    /// Violated guarantees.
     pub(super) broken: Vec<String>,
 }
 
-/// The end of a chapter: what the judges say.
+/// The checkers' results at the end of a test run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Closed {
     pub(super) chapter: u32,
     pub(super) operations: u64,
-    /// By fault: acknowledged writes that are lost.
+    /// Lost acknowledged writes, by fault.
     pub(super) lost: BTreeMap<String, u64>,
-    /// Everything that is wrong.
+    /// All violations.
     pub(super) findings: Vec<String>,
-    /// The cluster did not come back: some faults were left out.
+    /// Whether the test run was aborted because the cluster did not recover.
     pub(super) is_cut_short: bool,
 }
 
@@ -77,7 +77,7 @@ pub(super) enum Line {
     Closed(Closed),
 }
 
-/// What a journal says so far. Rounds count when their chapter was judged.
+/// Contents of a journal. Includes only the injections of test runs that were checked.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Story {
     pub(super) opened: Opened,
@@ -85,11 +85,11 @@ pub(super) struct Story {
     pub(super) closed: Vec<Closed>,
 }
 
-/// See the module.
+/// A journal open for appending.
 pub(super) struct Journal(File);
 
 impl Journal {
-    /// Begins one, or goes on with it.
+    /// Creates the journal or opens it for appending.
     pub(super) fn open(dir: &Path) -> Result<Journal, String> {
         let path = dir.join(NAME);
         let file = OpenOptions::new().create(true).append(true).open(&path);
@@ -104,14 +104,14 @@ impl Journal {
     }
 }
 
-/// Reads one.
+/// Reads the journal in `dir`.
 pub(super) fn read(dir: &Path) -> Result<Story, String> {
     let path = dir.join(NAME);
     let file = File::open(&path).map_err(|error| format!("{}: {error}", path.display()))?;
     let mut lines = Vec::new();
     for line in BufReader::new(file).lines() {
         let line = line.map_err(|error| format!("{}: {error}", path.display()))?;
-        // The last one may be cut short: nothing follows from it.
+        // Ignore a truncated last line.
         lines.extend(serde_json::from_str(&line).ok());
     }
     story(lines).ok_or_else(|| format!("{}: it does not say what was run", path.display()))
@@ -121,7 +121,7 @@ fn story(lines: Vec<Line>) -> Option<Story> {
     let (mut opened, mut rounds, mut closed, mut open) = (None, Vec::new(), Vec::new(), Vec::new());
     for line in lines {
         match line {
-            // Whoever goes on says it again.
+            // Resuming repeats the header.
             Line::Opened(it) => {
                 opened = Some(it);
                 open.clear();

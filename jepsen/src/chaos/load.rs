@@ -1,5 +1,5 @@
-//! The load of a cluster: probes, and checked workloads beside each other. Owns their beginning and their
-//! end, and what the judges find. Does not know what happens to the cluster meanwhile.
+//! Starts and stops the probes and the checked workloads of a cluster, and collects the checkers'
+//! findings.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,14 +14,14 @@ use super::probes::{self, Probes};
 use super::site;
 use crate::cluster::process::Cluster;
 
-/// Clients end within their longest call.
+/// Timeout for clients to stop; covers their longest call.
 const STOP_MAX: Duration = Duration::from_secs(40);
-/// What is there in the end must be readable within this, of all workloads.
+/// Deadline for the final reads of all workloads.
 const LOOK_MAX: Duration = Duration::from_secs(60);
-/// Each has so long in any case. A cluster that is well needs a moment.
+/// Minimum time for each final read, even past the deadline. A healthy cluster needs much less.
 const LOOK_MIN: Duration = Duration::from_secs(5);
 
-/// Clients at work.
+/// A running load.
 pub(super) struct Load {
     pub(super) probes: Probes,
     desks: Vec<Box<dyn Desk>>,
@@ -29,19 +29,19 @@ pub(super) struct Load {
     stop: watch::Sender<bool>,
 }
 
-/// What a load has shown.
+/// Result of checking a load.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Judged {
-    /// How many operations ended.
+    /// Number of completed operations.
     pub(super) operations: u64,
-    /// What could not be asked or read.
+    /// Calls that hung and final reads that failed.
     pub(super) missing: Vec<String>,
-    /// What the judges found.
+    /// Violations found by the checkers.
     pub(super) found: Vec<Finding>,
 }
 
 impl Load {
-    /// Makes the keyspaces, and seats probes and clients.
+    /// Creates the keyspaces and starts the probes and clients.
     pub(super) async fn start(
         cluster: &Cluster,
         desks: Vec<Box<dyn Desk>>,
@@ -58,7 +58,7 @@ impl Load {
         Ok(Load { probes, desks, tasks, stop })
     }
 
-    /// Ends the load, reads what is there, writes the histories into a folder, and has them judged.
+    /// Stops the load, reads the final state, writes the histories into `dir`, and checks them.
     pub(super) async fn end(mut self, cluster: &Cluster, dir: &Path) -> Result<Judged, String> {
         let mut judged = Judged::default();
         self.stop.send_replace(true);
@@ -75,7 +75,7 @@ impl Load {
     }
 }
 
-/// Reads what is there, until it can be read.
+/// Reads each workload's final state, with retries, and returns the failures.
 async fn look(cluster: &Cluster, desks: &[Box<dyn Desk>]) -> Vec<String> {
     let (mut findings, began) = (Vec::new(), Instant::now());
     for desk in desks {

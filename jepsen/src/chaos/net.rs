@@ -1,26 +1,26 @@
-//! The network: a namespace for each node, one with the bridge between them, and the harness's own for
-//! the clients. Owns addresses, and what is done to packets.
+//! Builds the test network and injects packet faults. Each node has a network namespace, another
+//! one holds the bridge, and the clients use the harness's.
 
 use std::net::Ipv4Addr;
 
 use super::shell::{run, sh};
 
-/// Where `ip netns` keeps its names. Ours is covered by a file system of our own.
+/// Directory of `ip netns` names. The harness mounts a private file system over it.
 const NAMES: &str = "/run/netns";
-/// The clients, as the nodes see them.
+/// The clients' address on the bridge.
 const CLIENTS: &str = "10.99.0.100/24";
 
-/// Which way packets are lost, as a node sees it.
+/// Direction of the dropped packets, relative to the node.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Way {
     Both,
-    /// It is heard, and hears nobody.
+    /// Incoming: the node can only send.
     In,
-    /// It hears, and nobody hears it.
+    /// Outgoing: the node can only receive.
     Out,
 }
 
-/// Built once; the kernel takes it back.
+/// The test network. It is built once, and the kernel removes it with the namespaces.
 #[derive(Clone, Copy)]
 pub(super) struct Net(());
 
@@ -46,17 +46,17 @@ impl Net {
         Ok(Net(()))
     }
 
-    /// What starts a program in a node's namespace, as the same process.
+    /// Returns the command prefix that execs a program in a node's namespace.
     pub(super) fn through(&self, at: usize) -> Vec<String> {
         vec!["nsenter".to_owned(), format!("--net={NAMES}/{}", name(at)), "--".to_owned()]
     }
 
-    /// Cuts a node off from others. Clients reach it as ever.
+    /// Partitions a node from `others`. Clients can still reach it.
     pub(super) fn cut(&self, at: usize, others: &[usize], way: Way) -> Result<(), String> {
         self.filter(at, others, way, "")
     }
 
-    /// Loses so many of a hundred packets between a node and others.
+    /// Drops `percent` percent of the packets between a node and `others`.
     pub(super) fn lose(&self, at: usize, others: &[usize], percent: u32) -> Result<(), String> {
         let some = format!("-m statistic --mode random --probability 0.{percent:02}");
         self.filter(at, others, Way::Both, &some)
@@ -75,29 +75,29 @@ impl Net {
         Ok(())
     }
 
-    /// How many packets the filters of a node have dropped since they were set.
+    /// Returns the number of packets dropped by a node's current filters.
     pub(super) fn dropped(&self, at: usize) -> Result<u64, String> {
         let rules = self.inside(at, "iptables -w -n -v -x -L")?;
         Ok(dropped(&rules))
     }
 
-    /// Sends what a node sends no faster than so many kilobits a second, from now on.
+    /// Limits a node's outgoing bandwidth to `kilobits` per second.
     pub(super) fn slow(&self, at: usize, kilobits: u32) -> Result<(), String> {
         let rate = format!("rate {kilobits}kbit burst 8kb latency 300ms");
         self.inside(at, &format!("tc qdisc replace dev eth0 root tbf {rate}")).map(drop)
     }
 
-    /// How often packets had to wait for that.
+    /// Returns how often the bandwidth limit delayed a packet.
     pub(super) fn waited(&self, at: usize) -> Result<u64, String> {
         let told = self.inside(at, "tc -s qdisc show dev eth0")?;
         let count = told.split("overlimits ").nth(1).and_then(|rest| rest.split(' ').next());
         Ok(count.and_then(|count| count.parse().ok()).unwrap_or_default())
     }
 
-    /// Ends all of it.
+    /// Removes all network faults of a node.
     pub(super) fn heal(&self, at: usize) -> Result<(), String> {
         self.inside(at, "iptables -w -F")?;
-        // There is none where nothing was slow.
+        // Fails if no limit was set.
         let _ = self.inside(at, "tc qdisc del dev eth0 root");
         Ok(())
     }
@@ -109,7 +109,7 @@ impl Net {
     }
 }
 
-/// A wire from the bridge to a namespace, by its name or by a process in it.
+/// Connects the bridge to a namespace, given by name or by the id of a process in it.
 fn plug(port: &str, namespace: &str) -> Result<(), String> {
     let wire = format!("{port} type veth peer name eth0 netns {namespace}");
     sh(&format!("ip -n bridge link add {wire}"))?;
@@ -120,12 +120,12 @@ fn name(at: usize) -> String {
     format!("n{}", at + 1)
 }
 
-/// Of a node. Rises with the nodes, as their ids do.
+/// Returns a node's address. Addresses ascend in node id order.
 pub(super) fn address(at: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 99, 0, at as u8 + 1)
 }
 
-/// The sum of packets over all rules that drop.
+/// Sums the packet counts of all DROP rules.
 fn dropped(rules: &str) -> u64 {
     let count = |line: &str| {
         let mut words = line.split_whitespace();

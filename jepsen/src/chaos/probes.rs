@@ -1,6 +1,6 @@
-//! Probes: on some keys of every shard a write follows the other closely, and so do reads. Owns when
-//! they were answered: the longest time without an answer is how long the shard did not serve. A read
-//! that shows less than was acknowledged before is a loss.
+//! Measures availability by continuously writing and reading keys on every shard. The longest gap
+//! between responses is the shard's downtime. A read older than an acknowledged write counts as a
+//! lost write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,54 +13,54 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Their keyspace.
+/// Keyspace of the probes.
 pub(super) const NAME: &str = "probes";
-/// Keys of each shard.
+/// Probe keys per shard.
 const PER_SHARD: usize = 1;
-/// Keys that are tried to find some of every shard.
+/// Maximum candidate keys tried to cover all shards.
 const TRIES_MAX: u32 = 10_000;
-/// Between an answer and the next question: a gap is known to so much and a usual answer's time.
+/// Pause between requests. With the normal latency, it sets the resolution of a gap.
 const PAUSE: Duration = Duration::from_millis(15);
-/// Answers within this long say that a key is served.
+/// Maximum age of the last response for a key to count as available.
 const FLOW: Duration = Duration::from_millis(300);
 
-/// When questions of one kind on one key were answered.
+/// Response times of the reads, or of the writes, of one key.
 #[derive(Default)]
 struct Beats {
     answered: Vec<Instant>,
-    /// When the question was asked that was answered last.
+    /// Start time of the last successful request.
     asked: Option<Instant>,
 }
 
-/// What is known of one key.
+/// State of one probe key.
 #[derive(Default)]
 struct Key {
     reads: Mutex<Beats>,
     writes: Mutex<Beats>,
     /// The newest version that was acknowledged.
     acknowledged: AtomicU64,
-    /// The shard that has acknowledged it.
+    /// The shard that acknowledged that version.
     shard: AtomicU64,
 }
 
-/// The longest times without an answer.
+/// Longest gaps between responses.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(super) struct Gaps {
     pub(super) reads: Duration,
     pub(super) writes: Duration,
 }
 
-/// The probes at work.
+/// The running probes.
 pub(super) struct Probes {
     keys: Vec<Arc<Key>>,
-    /// What went wrong, with the time.
+    /// Lost writes with their time of detection.
     lost: Arc<Mutex<Vec<(Instant, String)>>>,
     stop: watch::Sender<bool>,
     tasks: JoinSet<()>,
 }
 
 impl Probes {
-    /// Begins on every shard that there is.
+    /// Starts probing every current shard.
     pub(super) async fn start(client: &Client) -> Result<Probes, String> {
         let keyspace = client.keyspace(NAME);
         let (stop, stopped) = watch::channel(false);
@@ -76,13 +76,13 @@ impl Probes {
         Ok(Probes { keys, lost, stop, tasks })
     }
 
-    /// The shards that they ask: after splits and merges not all, and others than at first.
+    /// Returns the shards being probed. Splits and merges change this set and can leave shards out.
     pub(super) fn shards(&self) -> BTreeSet<ShardId> {
         self.keys.iter().map(|key| ShardId(key.shard.load(Ordering::SeqCst))).collect()
     }
 
-    /// Whether all keys are read, and written, just now, and were so since a moment: what was asked before says
-    /// nothing about what has happened then.
+    /// Returns whether all keys are currently readable and writable. Ignores requests sent before
+    /// `since`, which prove nothing about later events.
     pub(super) fn flow(&self, since: Instant) -> (bool, bool) {
         let now = Instant::now();
         let flows = |beats: &Mutex<Beats>| beats.lock().flow(since, now);
@@ -92,7 +92,7 @@ impl Probes {
         )
     }
 
-    /// Of the key that was hit the hardest. What came before is forgotten.
+    /// Returns the longest gaps of any key and discards older samples.
     pub(super) fn gaps(&self, from: Instant, to: Instant) -> Gaps {
         let longest = |beats: &Mutex<Beats>| {
             let mut beats = beats.lock();
@@ -109,13 +109,13 @@ impl Probes {
         gaps
     }
 
-    /// Acknowledged writes that were not read since a moment.
+    /// Returns the lost writes detected since `since`.
     pub(super) fn lost(&self, since: Instant) -> Vec<String> {
         let lost = self.lost.lock();
         lost.iter().filter(|(at, _)| *at >= since).map(|(_, what)| what.clone()).collect()
     }
 
-    /// Ends them.
+    /// Stops the probes.
     pub(super) async fn stop(mut self) {
         self.stop.send_replace(true);
         while self.tasks.join_next().await.is_some() {}
@@ -134,7 +134,8 @@ impl Beats {
     }
 }
 
-/// From the last answer before `from` on; what is open at `to` counts until then.
+/// Returns the longest gap, starting at the last response before `from`. A gap still open ends at
+/// `to`.
 fn longest_gap(beats: &[Instant], from: Instant, to: Instant) -> Duration {
     let first = beats.partition_point(|at| *at < from);
     let mut last = first.checked_sub(1).map_or(from, |at| beats[at]);
@@ -168,7 +169,7 @@ async fn keys_of_shards(client: &Client, keyspace: &Keyspace) -> Result<Vec<Stri
 async fn write(keyspace: Keyspace, key: String, known: Arc<Key>, stopped: watch::Receiver<bool>) {
     while !*stopped.borrow() {
         let asked = Instant::now();
-        // Who fails leaves a gap: that is all there is to know.
+        // A failure shows up as a gap and needs no other record.
         if let Ok(written) = keyspace.put(key.clone(), "probe").await {
             known.acknowledged.fetch_max(written.version.0, Ordering::SeqCst);
             known.shard.store(written.served.shard.0, Ordering::SeqCst);

@@ -1,5 +1,5 @@
-//! One stroke: a fault is installed, lasts, and is healed; then all has to be well again. Owns that
-//! order, and what is measured of it.
+//! Performs one injection: installs a fault, holds it, heals it, waits for recovery, and measures
+//! the downtime.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use super::journal::{Round, Struck};
 use super::probes::Probes;
 use super::site::{NODES, Site};
 
-/// While a fault lasts, what the cluster still owes must flow again within this.
+/// Deadline for the required availability to return while a fault is active.
 const FAILOVER_MAX: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(20);
 
-/// Strikes once. What is missing (chapter, times) is for the caller to say.
+/// Injects a fault once. The caller fills in the test run's number and the start and end times.
 pub(super) async fn strike(
     site: &mut Site,
     probes: &Probes,
@@ -66,7 +66,7 @@ pub(super) async fn strike(
     Ok((round, began))
 }
 
-/// Lets a fault last, and longer where the cluster has not got over it yet.
+/// Holds a fault for its minimum duration, and further until the cluster has failed over.
 async fn bear(site: &mut Site, probes: &Probes, kind: &Kind, began: Instant) -> Option<String> {
     let left = kind.lasts.saturating_sub(began.elapsed());
     tokio::time::sleep(left).await;
@@ -75,14 +75,14 @@ async fn bear(site: &mut Site, probes: &Probes, kind: &Kind, began: Instant) -> 
         Owes::Reads => (true, false),
         Owes::Nothing => return None,
     };
-    // A node that has ended is no defect here, but one that nobody started is.
+    // A node may exit here, and is not restarted until the fault is healed.
     if kind.may_end && (0..NODES).any(|at| site.cluster.ended(at).is_some()) {
         return None;
     }
     flow(probes, owed, began).await
 }
 
-/// Waits until the reads and writes that are owed flow; says what does not.
+/// Waits for the required availability; returns a violation on timeout.
 async fn flow(probes: &Probes, owed: (bool, bool), began: Instant) -> Option<String> {
     loop {
         let (reads, writes) = probes.flow(began);

@@ -1,5 +1,5 @@
-//! A whole run: chapters until every fault has struck often enough. Owns the plan, where it goes on
-//! after an interruption, and the verdict.
+//! Runs or resumes a campaign: repeats test runs until every fault has been injected often enough,
+//! then prints the verdict.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -11,38 +11,38 @@ use super::net::Net;
 use super::site::NODES;
 use super::{clock, shell, table, tools};
 
-/// Each fault so often in a chapter: long enough for one to meet what the others have left behind, short
-/// enough to lose little when a run is interrupted.
+/// Injections per fault in one test run: enough for a fault to meet the aftermath of the others,
+/// few enough that an interruption loses little.
 const PER_CHAPTER: u32 = 2;
 
-/// What is asked for.
+/// Options of a campaign.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The server's program; `None` for the one beside this.
+    /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
-    /// What is drawn.
+    /// Random seed.
     pub seed: u64,
-    /// Each fault at least so often.
+    /// Minimum injections per fault.
     pub times: u32,
-    /// Only these faults; empty for all.
+    /// Faults to inject; empty for all.
     pub only: Vec<String>,
-    /// Faults that may be missing.
+    /// Faults that may be skipped.
     pub allow_skip: Vec<String>,
-    /// What the servers are told besides.
+    /// Extra server settings.
     pub settings: Vec<String>,
 }
 
-/// How it begins.
+/// Starting point of a campaign.
 #[derive(Clone, Debug)]
 pub enum Start {
-    /// From the beginning, in a folder that is made.
+    /// A new campaign; the directory is created.
     New(Plan, PathBuf),
-    /// Where it was interrupted.
+    /// An interrupted campaign in this directory.
     Resume(PathBuf),
 }
 
-/// Runs, and says whether all held. `inside` says that it is already in namespaces of its own, and
-/// `flag` asks this program to say so.
+/// Runs a campaign and returns whether it passed. Unless `inside` is set, re-executes this program
+/// in private namespaces with `flag` appended.
 pub fn run(start: Start, inside: bool, flag: &str) -> Result<bool, String> {
     if !inside {
         tools::prepare(&[tools::NAMESPACES, tools::DISKS, tools::PACKETS, tools::CLOCKS])?;
@@ -87,7 +87,7 @@ fn open(plan: Plan) -> Opened {
     Opened { program, seed, times, faults, allow_skip, settings, machine, date }
 }
 
-/// The cores, their kind, and the kernel.
+/// Describes the core count, CPU model and kernel.
 fn machine() -> String {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let cpu = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
@@ -116,7 +116,7 @@ async fn play(dir: &Path, net: Net) -> Result<(), String> {
             closed.findings.len()
         );
         closed.findings.iter().take(20).for_each(|finding| println!("    WRONG: {finding}"));
-        // Else the next one would go the same way, and so on.
+        // Stop after an aborted test run, or the same failure would repeat forever.
         let is_cut_short = closed.is_cut_short;
         journal.write(&Line::Closed(closed))?;
         if is_cut_short {
@@ -127,9 +127,9 @@ async fn play(dir: &Path, net: Net) -> Result<(), String> {
     }
 }
 
-/// What the next chapter does: every fault that has not struck often enough, short ones first. One that
-/// this machine can't do is tried once a chapter all the same: its count is that of the others. What came to
-/// nothing is tried again, up to a quarter more often than was asked for.
+/// Returns the faults for the next test run: those with too few injections, shortest first.
+/// Unsupported faults are still attempted, and count like the others. Indeterminate injections are
+/// repeated, with at most 25 % extra attempts.
 fn strokes(story: &Story) -> Vec<&'static Kind> {
     let left = |kind: &Kind| {
         let wanted = story.opened.faults.iter().any(|name| name == kind.name);
@@ -143,7 +143,7 @@ fn strokes(story: &Story) -> Vec<&'static Kind> {
     (0..PER_CHAPTER).flat_map(|turn| KINDS.iter().filter(move |kind| left(kind) > turn)).collect()
 }
 
-/// Why a run has not passed.
+/// Lists the reasons why a campaign failed.
 fn wrong(story: &Story) -> Vec<String> {
     let mut wrong = Vec::new();
     for closed in &story.closed {

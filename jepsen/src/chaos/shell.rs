@@ -1,9 +1,9 @@
-//! Runs the system's own programs. Owns how their failures read.
+//! Runs system commands and formats their errors.
 
 use std::process::{Command, Stdio};
 
-/// Runs a program to its end: what it printed, or why it failed. They take milliseconds, and nothing else
-/// of the harness's own thread waits meanwhile.
+/// Runs a command and returns its output or its error. Blocking is acceptable: the commands take
+/// milliseconds, and the harness's main thread has no other work.
 pub(super) fn run<S: AsRef<str>>(words: &[S]) -> Result<String, String> {
     let words: Vec<&str> = words.iter().map(AsRef::as_ref).collect();
     let (program, args) = words.split_first().ok_or("no program is named")?;
@@ -18,7 +18,7 @@ pub(super) fn run<S: AsRef<str>>(words: &[S]) -> Result<String, String> {
     }
 }
 
-/// The same, of a command in one line whose words have no spaces.
+/// Runs a command line, split at whitespace.
 pub(super) fn sh(line: &str) -> Result<String, String> {
     run(&line.split_whitespace().collect::<Vec<_>>())
 }

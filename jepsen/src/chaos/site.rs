@@ -1,5 +1,5 @@
-//! The place of the crime: the nodes, and network, disks and clocks beneath them. Owns how they stand
-//! together, who is struck, and when all is well again. Faults act on it, see `fault`.
+//! Builds the testbed: the nodes with their network, disks and clocks. Chooses the target of a
+//! fault and checks for recovery. The faults are in `fault`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,40 +16,40 @@ use super::net::{self, Net};
 use crate::cluster::process::{Cluster, Place, Setup, http_get};
 use crate::measure::moves;
 
-/// Nodes; each shard has three replicas, so that two more see it from outside.
+/// Number of nodes: each shard has three replicas, so two nodes hold none of it.
 pub(super) const NODES: usize = 5;
 const SHARDS: u32 = 4;
-/// All must be well again so long after a fault has ended, or it is a finding.
+/// Deadline for recovery after a fault is healed; missing it is a violation.
 const RECOVERY_MAX: Duration = Duration::from_secs(60);
-/// Work that only goes on may take longer: on a busy machine a merge is begun five times, with longer and longer pauses,
-/// before it is given up.
+/// Longer deadline for operations in progress: on a busy machine, a merge is attempted five times
+/// with growing backoff.
 const WORK_MAX: Duration = Duration::from_secs(150);
-/// One stroke in so many is for the leader of the meta group.
+/// One injection in this many targets the meta group's leader.
 const META_ONE_IN: u64 = 8;
-/// Nodes that may end do so at most so often until all is well.
+/// Maximum node exits during recovery, if the fault allows any.
 const ENDS_MAX: u32 = 4;
-/// Replicas are heard with every heartbeat.
+/// Maximum time since a replica's last contact; every heartbeat renews it.
 const HEARD_MAX: Duration = Duration::from_millis(500);
-/// In entries: what is under way.
+/// Maximum replication lag in entries; allows for entries in flight.
 const LAG_MAX: u64 = 100;
 const POLL: Duration = Duration::from_millis(50);
 
-/// In which zone a node is, as the servers are told.
+/// Returns the zone that a node is configured with.
 pub(super) fn zone_of(at: usize) -> usize {
     at % 3
 }
 
-/// Another client, as if it ran in the zone of one of the nodes.
+/// Creates a client in one of the nodes' zones.
 pub(super) fn client(cluster: &Cluster, name: &str, number: u32) -> Result<Client, String> {
     let builder = Client::builder().seeds(cluster.addresses()).name(name);
-    // Longer than any failover: a write that is given up has an unknown outcome, and those make
-    // judges blind.
+    // Longer than any failover: a timed-out write has an unknown outcome, which weakens the
+    // checkers.
     let builder = builder.operation_timeout(Duration::from_secs(20));
     let builder = builder.zone(format!("z{}", number % 3));
     builder.connect_lazy().map_err(|error| error.to_string())
 }
 
-/// See the module.
+/// The cluster under test with its network, disks and clocks.
 pub(super) struct Site {
     pub(super) cluster: Cluster,
     pub(super) net: Net,
@@ -57,21 +57,21 @@ pub(super) struct Site {
     pub(super) clocks: Vec<Clock>,
 }
 
-/// Who is struck.
+/// Target of an injection.
 #[derive(Clone, Debug)]
 pub(super) struct Target {
-    /// The shard that it is about.
+    /// The targeted shard.
     pub(super) shard: ShardId,
-    /// Its leader's process.
+    /// Process index of the shard's leader.
     pub(super) at: usize,
-    /// Those of its other voters.
+    /// Process indexes of the other voters.
     pub(super) followers: Vec<usize>,
-    /// What else is to be drawn.
+    /// Seed for the fault's own random choices.
     pub(super) luck: u64,
 }
 
 impl Site {
-    /// Disks, clocks, and nodes that have formed a cluster. Everything it writes is in this folder.
+    /// Creates the disks and clocks and bootstraps a cluster. Writes only under `dir`.
     pub(super) async fn build(
         dir: &Path,
         net: Net,
@@ -108,8 +108,8 @@ impl Site {
         Ok(Site { cluster: Cluster::start_as(setup).await?, net, disks, clocks })
     }
 
-    /// The leader of one of these shards, and now and then of the meta group; the same dice draw the
-    /// same one, as far as the cluster lets them.
+    /// Chooses the leader of one of `shards`, or occasionally of the meta group. The same seed
+    /// gives the same choice, as far as the cluster's state allows.
     pub(super) async fn target(
         &self,
         dice: &mut Dice,
@@ -140,16 +140,16 @@ impl Site {
         let group = status.groups.into_iter().find(|group| group.shard == shard);
         let members = group.map(|group| group.members).unwrap_or_default();
         let voters = members.iter().filter(|member| member.voter && member.node != status.node.id);
-        // Ids were given in the order of the addresses.
+        // Node ids were assigned in address order.
         Ok(voters.map(|member| member.node.0 as usize - 1).collect())
     }
 
-    /// All but one.
+    /// Returns all nodes except `at`.
     pub(super) fn others(&self, at: usize) -> Vec<usize> {
         (0..NODES).filter(|other| *other != at).collect()
     }
 
-    /// Starts who does not run.
+    /// Starts every node that is not running.
     pub(super) fn start_all(&mut self) -> Result<(), String> {
         for at in 0..NODES {
             if self.cluster.ended(at).is_some() {
@@ -162,13 +162,13 @@ impl Site {
         Ok(())
     }
 
-    /// Why a node has ended by itself, without all that it has logged.
+    /// Returns a one-line reason if the node has exited on its own.
     pub(super) fn ended(&mut self, at: usize) -> Option<String> {
         ended(&mut self.cluster, at)
     }
 
-    /// Waits until every node is ready, and every replica is where it belongs and knows its leader. Where
-    /// nodes may end, they are started again, as a supervisor does.
+    /// Waits until every node is ready and every replica is in place and knows its leader. If exits
+    /// are allowed, restarts exited nodes as a supervisor would.
     pub(super) async fn wait_well(&mut self, may_end: bool) -> Result<(), String> {
         let (began, mut ends) = (Instant::now(), 0);
         loop {
@@ -195,7 +195,7 @@ impl Site {
     }
 }
 
-/// Why a node has ended by itself, without all that it has logged.
+/// Returns a one-line reason if the node has exited on its own.
 pub(super) fn ended(cluster: &mut Cluster, at: usize) -> Option<String> {
     let told = cluster.ended(at)?;
     let errors: Vec<&str> = told.lines().filter(|line| line.contains("ERROR")).collect();
@@ -203,11 +203,11 @@ pub(super) fn ended(cluster: &mut Cluster, at: usize) -> Option<String> {
     Some(format!("n{} ended by itself: {last}", at + 1))
 }
 
-/// What is not well yet.
+/// The reason a cluster is not healthy yet.
 pub(super) enum Ill {
-    /// A node or a shard.
+    /// A node or a shard is degraded.
     Sick(String),
-    /// Nothing, but work that goes on.
+    /// An operation is still in progress.
     Busy(String),
 }
 
@@ -218,7 +218,7 @@ impl From<Ill> for String {
     }
 }
 
-/// What is not well yet: of these nodes, and of all shards.
+/// Returns the first health problem of `nodes` or of any shard.
 pub(super) async fn ill(cluster: &Cluster, nodes: impl IntoIterator<Item = usize>) -> Option<Ill> {
     if let Some(why) = sick(cluster, nodes).await {
         return Some(Ill::Sick(why));
@@ -239,7 +239,7 @@ pub(super) async fn ill(cluster: &Cluster, nodes: impl IntoIterator<Item = usize
     Some(Ill::Sick(format!("shard {} is not whole", shard.id)))
 }
 
-/// What is not well of these nodes.
+/// Returns the first health problem of `nodes`.
 async fn sick(cluster: &Cluster, nodes: impl IntoIterator<Item = usize>) -> Option<String> {
     for at in nodes {
         let name = format!("n{}", at + 1);
@@ -265,8 +265,8 @@ async fn sick(cluster: &Cluster, nodes: impl IntoIterator<Item = usize>) -> Opti
     None
 }
 
-/// A replica that a leader on this node does not reach, or that lacks much. Connections that a fault has
-/// starved take a moment to come back: until then the next fault would meet a group without a spare.
+/// Finds an unreachable or lagging replica in the groups that this node leads. Connections take a
+/// moment to recover from a fault; until then, the next fault would hit a group without redundancy.
 fn behind(status: &NodeStatus) -> Option<String> {
     let led = status.groups.iter().filter(|group| group.role == "leader");
     let mut members =
@@ -280,7 +280,7 @@ fn behind(status: &NodeStatus) -> Option<String> {
 
 impl Drop for Site {
     fn drop(&mut self) {
-        // Whatever has happened: a process that waits for its disk can't even be killed.
+        // Always thaw: a process blocked on a frozen disk cannot even be killed.
         for disk in &self.disks {
             disk.thaw();
         }

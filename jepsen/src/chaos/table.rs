@@ -1,5 +1,4 @@
-//! The page that says how long shards do not serve under each fault. Owns its text; every figure comes
-//! from the journal of a run.
+//! Generates the page on downtime per fault from a campaign's journal.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,7 +7,7 @@ use super::fault::KINDS;
 use super::journal::{self, Round, Story, Struck};
 use crate::measure::Quantiles;
 
-/// Writes the page of a run.
+/// Writes the page for the campaign in `dir` to `out`.
 pub fn table(dir: &Path, out: &Path) -> Result<bool, String> {
     let story = journal::read(dir)?;
     std::fs::write(out, page(&story)).map_err(|error| format!("{}: {error}", out.display()))?;
@@ -36,7 +35,7 @@ fn page(story: &Story) -> String {
     )
 }
 
-/// A row for each fault.
+/// Renders the table, with one row per fault.
 pub(super) fn summary(story: &Story) -> String {
     let mut text =
         "| fault | times | no reads for (ms): p50 / p99 / max | no writes for (ms): p50 / p99 / \
@@ -75,7 +74,7 @@ pub(super) fn summary(story: &Story) -> String {
     text
 }
 
-/// What is promised of a disk that hangs.
+/// Renders the paragraph on the guarantee for stalled disks.
 fn stalled(story: &Story) -> String {
     let led_on = story.rounds.iter().filter_map(|round| round.led_on_ms).map(millis);
     let led_on: Vec<Duration> = led_on.collect();

@@ -1,5 +1,5 @@
-//! What the machine must have, and the way into namespaces of our own. Owns the list of programs and
-//! their Debian packages.
+//! Installs the required system tools from Debian packages, and moves the harness into private
+//! namespaces.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -8,32 +8,32 @@ use std::process::Command;
 
 use super::shell;
 
-/// A program, and the package that it is in.
+/// A program and its Debian package.
 pub(super) type Program = (&'static str, &'static str);
 
-/// What [`enter`] needs, and a network of our own.
+/// Tools for [`enter`] and for a private network.
 pub(super) const NAMESPACES: &[Program] =
     &[("unshare", "util-linux"), ("ip", "iproute2"), ("mount", "mount")];
-/// What disks need.
+/// Tools for disk faults.
 pub(super) const DISKS: &[Program] = &[("fsfreeze", "util-linux"), ("mkfs.ext4", "e2fsprogs")];
-/// What it takes to do harm to packets.
+/// Tools for network faults.
 pub(super) const PACKETS: &[Program] =
     &[("nsenter", "util-linux"), ("tc", "iproute2"), ("iptables", "iptables")];
-/// What stands for the library that tells a process another time.
+/// Entry for libfaketime, which clock faults need.
 pub(super) const CLOCKS: &[Program] = &[(FAKETIME, FAKETIME)];
 
 const FAKETIME: &str = "libfaketime";
 
-/// Where Debian has it, by architecture.
+/// Debian's library directories, by architecture.
 const LIBRARIES: &[&str] = &["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu"];
 
-/// The library that tells a process another time.
+/// Returns the path of libfaketime, if installed.
 pub(super) fn faketime() -> Option<PathBuf> {
     let file = "faketime/libfaketimeMT.so.1";
     LIBRARIES.iter().map(|folder| Path::new(folder).join(file)).find(|path| path.exists())
 }
 
-/// Installs what is missing of these. An error says what to install by hand.
+/// Installs the missing tools. The error lists the packages to install manually.
 pub(super) fn prepare(wanted: &[&[Program]]) -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err("namespaces, mounts and packet filters need root: run it as root".to_owned());
@@ -59,8 +59,8 @@ pub(super) fn prepare(wanted: &[&[Program]]) -> Result<(), String> {
     installed.map(drop).map_err(|why| format!("install {list}, and run it again: {why}"))
 }
 
-/// The mount namespace that [`enter`] left. The parent's would not do: it may have ended, and nobody may look at the first
-/// process of all, which takes its place.
+/// Environment variable that names the mount namespace that [`enter`] left. The parent process
+/// cannot be used for this: it may have exited, and its successor, PID 1, may not be inspected.
 const LEFT: &str = "CORACLE_JEPSEN_LEFT";
 
 fn namespace() -> Result<OsString, String> {
@@ -69,8 +69,8 @@ fn namespace() -> Result<OsString, String> {
     Ok(found.into())
 }
 
-/// Refuses where this process has not left the mount namespace that it was started in: whoever shares it is ended by the
-/// guard.
+/// Fails if this process is still in its original mount namespace, because the guard kills every
+/// process in the current one.
 pub(super) fn check_entered() -> Result<(), String> {
     match std::env::var_os(LEFT) {
         Some(left) if left != namespace()? => Ok(()),
@@ -78,8 +78,7 @@ pub(super) fn check_entered() -> Result<(), String> {
     }
 }
 
-/// Becomes the same command in a mount and a network namespace of its own. Returns only where that
-/// fails.
+/// Re-executes this command in private mount and network namespaces. Returns only on failure.
 pub(super) fn enter(flag: &str) -> String {
     let program = match std::env::current_exe() {
         Ok(program) => program,

@@ -1,5 +1,5 @@
-//! Judges banks: accounts that begin with nothing, may be overdrawn, and lie in one entity; transfers
-//! between them are atomic batches. Owns the rules.
+//! Checks bank histories. A bank's accounts share one entity, start at zero and may be overdrawn.
+//! Transfers are atomic batches.
 
 use std::collections::BTreeMap;
 
@@ -10,31 +10,31 @@ use crate::history::calls::{Call, End};
 
 const CONSTANT: &str = "a transfer is seen whole or not at all";
 
-/// What is done to a bank.
+/// An operation on a bank.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Act {
     /// Moves money.
     Transfer {
-        /// Which bank.
+        /// The bank's number.
         bank: u64,
-        /// The account that gives.
+        /// The debited account.
         from: usize,
-        /// The account that gets.
+        /// The credited account.
         to: usize,
-        /// How much.
+        /// The amount transferred.
         amount: i64,
     },
-    /// Reads all accounts at one moment.
+    /// Reads all accounts at one version.
     Read {
-        /// Which bank.
+        /// The bank's number.
         bank: u64,
-        /// By account.
+        /// Balances by account.
         balances: Vec<i64>,
     },
 }
 
-/// What a history breaks. `calls` of a violation are places in the history.
+/// Returns the violations in a history; their `calls` are indexes into it.
 pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut add = |rule, bank: u64, why: String, at: &[usize]| {
@@ -77,16 +77,16 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
     found
 }
 
-/// What was sent to and from an account.
+/// Totals of the transfers to and from an account.
 #[derive(Default)]
 struct Account {
-    /// By transfers that were acknowledged.
+    /// Sum of the acknowledged transfers.
     balance: i64,
-    /// Into it, by those of unknown outcome.
+    /// Sum of the credits with unknown outcome.
     into: i64,
-    /// Out of it, by those: not above zero.
+    /// Sum of the debits with unknown outcome; never positive.
     out: i64,
-    /// The last acknowledgement.
+    /// Time of the last acknowledgement.
     last_us: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Judges counters: increments by one, each told the new value, and reads. Owns the rules.
+//! Checks counter histories: reads, and increments by one that return the new value.
 
 use std::collections::BTreeMap;
 
@@ -10,22 +10,22 @@ use crate::history::calls::{Call, End};
 const ONCE: &str = "an increment counts once";
 const BACK: &str = "a counter never goes back";
 
-/// What is done to a counter.
+/// An operation on a counter.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Act {
     /// Adds one.
     Add {
-        /// Which counter.
+        /// The counter's number.
         key: u64,
-        /// What it was told; 0 where nothing.
+        /// The returned value; 0 without a response.
         value: u64,
     },
-    /// Reads.
+    /// Reads the counter.
     Read {
-        /// Which counter.
+        /// The counter's number.
         key: u64,
-        /// What was there.
+        /// The value read.
         value: u64,
     },
 }
@@ -38,7 +38,7 @@ impl Act {
     }
 }
 
-/// What a history breaks. `calls` of a violation are places in the history.
+/// Returns the violations in a history; their `calls` are indexes into it.
 pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
     let mut keys: BTreeMap<u64, Vec<(u64, &Call<Act>)>> = BTreeMap::new();
     for (at, call) in calls.iter().enumerate() {
@@ -57,7 +57,8 @@ fn check_one(key: u64, calls: &[(u64, &Call<Act>)]) -> Vec<Violation> {
         adds.filter(|(_, call)| call.end == end).count() as u64
     };
     let (acknowledged, unknown) = (count(End::Ok), count(End::Unknown));
-    // Answers by their ends, beside calls by their beginnings: the highest value that was told before.
+    // Walk responses by end time and calls by start time, to find the highest value returned before
+    // each call.
     let mut answered: Vec<_> = calls.iter().filter(|(_, call)| call.is_ok()).collect();
     let mut begun = answered.clone();
     answered.sort_by_key(|(_, call)| call.ended_us);
@@ -107,7 +108,7 @@ mod tests {
     use super::*;
     use crate::history::calls::call;
 
-    /// Two increments, one of unknown outcome, and a last read.
+    /// Checks two acknowledged increments, one with unknown outcome, and a final read.
     fn broken(second: u64, last: u64) -> Vec<&'static str> {
         let add = |value| Act::Add { key: 7, value };
         let calls = [

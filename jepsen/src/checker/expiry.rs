@@ -1,6 +1,6 @@
-//! Judges keys that expire: each is written once, with a time to live, and all are scanned. Owns the
-//! rules. By versions they are exact: a key is there from its own version to that many milliseconds
-//! later. By the harness's clock they are coarse, and see a cluster whose time runs away.
+//! Checks histories of expiring keys: each key is written once with a TTL, and all keys are
+//! scanned. The version rules are exact: a key exists from its version until TTL milliseconds
+//! later. The rules on the harness's clock are coarse, and detect runaway cluster time.
 
 use std::collections::BTreeMap;
 
@@ -16,40 +16,40 @@ const TIME: &str = "keys expire when their time has come";
 
 /// A version's upper bits are milliseconds.
 const COUNTER_BITS: u32 = 16;
-/// How far the cluster's time may be from the harness's: twice what its clocks may differ, and what a
-/// scan's version may lag behind.
+/// Allowed difference between cluster time and harness time: twice the clock offset bound, plus the
+/// lag of a scan's version.
 const SLACK_US: u64 = 2_000_000;
 
-/// What is done to keys that expire.
+/// An operation on expiring keys.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Act {
-    /// Writes a key that nobody else writes.
+    /// Writes a key that no other operation writes.
     Write {
-        /// Its number.
+        /// The key's number.
         key: u64,
         /// Its time to live.
         ttl_ms: u64,
-        /// What it was told; 0 where nothing.
+        /// The acknowledged version; 0 without a response.
         version: u64,
     },
-    /// Asks whether a key is absent, as whoever takes a lock does.
+    /// Checks whether a key is absent, as a client does to take a lock.
     Ask {
-        /// Its number.
+        /// The key's number.
         key: u64,
-        /// The version at which it was absent; none: it was there.
+        /// The version at which the key was absent; `None` if it existed.
         free_at: Option<u64>,
     },
     /// Reads all keys.
     Scan {
-        /// The version at which it read.
+        /// The scan's version.
         version: u64,
-        /// Numbers and versions of the keys that it showed.
+        /// Numbers and versions of the returned keys.
         shown: Vec<(u64, u64)>,
     },
 }
 
-/// What a history breaks. `calls` of a violation are places in the history.
+/// Returns the violations in a history; their `calls` are indexes into it.
 pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut writes: BTreeMap<u64, Write> = BTreeMap::new();
@@ -101,7 +101,7 @@ impl Write<'_> {
         ((version >> COUNTER_BITS) + self.ttl_ms) << COUNTER_BITS
     }
 
-    /// Of one that was acknowledged, and of whoever asked later whether the key is free.
+    /// Checks a later absence check against this acknowledged write.
     fn judge_question(
         &self,
         asked: &Call<Act>,
@@ -119,7 +119,7 @@ impl Write<'_> {
         }
     }
 
-    /// Of one scan.
+    /// Checks one scan against this write.
     fn judge(
         &self,
         scan: &Call<Act>,
@@ -160,7 +160,8 @@ mod tests {
         ms << COUNTER_BITS
     }
 
-    /// A key that lives for 5 s from millisecond 1,000 on, and a scan of that time and that version.
+    /// Checks a scan at the given time and version against a key written at 1,000 ms with a TTL of
+    /// 5 s.
     fn broken(scan_ms: u64, version_ms: u64, shown: Option<u64>) -> Vec<&'static str> {
         let write = Act::Write { key: 1, ttl_ms: 5_000, version: at_ms(1_000) + 7 };
         let shown = shown.map(|ms| (1, at_ms(ms) + 7)).into_iter().collect();

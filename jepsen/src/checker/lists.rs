@@ -1,5 +1,4 @@
-//! Judges lists that only grow: an element is appended by writing the whole list anew, on the condition
-//! that nobody else has meanwhile. Owns the rules.
+//! Checks histories of append-only lists. An append rewrites the whole list with a compare-and-set.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,22 +12,22 @@ const ONCE: &str = "an element is appended once";
 const BACK: &str = "a list never gets shorter";
 const REFUSED: &str = "a write that was refused is never seen";
 
-/// What is done to a list.
+/// An operation on a list.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Act {
-    /// Appends an element that nobody else appends.
+    /// Appends a unique element.
     Append {
-        /// Which list.
+        /// The list's number.
         list: u64,
         /// The element.
         element: u64,
     },
-    /// Reads.
+    /// Reads the list.
     Read {
-        /// Which list.
+        /// The list's number.
         list: u64,
-        /// All of it.
+        /// All elements, in order.
         elements: Vec<u64>,
     },
 }
@@ -41,7 +40,7 @@ impl Act {
     }
 }
 
-/// What a history breaks. `calls` of a violation are places in the history.
+/// Returns the violations in a history; their `calls` are indexes into it.
 pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
     let mut lists: BTreeMap<u64, Vec<(u64, &Call<Act>)>> = BTreeMap::new();
     for (at, call) in calls.iter().enumerate() {
@@ -78,7 +77,7 @@ fn check_one(list: u64, calls: &[(u64, &Call<Act>)]) -> Vec<Violation> {
             add(ORDER, format!("{elements:?} does not begin {longest:?}"), vec![*at, *longest_at]);
         }
     }
-    // Each answer says how long the list was, at the least.
+    // Each response gives a lower bound on the list's length.
     let mut lengths: Vec<(u64, usize, u64)> = Vec::new();
     let mut sent = BTreeSet::new();
     for (at, call) in calls {

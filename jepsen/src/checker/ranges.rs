@@ -1,4 +1,5 @@
-//! Judges ranges that are deleted in steps while others write into them. Each key is written once. Owns the rules.
+//! Checks histories of ranges that are deleted in steps while other clients write into them. Each
+//! key is written once.
 
 use std::collections::BTreeMap;
 
@@ -10,34 +11,35 @@ use crate::history::calls::{Call, End};
 const GONE: &str = "what was there when its range was deleted is gone";
 const FOREIGN: &str = "only what was written is seen";
 
-/// What is done to ranges.
+/// An operation on a range.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Act {
-    /// Writes a key that nobody else writes.
+    /// Writes a key that no other operation writes.
     Write {
-        /// In which range.
+        /// The range's number.
         range: u64,
-        /// Its number.
+        /// The key's number.
         key: u64,
     },
-    /// Deletes all that is in a range.
+    /// Deletes all keys in a range.
     Clear {
-        /// Which.
+        /// The range's number.
         range: u64,
-        /// When it was told that what is written from then on stays; its end, where it was not.
+        /// When the client learned that the fence was fixed: later writes survive. The call's end
+        /// if it never did.
         fixed_us: u64,
     },
     /// Reads a range.
     Scan {
-        /// Which.
+        /// The range's number.
         range: u64,
-        /// The numbers of the keys that it showed.
+        /// The numbers of the returned keys.
         keys: Vec<u64>,
     },
 }
 
-/// What a history breaks. `calls` of a violation are places in the history.
+/// Returns the violations in a history; their `calls` are indexes into it.
 pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut writes: BTreeMap<(u64, u64), (u64, &Call<Act>)> = BTreeMap::new();
@@ -66,7 +68,7 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
                 add(FOREIGN, *key, "nobody had written it", vec![at]);
                 continue;
             };
-            // One of unknown outcome may have been applied later.
+            // A write with unknown outcome may have been applied later.
             let mut gone = of_range().filter(|clear| {
                 write.is_ok()
                     && clear.call.is_ok()
@@ -106,7 +108,7 @@ mod tests {
     use super::*;
     use crate::history::calls::call;
 
-    /// Key 1 is written, its range deleted and key 2 written in the middle of that; then it is read.
+    /// Writes key 1, deletes its range, writes key 2 during the delete, then scans.
     fn broken(deleted: End, keys: &[u64]) -> Vec<&'static str> {
         let write = |key| Act::Write { range: 7, key };
         let calls = [

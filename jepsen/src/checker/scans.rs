@@ -1,6 +1,6 @@
-//! Judges scans by a ledger of every write that was sent: a scan at version V shows exactly the keys that
-//! are there at V, in order, each once, each with its newest write up to V. Owns the ledger and the
-//! verdict. Trusts the versions that writes were acknowledged with, and nothing that a scan says.
+//! Checks scans against a ledger of all writes sent. A scan at version V must return exactly the
+//! keys that exist at V, in order, once each, with their newest write up to V. Trusts the versions
+//! of acknowledged writes, and nothing that a scan reports.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use super::{LOST, UNSEEN, Violation};
 use crate::history::calls::{Call, End};
 
-/// How many violations of one scan are told in words; the rest are counted.
+/// Maximum number of violations described per scan; the rest are only counted.
 const TOLD_MAX: usize = 20;
 
-/// What a write left behind: a value, by its fingerprint, or nothing.
+/// The effect of a write: the value's fingerprint, or `None` for a delete.
 pub type Left = Option<u64>;
 
 /// A write that was acknowledged.
@@ -20,66 +20,66 @@ pub type Left = Option<u64>;
 struct Acknowledged {
     version: u64,
     left: Left,
-    /// When, on the clock of the ledger's owner.
+    /// Time of the acknowledgement, on the caller's clock.
     at_us: u64,
 }
 
-/// What is known of one key.
+/// The known writes of one key.
 #[derive(Clone, Debug, Default)]
 struct History {
-    /// By version.
+    /// Sorted by version.
     acknowledged: Vec<Acknowledged>,
-    /// The key's last write, when nobody knows what became of it. There is none after it.
+    /// The key's last write, if its outcome is unknown. No write follows it.
     unknown: Option<Left>,
-    /// The newest version at which a scan did not show it.
+    /// The highest version at which a scan did not show the unknown write.
     not_until: u64,
 }
 
 /// Every write, by key number.
 ///
 /// Invariants:
-/// - the writes of one key were sent one after the other, so their versions rise;
-/// - nothing is sent for a key whose last write is unknown.
+/// - writes to one key are sent sequentially, so their versions increase;
+/// - no write is sent for a key whose last write has an unknown outcome.
 #[derive(Debug, Default)]
 pub struct Ledger {
     keys: BTreeMap<u64, History>,
 }
 
-/// An entry that a scan showed.
+/// An entry returned by a scan.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
 pub struct Shown {
     /// The key's number.
     pub key: u64,
-    /// Of the write that made it.
+    /// The entry's version.
     pub version: u64,
     /// The value's fingerprint.
     pub value: u64,
 }
 
-/// What a scan showed, in its order.
+/// The result of a scan.
 #[derive(Clone, Debug, Default)]
 pub struct Scanned {
-    /// The version that it said it read at.
+    /// The version that the scan reported.
     pub version: u64,
-    /// When it was begun, on the clock of the ledger.
+    /// Start time, on the ledger's clock.
     pub began_us: u64,
-    /// Its entries.
+    /// The entries, in the order returned.
     pub entries: Vec<Shown>,
 }
 
-/// What is wrong with a scan; nothing when it is right.
+/// The violations found in one scan, if any.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Verdict {
-    /// Keys that must be there, as the ledger says.
+    /// Number of keys that must exist according to the ledger.
     pub expected: usize,
-    /// How often each rule was broken.
+    /// Number of violations per rule.
     pub broken: BTreeMap<&'static str, usize>,
-    /// The first of them.
+    /// Descriptions of the first violations.
     pub told: Vec<String>,
 }
 
 impl Verdict {
-    /// Whether nothing is wrong.
+    /// Returns whether the scan is correct.
     pub fn holds(&self) -> bool {
         self.broken.is_empty()
     }
@@ -92,29 +92,29 @@ impl Verdict {
     }
 }
 
-/// What is done in a history of writes and scans.
+/// An operation in a history of writes and scans.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Act {
     /// Writes or deletes a key.
     Write {
-        /// Its number.
+        /// The key's number.
         key: u64,
-        /// What it left behind.
+        /// The write's effect.
         left: Left,
-        /// What it was told; 0 where nothing.
+        /// The acknowledged version; 0 without a response.
         version: u64,
     },
     /// Reads all keys.
     Scan {
-        /// The version that it said it read at.
+        /// The version that the scan reported.
         version: u64,
-        /// In its order.
+        /// The entries, in the order returned.
         entries: Vec<Shown>,
     },
 }
 
-/// What a history breaks. `calls` of a violation are places in the history.
+/// Returns the violations in a history; their `calls` are indexes into it.
 pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
     let (mut ledger, mut scans) = (Ledger::default(), Vec::new());
     for (at, call) in calls.iter().enumerate() {
@@ -151,7 +151,7 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
 }
 
 impl Ledger {
-    /// A write was acknowledged.
+    /// Records an acknowledged write.
     pub fn acknowledge(&mut self, key: u64, version: u64, left: Left, at_us: u64) {
         let history = self.keys.entry(key).or_insert_with(|| History {
             acknowledged: Vec::with_capacity(1),
@@ -160,35 +160,35 @@ impl Ledger {
         history.acknowledged.push(Acknowledged { version, left, at_us });
     }
 
-    /// A write ended, and nobody knows how.
+    /// Records a write with unknown outcome.
     pub fn lose(&mut self, key: u64, left: Left) {
         self.keys.entry(key).or_default().unknown = Some(left);
     }
 
-    /// Whether another write may be sent for the key.
+    /// Returns whether another write may be sent for the key.
     pub fn is_open(&self, key: u64) -> bool {
         self.keys.get(&key).is_none_or(|history| history.unknown.is_none())
     }
 
-    /// Whether the key is there, as far as is known.
+    /// Returns whether the key exists after its last acknowledged write.
     pub fn is_there(&self, key: u64) -> bool {
         let last = self.keys.get(&key).and_then(|history| history.acknowledged.last());
         last.is_some_and(|last| last.left.is_some())
     }
 
-    /// How many keys are there, as far as is known.
+    /// Counts the keys that exist after their last acknowledged write.
     pub fn present(&self) -> usize {
         self.keys.keys().filter(|key| self.is_there(**key)).count()
     }
 
-    /// Writes that were acknowledged, and writes whose outcome is unknown.
+    /// Counts the acknowledged writes and the writes with unknown outcome.
     pub fn counts(&self) -> (usize, usize) {
         let unknown = self.keys.values().filter(|history| history.unknown.is_some()).count();
         (self.keys.values().map(|history| history.acknowledged.len()).sum(), unknown)
     }
 
-    /// Judges a scan. All writes that were sent before its end must have come back. A write of unknown
-    /// outcome that it shows is from then on one that was applied, at the version shown.
+    /// Checks a scan. All writes sent before its end must have returned. If the scan shows a write
+    /// with unknown outcome, that write counts as applied at the returned version from then on.
     pub fn judge(&mut self, scan: &Scanned) -> Verdict {
         let mut verdict = Verdict::default();
         for pair in scan.entries.windows(2) {
@@ -230,7 +230,7 @@ impl Ledger {
 }
 
 impl History {
-    /// What a scan shows of the key, held against what it must show.
+    /// Compares a scan's entry for this key with the expected one.
     fn check(
         &mut self,
         at: u64,
@@ -247,7 +247,7 @@ impl History {
             }
             (_, Some(shown)) if self.resolves(at, newest, shown) => {
                 let (version, left) = (shown.version, Some(shown.value));
-                // Not before any scan's start: nobody was told of it.
+                // The write was never acknowledged, so it precedes no scan's start.
                 self.acknowledged.push(Acknowledged { version, left, at_us: u64::MAX });
                 self.unknown = None;
                 return None;
@@ -274,7 +274,7 @@ impl History {
         wrong
     }
 
-    /// Whether what is shown can be the write of unknown outcome.
+    /// Returns whether the entry can be the write with unknown outcome.
     fn resolves(&self, at: u64, newest: Option<Acknowledged>, shown: Shown) -> bool {
         let last = self.acknowledged.last().map_or(0, |last| last.version);
         let is_last = newest.map_or(0, |newest| newest.version) == last;
@@ -288,8 +288,8 @@ impl History {
 mod tests {
     use super::*;
 
-    /// Ten keys, written at versions 100 to 109; 3 was overwritten at 120, 4 deleted at 121, 5 deleted
-    /// and written again, 6 overwritten behind the scan's version.
+    /// Builds a ledger of ten keys written at versions 100 to 109. Key 3 is overwritten at 120, 4
+    /// deleted at 121, 5 deleted and rewritten, 6 overwritten after the scan's version.
     fn ledger() -> Ledger {
         let mut ledger = Ledger::default();
         (0..10).for_each(|key| ledger.acknowledge(key, 100 + key, Some(key), 1));
@@ -311,7 +311,7 @@ mod tests {
         Scanned { version: 200, began_us: 5, entries: (0..10).filter_map(shown).collect() }
     }
 
-    /// What is found in a scan that was right before `plant` had it.
+    /// Returns the rules that a correct scan violates after `plant` has modified it.
     fn found(plant: impl FnOnce(&mut Scanned)) -> Vec<&'static str> {
         let mut scan = right();
         plant(&mut scan);

@@ -1,22 +1,20 @@
-//! The independent judge: searches for an order of the operations on a key that explains every answer
-//! and agrees with real time, and believes nothing that the servers say of that order. Owns the search
-//! and its bounds. Makes no counterexample small (see `shrink`).
+//! Checks linearizability by searching for an order of a key's operations that explains every
+//! response and respects real time. Ignores the order that the servers report. `shrink` minimizes
+//! counterexamples.
 //!
-//! The history of a key is walked once. A *configuration* is one way in which the operations so far can
-//! have happened: which of those still open have taken effect, and what the key holds. When an
-//! operation is answered, every configuration must have let it take effect, with others that were open
-//! before it if need be; those that cannot, go. If none is left, the history is not linearizable, and
-//! that operation is where it shows. Nothing is gone back to, so memory is what is open at a time, not
-//! the length of the history.
+//! The search makes one pass over a key's history. A *configuration* is one possible state: which
+//! pending operations have taken effect, and the key's value. When an operation completes, every
+//! configuration must apply it, after other pending operations if necessary; configurations that
+//! cannot are dropped. If none remains, the history is not linearizable at that operation. There is
+//! no backtracking, so memory depends on concurrency, not on the history's length.
 //!
-//! Unknown outcomes stay open for ever, which is what makes the search dear. A write of which nobody saw
-//! the value need not have happened: no answer differs without it. One that was seen took effect before
-//! the first answer that shows it. Deletes leave no value; of those open for ever any may be taken for
-//! any other, so a configuration counts how many it used, and fewer are always as good.
+//! Operations with unknown outcome stay pending forever, which makes the search expensive. An
+//! unknown write whose value was never read is omitted: no response depends on it. One that was
+//! read took effect before the first response that shows it. Unknown deletes leave no value and are
+//! interchangeable, so a configuration only counts how many it used; fewer is never worse.
 //!
-//! Versions are used as names only: a condition on a version is one on the value that was seen or
-//! written under it. Reads that promise less than linearizability (session, bounded, at a version) are
-//! the other judge's.
+//! Versions serve only as names: a condition on a version is a condition on the value read or
+//! written at it. Weaker reads (session, bounded, at a version) are left to the witness checker.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -27,25 +25,26 @@ use crate::history::{Action, Answer, History, Operation, Outcome};
 const LINEARIZABLE: &str = "some order of the operations explains every answer";
 const DECIDED: &str = "the search comes to its end";
 
-/// Configurations of one key at a time. Beyond: not decided, which is no pass.
+/// Maximum number of configurations per key. Beyond it the result is undecided, which fails the
+/// check.
 const CONFIGURATIONS_MAX: usize = 1 << 18;
-/// Operations on one key that are open at a time. Beyond: not decided.
+/// Maximum number of concurrent operations on one key. Beyond it the result is undecided.
 const OPEN_MAX: usize = 64;
 
-/// What a key holds: 0 is absent, else a number for each value.
+/// A key's value as a number; 0 means absent.
 type Value = u32;
 const ABSENT: Value = 0;
-/// The value under a version that nobody ever told: it may be any. No key holds it.
+/// Placeholder for the unknown value at a version that no response reported. No key holds it.
 const UNHEARD: Value = Value::MAX;
 
-/// What an operation does to the value, as far as its answer tells.
+/// The effect of an operation on the value, according to its response.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Step {
-    /// The value was there, and stays.
+    /// Observed this value and left it unchanged.
     Saw(Value),
-    /// The value is there then.
+    /// Set this value.
     Wrote(Value),
-    /// The same, where `.0` was before.
+    /// Replaced the value `.0` with `.1`.
     Replaced(Value, Value),
 }
 
@@ -59,22 +58,22 @@ impl Step {
     }
 }
 
-/// One operation of a key, ready to be searched.
+/// An operation, prepared for the search.
 #[derive(Clone, Copy, Debug)]
 struct Move {
     call: u64,
     begin: usize,
-    /// The place in the history by which it has taken effect.
+    /// The event index by which the operation has taken effect.
     end: usize,
     step: Step,
 }
 
-/// A key whose history has no explanation.
+/// A key for which the search found no linearization.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Unexplained {
     /// The key.
     pub key: String,
-    /// The operation whose answer leaves no explanation; `None` where the search was given up.
+    /// The operation whose response cannot be linearized; `None` if the search gave up.
     pub call: Option<u64>,
 }
 
@@ -95,7 +94,7 @@ impl From<Unexplained> for Violation {
     }
 }
 
-/// The keys of a history that have no explanation, in their order.
+/// Returns the keys without a linearization, sorted.
 pub fn check(history: &History) -> Vec<Unexplained> {
     let mut keys: BTreeMap<String, Vec<Operation>> = BTreeMap::new();
     for operation in history.operations() {
@@ -104,7 +103,7 @@ pub fn check(history: &History) -> Vec<Unexplained> {
     keys.into_iter().filter_map(|(key, operations)| check_key(key, &operations)).collect()
 }
 
-/// The same for the operations of one key, in the order in which they began.
+/// Checks the operations of one key, which must be sorted by start.
 pub fn check_key(key: String, operations: &[Operation]) -> Option<Unexplained> {
     let (moves, open_deletes) = prepare(operations);
     let call = match search(&moves, &open_deletes) {
@@ -114,7 +113,7 @@ pub fn check_key(key: String, operations: &[Operation]) -> Option<Unexplained> {
     Some(Unexplained { key, call })
 }
 
-/// Numbers for values, and which value stood under which version.
+/// Numbers for the values, and the value at each version.
 #[derive(Default)]
 struct Names<'a> {
     values: HashMap<&'a str, Value>,
@@ -152,7 +151,7 @@ impl<'a> Names<'a> {
         self.values.get(value).copied().expect("every value of the key was named")
     }
 
-    /// What a conditional write expects.
+    /// Returns the value that a conditional write expects.
     fn expected(&self, action: &Action) -> Option<Value> {
         match action {
             Action::PutIfAbsent { .. } => Some(ABSENT),
@@ -163,7 +162,8 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// What an operation did, if it happened; `None` for what is not this judge's.
+    /// Returns an operation's effect if it happened; `None` for operations that this checker
+    /// ignores.
     fn step(&self, operation: &Operation) -> Option<Step> {
         let action = &operation.action;
         let seen = |answer: &Answer| match answer {
@@ -177,7 +177,8 @@ impl<'a> Names<'a> {
             | (Outcome::Fail, _)
             | (Outcome::Unknown, Action::Get | Action::ReplicaGet) => None,
             (Outcome::Ok(answer @ Answer::Mismatch { .. }), _) => {
-                // What it saw is what it was judged by, and cannot be what it asked for.
+                // The condition failed against the returned value, so that value cannot be the
+                // expected one.
                 match (seen(answer), self.expected(action)) {
                     (seen, Some(expected)) if seen == expected => Some(Step::Saw(UNHEARD)),
                     (seen, _) => Some(Step::Saw(seen)),
@@ -198,11 +199,11 @@ impl<'a> Names<'a> {
     }
 }
 
-/// Operations by their steps, those that need not have happened left out; and when the deletes began
-/// that are open for ever.
+/// Returns the operations to search, without those that need not have happened, and the starts of
+/// the deletes with unknown outcome.
 fn prepare(operations: &[Operation]) -> (Vec<Move>, Vec<usize>) {
     let names = Names::of(operations);
-    // By when somebody had been told of each value.
+    // For each value, the first response that revealed it.
     let mut shown: HashMap<Value, usize> = HashMap::new();
     for operation in operations {
         if let Outcome::Ok(_) = operation.outcome
@@ -212,7 +213,7 @@ fn prepare(operations: &[Operation]) -> (Vec<Move>, Vec<usize>) {
             *first = (*first).min(operation.end);
         }
     }
-    // An unknown write that replaced a value shows it too, by when it was shown itself.
+    // An unknown compare-and-set reveals the replaced value when its own value is revealed.
     loop {
         let mut more = false;
         for operation in operations.iter().filter(|one| one.outcome == Outcome::Unknown) {
@@ -239,8 +240,8 @@ fn prepare(operations: &[Operation]) -> (Vec<Move>, Vec<usize>) {
                     continue;
                 }
                 Step::Wrote(new) | Step::Replaced(_, new) => match shown.get(&new) {
-                    // It takes effect before the answer that shows it; one that is shown before it
-                    // began explains nothing.
+                    // The write takes effect before the response that shows it. It cannot explain a
+                    // response that precedes its start.
                     Some(end) => (*end).max(operation.begin),
                     None => continue,
                 },
@@ -252,15 +253,16 @@ fn prepare(operations: &[Operation]) -> (Vec<Move>, Vec<usize>) {
     (moves, open_deletes)
 }
 
-/// A way in which all so far can have happened: which of the open ones took effect, what the key holds.
+/// One possible state: the set of pending operations that took effect, and the key's value.
 type Configuration = (u64, Value);
 
-/// The configurations, each with the fewest deletes of unknown outcome that it needs.
+/// The configurations, each with the minimum number of unknown deletes that it needs.
 type Configurations = HashMap<Configuration, usize>;
 
-/// `Err` with the operation that leaves no configuration; with none where it was given up.
+/// Runs the search. `Err` holds the operation that leaves no configuration, or `None` if the search
+/// gave up.
 fn search(moves: &[Move], open_deletes: &[usize]) -> Result<(), Option<u64>> {
-    // Begins before ends at one place.
+    // At the same index, starts sort before ends.
     let mut events: BTreeSet<(usize, bool, usize)> = BTreeSet::new();
     for (at, one) in moves.iter().enumerate() {
         events.insert((one.begin, false, at));
@@ -288,7 +290,7 @@ fn search(moves: &[Move], open_deletes: &[usize]) -> Result<(), Option<u64>> {
     Ok(())
 }
 
-/// The configurations in which the operation of a slot took effect.
+/// Returns the configurations in which the operation in `slot` took effect.
 fn end(
     all: Configurations,
     slot: usize,

@@ -1,5 +1,5 @@
-//! Judges sessions: each client writes rising numbers to keys of its own, and reads those of all, at
-//! any replica. Owns the rules.
+//! Checks session histories: each client writes increasing numbers to its own keys and reads all
+//! keys from any replica.
 
 use std::collections::BTreeMap;
 
@@ -12,28 +12,28 @@ const BACK: &str = "a session never goes back";
 const OWN: &str = "a session reads its own writes";
 const FOREIGN: &str = "only what was written is seen";
 
-/// What is done in a session.
+/// An operation in a session.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Act {
     /// Writes the next number.
     Write {
-        /// Which key.
+        /// The key's number.
         key: u64,
-        /// Above all that were written to it before.
+        /// The value; higher than all earlier values of the key.
         number: u64,
     },
-    /// Reads.
+    /// Reads a key.
     Read {
-        /// Which key.
+        /// The key's number.
         key: u64,
-        /// What was there; 0 for nothing.
+        /// The value read; 0 if absent.
         number: u64,
     },
 }
 
-/// What a history breaks. `calls` of a violation are places in the history. The calls of a client come
-/// one after the other.
+/// Returns the violations in a history; their `calls` are indexes into it. Each client's calls must
+/// be sequential.
 pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut writes: BTreeMap<(u64, u64), &Call<Act>> = BTreeMap::new();
@@ -43,7 +43,7 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
         }
     }
     let mut reads = 0;
-    // By client and key: the newest that it knows of, and whether it has written that itself.
+    // By client and key: the newest value seen, and whether the client wrote it itself.
     let mut known: BTreeMap<(u32, u64), (u64, bool, u64)> = BTreeMap::new();
     for (at, call) in calls.iter().enumerate().filter(|(_, call)| call.is_ok()) {
         let at = at as u64;

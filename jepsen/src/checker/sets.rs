@@ -1,5 +1,5 @@
-//! Judges sets: elements are added once each and never taken away, and now and then all of them are
-//! read. Owns the rules. Does not know how a set is stored.
+//! Checks histories of a grow-only set: each element is added once, and the whole set is read
+//! periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,21 +12,21 @@ const STAYS: &str = "an element that was seen stays";
 const REFUSED: &str = "a write that was refused is never seen";
 const FOREIGN: &str = "only what was written is seen";
 
-/// What is done to a set.
+/// An operation on the set.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Act {
-    /// Adds an element that nobody else adds.
+    /// Adds a unique element.
     Add(u64),
     /// Reads all elements.
     Read(Vec<u64>),
 }
 
-/// What a history breaks. `calls` of a violation are places in the history.
+/// Returns the violations in a history; their `calls` are indexes into it.
 pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut adds: BTreeMap<u64, usize> = BTreeMap::new();
-    // By element: since when everybody must see it, and which call says so.
+    // By element: the time from which every read must return it, and the call that proves this.
     let mut there: BTreeMap<u64, (u64, usize)> = BTreeMap::new();
     for (at, call) in calls.iter().enumerate() {
         match &call.act {
@@ -97,7 +97,7 @@ mod tests {
         ]
     }
 
-    /// The rules that a good history breaks when its last read shows this.
+    /// Returns the rules that a valid history violates if its final read returns `elements`.
     fn broken(elements: &[u64]) -> Vec<&'static str> {
         let mut calls = good();
         calls[5].act = Act::Read(elements.to_vec());

@@ -1,17 +1,18 @@
-//! Makes a history that has no explanation small enough to be looked at. Owns what may be left out: only
-//! operations without which an explainable history stays explainable, so that what is left is wrong by
-//! itself. Does not judge (see `search`).
+//! Minimizes a non-linearizable history. Removes only operations whose removal keeps a linearizable
+//! history linearizable, so the remainder is a counterexample by itself. `search` does the
+//! checking.
 
 use std::collections::BTreeSet;
 
 use super::search::check_key;
 use crate::history::{Action, Answer, Operation, Outcome};
 
-/// Trials of leaving something out. Beyond, what is left is taken as it is: still wrong, not small.
+/// Maximum number of removal attempts. Beyond it the result is still a counterexample, but not
+/// minimal.
 const TRIALS_MAX: usize = 20_000;
 
-/// The fewest operations of one key that were found to have no explanation, in the order in which they
-/// began; without conditions that are not needed for that. `operations` has none.
+/// Returns the smallest non-linearizable subset found, sorted by start and without unneeded
+/// conditions. `operations` must be a non-linearizable history of one key.
 pub fn shrink(operations: &[Operation]) -> Vec<Operation> {
     let mut kept = operations.to_vec();
     cut_tail(&mut kept);
@@ -28,7 +29,7 @@ pub fn shrink(operations: &[Operation]) -> Vec<Operation> {
                 from += size;
             }
         }
-        // Something that went may have been what another one needed.
+        // One removal may enable another.
         if !smaller || size > 1 {
             size /= 2;
         }
@@ -40,13 +41,13 @@ fn is_wrong(operations: &[Operation]) -> bool {
     check_key(String::new(), operations).is_some_and(|found| found.call.is_some())
 }
 
-/// Nothing that began after the answer that cannot be explained is needed.
+/// Drops the operations that started after the offending response.
 fn cut_tail(operations: &mut Vec<Operation>) {
     let culprit = check_key(String::new(), operations).and_then(|found| found.call);
     let end = operations.iter().find(|one| Some(one.call) == culprit).map(|one| one.end);
     if let Some(end) = end {
         operations.retain(|one| one.begin < end);
-        // What is answered later is not answered yet.
+        // Operations that complete later are still pending at that point.
         for one in operations.iter_mut().filter(|one| one.end > end) {
             if one.action.value().is_some() || one.action.is_delete() {
                 (one.outcome, one.end) = (unless_failed(&one.outcome), usize::MAX);
@@ -60,8 +61,9 @@ fn unless_failed(outcome: &Outcome) -> Outcome {
     if *outcome == Outcome::Fail { Outcome::Fail } else { Outcome::Unknown }
 }
 
-/// The operations without some, and without what only these explain: with a write goes whoever saw its
-/// value, with a delete whoever saw nothing. A write stays, and loses the condition that they explained.
+/// Removes some operations and the reads that depend on them: reads of a removed write's value,
+/// and, with a removed delete, reads of an absent key. A dependent write stays but loses its
+/// condition.
 fn without(operations: &[Operation], mut out: BTreeSet<usize>) -> Vec<Operation> {
     let mut values = BTreeSet::new();
     let mut versions = BTreeSet::new();

@@ -1,17 +1,19 @@
-//! The fast judge: the order that the servers say is verified, not searched for. Owns the rules for
-//! registers with conditions. Does not check what it believes, that a version is where it says: a
-//! wrong order that nobody can observe passes.
+//! Checks register histories quickly, by verifying the order that the servers report instead of
+//! searching for one. It trusts the reported versions, so a wrong order that no client can observe
+//! passes.
 //!
-//! Every answer carries the version that it wrote or saw, and the entry of its shard's log. That is
-//! a claim about the order of all operations on a key, and the claim must explain every answer:
-//! versions rise with the log; each read returns the newest write up to the entry that it names;
-//! each condition holds against the version right before; and no operation stands in the order
-//! before one that had completed when it began. A write of unknown outcome takes the version under
-//! which somebody saw its value; where nobody did, it may or may not have happened. The work is
-//! sorting: O(n log n).
+//! Every response carries the version written or read, and a position in its shard's log. Together
+//! they claim an order of a key's operations, which must explain every response:
+//! - versions increase with the log;
+//! - each read returns the newest write up to its entry;
+//! - each condition holds against the immediately preceding version;
+//! - no operation is ordered before one that completed before it started.
 //!
-//! A key changes hands when its shard is split or merged. Entries of two shards have no order that
-//! answers tell, so they are not compared; versions are, and they rise all the same.
+//! A write with unknown outcome takes the version at which its value was read; if it was never
+//! read, it may or may not have happened. Sorting dominates the cost: O(n log n).
+//!
+//! A split or merge moves a key to another shard. Responses do not order the entries of different
+//! shards, so across shards only versions are compared; they must still increase.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +34,7 @@ const AGE: &str = "a read lacks nothing older than the age that it tells";
 const AT: &str = "a read at a version returns the newest write up to it";
 const ABSENT: &str = "an absent key was deleted, or never written";
 
-/// What a history of registers breaks; nothing, if all is well. Violations come by key.
+/// Returns the violations in a register history, grouped by key.
 pub fn check(history: &History) -> Vec<Violation> {
     let mut keys: BTreeMap<String, Vec<Operation>> = BTreeMap::new();
     for operation in history.operations() {
@@ -46,8 +48,8 @@ pub fn check(history: &History) -> Vec<Violation> {
     found
 }
 
-/// What a client was told of a shard's log, or of the key, before it began a session read is in it. Of what was
-/// told while the read was open, nothing is promised.
+/// Checks that a session read reflects every log position and version that its client received
+/// before the read started. Responses received during the read carry no guarantee.
 fn check_sessions(operations: &[Operation]) -> Vec<Violation> {
     let mut places: Vec<(usize, &Operation)> = Vec::new();
     for operation in operations {
@@ -58,8 +60,8 @@ fn check_sessions(operations: &[Operation]) -> Vec<Violation> {
     }
     places.sort_unstable_by_key(|(place, _)| *place);
     let mut found = Vec::new();
-    // The newest entry and version that each client was told, each with the call that told it: by shard, and by key
-    // wherever that was then.
+    // The newest entry per shard and the newest version per key that each client received, each
+    // with its call.
     let mut entries: BTreeMap<(u32, u64), (u64, u64)> = BTreeMap::new();
     let mut versions: BTreeMap<(u32, &str), (u64, u64)> = BTreeMap::new();
     for (place, operation) in places {
@@ -98,15 +100,15 @@ fn check_sessions(operations: &[Operation]) -> Vec<Violation> {
     found
 }
 
-/// A write, as far as it is known.
+/// The known facts about a write.
 #[derive(Clone, Debug)]
 struct Write<'a> {
     operation: &'a Operation,
-    /// Of an acknowledged write: what it was told. Of an unknown one: where it was seen.
+    /// The acknowledged version, or the version at which an unknown write was read.
     version: Option<u64>,
-    /// Of an acknowledged write: its entry, where it was told that.
+    /// The exact entry, if the acknowledgement reported it.
     exact: Option<Position>,
-    /// By shard: its entry, or where it was only seen, the first by which it stood.
+    /// By shard: the write's entry, or else the first entry at which it was observed.
     stands: BTreeMap<u64, u64>,
 }
 
@@ -115,7 +117,7 @@ impl Write<'_> {
         self.operation.action.is_delete()
     }
 
-    /// Somebody saw it there.
+    /// Records that the write was observed at a position.
     fn seen_at(&mut self, at: Position) {
         if self.exact.is_none_or(|exact| exact.shard != at.shard) {
             let index = self.stands.entry(at.shard).or_insert(at.index);
@@ -123,19 +125,19 @@ impl Write<'_> {
         }
     }
 
-    /// Where it stands in a shard's log, at the latest.
+    /// Returns an upper bound on the write's index in a shard's log.
     fn stands_in(&self, shard: u64) -> u64 {
         self.stands.get(&shard).copied().unwrap_or(u64::MAX)
     }
 }
 
-/// An answer that shows the key's state at a place in the log.
+/// A response that shows the key's state at a log position.
 struct Look<'a> {
     operation: &'a Operation,
     seen: Option<&'a Seen>,
     at: Position,
-    /// All of the log up to here was there. A condition is judged in the middle of its entry: what
-    /// else that entry holds came before it or after it.
+    /// The index up to which the log was fully applied. A condition is evaluated inside its entry,
+    /// whose other writes may precede or follow it.
     upto: u64,
 }
 
@@ -147,11 +149,11 @@ impl<'a> Look<'a> {
         Look::at_any(operation)
     }
 
-    /// Also one that shows the state at a version: its place in the log says nothing of that.
+    /// Also accepts reads at a version, whose log position says nothing about the state they show.
     fn at_any(operation: &'a Operation) -> Option<Look<'a>> {
         let (seen, at, upto) = match &operation.outcome {
             Outcome::Ok(Answer::Read { seen, at, .. }) => (seen, at, at.index),
-            // Where it was judged is not known any more.
+            // The exact position of the evaluation is no longer known.
             Outcome::Ok(Answer::Mismatch { at, .. }) if at.or_earlier => return None,
             Outcome::Ok(Answer::Mismatch { seen, at }) => (seen, at, at.index.saturating_sub(1)),
             _ => return None,
@@ -160,7 +162,7 @@ impl<'a> Look<'a> {
     }
 }
 
-/// Where in the order of versions a completed operation stands.
+/// The range of versions at which a completed operation can be ordered.
 #[derive(Clone, Copy)]
 struct Standing {
     least: u64,
@@ -172,12 +174,12 @@ struct Register<'a> {
     key: &'a str,
     operations: &'a [Operation],
     looks: Vec<Look<'a>>,
-    /// By version.
+    /// Sorted by version.
     writes: Vec<Write<'a>>,
-    /// By shard: the least index of each write and those behind it: rises, so that it can be
-    /// searched.
+    /// By shard: for each write, the lowest index of it and all later writes. Monotonic, for binary
+    /// search.
     least_index: BTreeMap<u64, Vec<u64>>,
-    /// When writes began of which nobody knows whether they happened: deletes leave no value to see.
+    /// Starts of the deletes with unknown outcome. They leave no value that a read could confirm.
     unknown_deletes: Vec<usize>,
     found: Vec<Violation>,
 }
@@ -226,8 +228,8 @@ impl<'a> Register<'a> {
         self.found
     }
 
-    /// Once a version was read at, no write gets it or a lower one: whatever is known by the end of the
-    /// history was there.
+    /// Checks reads at a version. No later write gets that version or a lower one, so the read must
+    /// reflect all such writes in the history.
     fn check_reads_at_versions(&mut self) {
         let mut problems = Vec::new();
         for operation in self.operations {
@@ -271,8 +273,8 @@ impl<'a> Register<'a> {
         self.found.push(Violation { rule, key, why, calls });
     }
 
-    /// All writes of which a version is known, by version: from their own answers, or from those
-    /// who saw their values.
+    /// Returns all writes whose version is known from their response or from a read, sorted by
+    /// version.
     fn resolve(&mut self) -> Vec<Write<'a>> {
         let mut by_value: BTreeMap<&str, Write<'a>> = BTreeMap::new();
         let mut refused: BTreeMap<&str, u64> = BTreeMap::new();
@@ -304,7 +306,7 @@ impl<'a> Register<'a> {
             .filter(|operation| matches!(operation.action, Action::GetAt { .. }));
         let at_versions: Vec<Look<'_>> = at_versions.filter_map(Look::at_any).collect();
         for look in self.looks.iter().chain(&at_versions) {
-            // A retry's answer may leave the value out; its version is checked all the same.
+            // A retry's response may omit the value; its version is still checked.
             let Some(seen) = look.seen.filter(|seen| !seen.value.is_empty()) else {
                 continue;
             };
@@ -361,11 +363,11 @@ impl<'a> Register<'a> {
         }
     }
 
-    /// The newest write that certainly stands at or before what a look saw of its shard's log.
+    /// Returns the newest write that is certainly at or before the observation's log position.
     fn newest_at(&self, look: &Look<'_>) -> Option<&Write<'a>> {
         let least_index = self.least_index.get(&look.at.shard)?;
         let behind = least_index.partition_point(|least| *least <= look.upto);
-        // The last whose least is small enough is itself the least of what follows.
+        // The last write whose suffix minimum is within the bound is itself that minimum.
         behind.checked_sub(1).map(|at| &self.writes[at])
     }
 
@@ -419,7 +421,7 @@ impl<'a> Register<'a> {
         self.violation(ABSENT, why, &calls);
     }
 
-    /// The newest delete of the entry in whose midst a look was made.
+    /// Returns the newest delete of the entry inside which the observation was made.
     fn deleted_beside(&self, look: &Look<'_>) -> Option<u64> {
         let is_in_midst = look.upto < look.at.index;
         let beside = |write: &&Write<'_>| {
@@ -428,8 +430,8 @@ impl<'a> Register<'a> {
         self.writes.iter().rev().find(beside).and_then(|write| write.version)
     }
 
-    /// The newest delete that may have come before a look: another shard's log has it, or nobody knows where this
-    /// one does.
+    /// Returns the newest delete that may precede the observation because it is in another shard's
+    /// log or its position is unknown.
     fn deleted_elsewhere(&self, look: &Look<'_>) -> Option<u64> {
         let elsewhere = |write: &&Write<'_>| {
             write.is_delete()
@@ -439,7 +441,7 @@ impl<'a> Register<'a> {
         self.writes.iter().rev().find(elsewhere).and_then(|write| write.version)
     }
 
-    /// Whether a delete of unknown outcome began before this place.
+    /// Returns whether a delete with unknown outcome started before this event index.
     fn may_be_deleted(&self, before: usize) -> bool {
         self.unknown_deletes.iter().any(|begin| *begin < before)
     }
@@ -493,9 +495,9 @@ impl<'a> Register<'a> {
         }
     }
 
-    /// Between which versions each completed operation stands. For an absent key that is the newest
-    /// write up to its entry (if that was not the delete, a later one was), up to what another shard, or
-    /// another part of its entry, may have deleted.
+    /// Returns the version range of each completed operation. For an absent key the range starts at
+    /// the newest write up to its entry (the delete, or a write before it), and extends to deletes
+    /// in another shard or in the same entry.
     fn standings(&self) -> BTreeMap<u64, Standing> {
         let mut standings = BTreeMap::new();
         for write in &self.writes {
@@ -520,7 +522,7 @@ impl<'a> Register<'a> {
     }
 
     fn check_real_time(&mut self) {
-        // Begins and ends in their order; at one place there is only ever one of them.
+        // Starts and ends in order; each index has only one of them.
         let mut places: BTreeSet<(usize, bool, usize)> = BTreeSet::new();
         for (at, operation) in self.operations.iter().enumerate() {
             places.insert((operation.begin, false, at));
@@ -543,8 +545,8 @@ impl<'a> Register<'a> {
                 continue;
             }
             let (newest, by) = completed;
-            // A session read may be behind others, not behind its own client (see above); a bounded
-            // one as far as its bound allows (see below).
+            // A session read may lag behind other clients (checked above), and a bounded read by
+            // its bound (checked below).
             if matches!(operation.action, Action::SessionGet | Action::BoundedGet { .. }) {
                 continue;
             }
@@ -561,7 +563,8 @@ impl<'a> Register<'a> {
 }
 
 impl Register<'_> {
-    /// What was answered before a read began, by more than its bound or than the age that it tells, is in it.
+    /// Checks that a read reflects all responses that precede its start by more than its bound or
+    /// its reported staleness.
     fn check_bounds(&mut self) {
         let standings = self.standings();
         let mut answered: Vec<(u64, (u64, u64))> = Vec::new();
@@ -573,7 +576,7 @@ impl Register<'_> {
             }
         }
         answered.sort_unstable();
-        // The highest version, and by whom, up to each moment.
+        // Running maximum of the version, with its call.
         let mut newest = (0, 0);
         for (_, told) in &mut answered {
             newest = newest.max(*told);
@@ -585,7 +588,7 @@ impl Register<'_> {
             let bound_ms = match &operation.action {
                 Action::BoundedGet { ms } => Some(*ms),
                 Action::SessionGet => None,
-                // Judged by their order alone.
+                // Other reads are checked by their order only.
                 _ => continue,
             };
             let bounds = [(BOUND, bound_ms), (AGE, *age_ms)];

@@ -1,5 +1,5 @@
-//! A cluster of real processes on this machine: the server's own program, real sockets, real syncs, in
-//! a scratch directory. Owns the processes and what is done to them. Does not know what for.
+//! Runs and controls a cluster of local server processes in a scratch directory, with the real
+//! binary, sockets and syncs.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -19,19 +19,19 @@ use tokio::time::Instant;
 
 use super::relay::Relay;
 
-/// A start on a slow machine with slow disks.
+/// Startup timeout, sized for a slow machine with slow disks.
 const START_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Longer than a server takes to drain and to end.
+/// Shutdown timeout; longer than a server needs to drain and exit.
 const STOP_DEADLINE: Duration = Duration::from_secs(30);
 
-/// One who is stopped takes connections, and answers nothing.
+/// HTTP timeout. A paused process accepts connections but never responds.
 const HTTP_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Between two looks at something that is waited for.
+/// Polling interval.
 const POLL: Duration = Duration::from_millis(25);
 
-/// A node is held back by steps, each shorter than an election timeout.
+/// Number of steps in which a link delay rises, each smaller than an election timeout.
 const HOLD_BACK_STEPS: u32 = 20;
 const HOLD_BACK_PAUSE: Duration = Duration::from_millis(300);
 
@@ -46,59 +46,59 @@ const SETTINGS: &[&str] = &[
     "observability.log_filter=warn",
 ];
 
-/// How a cluster is made.
+/// Options for starting a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Setup {
-    /// The server's program; `None` for the one beside this.
+    /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// How many shards; 0 for the default.
+    /// Number of shards; 0 for the default.
     pub shards: u32,
-    /// Voters of each shard; 0 for the default.
+    /// Voters per shard; 0 for the default.
     pub replicas: u32,
-    /// What the nodes are told besides, `key=value` each.
+    /// Extra server settings, as `key=value`.
     pub settings: Vec<String>,
-    /// The node that is to hear the others late, see [`Cluster::hold_back`].
+    /// The node whose incoming peer traffic can be delayed; see [`Cluster::hold_back`].
     pub late: Option<usize>,
-    /// Where each node runs; empty for loopback and a scratch directory.
+    /// Environment of each node; empty for loopback and a scratch directory.
     pub places: Vec<Place>,
-    /// The data directories hold a cluster already.
+    /// Whether the data directories already hold a cluster.
     pub exists: bool,
 }
 
-/// Where a node runs, when it is not on loopback.
+/// A node's environment, if it differs from the default.
 #[derive(Clone, Debug)]
 pub struct Place {
-    /// Its address. It listens at the usual ports.
+    /// IP address. The node listens on the default ports.
     pub address: Ipv4Addr,
-    /// Its data directory.
+    /// Data directory.
     pub dir: PathBuf,
-    /// What it writes to its standard error.
+    /// File that receives the node's standard error.
     pub log: PathBuf,
-    /// Program and arguments that start what stands behind them, as the same process.
+    /// Command prefix that execs the server, keeping the process id.
     pub through: Vec<String>,
 }
 
-/// The processes. Dropping it kills them and removes what they wrote.
+/// A cluster of processes. Dropping it kills them and removes their files.
 pub struct Cluster {
     nodes: Vec<Process>,
     client: Client,
     relay: Option<Relay>,
     program: PathBuf,
-    /// What all nodes are told.
+    /// Arguments common to all nodes.
     common: Vec<String>,
     places: Vec<Place>,
-    // Last: the processes are killed before their directory goes.
+    // Declared last, so that the processes are killed before their directory is removed.
     scratch: TempDir,
 }
 
-/// Who leads a shard. Ordered by term.
+/// The leader of a shard. Ordered by term.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Leads {
-    /// In which term.
+    /// The leader's term.
     pub term: u64,
-    /// Which process.
+    /// Process index.
     pub at: usize,
 }
 
@@ -114,13 +114,13 @@ struct Process {
 }
 
 impl Cluster {
-    /// Starts nodes and makes a cluster of them; returns when every shard is led.
+    /// Starts and bootstraps a cluster; returns when every shard has a leader.
     pub async fn start(program: Option<&Path>, nodes: usize) -> Result<Cluster, String> {
         let program = program.map(Path::to_owned);
         Cluster::start_as(Setup { program, nodes, ..Setup::default() }).await
     }
 
-    /// The same, with more to say about it.
+    /// Starts a cluster with explicit options.
     pub async fn start_as(setup: Setup) -> Result<Cluster, String> {
         let Setup { program, nodes, shards, replicas, settings, late, places, exists } = setup;
         let program = program_of(program)?;
@@ -161,7 +161,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Another process, not started yet.
+    /// Adds a process without starting it.
     fn push(&mut self, client: SocketAddr, peer: SocketAddr, http: SocketAddr, join: &[String]) {
         let at = self.nodes.len();
         let (mut dir, mut program) = (self.scratch.path().join(format!("n{}", at + 1)), None);
@@ -195,7 +195,7 @@ impl Cluster {
         });
     }
 
-    /// Starts another node, which joins; returns when it is in the map. It holds nothing yet.
+    /// Starts a new, empty node and waits until it has joined the shard map.
     pub async fn add(&mut self) -> Result<usize, String> {
         let ports = free_ports(3).map_err(|error| format!("free ports: {error}"))?;
         let running = self.nodes.iter().filter(|node| node.child.is_some());
@@ -217,8 +217,8 @@ impl Cluster {
         }
     }
 
-    /// Another process in a place of its own, told to join those that there are; [`Cluster::restart`] starts
-    /// it. What it becomes is for the caller to see.
+    /// Adds a process with its own environment, configured to join the existing nodes.
+    /// [`Cluster::restart`] starts it; the caller checks whether it joins.
     pub fn place(&mut self, place: Place) -> usize {
         let join: Vec<String> = self.nodes.iter().map(|node| node.peer.clone()).collect();
         let ports = usual_ports(std::slice::from_ref(&place));
@@ -227,7 +227,7 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
-    /// Starts all nodes, and makes a cluster of them where there is none, of so many shards and replicas.
+    /// Starts all nodes. If `new` is set, bootstraps a cluster with those shard and replica counts.
     async fn form(&mut self, new: Option<(u32, u32)>) -> Result<(), String> {
         let deadline = Instant::now() + START_DEADLINE;
         for at in 0..self.nodes.len() {
@@ -248,51 +248,51 @@ impl Cluster {
         Ok(())
     }
 
-    /// A client of all nodes.
+    /// Returns a client seeded with all nodes.
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// How many nodes.
+    /// Returns the number of nodes.
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no nodes.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// A node's address for clients.
+    /// Returns a node's client address.
     pub fn address(&self, at: usize) -> &str {
         &self.nodes[at].address
     }
 
-    /// Where clients reach the nodes.
+    /// Returns the client addresses of all nodes.
     pub fn addresses(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.address.clone()).collect()
     }
 
-    /// A node's address for metrics.
+    /// Returns a node's HTTP address.
     pub fn http(&self, at: usize) -> &str {
         &self.nodes[at].http
     }
 
-    /// A node's data directory.
+    /// Returns a node's data directory.
     pub fn dir(&self, at: usize) -> &Path {
         &self.nodes[at].dir
     }
 
-    /// A node's process, while it runs.
+    /// Returns a node's process id while it runs.
     pub fn pid(&self, at: usize) -> Option<u32> {
         self.nodes[at].child.as_ref().map(Child::id)
     }
 
-    /// Who leads each shard, in which term, as the nodes that run say of themselves.
+    /// Returns each shard's leader and term, as reported by the running nodes.
     pub async fn leaders(&self) -> BTreeMap<ShardId, Leads> {
         let mut leaders = BTreeMap::new();
         for at in (0..self.nodes.len()).filter(|at| self.nodes[*at].child.is_some()) {
-            // Who does not answer leads nothing that matters.
+            // Treat an unreachable node as leading nothing.
             let groups = self.status(at).await.map(|status| status.groups).unwrap_or_default();
             for group in groups.iter().filter(|group| group.role == "leader") {
                 let leads = Leads { term: group.term, at };
@@ -303,8 +303,8 @@ impl Cluster {
         leaders
     }
 
-    /// Hands the leadership of every shard to one node, for good: nothing is balanced any more, else
-    /// leaders would soon be spread by what they have to do.
+    /// Transfers all leaderships to one node. Disables automatic balancing, which would spread them
+    /// again by load.
     pub async fn lead_all(&self, at: usize) -> Result<(), String> {
         let manual = BalancingChange { automatic: Some(false), ..BalancingChange::default() };
         let set = self.client.admin().set_balancing(manual).await;
@@ -329,7 +329,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until each of these shards is led in a later term than then.
+    /// Waits until each shard in `before` has a leader in a later term.
     pub async fn wait_succeeded(&self, before: &BTreeMap<ShardId, Leads>) -> Result<(), String> {
         let deadline = Instant::now() + START_DEADLINE;
         loop {
@@ -347,14 +347,14 @@ impl Cluster {
         }
     }
 
-    /// A node's own view of itself.
+    /// Returns the status that a node reports.
     pub async fn status(&self, at: usize) -> Result<NodeStatus, String> {
         let admin = self.client.admin();
         let status = admin.node_status(&self.nodes[at].address);
         status.await.map_err(|error| format!("n{}: {error}", at + 1))
     }
 
-    /// Which process has this node id.
+    /// Returns the index of the process with this node id.
     pub async fn find(&self, node: NodeId) -> Result<usize, String> {
         for at in 0..self.nodes.len() {
             if self.status(at).await.is_ok_and(|status| status.node.id == node) {
@@ -364,19 +364,19 @@ impl Cluster {
         Err(format!("nobody answers as n{node}"))
     }
 
-    /// SIGKILL.
+    /// Kills a node with SIGKILL.
     pub fn kill(&mut self, at: usize) -> Result<(), String> {
         self.nodes[at].end();
         Ok(())
     }
 
-    /// SIGSTOP, or SIGCONT.
+    /// Pauses a node with SIGSTOP, or resumes it with SIGCONT.
     pub fn pause(&self, at: usize, paused: bool) -> Result<(), String> {
         self.nodes[at].signal(if paused { Signal::STOP } else { Signal::CONT })
     }
 
-    /// SIGTERM; waits until the process has ended, and says how long that took. An error when it
-    /// takes too long, or does not end well.
+    /// Sends SIGTERM and returns the time until the process exits. Fails on timeout or an unclean
+    /// exit.
     pub async fn terminate(&mut self, at: usize) -> Result<Duration, String> {
         let (began, node) = (Instant::now(), &mut self.nodes[at]);
         node.signal(Signal::TERM)?;
@@ -396,29 +396,29 @@ impl Cluster {
         }
     }
 
-    /// SIGKILL, and the disk is gone as well: it never comes back.
+    /// Kills a node and deletes its data directory, so that it is lost permanently.
     pub fn lose(&mut self, at: usize) -> Result<(), String> {
         self.nodes[at].end();
         let dir = &self.nodes[at].dir;
         fs::remove_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))
     }
 
-    /// Whether a node's process was started and not stopped since.
+    /// Returns whether a node was started and has not been stopped since.
     pub fn is_running(&self, at: usize) -> bool {
         self.nodes[at].child.is_some()
     }
 
-    /// What a node writes to its standard error, over all its starts.
+    /// Returns the path of a node's log, which spans all its starts.
     pub fn log(&self, at: usize) -> &Path {
         &self.nodes[at].log
     }
 
-    /// Why a process that should run has ended; `None` when all are well.
+    /// Describes the first process that exited unexpectedly, if any.
     pub fn casualty(&mut self) -> Option<String> {
         self.nodes.iter_mut().find_map(Process::ended)
     }
 
-    /// Cuts a node off from all others, or heals that.
+    /// Partitions a node from all others, or heals the partition.
     pub async fn cut(&self, at: usize, is_cut: bool) -> Result<(), String> {
         let own = self.status(at).await?.node.id;
         let others = (1..=self.nodes.len() as u64).map(NodeId).filter(|node| *node != own);
@@ -428,9 +428,8 @@ impl Cluster {
         cut.map_err(|error| format!("cut off n{own}: {error}"))
     }
 
-    /// From now on the node that was said to be late hears what the others send it so much later: it
-    /// lags behind, answers its clients as ever, and loses nothing. Step by step, so that it never
-    /// misses a heartbeat.
+    /// Delays incoming peer traffic of the node chosen at setup. That node lags, but loses no
+    /// message and still serves clients. The delay rises gradually, so that no heartbeat times out.
     pub async fn hold_back(&self, delay: Duration) -> Result<(), String> {
         let relay = self.relay.as_ref().ok_or("no node was said to be late")?;
         for step in 1..=HOLD_BACK_STEPS {
@@ -440,7 +439,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Why a node has ended by itself; `None` while it runs, or after it was stopped.
+    /// Describes why a node exited on its own; `None` if it runs or the harness stopped it.
     pub fn ended(&mut self, at: usize) -> Option<String> {
         self.nodes[at].ended()
     }
@@ -450,15 +449,15 @@ impl Cluster {
         self.nodes[at].start()
     }
 
-    /// Waits until a node is back: each of its replicas knows a leader. It may have none, where all were moved
-    /// away; its log is there in any case.
+    /// Waits until a restarted node has opened its log and all its replicas know a leader. It may
+    /// have no replicas, if all were moved away.
     pub async fn wait_back(&mut self, at: usize) -> Result<(), String> {
         let is_back = |status: &NodeStatus| status.log_bytes > 0 && all_led(status);
         self.wait_for(at, Instant::now() + START_DEADLINE, is_back).await
     }
 
-    /// Waits until a node says that it is ready: it may be elected again, knows its leaders, and holds
-    /// what they have committed.
+    /// Waits until a node reports readiness: it is electable, knows its leaders, and has their
+    /// committed entries.
     pub async fn wait_ready(&mut self, at: usize) -> Result<(), String> {
         let deadline = Instant::now() + START_DEADLINE;
         loop {
@@ -498,7 +497,7 @@ impl Cluster {
         }
     }
 
-    /// Elections so far, of all groups: the sum of their terms.
+    /// Returns the sum of all groups' terms, as a count of elections.
     pub async fn terms(&self) -> Result<u64, String> {
         let mut terms = BTreeMap::new();
         for at in 0..self.nodes.len() {
@@ -519,7 +518,7 @@ fn all_led(status: &NodeStatus) -> bool {
     status.groups.iter().all(|group| group.leader.is_some())
 }
 
-/// What a node's HTTP listener answers, with its head, in time.
+/// Sends an HTTP GET with a timeout and returns the response, including headers.
 pub async fn http_get(address: &str, path: &str) -> Result<String, String> {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let asked = async {
@@ -535,7 +534,7 @@ pub async fn http_get(address: &str, path: &str) -> Result<String, String> {
     asked.map_err(|error| format!("{path} of {address}: {error}"))
 }
 
-/// The server's program: the named one, or what stands beside the harness. An error where there is none.
+/// Returns the server binary: `named`, or the one next to the harness. Fails if it does not exist.
 pub fn program_of(named: Option<PathBuf>) -> Result<PathBuf, String> {
     let own = std::env::current_exe().map_err(|error| format!("this program: {error}"))?;
     let program = named.unwrap_or_else(|| own.with_file_name("coracle"));
@@ -548,14 +547,14 @@ pub fn program_of(named: Option<PathBuf>) -> Result<PathBuf, String> {
     }
 }
 
-/// By kind, as [`free_ports`] are dealt out.
+/// Returns the default ports grouped by listener, the order in which [`free_ports`] are assigned.
 fn usual_ports(places: &[Place]) -> Vec<SocketAddr> {
     let of = |port: u16| places.iter().map(move |place| SocketAddr::from((place.address, port)));
     [7400, 7500, 7600].into_iter().flat_map(of).collect()
 }
 
 fn free_ports(count: usize) -> io::Result<Vec<SocketAddr>> {
-    // Node ids are given in the order of the peers' addresses: that of the processes.
+    // Node ids follow the order of peer addresses, which is the order of the processes.
     free_addresses(Ipv4Addr::LOCALHOST.into(), QUIET_PORTS, count, &mut rand::rng())
 }
 
@@ -574,7 +573,7 @@ impl Process {
         let err = log.try_clone().map_err(failed)?;
         let mut command = Command::new(&self.program);
         command.args(&self.args).stdin(Stdio::null()).stdout(log).stderr(err);
-        // What is set for a node of the user's own is not meant for these.
+        // Do not inherit settings meant for the user's own nodes.
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("CORACLE_") {
                 command.env_remove(name);
@@ -588,13 +587,13 @@ impl Process {
 
     fn end(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // Both fail only where it has ended already.
+            // Both fail only if the process has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 
-    /// Why it ended by itself; `None` while it runs.
+    /// Describes why the process exited on its own; `None` while it runs.
     fn ended(&mut self) -> Option<String> {
         let status = self.child.as_mut()?.try_wait().ok()??;
         let log = fs::read_to_string(&self.log).unwrap_or_default();

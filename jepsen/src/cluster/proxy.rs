@@ -1,6 +1,5 @@
-//! Proxies between clients and the nodes of a cluster, one before each node: they pass gRPC on, drop
-//! answers on their way back, and send requests a second time. Owns the proxies, the choice what meets
-//! which fault, and the counts. Knows of the protocol only what a pipeline's messages are.
+//! Runs a gRPC proxy in front of each node that randomly drops responses and duplicates requests,
+//! and counts both. Only pipeline messages are decoded.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -37,42 +36,42 @@ use tonic::{Code, Request, Response, Status};
 
 const PIPELINE: &str = "/coracle.v1.KvService/Pipeline";
 
-/// A node that was killed is dialled again and again until it is back.
+/// Connect timeout. A killed node is redialled until it is back.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// As large as the client's own: a proxy shall not be narrower than what it stands for.
+/// HTTP/2 windows, equal to the client's so that the proxy is not a bottleneck.
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
-/// A second copy comes at once, or up to so much later: also when the first has long been answered.
+/// Maximum delay of a duplicate, so that some arrive long after the original was answered.
 const COPY_DELAY_MAX: Duration = Duration::from_millis(500);
 
-/// A copy that is not answered by then is not counted.
+/// Timeout after which an unanswered duplicate is not counted.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often which fault meets a message.
+/// Probabilities of the proxy's faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Mix {
-    /// The share of answers to writes that never come back.
+    /// Fraction of write responses that are dropped.
     pub drop: f64,
-    /// The share of writes that are sent a second time.
+    /// Fraction of writes that are sent twice.
     pub duplicate: f64,
 }
 
-/// What was done so far.
+/// Counts of injected faults.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Counts {
-    /// Answers that said that a write was applied, and were dropped.
+    /// Dropped responses to applied writes.
     pub dropped: u64,
-    /// Writes that a node was sent a second time, and answered.
+    /// Duplicated writes that a node answered.
     pub duplicated: u64,
-    /// Of those: answered as applied, with the first result or by applying it first.
+    /// Duplicates answered as applied, from the stored result or because they arrived first.
     pub duplicates_applied: u64,
-    /// Of those: refused, by a node that does not lead, or because the write is done with.
+    /// Duplicates refused by a non-leader, or because the client had finished the write.
     pub duplicates_refused: u64,
 }
 
-/// The proxies of a cluster. Dropping them ends them.
+/// The proxies of a cluster. Dropping this stops them.
 pub struct Proxies {
     table: BTreeMap<String, String>,
     shared: Arc<Shared>,
@@ -89,7 +88,7 @@ struct Shared {
 }
 
 impl Proxies {
-    /// One before each of these addresses.
+    /// Starts one proxy for each address.
     pub async fn start(addresses: &[String], mix: Mix, seed: u64) -> Result<Proxies, String> {
         let nodes = addresses.iter().map(|address| dial(address)).collect::<Result<_, _>>()?;
         let shared = Arc::new(Shared::new(nodes, mix, seed));
@@ -116,12 +115,12 @@ impl Proxies {
         Ok(Proxies { table, shared, _tasks: tasks })
     }
 
-    /// Where a client finds the proxy of each node.
+    /// Returns the map from node address to proxy address.
     pub fn table(&self) -> BTreeMap<String, String> {
         self.table.clone()
     }
 
-    /// What was done so far.
+    /// Returns the counts of faults so far.
     pub fn counts(&self) -> Counts {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let applied = load(&self.shared.duplicates_applied);
@@ -161,7 +160,7 @@ impl Shared {
         share > 0.0 && self.random.lock().random::<f64>() < share
     }
 
-    /// What is left of a message of answers; `None` when nothing is.
+    /// Randomly drops responses from a message; `None` if none remain.
     fn thinned(&self, message: Bytes) -> Option<Bytes> {
         if self.mix.drop <= 0.0 {
             return Some(message);
@@ -182,7 +181,7 @@ impl Shared {
         }
     }
 
-    /// Sends some of a message's requests once more, to the node that they are for or to another.
+    /// Randomly resends writes of a message, to the same node or another.
     fn perhaps_again(self: &Arc<Self>, at: usize, message: &Bytes) {
         if self.mix.duplicate <= 0.0 {
             return;
@@ -204,7 +203,7 @@ impl Shared {
             };
             (delay, random.random_range(0..4 * self.nodes.len()))
         };
-        // A quarter of them goes to any node, the rest where the first went.
+        // A quarter of the duplicates go to a random node, the rest to the original one.
         let at = if elsewhere < self.nodes.len() { elsewhere } else { at };
         let (shared, request) = (self.clone(), Bytes::from(request.encode_to_vec()));
         tokio::spawn(async move {
@@ -213,14 +212,14 @@ impl Shared {
             let counter = match tokio::time::timeout(COPY_TIMEOUT, copy).await {
                 Ok(Some(true)) => &shared.duplicates_applied,
                 Ok(Some(false)) => &shared.duplicates_refused,
-                // It may not have arrived.
+                // The duplicate may not have arrived.
                 Ok(None) | Err(_) => return,
             };
             counter.fetch_add(1, Ordering::Relaxed);
         });
     }
 
-    /// Whether the node says that the write is applied; `None` where it says nothing.
+    /// Sends a duplicate and returns whether it is reported as applied; `None` without a response.
     async fn again(&self, at: usize, request: Bytes) -> Option<bool> {
         let mut node = Grpc::new(self.nodes[at].clone());
         node.ready().await.ok()?;
@@ -232,7 +231,7 @@ impl Shared {
     }
 }
 
-/// Has a node rewrite a shard's replica without what nobody can read any more. False: it cannot.
+/// Compacts a node's replica of a shard. Returns false if the server does not support this.
 pub async fn compact(address: &str, shard: u64) -> Result<bool, String> {
     let mut node = Grpc::new(dial(address)?);
     node.ready().await.map_err(|error| format!("{address}: {error}"))?;
@@ -253,7 +252,7 @@ fn is_write(request: &v1::PipelineRequest) -> bool {
     )
 }
 
-/// Whether a write's answer says that it was applied; `None` for what is no answer to a write.
+/// Returns whether a response reports an applied write; `None` if it does not answer a write.
 fn is_applied(answer: &v1::PipelineResponse) -> Option<bool> {
     match answer.result.as_ref()? {
         Answer::Put(put) => Some(put.applied),
@@ -264,7 +263,7 @@ fn is_applied(answer: &v1::PipelineResponse) -> Option<bool> {
     }
 }
 
-/// The proxy before one node.
+/// The proxy in front of one node.
 #[derive(Clone)]
 struct Proxy {
     shared: Arc<Shared>,
@@ -280,7 +279,7 @@ impl Proxy {
         let is_pipeline = path.path() == PIPELINE;
         let (metadata, _, asked) = request.into_parts();
         let (shared, at) = (self.shared.clone(), self.at);
-        // A client that breaks off has no more to say.
+        // Treat a client error as the end of its stream.
         let asked = asked.take_while(|message| std::future::ready(message.is_ok()));
         let asked = asked.filter_map(|message| std::future::ready(message.ok()));
         let asked = asked.inspect(move |message| {
@@ -308,7 +307,8 @@ impl Proxy {
     }
 }
 
-/// A proxy under the name of one service: `true` for the keys', `false` for the cluster's.
+/// A proxy registered as one gRPC service: `true` for the KV service, `false` for the cluster
+/// service.
 #[derive(Clone)]
 struct Face<const KV: bool>(Proxy);
 
@@ -334,7 +334,7 @@ impl<const KV: bool> Service<HttpRequest<Body>> for Face<KV> {
         let path = path.unwrap_or(PathAndQuery::from_static("/"));
         let forward = Forward { proxy: self.0.clone(), path };
         Box::pin(async move {
-            // One stream each way fits every kind of method.
+            // Bidirectional streaming can carry every kind of method.
             let mut server = tonic::server::Grpc::new(Raw)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -360,7 +360,7 @@ impl StreamingService<Bytes> for Forward {
     }
 }
 
-/// Messages as they are.
+/// Codec that passes messages through unchanged.
 #[derive(Clone, Copy, Debug, Default)]
 struct Raw;
 

@@ -1,5 +1,4 @@
-//! Holds processes to a share of a core, by the kernel's control groups, of version 1 or 2. Owns the
-//! groups that it makes. Needs root.
+//! Limits the CPU use of processes with cgroups v1 or v2. Requires root.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,18 +6,18 @@ use std::path::{Path, PathBuf};
 const ROOT_V1: &str = "/sys/fs/cgroup/cpu";
 const ROOT_V2: &str = "/sys/fs/cgroup";
 
-/// In microseconds. Short, so that a process that has used its share waits for milliseconds, and not as
-/// long as a heartbeat may take.
+/// Quota period. Short, so that a throttled process waits for milliseconds, well below the
+/// heartbeat timeout.
 const PERIOD_US: u64 = 10_000;
 
-/// One group per process. Dropping it gives the processes back all there is.
+/// CPU quotas, with one cgroup per process. Dropping this lifts the limits.
 pub struct Quota {
     groups: Vec<PathBuf>,
     root: &'static Path,
 }
 
 impl Quota {
-    /// Holds each process to this share of a core.
+    /// Limits each process to `share` of a core.
     pub fn hold(pids: &[u32], share: f64) -> Result<Quota, String> {
         let is_v2 = Path::new(ROOT_V2).join("cgroup.controllers").exists();
         let root = Path::new(if is_v2 { ROOT_V2 } else { ROOT_V1 });
@@ -54,7 +53,7 @@ impl Drop for Quota {
         for group in &self.groups {
             let pids = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
             for pid in pids.lines() {
-                // It may have ended meanwhile.
+                // The process may have exited.
                 let _ = fs::write(self.root.join("cgroup.procs"), pid);
             }
             let _ = fs::remove_dir(group);

@@ -1,5 +1,5 @@
-//! A relay on the way to one node's peer listener: what other nodes send it arrives late, in order, and
-//! nothing is lost. Owns the sockets and the delay. Does not look at what it carries.
+//! Relays TCP traffic to one node's peer listener with an adjustable delay, in order and without
+//! loss.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Pieces under way on one connection: far more than comes in the longest delay. Beyond it the sender
-/// waits, as on a narrow link.
+/// Maximum buffered chunks per connection; far more than arrive during the longest delay. Beyond it
+/// the sender blocks, as on a slow link.
 const PIECES_MAX: usize = 64 << 10;
 const PIECE_BYTES: usize = 64 << 10;
 
-/// The relay. Dropping it breaks its connections.
+/// A running relay. Dropping it closes its connections.
 pub(crate) struct Relay {
     address: SocketAddr,
     delay_ms: Arc<AtomicU64>,
@@ -27,7 +27,7 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    /// Listens, and carries everything to `target`, at first without delay.
+    /// Starts a relay to `target`, initially without delay.
     pub(crate) async fn start(target: SocketAddr) -> std::io::Result<Relay> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
@@ -37,12 +37,12 @@ impl Relay {
         Ok(Relay { address, delay_ms, _tasks: tasks })
     }
 
-    /// Where to dial.
+    /// Returns the relay's listen address.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// How late everything arrives from now on.
+    /// Sets the delay for data received from now on.
     pub(crate) fn set_delay(&self, delay: Duration) {
         self.delay_ms.store(delay.as_millis() as u64, Ordering::Relaxed);
     }
@@ -55,7 +55,7 @@ async fn accept(listener: TcpListener, target: SocketAddr, delay_ms: Arc<AtomicU
         let Ok((near, _)) = listener.accept().await else { continue };
         let delay_ms = delay_ms.clone();
         connections.spawn(async move {
-            // Who dials sees a connection that ends at once.
+            // If the target is down, the dialler sees its connection close immediately.
             let Ok(far) = TcpStream::connect(target).await else { return };
             let _ = (near.set_nodelay(true), far.set_nodelay(true));
             let (near_read, near_write) = near.into_split();
@@ -69,7 +69,7 @@ async fn accept(listener: TcpListener, target: SocketAddr, delay_ms: Arc<AtomicU
     }
 }
 
-/// Until either end closes.
+/// Forwards data until either end closes.
 async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay_ms: &AtomicU64) {
     let (sender, mut pieces) = mpsc::channel::<(Instant, Bytes)>(PIECES_MAX);
     let read = async move {

@@ -1,6 +1,6 @@
-//! A cluster in simulation: whole nodes, the real code from gRPC to the log, on seams that one seed
-//! decides. Owns the nodes' lives: booting, crashing with what the disk has not synced lost, coming
-//! back. Does not decide when (see `nemesis`).
+//! Simulates a cluster: whole nodes run the real code, from gRPC to the log, on an env that one
+//! seed determines. Boots, crashes and restarts nodes; a crash can lose unsynced writes. `nemesis`
+//! decides when.
 
 pub mod clock;
 pub mod points;
@@ -40,40 +40,39 @@ use self::stores::Stores;
 use crate::luck;
 use crate::trace::Trace;
 
-/// How long the dead may take to be cleared away. What is not gone then stays in memory, cut off from
-/// disk and network.
+/// Timeout for cleaning up a crashed node. Anything left stays in memory, without disk or network.
 const BURIAL: Duration = Duration::from_secs(30);
 
-/// Connections that a node takes from clients: more than all of them have in a run.
+/// Client connection limit of a node; higher than all clients of a run need.
 pub const CONNECTIONS_MAX: usize = 128;
 
-/// What a cluster is.
+/// Configuration of a simulated cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// Shards, beside the meta group.
+    /// Number of shards, excluding the meta group.
     pub shards: u32,
-    /// Raft's times, in milliseconds: heartbeat, and the election timeout's bounds.
+    /// Heartbeat interval, minimum and maximum election timeout, in milliseconds.
     pub raft_ms: [u64; 3],
-    /// How long messages take.
+    /// Network latency.
     pub link: LinkSpeed,
-    /// How long disks take.
+    /// Disk latency.
     pub disk: DiskSpeed,
-    /// Clocks begin wrong by up to this.
+    /// Maximum initial clock offset.
     pub clock_offset_ms_max: u64,
-    /// And run wrong by up to this.
+    /// Maximum clock drift.
     pub clock_drift_ppm_max: u64,
-    /// Every sync answers well and makes nothing durable: a fault that the checkers must find.
+    /// Whether syncs succeed without making anything durable. The checkers must detect this fault.
     pub lying_disks: bool,
 }
 
-/// The nodes, the network between them, and what becomes of both. On one thread.
+/// The simulated nodes and their network. Single-threaded.
 pub struct Cluster {
     settings: Settings,
     /// The network.
     pub net: SimNet,
-    /// The points that nodes come by.
+    /// The failpoints of all nodes.
     pub points: Points,
     deaths: RefCell<Deaths>,
     trace: Trace,
@@ -81,14 +80,14 @@ pub struct Cluster {
     slots: Vec<RefCell<Slot>>,
 }
 
-/// A machine: what outlives the process on it.
+/// A machine's state that outlives its node's process.
 struct Slot {
     name: String,
     files: FaultyFs,
     disk: SimDisk,
     clock: SimClock,
     boots: u64,
-    /// The boot that follows the last exchange of the disk; 0: it is the first one.
+    /// Number of the first boot after the last disk replacement; 0 for the original disk.
     exchanged_before: u64,
     running: Option<Running>,
 }
@@ -100,7 +99,7 @@ struct Running {
 }
 
 impl Cluster {
-    /// Machines without nodes.
+    /// Creates the machines without starting nodes.
     pub fn new(settings: Settings, seed: u64, trace: Trace) -> Cluster {
         let mut dice = Dice::new(seed);
         let net = SimNet::new(dice.roll(), settings.link, trace.clone());
@@ -110,7 +109,7 @@ impl Cluster {
         Cluster { settings, net, points, deaths, trace, slots, seed }
     }
 
-    /// Boots all nodes and makes a cluster of them.
+    /// Boots all nodes and bootstraps the cluster.
     pub async fn form(&self) -> Result<(), String> {
         for at in 0..self.len() {
             self.boot(at).await?;
@@ -123,57 +122,57 @@ impl Cluster {
         made.map(drop).map_err(|error| format!("init: {error}"))
     }
 
-    /// How many machines there are.
+    /// Returns the number of machines.
     pub fn len(&self) -> usize {
         self.slots.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no machines.
     pub fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
 
-    /// A machine's name on the network.
+    /// Returns a machine's host name.
     pub fn name(&self, at: usize) -> String {
         self.slots[at].borrow().name.clone()
     }
 
-    /// Where clients find a machine.
+    /// Returns a machine's client address.
     pub fn client_address(&self, at: usize) -> String {
         listen(at, 7400)
     }
 
-    /// The node on a machine, while it runs.
+    /// Returns the node on a machine, if it is running.
     pub fn node(&self, at: usize) -> Option<Arc<Node>> {
         self.slots[at].borrow().running.as_ref().map(|running| running.node.clone())
     }
 
-    /// How often a node was started on a machine.
+    /// Returns a machine's boot count.
     pub fn boots(&self, at: usize) -> u64 {
         self.slots[at].borrow().boots
     }
 
-    /// Why the node on a machine has stopped by itself, when it has.
+    /// Returns the reason if the node on a machine has stopped itself.
     pub fn why_stopped(&self, at: usize) -> Option<String> {
         self.slots[at].borrow().running.as_ref()?.why_stopped.lock().clone()
     }
 
-    /// A machine's files.
+    /// Returns a machine's file system.
     pub fn files(&self, at: usize) -> FaultyFs {
         self.slots[at].borrow().files.clone()
     }
 
-    /// A machine's disk, as far as time goes.
+    /// Returns a machine's disk latency model.
     pub fn disk(&self, at: usize) -> SimDisk {
         self.slots[at].borrow().disk.clone()
     }
 
-    /// A machine's wall clock.
+    /// Returns a machine's wall clock.
     pub fn clock(&self, at: usize) -> SimClock {
         self.slots[at].borrow().clock.clone()
     }
 
-    /// A client on a host of its own, with a luck of its own.
+    /// Returns a builder for a client with its own host and random seed.
     pub fn client(&self, name: &str) -> Builder {
         let seeds = (0..self.len()).map(|at| listen(at, 7400));
         let builder = Client::builder()
@@ -187,13 +186,13 @@ impl Cluster {
         }
     }
 
-    /// Starts a node on what its machine has kept.
+    /// Starts a node from its machine's disk.
     pub async fn boot(&self, at: usize) -> Result<(), String> {
         let (parts, exec, why_stopped) = self.prepare(at);
         let name = self.name(at);
         self.net.bring_up(&name);
         self.trace.event(format_args!("{name} boots"));
-        // Whoever gives up waiting for the boot has crashed it.
+        // Cancelling the boot crashes the node.
         let mut unborn = Unborn(Some(exec.clone()));
         let started = tokio::select! {
             biased;
@@ -257,8 +256,8 @@ impl Cluster {
         (parts, exec, why_stopped)
     }
 
-    /// Ends the node on a machine, in whatever it is doing. `loss` is what becomes of what it has
-    /// written and not synced. Also for a machine whose node is just starting, or is down.
+    /// Kills the node on a machine, even if it is starting or already down. `loss` decides which
+    /// unsynced writes are lost.
     pub fn crash(&self, at: usize, how: Down, loss: Loss) {
         self.look_at_death(at, loss);
         let mut slot = self.slots[at].borrow_mut();
@@ -270,15 +269,15 @@ impl Cluster {
         };
         running.exec.kill();
         drop(slot);
-        // It can neither write nor talk any more. What openraft has spawned by itself is ended
-        // politely, or its timers would tick for the rest of the run.
+        // The node has no disk or network now. Stop openraft's own tasks gracefully, or their
+        // timers would tick for the rest of the run.
         let node = running.node;
         tokio::spawn(async move {
             let _ = tokio::time::timeout(BURIAL, node.stop()).await;
         });
     }
 
-    /// Puts another disk into a machine whose node is down: a copy of an earlier state, for example.
+    /// Replaces the disk of a machine whose node is down, for example with an earlier copy.
     pub fn replace_files(&self, at: usize, files: FaultyFs) {
         let mut slot = self.slots[at].borrow_mut();
         assert!(slot.running.is_none(), "{} runs", slot.name);
@@ -286,13 +285,13 @@ impl Cluster {
         slot.exchanged_before = slot.boots + 1;
     }
 
-    /// Whether the node on a machine was started on another disk than the one that it ran on before.
+    /// Returns whether the machine's latest boot is the first on a replaced disk.
     pub fn has_older_disk(&self, at: usize) -> bool {
         let slot = self.slots[at].borrow();
         slot.boots == slot.exchanged_before
     }
 
-    /// Stops a node as an operator would: leaderships handed over, requests finished.
+    /// Stops a node gracefully: transfers leaderships and finishes requests.
     pub async fn stop(&self, at: usize, within: Duration) {
         let Some(node) = self.node(at) else { return };
         self.trace.event(format_args!("{} is stopped", self.name(at)));
@@ -302,7 +301,7 @@ impl Cluster {
     }
 }
 
-/// Ends the life of a node that did not come to be.
+/// Guard that kills a node whose boot did not complete.
 struct Unborn(Option<Arc<SimExec>>);
 
 impl Drop for Unborn {
@@ -330,7 +329,8 @@ impl Slot {
     }
 }
 
-/// Where a machine listens: loopback, or the settings would ask for encryption.
+/// Returns a machine's listen address. Uses loopback because the config refuses other addresses
+/// without encryption.
 fn listen(at: usize, port: u16) -> String {
     format!("{}:{port}", Ipv4Addr::new(127, 0, 0, at as u8 + 1))
 }
@@ -348,7 +348,7 @@ fn config(at: usize, settings: &Settings) -> Config {
         ("raft.heartbeat_interval", format!("{heartbeat}ms")),
         ("raft.election_timeout_min", format!("{election_min}ms")),
         ("raft.election_timeout_max", format!("{election_max}ms")),
-        // The smallest: a segment is made of real bytes here.
+        // The minimum, because segments occupy real memory here.
         ("storage.log_segment_bytes", "1MiB".to_owned()),
         ("storage.log_bytes_target", "4MiB".to_owned()),
         ("storage.disk_reserve_bytes", "64MiB".to_owned()),

@@ -1,28 +1,28 @@
-//! The arguments of the commands that make nodes sick in one way each.
+//! Defines the arguments of the commands `disk`, `clocks` and `copies`.
 
 use std::path::PathBuf;
 
 use crate::chaos::{Asked, Sickness, run_cases};
 
-/// What such a command says to itself once it is in its namespaces.
+/// Flag added when the command re-executes itself in private namespaces.
 const INSIDE: &str = "--inside";
 
-/// See [`Command::Disk`](super::Command::Disk), and the two behind it.
+/// See [`Command::Disk`](super::Command::Disk) and the two commands after it.
 #[derive(Debug, clap::Args)]
 pub struct Cases {
-    /// Only these cases, as they are named while they run
+    /// Run only these cases, named as in the output
     #[arg(long, value_name = "CASE", value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Only the cases that show most: about a minute
+    /// Run only the most revealing cases; takes about a minute
     #[arg(long)]
     pub quick: bool,
-    /// What is drawn
+    /// Random seed
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
-    /// The server's program (default: `coracle` beside this one)
+    /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
-    /// It is in namespaces of its own
+    /// Internal: the process is already in private namespaces
     #[arg(long, hide = true)]
     pub inside: bool,
 }

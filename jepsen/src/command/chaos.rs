@@ -1,4 +1,4 @@
-//! The arguments of the commands for real processes under every fault.
+//! Defines the arguments of the commands `run` and `table`.
 
 use std::path::PathBuf;
 
@@ -7,40 +7,40 @@ use coracle_storage::Mutant;
 
 use crate::{chaos, simulation};
 
-/// What a run says to itself once it is in its namespaces.
+/// Flag added when the command re-executes itself in private namespaces.
 const INSIDE: &str = "--inside";
 
 /// See [`Command::Run`](super::Command::Run).
 #[derive(Debug, clap::Args)]
 pub struct Run {
-    /// Only these faults
+    /// Inject only these faults
     #[arg(long, value_name = "FAULT", value_parser = faults(), value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Each fault so often (default: 20; with --quick 2)
+    /// Injections per fault (default: 20; with --quick 2)
     #[arg(long, value_name = "N")]
     pub times: Option<u32>,
-    /// Each fault twice: some five minutes
+    /// Inject each fault twice; takes about five minutes
     #[arg(long)]
     pub quick: bool,
-    /// What is drawn
+    /// Random seed
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
-    /// Faults that may be missing in the end, where this machine can't do them
+    /// Faults that may be skipped if this machine does not support them
     #[arg(long, value_name = "FAULT", value_parser = faults(), value_delimiter = ',')]
     pub allow_skip: Vec<String>,
-    /// Where journal, histories and disks go (default: coracle-run-SEED)
+    /// Directory for the journal, histories and disks (default: coracle-run-SEED)
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Go on with the run in this folder, as it was asked for
+    /// Resume the run in this directory, with its original options
     #[arg(long, value_name = "DIR", conflicts_with_all = ["only", "times", "quick", "dir"])]
     pub resume: Option<PathBuf>,
-    /// A defect that is put into the servers on purpose (see `mutants`): it must fail
+    /// Enable a deliberate bug in the servers (see `mutants`); the run must fail
     #[arg(long, value_name = "NAME", value_parser = simulation::named)]
     pub mutant: Option<Mutant>,
-    /// The server's program (default: `coracle` beside this one)
+    /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
-    /// It is in namespaces of its own
+    /// Internal: the process is already in private namespaces
     #[arg(long, hide = true)]
     pub inside: bool,
 }
@@ -72,10 +72,10 @@ impl Run {
 /// See [`Command::Table`](super::Command::Table).
 #[derive(Debug, clap::Args)]
 pub struct Table {
-    /// The folder of the run
+    /// Directory of the run
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,
-    /// The page
+    /// Output file
     #[arg(long, value_name = "FILE", default_value = "docs/failover.md")]
     pub out: PathBuf,
 }

@@ -1,5 +1,4 @@
-//! The arguments of the commands that show how replicas move. Owns their defaults, and the small sizes
-//! of `--quick`.
+//! Defines the arguments, defaults and `--quick` sizes of the commands that test replica moves.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,48 +6,48 @@ use std::time::Duration;
 use crate::measure::mixed::Shape;
 use crate::measure::{elastic, foretold, hot, lost, steps};
 
-/// So many of a hundred requests are scans.
+/// Default percentage of requests that are scans.
 const SCANS: u32 = 4;
 
 /// See [`Command::Elastic`](super::Command::Elastic).
 #[derive(Debug, clap::Args)]
 pub struct Elastic {
-    /// For at least so long (default: 20; with --quick one round)
+    /// Minimum duration (default: 20; with --quick one round)
     #[arg(long, value_name = "N")]
     pub minutes: Option<f64>,
-    /// Requests a second
+    /// Requests per second
     #[arg(long, value_name = "N", default_value_t = 500)]
     pub rate: u32,
-    /// So many of a hundred requests are scans
+    /// Percentage of requests that are scans
     #[arg(long, value_name = "PERCENT", default_value_t = SCANS,
         value_parser = clap::value_parser!(u32).range(0..=100))]
     pub scans: u32,
-    /// Keys (default: 20,000; with --quick 2,000)
+    /// Number of keys (default: 20,000; with --quick 2,000)
     #[arg(long, value_name = "N")]
     pub keys: Option<u64>,
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 5)]
     pub nodes: usize,
-    /// How many shards
+    /// Number of shards
     #[arg(long, value_name = "N", default_value_t = 8)]
     pub shards: u32,
-    /// The p99 of a phase may be so many times that of the base line
+    /// Maximum p99 of a phase, as a multiple of the baseline's
     #[arg(long, value_name = "TIMES", default_value_t = 3.0)]
     pub p99_times: f64,
-    /// The control: nodes that stop do not hand over; it must fail
+    /// Negative control: nodes stop without transferring leadership; the run must fail
     #[arg(long)]
     pub no_drain: bool,
-    /// Tell so many of the slowest requests of every phase, at most 200, and what became of each of their attempts
-    /// (default: 12 of those phases that are too slow)
+    /// Print the N slowest requests of every phase with their attempts, at most 200 (default: 12,
+    /// only for phases that are too slow)
     #[arg(long, value_name = "N")]
     pub slowest: Option<usize>,
-    /// Small and short, to try it
+    /// Run a small, short smoke test
     #[arg(long)]
     pub quick: bool,
-    /// What is drawn
+    /// Random seed
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
-    /// The server's program (default: `coracle` beside this one)
+    /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
 }
@@ -78,13 +77,13 @@ impl Elastic {
 /// See [`Command::Steps`](super::Command::Steps).
 #[derive(Debug, clap::Args)]
 pub struct Steps {
-    /// Only at this point
+    /// Test only this failpoint
     #[arg(long, value_name = "POINT")]
     pub point: Option<String>,
-    /// Only the controller is killed, not the source and the target
+    /// Kill only the controller, not the source or the target
     #[arg(long)]
     pub quick: bool,
-    /// The server's program (default: `coracle` beside this one)
+    /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
 }
@@ -100,22 +99,22 @@ impl Steps {
 /// See [`Command::Plan`](super::Command::Plan).
 #[derive(Debug, clap::Args)]
 pub struct Plan {
-    /// How much is written, in MiB (default: 64; with --quick 16)
+    /// Data to write, in MiB (default: 64; with --quick 16)
     #[arg(long, value_name = "MIB")]
     pub mib: Option<u64>,
-    /// How many shards
+    /// Number of shards
     #[arg(long, value_name = "N", default_value_t = 6)]
     pub shards: u32,
-    /// What is sent may differ from what was planned by so many percent
+    /// Maximum deviation of the bytes sent from the bytes planned
     #[arg(long, value_name = "PERCENT", default_value_t = 10.0)]
     pub off_max: f64,
-    /// Small, to try it
+    /// Run a small smoke test
     #[arg(long)]
     pub quick: bool,
-    /// What is drawn
+    /// Random seed
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
-    /// The server's program (default: `coracle` beside this one)
+    /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
 }
@@ -137,34 +136,34 @@ impl Plan {
 /// See [`Command::Hot`](super::Command::Hot).
 #[derive(Debug, clap::Args)]
 pub struct Hot {
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 5)]
     pub nodes: usize,
-    /// How many shards
+    /// Number of shards
     #[arg(long, value_name = "N", default_value_t = 4)]
     pub shards: u32,
-    /// Requests a second
+    /// Requests per second
     #[arg(long, value_name = "N", default_value_t = 500)]
     pub rate: u32,
-    /// It is split and spread within so many seconds
+    /// Deadline for splitting and spreading the hot shard, in seconds
     #[arg(long, value_name = "N", default_value_t = 300)]
     pub within: u64,
-    /// No node may serve more than so many percent of the load afterwards
+    /// Maximum share of the load that one node may serve afterwards
     #[arg(long, value_name = "PERCENT", default_value_t = 60.0)]
     pub share_max: f64,
-    /// A shard is split by itself from so many keys a second on (default: a third of the hot one's)
+    /// Keys per second that trigger an automatic split (default: a third of the hot shard's load)
     #[arg(long, value_name = "N")]
     pub split_load: Option<u64>,
-    /// What the servers are told besides, `key=value`; may be given again
+    /// Extra server setting, as `key=value`; repeatable
     #[arg(long, value_name = "SETTING")]
     pub set: Vec<String>,
-    /// Short, to try it
+    /// Run a short smoke test
     #[arg(long)]
     pub quick: bool,
-    /// What is drawn
+    /// Random seed
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
-    /// The server's program (default: `coracle` beside this one)
+    /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
 }
@@ -178,11 +177,11 @@ impl Hot {
             shards: self.shards,
             settings: self.set,
             look: Duration::from_secs(look),
-            // A third of what the hot shard gets: its halves are above it, and halves of these are not.
+            // A third of the hot shard's load: its halves exceed this, its quarters do not.
             split_load: self.split_load.unwrap_or(u64::from(self.rate) * 8 / 10 / 3),
             within: Duration::from_secs(self.within),
             share_max: self.share_max,
-            // A scan asks every shard, and so says nothing of a hot one.
+            // Scans touch every shard and would mask the hot one.
             shape: Shape { scans: 0, ..shape(self.rate, 4_000, self.seed) },
         }
     }
@@ -191,31 +190,31 @@ impl Hot {
 /// See [`Command::Lost`](super::Command::Lost).
 #[derive(Debug, clap::Args)]
 pub struct Lost {
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 5)]
     pub nodes: usize,
-    /// How many shards (default: 16; with --quick 4)
+    /// Number of shards (default: 16; with --quick 4)
     #[arg(long, value_name = "N")]
     pub shards: Option<u32>,
-    /// How long a node may be silent before it counts as lost, in seconds
+    /// Seconds for which a node may be unreachable before it counts as lost
     #[arg(long, value_name = "N", default_value_t = 10)]
     pub grace: u64,
-    /// Behind the grace, all is as before within so many seconds
+    /// Deadline for the repair after the grace period, in seconds
     #[arg(long, value_name = "N", default_value_t = 180)]
     pub within: u64,
-    /// Requests a second
+    /// Requests per second
     #[arg(long, value_name = "N", default_value_t = 200)]
     pub rate: u32,
-    /// Keys (default: 20,000; with --quick 2,000)
+    /// Number of keys (default: 20,000; with --quick 2,000)
     #[arg(long, value_name = "N")]
     pub keys: Option<u64>,
-    /// Small, to try it
+    /// Run a small smoke test
     #[arg(long)]
     pub quick: bool,
-    /// What is drawn
+    /// Random seed
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub seed: u64,
-    /// The server's program (default: `coracle` beside this one)
+    /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
 }

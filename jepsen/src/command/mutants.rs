@@ -1,5 +1,5 @@
-//! Defects of our own, put in one after the other: how many seeds it takes to find each. Owns the sweep over
-//! them and its table. What the defects are stands in `coracle_storage::mutant`.
+//! Enables each mutant (a deliberate bug) in turn and prints how many seeds it takes to detect it.
+//! The mutants are defined in `coracle_storage::mutant`.
 
 use std::time::{Duration, Instant};
 
@@ -12,27 +12,27 @@ use crate::sweep::{Summary, Sweep};
 /// See [`Command::Mutants`](super::Command::Mutants).
 #[derive(Debug, clap::Args)]
 pub struct Mutants {
-    /// Only this one; may be said several times
+    /// Test only this mutant; repeatable
     #[arg(long, value_name = "NAME", value_parser = named)]
     pub only: Vec<Mutant>,
-    /// Within so many seeds each must be found
+    /// Number of seeds within which each mutant must be detected
     #[arg(long, value_name = "N", default_value_t = 200)]
     pub seeds: u64,
-    /// The first of them
+    /// The first seed
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub from: u64,
-    /// How long faults go on in each, in virtual seconds
+    /// Duration of the faults per seed, in virtual seconds
     #[arg(long, value_name = "N", default_value_t = 20)]
     pub seconds: u64,
-    /// Processes at a time (default: one per core)
+    /// Parallel processes (default: one per core)
     #[arg(long, value_name = "N")]
     pub jobs: Option<usize>,
-    /// List them, and do nothing
+    /// List the mutants and exit
     #[arg(long)]
     pub list: bool,
 }
 
-/// How one was found.
+/// The seed and violation that detected a mutant.
 struct Found {
     seed: u64,
     by: String,
@@ -86,7 +86,7 @@ fn sweep(asked: &Mutants, seeds: u64, mutant: Option<Mutant>) -> Result<Sweep, S
     Ok(Sweep { program, from, seeds, jobs, until_failure, asked })
 }
 
-/// The first seed that found it, and the sentence that did not hold.
+/// Returns the first failing seed and its violation.
 fn found(summary: &Summary) -> Option<Found> {
     let report = summary.reports.values().find(|report| !report.violations.is_empty())?;
     let first = report.violations[0].lines().next().unwrap_or_default();

@@ -1,5 +1,5 @@
-//! The command that simulates clusters: one seed, told to people, or many, judged together. Owns its arguments, what is
-//! printed, and what a sweep must have come to.
+//! Implements the `sim` command: simulates one seed in detail, or sweeps many seeds and checks
+//! their coverage.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -10,55 +10,55 @@ use crate::smaller;
 use crate::sweep::{self, REPORT_MARK, Summary, Sweep};
 use crate::trace::Detail;
 
-/// A sweep of so many seeds comes to everything, or something is wrong with it.
+/// Sweep size from which every situation and failpoint must be reached.
 const SEEDS_FOR_ALL: u64 = 1_000;
 
-/// The median seed of such a sweep has at least so many acknowledged writes: else little was tried.
+/// Minimum acknowledged writes of the median seed in such a sweep; fewer would test too little.
 const ACKNOWLEDGED_MIN: u64 = 200;
 
-/// A sweep makes its first failure smaller for at most so long.
+/// Time limit for minimizing the first failure of a sweep.
 const SMALLER_WITHIN: Duration = Duration::from_secs(120);
 
-/// One seed may take longer.
+/// Time limit for minimizing a single seed.
 const SMALLEST_WITHIN: Duration = Duration::from_secs(1_200);
 
 /// See [`Command::Sim`](super::Command::Sim).
 #[derive(Debug, clap::Args)]
 pub struct Sim {
-    /// One seed, in this process
+    /// Run one seed, in this process
     #[arg(long, value_name = "SEED", conflicts_with = "seeds")]
     pub seed: Option<u64>,
-    /// How many seeds
+    /// Number of seeds
     #[arg(long, value_name = "N", default_value_t = 50)]
     pub seeds: u64,
-    /// The first of them
+    /// The first seed
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     pub from: u64,
-    /// How large a run is, and what goes wrong.
+    /// Size and faults of a run.
     #[command(flatten)]
     pub asked: Asked,
-    /// Processes at a time (default: one per core)
+    /// Parallel processes (default: one per core)
     #[arg(long, value_name = "N")]
     pub jobs: Option<usize>,
-    /// Fail when a situation or a point was never reached; from 1,000 seeds on always so
+    /// Fail if a situation or failpoint is never reached; always on from 1,000 seeds
     #[arg(long)]
     pub all_situations: bool,
-    /// With --seed: look for the smallest run that fails by the same sentence
+    /// With --seed: search for the smallest run with the same violation
     #[arg(long, requires = "seed")]
     pub shrink: bool,
-    /// With --seed: print what happens
+    /// With --seed: print the events
     #[arg(long)]
     pub trace: bool,
     /// With --seed: print every delivered message as well
     #[arg(long)]
     pub messages: bool,
-    /// With --seed: print what the nodes log, for example info,coracle_raft=debug
+    /// With --seed: print the nodes' logs, for example info,coracle_raft=debug
     #[arg(long, value_name = "FILTER")]
     pub log: Option<String>,
-    /// With --seed: write the history, one JSON object a line
+    /// With --seed: write the history, one JSON object per line
     #[arg(long, value_name = "FILE")]
     pub history: Option<PathBuf>,
-    /// With --seed: print the report for another process
+    /// With --seed: print a machine-readable report
     #[arg(long, hide = true)]
     pub report: bool,
 }
@@ -101,8 +101,8 @@ fn one_seed(seed: u64, sim: &Sim) -> Result<bool, String> {
     Ok(report.violations.is_empty())
 }
 
-/// On a thread of its own, which takes its hash seeds whether anything is logged or not: on this one, or only then, a run
-/// that is logged would go another way.
+/// Initialises logging on a separate thread that always draws its hash seeds. Drawing them on this
+/// thread, or only when logging, would make a logged run diverge.
 fn begin_log(filter: Option<&str>) {
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -115,7 +115,7 @@ fn begin_log(filter: Option<&str>) {
     });
 }
 
-/// A sweep over nothing yet: runs seeds in processes of their own.
+/// Prepares a sweep, which runs each seed in its own process.
 fn sweep_of(sim: &Sim) -> Result<Sweep, String> {
     let program = std::env::current_exe().map_err(|error| format!("this program: {error}"))?;
     let (from, seeds) = (sim.from, sim.seeds);
@@ -166,7 +166,7 @@ fn many_seeds(sim: &Sim) -> Result<bool, String> {
     Ok(failed.is_none() && is_whole)
 }
 
-/// Whether a large sweep has tried what it is there for.
+/// Returns whether a large sweep reached the required coverage.
 fn came_to_all(summary: &Summary) -> bool {
     let missing = summary.missing();
     if !missing.is_empty() {

@@ -1,5 +1,5 @@
-//! Operations that ended, each with what it did and was told: the histories of all workloads but
-//! registers. Owns their lines. Does not judge them.
+//! Records completed operations with their results. All workloads except registers use this history
+//! format.
 
 use std::io::{self, BufRead, Write};
 use std::sync::Arc;
@@ -13,42 +13,43 @@ use tokio::time::Instant;
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum End {
-    /// It was answered.
+    /// The operation succeeded.
     Ok,
-    /// It surely did not happen.
+    /// The operation definitely did not happen.
     Fail,
-    /// Whether it happened is not known, and it may still happen later.
+    /// The outcome is unknown; the operation may still take effect.
     Unknown,
 }
 
-/// One operation: one line.
+/// One operation, stored as one line.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 pub struct Call<A> {
-    /// Who.
+    /// The client's number.
     pub client: u32,
-    /// When it was sent, since the run began.
+    /// Start time, relative to the start of the run.
     pub began_us: u64,
-    /// When its end was heard of.
+    /// Time at which the call returned.
     pub ended_us: u64,
-    /// How it ended.
+    /// The outcome.
     pub end: End,
-    /// What it did, and was told.
+    /// The request and its result.
     pub act: A,
 }
 
 impl<A> Call<A> {
-    /// Whether it had ended before another began. Within one microsecond nobody knows.
+    /// Returns whether this call ended before `other` started. Calls within one microsecond are
+    /// unordered.
     pub fn is_before<B>(&self, other: &Call<B>) -> bool {
         self.ended_us < other.began_us
     }
 
-    /// Whether it was answered.
+    /// Returns whether the call succeeded.
     pub fn is_ok(&self) -> bool {
         self.end == End::Ok
     }
 }
 
-/// Takes down calls, in the order in which they end. Clones write into the same list.
+/// A recorder of calls in completion order. Clones append to the same list.
 pub struct Calls<A> {
     began: Instant,
     calls: Arc<Mutex<Vec<Call<A>>>>,
@@ -61,29 +62,29 @@ impl<A> Clone for Calls<A> {
 }
 
 impl<A: Clone> Calls<A> {
-    /// Times count from here.
+    /// Creates a recorder whose times are relative to `began`.
     pub fn since(began: Instant) -> Calls<A> {
         Calls { began, calls: Arc::default() }
     }
 
-    /// Now.
+    /// Returns the current time.
     pub fn now_us(&self) -> u64 {
         self.began.elapsed().as_micros() as u64
     }
 
-    /// A call that began then has ended now.
+    /// Records a call that started at `began_us` and ends now.
     pub fn push(&self, client: u32, began_us: u64, end: End, act: A) {
         let ended_us = self.now_us();
         self.calls.lock().push(Call { client, began_us, ended_us, end, act });
     }
 
-    /// What was taken down so far.
+    /// Returns the calls recorded so far.
     pub fn all(&self) -> Vec<Call<A>> {
         self.calls.lock().clone()
     }
 }
 
-/// Writes one JSON object a line.
+/// Writes one JSON object per line.
 pub fn write<A: Serialize>(calls: &[Call<A>], out: &mut dyn Write) -> io::Result<()> {
     for call in calls {
         serde_json::to_writer(&mut *out, call)?;
@@ -101,7 +102,7 @@ pub fn read<A: DeserializeOwned>(input: &mut dyn BufRead) -> io::Result<Vec<Call
     Ok(calls)
 }
 
-/// Histories for the tests of judges.
+/// Builds a call for checker tests.
 #[cfg(test)]
 pub(crate) fn call<A>(client: u32, [began_us, ended_us]: [u64; 2], end: End, act: A) -> Call<A> {
     Call { client, began_us, ended_us, end, act }

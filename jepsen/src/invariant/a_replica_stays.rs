@@ -1,11 +1,10 @@
-//! A replica's number names one replica of one shard on one machine, for ever. Owns where each was seen
-//! first.
+//! Checks that a replica id always refers to the same shard on the same machine.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, Look};
 
-/// See the module.
+/// The first observed location of each replica.
 #[derive(Default)]
 pub(super) struct AReplicaStays {
     /// By replica: shard and machine.

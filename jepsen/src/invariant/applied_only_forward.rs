@@ -1,14 +1,13 @@
-//! While a process runs, what its replicas have applied, and the clock of that, only grow. Owns the last
-//! look at each.
+//! Checks that a replica's applied index and group clock never decrease while its process runs.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, Look};
 
-/// See the module.
+/// The last sample of each replica.
 #[derive(Default)]
 pub(super) struct AppliedOnlyForward {
-    /// By replica and start of its machine: index and clock.
+    /// Index and clock, by replica and boot.
     seen: BTreeMap<(u64, u64), (u64, u64)>,
 }
 

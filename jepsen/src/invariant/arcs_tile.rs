@@ -1,11 +1,11 @@
-//! The arcs of all groups, as their own leaders have them, tile the ring. Owns the look at the end of a
-//! run: while a shard splits, its leader may be an entry behind the new one's.
+//! Checks that the arcs of all group leaders tile the ring. Runs only at the end, because during a
+//! split the parent's leader may be one entry behind the child's.
 
 use coracle_raft::leadership::Standing;
 
 use crate::cluster::sim::Cluster;
 
-/// What is wrong; nothing when they tile.
+/// Returns a violation if the arcs do not tile the ring.
 pub fn check(cluster: &Cluster) -> Option<String> {
     let mut arcs = Vec::new();
     for node in 0..cluster.len() {

@@ -1,11 +1,10 @@
-//! What is committed at an index is final: nobody ever has another entry applied there. Owns which
-//! term was seen at which index of which group.
+//! Checks that no two replicas commit or apply different entries at the same index.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, Look};
 
-/// See the module.
+/// The committed entries observed so far.
 #[derive(Default)]
 pub(super) struct CommittedIsFinal {
     /// By shard and index: the term.

@@ -1,18 +1,18 @@
-//! What a leader takes for committed is in the logs of a majority of its voters. Owns no memory: it looks at all
-//! replicas of one moment.
+//! Checks that a leader's committed entries are in the logs of a majority of its voters. Stateless:
+//! compares the samples of one moment.
 //!
-//! What a disk has forgotten that went back to an earlier state, no replica can keep. Whether an entry is lost by that
-//! is decided by votes: those who lack it must not elect a leader. An old replica gives none before its embargo ends, nor
-//! while no other node lets its own in, and whoever does says first what the directory lacks: then the replica ends. So
-//! it counts again from the moment at which it could vote, and not before. Of any other disk nothing is missing
-//! without a fault of the product, whether its replicas vote or not.
+//! A rolled-back disk inevitably loses entries. They are lost for the group only if the replicas
+//! that lack them elect a leader. A rolled-back replica grants no vote during its embargo or while
+//! no peer accepts its node, and an accepting peer first reports the rollback, which stops the
+//! replica. It therefore counts here only once it could vote. On any other disk a missing entry is
+//! a product bug, whether or not the replica votes.
 
 use coracle_raft::leadership::Standing;
 use coracle_raft::types::Role;
 
 use super::Look;
 
-/// What is wrong with a group, if anything is. Of voters that are not seen, nothing is known: they may have it.
+/// Returns the violations. Voters without a sample are assumed to have the entries.
 pub(super) fn check(looks: &[Look]) -> Vec<String> {
     let leads = |look: &&Look| look.status.state == Standing::Leader && !look.status.joint;
     looks.iter().filter(leads).filter_map(|leader| lacking(leader, looks)).collect()

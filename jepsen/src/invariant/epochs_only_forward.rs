@@ -1,13 +1,13 @@
-//! While a process runs, the epochs of its replicas only rise. Owns the last one of each.
+//! Checks that a replica's epoch never decreases while its process runs.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, Look};
 
-/// See the module.
+/// The last observed epoch of each replica.
 #[derive(Default)]
 pub(super) struct EpochsOnlyForward {
-    /// By replica and start of its machine.
+    /// By replica and boot.
     epochs: BTreeMap<(u64, u64), u64>,
 }
 

@@ -1,5 +1,4 @@
-//! Whoever is elected holds all that was committed before. Owns the highest index that was seen to be
-//! committed in each group, and in which term.
+//! Checks leader completeness: a leader has all entries committed before its election.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +7,10 @@ use coracle_raft::types::Position;
 
 use super::{Invariant, Look};
 
-/// See the module.
+/// The highest observed commit position of each group.
 #[derive(Default)]
 pub(super) struct LeadersHoldWhatIsCommitted {
-    /// By shard: the highest.
+    /// By shard.
     committed: BTreeMap<u64, Position>,
 }
 
@@ -27,7 +26,7 @@ impl Invariant for LeadersHoldWhatIsCommitted {
         {
             *known = committed;
         }
-        // A leader of an older term may be cut off, and lack what newer ones committed.
+        // A leader of an older term may be partitioned and lack newer commits.
         let leads = look.status.state == Standing::Leader && look.status.term >= known.term;
         let last = look.status.last_index.unwrap_or(0);
         (leads && last < known.index).then(|| {

@@ -1,12 +1,11 @@
-//! Who does not vote by its own log neither campaigns nor leads. Owns no memory: a read replica may
-//! become a voter later.
+//! Checks that a replica that is a learner according to its own log neither campaigns nor leads.
 
 use coracle_raft::leadership::Standing;
 use coracle_raft::types::Role;
 
 use super::{Invariant, Look};
 
-/// See the module.
+/// Stateless, because a read replica may become a voter later.
 #[derive(Default)]
 pub(super) struct LearnersNeverVote;
 

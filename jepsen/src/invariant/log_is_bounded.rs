@@ -1,14 +1,14 @@
-//! What a node's log holds in memory keeps to its bounds. Owns the bounds as a simulated node has them.
+//! Checks that the memory of a node's log stays within the limits of a simulated node.
 
 use coracle_storage::LogOptions;
 use coracle_storage::log::LogStats;
 
-/// What is wrong with a node's log, if anything is.
+/// Returns a violation if the log's queue or cache is too large.
 pub(super) fn check(node: usize, log: &LogStats) -> Option<String> {
-    // Appends are refused at sixteen times what lets new ones wait, control records at 24 times: see the
-    // log's queue.
+    // The log's queue refuses appends at 16 times the backpressure threshold, and control records
+    // at 24 times.
     let queue_max = 24 * LogOptions::default().queue_bytes;
-    // What is not written yet cannot leave the cache.
+    // Unwritten entries cannot be evicted from the cache.
     let cache_max = LogOptions::default().cache_bytes + log.queue_bytes;
     (log.queue_bytes > queue_max || log.cache_bytes > cache_max).then(|| {
         format!(

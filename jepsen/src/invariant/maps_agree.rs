@@ -1,24 +1,24 @@
-//! Two maps of one epoch are one map, and a running node's map never gets older. Owns what was seen of
-//! each epoch, and each node's newest.
+//! Checks that shard maps with the same epoch are equal, and that a running node's map epoch never
+//! decreases.
 
 use std::collections::BTreeMap;
 
 use coracle_proto::shard_map::ShardMap;
 
-/// See the module.
+/// The observed maps, and each node's latest epoch.
 #[derive(Default)]
 pub(super) struct MapsAgree {
     /// By epoch.
     maps: BTreeMap<u64, String>,
-    /// By machine and start.
+    /// By machine and boot.
     epochs: BTreeMap<(usize, u64), u64>,
 }
 
 impl MapsAgree {
-    /// Looks at what a node knows; says what is wrong.
+    /// Checks a node's map and returns any violation.
     pub(super) fn look(&mut self, node: usize, boot: u64, map: &ShardMap) -> Option<String> {
         let epoch = map.epoch().0;
-        // Leaders are hints: everybody has others.
+        // Leaders are only hints and differ between nodes.
         let arcs: Vec<_> = map.shards().iter().map(|one| (one.id, one.arc, one.epoch)).collect();
         let shown = format!("{arcs:?}");
         let before = self.epochs.insert((node, boot), epoch).unwrap_or(0);

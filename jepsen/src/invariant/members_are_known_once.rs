@@ -1,5 +1,4 @@
-//! A group has at least one voter, and no two of its members are on one node but while one takes the
-//! other's place. Owns no memory.
+//! Checks that a group has at least one voter and no two voters on one node.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +6,7 @@ use coracle_raft::types::Role;
 
 use super::{Invariant, Look};
 
-/// See the module.
+/// The stateless check.
 #[derive(Default)]
 pub(super) struct MembersAreKnownOnce;
 
@@ -18,7 +17,7 @@ impl Invariant for MembersAreKnownOnce {
 
     fn look(&mut self, look: &Look) -> Option<String> {
         let members = &look.status.members;
-        // Nobody told it yet.
+        // The replica has not received a membership yet.
         if members.is_empty() {
             return None;
         }

@@ -1,8 +1,8 @@
-//! No replica stops by itself while its node goes on: a broken assertion ends a group. Owns no memory.
+//! Checks that no replica stops while its node keeps running. A failed assertion stops a group.
 
 use super::{Invariant, Look};
 
-/// See the module.
+/// The stateless check.
 #[derive(Default)]
 pub(super) struct NothingStopsByItself;
 

@@ -1,10 +1,10 @@
-//! At one epoch, a shard is one arc: all its replicas say the same. Owns what was said first.
+//! Checks that all replicas of a shard report the same arc for the same epoch.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, Look};
 
-/// See the module.
+/// The first arc observed for each epoch.
 #[derive(Default)]
 pub(super) struct OneArcPerEpoch {
     /// By shard and epoch.

@@ -1,10 +1,10 @@
-//! All replicas of a group that know who leads a term know the same one. Owns whom they named first.
+//! Checks that the replicas of a group never name different leaders for one term.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, Look};
 
-/// See the module.
+/// The first leader named for each term.
 #[derive(Default)]
 pub(super) struct OneLeaderIsKnownPerTerm {
     /// By shard and term: the leader.

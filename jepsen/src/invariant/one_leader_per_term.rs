@@ -1,4 +1,4 @@
-//! In one term, one replica of a group leads. Owns who was seen to lead which term.
+//! Checks election safety: at most one replica of a group leads in each term.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use coracle_raft::leadership::Standing;
 
 use super::{Invariant, Look};
 
-/// See the module.
+/// The observed leader of each term.
 #[derive(Default)]
 pub(super) struct OneLeaderPerTerm {
     /// By shard and term: the replica, and its machine.

@@ -1,5 +1,5 @@
-//! A replica's term never goes back, not over a crash either: its vote was synced before it counted.
-//! Owns the highest term that each replica was seen to lead or follow.
+//! Checks that the term in which a replica leads never decreases, even across a crash: its vote was
+//! synced before it counted.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use coracle_raft::leadership::Standing;
 
 use super::{Invariant, Look};
 
-/// See the module.
+/// The last term that each replica led.
 #[derive(Default)]
 pub(super) struct OnlyForward {
     /// By replica.
@@ -20,7 +20,7 @@ impl Invariant for OnlyForward {
     }
 
     fn look(&mut self, look: &Look) -> Option<String> {
-        // A follower shows a term before its vote is on disk; a leader has been elected in it.
+        // Only leaders count: a follower reports a term before its vote is on disk.
         if look.status.state != Standing::Leader {
             return None;
         }

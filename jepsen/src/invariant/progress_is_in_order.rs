@@ -1,9 +1,9 @@
-//! What is purged was applied, what is applied is committed, and what is committed is in the log. Owns no
-//! memory.
+//! Checks that purged entries are applied, applied entries are committed, and committed entries are
+//! in the log.
 
 use super::{Invariant, Look};
 
-/// See the module.
+/// The stateless check.
 #[derive(Default)]
 pub(super) struct ProgressIsInOrder;
 

@@ -1,5 +1,5 @@
-//! Equal index, equal state: replicas of a group that have applied the same have the same to show.
-//! Owns the comparison at the end of a run, when everybody has caught up.
+//! Checks that replicas with the same applied index have the same state. Runs at the end, when all
+//! replicas have caught up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use tokio::time::Instant;
 
 use crate::cluster::sim::Cluster;
 
-/// One look may take so long: it reads everything.
+/// Timeout for one digest, which reads the whole store.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// A replica's state in one number.
+/// A digest of a replica's state.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 struct Digest {
     at: Position,
@@ -23,12 +23,12 @@ struct Digest {
     hash: u64,
 }
 
-/// Waits until all replicas of all groups show one state; says what did not come to agree in time.
+/// Waits until the replicas of every group agree; returns the differences left at the timeout.
 pub async fn check(cluster: &Cluster, within: Duration) -> Vec<String> {
     let deadline = Instant::now() + within;
     loop {
         let different = differences(cluster).await;
-        // Different states at one index will not become equal; different indexes may.
+        // Different states at the same index never converge; different indexes may.
         let is_final = different.iter().any(|(is_final, _)| *is_final);
         if different.is_empty() || is_final || Instant::now() >= deadline {
             return different.into_iter().map(|(_, why)| why).collect();
@@ -69,7 +69,7 @@ async fn differences(cluster: &Cluster) -> Vec<(bool, String)> {
     different
 }
 
-/// Of what belongs to the group: what a split has left behind goes sooner here than there.
+/// Hashes only keys in the group's arc: replicas drop out-of-range keys at different times.
 async fn digest(group: &Group, map: Arc<ShardMap>) -> Result<Digest, String> {
     let look = move |state: &coracle_raft::state_machine::ReadState| {
         let held = state.descriptor.clone();

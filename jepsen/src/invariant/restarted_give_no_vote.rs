@@ -1,11 +1,11 @@
-//! A replica that has just restarted may have answered a leader right before, whose reads rely on that: for the length of
-//! a lease it elects no other one. Owns the term in which each was seen to come back, or to follow since.
+//! Checks the vote embargo: a restarted replica grants no vote for one lease, because a leader's
+//! reads may rely on a response that it sent just before the restart.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, Look};
 
-/// See the module.
+/// The term in which each replica restarted or last followed a leader.
 #[derive(Default)]
 pub(super) struct RestartedGiveNoVote {
     /// By boot and replica.
@@ -23,7 +23,8 @@ impl Invariant for RestartedGiveNoVote {
         }
         let (term, of) = (look.status.term, (look.node, look.boot, look.replica));
         let before = self.terms.entry(of).or_insert(term);
-        // Whoever follows has learnt of the term from its leader. Without one, it has voted in it.
+        // A follower learns a new term from its leader. A new term without a leader means that it
+        // voted.
         let voted = term > *before && look.status.leader_replica.is_none();
         if !voted {
             *before = term;

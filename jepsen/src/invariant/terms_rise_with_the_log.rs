@@ -1,13 +1,13 @@
-//! Of two entries of a group, the later one has no lower term. Owns which term was seen where.
+//! Checks that terms never decrease along a group's log.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, Look};
 
-/// See the module.
+/// The committed entries observed so far.
 #[derive(Default)]
 pub(super) struct TermsRiseWithTheLog {
-    /// By shard and index: the term of what is committed there.
+    /// Terms by shard and index.
     terms: BTreeMap<(u64, u64), u64>,
 }
 

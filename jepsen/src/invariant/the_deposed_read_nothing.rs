@@ -1,5 +1,5 @@
-//! A leader whose successor leads passes no check of its leadership any more, whether by its lease or by asking: it would
-//! read what others have written over. Owns who leads each group, and since when that was seen.
+//! Checks that a deposed leader passes no leadership check, by lease or by heartbeats, once its
+//! successor leads. It would serve stale reads.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,10 @@ use tokio::time::Instant;
 
 use super::{Invariant, Look};
 
-/// See the module.
+/// The newest leader term of each group.
 #[derive(Default)]
 pub(super) struct TheDeposedReadNothing {
-    /// By shard: the newest term in which somebody was seen to lead, and when that was first.
+    /// By shard: the newest term with an observed leader, and when it was first observed.
     newest: BTreeMap<u64, (u64, Instant)>,
 }
 
@@ -29,7 +29,7 @@ impl Invariant for TheDeposedReadNothing {
         if term > newest.0 {
             *newest = (term, look.now);
         }
-        // It leads an earlier term still, so it did when it checked.
+        // The replica still leads an earlier term, so its check was made in that term.
         let is_deposed = term < newest.0;
         let has_checked = look.checked.is_some_and(|checked| checked > newest.1);
         (is_deposed && has_checked).then(|| {

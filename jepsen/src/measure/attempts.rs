@@ -1,5 +1,5 @@
-//! What the client did for each request: how often it asked, and what each attempt met, as the client
-//! itself tells (its debug events). Owns the ear for that. Does not judge.
+//! Collects each request's failed attempts from the client's debug events, those whose message ends
+//! in "failed".
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -13,26 +13,26 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 
-/// The spans that requests are made in: of this target and name, with the request's number.
+/// Tracing target of the span around each request. The span carries the request's number.
 const TARGET: &str = "coracle_jepsen::request";
 
-/// One attempt that failed.
+/// A failed attempt.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    /// When.
+    /// Time of the failure.
     pub at: Instant,
-    /// What the client said of it: the failure, and what it did next.
+    /// The event's fields: the failure and the client's next step.
     pub told: String,
 }
 
-/// By request: the attempts that failed.
+/// Failed attempts by request number.
 #[derive(Clone, Debug, Default)]
 pub struct Attempts(Arc<Mutex<BTreeMap<u64, Vec<Attempt>>>>);
 
 struct Number(u64);
 
 impl Attempts {
-    /// Listens to all clients of this process from now on. Once per process.
+    /// Installs a global subscriber for all clients of this process. Call once per process.
     pub fn listen() -> Result<Attempts, String> {
         let attempts = Attempts::default();
         let only = Targets::new()
@@ -43,12 +43,12 @@ impl Attempts {
         Ok(attempts)
     }
 
-    /// The span that a request is to be made in.
+    /// Creates the span in which to run a request.
     pub fn span(number: u64) -> tracing::Span {
         tracing::info_span!(target: TARGET, "request", number)
     }
 
-    /// The attempts of a request that failed; told once.
+    /// Removes and returns the failed attempts of a request.
     pub fn take(&self, number: u64) -> Vec<Attempt> {
         self.0.lock().remove(&number).unwrap_or_default()
     }

@@ -1,5 +1,5 @@
-//! A cluster that grows, shrinks and restarts under a checked load, and no request fails. Owns the
-//! order of what is done to it, and the verdict by phase.
+//! Grows, shrinks, reshapes and restarts a cluster under a checked load. Verifies for each phase
+//! that no request fails and that latency stays bounded.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,53 +14,53 @@ use super::mixed::{Mixed, Phase, Shape};
 use super::moves::{self, MapWatch, PATIENCE};
 use crate::cluster::process::{Cluster, Setup};
 
-/// Between two lines of progress.
+/// Interval between progress lines.
 const PROGRESS: Duration = Duration::from_secs(15);
-/// Between two looks at what is waited for.
+/// Polling interval.
 const POLL: Duration = Duration::from_millis(100);
-/// A percentile needs so many requests: phases with fewer are not held against the base line.
+/// Minimum requests for a meaningful p99; smaller phases are not compared with the baseline.
 const PHASE_REQUESTS_MIN: usize = 1_000;
-/// How many of its slowest requests are told of a phase that is too slow.
+/// Number of slowest requests printed for a phase that is too slow.
 const SLOWEST: usize = 12;
-/// Of the rate that was asked for, so much must have been reached.
+/// Minimum fraction of the requested rate that the load must reach.
 const RATE_MIN: f64 = 0.97;
 
-/// What is run.
+/// Options of the test.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The server's program; `None` for the one beside this.
+    /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// How many shards.
+    /// Number of shards.
     pub shards: u32,
-    /// The load goes on for at least so long.
+    /// Minimum duration of the load.
     pub lasts: Duration,
-    /// The base line.
+    /// Duration of the baseline phase.
     pub base: Duration,
-    /// Each other phase lasts at least so long.
+    /// Minimum duration of every other phase.
     pub phase_min: Duration,
-    /// The load.
+    /// Load parameters.
     pub shape: Shape,
-    /// The 99th percentile of a phase may be so many times that of the base line.
+    /// Maximum p99 of a phase, as a multiple of the baseline's.
     pub p99_times: f64,
-    /// So many of the slowest requests of every phase are told; `None`: some, of those that are too slow.
+    /// Number of slowest requests to print per phase; `None` prints a few, for slow phases only.
     pub slowest: Option<usize>,
-    /// The control: nodes that are told to stop do not hand over, and answer nobody.
+    /// Negative control: stopping nodes neither transfer leadership nor finish requests.
     pub no_drain: bool,
 }
 
-/// Runs, prints, and says whether all held.
+/// Runs the test, prints the results, and returns whether it passed.
 pub fn run(plan: &Plan) -> Result<bool, String> {
     block_on(measure(plan))
 }
 
-/// One run.
+/// State of a running test.
 struct Run<'a> {
     plan: &'a Plan,
     cluster: Cluster,
     load: Mixed,
-    /// Of those nodes that are there: the one that goes next is the oldest.
+    /// Index of the oldest remaining node, which is removed next.
     oldest: usize,
 }
 
@@ -81,7 +81,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
         ..Setup::default()
     });
     let cluster = cluster.await?;
-    // What moves is what this asks for, so that each phase is what it is called.
+    // Disable the balancer, so that each phase contains only its own moves.
     moves::by_hand(cluster.client()).await?;
     let client = Client::builder().seeds(cluster.addresses()).name("coracle-jepsen-load");
     let client = client.operation_timeout(deadline).connect_lazy();
@@ -106,7 +106,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
 impl Run<'_> {
     async fn rounds(&mut self) -> Result<(), String> {
         let (began, plan) = (Instant::now(), self.plan);
-        // Caches fill, connections are made: no base line yet.
+        // Let caches fill and connections open before measuring the baseline.
         self.begin("warm up");
         self.hold(began, plan.base / 3).await;
         let from = self.begin("base line");
@@ -137,7 +137,7 @@ impl Run<'_> {
         }
     }
 
-    /// Lets the load go on until a phase has lasted so long.
+    /// Keeps the load running until `lasts` after `from`.
     async fn hold(&self, from: Instant, lasts: Duration) {
         while from.elapsed() < lasts {
             let left = lasts.saturating_sub(from.elapsed());
@@ -157,7 +157,7 @@ impl Run<'_> {
             let plan = moves::planned(self.cluster.client()).await?;
             match admin.start_rebalance(&plan).await {
                 Ok(operation) => break operation,
-                // The map has changed meanwhile.
+                // The shard map changed after planning.
                 Err(error) if error.kind() == ErrorKind::Conflict => {
                     println!("        {error}");
                 }
@@ -205,7 +205,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Every shard becomes two, one after the other, and all of them one again.
+    /// Splits every shard, one at a time, then merges the halves again.
     async fn split_and_merge(&mut self) -> Result<(), String> {
         let from = self.begin("split every shard");
         let client = self.cluster.client().clone();
@@ -246,11 +246,11 @@ impl Run<'_> {
     }
 }
 
-/// Prints the phases, and says whether every promise holds.
+/// Prints the phases and returns whether all guarantees held.
 fn verdict(plan: &Plan, phases: &[Phase], lost: &[String]) -> bool {
     println!();
     phases.iter().for_each(|phase| println!("{}", phase.line()));
-    // A request may slip in before the first phase is named.
+    // A request may start before the first phase has a name.
     let judged = || phases.iter().filter(|phase| !["", "warm up"].contains(&&*phase.name));
     let base = judged().next().map(Phase::quantiles).unwrap_or_default().p99;
     let (mut failed, mut wrong, mut slow) = (0, 0, Vec::new());

@@ -1,9 +1,8 @@
-//! Increments by many clients, while leaders change, answers are lost and requests come twice: in the
-//! end each counter stands where its acknowledged increments put it. Owns the load, the changes of
-//! leaders and the verdict. Losing and doubling is the proxies' (see `cluster::proxy`).
+//! Checks that each counter equals its number of acknowledged increments, despite leader changes,
+//! lost responses and duplicated requests. `cluster::proxy` injects the last two.
 //!
-//! The control gives every attempt a request id of its own: then a retry of what was applied counts
-//! twice, and the sum must drift. Else the faults would not be ones that exactly-once protects from.
+//! The negative control uses a new request id for every attempt. Retries of applied increments then
+//! count twice, so the sum must drift. This shows that the faults exercise deduplication.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,74 +22,74 @@ use super::block_on;
 use crate::cluster::process::{Cluster, Leads, Setup};
 use crate::cluster::proxy::{Counts, Mix, Proxies};
 
-/// An increment is tried for so long: its outcome must be known in the end.
+/// Timeout of an increment; long enough that its outcome is always known.
 const INCREMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Between two lines of progress.
+/// Interval between progress lines.
 const PROGRESS: Duration = Duration::from_secs(10);
 
-/// So much more often than asked for do faults come, because they come by chance.
+/// Factor on the fault probabilities, so that random faults reach the required counts.
 const MARGIN: f64 = 1.3;
 
-/// Twice the default lease: a node that is back gives no votes for one.
+/// Wait for the vote embargo of a restarted node: twice the default lease.
 const EMBARGO: Duration = Duration::from_secs(1);
 
-/// What is run.
+/// Options of the test.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The server's program; `None` for the one beside this.
+    /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// Clients, each with connections and an id of its own.
+    /// Number of clients, each with its own id and connections.
     pub clients: u64,
-    /// Increments that each has under way.
+    /// Increments in flight per client.
     pub in_flight: u64,
-    /// Counters, each in a place of its own.
+    /// Number of counters, each a separate entity.
     pub counters: usize,
-    /// Increments by 1, over all counters.
+    /// Total number of increments by 1.
     pub increments: u64,
-    /// At least so many changes of leaders: kills and transfers in turn.
+    /// Minimum number of leader changes, alternating kills and transfers.
     pub changes: u64,
-    /// At least so many answers that are dropped.
+    /// Minimum number of dropped responses.
     pub drops: u64,
-    /// At least so many requests that come twice.
+    /// Minimum number of duplicated requests.
     pub duplicates: u64,
-    /// The control.
+    /// Whether to run the negative control.
     pub fresh_ids: bool,
-    /// How many runs, each with the next seed.
+    /// Number of runs, with consecutive seeds.
     pub runs: u64,
-    /// Of what is drawn: faults, counters, victims.
+    /// Random seed for faults, counters and victims.
     pub seed: u64,
 }
 
-/// What clients were told of one counter: the value after each acknowledged increment.
+/// The values returned by the acknowledged increments of one counter.
 #[derive(Clone, Debug, Default)]
 struct Told {
     values: Vec<i64>,
 }
 
-/// Everything that clients were told.
+/// All outcomes that the clients received.
 #[derive(Debug, Default)]
 struct Ledger {
     counters: Vec<Mutex<Told>>,
     acknowledged: AtomicU64,
-    /// Said to be not applied, and made again.
+    /// Increments reported as not applied, and then reissued.
     refused: AtomicU64,
     unknown: Mutex<Vec<String>>,
 }
 
-/// What was found in the end.
+/// Result of the final check.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 struct Verdict {
     expected: i64,
     sum: i64,
-    /// What cannot be, counter by counter.
+    /// Violations, by counter.
     wrong: Vec<String>,
 }
 
-/// Runs, prints, and says whether all held: without the control that every increment counts once,
-/// with it that the sum drifts in every run.
+/// Runs the test, prints the results, and returns whether it passed: every increment counted once
+/// or, for the negative control, the sum drifted in every run.
 pub fn run(plan: &Plan) -> Result<bool, String> {
     let mut good = 0;
     for number in 0..plan.runs {
@@ -132,7 +131,8 @@ async fn one_run(plan: &Plan) -> Result<bool, String> {
     Ok(summary(plan, &ledger, proxies.counts(), &changes, &verdict, took))
 }
 
-/// The clients, each with its workers. Ticket by ticket, as far as the gate lets them.
+/// Starts the clients and their workers. Each increment takes a ticket and waits until `gate`
+/// exceeds it.
 fn load(
     plan: &Plan,
     cluster: &Cluster,
@@ -216,17 +216,17 @@ async fn tell(ledger: Arc<Ledger>, began: Instant) {
     }
 }
 
-/// What was done to leaders.
+/// Counts of forced leader changes.
 #[derive(Clone, Copy, Debug, Default)]
 struct Changes {
     kills: u64,
     transfers: u64,
-    /// Shards that got another leader by it.
+    /// Number of shard leaderships that moved as a result.
     leaderships: u64,
 }
 
-/// Changes leaders, evenly over the increments: each change finds the load in full flow, and the load
-/// does not end before the last change.
+/// Spreads leader changes evenly over the increments. Each change happens under full load, and the
+/// load cannot finish before the last one.
 async fn change_leaders(
     plan: &Plan,
     cluster: &mut Cluster,
@@ -240,7 +240,7 @@ async fn change_leaders(
         gate.send_replace(plan.increments * (step + 1) / steps);
         let due = plan.increments * step / steps;
         let stuck = Instant::now() + 2 * INCREMENT_TIMEOUT;
-        // Those whose outcome stayed unknown are not counted, and are few.
+        // Allow for the few increments with an unknown outcome, which are never acknowledged.
         while ledger.acknowledged.load(Ordering::Relaxed) + ledger.unknown.lock().len() as u64 * 2
             < due
         {
@@ -261,7 +261,7 @@ async fn change_leaders(
     Ok(changes)
 }
 
-/// SIGKILL to a node that leads; it comes back when others have taken its place.
+/// Kills a leader's node and restarts it once its shards have new leaders.
 async fn kill(
     cluster: &mut Cluster,
     before: &BTreeMap<ShardId, Leads>,
@@ -280,7 +280,7 @@ async fn kill(
     Ok(led.len() as u64)
 }
 
-/// A shard is handed to another node.
+/// Transfers the leadership of a random shard.
 async fn transfer(
     cluster: &Cluster,
     before: &BTreeMap<ShardId, Leads>,
@@ -296,7 +296,7 @@ async fn transfer(
     Ok(1)
 }
 
-/// Linearizable reads of all counters.
+/// Reads all counters linearizably.
 async fn read_back(cluster: &Cluster, counters: usize) -> Result<Vec<i64>, String> {
     let mut found = Vec::with_capacity(counters);
     for counter in 0..counters {
@@ -311,8 +311,8 @@ async fn read_back(cluster: &Cluster, counters: usize) -> Result<Vec<i64>, Strin
     Ok(found)
 }
 
-/// Every acknowledged increment counts once: the counter stands at their number, and each was told a
-/// value that no other was.
+/// Checks that each counter equals its number of acknowledged increments, and that each increment
+/// returned a distinct value.
 fn judge(told: &[Told], found: &[i64]) -> Verdict {
     let mut verdict = Verdict { sum: found.iter().sum(), ..Verdict::default() };
     for (counter, (told, found)) in told.iter().zip(found).enumerate() {

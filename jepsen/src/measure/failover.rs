@@ -1,5 +1,5 @@
-//! How long writes of a shard do not flow when its leader dies, is paused, or is cut off. Owns the
-//! rounds: the next begins only when the node is back and past its embargo.
+//! Measures a shard's write downtime when its leader is killed, paused or partitioned. Each round
+//! waits until the previous victim is back and past its vote embargo.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,50 +11,51 @@ use super::load::{Ledger, Load};
 use super::{Quantiles, block_on};
 use crate::cluster::process::Cluster;
 
-/// Two on each shard, five milliseconds apart: a gap is known to a few milliseconds, and five nodes on
-/// one small machine still have time for their heartbeats.
+/// Two writers per shard with 5 ms pauses resolve a gap to a few milliseconds, and leave five nodes
+/// on a small machine enough CPU for heartbeats.
 const WRITERS_PER_SHARD: usize = 2;
 const WRITE_PAUSE: Duration = Duration::from_millis(5);
 
-/// Writes must flow again within this, or the measurement ends.
+/// Deadline for writes to resume; missing it aborts the measurement.
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(30);
 
-/// So many writes after the fault show that they flow.
+/// Number of recent writes that shows that a shard has recovered.
 const FLOW: usize = 20;
 
-/// A gap is looked for at least so long after the fault.
+/// Minimum observation time after a fault.
 const LOOK: Duration = Duration::from_secs(2);
 
-/// Twice the default lease: a node that is back gives no votes for one.
+/// Wait for the vote embargo of a restarted node: twice the default lease.
 const EMBARGO: Duration = Duration::from_secs(1);
 
-/// What is done to a leader.
+/// A fault injected into a leader.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum How {
     /// SIGKILL.
     Kill,
     /// SIGSTOP, and SIGCONT later.
     Stop,
-    /// Cut off from all other nodes.
+    /// A partition from all other nodes.
     Cut,
 }
 
-/// What is measured.
+/// Options of the measurement.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The server's program; `None` for the one beside this.
+    /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// How many faults.
+    /// Number of failovers.
     pub rounds: u32,
-    /// Which.
+    /// The fault to inject.
     pub how: How,
-    /// The 99th percentile must not be longer.
+    /// Maximum p99 of the write gaps.
     pub p99_max: Option<Duration>,
 }
 
-/// Measures, prints, and says whether all held: nothing lost, and the percentile within its bound.
+/// Runs the measurement and prints the results. Passes if no write is lost and the p99 is within
+/// its limit.
 pub fn run(plan: &Plan) -> Result<bool, String> {
     block_on(measure(plan))
 }
@@ -106,7 +107,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     Ok(lost.is_empty() && !is_late)
 }
 
-/// The process that leads a shard, and all shards that it leads.
+/// Finds the process that leads `shard`, and all shards that it leads.
 async fn leader(
     cluster: &Cluster,
     client: &Client,

@@ -1,5 +1,5 @@
-//! What a plan of the balancer says, held against what happens: the bytes that are sent, that a plan of
-//! an older map is refused, that an undo leads back. Owns the cluster's contents and the verdict.
+//! Checks a rebalance plan against its execution: the bytes sent match the estimate, a plan for an
+//! older shard map is refused, and undo restores the placement.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,33 +14,33 @@ use super::moves::{self, PATIENCE};
 use super::reclaim_keys::noise;
 use crate::cluster::process::{Cluster, Setup};
 
-/// A short log: a new replica finds that it needs a snapshot.
+/// Keeps the log short, so that a new replica needs a snapshot.
 const SETTINGS: &[&str] = &["storage.log_segment_bytes=1MiB", "storage.log_bytes_target=4MiB"];
-/// Writes under way.
+/// Concurrent writes.
 const IN_FLIGHT: usize = 32;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(200);
-/// Leaders tell what their state takes when they are looked at, every ten seconds.
+/// Wait for current shard sizes, which are collected from the leaders every ten seconds.
 const LOOKED_AT: Duration = Duration::from_secs(12);
 
-/// What is run.
+/// Options of the test.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The server's program; `None` for the one beside this.
+    /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
-    /// How many shards.
+    /// Number of shards.
     pub shards: u32,
-    /// How much is written, in bytes, in values of...
+    /// Total bytes to write.
     pub bytes: u64,
-    /// ...so many.
+    /// Size of each value.
     pub value_bytes: usize,
-    /// The bytes that are sent may differ from those that were planned by so many percent.
+    /// Maximum deviation of the bytes sent from the bytes planned, in percent.
     pub off_max: f64,
-    /// What values are drawn from.
+    /// Random seed for values.
     pub seed: u64,
 }
 
-/// Runs, prints, and says whether all held.
+/// Runs the test, prints the results, and returns whether it passed.
 pub fn run(plan: &Plan) -> Result<bool, String> {
     block_on(measure(plan))
 }
@@ -88,7 +88,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     Ok(held)
 }
 
-/// What nodes have sent of replicas' states.
+/// Metric for the snapshot bytes that a node has sent.
 pub(crate) const SENT: &str = "coracle_snapshot_sent_bytes_total";
 
 fn told(holds: bool, what: &str) -> bool {
@@ -112,7 +112,7 @@ async fn fill(client: &Client, plan: &Plan) -> Result<(), String> {
     Ok(())
 }
 
-/// Writes until no log of a shard reaches back to its first entry: a new replica takes a snapshot.
+/// Writes until every shard's first log entry is purged, so that a new replica needs a snapshot.
 async fn purged(cluster: &Cluster, client: &Client, seed: u64) -> Result<(), String> {
     let began = Instant::now();
     let mut round = 0;
@@ -153,7 +153,7 @@ fn tell(plan: &Moves) {
     }
 }
 
-/// Carries a plan out. The bytes that nodes sent for it.
+/// Executes a plan and returns the snapshot bytes sent for it.
 async fn sent_by(cluster: &Cluster, plan: &Moves) -> Result<u64, String> {
     let client = cluster.client();
     let before = moves::counted(cluster, SENT).await?;
@@ -173,7 +173,7 @@ fn compare(what: &str, foretold: u64, sent: u64, off_max: f64) -> bool {
     told(off.abs() <= off_max, &line)
 }
 
-/// A plan is made, the map changes, the plan is applied.
+/// Checks that a plan is refused if the shard map changed after planning.
 async fn stale(client: &Client) -> Result<bool, String> {
     let plan = moves::planned(client).await?;
     let made = client.admin().create_keyspace(NewKeyspace::new("later")).await;

@@ -1,5 +1,5 @@
-//! A shard that takes most of the load: it is split by itself, and its halves spread. Owns the load and
-//! how its spread is told. Asks the cluster for nothing.
+//! Concentrates load on one shard and checks that the cluster splits and spreads it without an
+//! operator's request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -15,33 +15,33 @@ use super::mixed::{Mixed, Phase, Shape};
 use super::moves::{self, MapWatch};
 use crate::cluster::process::{Cluster, Setup};
 
-/// Between two looks, and lines.
+/// Interval between checks and progress lines.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// What is run.
+/// Options of the test.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The server's program; `None` for the one beside this.
+    /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// How many shards.
+    /// Number of shards.
     pub shards: u32,
-    /// What the servers are told besides: `key=value`.
+    /// Extra server settings, as `key=value`.
     pub settings: Vec<String>,
-    /// A shard is split by itself that has so many keys a second read and written.
+    /// Keys read or written per second that trigger an automatic split.
     pub split_load: u64,
-    /// How long the load before is looked at, and the load after.
+    /// Measurement time for the load distribution, before and after.
     pub look: Duration,
-    /// It is split and spread within this.
+    /// Deadline for splitting and spreading the hot shard.
     pub within: Duration,
-    /// No node may serve more than so many percent of the load afterwards.
+    /// Maximum percentage of the load that one node may serve afterwards.
     pub share_max: f64,
-    /// The load.
+    /// Load parameters.
     pub shape: Shape,
 }
 
-/// Runs, prints, and says whether all held.
+/// Runs the test, prints the results, and returns whether it passed.
 pub fn run(plan: &Plan) -> Result<bool, String> {
     block_on(measure(plan))
 }
@@ -102,8 +102,8 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     Ok(held)
 }
 
-/// Waits until there are new shards and no node serves too much; how long that took, `None` when it is
-/// not so in time.
+/// Waits until new shards exist and no node exceeds its share. Returns the time taken, or `None` on
+/// timeout.
 async fn spread(
     plan: &Plan,
     client: &Client,
@@ -131,7 +131,7 @@ async fn spread(
     }
 }
 
-/// Who has most, and how many percent of all.
+/// Returns the id with the highest count and its percentage of the total.
 fn most(counts: &BTreeMap<u64, u64>) -> (u64, f64) {
     let all: u64 = counts.values().sum();
     let most = counts.iter().max_by_key(|(_, count)| **count);

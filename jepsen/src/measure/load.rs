@@ -1,5 +1,4 @@
-//! Writers that never rest, each on keys of one shard, and a ledger of when and what was acknowledged.
-//! Owns both. Does not judge what it finds.
+//! Runs continuous writers on every shard and records their acknowledgements in a ledger.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,13 +10,13 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// A write is tried for so long: longer than any failover that is still to be measured.
+/// Write timeout; longer than any failover worth measuring.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Keys that are tried to find some of every shard.
+/// Maximum candidate keys tried to cover all shards.
 const PROBES_MAX: u32 = 20_000;
 
-/// When writes of a shard were acknowledged, and the newest acknowledged version of each key.
+/// Acknowledgement times by shard, and the newest acknowledged version of each key.
 #[derive(Default)]
 pub struct Ledger {
     acknowledged: Mutex<BTreeMap<u64, Vec<Instant>>>,
@@ -26,15 +25,15 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Acknowledgements of a shard since a moment.
+    /// Counts a shard's acknowledgements since `moment`.
     pub fn since(&self, shard: u64, moment: Instant) -> usize {
         let acknowledged = self.acknowledged.lock();
         let all = acknowledged.get(&shard).map_or(&[][..], Vec::as_slice);
         all.len() - all.partition_point(|at| *at < moment)
     }
 
-    /// The longest time without an acknowledgement of a shard that ended after `from`; what is open
-    /// at `to` counts until then.
+    /// Returns a shard's longest gap between acknowledgements that ends after `from`. A gap still
+    /// open ends at `to`.
     pub fn longest_gap(&self, shard: u64, from: Instant, to: Instant) -> Duration {
         let acknowledged = self.acknowledged.lock();
         let all = acknowledged.get(&shard).map_or(&[][..], Vec::as_slice);
@@ -49,24 +48,24 @@ impl Ledger {
         longest
     }
 
-    /// All acknowledged writes.
+    /// Counts the recorded acknowledgements.
     pub fn acknowledged(&self) -> usize {
         self.acknowledged.lock().values().map(Vec::len).sum()
     }
 
-    /// Forgets moments: what was measured is measured.
+    /// Discards acknowledgement times before `moment`.
     pub fn forget_before(&self, moment: Instant) {
         for all in self.acknowledged.lock().values_mut() {
             all.retain(|at| *at >= moment);
         }
     }
 
-    /// What writers were told instead of an acknowledgement.
+    /// Returns the errors of failed writes.
     pub fn failed(&self) -> Vec<String> {
         self.failed.lock().clone()
     }
 
-    /// Keys whose newest acknowledged write is not there any more.
+    /// Lists the keys whose newest acknowledged write is missing.
     pub async fn lost(&self, client: &Client) -> Result<Vec<String>, String> {
         let newest = self.newest.lock().clone();
         let mut lost = Vec::new();
@@ -82,16 +81,16 @@ impl Ledger {
     }
 }
 
-/// Writers at work.
+/// The running writers.
 pub struct Load {
-    /// What they were told.
+    /// Outcomes of their writes.
     pub ledger: Arc<Ledger>,
     stop: watch::Sender<bool>,
     writers: JoinSet<()>,
 }
 
 impl Load {
-    /// Starts so many writers on each shard; each pauses for so long between its writes.
+    /// Starts `per_shard` writers on each shard, with `pause` between writes.
     pub async fn start(client: &Client, per_shard: usize, pause: Duration) -> Result<Load, String> {
         let (stop, stopped) = watch::channel(false);
         let mut load = Load { ledger: Arc::default(), stop, writers: JoinSet::new() };
@@ -104,7 +103,7 @@ impl Load {
         Ok(load)
     }
 
-    /// Ends the writers.
+    /// Stops the writers.
     pub async fn stop(mut self) -> Arc<Ledger> {
         self.stop.send_replace(true);
         while self.writers.join_next().await.is_some() {}
@@ -112,7 +111,7 @@ impl Load {
     }
 }
 
-/// Some keys of every shard, found by writing: the answer says which shard it was.
+/// Finds keys on every shard by writing candidates; each response names its shard.
 async fn keys_of_shards(
     client: &Client,
     per_shard: usize,

@@ -1,5 +1,5 @@
-//! A node that is lost for good, with its disk: what it held comes back by itself, on the others. Owns
-//! the loss, the look at the progress, and the verdict.
+//! Destroys a node and its disk, and checks that the cluster rebuilds its replicas on the other
+//! nodes automatically.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,29 +15,29 @@ use super::moves::{self, MapWatch};
 use crate::cluster::process::{Cluster, Setup};
 
 const POLL: Duration = Duration::from_millis(100);
-/// Between two lines of progress.
+/// Interval between progress lines.
 const PROGRESS: Duration = Duration::from_secs(2);
-/// Load before the loss.
+/// Duration of the load before the node is lost.
 const WARM_UP: Duration = Duration::from_secs(5);
 
-/// What is run.
+/// Options of the test.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The server's program; `None` for the one beside this.
+    /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// How many shards.
+    /// Number of shards.
     pub shards: u32,
-    /// How long a node may be silent before it counts as lost.
+    /// Time for which a node may be unreachable before it counts as lost.
     pub grace: Duration,
-    /// Behind the grace, everything is as before within this.
+    /// Deadline for the repair, after the grace period.
     pub within: Duration,
-    /// The load that goes on meanwhile.
+    /// Load parameters.
     pub shape: Shape,
 }
 
-/// Runs, prints, and says whether all held.
+/// Runs the test, prints the results, and returns whether it passed.
 pub fn run(plan: &Plan) -> Result<bool, String> {
     block_on(measure(plan))
 }
@@ -58,7 +58,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     let watch = MapWatch::start(&cluster)?;
     load.enter("before");
     tokio::time::sleep(WARM_UP).await;
-    // The one that has most to do: it leads the meta group.
+    // Lose the most important node: the meta group's leader.
     let leaders = cluster.leaders().await;
     let victim = leaders.iter().find(|(shard, _)| shard.0 == 0).ok_or("nobody leads")?.1.at;
     let node = cluster.status(victim).await?.node.id;
@@ -101,7 +101,7 @@ fn voters_on(map: &ClusterMap, node: NodeId) -> usize {
     replicas.filter(|replica| replica.voter && replica.node == node).count()
 }
 
-/// Shards that have fewer voters on the nodes that are left than they shall have.
+/// Counts the shards that have too few voters on the remaining nodes.
 fn short(map: &ClusterMap, lost: NodeId) -> usize {
     let voters = |replicas: &[coracle_client::topology::Replica]| {
         replicas.iter().filter(|replica| replica.voter && replica.node != lost).count()
@@ -109,7 +109,8 @@ fn short(map: &ClusterMap, lost: NodeId) -> usize {
     map.shards.iter().filter(|shard| voters(&shard.replicas) < map.voters_wanted).count()
 }
 
-/// Waits until nothing is left of the node in the map, and every shard is whole; tells the progress.
+/// Waits until `node` has no voters in the shard map and all shards are fully replicated. Prints
+/// progress.
 async fn restored(
     cluster: &Cluster,
     node: NodeId,

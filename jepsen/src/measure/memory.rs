@@ -1,4 +1,4 @@
-//! How much memory processes have, as the kernel counts it. Owns the looking.
+//! Samples the resident memory of processes from `/proc`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,15 +7,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-/// Between two looks.
+/// Sampling interval.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Resident memory of a process in bytes; `None` when it has ended.
+/// Returns a process's resident memory in bytes; `None` if it has exited.
 pub fn resident(pid: u32) -> Option<u64> {
     field(pid, "VmRSS:")
 }
 
-/// The most that was resident since the process began.
+/// Returns a process's peak resident memory in bytes.
 pub fn resident_max(pid: u32) -> Option<u64> {
     field(pid, "VmHWM:")
 }
@@ -30,7 +30,8 @@ fn kib(status: &str, name: &str) -> Option<u64> {
     line.split_whitespace().next()?.parse().ok()
 }
 
-/// Looks at processes again and again, by a name that outlives a restart. Ends when it is dropped.
+/// Periodic memory sampler. Processes are keyed by a name that survives restarts. Dropping it stops
+/// the sampling.
 pub struct Watch {
     seen: Arc<Mutex<Seen>>,
     task: JoinHandle<()>,
@@ -43,7 +44,7 @@ struct Seen {
 }
 
 impl Watch {
-    /// Begins to look at whom [`Watch::set`] names.
+    /// Starts sampling the processes registered with [`Watch::set`].
     pub fn start() -> Watch {
         let seen = Arc::new(Mutex::new(Seen::default()));
         let of_task = seen.clone();
@@ -56,7 +57,7 @@ impl Watch {
         Watch { seen, task }
     }
 
-    /// Whose memory it is from now on; `None` while there is no process.
+    /// Sets the process to sample for `name`; `None` while it is down.
     pub fn set(&self, name: usize, pid: Option<u32>) {
         let mut seen = self.seen.lock();
         match pid {
@@ -65,7 +66,7 @@ impl Watch {
         };
     }
 
-    /// The most that each had since the last call.
+    /// Returns each process's peak since the last call.
     pub fn take(&self) -> BTreeMap<usize, u64> {
         let mut seen = self.seen.lock();
         seen.look();

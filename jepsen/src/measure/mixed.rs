@@ -1,7 +1,5 @@
-//! A checked load of mixed reads, writes and scans at a fixed rate: requests are due whether those
-//! before them have ended or not, each is one call of the client with a short deadline, and each answer
-//! is held against a ledger. Owns the load, the ledger, and the figures by phase. Does not know what
-//! happens to the cluster meanwhile.
+//! Runs a checked open-loop load of reads, writes and scans, and collects statistics by phase. Each
+//! request is one client call with a short deadline, and each response is checked against a ledger.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,37 +21,37 @@ use super::Quantiles;
 use super::attempts::{Attempt, Attempts};
 use super::stolen::Processors;
 
-/// Of the requests that are no scans three of ten are writes.
+/// Writes per ten requests, not counting scans.
 const WRITES_OF_TEN: u32 = 3;
-/// Keys that a scan reads.
+/// Keys per scan.
 const SCAN_KEYS: u64 = 40;
-/// A key with a write under way gets no other: so often another key is drawn.
+/// Maximum draws to find a key that has no write in flight.
 const DRAWS: u32 = 16;
-/// Writes that fill the cluster at a time, and how long each is tried; as long as what is read back.
+/// Concurrency and timeout of the preload and of the final reads.
 const FILLERS: usize = 64;
 const FILL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How many failures of a phase are told in words, and how many slow requests.
+/// Maximum numbers of failures and of slow requests reported per phase.
 const TOLD_MAX: usize = 20;
 const SLOWEST_MAX: usize = 200;
 
-/// What the load is.
+/// Parameters of the load.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
-    /// Keys.
+    /// Number of keys.
     pub keys: u64,
-    /// Bytes of a value.
+    /// Value size.
     pub value_bytes: usize,
-    /// Requests a second.
+    /// Requests per second.
     pub rate: u32,
-    /// So many of a hundred are scans.
+    /// Percentage of requests that are scans.
     pub scans: u32,
     /// Each request's deadline.
     pub deadline: Duration,
-    /// What is drawn.
+    /// Random seed.
     pub seed: u64,
 }
 
-/// What is known of a key. Its writes are numbered, and never two under way.
+/// Ledger entry of a key. Its writes are numbered, and at most one is in flight.
 #[derive(Clone, Copy, Debug, Default)]
 struct Key {
     /// The last write that was acknowledged, and its version.
@@ -61,45 +59,45 @@ struct Key {
     version: u64,
     /// The last write that was sent.
     sent: u64,
-    /// A write is under way, or its outcome is unknown.
+    /// Whether a write is in flight or has an unknown outcome.
     closed: bool,
 }
 
-/// What a read may show: no write older than the first, none newer than the second.
+/// The range of writes that a read may return.
 #[derive(Clone, Copy, Debug)]
 struct Bounds {
     oldest: Key,
     newest: u64,
 }
 
-/// What happened in a phase.
+/// Statistics of one phase.
 #[derive(Clone, Debug, Default)]
 pub struct Phase {
-    /// Its name.
+    /// Name of the phase.
     pub name: String,
-    /// How long each request took, from when it was due.
+    /// Latency of each request, from its due time.
     pub took: Vec<Duration>,
-    /// Requests without an answer: what the client said, and the story of its attempts.
+    /// Failed requests, each with its error and attempts.
     pub failed: Vec<String>,
-    /// Answers that can't be.
+    /// Responses that contradict the ledger.
     pub wrong: Vec<String>,
-    /// By how many attempts: requests.
+    /// Request counts by number of attempts.
     pub attempts: BTreeMap<usize, u64>,
-    /// By what an attempt met: how often.
+    /// Failed attempts by cause.
     pub met: BTreeMap<String, u64>,
-    /// The slowest requests, with the story of their attempts; the slowest last.
+    /// The slowest requests with their attempts, slowest last.
     pub slowest: Vec<(Duration, String)>,
-    /// By node: answers.
+    /// Response counts by node.
     pub nodes: BTreeMap<u64, u64>,
-    /// By shard: answers.
+    /// Response counts by shard.
     pub shards: BTreeMap<u64, u64>,
-    /// How long it has lasted.
+    /// Duration of the phase.
     pub lasted: Duration,
-    /// The part of the processors' time that others took meanwhile, from 0 to 1.
+    /// CPU steal time during the phase, as a fraction from 0 to 1.
     pub stolen: f64,
 }
 
-/// When a phase began.
+/// Time and CPU counters at the start of a phase.
 struct Began {
     at: Instant,
     processors: Processors,
@@ -111,20 +109,20 @@ struct Book {
     client: Client,
     attempts: Attempts,
     keys: Mutex<Vec<Key>>,
-    /// Draws the keys of single requests; the whole range where it is empty.
+    /// Hot keys for single-key requests; if empty, all keys are equally likely.
     hot: Mutex<Vec<u64>>,
     phases: Mutex<(Vec<Phase>, Began)>,
     numbers: AtomicU64,
 }
 
-/// The load at work.
+/// The running load.
 pub struct Mixed {
     book: Arc<Book>,
     stop: watch::Sender<bool>,
     requests: tokio::task::JoinHandle<()>,
 }
 
-/// What came back, as far as it is the same for all kinds of requests.
+/// Outcome of any request: the replicas that served it and the violations, or an error.
 type Answered = Result<(Vec<Served>, Vec<String>), String>;
 
 fn key(number: u64) -> String {
@@ -137,7 +135,7 @@ fn number(key: &[u8]) -> Option<u64> {
 
 fn value(shape: &Shape, key: u64, turn: u64) -> String {
     let head = format!("{key}-{turn}-");
-    // Noise behind it, or compression would leave nothing on the disk.
+    // Pad with random data, so that the value does not compress away.
     let noise = super::reclaim_keys::noise(shape.seed ^ key << 24 ^ turn, shape.value_bytes);
     let tail = noise.iter().map(|byte| char::from(b'0' + byte % 64));
     let mut value = head;
@@ -145,7 +143,7 @@ fn value(shape: &Shape, key: u64, turn: u64) -> String {
     value
 }
 
-/// Which write of a key a value is of.
+/// Parses the write number from a value of `key`.
 fn turn(key: u64, value: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(value).ok()?;
     let rest = text.strip_prefix(&format!("{key}-"))?;
@@ -153,7 +151,7 @@ fn turn(key: u64, value: &[u8]) -> Option<u64> {
 }
 
 impl Bounds {
-    /// Why this can't be what a read that was made between them shows; `None` when it can.
+    /// Checks a read against these bounds and describes the violation, if any.
     fn judge(&self, key: u64, shown: Option<(&[u8], Version)>) -> Option<String> {
         let Key { acknowledged, version, .. } = self.oldest;
         let Some((value, at)) = shown else {
@@ -174,7 +172,7 @@ impl Bounds {
 }
 
 impl Mixed {
-    /// Writes every key once, then begins.
+    /// Preloads every key, then starts the load.
     pub async fn start(client: &Client, shape: Shape, attempts: Attempts) -> Result<Mixed, String> {
         let book = Arc::new(Book {
             shape,
@@ -193,17 +191,17 @@ impl Mixed {
         Ok(Mixed { book, stop, requests })
     }
 
-    /// From now on, requests count towards this phase.
+    /// Starts a new phase, to which subsequent requests belong.
     pub fn enter(&self, name: &str) {
         self.book.enter(name);
     }
 
-    /// Eight of ten single requests, from now on, are for these keys.
+    /// Directs 80 % of subsequent single-key requests to `keys`.
     pub fn heat(&self, keys: Vec<u64>) {
         *self.book.hot.lock() = keys;
     }
 
-    /// A copy of the phase that was entered last, as it is by now.
+    /// Returns a copy of the current phase's statistics.
     pub fn phase(&self) -> Phase {
         let phases = self.book.phases.lock();
         let mut last = phases.0.last().cloned().unwrap_or_default();
@@ -211,7 +209,7 @@ impl Mixed {
         last
     }
 
-    /// Forgets what was counted of the phase that was entered last, but its failures.
+    /// Resets the current phase's counts by node and by shard.
     pub fn recount(&self) {
         let mut phases = self.book.phases.lock();
         if let Some(last) = phases.0.last_mut() {
@@ -219,7 +217,7 @@ impl Mixed {
         }
     }
 
-    /// Which keys are on a shard.
+    /// Lists the keys on a shard.
     pub async fn keys_of(&self, shard: u64) -> Result<Vec<u64>, String> {
         let of = (0..self.book.shape.keys).map(|number| async move {
             let read = self.book.client.get(key(number)).timeout(FILL_TIMEOUT).read().await;
@@ -230,8 +228,8 @@ impl Mixed {
         Ok(found.into_iter().flatten().collect())
     }
 
-    /// Ends the load, waits for its last answers, and reads every key back. The phases, and what is
-    /// lost.
+    /// Stops the load, waits for requests in flight, and reads every key back. Returns the phases
+    /// and the lost writes.
     pub async fn stop(self) -> Result<(Vec<Phase>, Vec<String>), String> {
         self.stop.send_replace(true);
         self.requests.await.map_err(|error| error.to_string())?;
@@ -354,7 +352,7 @@ impl Book {
         Bounds { oldest, newest: oldest.sent }
     }
 
-    /// What was sent meanwhile may be shown as well.
+    /// Extends `bounds` to the writes sent during the read.
     fn until_now(&self, number: u64, bounds: Bounds) -> Bounds {
         Bounds { newest: self.keys.lock()[number as usize].sent, ..bounds }
     }
@@ -396,7 +394,7 @@ impl Book {
         Ok((Vec::new(), wrong))
     }
 
-    /// Takes a key that no write is under way for.
+    /// Reserves a key that has no write in flight.
     fn open(&self, random: &mut StdRng) -> Option<(u64, Key)> {
         for _ in 0..DRAWS {
             let number = self.draw(random);
@@ -409,8 +407,8 @@ impl Book {
         None
     }
 
-    /// Half of the writes demand that the key is still as the last write left it: one that was applied
-    /// twice would find that it is not.
+    /// Writes a key. Half of the writes are conditional on the last version, so that applying one
+    /// twice causes a mismatch.
     async fn write(&self, random: &mut StdRng) -> Answered {
         let Some((number, entry)) = self.open(random) else {
             return Err("the harness found no key to write".to_owned());
@@ -438,7 +436,7 @@ impl Book {
                 Ok((vec![served], vec![wrong]))
             }
             Err(error) => {
-                // Else it may be there or not, for ever: nothing more is written to it.
+                // After an unknown outcome, the key is never written again.
                 entry.closed = error.outcome() != Outcome::NotApplied;
                 Err(error.to_string())
             }
@@ -446,7 +444,7 @@ impl Book {
     }
 }
 
-/// What an attempt met, without what differs from request to request.
+/// Extracts the cause of a failed attempt, with request-specific numbers masked.
 fn met(told: &str) -> String {
     let failure = told.split("failure=").nth(1).unwrap_or(told);
     let words = failure.split(" step=").next().unwrap_or(failure);
@@ -472,12 +470,12 @@ impl Began {
 }
 
 impl Phase {
-    /// Its durations, summed up.
+    /// Returns the latency quantiles.
     pub fn quantiles(&self) -> Quantiles {
         Quantiles::of(&self.took)
     }
 
-    /// One line.
+    /// Formats a one-line summary.
     pub fn line(&self) -> String {
         let attempts = self.attempts.iter().map(|(tries, count)| format!("{tries}: {count}"));
         format!(
@@ -495,14 +493,14 @@ impl Phase {
         )
     }
 
-    /// So many of the slowest requests, in words; the slowest first.
+    /// Describes the `count` slowest requests, slowest first.
     pub fn slowest(&self, count: usize) -> impl Iterator<Item = String> {
         let told =
             |(took, told): &(Duration, String)| format!("{:.3} s: {told}", took.as_secs_f64());
         self.slowest.iter().rev().take(count).map(told)
     }
 
-    /// What failed, in words: the first of them.
+    /// Describes the first failed requests and violations.
     pub fn told(&self) -> impl Iterator<Item = &String> {
         self.failed.iter().take(TOLD_MAX).chain(self.wrong.iter().take(TOLD_MAX))
     }

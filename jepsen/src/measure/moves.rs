@@ -1,5 +1,5 @@
-//! What all measurements of moving replicas share: operations that are watched to their end, the map's
-//! invariants, what is left over on nodes. Owns these looks. Begins nothing.
+//! Provides helpers for tests of replica moves: waits for operations, checks shard map invariants,
+//! and finds orphaned replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -16,23 +16,24 @@ use tokio::time::Instant;
 
 use crate::cluster::process::{Cluster, http_get};
 
-/// Between two looks at an operation, or at what is waited for.
+/// Polling interval.
 const POLL: Duration = Duration::from_millis(100);
-/// Between two lines about an operation that goes on.
+/// Interval between progress lines of an operation.
 const PROGRESS: Duration = Duration::from_secs(5);
-/// What goes on by itself must have come to its end by then.
+/// Timeout for operations and other background work.
 pub const PATIENCE: Duration = Duration::from_secs(300);
-/// For so long a map has to stay as it is: longer than a step is held between its record and the nodes.
+/// Time for which the shard map must be unchanged to count as settled; longer than a failpoint
+/// delays a recorded step from reaching the nodes.
 const STAYS: Duration = Duration::from_secs(1);
-/// A replica has caught up when it lacks no more than this.
+/// Maximum lag of a replica that counts as caught up.
 const NEAR_ENTRIES: u64 = 500;
-/// Between two looks at the map's invariants.
+/// Interval between checks of the shard map invariants.
 const MAP_POLL: Duration = Duration::from_millis(50);
 
-/// Where the voters of each shard stand.
+/// The nodes that hold each shard's voters.
 pub type Placement = BTreeMap<ShardId, BTreeSet<NodeId>>;
 
-/// Of a map.
+/// Returns the voter placement of a shard map.
 pub fn placement(map: &ClusterMap) -> Placement {
     let voters = |shard: &Shard| {
         let voters = shard.replicas.iter().filter(|replica| replica.voter);
@@ -41,8 +42,8 @@ pub fn placement(map: &ClusterMap) -> Placement {
     map.shards.iter().map(|shard| (shard.id, voters(shard))).collect()
 }
 
-/// What must hold of every map: the arcs tile the ring, a shard has no two replicas on a node, no
-/// replica id is there twice. What does not, in words.
+/// Lists violations of the shard map invariants: the arcs tile the ring, a shard has at most one
+/// replica per node, and replica ids are unique.
 pub fn faults(map: &ClusterMap) -> Vec<String> {
     let mut faults = Vec::new();
     let mut arcs: Vec<(u64, u64)> =
@@ -68,14 +69,14 @@ pub fn faults(map: &ClusterMap) -> Vec<String> {
     faults
 }
 
-/// Looks at the map of every node all the time.
+/// Background task that checks every node's shard map.
 pub struct MapWatch {
     stop: watch::Sender<bool>,
     watching: JoinHandle<(u64, BTreeSet<String>)>,
 }
 
 impl MapWatch {
-    /// Begins, with a client of its own: what it asks is no part of any load.
+    /// Starts the task. It has its own client, so that its requests do not affect the load.
     pub fn start(cluster: &Cluster) -> Result<MapWatch, String> {
         let builder = Client::builder().seeds(cluster.addresses()).name("coracle-jepsen-map");
         let client = builder.connect_lazy().map_err(|error| error.to_string())?;
@@ -95,8 +96,8 @@ impl MapWatch {
         Ok(MapWatch { stop, watching })
     }
 
-    /// Ends it when all is over, and looks at what nodes still hold: tells what is wrong, and whether
-    /// nothing is.
+    /// Stops the task and checks the nodes for orphans. Prints the violations and returns true if
+    /// there are none.
     pub async fn judge(self, cluster: &Cluster) -> Result<bool, String> {
         let (looks, faults) = self.stop().await?;
         let left = left_over(cluster, PATIENCE / 5).await?;
@@ -109,26 +110,26 @@ impl MapWatch {
         Ok(faults.is_empty() && left.is_empty())
     }
 
-    /// Ends it: how many maps were looked at, and what was wrong with them.
+    /// Stops the task and returns the number of maps checked and the violations.
     pub async fn stop(self) -> Result<(u64, BTreeSet<String>), String> {
         self.stop.send_replace(true);
         self.watching.await.map_err(|error| error.to_string())
     }
 }
 
-/// From now on nothing moves or is split but what is asked for.
+/// Disables automatic moves and splits.
 pub async fn by_hand(client: &Client) -> Result<(), String> {
     balancing(client, BalancingChange { automatic: Some(false), ..BalancingChange::default() })
         .await
 }
 
-/// Sets how the cluster balances itself.
+/// Changes the balancing settings.
 pub async fn balancing(client: &Client, change: BalancingChange) -> Result<(), String> {
     let set = client.admin().set_balancing(change).await;
     set.map(drop).map_err(|error| format!("set the balancing: {error}"))
 }
 
-/// A plan that moves something, as soon as there is one.
+/// Waits for a rebalance plan that has at least one move.
 pub async fn planned(client: &Client) -> Result<Plan, String> {
     let began = Instant::now();
     loop {
@@ -157,10 +158,10 @@ fn plan_line(plan: &Plan) -> String {
     )
 }
 
-/// By shard: its arc.
+/// The arc of each shard.
 pub type Arcs = BTreeMap<ShardId, (u64, u64)>;
 
-/// Of the shards as they are now.
+/// Returns the current arcs.
 pub async fn arcs(client: &Client) -> Result<Arcs, String> {
     let map = client.admin().map().await.map_err(|error| error.to_string())?;
     let shards = map.shards.iter().filter(|shard| shard.id.0 != 0);
@@ -176,20 +177,20 @@ pub async fn split(client: &Client, shard: ShardId, at: SplitAt) -> Result<(), S
     done(client, operation.id).await
 }
 
-/// Splits a shard in the middle of its arc: with positions by hash, about in the middle of its keys.
+/// Splits a shard at the midpoint of its arc, which roughly halves its hashed keys.
 pub async fn halve(client: &Client, shard: ShardId) -> Result<(), String> {
     let arcs = arcs(client).await?;
     let (start, end) = *arcs.get(&shard).ok_or_else(|| format!("shard {shard} is gone"))?;
     split(client, shard, SplitAt::Position(middle(start, end))).await
 }
 
-/// The position in the middle of an arc.
+/// Returns the midpoint of an arc.
 pub fn middle(start: u64, end: u64) -> u64 {
     // An end of 0 is 2^64, and an arc may be the whole ring.
     start.wrapping_add(end.wrapping_sub(start).wrapping_sub(1) / 2 + 1)
 }
 
-/// Merges two neighbours.
+/// Merges two adjacent shards.
 pub async fn merge(client: &Client, left: ShardId, right: ShardId) -> Result<(), String> {
     let admin = client.admin();
     let begun = asked(|| admin.merge_shards(left, right, false)).await;
@@ -198,7 +199,7 @@ pub async fn merge(client: &Client, left: ShardId, right: ShardId) -> Result<(),
     done(client, operation.id).await
 }
 
-/// Asks again for as long as the map changes meanwhile.
+/// Retries a request while it conflicts with shard map changes.
 async fn asked<T, A: Future<Output = Result<T, coracle_client::Error>>>(
     ask: impl Fn() -> A,
 ) -> Result<T, coracle_client::Error> {
@@ -213,13 +214,13 @@ async fn asked<T, A: Future<Output = Result<T, coracle_client::Error>>>(
     }
 }
 
-/// Follows an operation, which must come to its end as it was meant to.
+/// Waits for an operation and fails unless it succeeds.
 pub async fn done(client: &Client, id: OperationId) -> Result<(), String> {
     let ended = follow(client, id).await?;
     if ended.state == OperationState::Done { Ok(()) } else { Err(line(&ended)) }
 }
 
-/// Looks at an operation until it has ended, and tells how far it is.
+/// Polls an operation until it ends, and prints its progress.
 pub async fn follow(client: &Client, id: OperationId) -> Result<ClusterOperation, String> {
     let (began, mut told) = (Instant::now(), Instant::now());
     loop {
@@ -244,7 +245,7 @@ pub async fn follow(client: &Client, id: OperationId) -> Result<ClusterOperation
     }
 }
 
-/// An operation in one line.
+/// Formats an operation as one line.
 pub fn line(operation: &ClusterOperation) -> String {
     let (done, all) = operation.bytes();
     let (moved, mib) = (operation.moves_done, |bytes: u64| bytes as f64 / f64::from(1 << 20));
@@ -264,7 +265,8 @@ pub fn line(operation: &ClusterOperation) -> String {
     line
 }
 
-/// The map, where all nodes that answer have the same one: it comes to them one after the other.
+/// Returns the shard map if all reachable nodes have the same one; updates reach them at different
+/// times.
 async fn agreed(client: &Client) -> Result<ClusterMap, String> {
     let mut newest: Option<ClusterMap> = None;
     for node in client.admin().cached_map().nodes {
@@ -279,12 +281,12 @@ async fn agreed(client: &Client) -> Result<ClusterMap, String> {
     newest.ok_or_else(|| "no node answers".to_owned())
 }
 
-/// Waits until nothing is under way, and nothing comes or goes in a map that stays as it is: what was
-/// recorded reaches the nodes a little later, and later still where steps are held.
+/// Waits until no operation is in progress, no replica is joining or leaving, and the shard map is
+/// stable. Records reach the nodes with a delay, which failpoints extend.
 pub async fn settle(client: &Client) -> Result<ClusterMap, String> {
     let (began, mut since) = (Instant::now(), None);
     loop {
-        // In this order: what has ended stands in the maps that are read afterwards.
+        // Read the operations first, so that the maps include the effects of those that have ended.
         let operations = client.admin().operations().await.map_err(|error| error.to_string());
         let why = match (operations, agreed(client).await) {
             (Ok(operations), Ok(map)) => {
@@ -314,8 +316,7 @@ pub async fn settle(client: &Client) -> Result<ClusterMap, String> {
     }
 }
 
-/// Waits until a node that was started again is as good as before: it is ready, and its replicas lack
-/// next to nothing of what their leaders have.
+/// Waits until a restarted node is ready and its replicas have nearly caught up with their leaders.
 pub async fn caught_up(cluster: &mut Cluster, at: usize) -> Result<(), String> {
     cluster.wait_back(at).await?;
     cluster.wait_ready(at).await?;
@@ -342,8 +343,8 @@ pub async fn caught_up(cluster: &mut Cluster, at: usize) -> Result<(), String> {
     }
 }
 
-/// What nodes hold that the map does not know, or lack that it knows; waits until there is nothing of
-/// it, and returns what is left after `patience`.
+/// Waits until the nodes hold exactly the replicas in the shard map. Returns the differences that
+/// remain after `patience`.
 pub async fn left_over(cluster: &Cluster, patience: Duration) -> Result<Vec<String>, String> {
     let began = Instant::now();
     loop {
@@ -389,7 +390,7 @@ async fn strays(cluster: &Cluster) -> Result<Vec<String>, String> {
     Ok(found)
 }
 
-/// The sum of a counter over all nodes that run, as their metrics say.
+/// Sums a counter metric over all running nodes.
 pub async fn counted(cluster: &Cluster, metric: &str) -> Result<u64, String> {
     let mut sum = 0.0;
     for at in (0..cluster.len()).filter(|at| cluster.is_running(*at)) {

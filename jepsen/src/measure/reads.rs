@@ -1,6 +1,6 @@
-//! Reads by replicas that do not lead, one of them held back: sessions, bounded reads, and what they
-//! bring. Owns the cluster, the steps and the verdict. What reads may return is judged in `reads_judge`,
-//! the readers are in `reads_sessions` and `reads_bounded`, the rates in `reads_rate`.
+//! Tests session and bounded reads on followers, one of which lags, and measures their throughput
+//! gain. `reads_judge` checks the results, `reads_sessions` and `reads_bounded` run the readers,
+//! and `reads_rate` measures throughput.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,40 +10,40 @@ use super::{Quantiles, block_on, reads_rate, reads_sessions};
 use crate::cluster::process::{Cluster, Setup};
 use crate::cluster::proxy::{Mix, Proxies};
 
-/// The leader of all shards, a follower that keeps up, and one that is held back.
+/// Process indexes of the leader of all shards, an up-to-date follower, and a lagging follower.
 pub(super) const LEADER: usize = 0;
 pub(super) const FOLLOWER: usize = 1;
 pub(super) const LATE: usize = 2;
 
-/// What the bounded reads ask for.
+/// Staleness bound of the bounded reads.
 pub(super) const BOUND: Duration = Duration::from_millis(100);
 
-/// What is run.
+/// Options of the test.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The server's program; `None` for the one beside this.
+    /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
-    /// At least so many session reads are judged.
+    /// Minimum number of session reads to check.
     pub checks: u64,
-    /// At least so many bounded reads are judged.
+    /// Minimum number of bounded reads to check.
     pub bounded: u64,
-    /// How late the one follower hears the others.
+    /// Delay of the lagging follower's incoming peer traffic.
     pub delay: Duration,
-    /// Sessions, each with a client that writes and another that reads.
+    /// Number of sessions, each with a writing and a reading client.
     pub sessions: u32,
-    /// Of session reads, at least this percentage is served by nodes that do not lead.
+    /// Minimum percentage of session reads served by followers.
     pub followers_min: f64,
-    /// At least so many had to wait or to move on.
+    /// Minimum number of reads that waited at a follower and were then forwarded.
     pub moved_min: u64,
-    /// Rounds of the comparison of rates; 0 leaves it out.
+    /// Rounds of the throughput comparison; 0 skips it.
     pub rounds: u32,
-    /// Three replicas must bring at least so much of what the leader alone does; 0 only prints it.
+    /// Minimum throughput of three replicas, as a multiple of the leader's alone; 0 only prints it.
     pub ratio_min: f64,
-    /// What is drawn.
+    /// Random seed.
     pub seed: u64,
 }
 
-/// Runs, prints, and says whether all held.
+/// Runs the test, prints the results, and returns whether it passed.
 pub fn run(plan: &Plan) -> Result<bool, String> {
     block_on(measure(plan))
 }
@@ -61,7 +61,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     Ok(held)
 }
 
-/// Sessions and bounded reads, with a follower that lags.
+/// Checks session and bounded reads with a lagging follower.
 async fn behind(plan: &Plan) -> Result<bool, String> {
     let cluster = Cluster::start_as(Setup {
         program: plan.program.clone(),
@@ -74,14 +74,14 @@ async fn behind(plan: &Plan) -> Result<bool, String> {
     let proxies = Proxies::start(&cluster.addresses(), Mix::default(), plan.seed).await?;
     let ticking = Ticking::start(&cluster).await?;
     cluster.hold_back(plan.delay).await?;
-    // By then everything that is on its way is late.
+    // Wait until all traffic in flight has the full delay.
     tokio::time::sleep(2 * plan.delay).await;
     let terms = cluster.terms().await?;
     let mut held = lag(plan, &cluster, &ticking).await?;
     held &= reads_sessions::check(plan, &cluster, &proxies, &ticking).await?;
     held &= reads_bounded::check(plan, &cluster, &proxies, &ticking).await?;
     held &= lag(plan, &cluster, &ticking).await?;
-    // Nearly as fresh as is asked for: now and then fresh enough, now and then not.
+    // With a lag close to the bound, the follower is only sometimes fresh enough.
     cluster.hold_back(BOUND / 2).await?;
     tokio::time::sleep(2 * plan.delay).await;
     println!("now n{} hears the others {:?} late", LATE + 1, BOUND / 2);
@@ -92,8 +92,8 @@ async fn behind(plan: &Plan) -> Result<bool, String> {
     Ok(held)
 }
 
-/// How far behind the late follower is, by reads that take whatever it has; and whether that is far
-/// enough for the rest to mean anything.
+/// Measures the follower's lag with unbounded stale reads, and returns whether it is large enough
+/// for a meaningful test.
 async fn lag(plan: &Plan, cluster: &Cluster, ticking: &Ticking) -> Result<bool, String> {
     let ages = reads_bounded::ages(cluster, ticking).await?;
     let lag = Quantiles::of(&ages);
@@ -103,7 +103,7 @@ async fn lag(plan: &Plan, cluster: &Cluster, ticking: &Ticking) -> Result<bool, 
         LATE + 1,
         ages.len()
     );
-    // Not all of it: an answer to a writer takes its time as well.
+    // Expect slightly less than the delay, because acknowledging a write also takes time.
     let is_behind = lag.p50 >= plan.delay.mul_f64(0.9);
     if !is_behind {
         println!("FAIL: it is not held back by {:?}", plan.delay);

@@ -1,5 +1,5 @@
-//! Counters that tick, and reads of them that bound how old they may be. Owns the ticking, its ledger
-//! and the readers. An answer's own claim of its age counts for nothing here.
+//! Checks bounded-staleness reads of steadily increasing counters. Staleness is computed from the
+//! harness's ledger, never from the age that a response claims.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,31 +18,32 @@ use super::reads_sessions::reader;
 use crate::cluster::process::Cluster;
 use crate::cluster::proxy::{Mix, Proxies};
 
-/// Counters, each with a writer of its own.
+/// Number of counters, each with its own writer.
 pub(super) const COUNTERS: usize = 4;
 
-/// Between two ticks of a counter.
+/// Interval between writes of a counter.
 const TICK: Duration = Duration::from_millis(5);
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Readers, each with one read under way. Every other reaches all nodes, the rest only the followers.
+/// Number of readers, each with one read in flight. Half can reach all nodes, half only the
+/// followers.
 const READERS: usize = 16;
 
-/// Reads that tell how far behind the late follower is.
+/// Number of reads for measuring the follower's lag.
 const SAMPLES: usize = 400;
 
 pub(super) fn tick_key(counter: usize) -> String {
     format!("tick-{counter}")
 }
 
-/// 0 for an absent key.
+/// Parses a counter's value; 0 for an absent key.
 pub(super) fn value_of(entry: Option<&Entry>) -> u64 {
     let text = entry.map(|entry| String::from_utf8_lossy(&entry.value).into_owned());
     text.and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
-/// The writers, and when which tick was acknowledged.
+/// The counter writers and the acknowledgement time of each value.
 pub(super) struct Ticking {
     ledgers: Vec<Arc<Mutex<Ticks>>>,
     written: Arc<AtomicU64>,
@@ -63,7 +64,7 @@ impl Ticking {
                 let mut value = 1_u64;
                 while !*stopped.borrow() {
                     let put = client.put(tick_key(counter), value.to_string()).timeout(TIMEOUT);
-                    // One that failed is written again, with the same value.
+                    // A failed write is repeated with the same value.
                     if put.await.is_ok() {
                         ledger.lock().push(Instant::now());
                         written.fetch_add(1, Ordering::Relaxed);
@@ -86,9 +87,9 @@ impl Ticking {
     }
 }
 
-/// How old what the late follower has is, by many reads.
+/// Samples the staleness of the lagging follower.
 pub(super) async fn ages(cluster: &Cluster, ticking: &Ticking) -> Result<Vec<Duration>, String> {
-    // Through proxies of its own: what is counted elsewhere shall not know of these.
+    // Use separate proxies, so that these reads do not affect other counts.
     let proxies = Proxies::start(&cluster.addresses(), Mix::default(), 0).await?;
     let client = reader(cluster, &proxies, &[LATE])?;
     let mut ages = Vec::with_capacity(SAMPLES);
@@ -102,7 +103,7 @@ pub(super) async fn ages(cluster: &Cluster, ticking: &Ticking) -> Result<Vec<Dur
     Ok(ages)
 }
 
-/// What all readers have met.
+/// Statistics of all readers.
 #[derive(Default)]
 struct Counts {
     reads: AtomicU64,
@@ -113,7 +114,7 @@ struct Counts {
     failed: Mutex<Vec<String>>,
 }
 
-/// Reads until enough is judged, and says whether none was older than it may be.
+/// Checks the required number of reads and returns whether all met their bound.
 pub(super) async fn check(
     plan: &Plan,
     cluster: &Cluster,

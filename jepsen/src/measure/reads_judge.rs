@@ -1,12 +1,12 @@
-//! What reads may return, by what the harness itself has seen: a session never goes back and reads its
-//! own writes; a bounded read lacks nothing older than its bound. Owns both judgements. Does not read.
+//! Checks reads against the harness's own observations. A session must have monotonic reads and
+//! read its own writes; a bounded read must include every write older than its bound.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// One session: what it wrote last, and the newest that it has seen, key by key. Values only rise.
+/// One session's last written and highest read value for each key. Values only increase.
 #[derive(Debug, Default)]
 pub(super) struct Session {
     seen: BTreeMap<String, u64>,
@@ -14,12 +14,12 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// A write of this session was acknowledged.
+    /// Records an acknowledged write.
     pub(super) fn wrote(&mut self, key: &str, value: u64) {
         self.written.insert(key.to_owned(), value);
     }
 
-    /// A read of this session has returned this. What is wrong with it, if anything is.
+    /// Records a read and describes the violation, if any.
     pub(super) fn read(&mut self, key: &str, value: u64) -> Option<String> {
         let seen = self.seen.get(key).copied().unwrap_or_default();
         let written = self.written.get(key).copied().unwrap_or_default();
@@ -31,28 +31,28 @@ impl Session {
     }
 }
 
-/// When which value of one key was acknowledged: 1, 2, 3 and so on.
+/// Acknowledgement times of one key's values 1, 2, 3 and so on.
 #[derive(Debug, Default)]
 pub(super) struct Ticks {
     acknowledged: Vec<Instant>,
 }
 
 impl Ticks {
-    /// The next value was acknowledged.
+    /// Records the acknowledgement of the next value.
     pub(super) fn push(&mut self, now: Instant) {
         self.acknowledged.push(now);
     }
 
-    /// How much older than allowed this is: a read that was begun at `begun` has returned `value`, and
-    /// may lack only what was acknowledged less than `bound` before. `None` when nothing is missing.
+    /// Returns by how much a read that started at `begun` and returned `value` exceeds the
+    /// staleness `bound`; `None` if it is within the bound.
     pub(super) fn too_old(&self, begun: Instant, value: u64, bound: Duration) -> Option<Duration> {
         let needed = begun.checked_sub(bound)?;
-        // The first that it lacks.
+        // The first value that the read missed.
         let missing = self.acknowledged.get(value as usize)?;
         needed.checked_duration_since(*missing).filter(|_| *missing < needed)
     }
 
-    /// How old it was: the age of the first value that it lacks.
+    /// Returns a read's staleness: the age of the first value that it missed.
     pub(super) fn age(&self, begun: Instant, value: u64) -> Duration {
         self.too_old(begun, value, Duration::ZERO).unwrap_or_default()
     }

@@ -1,9 +1,9 @@
-//! How many reads a second three replicas serve, and how many the leader alone, each server held to a
-//! quarter of a core. Owns the rounds and the comparison.
+//! Compares the read throughput of three replicas with that of the leader alone, with each server
+//! limited to a quarter of a core.
 //!
-//! Fair means: the same cluster, keys and readers, all leaderships on one node, the two ways in turn, and
-//! of each the median. With leaderships spread over the nodes, leaders alone use three servers as well;
-//! that is measured beside, and is no part of the verdict.
+//! Both modes use the same cluster, keys and readers, with all leaderships on one node. They
+//! alternate, and their medians are compared. Leader reads with spread leaderships also use three
+//! servers; that rate is printed for reference only.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,23 +17,23 @@ use super::reads::{LEADER, Plan};
 use crate::cluster::process::{Cluster, Setup};
 use crate::cluster::quota::Quota;
 
-/// Of a core, for each server.
+/// CPU quota per server, in cores.
 const SHARE: f64 = 0.25;
 
-/// Keys that are read; they fit into any cache, so that what is compared is the servers' work.
+/// Number of keys. They fit in any cache, so the comparison measures the servers' CPU work.
 const KEYS: u64 = 1_000;
 
-/// Clients, and reads that each has under way: enough to keep three servers busy.
+/// Number of clients and of reads in flight per client: enough to saturate three servers.
 const CLIENTS: usize = 8;
 const IN_FLIGHT: usize = 32;
 
-/// How long a round lasts, and how much of its beginning is not counted.
+/// Duration of a round and of the warm-up at its start.
 const ROUND: Duration = Duration::from_secs(6);
 const WARM: Duration = Duration::from_secs(1);
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Compares, prints, and says whether three replicas bring as much as asked for.
+/// Runs the comparison, prints it, and returns whether the required ratio is reached.
 pub(super) async fn compare(plan: &Plan) -> Result<bool, String> {
     let setup = Setup { program: plan.program.clone(), nodes: 3, ..Setup::default() };
     let cluster = Cluster::start_as(setup).await?;
@@ -64,7 +64,7 @@ pub(super) async fn compare(plan: &Plan) -> Result<bool, String> {
     }
     for (shard, leads) in spread {
         let to = cluster.status(leads.at).await?.node.id;
-        // One that stays where it is makes the figure beside no better.
+        // A failed transfer cannot inflate the reference figure.
         let _ = cluster.client().admin().transfer_leader(shard, Some(to)).await;
     }
     let beside = rate(&clients, Consistency::Linearizable).await?;
@@ -78,7 +78,7 @@ pub(super) async fn compare(plan: &Plan) -> Result<bool, String> {
     Ok(ratio >= plan.ratio_min)
 }
 
-/// Reads a second.
+/// Measures reads per second.
 async fn rate(clients: &[Client], consistency: Consistency) -> Result<f64, String> {
     let (counted, failed) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let from = Instant::now() + WARM;

@@ -1,10 +1,10 @@
-//! Sessions that write at the leader and read at followers. Owns the sessions and the counts. Each has
-//! one client that writes, and another that takes in its mark and reads, as a second process would.
+//! Checks sessions that write at the leader and read at followers. Each session has a writing
+//! client and a reading client that imports its session mark, as a second process would.
 //!
-//! Readers do not reach the leader: what it serves them all the same was handed on to it by a follower
-//! that had waited and was still behind. Most reach only the follower that is held back: after a write
-//! they read at once, and again when their follower must have caught up, as somebody does who comes
-//! back. The others reach both followers, and meet the late one after the one that is not.
+//! Readers cannot reach the leader, so any read it serves was forwarded by a follower that waited
+//! and still lagged. Most readers reach only the lagging follower: they read immediately after a
+//! write, and again once it must have caught up. The others reach both followers, so they can hit
+//! the lagging one after the up-to-date one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,37 +22,38 @@ use super::reads_judge::Session;
 use crate::cluster::process::Cluster;
 use crate::cluster::proxy::Proxies;
 
-/// A session waits for as long as its follower needs.
+/// Read timeout; long enough for the follower to catch up.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Reads at once after a write, of what was written.
+/// Reads of a key immediately after writing it.
 const READS_AT_ONCE: u32 = 4;
 
-/// Reads after that, of a session whose follower is late, and of one that has the choice.
+/// Subsequent reads, for sessions that reach only the lagging follower and for those that reach
+/// both.
 const READS_OF_LATE: u32 = 200;
 const READS_OF_BOTH: u32 = 10;
 
-/// One session of so many has the choice.
+/// One session in this many reaches both followers.
 const BOTH_OF: u32 = 6;
 
-/// Between two lines of progress.
+/// Interval between progress lines.
 const PROGRESS: Duration = Duration::from_secs(10);
 
-/// Nobody listens there.
+/// An address with no listener.
 const NOWHERE: &str = "127.0.0.1:1";
 
-/// What all sessions have met.
+/// Statistics of all sessions.
 #[derive(Default)]
 struct Counts {
     checks: AtomicU64,
     own: AtomicU64,
     wrong: Mutex<Vec<String>>,
     failed: Mutex<Vec<String>>,
-    /// By node, and whether it led.
+    /// Read counts by node and by whether it was the leader.
     served: Mutex<BTreeMap<(NodeId, bool), u64>>,
 }
 
-/// A client that reaches only some nodes, each through its proxy.
+/// Creates a client that can reach only the nodes in `reached`, through their proxies.
 pub(super) fn reader(
     cluster: &Cluster,
     proxies: &Proxies,
@@ -66,7 +67,7 @@ pub(super) fn reader(
     builder.address_map(table).connect_lazy().map_err(|error| error.to_string())
 }
 
-/// Runs the sessions until enough reads are judged, and says whether all held.
+/// Runs the sessions until enough reads are checked, and returns whether all passed.
 pub(super) async fn check(
     plan: &Plan,
     cluster: &Cluster,
@@ -78,7 +79,7 @@ pub(super) async fn check(
     for number in 0..plan.sessions {
         let (reached, reads, pause): (&[usize], u32, _) = match number % BOTH_OF {
             0 => (&[FOLLOWER, LATE], READS_OF_BOTH, Duration::ZERO),
-            // An append waits for its turn on the late link, besides.
+            // Longer than the delay, because appends also queue on the delayed link.
             _ => (&[LATE], READS_OF_LATE, plan.delay.mul_f64(1.75)),
         };
         let writer = Client::builder().seeds(cluster.addresses()).name("coracle-jepsen-writer");
@@ -173,7 +174,7 @@ fn summary(plan: &Plan, counts: &Counts, took: Duration) -> bool {
     let (served, wrong) = (counts.served.lock(), counts.wrong.lock());
     let followers: u64 =
         served.iter().filter(|((_, leader), _)| !leader).map(|(_, count)| count).sum();
-    // No reader reaches the leader.
+    // Readers cannot reach the leader, so these reads were forwarded.
     let moved: u64 = served.iter().filter(|((_, leader), _)| *leader).map(|(_, count)| count).sum();
     let share = followers as f64 * 100.0 / checks.max(1) as f64;
     println!(

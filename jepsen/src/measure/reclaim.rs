@@ -1,6 +1,6 @@
-//! What nobody can read any more leaves the disk, and what has expired never comes back: after a
-//! compaction, a crash of all, a failover, a snapshot. Owns the steps and the check that is made after
-//! each. What the keys are and what must be found of them stands in `reclaim_keys`.
+//! Checks that unreadable data is reclaimed from disk, and that expired keys do not reappear after
+//! a compaction, a crash of all nodes, a failover or a snapshot. `reclaim_keys` defines the keys
+//! and the expected results.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,61 +21,61 @@ use crate::cluster::proxy;
 
 const KEYSPACE: &str = "reclaim";
 
-/// A short log: a follower that is away for some seconds finds that it needs a snapshot.
+/// Keeps the log short, so that a follower that is down for a few seconds needs a snapshot.
 const SETTINGS: &[&str] = &["storage.log_segment_bytes=1MiB", "storage.log_bytes_target=4MiB"];
 
-/// Writes under way.
+/// Concurrent writes.
 const IN_FLIGHT: usize = 128;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// After a time to live and a history have passed, before anything is expected: the clocks of all nodes
-/// are this machine's, but a write's version comes a moment after the write was begun.
+/// Margin after the TTL or the retention has passed. All nodes share this machine's clock, but a
+/// write's version is slightly later than its start.
 const SLACK: Duration = Duration::from_secs(2);
 
-/// What has to go is gone within this, or the command fails.
+/// Deadline for reclaiming the data; missing it fails the test.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Between two compactions. Each reclaims by what the one before made durable.
+/// Pause between compactions. Each reclaims based on the state that the previous one made durable.
 const PAUSE: Duration = Duration::from_secs(3);
 
-/// Keys that are written before each compaction, so that every shard's clock goes on: an idle shard's
-/// does not, and then nothing ever leaves its history.
+/// Keys written before each compaction to advance every shard's clock. An idle shard's clock stops,
+/// so no version would leave its retention window.
 const TICKS: u32 = 256;
 
-/// One value of what pushes old entries out of the log.
+/// Size of the values written to push old entries out of the log.
 const FILLER_BYTES: usize = 64 << 10;
 const FILLERS_PER_ROUND: u32 = 128;
 
-/// What is run.
+/// Options of the test.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The server's program; `None` for the one beside this.
+    /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
-    /// How many shards.
+    /// Number of shards.
     pub shards: u32,
-    /// Keys with a time to live, written once each.
+    /// Number of keys with a TTL, each written once.
     pub keys: u32,
     /// The time to live.
     pub ttl: Duration,
-    /// The keyspace's history.
+    /// History retention of the keyspace.
     pub history: Duration,
-    /// At most so many percent of the bytes may be left.
+    /// Maximum percentage of the bytes that may remain.
     pub left_max: f64,
-    /// What values are drawn from.
+    /// Random seed for values.
     pub seed: u64,
 }
 
-/// Runs, prints, and says whether all held.
+/// Runs the test, prints the results, and returns whether it passed.
 pub fn run(plan: &Plan) -> Result<bool, String> {
     block_on(measure(plan))
 }
 
-/// One run: the cluster, and what was found so far.
+/// State of a running test.
 struct Run {
     cluster: Cluster,
     kv: Keyspace,
-    /// One session through all steps: what was gone for it stays gone.
+    /// One session for all steps: a key that it saw as expired must stay expired.
     session: Keyspace,
     keys: Keys,
     held: bool,
@@ -100,7 +100,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     run.check("written, not yet expired", false).await?;
     tokio::time::sleep_until(loaded + plan.ttl + SLACK).await;
     run.check("expired", true).await?;
-    // What has expired stays readable at older versions for as long as the history says.
+    // Expired keys stay readable at older versions until the retention has passed.
     tokio::time::sleep_until(loaded + plan.ttl + plan.history + SLACK).await;
     let after = run.reclaim(empty, before, plan.left_max).await?;
     run.check("compacted", true).await?;
@@ -127,7 +127,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     Ok(run.held)
 }
 
-/// What is left, in percent of what came on top of an empty cluster.
+/// Returns the remaining bytes as a percentage of those added to the empty cluster.
 fn left(empty: u64, before: u64, after: u64) -> f64 {
     let came = before.saturating_sub(empty).max(1);
     after.saturating_sub(empty) as f64 * 100.0 / came as f64
@@ -159,7 +159,7 @@ fn another_client(cluster: &Cluster) -> Result<Client, String> {
 }
 
 impl Run {
-    /// Writes everything.
+    /// Writes all keys.
     async fn load(&self, ttl: Duration) -> Result<(), String> {
         let began = Instant::now();
         let writes = self.keys.writes();
@@ -177,7 +177,7 @@ impl Run {
         Ok(())
     }
 
-    /// Reads everything, each way; what is found that must not be, or is not found, is told.
+    /// Reads all keys in every read mode and prints those that are unexpected or missing.
     async fn check(&mut self, step: &str, expired: bool) -> Result<(), String> {
         let began = Instant::now();
         let mut finding = Finding::default();
@@ -210,7 +210,7 @@ impl Run {
         found.map_ok(|entry| (entry.key, entry.value)).try_collect().await
     }
 
-    /// Compacts until no more is left than may be.
+    /// Compacts until at most `left_max` percent remain.
     async fn reclaim(&mut self, empty: u64, before: u64, left_max: f64) -> Result<u64, String> {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -242,7 +242,7 @@ impl Run {
         done.map(drop).map_err(|error| format!("tick: {error}"))
     }
 
-    /// Bytes that the shards of all nodes take.
+    /// Returns the disk usage of all nodes' shards.
     fn disk(&self) -> Result<u64, String> {
         let dirs = (0..self.cluster.len()).map(|at| self.cluster.dir(at).join("shards"));
         dirs.map(|dir| bytes_under(&dir).map_err(|error| format!("{}: {error}", dir.display())))
@@ -259,7 +259,7 @@ impl Run {
         Ok(())
     }
 
-    /// Kills a node that leads everything.
+    /// Moves all leaderships to a node, kills it, and waits for new leaders.
     async fn fail_over(&mut self, at: usize) -> Result<(), String> {
         self.lead_all(at).await?;
         let before = self.cluster.leaders().await;
@@ -271,8 +271,8 @@ impl Run {
         self.cluster.lead_all(at).await
     }
 
-    /// The last node is away until the others' logs no longer reach back to it. Returns how many
-    /// shards it then got as snapshots.
+    /// Keeps the last node down until the others have purged the entries it needs. Returns the
+    /// number of shards that it then receives as snapshots.
     async fn by_snapshot(&mut self, seed: u64) -> Result<usize, String> {
         let away = self.cluster.len() - 1;
         self.lead_all(0).await?;
@@ -315,14 +315,14 @@ impl Run {
         }
     }
 
-    /// Of the shards that hold keys.
+    /// Returns a node's last log index for each data shard.
     async fn last_indexes(&self, at: usize) -> Result<BTreeMap<ShardId, u64>, String> {
         let groups = self.cluster.status(at).await?.groups;
         let groups = groups.iter().filter(|group| group.shard.0 != 0);
         Ok(groups.map(|group| (group.shard, group.last_index)).collect())
     }
 
-    /// Large values under few keys, in another keyspace.
+    /// Fills the log with large values under a few keys of another keyspace.
     async fn fill(&self, seed: u64, round: u64) -> Result<(), String> {
         let client = self.cluster.client();
         let puts = (0..FILLERS_PER_ROUND).map(|number| {
@@ -335,7 +335,7 @@ impl Run {
     }
 }
 
-/// Every replica of every node, one after the other. False: the servers cannot.
+/// Compacts every replica of every node in turn. Returns false if the servers do not support this.
 async fn compact_all(cluster: &Cluster) -> Result<bool, String> {
     for at in 0..cluster.len() {
         for group in cluster.status(at).await?.groups {
@@ -347,14 +347,14 @@ async fn compact_all(cluster: &Cluster) -> Result<bool, String> {
     Ok(true)
 }
 
-/// What a directory takes on the disk.
+/// Returns the disk usage of a directory.
 pub(super) fn bytes_under(dir: &Path) -> std::io::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         bytes += match entry.file_type()?.is_dir() {
             true => bytes_under(&entry.path()).unwrap_or_default(),
-            // One that has just been removed takes nothing.
+            // The file may have just been removed.
             false => entry.metadata().map_or(0, |found| found.blocks() * 512),
         };
     }

@@ -1,5 +1,5 @@
-//! The keys of `reclaim`: some with a time to live, some that are overwritten many times. Owns what is
-//! written, and the judgement of what is found. Does not write or read.
+//! Generates the keys for `reclaim` and checks the results of reading them. Some keys have a TTL;
+//! the others are overwritten many times.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 
 const VALUE_BYTES: usize = 1_024;
 
-/// What is written, from a seed.
+/// The data set, determined by a seed.
 pub(super) struct Keys {
     expiring: u32,
     kept: u32,
@@ -20,12 +20,12 @@ pub(super) struct Keys {
 pub(super) struct Write {
     pub(super) key: Bytes,
     pub(super) expires: bool,
-    /// Those of one round may be written in any order.
+    /// Round number. Writes of the same round may be sent in any order.
     pub(super) round: u32,
     number: u32,
 }
 
-/// What was found.
+/// Number of reads checked, and the violations.
 #[derive(Debug, Default)]
 pub(super) struct Finding {
     pub(super) reads: u64,
@@ -33,14 +33,15 @@ pub(super) struct Finding {
 }
 
 impl Keys {
-    /// How often each of the keys that stay is written.
+    /// Number of writes to each permanent key.
     pub(super) const ROUNDS: u32 = 20;
 
     pub(super) fn new(expiring: u32, seed: u64) -> Keys {
         Keys { expiring, kept: Keys::kept_of(expiring), seed }
     }
 
-    /// Their versions together take as much as the keys that expire; one of each stays.
+    /// Returns the number of permanent keys, chosen so that all their versions take as much space
+    /// as the expiring keys.
     pub(super) fn kept_of(expiring: u32) -> u32 {
         expiring / Keys::ROUNDS
     }
@@ -52,12 +53,13 @@ impl Keys {
         };
         let kept = (0..Keys::ROUNDS)
             .flat_map(|round| (0..self.kept).map(move |number| write(round, number, false)));
-        // Last, so that nothing expires while it is loaded.
+        // Write these last, so that none expires during the load.
         let expiring = (0..self.expiring).map(|number| write(Keys::ROUNDS, number, true));
         kept.chain(expiring).collect()
     }
 
-    /// Random bytes: what compresses well would be gone from the disk before it is written.
+    /// Returns the value of a write. It is random, because compressible data would occupy no space
+    /// to reclaim.
     pub(super) fn value(&self, write: &Write) -> Bytes {
         let kind = u64::from(write.expires) << 63;
         let place = u64::from(write.round) << 32 | u64::from(write.number);
@@ -69,7 +71,7 @@ impl Keys {
         expiring.chain((0..self.kept).map(kept_key)).collect()
     }
 
-    /// What stands under each key that never expires.
+    /// Returns the final value of each permanent key.
     fn lasting(&self) -> BTreeMap<Bytes, Bytes> {
         let last = |number| Write {
             key: kept_key(number),
@@ -80,7 +82,7 @@ impl Keys {
         (0..self.kept).map(last).map(|write| (write.key.clone(), self.value(&write))).collect()
     }
 
-    /// Judges reads of keys, all of this set.
+    /// Checks read results for keys of this data set.
     pub(super) fn judge(
         &self,
         how: &str,
@@ -104,7 +106,7 @@ impl Keys {
         }
     }
 
-    /// Judges a scan of everything: as reads of all keys, and nothing besides.
+    /// Checks a full scan: like reads of all keys, and it must return no others.
     pub(super) fn judge_scan(
         &self,
         scanned: &BTreeMap<Bytes, Bytes>,
@@ -130,7 +132,7 @@ fn kept_key(number: u32) -> Bytes {
     format!("kept-{number:07}").into()
 }
 
-/// Bytes that no compression shortens.
+/// Generates incompressible bytes.
 pub(super) fn noise(seed: u64, bytes: usize) -> Bytes {
     let mut noise = vec![0; bytes];
     StdRng::seed_from_u64(seed).fill_bytes(&mut noise);
@@ -141,7 +143,7 @@ pub(super) fn noise(seed: u64, bytes: usize) -> Bytes {
 mod tests {
     use super::*;
 
-    /// What is there after all was written, with or without what expires.
+    /// Returns the expected contents before or after expiry.
     fn state(keys: &Keys, expired: bool) -> BTreeMap<Bytes, Bytes> {
         let writes = keys.writes();
         let writes = writes.iter().filter(|write| !(write.expires && expired));

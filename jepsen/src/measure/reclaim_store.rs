@@ -1,5 +1,5 @@
-//! One large store full of what has expired or was deleted: it goes by itself, and writes keep their pace meanwhile. Owns
-//! the data, the writes beside, and the figures. No servers: their log would bound how fast so much is written.
+//! Checks that one large store reclaims expired and deleted data automatically while writes keep
+//! their rate. Uses no servers, because their log would slow down loading this much data.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -22,30 +22,31 @@ use super::reclaim_keys::noise;
 
 const GIB: u64 = 1 << 30;
 const KEYSPACE: u32 = 1;
-/// Bytes of a value that goes.
+/// Size of the preloaded values.
 const VALUE_BYTES: u64 = 8 << 10;
-/// One key of so many lives on.
+/// One key in this many stays live.
 const LIVES: u64 = 20;
-/// Keys of a batch.
+/// Keys per write batch.
 const BATCH: u64 = 64;
-/// Values are pieces of so much noise, in which a compression finds nothing.
+/// Size of the incompressible block that values are sliced from.
 const NOISE_BYTES: usize = 64 << 20;
-/// Of writes beside: bytes of a value, how many in a batch, and batches a second. 10 MB/s.
+/// Background writes: value size, keys per batch, and batches per second; 10 MB/s in total.
 const BESIDE: (usize, u64, u32) = (1_000, 20, 500);
-/// How long writes are measured before anything is reclaimed.
+/// Measurement time for writes before reclamation starts.
 const BEFORE: Duration = Duration::from_secs(10);
-/// While it is written and rewritten, a store takes so much of the disk for each byte in it.
+/// Disk space needed per stored byte during loading and compaction.
 const ROOM: f64 = 1.5;
-/// What is dead goes within this.
+/// Time limit for reclaiming the garbage.
 const CLEARED_MAX: Duration = Duration::from_secs(900);
-/// A store that takes as much as so long ago is at rest.
+/// Time for which a store's size must be unchanged to count as settled.
 const SETTLES: Duration = Duration::from_secs(3);
-/// Longer than what is under way takes on a busy machine.
+/// Time limit for settling; longer than running compactions take on a busy machine.
 const SETTLES_MAX: Duration = Duration::from_secs(60);
-/// A second in which so small a part of the writes is done that were asked for is one in which they stood.
+/// Fraction of the target write rate below which a second counts as stalled.
 const SLOW: f64 = 0.5;
 
-/// Runs, prints, and says whether all held. `gib`: what is dead. At most `left_max` percent of it may be left.
+/// Runs the test with `gib` GiB of garbage, of which at most `left_max` percent may remain. Prints
+/// the results and returns whether it passed.
 pub fn run(gib: u64, left_max: f64, seed: u64) -> Result<bool, String> {
     let temporary = Scratch::make((gib * GIB) as f64 * ROOM)?;
     let dir = temporary.dir.join("store");
@@ -62,7 +63,7 @@ pub fn run(gib: u64, left_max: f64, seed: u64) -> Result<bool, String> {
     let (paces, took, reclaimed) = std::thread::scope(|scope| {
         let writes = scope.spawn(|| write_beside(&store, keys, clock, &cleared, seed));
         std::thread::sleep(BEFORE);
-        // As a node has it after its next flush.
+        // Set the filter state that a node would have after its next flush.
         let threshold = clock;
         store.filter().set(FilterState { clock, threshold, index: 1, ..FilterState::default() });
         let began = Instant::now();
@@ -75,7 +76,7 @@ pub fn run(gib: u64, left_max: f64, seed: u64) -> Result<bool, String> {
     let paces = paces.map_err(text)?;
     store.flush().map_err(text)?;
     let after = settled(&dir)?;
-    // All of it is there: each key was written once.
+    // All background writes are live, because each key is written once.
     let beside = paces.iter().map(|(bytes, _)| *bytes).sum::<u64>();
     let lives = before / LIVES;
     let left = after.saturating_sub(beside + lives) as f64 * 100.0 / (before - lives) as f64;
@@ -103,15 +104,15 @@ pub fn run(gib: u64, left_max: f64, seed: u64) -> Result<bool, String> {
     Ok(held)
 }
 
-/// A folder that goes with this process, however it ends: it is large.
+/// A large scratch directory that is removed however this process exits.
 struct Scratch {
     dir: PathBuf,
-    /// Removes it once nobody holds its standard input any more.
+    /// Process that removes the directory when its standard input closes.
     guard: Child,
 }
 
 impl Scratch {
-    /// An error where its disk has no room for so many bytes.
+    /// Creates the directory. Fails if fewer than `bytes` are free.
     fn make(bytes: f64) -> Result<Scratch, String> {
         let dir = tempfile::tempdir().map_err(|error| format!("a directory: {error}"))?;
         let space = statvfs(dir.path()).map_err(|error| error.to_string())?;
@@ -123,7 +124,7 @@ impl Scratch {
         }
         let mut guard = Command::new("sh");
         guard.args(["-c", "trap '' HUP INT TERM; read -r _; rm -rf \"$0\""]).arg(dir.path());
-        // A group of its own: what the terminal sends to this process is not for it.
+        // A separate process group shields the guard from terminal signals to this process.
         let guard = guard.stdin(Stdio::piped()).process_group(0).spawn();
         let guard = guard.map_err(|error| format!("sh: {error}"))?;
         Ok(Scratch { dir: dir.keep(), guard })
@@ -149,7 +150,7 @@ fn disk(dir: &Path) -> Result<u64, String> {
     bytes_under(dir).map_err(|error| format!("{}: {error}", dir.display()))
 }
 
-/// What the store takes once that changes no more: a compaction under way has much of it twice.
+/// Returns the store's size once it is stable. A running compaction holds much of the data twice.
 fn settled(dir: &Path) -> Result<u64, String> {
     let (began, mut before) = (Instant::now(), disk(dir)?);
     loop {
@@ -170,8 +171,8 @@ fn expires(number: u64) -> bool {
     !number.is_multiple_of(LIVES) && !number.is_multiple_of(2)
 }
 
-/// Writes all keys in order, and deletes every second one that does not live on. Returns a version at which the others
-/// have expired.
+/// Writes all keys in order and deletes half of those that do not stay live. Returns a version at
+/// which the other half has expired.
 fn fill(store: &ReplicaState, keys: u64, seed: u64) -> Result<u64, coracle_storage::Error> {
     let noise = noise(seed, NOISE_BYTES);
     let mut random = SmallRng::seed_from_u64(seed);
@@ -201,7 +202,7 @@ fn fill(store: &ReplicaState, keys: u64, seed: u64) -> Result<u64, coracle_stora
     Ok(deleted_at + 1)
 }
 
-/// As a node does, until nothing is worth it any more.
+/// Compacts garbage ranges as a node does, until none is worth compacting.
 fn clear(store: &ReplicaState) -> Result<(), coracle_storage::Error> {
     let began = Instant::now();
     while began.elapsed() < CLEARED_MAX {
@@ -215,8 +216,8 @@ fn clear(store: &ReplicaState) -> Result<(), coracle_storage::Error> {
     Ok(())
 }
 
-/// Writes new keys between the others at a steady pace, until told to stop. Returns how many bytes were written in each
-/// second, and the longest write in it.
+/// Inserts keys between the existing ones at a constant rate until `stop` is set. Returns the bytes
+/// written and the slowest write for each second.
 fn write_beside(
     store: &ReplicaState,
     keys: u64,
@@ -230,7 +231,7 @@ fn write_beside(
     let (began, mut seconds) = (Instant::now(), Vec::new());
     for number in 0.. {
         if stop.load(Ordering::Acquire) {
-            // The last second is not whole.
+            // The last second is incomplete.
             seconds.pop();
             break;
         }
@@ -258,7 +259,7 @@ fn write_beside(
     Ok(seconds)
 }
 
-/// Prints how fast writes were. Returns the seconds in which they stood.
+/// Prints the write rate and returns the number of stalled seconds.
 fn tell(when: &str, seconds: &[(u64, Duration)]) -> usize {
     let (value_bytes, batch_keys, a_second) = BESIDE;
     let asked = value_bytes as u64 * batch_keys * u64::from(a_second);
@@ -275,11 +276,11 @@ fn tell(when: &str, seconds: &[(u64, Duration)]) -> usize {
     paces.iter().filter(|pace| (**pace as f64) < asked as f64 * SLOW).count()
 }
 
-/// How many of the first keys are not as they should be.
+/// Counts the preloaded keys that are wrongly present or absent.
 fn missing(store: &ReplicaState, keys: u64) -> Result<u64, coracle_storage::Error> {
     let mut wrong = 0;
     for number in 0..keys {
-        // All that live, and some of the others.
+        // Check all live keys and a sample of the others.
         let lives = number.is_multiple_of(LIVES);
         if lives || number.is_multiple_of(97) {
             let found = store.get_at(KEYSPACE, &user_key(number), u64::MAX)?;

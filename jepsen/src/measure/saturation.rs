@@ -1,5 +1,5 @@
-//! As much load as goes, on a healthy cluster: nobody may take a busy leader for a dead one. Owns the
-//! run and its verdict: no election.
+//! Saturates a healthy cluster with writes and checks that no election occurs: followers must not
+//! mistake a busy leader for a dead one.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,26 +10,26 @@ use super::block_on;
 use super::load::Load;
 use crate::cluster::process::Cluster;
 
-/// Between two lines of progress.
+/// Interval between progress lines.
 const PROGRESS: Duration = Duration::from_secs(15);
 
-/// Elections of the start are over by then.
+/// Wait for the initial elections to finish.
 const SETTLE: Duration = Duration::from_secs(3);
 
-/// What is measured.
+/// Options of the test.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The server's program; `None` for the one beside this.
+    /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// Writers, each with one write under way.
+    /// Number of writers, each with one write in flight.
     pub writers: u32,
-    /// For how long.
+    /// Duration of the load.
     pub lasts: Duration,
 }
 
-/// Measures, prints, and says whether there was no election, and nothing lost.
+/// Runs the test and prints the results. Passes if no election occurs and no write is lost.
 pub fn run(plan: &Plan) -> Result<bool, String> {
     block_on(measure(plan))
 }

@@ -1,11 +1,10 @@
-//! Scans of a large keyspace while it is written: plain, with leaders that are killed in between, and with
-//! a reader that stops for a while. Owns the phases, their bounds and what is printed. Whether a scan is
-//! right, `checker::scans` says.
+//! Scans a large keyspace during writes, in three phases: undisturbed, with failovers, and with a
+//! stalled reader. Checks memory limits; `checker::scans` checks the results.
 //!
-//! **Memory.** A server's is what it has above the most of an idle time before: writers at work, nobody
-//! scanning, and all of the keyspace read once before, so that the block cache and the allocator's first
-//! fill are not taken for the scan's. Before the scan with failovers the same number of servers is killed
-//! without one: what a recovery takes is not the scan's either.
+//! **Memory.** A server's scan memory is its use above the peak of a preceding baseline period with
+//! writers and no scan. The whole keyspace is read before that period, to exclude the warm-up of
+//! the block cache and the allocator. The baseline for the failover phase kills the same number of
+//! servers, to exclude recovery.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,53 +19,53 @@ use super::scan_load::{Book, Writers};
 use super::scan_reader::{Manners, Reader, Told};
 use crate::cluster::process::{Cluster, Setup};
 
-/// What a client may need above idle, and each server.
+/// Memory limits above the baseline, for the client and for each server.
 const CLIENT_BYTES_MAX: u64 = 32 << 20;
 const SERVER_BYTES_MAX: u64 = 64 << 20;
-/// Writers alone, before the first phase: what servers need without a scan.
+/// Duration of a baseline period, with writers and no scan.
 const IDLE: Duration = Duration::from_secs(10);
-/// How long a scan with failovers takes at least: within the history, so that it needs no pin.
+/// Minimum duration of the scan with failovers; within the retention, so that it needs no pin.
 const PACED: Duration = Duration::from_secs(40);
-/// Between two kills without a scan: as with one.
+/// Interval between kills in the baseline period, similar to that during the scan.
 const BETWEEN_KILLS: Duration = Duration::from_secs(8);
-/// A killed server is away for so long.
+/// Downtime of a killed server.
 const DOWN: Duration = Duration::from_secs(1);
-/// Progress of a scan is looked at so often.
+/// Polling interval for scan progress.
 const POLL: Duration = Duration::from_millis(50);
-/// A scan that takes longer hangs.
+/// Timeout after which a scan counts as hung.
 const SCAN_MAX: Duration = Duration::from_secs(600);
 
-/// What is measured.
+/// Options of the test.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The server's program; `None` for the one beside this.
+    /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// How many shards.
+    /// Number of shards.
     pub shards: u32,
-    /// Keys that are there at first.
+    /// Number of preloaded keys.
     pub keys: u64,
-    /// Writes a second while it is scanned.
+    /// Writes per second during scans.
     pub rate: u32,
     /// Servers killed during the second phase.
     pub kills: u32,
-    /// How long the reader of the third phase stops.
+    /// Pause of the reader in the third phase.
     pub pause: Duration,
 }
 
-/// Runs all phases, prints, and says whether all held.
+/// Runs all phases, prints the results, and returns whether they passed.
 pub fn run(plan: &Plan) -> Result<bool, String> {
     block_on(measure(plan))
 }
 
-/// The process that scans (see [`Reader`]).
+/// Runs the scanning child process (see [`Reader`]).
 pub fn read(manners: &Manners) -> Result<bool, String> {
     block_on(async { super::scan_reader::read(manners).await.map(|()| true) })
 }
 
-/// What the servers' caches and write buffers may take: little, so that a cache that still grows is not
-/// taken for the scan's. Write buffers of a server that was just started do grow for longer than that.
+/// Budget for the servers' caches and write buffers. Small, so that cache growth is not attributed
+/// to a scan. The write buffers of a restarted server still keep growing for longer.
 const MEMORY_BUDGET: &str = "96MiB";
 
 async fn measure(plan: &Plan) -> Result<bool, String> {
@@ -104,7 +103,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     let per_second = plan.keys / PACED.as_secs();
     rig.scan("failovers", &Manners { per_second, ..manners.clone() }, plan.kills).await?;
     let (stop_after, stop_for) = (plan.keys / 2, plan.pause);
-    // The servers have begun anew.
+    // The servers have restarted, so the baseline no longer applies.
     rig.idle.clear();
     for warm_up in ["warm-up of the new processes", "again"] {
         rig.scan(warm_up, &manners, 0).await?;
@@ -121,7 +120,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     Ok(rig.points.iter().all(|(holds, _)| *holds))
 }
 
-/// All that the phases share.
+/// State shared by all phases.
 struct Rig {
     cluster: Cluster,
     book: Arc<Book>,
@@ -129,12 +128,12 @@ struct Rig {
     rate: u32,
     round: u64,
     points: Vec<(bool, String)>,
-    /// The most that each server had while nobody scanned.
+    /// Each server's peak memory in the baseline period.
     idle: Vec<u64>,
 }
 
 impl Rig {
-    /// Writers alone, and servers that are killed.
+    /// Measures baseline memory with writers and `kills` failovers, but no scan.
     async fn rest(&mut self, kills: u32) -> Result<(), String> {
         let writers = self.writers();
         self.watch.take();
@@ -156,7 +155,7 @@ impl Rig {
         Writers::start(&self.book, self.cluster.client(), self.rate, self.round)
     }
 
-    /// One scan with writers at work, and its verdict.
+    /// Runs and checks one scan during writes.
     async fn scan(&mut self, name: &str, manners: &Manners, kills: u32) -> Result<(), String> {
         let writers = self.writers();
         let reader = Reader::start(manners).await?;
@@ -165,7 +164,7 @@ impl Rig {
         let reading = tokio::spawn(reader.read(self.book.now_us(), seen.clone()));
         let mut killed = 0;
         for kill in 0..kills {
-            // Spread over the scan, and not into its end.
+            // Spread the kills over the scan, away from its end.
             let due = self.book.ledger().present() * (kill as usize + 1) / (kills as usize + 2);
             while seen.load(Ordering::Relaxed) < due && !reading.is_finished() {
                 tokio::time::sleep(POLL).await;
@@ -205,7 +204,7 @@ impl Rig {
         Ok(())
     }
 
-    /// SIGKILL, a while without, and back.
+    /// Kills a server and restarts it after a pause.
     async fn fail_over(&mut self, at: usize) -> Result<(), String> {
         self.cluster.kill(at)?;
         self.watch.set(at, None);

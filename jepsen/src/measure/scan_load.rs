@@ -1,5 +1,5 @@
-//! The keys of the scan measurement, and writers that overwrite, insert and delete them at a known rate.
-//! Owns what is written and the ledger of it. Does not scan, and does not judge.
+//! Generates the keys of the scan test, overwrites, inserts and deletes them at a fixed rate, and
+//! records the writes in a ledger.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,64 +14,65 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::checker::scans::{Ledger, Left};
 
-/// Writes that fill the cluster at a time.
+/// Concurrent writes during the preload.
 const FILLERS: u64 = 256;
-/// Writers that work while it is scanned; the rate is theirs together.
+/// Number of writers during a scan; they share the rate.
 const WRITERS: u64 = 16;
-/// A write is tried for so long: longer than any failover.
+/// Write timeout; longer than any failover.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes of a value.
+/// Value size.
 const VALUE_BYTES: usize = 100;
 
-/// A key by its number: 16 bytes, in the numbers' order.
+/// Returns the 16-byte key for `number`. Keys sort in numeric order.
 pub fn key(number: u64) -> String {
     format!("k{number:015}")
 }
 
-/// The number of a key.
+/// Parses the number of a key.
 pub fn number(key: &[u8]) -> Option<u64> {
     let digits = std::str::from_utf8(key).ok()?.strip_prefix('k').filter(|it| it.len() == 15)?;
     digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())?
 }
 
-/// What is remembered of a value (FNV-1a): two of them are never the same by accident.
+/// Hashes a value for the ledger (FNV-1a). Accidental collisions are negligible.
 pub fn fingerprint(value: &[u8]) -> u64 {
     let fold = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
     value.iter().fold(0xcbf2_9ce4_8422_2325, fold)
 }
 
-/// A value that no other write has.
+/// Returns a value unique to this write.
 fn value(key: u64, turn: u64) -> String {
     format!("{key}-{turn}-").repeat(VALUE_BYTES)[..VALUE_BYTES].to_owned()
 }
 
-/// Everything that is written, and by when it was acknowledged.
+/// Record of all writes and their acknowledgement times.
 pub struct Book {
     began: Instant,
-    /// Keys that are there at first have the even numbers below twice this; others come between them.
+    /// Number of preloaded keys. They have the even numbers below twice this; inserts fill the
+    /// gaps.
     keys: u64,
     ledger: Mutex<Ledger>,
     failed: Mutex<Vec<String>>,
 }
 
 impl Book {
-    /// For so many keys.
+    /// Creates an empty record for `keys` preloaded keys.
     pub fn new(keys: u64) -> Arc<Book> {
         let (ledger, failed) = (Mutex::default(), Mutex::default());
         Arc::new(Book { began: Instant::now(), keys, ledger, failed })
     }
 
-    /// The ledger's clock.
+    /// Returns the current time on the ledger's clock.
     pub fn now_us(&self) -> u64 {
         self.began.elapsed().as_micros() as u64
     }
 
-    /// The ledger, when nobody writes.
+    /// Locks the ledger, which blocks the writers.
     pub fn ledger(&self) -> parking_lot::MutexGuard<'_, Ledger> {
         self.ledger.lock()
     }
 
-    /// What writers were told instead of an acknowledgement.
+    /// Returns the errors of failed writes.
     pub fn failed(&self) -> Vec<String> {
         self.failed.lock().clone()
     }
@@ -115,7 +116,7 @@ impl Book {
     }
 }
 
-/// Writers at work.
+/// The running writers.
 pub struct Writers {
     stop: watch::Sender<bool>,
     tasks: JoinSet<u64>,
@@ -123,7 +124,7 @@ pub struct Writers {
 }
 
 impl Writers {
-    /// Starts them; together they send so many writes a second. `round` makes their values new.
+    /// Starts the writers at a total rate of `per_second`. `round` keeps their values unique.
     pub fn start(book: &Arc<Book>, client: &Client, per_second: u32, round: u64) -> Writers {
         let (stop, stopped) = watch::channel(false);
         let mut tasks = JoinSet::new();
@@ -135,7 +136,8 @@ impl Writers {
         Writers { stop, tasks, began: Instant::now() }
     }
 
-    /// Ends them, and waits for their last answers. How many writes they sent, and how many a second.
+    /// Stops the writers and waits for writes in flight. Returns the number of writes sent and
+    /// their rate.
     pub async fn stop(mut self) -> (u64, f64) {
         self.stop.send_replace(true);
         let mut sent = 0;
@@ -146,8 +148,8 @@ impl Writers {
     }
 }
 
-/// One writer: keys of its own, so that the writes of a key come one after the other. Half of the writes
-/// overwrite, a quarter insert between the others or behind a delete, a quarter delete.
+/// Runs one writer on its own keys, so that each key's writes are sequential. Half of the writes
+/// overwrite, a quarter insert a new or deleted key, and a quarter delete.
 async fn write(
     book: Arc<Book>,
     client: Client,

@@ -1,8 +1,8 @@
-//! A client that scans everything, as a process of its own: what it holds in memory is the scan's, and
-//! nothing else's. Owns both ends: the process, and who starts it. Does not judge.
+//! Runs a full scan in a child process, so that the client's memory use can be measured in
+//! isolation. Implements both the child and the parent side.
 //!
-//! The process says `ready`, waits for a line, scans, writes what it sees, says `end` or `error`, and
-//! waits for the end of its input, so that whoever started it can look at its memory.
+//! The child prints `ready`, waits for a line, scans and prints the entries, then prints `end` or
+//! `error`. It stays alive until its input closes, so that the parent can read its memory use.
 
 use std::io::{BufWriter, Write};
 use std::process::Stdio;
@@ -20,27 +20,27 @@ use super::memory;
 use super::scan_load::{fingerprint, key, number};
 use crate::checker::scans::{Scanned, Shown};
 
-/// A page may take so long: longer than several failovers.
+/// Timeout per page; longer than several failovers.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How a reader behaves.
+/// Options of a reader.
 #[derive(Clone, Debug, Default)]
 pub struct Manners {
-    /// Nodes to begin with.
+    /// Seed nodes.
     pub seeds: String,
-    /// Entries a second; 0 is as fast as they come.
+    /// Entries per second; 0 for no limit.
     pub per_second: u64,
-    /// Stops once after so many entries; 0 is never.
+    /// Number of entries after which the reader pauses once; 0 for never.
     pub stop_after: u64,
-    /// For so long.
+    /// Length of the pause.
     pub stop_for: Duration,
 }
 
-/// The process: scans once, and tells what it sees.
+/// Runs the child side: scans once and prints the entries.
 pub async fn read(manners: &Manners) -> Result<(), String> {
     let told = |error: &dyn std::fmt::Display| error.to_string();
     let client = Client::connect(&manners.seeds).await.map_err(|error| told(&error))?;
-    // Connected and warm: what comes on top from now on is the scan's.
+    // Warm up the connection, so that further memory growth is due to the scan.
     client.get(key(0)).await.map_err(|error| told(&error))?;
     let mut out = BufWriter::new(std::io::stdout());
     let mut say = |line: &str| writeln!(out, "{line}").and_then(|()| out.flush());
@@ -54,7 +54,7 @@ pub async fn read(manners: &Manners) -> Result<(), String> {
     a_line().await
 }
 
-/// Waits for a line, or the end, of the input.
+/// Waits for a line or for the end of the input.
 async fn a_line() -> Result<(), String> {
     let read = tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new()));
     let read = read.await.map_err(|error| error.to_string())?;
@@ -87,7 +87,7 @@ async fn scan(client: &Client, manners: &Manners) -> Result<(), String> {
     Ok(())
 }
 
-/// A reader that is ready to begin.
+/// A child process that is ready to scan.
 pub struct Reader {
     child: Child,
     input: Option<ChildStdin>,
@@ -95,15 +95,15 @@ pub struct Reader {
     idle_bytes: u64,
 }
 
-/// What a reader has told.
+/// Result of a reader's scan.
 pub struct Told {
-    /// What it saw.
+    /// The scanned entries.
     pub scan: Scanned,
-    /// Keys that are none of ours.
+    /// Keys that the test did not write.
     pub foreign: Vec<String>,
-    /// Why it ended before the end.
+    /// The error, if the scan ended early.
     pub error: Option<String>,
-    /// Memory above what it had when it was ready.
+    /// Peak memory above the level before the scan.
     pub grown_bytes: u64,
 }
 
@@ -134,7 +134,7 @@ impl Reader {
         Ok(Reader { child, input, lines, idle_bytes })
     }
 
-    /// Lets it scan, and takes down what it sees; `seen` is counted up meanwhile.
+    /// Starts the scan and collects its entries, updating the count in `seen`.
     pub async fn read(mut self, began_us: u64, seen: Arc<AtomicUsize>) -> Result<Told, String> {
         let failed = |error: std::io::Error| format!("the reader's process: {error}");
         let mut input = self.input.take().ok_or("the reader has no input")?;

@@ -1,7 +1,6 @@
-//! Processes that are killed between any two steps of work on replicas and shards: whoever is left goes
-//! on, or takes it back. Owns the rounds: at which point who is killed, and what must be so afterwards.
-//! Which work comes by which point, and what it may leave behind, is `steps_work`'s. The points are the
-//! server's own list (`coracle_server::cluster::Point`).
+//! Kills a process at each failpoint of moves, splits and merges, and checks that the operation
+//! completes or rolls back. `steps_work` defines the operation that reaches each failpoint and its
+//! valid outcomes. The failpoints come from the server (`coracle_server::cluster::Point`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -20,50 +19,51 @@ use super::moves::{self, MapWatch};
 use super::steps_work::{Cast, Crew, Work, ending, pair_on_the_same_nodes, works_at};
 use crate::cluster::process::{Cluster, Setup};
 
-/// Work waits so long at each point: the harness sees it and kills meanwhile.
+/// Delay at each failpoint, during which the harness sees the log line and kills a node.
 const HOLD: Duration = Duration::from_millis(250);
-/// Between two looks at the logs.
+/// Polling interval for the logs.
 const LISTEN: Duration = Duration::from_millis(10);
-/// A point is reached within this, or not at all.
+/// Timeout for reaching a failpoint.
 const REACH: Duration = Duration::from_secs(45);
-/// A replica is given up when its node has been silent for a minute; for less, where steps are held.
+/// Timeout for failpoints that require abandoning a replica. That happens when its node has been
+/// unreachable for a minute, or sooner with failpoints enabled.
 const REACH_LATE: Duration = Duration::from_secs(120);
-/// Whoever was killed comes back so much later: the others have noticed by then.
+/// Downtime of a killed node; long enough for its peers to notice.
 const AWAY: Duration = Duration::from_secs(1);
-/// Nothing may be left over so long after the work has ended.
+/// Deadline for removing orphaned replicas after an operation ends.
 const LEFT_OVER: Duration = Duration::from_secs(40);
-/// One writer a shard, so that what moves is in use.
+/// Pause between writes. One writer per shard keeps the moving replicas in use.
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
-/// So many shards at most, the meta group among them.
+/// Maximum number of shards, including the meta group.
 const SHARDS_MAX: usize = 8;
-/// How often a leader is killed in the middle of a change of voters, each time a little later, until it
-/// leaves one half done.
+/// Maximum attempts to kill a leader in a joint configuration; each kill comes slightly later than
+/// the last.
 const HALVES: u32 = 40;
 const HALVES_APART: Duration = Duration::from_millis(1);
 
-/// What is run.
+/// Options of the test.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The server's program; `None` for the one beside this.
+    /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
-    /// Who is killed.
+    /// Roles to kill at each failpoint.
     pub victims: Vec<Victim>,
-    /// Only at this point.
+    /// The only failpoint to test; `None` for all.
     pub only: Option<String>,
 }
 
-/// Who is killed.
+/// Role of the node to kill.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Victim {
-    /// The node that leads the meta group, and so does the work.
+    /// The meta group's leader, which drives the operation.
     Controller,
-    /// The node of the replica that goes.
+    /// The node of the leaving replica.
     Source,
-    /// The node of the replica that comes.
+    /// The node of the joining replica.
     Target,
 }
 
-/// Runs, prints, and says whether all held.
+/// Runs the test, prints the results, and returns whether it passed.
 pub fn run(plan: &Plan) -> Result<bool, String> {
     block_on(measure(plan))
 }
@@ -96,14 +96,14 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     Ok(held)
 }
 
-/// One cluster, and the rounds on it.
+/// A cluster and the state of its rounds.
 struct Rig {
     cluster: Cluster,
-    /// By node: how far its log was read.
+    /// Read offset in each node's log.
     heard: Vec<u64>,
-    /// By name: how often a point was reached, over all rounds.
+    /// Hits per failpoint name, over all rounds.
     reached: BTreeMap<String, u64>,
-    /// Rounds so far: another shard each time.
+    /// Number of rounds so far; rotates the choice of shard.
     round: usize,
     replicas: usize,
 }
@@ -125,7 +125,7 @@ async fn rounds(
     });
     let cluster = cluster.await?;
     println!("{nodes} nodes, {replicas} voters a shard");
-    // No request waits for what is done here.
+    // No pause between splits is needed: this test does not measure latency.
     let (automatic, split_pause) = (Some(false), Some(Duration::ZERO));
     let change = BalancingChange { automatic, split_pause, ..BalancingChange::default() };
     moves::balancing(cluster.client(), change).await?;
@@ -162,7 +162,7 @@ async fn rounds(
 }
 
 impl Rig {
-    /// Begins work, kills at a point, and looks at what becomes of it.
+    /// Starts an operation, kills a node at the failpoint, and checks the outcome.
     async fn round(&mut self, work: Work, point: Point, victim: Victim) -> Result<bool, String> {
         self.round += 1;
         let began = Instant::now();
@@ -197,8 +197,8 @@ impl Rig {
         Ok(wrong.is_empty())
     }
 
-    /// A leader is killed in the middle of a change of voters, again and again, until it leaves one
-    /// half done, and somebody ends it.
+    /// Repeatedly kills a leader during a membership change, until it leaves a joint configuration
+    /// that the cluster has to finish.
     async fn halves(&mut self, point: Point) -> Result<bool, String> {
         let mut good = true;
         for turn in 0..HALVES {
@@ -235,7 +235,7 @@ impl Rig {
         Ok(good)
     }
 
-    /// Who takes part in the next round, on a cluster that is made ready for it.
+    /// Prepares the cluster for the next round and chooses the participants.
     async fn prepare(&mut self, work: Work) -> Result<Cast, String> {
         let client = self.cluster.client().clone();
         let map = moves::settle(&client).await?;
@@ -261,7 +261,8 @@ impl Rig {
         }
     }
 
-    /// Two neighbours that can be merged: on the same nodes, or, where one is to be gathered first, not.
+    /// Prepares two adjacent shards for a merge: on the same nodes, or on different nodes if the
+    /// merge is to colocate them first.
     async fn neighbours(&self, map: ClusterMap, work: Work) -> Result<(ShardId, ShardId), String> {
         let client = self.cluster.client();
         let mut pair = pair_on_the_same_nodes(&map, self.round);
@@ -283,7 +284,7 @@ impl Rig {
         Ok((left, right))
     }
 
-    /// Splits leave shards behind: before there are too many, two become one.
+    /// Merges two shards if splits have created too many.
     async fn room(&self, map: ClusterMap) -> Result<(), String> {
         if map.shards.len() <= SHARDS_MAX {
             return Ok(());
@@ -294,7 +295,8 @@ impl Rig {
         }
     }
 
-    /// Begins. The answer may be lost, with the one who would give it: then the records tell.
+    /// Starts the operation. Takes its id from the records, because the response may be lost with
+    /// the killed node.
     async fn begin(&self, work: Work, cast: Cast) -> Result<Option<OperationId>, String> {
         let admin = self.cluster.client().admin();
         if work == Work::ReadReplicas {
@@ -321,7 +323,7 @@ impl Rig {
         }
     }
 
-    /// Waits until a point is reached. Says whether it was.
+    /// Waits for a failpoint and returns whether it was reached.
     async fn wait_for(
         &mut self,
         work: Work,
@@ -356,14 +358,14 @@ impl Rig {
         Ok(false)
     }
 
-    /// SIGKILL; it comes back a little later, and so does whoever was away.
+    /// Kills a node, waits, and restarts all nodes that are down.
     async fn strike(&mut self, at: usize) -> Result<(), String> {
         self.cluster.kill(at)?;
         tokio::time::sleep(AWAY).await;
         self.revive().await
     }
 
-    /// Starts whoever is away.
+    /// Restarts all nodes that are down.
     async fn revive(&mut self) -> Result<(), String> {
         let away = (0..self.cluster.len()).filter(|at| !self.cluster.is_running(*at));
         for at in away.collect::<Vec<_>>() {
@@ -373,7 +375,7 @@ impl Rig {
         Ok(())
     }
 
-    /// What must be so when all has come to its end: how that was, and what is wrong.
+    /// Waits for the cluster to settle and checks it. Returns the outcome and the violations.
     async fn aftermath(
         &mut self,
         work: Work,
@@ -416,7 +418,7 @@ impl Rig {
         ))
     }
 
-    /// Waits until the map has no read replicas; that some are left, is told by whoever looks next.
+    /// Waits until the shard map has no read replicas. A later check reports any that remain.
     async fn no_learners(&self) -> Result<(), String> {
         let began = Instant::now();
         while began.elapsed() < LEFT_OVER {
@@ -429,7 +431,7 @@ impl Rig {
         Ok(())
     }
 
-    /// The points that were reached since it was last asked: name and shard.
+    /// Returns the name and shard of each failpoint logged since the last call.
     fn listen(&mut self) -> Result<Vec<(String, u64)>, String> {
         let mut found = Vec::new();
         for at in 0..self.cluster.len() {
@@ -439,7 +441,7 @@ impl Rig {
             file.seek(SeekFrom::Start(self.heard[at])).map_err(failed)?;
             let mut bytes = Vec::new();
             file.read_to_end(&mut bytes).map_err(failed)?;
-            // The last line may still be written.
+            // The last line may be incomplete.
             let whole = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
             self.heard[at] += whole as u64;
             found.extend(String::from_utf8_lossy(&bytes[..whole]).lines().filter_map(point_of));
@@ -451,14 +453,14 @@ impl Rig {
     }
 }
 
-/// Replicas that neither vote nor should be there.
+/// Reports leftover non-voting replicas.
 fn learners(map: &ClusterMap) -> Option<String> {
     let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
     let count = replicas.filter(|replica| !replica.voter).count();
     (count > 0).then(|| format!("{count} replicas that do not vote are left"))
 }
 
-/// The point that a line of a log names, and its shard.
+/// Parses the failpoint name and shard from a log line.
 fn point_of(line: &str) -> Option<(String, u64)> {
     let (_, fields) = line.split_once("held between two steps")?;
     let field = |name: &str| {

@@ -1,5 +1,5 @@
-//! The work that is cut short at each point: what it is, who takes part in it, and how it may end. Pure,
-//! but for the one call that begins it. Kills nobody (see `steps`).
+//! Defines the operation that is interrupted at each failpoint, its participants, and its valid
+//! outcomes. Pure, except for the call that starts the operation; `steps` kills the nodes.
 
 use std::collections::BTreeMap;
 
@@ -11,34 +11,34 @@ use coracle_server::cluster::Point;
 use super::moves::{self, Placement};
 use crate::cluster::process::Leads;
 
-/// What is begun, for a point to be reached.
+/// An operation started to reach a failpoint.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Work {
     /// A voter moves.
     Move,
-    /// A move is cancelled when its new replica is a member.
+    /// A move is cancelled after its new replica has become a member.
     Cancel,
-    /// Every shard gets a read replica, and loses it.
+    /// A read replica is added to every shard and removed again.
     ReadReplicas,
-    /// The node of the replica that comes goes away for so long that it is given up.
+    /// The target node stays down until its joining replica is abandoned.
     GiveUp,
     /// A group's only voter moves.
     OnlyVoter,
-    /// A group's leader is killed in the middle of a change of voters.
+    /// A group's leader is killed during a membership change.
     Half,
-    /// A shard becomes two.
+    /// A shard is split.
     Split,
-    /// A split is cancelled before its group is told.
+    /// A split is cancelled before its group receives the command.
     CancelSplit,
-    /// Two neighbours on the same nodes become one.
+    /// Two adjacent shards on the same nodes are merged.
     Merge,
-    /// Two neighbours become one whose replicas are on different nodes.
+    /// Two adjacent shards on different nodes are merged.
     Gather,
-    /// A merge is cancelled once both groups know of it.
+    /// A merge is cancelled after it was announced to both groups.
     CancelMerge,
 }
 
-/// Which work comes by a point: that which is cut short there.
+/// Returns the operations to interrupt at a failpoint.
 pub(super) fn works_at(point: Point) -> &'static [Work] {
     match point {
         Point::Settle | Point::Settled => &[Work::ReadReplicas],
@@ -85,7 +85,7 @@ impl Work {
         matches!(self, Work::Split | Work::CancelSplit)
     }
 
-    /// When this is seen, the operation is cancelled.
+    /// Returns the failpoint at which the harness cancels the operation.
     pub(super) fn cancelled_at(self) -> Option<Point> {
         match self {
             Work::Cancel => Some(Point::Added),
@@ -96,28 +96,30 @@ impl Work {
     }
 }
 
-/// Who takes part in a round.
+/// The shards and nodes involved in a round.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cast {
-    /// The shard that moves, is split, or stays.
+    /// The shard that moves, is split, or survives the merge.
     pub(super) shard: ShardId,
-    /// Of a merge: the one that is taken in.
+    /// For a merge, the absorbed shard.
     pub(super) right: Option<ShardId>,
-    /// Of a split: the first position of the new one.
+    /// For a split, the first position of the new shard.
     pub(super) at: u64,
-    /// Of a move: from here.
+    /// For a move, the source node.
     pub(super) from: NodeId,
-    /// And to there.
+    /// For a move, the target node.
     pub(super) to: NodeId,
     pub(super) controller: usize,
-    /// The process that has what goes: the replica, the shard's leader, the right one's.
+    /// Source process: the leaving replica's (move), the leader (split), or the right shard's
+    /// leader (merge).
     pub(super) source: usize,
-    /// The process to which it goes: the new replica's, another voter's, the left one's leader's.
+    /// Target process: the new replica's (move), another voter (split), or the left shard's leader
+    /// (merge).
     pub(super) target: usize,
 }
 
 impl Cast {
-    /// Begins the work.
+    /// Starts the operation.
     pub(super) async fn ask(self, work: Work, admin: &Admin) -> Result<(), Error> {
         match self.right {
             Some(right) => admin.merge_shards(self.shard, right, false).await.map(drop),
@@ -128,7 +130,7 @@ impl Cast {
         }
     }
 
-    /// In words.
+    /// Describes the operation.
     pub(super) fn told(&self, work: Work) -> String {
         match self.right {
             Some(right) => format!("shard {right} into shard {}", self.shard),
@@ -138,19 +140,19 @@ impl Cast {
     }
 }
 
-/// From whom the cast of a round is chosen.
+/// Cluster state from which a round's participants are chosen.
 pub(super) struct Crew<'a> {
-    /// By process: its node.
+    /// Node id of each process.
     pub(super) ids: &'a [NodeId],
     pub(super) leaders: &'a BTreeMap<ShardId, Leads>,
     /// The process that leads the meta group.
     pub(super) controller: usize,
-    /// Another choice each time.
+    /// Round number, which rotates the choice.
     pub(super) round: usize,
 }
 
 impl Crew<'_> {
-    /// A shard, and a move of it on which the controller looks on, where there are enough nodes.
+    /// Chooses a move that avoids the controller's node, if there are enough nodes.
     pub(super) fn of_move(&self, map: &ClusterMap) -> Result<Cast, String> {
         let (shard, turn) = self.shard(map);
         let holds = |node: &NodeId| shard.replicas.iter().any(|replica| replica.node == *node);
@@ -164,7 +166,7 @@ impl Crew<'_> {
         Ok(Cast { shard: shard.id, right: None, at: 0, from, to, controller, source, target })
     }
 
-    /// A shard to split; one of its voters that does not lead has the other half.
+    /// Chooses a shard to split, with one of its followers as the target.
     pub(super) fn of_split(&self, map: &ClusterMap) -> Result<Cast, String> {
         let (shard, turn) = self.shard(map);
         let source = self.leader(shard.id)?;
@@ -177,7 +179,7 @@ impl Crew<'_> {
         Ok(Cast { shard: shard.id, right: None, at, from, to, controller, source, target })
     }
 
-    /// Two neighbours.
+    /// Returns the participants of a merge of two adjacent shards.
     pub(super) fn of_merge(&self, left: ShardId, right: ShardId) -> Result<Cast, String> {
         let (source, target) = (self.leader(right)?, self.leader(left)?);
         let (from, to) = (self.ids[source], self.ids[target]);
@@ -195,7 +197,7 @@ impl Crew<'_> {
         leads.map(|leads| leads.at).ok_or_else(|| format!("nobody leads shard {shard}"))
     }
 
-    /// Another one each time, the controller last.
+    /// Chooses a candidate by rotation, with the controller as the last resort.
     fn rank(&self, mut fit: Vec<usize>, turn: usize) -> Option<usize> {
         let count = fit.len().max(1);
         fit.rotate_left(turn % count);
@@ -204,7 +206,7 @@ impl Crew<'_> {
     }
 }
 
-/// Two neighbours whose voters are on the same nodes, others each time.
+/// Chooses two adjacent shards with voters on the same nodes, rotating by `round`.
 pub(super) fn pair_on_the_same_nodes(map: &ClusterMap, round: usize) -> Option<(ShardId, ShardId)> {
     let placement = moves::placement(map);
     let mut arcs: Vec<&Shard> = map.shards.iter().filter(|shard| shard.id.0 != 0).collect();
@@ -215,7 +217,8 @@ pub(super) fn pair_on_the_same_nodes(map: &ClusterMap, round: usize) -> Option<(
     Some((pair[0].id, pair[1].id))
 }
 
-/// How work has ended, by its state and by where voters were and are; `None` for what must not be.
+/// Classifies an outcome by the operation's state and the placement before and after; `None` if it
+/// is invalid.
 pub(super) fn ending(
     work: Work,
     cast: Cast,
@@ -225,7 +228,7 @@ pub(super) fn ending(
 ) -> Option<&'static str> {
     let wanted = wanted(work, cast, then, now);
     let is_done = wanted.as_ref() == Some(now);
-    // What was gathered stays where it came to.
+    // Replicas that were moved to colocate the shards are not moved back.
     let is_undone = match (work, cast.right) {
         (Work::Gather, Some(right)) => {
             let without = |placement: &Placement| {
@@ -239,14 +242,14 @@ pub(super) fn ending(
     match state {
         Some(OperationState::Done) if is_done => Some("done"),
         Some(OperationState::Cancelled | OperationState::Failed) if is_undone => Some("undone"),
-        // It could not be taken back any more when the cancel came.
+        // The cancellation came too late to roll back.
         Some(OperationState::Cancelled) if is_done => Some("done after all"),
         None if work == Work::ReadReplicas && is_undone => Some("taken back"),
         _ => None,
     }
 }
 
-/// Where voters are once the work is done; `None` where `now` has not even the shards for it.
+/// Returns the expected placement after success; `None` if `now` has the wrong set of shards.
 fn wanted(work: Work, cast: Cast, then: &Placement, now: &Placement) -> Option<Placement> {
     let mut wanted = then.clone();
     match cast.right {

@@ -1,9 +1,9 @@
-//! What others take of the processors: the host of a virtual machine runs its other guests while there is work
-//! here. Owns the reading of it. It is told beside figures of time, and judges none of them.
+//! Reads CPU steal time: the time during which the hypervisor ran other guests although this one
+//! had work. It is printed next to latencies and does not affect any verdict.
 
 use std::fs;
 
-/// Ticks of all processors since the machine was started.
+/// CPU ticks of all cores since boot.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Processors {
     all: u64,
@@ -11,19 +11,20 @@ pub struct Processors {
 }
 
 impl Processors {
-    /// As they are now. Where nobody counts, nothing is ever stolen.
+    /// Reads the current counters; zero if they are unavailable.
     pub fn now() -> Processors {
         fs::read_to_string("/proc/stat").ok().and_then(|text| read(&text)).unwrap_or_default()
     }
 
-    /// The part of their time that was taken since an earlier look, from 0 to 1.
+    /// Returns the fraction of CPU time stolen since `before`, from 0 to 1.
     pub fn stolen_since(self, before: Processors) -> f64 {
         let all = self.all.saturating_sub(before.all);
         self.stolen.saturating_sub(before.stolen) as f64 / all.max(1) as f64
     }
 }
 
-/// The first line: user, nice, system, idle, iowait, irq, softirq, steal; guests' time is in the first two.
+/// Parses the first line of `/proc/stat`: user, nice, system, idle, iowait, irq, softirq, steal.
+/// The first two include guest time.
 fn read(text: &str) -> Option<Processors> {
     let ticks = text.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
     let ticks: Vec<u64> = ticks.map(|ticks| ticks.parse().ok()).collect::<Option<_>>()?;

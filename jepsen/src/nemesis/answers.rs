@@ -1,5 +1,5 @@
-//! Answers that are lost right before keys change hands: clients ask again, and whoever has the keys by then has to know
-//! what was applied before. Owns when, and for how long.
+//! Drops responses just before a split or merge. Clients retry, and the keys' new shard must
+//! recognize the writes that were already applied.
 
 use std::time::Duration;
 
@@ -9,16 +9,16 @@ use tokio::time::Instant;
 use super::Hand;
 use crate::situation::Situation;
 
-/// How long a split or a merge is waited for.
+/// Maximum wait for a split or merge to start.
 const RESHAPE_WAIT: Duration = Duration::from_secs(4);
-/// It is held up for so long, in which writes are applied and not answered.
+/// Delay of the reshape, during which writes are applied but not acknowledged.
 const LOST_FOR: Duration = Duration::from_millis(300);
-/// Then its keys have changed hands within this.
+/// Maximum wait for the reshape to complete.
 const DONE_WITHIN: Duration = Duration::from_millis(1_500);
 
 impl Hand<'_> {
-    /// From the moment on in which a group is to split, or to be frozen for a merge, until its keys have changed hands,
-    /// writes reach the nodes and no answer reaches a client.
+    /// Lets writes through but drops all responses, from the split or freeze command until the keys
+    /// have moved.
     pub(super) async fn lose_answers_before_a_reshape(&self, end: Instant) {
         let passed_since = |since: Instant, points: &[Point]| {
             let last = points.iter().filter_map(|point| self.cluster.points.last_pass(*point));
@@ -31,7 +31,7 @@ impl Hand<'_> {
         if !is_due {
             return;
         }
-        // What was done before belongs to an earlier order.
+        // Earlier completions belong to an earlier command.
         let ordered = Instant::now();
         self.note("answers lost before a reshape");
         let (nodes, clients) = (self.names(), &self.clients);
@@ -43,7 +43,7 @@ impl Hand<'_> {
         if self.wait(DONE_WITHIN, end, || passed_since(ordered, &done)).await {
             self.cluster.points.sightings.saw(Situation::AnswersLostBeforeAReshape);
         }
-        // What is under way is lost for good: else it would only be late.
+        // Reset the connections, or the held responses would only be delayed.
         for node in &nodes {
             clients.iter().for_each(|client| self.cluster.net.reset(node, client));
         }
@@ -53,7 +53,7 @@ impl Hand<'_> {
         self.trace.event(format_args!("answers reach clients again"));
     }
 
-    /// Looks every millisecond; false when it does not come to that in time.
+    /// Polls the condition every millisecond; returns false on timeout.
     pub(super) async fn wait(
         &self,
         within: Duration,

@@ -1,6 +1,6 @@
-//! A disk that goes back to an earlier state: a copy that was made while its node ran, or a snapshot of the machine. What
-//! the node has acknowledged since, it has forgotten. Owns whose, how far, and that the others are there to say so: only
-//! then is it to be started (`docs/operating.md`).
+//! Rolls a disk back to an earlier copy or machine snapshot, so that its node loses acknowledged
+//! writes. Keeps all peers reachable to detect this, as `docs/operating.md` requires for such a
+//! start.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,15 +13,15 @@ use super::{Fault, Hand};
 use crate::cluster::sim::net::Down;
 use crate::situation::Situation;
 
-/// Nodes tell each other once a second, or more often, how far their logs are.
+/// Time for peers to learn a node's log position, which it sends at least once a second.
 const TOLD_WITHIN: Duration = Duration::from_millis(1_500);
-/// Within this it has heard of all others what it lacks.
+/// Time for the restarted node to learn of its rollback from all peers.
 const HEARD_WITHIN: Duration = Duration::from_secs(2);
-/// A moment at which nothing else is wrong is waited for.
+/// Maximum wait for a moment without other faults.
 const CALM_WAIT: Duration = Duration::from_secs(20);
 
 impl Hand<'_> {
-    /// Has one disk go back, once: what two have forgotten nobody may know.
+    /// Rolls back one disk, once: writes lost on two disks may be undetectable.
     pub(super) async fn go_back(&self, end: Instant) {
         if !self.mix.has(Fault::Copies) || self.one_in(2) || !self.pause(0, 8_000, end).await {
             return;
@@ -52,7 +52,7 @@ impl Hand<'_> {
         self.calm.set(false);
     }
 
-    /// Whether every node runs, hears all others, and has the replicas that it shall have.
+    /// Returns whether every node is running, reaches all peers and has all its replicas.
     fn is_calm(&self) -> bool {
         let runs = |at: usize| {
             let (files, disk) = (self.cluster.files(at), self.cluster.disk(at));
@@ -65,8 +65,8 @@ impl Hand<'_> {
             && self.has_all_replicas()
     }
 
-    /// Whether all replicas of all maps are there. Where a node has lost one, or was full when a split made it, another
-    /// disk that goes back may take the majority of the shard along.
+    /// Returns whether every replica in every map exists. If one is missing (lost, or the disk was
+    /// full during a split), a rollback could cost the shard its majority.
     fn has_all_replicas(&self) -> bool {
         let nodes: Vec<_> =
             (0..self.cluster.len()).filter_map(|at| self.cluster.node(at)).collect();
@@ -81,7 +81,7 @@ impl Hand<'_> {
         })
     }
 
-    /// From now on no other hand begins anything, and nothing happens that was ordered before.
+    /// Suspends all other injectors and disarms pending faults.
     fn begin_calm(&self) {
         self.calm.set(true);
         self.cluster.points.withdraw();

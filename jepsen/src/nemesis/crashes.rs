@@ -1,5 +1,5 @@
-//! Crashes: of one node, of a leader, of a minority, of all at once; of the process or of the power;
-//! at a moment, or in the middle of the n-th operation of a disk. Owns how nodes go and come back.
+//! Crashes and restarts one node, a leader, a minority or all nodes. A crash kills the process or
+//! cuts the power, either immediately or during the n-th disk operation.
 
 use std::time::Duration;
 
@@ -10,17 +10,17 @@ use super::{Fault, Hand};
 use crate::cluster::sim::net::Down;
 use crate::situation::Situation;
 
-/// Leaderships are handed over within this, or the node stops without.
+/// Timeout for leadership transfers in a graceful stop.
 const STOP_WITHIN: Duration = Duration::from_secs(2);
 
-/// A crash point that is not reached within this becomes a crash at a moment.
+/// Maximum wait for a crash point; then the node is crashed immediately.
 const POINT_WAIT: Duration = Duration::from_secs(1);
 
-/// A recovery may itself be crashed; after so many tries it may not.
+/// Number of boots after which a recovery is no longer crashed.
 const BOOTS_MAX: u32 = 5;
 
 impl Hand<'_> {
-    /// Crashes nodes and brings them back, until the end.
+    /// Crashes and restarts nodes until `end`.
     pub(super) async fn crash_nodes(&self, end: Instant) {
         if !self.mix.has(Fault::Crashes) {
             return;
@@ -40,7 +40,7 @@ impl Hand<'_> {
             for at in &victims {
                 self.kill(*at);
             }
-            // Whoever is still down when the end comes is brought back by then.
+            // Nodes that are still down at `end` are restarted then.
             self.pause(0, 2_500, end).await;
             for at in victims {
                 self.revive(at, self.mix.has(Fault::CrashPoints)).await;
@@ -57,7 +57,7 @@ impl Hand<'_> {
             5..=6 => ("crash of a minority", self.some_nodes((nodes - 1) / 2)),
             _ => ("crash of all", (0..nodes).collect()),
         };
-        // One that the keeper is busy with is down already.
+        // A node that the supervisor has claimed is already down.
         let claimed = self.claimed.borrow().clone();
         let victims: Vec<usize> = victims.into_iter().filter(|at| !claimed.contains(at)).collect();
         if !victims.is_empty() {
@@ -74,7 +74,7 @@ impl Hand<'_> {
         nodes
     }
 
-    /// Every victim's disk dies in the middle of one of its next operations.
+    /// Makes each victim's disk die during one of its next operations.
     async fn reach_crash_point(&self, victims: &[usize]) {
         for at in victims {
             let files = self.cluster.files(*at);
@@ -97,26 +97,26 @@ impl Hand<'_> {
         [Loss::All, Loss::Subset, Loss::Subset, Loss::Nothing][self.below(4) as usize]
     }
 
-    /// Ends the node on a machine, in one way or another.
+    /// Kills the node on a machine in a random way.
     fn kill(&self, at: usize) {
         let loss = self.draw_loss();
-        // A machine that lost its power tells nobody; nor does one whose link went with it.
+        // Peers get no reset after a power loss, or if the link fails with the process.
         let is_told = loss == Loss::Nothing && !self.one_in(3);
         self.cluster.crash(at, if is_told { Down::Process } else { Down::Power }, loss);
     }
 
-    /// Ends a node that has stopped by itself, or is down already.
+    /// Cleans up a node that has stopped itself or is already down.
     pub(super) fn bury(&self, at: usize) {
         let loss = if self.cluster.files(at).crashed() { self.draw_loss() } else { Loss::Nothing };
         self.cluster.crash(at, Down::Process, loss);
     }
 
-    /// Brings a machine back, whose recovery may be crashed as well.
+    /// Restarts a node, optionally crashing its recovery too.
     pub(super) async fn revive(&self, at: usize, may_crash_again: bool) {
         for boots in 1.. {
             let may_crash = may_crash_again && boots < BOOTS_MAX;
             if boots > 2 {
-                // Nobody starts on a full disk, and whoever runs it will look.
+                // A node cannot start on a full disk; an operator would free space.
                 self.make_room(at);
             }
             if may_crash && self.one_in(3) {
@@ -150,12 +150,12 @@ impl Hand<'_> {
         why
     }
 
-    /// Whether a machine's disk has hung, or has refused something: its node may end itself.
+    /// Returns whether a disk stall or an injected error permits the node to stop itself.
     fn is_excused(&self, at: usize) -> bool {
         self.stalled.borrow().contains(&at) || self.cluster.points.was_refused(at)
     }
 
-    /// Brings back nodes that stopped by themselves, as whatever runs processes would.
+    /// Restarts nodes that stopped themselves, as a process supervisor would.
     pub(super) async fn keep_alive(&self, end: Instant) {
         while Instant::now() < end {
             tokio::time::sleep(Duration::from_millis(50)).await;

@@ -1,5 +1,5 @@
-//! Connections that run out: many clients connect to a node and say nothing. Whoever comes then is turned away, and asks
-//! another node. Owns where, and how long.
+//! Exhausts a simulated node's connection limit with idle clients. New clients are refused and must
+//! try another node.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use super::{Fault, Hand};
 use crate::cluster::sim::CONNECTIONS_MAX;
 use crate::situation::Situation;
 
-/// A connection stands within this, or the node can't be reached.
+/// Connect timeout; beyond it the node is unreachable.
 const CONNECT_WITHIN: Duration = Duration::from_millis(500);
 
 impl Hand<'_> {
-    /// Takes the connections of one node after the other, until the end.
+    /// Exhausts the connections of one node at a time until `end`.
     pub(super) async fn crowd(&self, end: Instant) {
         if !self.mix.has(Fault::Crowds) {
             return;
@@ -25,7 +25,7 @@ impl Hand<'_> {
             let (host, address) = (self.cluster.net.host("crowd"), self.cluster.client_address(at));
             let connect = || tokio::time::timeout(CONNECT_WITHIN, Net::connect(&*host, &address));
             let crowd = join_all((0..CONNECTIONS_MAX).map(|_| connect())).await;
-            // Those beyond the limit were closed at once.
+            // Connections beyond the limit were closed immediately.
             let standing = crowd.iter().filter(|one| matches!(one, Ok(Ok(_)))).count();
             self.trace.event(format_args!("{standing} connect to n{} and say nothing", at + 1));
             if standing == CONNECTIONS_MAX {

@@ -1,21 +1,21 @@
-//! Disks that are full for a while: nothing new fits, what is there can be read. Or they have less room than nodes keep
-//! in reserve: such a node takes and leads nothing. Owns how full, and how long.
+//! Fills disks temporarily: either completely, so that only reads work, or to below the reserve, so
+//! that the node takes no replicas or leaderships.
 
 use tokio::time::Instant;
 
 use super::{Fault, Hand};
 
-/// Room of a disk that nobody has filled.
+/// Normal disk capacity.
 pub(super) const ROOM_BYTES: u64 = 1 << 40;
 
-/// What is left of a full one: at most a few files of the log.
+/// Maximum free space on a full disk: a few log segments.
 const LEFT_BYTES_MAX: u64 = 3 << 20;
 
-/// What is left of one below its reserve, of 64 MiB: enough to go on.
+/// Free space on a disk below its 64 MiB reserve: enough to keep running.
 const LOW_BYTES: std::ops::Range<u64> = 40 << 20..60 << 20;
 
 impl Hand<'_> {
-    /// Fills disks and makes room again, until the end.
+    /// Fills and frees disks until `end`.
     pub(super) async fn fill_disks(&self, end: Instant) {
         if !self.mix.has(Fault::FullDisks) {
             return;
@@ -29,7 +29,7 @@ impl Hand<'_> {
                 let files = self.cluster.files(at);
                 files.set_capacity(files.used_bytes() + left);
                 self.pause(1_000, 8_000, end).await;
-                // It may have another disk by now.
+                // The disk may have been replaced meanwhile.
                 self.cluster.files(at).set_capacity(ROOM_BYTES);
                 continue;
             }
@@ -43,7 +43,7 @@ impl Hand<'_> {
         }
     }
 
-    /// Ends that on one machine.
+    /// Restores a machine's free space.
     pub(super) fn make_room(&self, at: usize) {
         self.trace.event(format_args!("the disk of n{} has room", at + 1));
         self.cluster.files(at).set_capacity(ROOM_BYTES);

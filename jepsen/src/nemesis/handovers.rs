@@ -1,5 +1,5 @@
-//! Leaderships that are handed over, as before every planned stop: the new leader comes within milliseconds, long before
-//! clocks that differ have made up for it. No fault, but work that faults interrupt. Owns whose, and when.
+//! Transfers leaderships, as before a planned stop. The new leader takes over within milliseconds,
+//! much less than the clock offset. This is work for faults to interrupt, not a fault.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use tokio::time::Instant;
 
 use super::{Fault, Hand};
 
-/// Without a willing voter it comes to nothing.
+/// Transfer timeout, for groups without an eligible voter.
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(1);
 
 impl Hand<'_> {
-    /// Has leaders hand over now and then, until the end.
+    /// Transfers leaderships at random intervals until `end`.
     pub(super) async fn hand_over(&self, end: Instant) {
         if !self.mix.has(Fault::Handovers) {
             return;

@@ -1,4 +1,4 @@
-//! Links: cut both ways or one way, slow, reset. Owns the shapes of partitions.
+//! Injects network faults: two-way and one-way partitions, slow links and connection resets.
 
 use tokio::time::Instant;
 
@@ -6,7 +6,7 @@ use super::{Fault, Hand};
 use crate::situation::Situation;
 
 impl Hand<'_> {
-    /// Cuts links and heals them, until the end.
+    /// Cuts and heals links until `end`.
     pub(super) async fn cut_links(&self, end: Instant) {
         if !self.mix.has(Fault::Partitions) {
             return;
@@ -55,7 +55,8 @@ impl Hand<'_> {
         self.cluster.net.block(other, one);
     }
 
-    /// From the other nodes, and in one of two cases from the clients as well; true when clients still reach it.
+    /// Isolates a node from its peers, and half of the time from clients too. Returns whether
+    /// clients still reach it.
     fn isolate(&self, at: usize, kind: &'static str) -> bool {
         self.note(kind);
         let nodes = self.names();
@@ -70,7 +71,7 @@ impl Hand<'_> {
         is_read
     }
 
-    /// In two halves, clients on either side.
+    /// Partitions nodes and clients into two random sides.
     fn split(&self) {
         self.note("split in two");
         let mut hosts = self.names();
@@ -85,7 +86,7 @@ impl Hand<'_> {
         }
     }
 
-    /// Resets connections, and makes links slow for a while, until the end.
+    /// Resets connections and slows links until `end`.
     pub(super) async fn shake_links(&self, end: Instant) {
         if !self.mix.has(Fault::FlakyLinks) {
             return;

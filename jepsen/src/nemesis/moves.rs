@@ -1,5 +1,5 @@
-//! Voters that move, and nodes that are drained, while everything else goes wrong. No fault, but work
-//! that faults interrupt. Owns what is asked for, and when.
+//! Moves voters and drains nodes during other faults. This is work for faults to interrupt, not a
+//! fault.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use tokio::time::Instant;
 
 use super::{Fault, Hand};
 
-/// A thing is asked for once; without an answer nobody knows whether it was begun.
+/// Timeout of an admin request. It is not repeated, so its outcome may stay unknown.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Hand<'_> {
-    /// Has voters move now and then, until the end; some moves are paused, cancelled or undone, some
-    /// nodes drained.
+    /// Moves voters at random intervals until `end`. Also pauses, cancels or undoes some moves, and
+    /// drains nodes.
     pub(super) async fn move_voters(&self, end: Instant) {
         if !self.mix.has(Fault::Moves) {
             return;
@@ -82,7 +82,7 @@ impl Hand<'_> {
             self.note("node drained");
         }
         tokio::time::sleep(Duration::from_millis(200 + self.below(2_000))).await;
-        // Asked once more at the end, should this one be lost.
+        // If this request is lost, the end of the run repeats it.
         let _ = tokio::time::timeout(ASK_TIMEOUT, admin.undrain(node)).await;
     }
 }

@@ -1,5 +1,5 @@
-//! Nodes that are cut short between two named steps (`coracle_storage::Point`): they end, wait, or are refused what
-//! follows. Owns where, and what becomes of them.
+//! Triggers random failpoints (`coracle_storage::Point`), which kill a node, delay it, or fail its
+//! next step.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use tokio::time::Instant;
 use super::{Fault, Hand};
 use crate::cluster::sim::points::Order;
 
-/// An order that nobody comes to within this is taken back.
+/// Time after which a trigger that has not fired is disarmed.
 const ORDER_LASTS: Duration = Duration::from_secs(2);
-/// One for a point that few come by.
+/// The same timeout for rare failpoints.
 const RARE_ORDER_LASTS: Duration = Duration::from_secs(8);
 
-/// What nodes come by all the time; everything else belongs to work on the cluster, or to bad luck.
+/// Failpoints that nodes reach constantly. The others need a cluster operation or a fault.
 const COMMON: [Point; 12] = [
     Point::LogWrite,
     Point::LogSync,
@@ -32,7 +32,7 @@ const COMMON: [Point; 12] = [
     Point::Flush,
 ];
 
-/// What few nodes come by, and where a death leaves a state half replaced.
+/// Rare failpoints at which a crash leaves the state half replaced.
 const RARE: [Point; 6] = [
     Point::SnapshotBegun,
     Point::SnapshotSwap,
@@ -43,7 +43,7 @@ const RARE: [Point; 6] = [
 ];
 
 impl Hand<'_> {
-    /// Cuts nodes short, until the end.
+    /// Triggers failpoints until `end`.
     pub(super) async fn cut_short(&self, end: Instant) {
         if !self.mix.has(Fault::Points) {
             return;
@@ -73,7 +73,7 @@ impl Hand<'_> {
         Order { points: [point].into(), node: None, skips: 0, course: Course::End }
     }
 
-    /// One of the common points; or the first of a handful of the others, which are seldom met.
+    /// Draws a trigger for one common failpoint, or for the first reached of several uncommon ones.
     fn draw_order(&self) -> Order {
         let of = |points: &[Point]| points[self.below(points.len() as u64) as usize];
         let (points, skips): (BTreeSet<Point>, u64) = if self.one_in(3) {

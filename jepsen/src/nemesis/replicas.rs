@@ -1,5 +1,5 @@
-//! Read replicas that come and go while everything else goes wrong. No fault, but work that faults
-//! interrupt. Owns how many are asked for, and when.
+//! Adds and removes read replicas during other faults. This is work for faults to interrupt, not a
+//! fault.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use tokio::time::Instant;
 
 use super::{Fault, Hand};
 
-/// A setting is asked for once; without an answer nobody knows whether it holds.
+/// Timeout of an admin request. It is not repeated, so its outcome may stay unknown.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Hand<'_> {
-    /// Sets the read replicas anew now and then, until the end.
+    /// Changes the read replica setting at random intervals until `end`.
     pub(super) async fn set_read_replicas(&self, end: Instant) {
         if !self.mix.has(Fault::Replicas) {
             return;
@@ -30,7 +30,7 @@ impl Hand<'_> {
             self.trace.event(format_args!("{learners} read replicas in zone {zone:?}"));
             let asked = client.admin();
             let asked = asked.set_read_replicas(zone, learners, false);
-            // Answered or not: the next one is another.
+            // The outcome does not matter: the next round picks a new setting.
             let _ = tokio::time::timeout(ASK_TIMEOUT, asked).await;
         }
         client.close().await;

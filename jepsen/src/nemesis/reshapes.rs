@@ -1,5 +1,4 @@
-//! Shards that are split and merged while everything else goes wrong. No fault, but work that faults
-//! interrupt. Owns what is asked for, and when.
+//! Splits and merges shards during other faults. This is work for faults to interrupt, not a fault.
 
 use std::time::Duration;
 
@@ -13,17 +12,18 @@ use tokio::time::Instant;
 use super::{Fault, Hand};
 use crate::cluster::sim::points::Order;
 
-/// A thing is asked for once; without an answer nobody knows whether it was begun.
+/// Timeout of an admin request. It is not repeated, so its outcome may stay unknown.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// More shards than this are merged only: a run stays as dear as it was.
+/// Shard count at which only merges are requested, to bound the cost of a run.
 const SHARDS_MAX: usize = 8;
 
-/// Arcs below this part of the ring are not split: keys that are tried at the end must reach all.
+/// Arcs smaller than this fraction of the ring are not split, so that the final probe keys reach
+/// every shard.
 const ARC_PARTS_MAX: u64 = 16;
 
 impl Hand<'_> {
-    /// Has shards split and neighbours merged now and then, until the end.
+    /// Requests splits and merges at random intervals until `end`.
     pub(super) async fn reshape(&self, end: Instant) {
         if !self.mix.has(Fault::Reshapes) {
             return;
@@ -35,7 +35,7 @@ impl Hand<'_> {
                 return;
             }
         };
-        // Mostly one right behind the other, so that a short run meets many; else as clusters have it.
+        // Usually back to back, so that a short run has many splits; otherwise a realistic pause.
         let seconds = [0, 0, 1, 5][self.below(4) as usize];
         let split_pause = Some(Duration::from_secs(seconds));
         let change = BalancingChange { split_pause, ..BalancingChange::default() };
@@ -60,7 +60,7 @@ impl Hand<'_> {
     async fn split_one(&self, client: &Client, ring: &[&Shard]) {
         let shard = ring[self.below(ring.len() as u64) as usize];
         let size = shard.end.wrapping_sub(shard.start);
-        // The whole ring is 2^64: none.
+        // The size of the whole ring, 2^64, wraps to 0.
         if size != 0 && size < u64::MAX / ARC_PARTS_MAX {
             return;
         }
@@ -73,7 +73,8 @@ impl Hand<'_> {
         self.trace.event(format_args!("{} is split at {at:?}", shard.id));
         let is_cancelled = self.one_in(4);
         if is_cancelled && self.mix.has(Fault::Points) {
-            // Whoever carries it on ends right before the order: the next one hears first that nobody wants it.
+            // Kill the controller just before the split command, so that its successor sees the
+            // cancellation first.
             let points = [Point::Split].into();
             self.cluster.points.order(Order { points, node: None, skips: 0, course: Course::End });
         }
@@ -102,7 +103,7 @@ impl Hand<'_> {
     }
 }
 
-/// The shards that have an arc, in ring order: the meta group has none.
+/// Returns the shards in ring order, without the meta group, which has no arc.
 fn on_the_ring(map: &ClusterMap) -> Vec<&Shard> {
     map.shards.iter().filter(|shard| shard.id.0 != 0).collect()
 }

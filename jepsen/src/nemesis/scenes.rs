@@ -1,5 +1,5 @@
-//! Scenes: several faults at once, as the worst moment wants them. Left to chance they meet once in thousands of runs.
-//! Owns how each goes.
+//! Runs scenarios that combine faults with worst-case timing. By chance they would coincide once in
+//! thousands of runs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use tokio::time::Instant;
 use super::{Fault, Hand, SHARDS_LOOKED_AT};
 use crate::cluster::sim::net::Down;
 
-/// How long the power waits for an answer to a write.
+/// Maximum wait for an acknowledged write to trigger the power loss.
 const ANSWER_WAIT: Duration = Duration::from_millis(500);
-/// How long a change of voters is waited for.
+/// Maximum wait for a joint configuration.
 const CHANGE_WAIT: Duration = Duration::from_secs(3);
 
 impl Hand<'_> {
-    /// Plays scenes, until the end.
+    /// Runs scenarios until `end`.
     pub(super) async fn play(&self, end: Instant) {
         if !self.mix.has(Fault::Scenes) {
             return;
@@ -35,8 +35,8 @@ impl Hand<'_> {
         }
     }
 
-    /// A write is answered, and at that moment the power goes, for all or for a majority: whatever the answer rested
-    /// on has to be on disks. They come back one after the other.
+    /// Cuts the power of all nodes or a majority just after a write is acknowledged, which must
+    /// therefore be durable. Restarts the nodes one by one.
     async fn lose_power_behind_an_answer(&self, end: Instant) {
         let shard = 1 + self.below(4);
         let began = Instant::now();
@@ -73,7 +73,7 @@ impl Hand<'_> {
         }
     }
 
-    /// The voters of a group change, and its leader dies when both the old and the new ones count.
+    /// Kills a leader while its group is in a joint configuration.
     async fn leave_a_change_half_done(&self, end: Instant) {
         let until = end.min(Instant::now() + CHANGE_WAIT);
         while Instant::now() < until {
@@ -100,9 +100,9 @@ impl Hand<'_> {
         }
     }
 
-    /// A leader keeps one voter, and clients; the others campaign in vain. Then that voter restarts, within the lease
-    /// that it has given, and is cut off from the leader: another is elected and written to, while those clients that
-    /// are on the leader's side go on reading there.
+    /// Partitions a leader from all peers but one voter, so that the others campaign without
+    /// success. Then restarts that voter within its lease and cuts it off from the leader. A new
+    /// leader takes writes while clients on the old leader's side keep reading there.
     async fn read_from_a_deposed_leader(&self, end: Instant) {
         let shard = self.below(4);
         let Some(leader) = self.watch.borrow().leader(shard) else { return };
@@ -137,7 +137,7 @@ impl Hand<'_> {
         self.cluster.net.heal();
     }
 
-    /// The machines of a group's voters beside its leader, as that one knows them.
+    /// Returns the machines of a group's other voters, according to its leader.
     pub(super) fn other_voters(&self, leader: usize, shard: u64) -> Vec<usize> {
         let id = |at: usize| Some(self.cluster.node(at)?.status().node?.id);
         let machines: BTreeMap<u64, usize> =

@@ -1,18 +1,18 @@
-//! Nodes that are slow for long, and live: on an old disk, or a link that loses packets. They are heard, so nobody replaces
-//! them, and whoever waits for them waits long. Owns whom, and how slow.
+//! Slows a node for a long time, like an old disk or a lossy link. The node stays reachable, so it
+//! is not replaced and delays everything that waits for it.
 
 use tokio::time::Instant;
 
 use super::{Fault, Hand};
 
 impl Hand<'_> {
-    /// Slows one node after the other down, until the end.
+    /// Slows one node at a time until `end`.
     pub(super) async fn slow_down(&self, end: Instant) {
         if !self.mix.has(Fault::Sluggish) {
             return;
         }
         while self.pause(500, 5_000, end).await {
-            // Followers, mostly: a slow leader is a matter for its clients.
+            // Mostly followers: a slow leader is for its clients to handle.
             let leader = self.some_leader();
             let at = (leader + self.below(self.cluster.len() as u64) as usize) % self.cluster.len();
             let times = [5, 20, 80][self.below(3) as usize];

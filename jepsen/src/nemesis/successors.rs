@@ -1,5 +1,5 @@
-//! A leader's first moments: it comes within milliseconds, knows the least of all, and its clock is behind that of the
-//! one before it. Owns how that comes about.
+//! Stresses a new leader's first moments: it takes over within milliseconds, has lagged the most,
+//! and its clock is behind its predecessor's.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use tokio::time::Instant;
 use super::{Fault, Hand};
 use crate::situation::Situation;
 
-/// Less than nodes notice of each other's clocks.
+/// Maximum clock lag; below the offset that nodes detect.
 const BEHIND_MS_MAX: u64 = 450;
-/// A handover waits until the next leader has everything.
+/// Transfer timeout; a transfer waits for the target to catch up.
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(2);
 
 impl Hand<'_> {
-    /// A follower lags, and its clock is behind, while clients write, and read ahead of the clocks. Then it leads, and
-    /// right after that another.
+    /// Makes a follower's log and clock lag while clients write and read at future versions. Then
+    /// transfers leadership to it, and immediately onward.
     pub(super) async fn hand_over_to_one_that_is_behind(&self, end: Instant) {
         let shard = 1 + self.below(4);
         let Some(leader) = self.watch.borrow().leader(shard) else { return };
@@ -27,7 +27,7 @@ impl Hand<'_> {
         let next = voters[self.below(voters.len() as u64) as usize];
         let (from, to) = (self.cluster.name(leader), self.cluster.name(next));
         self.note("handed over to one that is behind");
-        // A clock that is wrong already stays as it is.
+        // Leave a clock alone if it is already wrong.
         let is_right = self.cluster.clock(next).error_ms().unsigned_abs() <= BEHIND_MS_MAX / 2;
         if self.mix.has(Fault::Clocks) && is_right {
             let behind_ms = 1 + self.below(BEHIND_MS_MAX / 2) as i64;

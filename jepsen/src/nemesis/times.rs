@@ -1,4 +1,4 @@
-//! Time: wall clocks that are wrong from the start, or jump, and disks that take for ever. Owns how far and how long.
+//! Injects timing faults: wall clocks that are wrong from the start or jump, and disk stalls.
 
 use tokio::time::Instant;
 
@@ -7,10 +7,10 @@ use crate::cluster::sim::Cluster;
 use crate::luck;
 use crate::situation::Situation;
 
-/// How far off a clock is from the start, where one is: from hardly noticed to a wrong day.
+/// Possible initial clock errors, from barely detectable to a day.
 const FIRST_ERRORS_MS: [i64; 3] = [2_000, 3_600_000, 86_400_000];
 
-/// Sets a clock of a cluster that was not started yet wrong, in one of three runs that have such faults.
+/// Skews one clock before the cluster starts, in a third of the runs with clock faults.
 pub fn set_one_wrong(cluster: &Cluster, mix: &Mix, seed: u64) {
     let mut dice = luck::of(seed, "first clock");
     if !mix.has(Fault::Clocks) || !dice.one_in(3) {
@@ -22,7 +22,7 @@ pub fn set_one_wrong(cluster: &Cluster, mix: &Mix, seed: u64) {
 }
 
 impl Hand<'_> {
-    /// Sets the clock that was wrong from the start right, at some time before the end.
+    /// Corrects the initially wrong clock at a random time before `end`.
     pub(super) async fn set_first_right(&self, end: Instant) {
         let Some(at) = self.wrong_clock.get() else { return };
         self.note("clock wrong from the start");
@@ -32,7 +32,7 @@ impl Hand<'_> {
         self.wrong_clock.set(None);
     }
 
-    /// Lets wall clocks jump, until the end.
+    /// Makes wall clocks jump until `end`.
     pub(super) async fn set_clocks(&self, end: Instant) {
         if !self.mix.has(Fault::Clocks) {
             return;
@@ -53,14 +53,14 @@ impl Hand<'_> {
         }
     }
 
-    /// Lets disks hang, until the end.
+    /// Stalls disks until `end`.
     pub(super) async fn stall_disks(&self, end: Instant) {
         if !self.mix.has(Fault::Stalls) {
             return;
         }
         while self.pause(1_000, 6_000, end).await {
             let at = if self.one_in(2) { self.some_leader() } else { self.any_node() };
-            // Most end before anybody minds; one in eight is longer than a process lives with.
+            // Most stalls are short; one in eight is long enough to stop the process.
             let most_ms =
                 if self.one_in(8) { 25_000 } else { [300, 1_500, 4_000][self.below(3) as usize] };
             self.note("disk stall");

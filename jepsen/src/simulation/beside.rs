@@ -1,5 +1,5 @@
-//! What clients do beside the registers: counters, atomic batches, lists, sets, scans, ranges that are deleted, and keys
-//! that expire. Each is a workload with a keyspace and a judge of its own. Owns which one a seed has, and its clients.
+//! Picks and runs a seed's side workload, next to the registers: counters, atomic batches, lists,
+//! sets, scans, delete-ranges or expiring keys. Each has its own keyspace and checker.
 
 use std::time::Duration;
 
@@ -15,16 +15,16 @@ use crate::history::calls::Calls;
 use crate::luck;
 use crate::workload::{Seat, Workload, bank, counter, expiry, list, range, scan, set};
 
-/// Fewer than on real processes: a run stays as dear as it was.
+/// Number of clients; fewer than with real processes, to bound the cost of a run.
 const CLIENTS: u32 = 2;
-/// Between two operations of one of them, on average.
+/// Mean pause between a client's operations.
 const PAUSE: Duration = Duration::from_millis(60);
 
-/// A workload, whatever it takes down.
+/// A type-erased workload.
 pub(super) struct Beside {
-    /// Its name, and that of its keyspace.
+    /// The name of the workload and its keyspace.
     pub(super) name: &'static str,
-    /// Its clients' names on the network.
+    /// The host names of its clients.
     pub(super) clients: Vec<String>,
     keyspace: fn() -> NewKeyspace,
     work: Box<dyn Fn(Seat) -> BoxFuture<'static, ()>>,
@@ -32,7 +32,8 @@ pub(super) struct Beside {
     judge: Box<dyn Fn() -> Vec<String>>,
 }
 
-/// What a seed has. What is applied twice shows best in counters, so they come twice as often.
+/// Draws a seed's workload. Counters have double weight, because they best expose writes applied
+/// twice.
 pub(super) fn draw(seed: u64) -> Beside {
     let all = [
         of::<counter::Counter>,
@@ -64,12 +65,12 @@ fn of<W: Workload>() -> Beside {
 }
 
 impl Beside {
-    /// The keyspace that it needs.
+    /// Returns the keyspace that the workload needs.
     pub(super) fn keyspace(&self) -> NewKeyspace {
         (self.keyspace)()
     }
 
-    /// Seats its clients.
+    /// Starts the workload's clients.
     pub(super) fn begin(
         &self,
         run: &Run,
@@ -86,7 +87,7 @@ impl Beside {
         Ok(())
     }
 
-    /// Reads what is there in the end, until it can be read; an error when it can't be in time.
+    /// Reads the final state, retrying until the timeout.
     pub(super) async fn look(&self, run: &Run, within: Duration) -> Result<(), String> {
         let client = run.cluster.client(&format!("{} in the end", self.name));
         let client = client.connect_lazy().map_err(|error| format!("a client: {error}"))?;
@@ -104,7 +105,7 @@ impl Beside {
         Ok(())
     }
 
-    /// What its history breaks.
+    /// Returns the violations in the workload's history.
     pub(super) fn judge(&self) -> Vec<String> {
         (self.judge)()
     }

@@ -1,5 +1,5 @@
-//! What a seed draws beside its faults: sizes, speeds, timings, load. Owns the ranges. Each aspect has dice of its own,
-//! so that one can be set from outside and all others stay.
+//! Draws a seed's sizes, latencies, timeouts and load. Each aspect has its own RNG, so overriding
+//! one leaves the others unchanged.
 
 use super::Asked;
 use crate::cluster::sim::Settings;
@@ -8,8 +8,8 @@ use crate::cluster::sim::net::LinkSpeed;
 use crate::luck;
 use crate::workload::register::Load;
 
-/// Heartbeat and election timeouts: those that nodes have by themselves, and a slower set. Runs with
-/// the second are cheaper, because most of what idle groups send are heartbeats.
+/// Heartbeat and election timeouts: the defaults, and a slower set. The slower set is cheaper to
+/// simulate, because idle groups mostly send heartbeats.
 const RAFT_MS: [[u64; 3]; 2] = [[100, 250, 500], [200, 500, 1_000]];
 
 pub(super) fn settings(seed: u64, asked: &Asked) -> Settings {
@@ -36,15 +36,15 @@ pub(super) fn settings(seed: u64, asked: &Asked) -> Settings {
 pub(super) fn load(seed: u64, asked: &Asked) -> Load {
     Load {
         keys: asked.keys.unwrap_or(one_of(seed, "keys", [3, 8, 24])),
-        // The last are enough to have the log flushed, purged and freed.
+        // The largest size makes the log flush, purge and clean.
         value_bytes: one_of(seed, "value", [0, 100, 16 << 10]) as usize,
         pause_ms_max: one_of(seed, "pause", [20, 50, 100]),
         open_max: one_of(seed, "open", [1, 2, 4, 8]) as usize,
     }
 }
 
-/// How long the keyspace's history is, in milliseconds: what it has by itself, or so short that much
-/// of it passes within a run.
+/// Draws the keyspace's retention in milliseconds: the default, or short enough to expire within a
+/// run.
 pub(super) fn history_ms(seed: u64) -> Option<u64> {
     [None, Some(0), Some(2_000), Some(10_000)][luck::of(seed, "history").below(4) as usize]
 }

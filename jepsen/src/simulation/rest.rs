@@ -1,5 +1,5 @@
-//! When nobody asks for anything, nothing is held for anybody: every queue, permit and counted byte comes back to zero.
-//! What does not is a leak, whose end a run of seconds never sees. Owns how long that may take.
+//! Checks for leaks: in an idle cluster every queue, permit and byte count must return to zero. A
+//! run of seconds would never hit the limit that a leak exhausts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,13 +8,14 @@ use tokio::time::Instant;
 
 use crate::cluster::sim::Cluster;
 
-/// Nodes end what belonged to a client that they lost without a word, and transfers that nobody goes on with, within
-/// half a minute; a connection within forty seconds.
+/// Time for all gauges to reach zero. Nodes release a vanished client's state and abandoned
+/// transfers within 30 s, and a connection within 40 s.
 const REST_WITHIN: Duration = Duration::from_secs(60);
-/// Between two looks. Short and odd: nodes go on asking each other, so each number has its own moment at zero.
+/// Sampling interval. Short and odd, because peer traffic continues and each gauge is zero at a
+/// different moment.
 const LOOK_INTERVAL: Duration = Duration::from_millis(7);
 
-/// Waits until each number of each node has been at zero; says which have not.
+/// Waits until every gauge of every node has been zero; returns those that have not.
 pub(super) async fn check(cluster: &Cluster) -> Vec<String> {
     let until = Instant::now() + REST_WITHIN;
     let mut held = under_way(cluster);
@@ -32,7 +33,7 @@ pub(super) async fn check(cluster: &Cluster) -> Vec<String> {
     leaks.collect()
 }
 
-/// What is not zero, by machine and name.
+/// Returns the nonzero gauges by machine and name.
 fn under_way(cluster: &Cluster) -> BTreeMap<(usize, &'static str), u64> {
     let mut held = BTreeMap::new();
     for at in 0..cluster.len() {

@@ -1,5 +1,5 @@
-//! What must hold when all faults have ended: the cluster serves, everything acknowledged is there,
-//! replicas agree. Owns the bounds within which. The history is judged by its checkers.
+//! Runs the final checks after all faults have ended: within bounded time the cluster serves, has
+//! every acknowledged write, and its replicas agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,34 +19,34 @@ use crate::invariant::{arcs_tile, replicas_agree};
 use crate::luck;
 use crate::workload::register::Worker;
 
-/// What was asked of read replicas last is made true: a few snapshots, one after the other, and what
-/// came late is noticed.
+/// Timeout for replicas to match the last setting: a few sequential snapshots, plus undoing late
+/// commands.
 const REPLICAS_WITHIN: Duration = Duration::from_secs(60);
 
-/// Embargo, campaigns, and some bad luck with them.
+/// Timeout for electing leaders: the vote embargo plus a few failed elections.
 const LEADERS_WITHIN: Duration = Duration::from_secs(20);
 
-/// Then calls are answered; one may still meet a leader that has just changed.
+/// Timeout for calls after the elections; one may still hit a leader change.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(20);
 
-/// And followers that were away have caught up, by a snapshot if need be.
+/// Timeout for lagging followers to catch up, by snapshot if necessary.
 const AGREEMENT_WITHIN: Duration = Duration::from_secs(30);
 
-/// With one node that stays broken, all shards serve within this.
+/// Timeout for all shards to serve while one node stays broken.
 const SERVES_WITHOUT_ONE_WITHIN: Duration = Duration::from_secs(10);
 
-/// Keys among which one of every shard is looked for: a split may leave it a sliver of the ring.
+/// Number of keys tried to find one in every shard; a split may leave a very small arc.
 const PROBES_MAX: u64 = 100_000;
 
-/// Voters of a group, where there are enough nodes.
+/// Voters per group, given enough nodes.
 const VOTERS: usize = 3;
 
-/// The id of the keyspace that the load works on.
+/// The id of the register workload's keyspace.
 const DEFAULT_KEYSPACE: u32 = 1;
 
-/// Looks at a cluster whose faults have ended; takes down in the run what does not hold.
+/// Checks a cluster whose faults have ended, and adds the violations to the run.
 pub(super) async fn check(run: &mut Run) {
-    // Of replicas that are about to go, leaders need not be known.
+    // Settle first: replicas about to be removed need not know their leader.
     settle_replicas(run).await;
     if !until(LEADERS_WITHIN, || without_leader(&run.cluster).is_empty()).await {
         let lacking = without_leader(&run.cluster).join("; ");
@@ -55,7 +55,7 @@ pub(super) async fn check(run: &mut Run) {
     }
     run.watch.borrow_mut().look(&run.cluster);
     run.trace.event(format_args!("every group has a leader"));
-    // Replicas that were lost come anew, one after the other.
+    // Lost replicas are rebuilt one at a time.
     if !until(REPLICAS_WITHIN, || without_voters(&run.cluster).is_empty()).await {
         let lacking = without_voters(&run.cluster).join("; ");
         run.violations.push(format!("every group has all its voters again: {lacking}"));
@@ -77,11 +77,11 @@ pub(super) async fn check(run: &mut Run) {
             run.violations.push(format!("n{} stopped after all faults ended: {why}", at + 1));
         }
     }
-    // What a disk that went back has lost is removed some seconds after a start.
+    // Replicas lost to a disk rollback are removed some seconds after the start.
     if !until(AGREEMENT_WITHIN, || damaged(&run.cluster).is_empty()).await {
         run.violations.extend(damaged(&run.cluster));
     }
-    // Leaderships go back to where they were: for a moment a group has none.
+    // Leaderships are being rebalanced, so a group may briefly have no leader.
     if !until(LEADERS_WITHIN, || arcs_tile::check(&run.cluster).is_none()).await {
         run.violations.extend(arcs_tile::check(&run.cluster));
     }
@@ -89,7 +89,7 @@ pub(super) async fn check(run: &mut Run) {
     run.violations.extend(lost(&history));
 }
 
-/// What nodes say is damaged.
+/// Returns the damage that nodes report.
 fn damaged(cluster: &Cluster) -> Vec<String> {
     let mut damaged = Vec::new();
     for at in 0..cluster.len() {
@@ -101,8 +101,8 @@ fn damaged(cluster: &Cluster) -> Vec<String> {
     damaged
 }
 
-/// Ends what operators had begun, and begins nothing more: nodes are drained no longer, what was paused
-/// goes on, and nothing moves for balance.
+/// Turns off balancing, undrains nodes and resumes paused operations. Returns the unfinished
+/// operations.
 async fn settle_operations(client: &Client) -> String {
     let asked = async {
         let admin = client.admin();
@@ -126,7 +126,7 @@ async fn settle_operations(client: &Client) -> String {
     open.map_or_else(|error| format!("nobody knows: {error}"), |open| open.join("; "))
 }
 
-/// Waits until every replica that the map has is there, and no other: none joins, none is left over.
+/// Waits until exactly the replicas in the map exist and none is joining.
 async fn settle_replicas(run: &mut Run) {
     let client = match run.cluster.client("replicas").connect_lazy() {
         Ok(client) => client,
@@ -184,7 +184,7 @@ fn misplaced(cluster: &Cluster, replicas: &coracle_client::admin::Replicas) -> S
     }
 }
 
-/// Groups that not every node takes to be led by the same one.
+/// Returns the groups whose replicas do not agree on one leader.
 fn without_leader(cluster: &Cluster) -> Vec<String> {
     let mut leaders: BTreeMap<u64, BTreeSet<Option<u64>>> = BTreeMap::new();
     let mut leading: BTreeMap<u64, u64> = BTreeMap::new();
@@ -212,8 +212,8 @@ fn without_leader(cluster: &Cluster) -> Vec<String> {
     lacking
 }
 
-/// Groups that could not do without a node: with fewer voters than they had when they were made, or between two
-/// configurations, or with a voter that lacks entries.
+/// Returns the groups that could not lose a node: those with too few voters, a joint configuration
+/// or a lagging voter.
 fn without_voters(cluster: &Cluster) -> Vec<String> {
     let mut lacking = Vec::new();
     for at in 0..cluster.len() {
@@ -236,7 +236,7 @@ fn without_voters(cluster: &Cluster) -> Vec<String> {
     lacking
 }
 
-/// Replicas that do not have the settings of the keyspace: of this revision.
+/// Returns the replicas that lack this revision of the keyspace's settings.
 fn without_settings(cluster: &Cluster, revision: u64) -> Vec<String> {
     let mut lacking = Vec::new();
     for at in 0..cluster.len() {
@@ -251,7 +251,7 @@ fn without_settings(cluster: &Cluster, revision: u64) -> Vec<String> {
     lacking
 }
 
-/// One node breaks for good, in one of four ways: the others serve all the same. Then it is mended.
+/// Breaks one node in one of four ways, checks that the others serve, then repairs it.
 async fn serve_without_one(run: &mut Run) {
     let mut dice = luck::of(run.seed, "broken node");
     let at = dice.below(run.cluster.len() as u64) as usize;
@@ -290,7 +290,7 @@ async fn serve_without_one(run: &mut Run) {
     }
 }
 
-/// Reads every key, and writes to every shard, as a client that comes new.
+/// Reads every key and writes to every shard with a new client.
 async fn serve(run: &mut Run, within: Duration, when: &str) {
     run.helpers += 1;
     let mut worker = match run.worker(run.clients + run.helpers) {
@@ -319,11 +319,11 @@ async fn serve(run: &mut Run, within: Duration, when: &str) {
     }
 }
 
-/// Writes until every shard has taken a write; returns those in which none of the keys is that were tried.
+/// Writes until every shard has accepted a write; returns the shards that no probe key falls into.
 async fn write_to_all(run: &Run, worker: &mut Worker) -> BTreeSet<u64> {
     let (mut written, mut probe) = (BTreeSet::new(), 0);
     for attempt in 0.. {
-        // Anew each time: a node that has just started has not heard of the last split or merge.
+        // Reload each time: a node that has just started may not know the last split or merge.
         let maps = (0..run.cluster.len()).filter_map(|at| run.cluster.node(at)?.map());
         let Some(map) = maps.max_by_key(|map| map.epoch()) else {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -338,20 +338,20 @@ async fn write_to_all(run: &Run, worker: &mut Worker) -> BTreeSet<u64> {
         let wanted = (probe..PROBES_MAX).find(is_wanted);
         let Some(wanted) = wanted.filter(|_| !missing.is_empty()) else { return missing };
         probe = wanted;
-        // A value is written once, and this is not the only client that comes to look.
+        // Values must be unique, also among the probing clients.
         let value = format!("{}-{}-{attempt}", key(probe), run.helpers);
         match worker.perform(&key(probe), Action::Put { value }).await {
             Some(Answer::Written { at, .. }) => {
                 written.insert(at.shard);
             }
-            // Its leader may be gone, and another on its way: within the time that all have.
+            // An election may be in progress. The caller's timeout bounds the retries.
             _ => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     }
     unreachable!("attempts have no end")
 }
 
-/// The acknowledged writes: key and version.
+/// Returns the key and version of each acknowledged write.
 pub(super) fn acknowledged(history: &History) -> impl Iterator<Item = (&str, u64)> {
     history.events.iter().filter_map(|event| match (&event.kind, &event.answer) {
         (Kind::Ok, Some(Answer::Written { version, .. })) => Some((event.key.as_str(), *version)),
@@ -359,8 +359,8 @@ pub(super) fn acknowledged(history: &History) -> impl Iterator<Item = (&str, u64
     })
 }
 
-/// Keys whose last read is older than an acknowledged write. The checkers find the same; this says it
-/// in the words in which it was promised.
+/// Reports keys whose last read is older than an acknowledged write. The checkers find these too;
+/// this states the violated guarantee directly.
 fn lost(history: &History) -> Vec<String> {
     let mut newest: BTreeMap<&str, u64> = BTreeMap::new();
     for (key, version) in acknowledged(history) {

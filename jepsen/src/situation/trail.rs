@@ -1,4 +1,4 @@
-//! Owns what is remembered of the points that nodes come by, as far as situations follow from it. Pure but for the
+//! Derives situations from the sequence of failpoints that nodes reach. Pure except for the
 //! runtime's clock.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,45 +8,45 @@ use tokio::time::Instant;
 
 use super::Situation;
 
-/// What a node had begun and not ended when it died.
+/// A node's work in progress when it crashed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unfinished {
-    /// Replicas with entries that their own disk did not have.
+    /// Replicas with unsynced entries.
     pub unsynced: BTreeSet<u64>,
-    /// Situations that this makes of the death.
+    /// The situations that the crash covers.
     pub situations: BTreeSet<Situation>,
 }
 
-/// Of all nodes.
+/// The tracked state of all nodes.
 #[derive(Default)]
 pub(super) struct Trail {
     lives: BTreeMap<usize, Life>,
-    /// Replicas that have applied something, in any life.
+    /// Replicas that have applied an entry, in any boot.
     applied: BTreeSet<u64>,
-    /// Replicas that have begun to take their neighbour in, and have not made that durable.
+    /// Replicas that have started to absorb their neighbour and have not flushed the result.
     absorbing: BTreeSet<u64>,
-    /// Shards that are frozen for a merge, as far as its controller knows.
+    /// Shards that the controller knows to be frozen for a merge.
     frozen: BTreeSet<u64>,
     /// The newest leader of each shard, with its term.
     leaders: BTreeMap<u64, (u64, u64)>,
     /// The shard of every replica that ever led.
     led: BTreeMap<u64, u64>,
     pub(super) answered: BTreeMap<u64, Instant>,
-    /// When each replica last passed a check that it leads.
+    /// When each replica last passed a leadership check.
     pub(super) checked: BTreeMap<u64, Instant>,
 }
 
-/// Of one life of a node.
+/// The tracked state of one node process.
 #[derive(Default)]
 struct Life {
-    /// Entries on their way to the disk, in appends.
+    /// Number of unsynced appends, by replica.
     appends: BTreeMap<u64, u64>,
-    /// What was begun and has not ended: by what its end would have been, and the replica.
+    /// Steps in progress: the situation that a crash would cover, and the replica.
     open: BTreeSet<(Situation, u64)>,
 }
 
 impl Trail {
-    /// Takes note of a point; returns the situation that it is.
+    /// Records a failpoint and returns the situation that it implies.
     pub(super) fn pass(&mut self, node: usize, point: Point, of: u64) -> Option<Situation> {
         let life = self.lives.entry(node).or_default();
         if let Some((situation, begins)) = stretch(point) {
@@ -104,7 +104,8 @@ impl Trail {
         *newest = (*newest).max((term, replica));
     }
 
-    /// Whoever is asked for a read point as a leader takes itself for one.
+    /// Returns whether another replica leads now. A replica that handles a read index request
+    /// considers itself the leader.
     fn is_deposed(&self, replica: u64) -> bool {
         let newest = self.led.get(&replica).and_then(|shard| self.leaders.get(shard));
         newest.is_some_and(|(_, leader)| *leader != replica)
@@ -120,7 +121,8 @@ impl Trail {
     }
 }
 
-/// What a death means between two points, and whether this is the first of them.
+/// Returns the situation for a crash between a pair of failpoints, and whether `point` is the first
+/// of the pair.
 fn stretch(point: Point) -> Option<(Situation, bool)> {
     Some(match point {
         Point::VoteSave => (Situation::DiesWithAVote, true),

@@ -1,5 +1,5 @@
-//! Banks: accounts in one entity, atomic transfers between them, and reads of all accounts at one
-//! moment. Owns what clients do. Not its judge.
+//! Runs the bank workload: atomic transfers between accounts of one entity, and consistent reads of
+//! all accounts.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use crate::checker::Violation;
 use crate::checker::banks::{self, Act};
 use crate::history::calls::{Call, Calls, End};
 
-/// Some in each shard.
+/// Number of banks: a few per shard.
 const BANKS: u64 = 6;
 const ACCOUNTS: u64 = 5;
 
-/// See the module.
+/// The bank workload.
 pub struct Bank;
 
-/// The entity ends at the slash.
+/// Returns an account's key. The entity ends at the slash.
 fn account(bank: u64, account: u64) -> String {
     format!("bank{bank}/{account}")
 }
@@ -83,7 +83,7 @@ async fn read(
     while let Some(entry) = entries.try_next().await? {
         let number = entry.key.last().map_or(0, |digit| usize::from(digit - b'0'));
         let text = String::from_utf8_lossy(&entry.value).into_owned();
-        // What is no number breaks the sum: the judge finds it.
+        // An unparsable value breaks the sum, so the checker reports it.
         balances[number] = text.parse().unwrap_or(i64::from(i32::MAX));
     }
     calls.push(client, began, End::Ok, Act::Read { bank, balances });

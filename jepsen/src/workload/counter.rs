@@ -1,4 +1,4 @@
-//! Counters that all clients increment, each with several calls open at a time. Owns what they do. Not its judge.
+//! Runs the counter workload: clients increment shared counters, each with several calls in flight.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use crate::checker::Violation;
 use crate::checker::counters::{self, Act};
 use crate::history::calls::{Call, Calls, End};
 
-/// How many counters: some in each shard, and several clients at each.
+/// Number of counters: a few per shard, with several clients on each.
 const KEYS: u64 = 8;
-/// Increments that a client has open at a time.
+/// Maximum number of calls in flight per client.
 const OPEN_MAX: usize = 4;
-/// How long some of them may take: one in a hurry, whose outcome is often unknown, and one that is tried again and again
-/// while those behind it end.
+/// Timeouts for some increments: a short one that often leaves the outcome unknown, and a long one
+/// that keeps retrying while later calls complete.
 const PATIENCE: [Duration; 2] = [Duration::from_millis(60), Duration::from_secs(10)];
 
-/// See the module.
+/// The counter workload.
 pub struct Counter;
 
 impl Workload for Counter {
@@ -36,7 +36,7 @@ impl Workload for Counter {
             let (keyspace, calls, client) = (keyspace.clone(), calls.clone(), seat.number);
             open.push(async move {
                 if reads {
-                    // One that fails has seen nothing.
+                    // A failed read observes nothing, so it is not recorded.
                     let _ = read_two(&keyspace, &calls, client, [key, (key + 1) % KEYS]).await;
                 } else {
                     add(&keyspace, &calls, client, key, patience).await;
@@ -63,7 +63,7 @@ impl Workload for Counter {
 
 fn value(entry: Option<Entry>) -> u64 {
     let text = entry.map(|entry| String::from_utf8_lossy(&entry.value).into_owned());
-    // What is no number is above all that was sent: the judge finds it.
+    // An unparsable value exceeds every possible count, so the checker reports it.
     text.map_or(0, |text| text.parse().unwrap_or(u64::MAX))
 }
 
@@ -86,7 +86,7 @@ async fn add(
     calls.push(client, began, end, Act::Add { key, value });
 }
 
-/// In one call, wherever they are.
+/// Reads two counters in one call, possibly across shards.
 async fn read_two(
     keyspace: &Keyspace,
     calls: &Calls<Act>,

@@ -1,5 +1,5 @@
-//! Keys that live for some seconds, scans of those that are left, and questions whether one is free again, as of locks.
-//! Owns what clients do. Not its judge.
+//! Runs the expiry workload: writes with TTLs of seconds, scans, and lock-style checks that a key
+//! is absent.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use crate::checker::Violation;
 use crate::checker::expiry::{self, Act};
 use crate::history::calls::{Call, Calls, End};
 
-/// Shorter than a fault, up to longer than most.
+/// TTLs, from shorter than a fault to longer than most faults.
 const TTL_MS: [u64; 4] = [500, 2_000, 5_000, 15_000];
 
-/// See the module.
+/// The expiry workload.
 pub struct Expiry;
 
 impl Workload for Expiry {
@@ -36,7 +36,7 @@ impl Workload for Expiry {
                 let earlier = 1 + seat.dice.below(turn);
                 let (began, key) = (calls.now_us(), seat.own(earlier));
                 let free = Operation::check(format!("{key:016}")).if_absent();
-                // One that fails has seen nothing.
+                // A failed read observes nothing, so it is not recorded.
                 if let Ok(told) = keyspace.batch([free]).await {
                     let free_at = told.applied.map(|version| version.0);
                     calls.push(seat.number, began, End::Ok, Act::Ask { key, free_at });

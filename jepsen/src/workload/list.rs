@@ -1,5 +1,4 @@
-//! Lists that grow by read, modify and write on the version that was read. Owns what clients do. Not
-//! its judge.
+//! Runs the list workload: appends by read-modify-write, conditional on the version read.
 
 use std::time::Duration;
 
@@ -10,12 +9,12 @@ use crate::checker::Violation;
 use crate::checker::lists::{self, Act};
 use crate::history::calls::{Call, Calls, End};
 
-/// Lists that are appended to at a time.
+/// Number of lists in use at a time.
 const OPEN: u64 = 4;
-/// A list is left alone when it is so long, and the next one begun.
+/// Length at which clients move on to the next list.
 const LENGTH_MAX: usize = 100;
 
-/// See the module.
+/// The list workload.
 pub struct List;
 
 impl Workload for List {
@@ -86,7 +85,7 @@ async fn read(
     let entry = keyspace.get(list.to_string()).await?;
     let version = entry.as_ref().map(|entry| entry.version);
     let text = entry.map(|entry| String::from_utf8_lossy(&entry.value).into_owned());
-    // What is no number is nobody's: the judge finds it.
+    // Unparsable data maps to a number that no client writes, so the checker reports it.
     let number = |word: &str| word.parse().unwrap_or(u64::MAX);
     let elements: Vec<u64> =
         text.unwrap_or_default().split_ascii_whitespace().map(number).collect();

@@ -1,4 +1,4 @@
-//! Ranges that are deleted in steps, while others go on writing into them. Owns what clients do. Not its judge.
+//! Runs the range workload: one client deletes ranges in steps while others write into them.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use crate::checker::Violation;
 use crate::checker::ranges::{self, Act};
 use crate::history::calls::{Call, Calls, End};
 
-/// Each has keys in every shard.
+/// Number of ranges; each has keys in every shard.
 const RANGES: u64 = 4;
-/// So few that a delete takes several steps.
+/// Keys per step; small, so that a delete takes several steps.
 const STEP_KEYS: u32 = 3;
 
-/// See the module.
+/// The delete-range workload.
 pub struct Range;
 
 impl Workload for Range {
@@ -24,7 +24,7 @@ impl Workload for Range {
     const CLIENTS: u32 = 3;
     const PAUSE: Duration = Duration::from_millis(60);
 
-    /// The first client deletes ranges and looks at them. The others write, each key once.
+    /// The first client deletes and scans ranges. The others write each key once.
     async fn work(mut seat: Seat, calls: Calls<Act>) {
         let (keyspace, mut turn) = (seat.client.keyspace(Self::NAME), 0);
         while seat.goes_on().await {
@@ -32,7 +32,7 @@ impl Workload for Range {
             if seat.number == 1 {
                 match seat.dice.one_in(3) {
                     true => clear(&keyspace, &calls, range).await,
-                    // One that fails has seen nothing.
+                    // A failed read observes nothing, so it is not recorded.
                     false => drop(read(&keyspace, &calls, seat.number, range).await),
                 }
                 tokio::time::sleep(Duration::from_millis(200)).await;
@@ -59,7 +59,7 @@ impl Workload for Range {
     }
 }
 
-/// Deletes a range, and notes when it was told that what is written from then on stays.
+/// Deletes a range, and records when the first response confirmed the fence: later writes survive.
 async fn clear(keyspace: &Keyspace, calls: &Calls<Act>, range: u64) {
     let (began, mut fixed_us) = (calls.now_us(), None);
     let deleted = keyspace.delete_range(..).prefix(format!("{range}/")).step_keys(STEP_KEYS);
@@ -68,7 +68,7 @@ async fn clear(keyspace: &Keyspace, calls: &Calls<Act>, range: u64) {
         match steps.try_next().await {
             Ok(Some(_)) => fixed_us = fixed_us.or_else(|| Some(calls.now_us())),
             Ok(None) => break End::Ok,
-            // Some of it may be gone, and the rest is there.
+            // The range may be partly deleted.
             Err(_) => break End::Unknown,
         }
     };
@@ -86,7 +86,7 @@ async fn read(
     let mut entries = keyspace.scan(..).prefix(format!("{range}/")).stream();
     while let Some(entry) = entries.try_next().await? {
         let key = std::str::from_utf8(&entry.key).ok().and_then(|key| key.split_once('/'));
-        // What is no number is nobody's: the judge finds it.
+        // Unparsable data maps to a number that no client writes, so the checker reports it.
         keys.push(key.and_then(|(_, key)| key.parse().ok()).unwrap_or(u64::MAX));
     }
     calls.push(client, began, End::Ok, Act::Scan { range, keys });

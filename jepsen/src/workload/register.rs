@@ -1,5 +1,5 @@
-//! Registers: clients read, write, compare-and-set and delete a few keys, through the smart client.
-//! Owns what they do next and how they take down what they were told. Does not judge it.
+//! Runs the register workload: clients read, write, compare-and-set and delete a few keys through
+//! the smart client, and record the responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,79 +14,78 @@ use crate::history::{Action, Answer, Position, Recorder, Seen};
 use crate::situation::Sightings;
 use crate::trace::Trace;
 
-/// Bounds of bounded reads: about what a question takes, about a heartbeat, about a failover, longer.
+/// Staleness bounds: about a round trip, a heartbeat, a failover, and longer.
 const BOUNDS_MS: [u64; 6] = [5, 12, 30, 100, 700, 3_000];
 
-/// How long callers in a hurry wait: most writes are on their way then, and some have not begun.
+/// Short timeouts: most writes are in flight when they expire, and some have not been sent.
 const HURRY_MS: [u64; 3] = [20, 60, 200];
 
-/// How long a patient caller waits: its write is tried again and again, while many others of the same client end.
+/// Long timeout: the write keeps retrying while many later writes of its client complete.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How long a client that only looks on waits for an answer, and pauses behind it, at most.
+/// Timeout and maximum pause of the read-only client.
 const LOOK_MS: [u64; 2] = [150, 20];
 
-/// How far a read may reach ahead of what its client has seen: as far as leaders let versions be served without an
-/// entry, and a bit more. A version is milliseconds in its upper 48 bits.
+/// How far a read's version may be ahead of those its client has seen: slightly beyond the version
+/// ceiling. A version's upper 48 bits are milliseconds.
 const AHEAD_MS_MAX: u64 = 300;
 
-/// How busy, and with what.
+/// The parameters of the workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// Keys, shared by all clients.
+    /// Number of keys, shared by all clients.
     pub keys: u64,
-    /// Values are at least so long.
+    /// Minimum value size.
     pub value_bytes: usize,
-    /// Between two operations of a client, at most.
+    /// Maximum pause between a client's operations.
     pub pause_ms_max: u64,
-    /// Operations that a client has open at a time, at most; never two on one key.
+    /// Maximum number of operations in flight per client; never two on one key.
     pub open_max: usize,
 }
 
-/// What an operation needs of its client: many can be open at a time.
+/// The client state that concurrent operations share.
 #[derive(Clone)]
 pub struct Caller {
     /// The client's number in the history.
     pub number: u32,
-    /// Its way to the cluster.
+    /// The cluster client.
     pub client: Client,
-    /// Where it takes down what it does.
+    /// The history recorder.
     pub recorder: Recorder,
-    /// The same, for people.
+    /// The human-readable trace.
     pub trace: Trace,
-    /// Told of answers.
+    /// Situation coverage, notified of acknowledged writes.
     pub sightings: Sightings,
 }
 
-/// One client at work.
+/// One client of the workload.
 pub struct Worker {
     caller: Caller,
     dice: Dice,
     load: Load,
     written: u64,
-    /// The version at which it last saw each key.
+    /// The last version seen for each key.
     versions: BTreeMap<String, u64>,
-    /// Versions that it saw, of any key, up to [`PAST_MAX`] of them.
+    /// Up to [`PAST_MAX`] versions seen, of any key.
     past: Vec<u64>,
 }
 
-/// Versions that a client remembers to read at: enough to reach far behind every history.
+/// Number of versions kept for historical reads; enough to reach well beyond every retention.
 const PAST_MAX: usize = 500;
 
 impl Worker {
-    /// A client that has done nothing yet.
+    /// Creates an idle worker.
     pub fn new(caller: Caller, dice: Dice, load: Load) -> Worker {
         let (written, versions, past) = (0, BTreeMap::new(), Vec::new());
         Worker { caller, dice, load, written, versions, past }
     }
 
-    /// Its way to the cluster.
+    /// Returns the cluster client.
     pub fn client(&self) -> &Client {
         &self.caller.client
     }
 
-    /// One operation after the other, until told to stop. The next one does not wait for the last, as long as few
-    /// enough are open.
+    /// Issues operations until the stop signal, overlapping them up to the in-flight limit.
     pub async fn run(mut self, stop: watch::Receiver<bool>) {
         let open_max = self.load.open_max.clamp(1, self.load.keys as usize);
         let (mut open, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
@@ -114,8 +113,8 @@ impl Worker {
         self.caller.client.close().await;
     }
 
-    /// Only reads, one after the other and with little patience, until told to stop: who is cut off together with a
-    /// leader goes on asking it, where others wait for a write of theirs.
+    /// Issues sequential reads with short timeouts until the stop signal. If partitioned with a
+    /// leader, this client keeps reading from it while other clients block on writes.
     pub async fn look_on(mut self, stop: watch::Receiver<bool>) {
         let [patience, pause] = LOOK_MS;
         while !*stop.borrow() {
@@ -129,7 +128,7 @@ impl Worker {
         self.caller.client.close().await;
     }
 
-    /// At a version that is still to come.
+    /// Returns a read at a future version.
     fn read_ahead(&mut self) -> Action {
         match self.past.iter().max() {
             Some(newest) => {
@@ -139,7 +138,7 @@ impl Worker {
         }
     }
 
-    /// Reads every key once; false when one could not be read.
+    /// Reads every key once; returns false if a read failed.
     pub async fn read_all(&mut self) -> bool {
         let mut all = true;
         for number in 0..self.load.keys {
@@ -148,14 +147,14 @@ impl Worker {
         all
     }
 
-    /// Performs one operation and takes it down; `None` when it was not answered.
+    /// Performs and records one operation; returns `None` if it failed.
     pub async fn perform(&mut self, key: &str, action: Action) -> Option<Answer> {
         let done = self.caller.clone().perform(key.to_owned(), action, None).await;
         self.remember(&done);
         done.answer
     }
 
-    /// One that no operation of this client is open on.
+    /// Draws a key on which this client has no operation in flight.
     fn draw_key_but(&mut self, busy: &BTreeSet<String>) -> String {
         let keys = self.load.keys;
         let first = self.dice.below(keys);
@@ -182,7 +181,7 @@ impl Worker {
             },
             11..=12 => match self.past.len() as u64 {
                 0 => Action::Get,
-                // Its own, or the last that a neighbour's may have: right before it.
+                // A version that was seen, or the one just below it.
                 seen => Action::GetAt {
                     version: self.past[self.dice.below(seen) as usize] - self.dice.below(2),
                 },
@@ -199,7 +198,7 @@ impl Worker {
         }
     }
 
-    /// A value that nobody else ever writes.
+    /// Returns a unique value.
     fn fresh_value(&mut self) -> String {
         self.written += 1;
         let mut value = format!("c{}-{}", self.caller.number, self.written);
@@ -232,7 +231,7 @@ impl Worker {
     }
 }
 
-/// An operation that has ended.
+/// A completed operation.
 struct Done {
     key: String,
     action: Action,
@@ -240,7 +239,7 @@ struct Done {
 }
 
 impl Caller {
-    /// Performs one operation and takes it down. A read or a put may take so long, where that is said.
+    /// Performs and records one operation. `patience` overrides the timeout of reads and puts.
     async fn perform(self, key: String, action: Action, patience: Option<Duration>) -> Done {
         let call = self.recorder.invoke(self.trace.now_us(), self.number, &key, &action);
         let answer = self.ask(key.clone(), &action, patience).await;
@@ -331,7 +330,7 @@ impl Caller {
     }
 }
 
-/// The name of a workload's key.
+/// Returns the key for a number.
 pub fn key_name(number: u64) -> String {
     format!("k{number}")
 }

@@ -1,4 +1,4 @@
-//! Scans of all keys while others write, overwrite and delete them. Owns what clients do. Not its judge.
+//! Runs the scan workload: one client scans all keys while others write, overwrite and delete them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,10 +11,10 @@ use crate::checker::Violation;
 use crate::checker::scans::{self, Act, Shown};
 use crate::history::calls::{Call, Calls, End};
 
-/// Keys of each writer.
+/// Number of keys per writer.
 const KEYS: u64 = 150;
 
-/// See the module.
+/// The scan workload.
 pub struct Scan;
 
 impl Workload for Scan {
@@ -23,11 +23,11 @@ impl Workload for Scan {
     const CLIENTS: u32 = 4;
     const PAUSE: Duration = Duration::from_millis(60);
 
-    /// The first client scans. The others write to keys of their own, one after the other, and no more
-    /// to one of which they do not know what became of the last write.
+    /// The first client scans. The others write sequentially to their own keys, and abandon a key
+    /// after an unknown outcome.
     async fn work(mut seat: Seat, calls: Calls<Act>) {
         let (keyspace, mut turn) = (seat.client.keyspace(Self::NAME), 0);
-        // By key: whether it is there.
+        // Whether each key exists.
         let mut there: BTreeMap<u64, bool> = (0..KEYS).map(|key| (seat.own(key), false)).collect();
         while seat.goes_on().await {
             if seat.number == 1 {
@@ -78,7 +78,7 @@ async fn read(keyspace: &Keyspace, calls: &Calls<Act>, client: u32) -> Result<()
         version = page.version.0;
         entries.extend(page.entries.iter().map(|entry| {
             let number = |text: &[u8]| std::str::from_utf8(text).ok()?.parse().ok();
-            // What is no number is nobody's: the judge finds it.
+            // Unparsable data maps to a number that no client writes, so the checker reports it.
             let number = |text: &[u8]| number(text).unwrap_or(u64::MAX);
             Shown { key: number(&entry.key), version: entry.version.0, value: number(&entry.value) }
         }));

@@ -1,5 +1,5 @@
-//! Sessions: each client writes to a key of its own and reads those of all, from whichever replica is
-//! near. Owns what clients do. Not its judge.
+//! Runs the session workload: each client writes its own key and reads all keys from the nearest
+//! replica.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::checker::Violation;
 use crate::checker::sessions::{self, Act};
 use crate::history::calls::{Call, Calls, End};
 
-/// See the module.
+/// The session workload.
 pub struct Session;
 
 impl Workload for Session {
@@ -24,7 +24,7 @@ impl Workload for Session {
         let (own, mut number) = (u64::from(seat.number), 0);
         while seat.goes_on().await {
             if !seat.dice.one_in(3) {
-                // Half of them of its own key.
+                // Half of the reads target the client's own key.
                 let key = match seat.dice.one_in(2) {
                     true => own,
                     false => 1 + seat.dice.below(u64::from(Self::CLIENTS)),
@@ -41,7 +41,7 @@ impl Workload for Session {
     }
 
     async fn look(_: Client, _: Calls<Act>) -> Result<(), String> {
-        // Sessions promise nothing to others: all is seen while they last.
+        // No final read: a session guarantees nothing to other clients.
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! A set: a key for each element, written once, and scans of all. Owns what clients do. Not its judge.
+//! Runs the set workload: one key per element, written once, and scans of all keys.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use crate::checker::Violation;
 use crate::checker::sets::{self, Act};
 use crate::history::calls::{Call, Calls, End};
 
-/// One client reads all after so many operations; the others only add.
+/// One in this many operations of the first client is a scan; the other clients only add.
 const READS_ONE_IN: u64 = 100;
 
-/// See the module.
+/// The set workload.
 pub struct Set;
 
 impl Workload for Set {
@@ -27,7 +27,7 @@ impl Workload for Set {
         while seat.goes_on().await {
             let began = calls.now_us();
             if seat.number == 1 && seat.dice.one_in(READS_ONE_IN) {
-                // One that fails has seen nothing.
+                // A failed read observes nothing, so it is not recorded.
                 let _ = read(&keyspace, &calls, seat.number).await;
                 continue;
             }
@@ -53,7 +53,7 @@ async fn read(keyspace: &Keyspace, calls: &Calls<Act>, client: u32) -> Result<()
     let mut pages = keyspace.scan(..).pages();
     while let Some(page) = pages.try_next().await? {
         let number = |key: &[u8]| std::str::from_utf8(key).ok()?.parse().ok();
-        // What is no number is nobody's: the judge finds it.
+        // Unparsable data maps to a number that no client writes, so the checker reports it.
         elements.extend(page.entries.iter().map(|entry| number(&entry.key).unwrap_or(u64::MAX)));
     }
     calls.push(client, began, End::Ok, Act::Read(elements));

@@ -1,5 +1,5 @@
-//! Whole nodes with wrong clocks, in virtual time: one that is wrong stops nobody, and time goes on for the shards
-//! when a clock is set right. Each test is one history of its own, not a search.
+//! Tests nodes with wrong clocks in virtual time: one wrong clock does not stop the cluster, and
+//! cluster time keeps advancing after a correction. Each test is a fixed scenario.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ pub(crate) fn run<T>(nodes: usize, test: impl AsyncFnOnce(&Cluster) -> T) -> T {
     })
 }
 
-/// Forty writes, each by a client of its own, as the command line makes them; then their deletes.
+/// Writes and deletes forty keys, each with a new client, as the CLI does.
 pub(crate) async fn writes_are_taken(cluster: &Cluster) {
     for n in 0..40 {
         let client = a_client(cluster, &format!("writer {n}")).await;
@@ -57,17 +57,17 @@ pub(crate) async fn writes_are_taken(cluster: &Cluster) {
 }
 
 thread_local! {
-    /// Clients that the test of this thread has made.
+    /// Number of clients that this thread's test has created.
     static CLIENTS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// A client's name decides its id, which must be nobody else's.
+/// Connects a client under a unique name, because the name determines its id.
 pub(crate) async fn a_client(cluster: &Cluster, name: &str) -> Client {
     let number = CLIENTS.replace(CLIENTS.get() + 1);
     cluster.client(&format!("{name}, {number}")).connect().await.expect("a client")
 }
 
-/// What lives for a second is there at once, and gone soon after that second.
+/// Asserts that keys with a TTL of one second exist for that second and expire soon after.
 async fn a_second_lasts_a_second(client: &Client) -> Result<(), Error> {
     for n in 0..16 {
         let key = format!("t{n}");
@@ -86,12 +86,12 @@ pub(crate) fn host(cluster: &Cluster, at: usize) -> Arc<Host> {
     cluster.node(at).and_then(|node| node.host()).expect("a member")
 }
 
-/// How many groups a node leads.
+/// Returns the number of groups that a node leads.
 pub(crate) fn led_by(cluster: &Cluster, at: usize) -> usize {
     host(cluster, at).groups().iter().filter(|group| group.leads()).count()
 }
 
-/// The latest time that the clock of any group shows, against the right one.
+/// Returns how far the highest group clock is ahead of a correct clock.
 fn ahead_ms(cluster: &Cluster, right: usize) -> i64 {
     let now_ms = cluster.clock(right).now_ms() as i64;
     let groups = (0..cluster.len()).flat_map(|at| host(cluster, at).groups());
@@ -141,7 +141,7 @@ fn a_leader_of_all_whose_clock_jumps_gives_everything_away() {
         run(3, async |cluster| {
             cluster.form().await.expect("a cluster");
             the_first_leads_all(cluster).await;
-            // Longer than a clock is remembered that says nothing.
+            // Longer than a silent peer's clock reading is kept.
             sleep(16 * SECOND).await;
             assert_eq!(led_by(cluster, 0), 9, "it leads all, the meta group too");
             cluster.clock(0).jump(wrong_ms);
@@ -167,7 +167,7 @@ fn a_wrong_clock_that_was_cut_off_with_its_leaderships_carries_nobody_away() {
             cluster.net.block(&other, &cluster.name(0));
         }
         cluster.clock(0).jump(DAY_MS);
-        // By then it has forgotten what the others' clocks showed.
+        // Wait until the node's readings of its peers' clocks expire.
         sleep(16 * SECOND).await;
         assert_eq!(led_by(cluster, 0), 9, "as far as it knows");
         for group in host(cluster, 0).groups() {
@@ -196,7 +196,7 @@ fn nobody_stamps_behind_a_restart_of_all_before_it_knows_who_is_wrong() {
                 cluster.crash(at, Down::Process, Loss::All);
             }
             cluster.clock(wrong).jump(HOUR_MS);
-            // It is there first, and may lead before the others have said a word.
+            // The wrong node boots first, and may lead before it knows the other clocks.
             for at in [wrong, (wrong + 1) % 3, (wrong + 2) % 3] {
                 cluster.boot(at).await.expect("it starts");
             }
@@ -289,7 +289,8 @@ fn time_goes_on_when_all_clocks_are_set_back_one_by_one() {
     });
 }
 
-/// Everything that goes by time does what it does elsewhere, for new clients and for one that has seen other shards.
+/// Asserts that all time-dependent features work, for new clients and for one that has used other
+/// shards.
 async fn is_well_after(cluster: &Cluster, version: coracle_client::Version) {
     writes_are_taken(cluster).await;
     let client = a_client(cluster, "after").await;

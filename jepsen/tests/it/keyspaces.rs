@@ -1,4 +1,4 @@
-//! A keyspace that is deleted in a whole cluster in virtual time, whose leaders die meanwhile.
+//! Tests keyspace deletion in a simulated cluster whose leaders crash meanwhile.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::clocks::{a_client, host, led_by, run, writes_are_taken};
 
 const KEYS: usize = 100;
 
-/// How many of the keyspace's keys a node still holds.
+/// Counts the keyspace's keys that a node still stores.
 async fn held(cluster: &Cluster, at: usize, keyspace: u32) -> usize {
     let mut held = 0;
     for group in host(cluster, at).groups() {
@@ -24,7 +24,7 @@ async fn held(cluster: &Cluster, at: usize, keyspace: u32) -> usize {
     held
 }
 
-/// How many of the keyspace's keys are in a replica, or only their delete markers.
+/// Counts the keyspace's live keys in a replica, or its tombstones.
 async fn count(group: &Group, keyspace: u32, deleted: bool) -> usize {
     let deadline = Instant::now() + Duration::from_secs(5);
     let count = move |state: &ReadState| {
@@ -66,7 +66,7 @@ fn a_deleted_keyspace_leaves_nothing_behind_and_its_name_is_free() {
         client.keyspace("orders").put("k1", "new").await.expect("a put");
         assert!(admin.keyspaces().await.expect("a list").iter().all(|there| there.id != old.id));
 
-        // Whoever has the work to do dies over it.
+        // Crash the node that does most of the deletion.
         let busiest = (0..3).max_by_key(|at| led_by(cluster, *at)).expect("three nodes");
         sleep(Duration::from_secs(61)).await;
         cluster.crash(busiest, Down::Power, Loss::All);
@@ -82,7 +82,7 @@ fn a_deleted_keyspace_leaves_nothing_behind_and_its_name_is_free() {
     });
 }
 
-/// How an operation has ended.
+/// Waits for an operation to end and returns it.
 async fn ended(client: &Client, begun: Option<ClusterOperation>) -> ClusterOperation {
     let (id, deadline) = (begun.expect("it begins").id, Instant::now() + Duration::from_secs(120));
     loop {
@@ -107,7 +107,8 @@ fn shards_merge_though_they_still_store_what_a_deleted_keyspace_held() {
         let split = admin.split_shard(ShardId(1), SplitAt::Position(at), false).await;
         let split = ended(&client, split.expect("it is split").operation).await;
         let child = split.split.and_then(|split| split.child).expect("it has come");
-        // Each half has dropped what is the other's by then: no merge rewrites it once more.
+        // Let both halves drop their out-of-range keys, so that the merge does not compact them
+        // again.
         sleep(Duration::from_secs(60)).await;
 
         let old = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("it is made");

@@ -1,4 +1,4 @@
-//! The fault harness's own tests: checkers that are shown bad histories, and simulated clusters.
+//! Tests the fault harness: checkers against bad histories, and simulated clusters.
 
 mod clocks;
 mod keyspaces;

@@ -1,5 +1,5 @@
-//! The searching judge is held against one that tries every order, on small histories of all kinds;
-//! against long ones that are right by construction; and its counterexamples against being small.
+//! Tests the search checker against brute force on small random histories, and on long histories
+//! that are valid by construction. Also checks that counterexamples are small.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ fn refused(value: u64) -> Outcome {
     Outcome::Ok(Answer::Mismatch { seen: seen(value), at: Position::default() })
 }
 
-/// A write's version is its value: names, nothing more.
+/// Uses the value as the version, because versions serve only as names.
 fn written(value: u64) -> Outcome {
     Outcome::Ok(Answer::Written { version: value, at: Position::default() })
 }
@@ -39,8 +39,8 @@ fn operation(
     Operation { call, client, key: KEY.to_owned(), action, begin, end, begin_us, end_us, outcome }
 }
 
-/// What an operation makes of a value, and whether its answer fits. By the rules of a register, said
-/// once more and in another way.
+/// Applies an operation to an independent register model; returns the new value if the response
+/// matches.
 fn perform(one: &Operation, value: u64) -> Option<u64> {
     let own = one.action.value().and_then(|value| value.parse().ok());
     let holds = match one.action {
@@ -63,7 +63,7 @@ fn perform(one: &Operation, value: u64) -> Option<u64> {
     fits.then_some(after)
 }
 
-/// Whether some order explains all, by trying every one.
+/// Decides linearizability by trying every order.
 fn explained(left: &[&Operation], value: u64) -> bool {
     let open = |one: &&Operation| one.outcome == Outcome::Unknown;
     if left.iter().all(open) {
@@ -77,7 +77,7 @@ fn explained(left: &[&Operation], value: u64) -> bool {
             .filter(|(other, _)| *other != at)
             .map(|(_, one)| *one)
             .collect();
-        // Nothing may stand before what had ended when it began.
+        // No operation may precede one that ended before it started.
         let may_be_next = others.iter().all(|other| other.end > one.begin);
         may_be_next && perform(one, value).is_some_and(|value| explained(&others, value))
     })
@@ -85,7 +85,7 @@ fn explained(left: &[&Operation], value: u64) -> bool {
 
 fn draw(dice: &mut Dice) -> Vec<Operation> {
     let count = 2 + dice.below(5) as usize;
-    // Begins and ends in a random order.
+    // Shuffle the starts and ends.
     let mut places: Vec<usize> = (0..2 * count).collect();
     for at in (1..places.len()).rev() {
         places.swap(at, dice.below(at as u64 + 1) as usize);
@@ -115,7 +115,8 @@ fn draw(dice: &mut Dice) -> Vec<Operation> {
     all
 }
 
-/// A condition on a version that nobody was told says less than the model takes it to say.
+/// Returns whether all conditions use reported versions. For other versions the checker knows less
+/// than the model.
 fn names_what_was_told(all: &[Operation]) -> bool {
     let told: BTreeSet<u64> = all
         .iter()
@@ -154,13 +155,13 @@ fn it_agrees_with_trying_every_order() {
     assert!(good > 1_000 && bad > 1_000, "{good} good, {bad} bad");
 }
 
-/// A history that a register made: clients with one operation at a time, each of which takes effect
-/// somewhere between its begin and its end. Some outcomes are lost.
+/// Generates a valid history: each client has one operation in flight, which takes effect between
+/// its start and end. Some outcomes are unknown.
 fn made(seed: u64, count: u64, clients: usize) -> Vec<Operation> {
     let mut dice = Dice::new(seed);
     let (mut value, mut place) = (0, 0);
     let mut all: Vec<Operation> = Vec::new();
-    // Of each client: its operation, and whether it took effect.
+    // By client: its pending operation, and whether that took effect.
     let mut open: Vec<Option<(Operation, bool)>> = vec![None; clients];
     while all.len() < count as usize {
         let client = dice.below(clients as u64) as usize;
@@ -203,7 +204,7 @@ fn made(seed: u64, count: u64, clients: usize) -> Vec<Operation> {
             }
         }
     }
-    // Those that are still under way may have taken effect.
+    // Pending operations may have taken effect.
     for (mut one, _) in open.into_iter().flatten() {
         one.outcome = Outcome::Unknown;
         all.push(one);
@@ -218,7 +219,7 @@ fn what_a_register_did_is_explained_and_one_wrong_answer_is_found_and_made_small
     for seed in 0..40 {
         let all = made(seed, 400, 5);
         assert_eq!(search::check_key(KEY.to_owned(), &all), None, "seed {seed}");
-        // A read that is told what stood long before.
+        // Make one read return a long-overwritten value.
         let mut dice = Dice::new(seed + 1_000);
         let mut wrong = all.clone();
         let reads: Vec<usize> = (200..wrong.len())
@@ -247,8 +248,7 @@ fn what_a_register_did_is_explained_and_one_wrong_answer_is_found_and_made_small
     assert_eq!(found, 40, "a value that was overwritten long before is never right");
 }
 
-/// As many operations as a long run has, in the time that a person waits; printed, as no other machine
-/// is like this one.
+/// Checks a history the size of a long run. The time depends on the machine, so it is only printed.
 #[test]
 fn a_long_history_is_walked_once() {
     let began = std::time::Instant::now();

@@ -1,5 +1,5 @@
-//! Whole clusters in virtual time with one node that has no room, or dies over an operator's request: the others
-//! serve, and what was asked for happens once. Each test is one history of its own, not a search.
+//! Tests simulated clusters in which one node is short of disk space or crashes during an admin
+//! request: the others serve, and the request takes effect once. Each test is a fixed scenario.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ const MUCH: u64 = 1 << 40;
 /// Less than half of the reserve.
 const HARDLY_ANY: u64 = 24 << 20;
 
-/// Nodes settle, and moves take their turns.
+/// Polls long enough for nodes to settle and for sequential moves.
 async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let deadline = Instant::now() + 90 * SECOND;
     while !is_so() {
@@ -54,7 +54,7 @@ fn a_new_node_under_its_reserve_gets_no_replica_before_it_has_room() {
         assert_eq!(held_by(cluster, 3), 0, "it has no room");
         writes_are_taken(cluster).await;
         cluster.files(3).set_capacity(MUCH);
-        // One node is in its zone: they share a replica of each of nine shards.
+        // It shares its zone with one node; together they hold one replica of each of nine shards.
         until("with room it gets its part", || held_by(cluster, 3) >= 4).await;
         writes_are_taken(cluster).await;
     });
@@ -105,14 +105,14 @@ fn a_replica_that_is_lost_beside_a_nearly_full_disk_is_made_anew() {
         let files = cluster.files(0);
         files.set_capacity(files.used_bytes() + HARDLY_ANY);
         until("it leads nothing", || led_by(cluster, 0) == 0).await;
-        // In one second of ten it takes no entries, and is behind from then on.
+        // The node refuses entries for one second in ten, and lags from then on.
         for _ in 0..12 {
             writes_are_taken(cluster).await;
             sleep(SECOND).await;
         }
         let lost: Vec<_> = host(cluster, 2).groups().iter().map(|it| it.replica()).collect();
         host(cluster, 2).lose(&lost, "a test has taken it").await;
-        // Writes need room on a majority of those that vote.
+        // Writes need free space on a majority of the voters.
         let votes = |group: &&Arc<Group>| group.status().state != Standing::Learner;
         let voting = || host(cluster, 2).groups().iter().filter(votes).count();
         until("they are made anew", || voting() == lost.len()).await;
@@ -129,7 +129,7 @@ fn a_split_that_is_asked_for_again_because_the_answer_was_lost_happens_once() {
         let mut told = 0;
         for shard in 1..=6 {
             sleep(15 * SECOND).await;
-            // Whoever leads the meta group records it, and says so to nobody.
+            // The controller records the operation and is killed before it responds.
             cluster.points.order(Order {
                 points: [Point::OperationRecorded].into(),
                 node: None,
@@ -146,7 +146,7 @@ fn a_split_that_is_asked_for_again_because_the_answer_was_lost_happens_once() {
                     told += 1;
                     assert!(split.operation.is_some_and(|known| known.split.is_some()));
                 }
-                // The client was connected with the very node.
+                // The client was connected to the killed node.
                 Err(error) => assert_eq!(error.outcome(), Outcome::Unknown, "{error}"),
             }
             let (dead, _) = cluster.points.taken().expect("it was recorded");

@@ -1,9 +1,9 @@
-//! Simulated clusters: seeds on which all must hold, a fault that must be found, and proof that a seed
-//! is a whole run. Each run is a process of its own, as in the command.
+//! Tests the simulation command: seeds that must pass, a fault that must be detected, and
+//! determinism. Each run is a separate process.
 
 use std::process::{Command, Output};
 
-/// `CORACLE_SIM_SEEDS` sets how many.
+/// Number of seeds; `CORACLE_SIM_SEEDS` overrides it.
 const SEEDS_DEFAULT: &str = "50";
 
 fn sim(args: &[&str]) -> Output {
@@ -23,7 +23,7 @@ fn all_holds_on_fifty_seeds() {
     let output = sim(&["--seeds", &seeds, "--nodes", "3"]);
     println!("{}", text(&output));
     assert!(output.status.success(), "{}", text(&output));
-    // Seeds that do nothing would pass without saying anything.
+    // Seeds without faults would pass trivially.
     let summary = text(&output);
     for happened in ["crash of", "crash point", "isolated", "clock jump", "disk stall", "reset"] {
         assert!(summary.contains(happened), "no seed came to {happened:?}:\n{summary}");
@@ -45,8 +45,8 @@ fn two_processes_with_one_seed_leave_one_trace() {
     }
 }
 
-/// As the harness has made it small: without `MISTAKEN_PART` of the raft crate's network it fails by
-/// `the_deposed_read_nothing`.
+/// A minimized seed that violates `the_deposed_read_nothing` without `MISTAKEN_PART` in the raft
+/// crate's network.
 #[test]
 fn an_old_answer_confirms_no_leader_whose_link_comes_back() {
     let without = "power-cuts,crash-points,points,flaky-links,clocks,full-disks,scenes";

@@ -1,10 +1,10 @@
-//! The fast judge is shown histories that are known to be bad, one for each way in which a store can
-//! break its promise, and good ones that look suspicious. Does not test workloads.
+//! Tests the witness checker with one bad history per kind of anomaly, and with valid histories
+//! that look suspicious.
 
 use coracle_jepsen::checker::witness;
 use coracle_jepsen::history::{Action, Answer, History, Position, Recorder, Seen};
 
-/// Takes down a history of one key in shorthand; entries and versions are numbers of the test's own.
+/// A builder for the history of one key, with explicit entries and versions.
 #[derive(Default)]
 struct Script {
     recorder: Recorder,
@@ -46,7 +46,7 @@ impl Script {
         self.recorder.history()
     }
 
-    /// What is wrong with it: the rules, without repetition.
+    /// Returns the violated rules, without repeats.
     fn rules(&self) -> Vec<&'static str> {
         let found = witness::check(&self.history());
         let mut rules: Vec<&str> = found.into_iter().map(|violation| violation.rule).collect();
@@ -435,7 +435,7 @@ fn a_bounded_read_may_be_behind_by_its_bound_and_no_more() {
 
 #[test]
 fn a_read_that_is_older_than_it_tells_is_found() {
-    // Written at 0 and answered at 100 ms, over by another at 200 ms, read at 300 ms.
+    // The first write is acknowledged at 100 ms, overwritten at 200 ms, and read at 300 ms.
     let rules = |action: Action, age_ms| {
         let script = Script::default();
         let ends = [("a", 10, 1, 100), ("b", 20, 2, 200)];
@@ -525,7 +525,7 @@ fn write_that_appears_below_a_version_that_was_read_at() {
     script.expect("a read at a version");
 }
 
-/// The same answer, by another shard.
+/// Returns the same response from another shard.
 fn by(shard: u64, answer: Answer) -> Answer {
     let moved = |at: Position| Position { shard, ..at };
     match answer {
@@ -557,7 +557,7 @@ fn a_key_that_goes_to_a_younger_log_and_back_is_good() {
     script.expect_none();
 }
 
-/// Its shard has taken another one in before a retry asked, and no longer knows where in its log it is.
+/// The shard merged before the retry arrived, and no longer knows the write's log position.
 #[test]
 fn a_retry_may_be_told_a_later_place_than_readers_saw() {
     let judged = |or_earlier: bool| {
@@ -577,13 +577,13 @@ fn a_retry_may_be_told_a_later_place_than_readers_saw() {
     script
         .end(delete, Answer::Written { version: 20, at: Position { or_earlier: true, ..at(73) } });
     script.expect_none();
-    // Such a delete excuses nothing that was written after it.
+    // Such a delete does not explain the loss of a later write.
     script.put("b", 30, 74);
     script.get(None, 75);
     script.expect("an absent key was deleted, or never written");
 }
 
-/// Both were in one entry, the delete first: no place in the log tells it.
+/// The delete precedes the condition within one entry, which log positions cannot show.
 #[test]
 fn a_condition_beside_a_delete_in_a_young_log_is_good() {
     let judged = |is_deleted: bool| {

@@ -1,4 +1,4 @@
-//! The bytes of commands: pinned, read back, and refused when they are not ours.
+//! Tests the command encoding: golden bytes, round trips, and rejection of invalid input.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use coracle_raft::types::Position;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-/// One of everything: what the golden bytes pin.
+/// Returns the entry for the golden bytes, with each condition and single-key change.
 fn sample() -> Stamped {
     let operation = |key: &'static [u8], condition, change| Operation {
         key: Bytes::from_static(key),
@@ -217,7 +217,7 @@ fn golden_bytes_of_delete_ranges() {
         let request = Request { id, keyspace: 1, position: 0, epoch: 0, operations };
         let command = Command::Requests(vec![request]);
         let encoded = Stamped { stamp: 0, ceiling: 0, command }.encode();
-        // Behind the entry's head and the request's.
+        // Skip the entry and request headers.
         hex(&encoded[22 + 56..])
     };
     let (fence, end) = (NO_FENCE, Bytes::new());
@@ -256,7 +256,7 @@ fn unknown_version_and_unknown_kinds_are_errors() {
     };
     assert_eq!(changed(0, 2), Err(DecodeError::UnknownVersion { found: 2 }));
     assert_eq!(changed(1, 99), Err(DecodeError::UnknownKind { what: "command", found: 99 }));
-    // Behind the entry's head and the request's.
+    // Skip the entry and request headers.
     let operation = 22 + 56;
     assert_eq!(
         changed(operation + 5, 9),
@@ -377,7 +377,7 @@ proptest! {
         let _ = Stamped::decode(&Bytes::from(bytes));
     }
 
-    /// One byte of a real entry changed, or the entry cut: decoded to something else or refused.
+    /// An entry with one changed byte, or a truncated one, either decodes or is rejected.
     #[test]
     fn decoding_damaged_entries_never_panics(
         entry in entries(),

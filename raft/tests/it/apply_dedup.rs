@@ -1,5 +1,5 @@
-//! The rules of exactly once, one by one: known, past and new ids, marks, the floor, and the bounds
-//! on memory.
+//! Tests each exactly-once rule: known, expired and new ids, client watermarks, the eviction
+//! watermark, and memory limits.
 
 use bytes::Bytes;
 use coracle_raft::apply::{Current, Outcome, Reply};
@@ -14,7 +14,7 @@ use crate::apply_words::{
 
 const SMALL: Bounds = Bounds { results: 10, result_bytes: 1 << 20, marks: 10 };
 
-/// Counts the write: what was applied twice shows.
+/// Increments a counter, which exposes a write applied twice.
 fn count(group: &mut Group, id: RequestId) -> Reply {
     group.write(request(id, vec![increment("n", 1)]))
 }
@@ -49,7 +49,7 @@ fn a_retry_of_a_failed_condition_gets_the_value_that_it_met_then() {
     assert_eq!(results[0].current, Some(met));
     group.write(request(group.id(1, 3), vec![put("k", "new")]));
     assert_eq!(group.write(late.clone()), Reply { duplicate: true, ..first });
-    // Beyond the history the version is left.
+    // Below the GC threshold only the version is returned.
     group.now_ms += 61_000;
     group.write(request(group.id(1, 4), vec![put("k", "newest")]));
     let Outcome::ConditionFailed { results } = group.write(late).outcome else {
@@ -82,14 +82,14 @@ fn below_the_mark_everything_is_refused_and_the_mark_only_rises() {
     for below in [id, RequestId { sequence: 4, ..id }] {
         assert_eq!(count(&mut group, below).outcome, Outcome::RetryWindowPassed);
     }
-    // An older retry brings an older mark.
+    // An older retry carries a lower client watermark.
     let reply = count(&mut group, RequestId { sequence: 6, lowest_unanswered: 2, ..id });
     assert_eq!(counter(&reply), Some(3));
     assert_eq!(
         count(&mut group, RequestId { sequence: 4, ..id }).outcome,
         Outcome::RetryWindowPassed
     );
-    // A retry of what is known raises it just as well.
+    // A duplicate raises the client watermark too.
     assert!(count(&mut group, RequestId { sequence: 9, lowest_unanswered: 7, ..id }).duplicate);
     assert_eq!(
         count(&mut group, RequestId { sequence: 6, ..id }).outcome,
@@ -106,7 +106,7 @@ fn births_beyond_the_bound_on_clocks_are_refused() {
     let beyond = RequestId { birth_ms: bound + 1, ..id };
     assert_eq!(count(&mut group, beyond).outcome, Outcome::BirthBeyondClock);
     applied_version(&count(&mut group, RequestId { birth_ms: bound, ..id }));
-    // A leader whose clock is behind: the group clock counts.
+    // If the leader's clock is behind, the group clock applies.
     group.now_ms -= 400;
     let again = RequestId { birth_ms: bound, sequence: 2, ..id };
     applied_version(&count(&mut group, again));
@@ -131,7 +131,7 @@ fn full_of_young_results_it_refuses_new_writes_until_they_have_aged() {
     assert_eq!(group.store.state().dedup.floor_ms, first.birth_ms);
     assert_eq!(count(&mut group, first).outcome, Outcome::RetryWindowPassed);
     assert_eq!(group.read("n").as_deref(), Some(b"11".as_slice()));
-    // Born at the floor, never seen: it can't be told apart from one that was.
+    // A new id created at the eviction watermark is indistinguishable from an evicted one.
     let unseen = RequestId { client: 7, ..first };
     assert_eq!(count(&mut group, unseen).outcome, Outcome::RetryWindowPassed);
     let younger = RequestId { client: 7, birth_ms: first.birth_ms + 1, ..first };
@@ -145,8 +145,8 @@ fn the_clock_by_which_ids_age_never_steps_back() {
         let id = group.id(1, sequence);
         count(&mut group, id);
     }
-    // Refused, so without a version; but ids have aged to its entry's stamp, and stay so under a
-    // leader whose clock is behind.
+    // A refused write gets no version, but ids still age to its leader timestamp, even if a later
+    // leader's clock is behind.
     group.now_ms += AGE_MS_MIN;
     let mut unborn = group.id(2, 1);
     unborn.birth_ms += BIRTH_AHEAD_MS_MAX + 1;
@@ -200,7 +200,7 @@ fn new_clients_find_no_room_among_young_marks_but_known_ones_do() {
     let id = group.id(3, 2);
     applied_version(&count(&mut group, id));
     assert_eq!(group.store.count(Kind::Mark), 3);
-    // Marks age by the minute.
+    // Client watermarks age in whole minutes.
     group.now_ms += 2 * AGE_MS_MIN + 1;
     let id = group.id(4, 1);
     applied_version(&count(&mut group, id));
@@ -211,8 +211,8 @@ fn a_mark_that_goes_hands_over_to_the_floor() {
     let mut group = Group::new(Bounds { marks: 1, ..Bounds::DEFAULT });
     let id = group.id(1, 1);
     count(&mut group, id);
-    // The result of sequence 1 is dropped for good: only the mark knows. What stays was born
-    // before.
+    // Drop the result of sequence 1, so that only the client watermark covers it. The remaining
+    // result has an earlier creation time.
     for sequence in [100, 300] {
         let above = RequestId {
             sequence,
@@ -240,7 +240,7 @@ fn results_and_marks_leave_at_their_age_without_any_need_of_room() {
         count(&mut group, id);
     }
     group.now_ms += AGE_MS_MAX + 70_000;
-    // Each write searches one stretch of the index.
+    // Each write scans one section of the age index.
     for sequence in 1..=300 {
         let id = group.id(9, sequence);
         count(&mut group, id);
@@ -259,7 +259,7 @@ fn no_request_drops_or_evicts_more_than_a_bounded_number_and_still_it_catches_up
     group.entry(Command::Requests(writes.collect()));
     let mut before = group.store.count(Kind::Result);
     assert_eq!(before as u64, many);
-    // The mark rises over all of them at once, then ever again by what makes it look.
+    // The client watermark passes all results at once; later writes continue the cleanup.
     let mut sequence = many;
     while before > 10 {
         let id = RequestId { lowest_unanswered: sequence, ..group.id(1, sequence) };
@@ -270,7 +270,7 @@ fn no_request_drops_or_evicts_more_than_a_bounded_number_and_still_it_catches_up
         (before, sequence) = (left, sequence + 1);
     }
 
-    // The same for age.
+    // The same for eviction by age.
     let mut group = Group::new(Bounds::DEFAULT);
     let writes = ids.iter().map(|id| request(*id, vec![increment("n", 1)]));
     group.entry(Command::Requests(writes.collect()));
@@ -304,12 +304,12 @@ fn golden_bytes_of_the_records() {
         .map(|(key, value)| format!("{} = {}", hex(key), hex(value)))
         .collect();
     let golden = [
-        // Clock, ceiling, floor with the counters, descriptor.
+        // Clock, version ceiling, eviction watermark with the counters, descriptor.
         "0104 = 010000000100000000",
         "0105 = 010000000100fa0000",
         "0106 = 0100000000000000000000000000000001000000000000009200000000000000010000000000010000",
         "0107 = 01000000000000000100000000000000010100000000000000000000000000000000",
-        // Result, its age, its client's mark in the age index, the mark.
+        // Result, its age entry, the client watermark's age entry, the client watermark.
         "0200000000000000c100000000000000090000000000010000 = \
          0100000000000000010000000000000002000000010000000001\
          0000000100000001000000000000000000000001",

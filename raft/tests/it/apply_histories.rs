@@ -1,6 +1,5 @@
-//! Everything of apply mixed, over random histories: what the model says of each reply, what must
-//! hold of the records after each batch, and that replicas agree to the byte. Only this finds what
-//! two rules do to each other.
+//! Tests apply on random histories: replies match the model, records keep their invariants after
+//! each batch, and replicas are byte-identical. Only these tests cover interactions between rules.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +14,7 @@ use crate::apply_history::{Writer, steps};
 use crate::apply_model::{BOUNDS, Cell, KEYSPACES, Model, mark, number};
 use crate::apply_store::{Entry, Raw, Store};
 
-/// What must hold of the records after every batch.
+/// Checks the invariants of the records after a batch.
 fn check_records(store: &Store, model: &Model, floor_before: u64) -> u64 {
     let raw = store.raw();
     let state = store.state();
@@ -27,7 +26,7 @@ fn check_records(store: &Store, model: &Model, floor_before: u64) -> u64 {
     }
     assert!(dedup.floor_ms >= floor_before, "the floor never falls");
 
-    // What makes it exactly once: no judged id is ever new again.
+    // The exactly-once property: an evaluated id never counts as new again.
     for (client, sequence, birth) in model.judged.keys().copied() {
         let stored = raw.contains_key(&Key::Result { client, sequence, birth }.encode()[..]);
         let below = mark(&raw, client).is_some_and(|mark| sequence < mark.lowest);
@@ -40,8 +39,8 @@ fn check_records(store: &Store, model: &Model, floor_before: u64) -> u64 {
     dedup.floor_ms
 }
 
-/// The counters are those of the records, every record has its place in the age index, and the
-/// bounds hold.
+/// Checks that the counters match the records, every record is in the age index, and the limits
+/// hold.
 fn check_counts(raw: &Raw, dedup: &Dedup) {
     let (mut results, mut bytes, mut marks, mut ages) = (0, 0, 0, 0);
     let oldest_ms = number(&raw[&Bytes::from_static(b"\x01\x06")], 33);
@@ -102,7 +101,7 @@ proptest! {
         check_reads(&store, &model);
     }
 
-    /// A replica that runs on knows of its clients what one that has just started looks up.
+    /// A running replica's cached client state matches what a restarted replica loads.
     #[test]
     fn what_a_running_replica_knows_shows_nowhere(steps in prop::collection::vec(steps(), 1..120)) {
         let (mut starts, mut runs) = (Store::new(BOUNDS), Store::new(BOUNDS));
@@ -115,7 +114,7 @@ proptest! {
         prop_assert_eq!(runs.raw(), starts.raw());
     }
 
-    /// What a replica has compacted away, and when, shows in no reply and in nothing that is read.
+    /// The timing of compactions affects no reply and no read.
     #[test]
     fn compaction_of_one_replica_leaves_no_trace(
         steps in prop::collection::vec(steps(), 1..120),
@@ -137,7 +136,7 @@ proptest! {
         prop_assert_eq!(compacts.crash().hash(), keeps.hash());
     }
 
-    /// Cuts of the log into batches, snapshots and crashes leave no trace.
+    /// Batch boundaries, snapshots and crashes do not affect the state.
     #[test]
     fn replicas_agree_to_the_byte(
         steps in prop::collection::vec(steps(), 1..120),
@@ -188,8 +187,8 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
-    /// What compaction drops by the thresholds that were flushed, nobody who may ask misses: not a
-    /// reader at the threshold or above, and not a condition, a retry, a replay after a crash.
+    /// Compaction by the flushed GC thresholds drops nothing that is still needed: by reads at or
+    /// above the threshold, conditions, retries, or replay after a crash.
     #[test]
     fn compaction_changes_no_reply_and_no_read(
         steps in prop::collection::vec(steps(), 1..120),
@@ -231,7 +230,7 @@ proptest! {
                 prop_assert_eq!(read(&compacted), read(&plain), "{:?} at {}", key, version);
             }
         }
-        // And it does drop: of no key is more left than the threshold allows.
+        // Compaction is also effective: no key keeps more versions than the threshold requires.
         let below = |cell: &Cell| cell.version <= threshold;
         let kept = model.cells.values().map(|cells| {
             cells.len() - cells.iter().filter(|cell| below(cell)).count().saturating_sub(1)
@@ -240,7 +239,7 @@ proptest! {
     }
 }
 
-/// The histories must come to what they are meant to test.
+/// Checks that the generator covers the outcomes under test.
 #[test]
 fn histories_meet_every_outcome() {
     use proptest::strategy::ValueTree;
@@ -278,7 +277,7 @@ fn histories_meet_every_outcome() {
         }
         evicted += u32::from(store.state().dedup.floor_ms > 0);
     }
-    // All but "pinned beyond the bound": `apply_past` has so many.
+    // All but "pinned beyond the bound", which `apply_past` covers.
     assert_eq!(met.len(), 15, "{met:?}");
     assert!(met.values().all(|count| *count >= 10), "{met:?}");
     assert!(evicted >= 50, "the floor rose in {evicted} of 100 histories");

@@ -1,6 +1,6 @@
-//! Random histories for the apply tests: clients that write, retry, send late and out of order,
-//! leaders whose clocks jump both ways, membership changes. Knows what a client and a leader know,
-//! and nothing of the state.
+//! Generates random histories for the apply tests: writes, retries, late and reordered requests,
+//! clock jumps in both directions, and membership changes. Uses only what clients and leaders know,
+//! never the state.
 
 use std::collections::BTreeMap;
 
@@ -17,40 +17,39 @@ use proptest::prelude::*;
 use crate::apply_store::{Entry, Logged};
 use crate::apply_words::START_MS;
 
-/// What the group of every history holds.
+/// The group's arc in every history.
 pub(crate) const ARC: (u64, u64) = (100, 1 << 63);
 
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
-    /// A client's next write; what it needs no more lies `lag` below.
+    /// A client's next write; its watermark trails by `lag`.
     Write {
         client: u8,
         lag: u8,
         operations: Vec<Operation>,
         route: Route,
     },
-    /// A write that was sent before is sent again, with what its client needs no more by now, or as
-    /// it was.
+    /// A retry of an earlier write, with its original or the current client watermark.
     Again {
         which: prop::sample::Index,
         newer_mark: bool,
     },
-    /// A sequence that was used before, with another birth.
+    /// A reused sequence number with another creation time.
     Rebirth {
         which: prop::sample::Index,
         birth_ms: i64,
     },
-    /// Time passes on the leader's clock, or it jumps back.
+    /// The leader's clock advances or jumps back.
     Time(i64),
-    /// The entry is full; the next request begins another.
+    /// The entry ends; the next request starts a new one.
     Cut,
-    /// A leader with another clock.
+    /// A new leader with this clock offset.
     Leader(i64),
     Advance,
     Membership,
     Describe,
     Settings(Vec<Settings>),
-    /// Of a version so long ago, for so long from now.
+    /// A pin of the version `ago_ms` in the past, for `for_ms` from now.
     Pin {
         keyspace: u32,
         ago_ms: i64,
@@ -98,7 +97,7 @@ fn operations() -> impl Strategy<Value = Operation> {
     let condition = prop_oneof![
         4 => Just(None),
         1 => Just(Some(Condition::IfAbsent)),
-        // Made real when it is sent: a version that was seen, or one beside it.
+        // An offset, resolved on send to a likely version or one next to it.
         1 => (0..3u64).prop_map(|off| Some(Condition::IfVersion(off))),
         1 => value.clone().prop_map(|value| Some(Condition::IfValue(value))),
     ];
@@ -116,12 +115,12 @@ fn operations() -> impl Strategy<Value = Operation> {
     })
 }
 
-/// A delete-range over some of the keys; with a rule and a seed, some are another group's.
+/// Generates a delete-range over some keys. With a rule and a seed, some of them are out of range.
 fn ranges() -> impl Strategy<Value = Operation> {
     let end = prop_oneof![2 => Just(None), 3 => (0..5u8).prop_map(Some)];
     let owned = proptest::option::of(0..6u64);
     let how = (any::<bool>(), owned);
-    // Made real when it is sent: so many milliseconds ago.
+    // An age in milliseconds, resolved to a version on send.
     let fence = prop_oneof![3 => Just(NO_FENCE), 1 => 0..60u64, 1 => 60..60_000u64];
     (0..4u8, end, 1..4u32, fence, how).prop_map(|(start, end, limit, fence, (whole, seed))| {
         let end = end.map_or_else(Bytes::new, |end| Bytes::from(vec![b'k', end]));
@@ -171,7 +170,7 @@ pub(crate) fn steps() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Turns steps into a log. It knows what a client and a leader know, and nothing of the state.
+/// A builder that turns steps into a log, without access to the state.
 #[derive(Default)]
 pub(crate) struct Writer {
     log: Vec<Entry>,
@@ -272,7 +271,7 @@ impl Writer {
         let mut operations = operations.to_vec();
         for operation in &mut operations {
             if let Some(Condition::IfVersion(version)) = &mut operation.condition {
-                // What a leader without skew gives to the first request of an entry.
+                // The version that a leader without skew gives to an entry's first request.
                 *version += self.now_ms << 16;
             }
             if let Change::DeleteRange(range) = &mut operation.change

@@ -1,7 +1,6 @@
-//! A model of apply that shares no code with it, and never forgets: it keeps every request that was
-//! ever judged, so it knows what *must not* be applied again. When memory is given up is the code's
-//! choice within the rules, so there the model takes the code's answer and checks that the rules
-//! allow it; everything else it foretells to the byte.
+//! Models apply without sharing code with it. The model keeps every evaluated request, so it knows
+//! what *must not* be applied again. The implementation chooses when to evict, so the model only
+//! checks that evictions are allowed; it predicts everything else exactly.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,9 +15,9 @@ use coracle_storage::state::Key;
 use crate::apply_history::ARC;
 use crate::apply_store::{Entry, Logged, Raw};
 
-/// Small enough that every history meets them.
+/// Limits small enough for every history to reach.
 pub(crate) const BOUNDS: Bounds = Bounds { results: 12, result_bytes: 3_000, marks: 3 };
-/// Those that the histories name, and one more.
+/// The keyspaces that the histories use, and one more.
 pub(crate) const KEYSPACES: std::ops::Range<u32> = 0..5;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -41,7 +40,7 @@ pub(crate) struct Judged {
 #[derive(Clone, Debug)]
 enum Verdict {
     Applied(Vec<Option<i64>>),
-    /// Per operation: whether it failed, and the cell that it met.
+    /// Per operation: whether its condition failed, and the cell that it saw.
     Failed(Vec<Option<Option<Cell>>>),
     Invalid,
     RangeDeleted(u32, Bytes),
@@ -52,22 +51,22 @@ enum Verdict {
 pub(crate) struct Model {
     pub(crate) clock: u64,
     pub(crate) ceiling: u64,
-    /// By keyspace; it moves at the end of an entry, and never back.
+    /// GC thresholds by keyspace; they advance at the end of an entry and never decrease.
     pub(crate) thresholds: BTreeMap<u32, u64>,
-    /// By keyspace: revision, history in milliseconds.
+    /// By keyspace: revision, and retention in milliseconds.
     settings: BTreeMap<u32, (u64, u64)>,
     /// Every pin that was ever taken: keyspace, version, until.
     pins: Vec<(u32, u64, u64)>,
     epoch: u64,
     pub(crate) cells: BTreeMap<Bytes, Vec<Cell>>,
-    /// Everything that was ever judged; a duplicate of anything else is a lie.
+    /// Every request ever evaluated; only these can have duplicates.
     pub(crate) judged: BTreeMap<(u64, u64, u64), Judged>,
-    /// The highest of what each client ever said that it needs no more.
+    /// The highest watermark that each client has sent.
     lowest: BTreeMap<u64, u64>,
 }
 
 impl Model {
-    /// Follows one position of the log. `before` are the state's records before it.
+    /// Applies one entry and checks its replies. `before` holds the records before the entry.
     pub(crate) fn follow(&mut self, entry: &Entry, replies: &[Reply], before: &Raw) {
         let (term, index, logged) = entry;
         let Logged::Command(bytes) = logged else {
@@ -95,7 +94,7 @@ impl Model {
                     if revision > known.0 {
                         *known = (revision, history_ms);
                     }
-                    // One after the other, as if each were an entry without a stamp.
+                    // Apply them sequentially, as if each were an entry without a leader timestamp.
                     self.end_entry();
                 }
                 self.clock = self.clock.max(stamped.stamp);
@@ -206,13 +205,13 @@ impl Model {
         }
     }
 
-    /// Whether results, their bytes or marks that are too young to go may fill the bounds.
+    /// Returns whether results or client watermarks too recent to evict may have reached a limit.
     fn may_be_full(&self, now_ms: u64) -> bool {
         let since = |age_ms| {
             let ids = self.judged.keys();
             ids.filter(move |(_, _, birth_ms)| birth_ms + age_ms >= now_ms)
         };
-        // A mark is as young as the minute of its newest birth.
+        // A client watermark ages from the minute of its newest request.
         let clients: BTreeSet<_> = since(120_000).map(|id| id.0).collect();
         // The largest results of these histories take a quarter of a kilobyte.
         since(60_000).count() as u64 >= BOUNDS.results.min(BOUNDS.result_bytes / 250)
@@ -364,8 +363,8 @@ impl Model {
     }
 }
 
-/// A request below its client's mark is refused. A mark that is old enough to be evicted by the
-/// entry itself proves nothing.
+/// Checks that a request below its client watermark is refused, unless this entry could have
+/// evicted the watermark.
 fn check_mark(before: &Raw, request: &Request, reply: &Reply, now_ms: u64) {
     let Some(mark) = mark(before, request.id.client) else {
         return;
@@ -377,7 +376,7 @@ fn check_mark(before: &Raw, request: &Request, reply: &Reply, now_ms: u64) {
     );
 }
 
-/// The reply without the words of a refusal.
+/// Returns the reply without its error message.
 fn nameless(reply: &Reply) -> Reply {
     match &reply.outcome {
         Outcome::Invalid { .. } => Reply { outcome: Outcome::Invalid { why: "" }, ..reply.clone() },

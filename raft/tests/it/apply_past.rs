@@ -1,5 +1,5 @@
-//! How far back a group can be read: settings, pins and the threshold that follows from them, by the
-//! rule. What they do to each other in long histories is `apply_histories`.
+//! Tests each retention rule: settings, pins, and the resulting GC threshold. `apply_histories`
+//! tests their interactions.
 
 use coracle_raft::apply::{Outcome, Reply};
 use coracle_raft::command::{Command, Condition};
@@ -18,7 +18,7 @@ fn group() -> Group {
     group
 }
 
-/// The clock of the group moves to its leader's.
+/// Advances the group clock to the leader's clock.
 fn tick(group: &mut Group) {
     assert!(group.entry(Command::Settings(Vec::new())).is_empty());
 }
@@ -177,8 +177,8 @@ fn keyspaces_are_bounded() {
     assert_eq!(group.store.state().history.revision(0), 2, "one that is there still changes");
 }
 
-/// With a short history the value that a condition met is gone before its result is: a retry is told
-/// the same version, and no value.
+/// With a short retention, the value that failed a condition is dropped before the result. A retry
+/// gets the same version but no value.
 #[test]
 fn retry_is_told_no_value_from_beyond_the_history() {
     let mut group = group();

@@ -1,5 +1,5 @@
-//! Delete-ranges one by one: what they meet, where they end, what a retry gets. See `apply_model` for
-//! them among everything else.
+//! Tests delete-ranges: which keys they delete, where they stop, and what a retry returns.
+//! `apply_model` mixes them with other commands.
 
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
@@ -26,7 +26,7 @@ fn delete(start: &str, range: DeleteRange) -> Operation {
     operation(start, Change::DeleteRange(range))
 }
 
-/// A group with these keys.
+/// Returns a group that holds these keys.
 fn filled(keys: &[&str]) -> Group {
     let mut group = Group::new(Bounds::DEFAULT);
     for (sequence, key) in (1..).zip(keys) {
@@ -77,7 +77,7 @@ fn whole_range_goes_at_one_version_or_not_at_all() {
     assert_eq!(reply.outcome, Outcome::RangeTooLarge { limit: 2 });
     assert_eq!(left(&group, &keys), keys);
     assert_eq!(group.store.count(Kind::Data), before, "no version was written");
-    // Room that comes later changes nothing for the same write.
+    // The retry gets the same result, although the range now fits the limit.
     let room = request(group.id(2, 1), vec![operation("b", Change::Delete)]);
     group.write(room);
     let again = group.write(refused);
@@ -95,7 +95,7 @@ fn retry_deletes_nothing_that_was_written_since() {
     let first = group.write(step.clone());
     let newer = request(group.id(2, 1), vec![put("a", "newer")]);
     group.write(newer);
-    // Another leader, with another end for the step; the first answer stands.
+    // Another leader retries with a different end key, and gets the first result.
     let mut other = step;
     other.operations = vec![delete("a", range("b", 1))];
     let again = group.write(other);
@@ -104,8 +104,8 @@ fn retry_deletes_nothing_that_was_written_since() {
     assert_eq!(left(&group, &keys), ["a", "c"]);
 }
 
-/// A step that was held up, under an id of its own, comes after another has done its work: the writes
-/// that were acknowledged meanwhile are not its business.
+/// A delayed step with its own id arrives after another step has done the work. Writes acknowledged
+/// in between must survive.
 #[test]
 fn late_step_deletes_nothing_that_was_written_above_its_fence() {
     let keys = ["a", "b", "c"];
@@ -128,7 +128,8 @@ fn late_step_deletes_nothing_that_was_written_above_its_fence() {
     assert_eq!(left(&group, &["a", "b", "c", "d"]), ["a", "b", "d"]);
 }
 
-/// Else a write behind the step could get a version up to the fence, and a late step delete it.
+/// Otherwise a later write could get a version at or below the fence, and a late step could delete
+/// it.
 #[test]
 fn step_under_a_fence_that_the_clock_has_not_passed_does_nothing() {
     let mut group = filled(&["a"]);
@@ -183,7 +184,7 @@ fn keys_of_other_arcs_are_not_touched_and_not_counted() {
     let position = |key: &str| owned.position(KEYSPACE, key.as_bytes());
     let mut positions: Vec<_> = keys.iter().map(|key| position(key)).collect();
     positions.sort();
-    // What the group held before a split: its keys are all still there.
+    // As after a split, the store still holds out-of-range keys.
     let mut group = Group::fresh(Bounds::DEFAULT);
     let arc = Some((0, positions[4]));
     group.entry(Command::Describe(Descriptor { shard: 1, arc, epoch: 1 }));
@@ -222,12 +223,12 @@ fn range_with_company_or_a_condition_or_no_limit_is_refused_and_keeps_nothing() 
         assert!(matches!(group.write(write).outcome, Outcome::Invalid { .. }));
     }
     assert_eq!(left(&group, &["a", "b"]), ["a"]);
-    // The id counted for nothing.
+    // No result was stored for the id.
     let write = request(group.id(1, 1), vec![delete("a", range("", 1))]);
     assert!(!group.write(write).duplicate);
 }
 
-/// Of two replicas one has compacted: what it no longer holds must not show.
+/// A compacted and an uncompacted replica must give the same reply.
 #[test]
 fn dead_versions_decide_nothing() {
     let run = |compacted: bool| {

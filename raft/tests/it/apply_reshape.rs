@@ -1,6 +1,5 @@
-//! What splits and merges do to the replicated state, by themselves. Finds a condition that is not judged, a
-//! half that begins without what the whole had, a key that both halves take for their own, or neither, and
-//! a group that has lost something of one of the two that it was made of.
+//! Tests how splits and merges change the replicated state. Catches unchecked preconditions, state
+//! missing from a half or from a merged group, and keys owned by both halves or neither.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,8 +42,8 @@ fn members() -> Membership {
     Membership { at: MEMBERSHIP, joint: false, replicas: BTreeSet::from([11, 12]) }
 }
 
-/// Applies a split to a group with these members, without writing anything: its state then, and what
-/// became of it.
+/// Applies a split to a group with these members, without writing. Returns the new state, the
+/// outcome and the child.
 fn split(
     group: &Group,
     members: Membership,
@@ -196,7 +195,7 @@ fn results_that_came_along_are_told_with_a_place_in_the_childs_log() {
 
 const PLANNED: Planned = Planned { epoch: 1, membership: Position { term: 0, index: 0 } };
 
-/// Two neighbours that know nothing of each other's past; the right one is frozen by the last entry.
+/// Returns two adjacent groups with independent histories.
 fn neighbours() -> (Group, Group) {
     let (mut left, mut right) = (Group::fresh(Bounds::DEFAULT), Group::fresh(Bounds::DEFAULT));
     left.entry(Command::Describe(Descriptor { shard: 1, arc: Some((0, AT)), epoch: 1 }));
@@ -211,7 +210,7 @@ fn announce(group: &mut Group, absorbs: bool) {
     assert!(matches!(replies[0].outcome, Outcome::Reshaped(Ok(_))), "{replies:?}");
 }
 
-/// Takes the right one in: what the left one's state is then, and what it was told.
+/// Absorbs the right group; returns the left group's new state and the outcome.
 fn absorb(left: &mut Group, right: &Group, plan: &AbsorbShard) -> (GroupState, Outcome) {
     let mut overlay = left.store.overlay();
     let mut state = left.store.state();
@@ -248,7 +247,7 @@ fn plan_to_absorb(right: &Group) -> AbsorbShard {
 #[test]
 fn who_takes_a_neighbour_in_is_what_both_were() {
     let (mut left, mut right) = neighbours();
-    // The right one's clock is ahead, and further ahead is what it may have served.
+    // The right group's clock is ahead, and its version ceiling further still.
     right.now_ms += 2_000;
     let upper = |id| Request { position: AT, ..request(id, vec![put("u", "v")]) };
     left.write(request(left.id(1, 4), vec![put("l", "v")]));
@@ -260,7 +259,7 @@ fn who_takes_a_neighbour_in_is_what_both_were() {
         let short = Settings { keyspace: KEYSPACE, history_ms: 0, revision: 1 };
         group.entry(Command::Settings(vec![short]));
     }
-    // Five seconds are kept: the first of them is out of the right one's reach.
+    // The retention is five seconds, so `low` is below the right group's GC threshold.
     let (low, high) = (left.now_ms - 4_000, left.now_ms - 1_000);
     for (first, ms) in [(true, low), (true, high), (false, high)] {
         let group = if first { &mut left } else { &mut right };
@@ -274,7 +273,7 @@ fn who_takes_a_neighbour_in_is_what_both_were() {
     let frozen = right.entry(Command::Freeze(FreezeShard { planned: PLANNED, merge: 7 }));
     assert!(matches!(frozen[0].outcome, Outcome::Reshaped(Ok(_))), "{frozen:?}");
     let (ours, others) = (left.store.state(), right.store.state());
-    // A frozen group changes no more.
+    // A frozen group no longer changes.
     let late = right.write(upper(right.id(3, 1)));
     assert!(matches!(late.outcome, Outcome::StaleRoute { .. }));
     right.now_ms += 9_000;
@@ -293,7 +292,7 @@ fn who_takes_a_neighbour_in_is_what_both_were() {
     let threshold = state.history.threshold(KEYSPACE);
     assert!(threshold >= others.history.threshold(KEYSPACE), "never below that of either");
     assert!(low << 16 < threshold && threshold <= high << 16);
-    // A retry is known, and the higher mark holds.
+    // A retry finds its result, and the higher client watermark applies.
     let again = left.write(upper(id));
     assert_eq!((again.duplicate, &again.outcome), (true, &theirs.outcome));
     assert_eq!((again.index, again.or_earlier), (reshaped.place, true));
@@ -360,8 +359,8 @@ fn a_merge_is_announced_only_with_exactly_the_members() {
     assert_eq!(announced(&[11, 12]), Ok(PLANNED.epoch));
 }
 
-/// One of each kind, and of those that end a merge one for each reason to refuse it. No wildcard: a new command
-/// is to be thought about here.
+/// Returns one command of each kind, and for those that end a merge one per refusal reason. The
+/// match has no wildcard, so that new commands must be added here.
 fn all_commands(group: &Group) -> Vec<Command> {
     let now_ms = group.now_ms;
     let epoch = PLANNED.epoch;
@@ -450,7 +449,8 @@ fn what_both_remember_is_cut_to_the_bounds_when_they_become_one() {
         let (mut left, mut right) = (Group::fresh(bounds), Group::fresh(bounds));
         left.entry(Command::Describe(Descriptor { shard: 1, arc: Some((0, AT)), epoch: 1 }));
         right.entry(Command::Describe(Descriptor { shard: 2, arc: Some((AT, 0)), epoch: 1 }));
-        // Those of the same birth go by the client's id, so that all replicas cut the same.
+        // Ties in creation time are broken by client id, so that all replicas evict the same
+        // results.
         fill(&mut left, 0..old, 5);
         for group in [&mut left, &mut right] {
             group.now_ms += 3 * AGE_MS_MIN;
@@ -462,7 +462,7 @@ fn what_both_remember_is_cut_to_the_bounds_when_they_become_one() {
         let plan = plan_to_absorb(&right);
         let (state, outcome) = absorb(&mut left, &right, &plan);
         assert!(matches!(outcome, Outcome::Reshaped(Ok(_))), "{outcome:?}");
-        // Evicted in steps; nothing that is young goes.
+        // Eviction proceeds in steps and spares recent results.
         let kept = state.dedup.results;
         assert!(kept <= left_over && kept + 64 > left_over, "{kept}");
         assert_eq!(state.dedup.marks, kept);

@@ -1,5 +1,5 @@
-//! The rules of apply one by one: routing, versions, conditions, batches, counters, expiry. See
-//! `apply_dedup` for retries and `apply_model` for all of it mixed.
+//! Tests each rule of apply: routing, versions, conditions, batches, counters and expiry.
+//! `apply_dedup` tests retries, and `apply_model` all rules together.
 
 use bytes::Bytes;
 use coracle_raft::apply::{ApplyError, CURRENT_BYTES_MAX, Current, OperationResult, Outcome};
@@ -32,7 +32,8 @@ fn stale_route_leaves_nothing_and_the_same_id_may_come_again() {
     let mut group = Group::fresh(Bounds::DEFAULT);
     let narrow = Descriptor { shard: 1, arc: Some((0, 10)), epoch: 1 };
     group.entry(Command::Describe(narrow.clone()));
-    // Every entry with requests moves clock, ceiling and history; nothing else may change.
+    // Every entry with requests advances the clock, version ceiling and GC threshold; nothing else
+    // may change.
     group.write(request(group.id(1, 0), vec![]));
     let before = group.store.raw();
     let id = group.id(1, 1);
@@ -108,7 +109,7 @@ fn no_version_that_is_used_lies_above_the_ceiling() {
     let writes = [1, 2].map(|sequence| request(group.id(1, sequence), vec![put("k", "v")]));
     let command = Command::Requests(writes.to_vec());
     let entry = Stamped { stamp, ceiling: stamp, command };
-    // Without the ceiling of the entry that described the group.
+    // Start without the version ceiling of the entry that described the group.
     group.store = Store::new(Bounds::DEFAULT);
     let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
     let describe = Stamped { stamp, ceiling: 0, command: Command::Describe(descriptor) };
@@ -195,7 +196,7 @@ fn an_impossible_increment_undoes_the_whole_request_for_good() {
         let first = group.write(bad.clone());
         assert!(matches!(first.outcome, Outcome::Invalid { .. }), "{first:?}");
         assert_eq!(group.read("other"), None);
-        // The reason goes; the answer stays.
+        // The retry gets the same error after its cause is gone.
         group.write(request(group.id(2, sequence), vec![put(key, "0")]));
         let again = group.write(bad);
         assert_eq!((again.outcome, again.duplicate), (first.outcome, true));
@@ -238,7 +239,8 @@ fn an_expired_key_is_absent_from_its_moment_for_reads_conditions_and_counters() 
     let early =
         group.write(request(group.id(1, 2), vec![when(Condition::IfAbsent, put("a", "2"))]));
     assert!(matches!(early.outcome, Outcome::ConditionFailed { .. }), "{early:?}");
-    // The write's own version decides, not the leader's clock: a leader behind sees it expired too.
+    // The write's version decides expiry, so a leader whose clock is behind also sees the key as
+    // expired.
     group.now_ms = born + 100;
     group.write(request(group.id(1, 3), vec![put("clock", "ahead")]));
     group.now_ms = born + 50;
@@ -292,7 +294,7 @@ fn an_unknown_command_stops_apply_and_changes_nothing() {
 fn a_stamp_that_leaves_no_version_stops_apply() {
     let mut group = group();
     let entry = |group: &Group, sequence| {
-        // Born then, too, else it would have been long ago.
+        // Use a matching creation time, or the id would have expired.
         let id = RequestId { birth_ms: u64::MAX >> 16, ..group.id(1, sequence) };
         let command = Command::Requests(vec![request(id, vec![put("k", "v")])]);
         Logged::Command(Stamped { stamp: u64::MAX, ceiling: u64::MAX, command }.encode())

@@ -1,5 +1,5 @@
-//! Owns what the apply tests apply to: a replica's state in an ordered-map store, and its raw
-//! records. Does not judge anything.
+//! Provides the store for the apply tests: a replica's state in the map engine, with access to its
+//! raw records.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,7 +18,7 @@ const DIR: &str = "/state";
 
 pub(crate) type Raw = BTreeMap<Bytes, Bytes>;
 
-/// What stands at one position of the group's log.
+/// The payload of a log entry.
 #[derive(Clone, Debug)]
 pub(crate) enum Logged {
     Command(Bytes),
@@ -30,10 +30,11 @@ pub(crate) type Entry = (u64, u64, Logged);
 
 pub(crate) struct Store {
     engines: MapEngines,
-    /// The only keeper of what was not flushed.
+    /// The only holder of unflushed data.
     engine: Arc<dyn Engine>,
     bounds: Bounds,
-    /// Whether it keeps its state from batch to batch, as a replica does; else it begins anew with each.
+    /// Whether the group state is kept between batches, as in a running replica, or reloaded for
+    /// each.
     pub(crate) runs_on: bool,
     running: Option<GroupState>,
 }
@@ -50,19 +51,19 @@ impl Store {
         self.engine.flush().expect("a healthy disk");
     }
 
-    /// Drops all that compaction may, by what is flushed.
+    /// Flushes, then drops everything that compaction may drop.
     pub(crate) fn compact(&self) {
         self.flush_and_compact(0..4);
     }
 
-    /// Over all that can be read at the group clock.
+    /// Hashes everything readable at the group clock.
     pub(crate) fn hash(&self) -> u64 {
         let mut overlay = self.overlay();
         let reader = overlay.reader().expect("a healthy disk");
         state_hash(&reader, &self.state(), None).expect("own records")
     }
 
-    /// Makes all durable, and compacts by what the group says of these keyspaces.
+    /// Flushes, then compacts with the GC thresholds of these keyspaces.
     pub(crate) fn flush_and_compact(&self, keyspaces: std::ops::Range<u32>) {
         let state = self.state();
         self.flush();
@@ -76,19 +77,19 @@ impl Store {
         self.engine.compact(None).expect("a healthy disk");
     }
 
-    /// Loses what was not flushed; `flushed` entries were.
+    /// Discards unflushed data; `flushed` is the number of flushed entries.
     pub(crate) fn crash_to(self, flushed: usize) -> Store {
         if flushed == 0 { Store::new(self.bounds) } else { self.crash() }
     }
 
-    /// Loses what was not flushed.
+    /// Discards unflushed data.
     pub(crate) fn crash(self) -> Store {
         drop(self.engine);
         let engine = self.engines.open(Path::new(DIR), OpenState { create: false });
         Store { engine: engine.expect("a healthy disk"), running: None, ..self }
     }
 
-    /// Another replica's state, record by record: what a snapshot brings.
+    /// Copies another replica's records, as a snapshot would.
     pub(crate) fn from_raw(raw: &Raw, bounds: Bounds) -> Store {
         let store = Store::new(bounds);
         let mut batch = Batch::new();
@@ -97,7 +98,7 @@ impl Store {
         store
     }
 
-    /// Every record there is.
+    /// Returns all records.
     pub(crate) fn raw(&self) -> Raw {
         let view = self.engine.view().expect("a healthy disk");
         let mut cursor = view.seek(vec![0]..vec![0xff], false).expect("a healthy disk");
@@ -122,19 +123,19 @@ impl Store {
         state
     }
 
-    /// What a reader at this version finds.
+    /// Reads a key at a version.
     pub(crate) fn read(&self, keyspace: u32, key: &[u8], version: u64) -> Option<(u64, Bytes)> {
         let found = self.overlay().get_at(keyspace, key, version).expect("own records")?;
         (!found.is_absent_at(version)).then_some((found.version, found.value))
     }
 
-    /// Writes what was applied by hand.
+    /// Writes a batch that the test applied itself.
     pub(crate) fn write(&self, state: &mut GroupState, mut overlay: Overlay) {
         state.store(&mut overlay);
         self.engine.write(overlay.into_batch()).expect("a healthy disk");
     }
 
-    /// Applies a stretch of the log as one batch; after an error nothing has changed.
+    /// Applies entries as one batch; an error changes nothing.
     pub(crate) fn apply(&mut self, log: &[Entry]) -> Result<Vec<Reply>, ApplyError> {
         let mut overlay = self.overlay();
         let mut state = self.running.take().unwrap_or_else(|| self.state());

@@ -1,4 +1,4 @@
-//! Owns short words for requests in the apply tests. Does not judge anything.
+//! Provides request builders and a test group for the apply tests.
 
 use bytes::Bytes;
 use coracle_raft::apply::{Outcome, Reply};
@@ -11,7 +11,8 @@ use crate::apply_store::{Logged, Store};
 pub(crate) const KEYSPACE: u32 = 1;
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
 
-/// A replica with a leader before it: entries are stamped by `now_ms` and applied one at a time.
+/// A replica with a fake leader, which timestamps entries with `now_ms` and applies them one at a
+/// time.
 pub(crate) struct Group {
     pub(crate) store: Store,
     pub(crate) now_ms: u64,
@@ -20,7 +21,7 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// A group that holds the whole ring, at epoch 1.
+    /// Creates a group that owns the whole ring at epoch 1.
     pub(crate) fn new(bounds: Bounds) -> Group {
         let mut group = Group { store: Store::new(bounds), now_ms: START_MS, term: 1, index: 0 };
         let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
@@ -28,7 +29,7 @@ impl Group {
         group
     }
 
-    /// A group that knows nothing of itself yet.
+    /// Creates a group without a descriptor.
     pub(crate) fn fresh(bounds: Bounds) -> Group {
         Group { store: Store::new(bounds), now_ms: START_MS, term: 1, index: 0 }
     }
@@ -47,7 +48,7 @@ impl Group {
         replies.remove(0)
     }
 
-    /// The value that a read at the group clock finds.
+    /// Reads a key at the group clock.
     pub(crate) fn read(&self, key: &str) -> Option<Bytes> {
         self.read_at(key, self.store.state().clock)
     }
@@ -56,7 +57,7 @@ impl Group {
         self.store.read(KEYSPACE, key.as_bytes(), version).map(|(_, value)| value)
     }
 
-    /// An id that is born now and keeps every answer of its client.
+    /// Returns an id created now, whose client watermark retains all results.
     pub(crate) fn id(&self, client: u64, sequence: u64) -> RequestId {
         RequestId { client, sequence, birth_ms: self.now_ms, lowest_unanswered: 0 }
     }

@@ -1,4 +1,4 @@
-//! What a leader knows of other clocks before it stamps.
+//! Tests that a leader assigns timestamps only when it knows the clocks of a majority.
 
 #![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
 
@@ -25,7 +25,7 @@ async fn behind_a_restart_of_all_the_first_leader_stamps_nothing_before_it_knows
     cluster.another_leads(NodeId(0)).await;
     let (led, group) = cluster.leader().expect("a leader");
     let until = Instant::now() + Duration::from_secs(20);
-    // Before that it is not ready in any case.
+    // Until then the leader refuses writes anyway.
     while group.status().applied.map(|at| at.term) != Some(group.status().term) {
         assert!(Instant::now() < until, "its first entry is not applied");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -36,7 +36,7 @@ async fn behind_a_restart_of_all_the_first_leader_stamps_nothing_before_it_knows
     assert_eq!(refused, GroupError::NotLeader { leader: None });
     group.fix_version(None).await.expect_err("nor is a version fixed");
     assert_eq!(group.clock(), before);
-    // One of the two others is enough.
+    // One peer's clock is enough.
     cluster.wires.unheard.lock().retain(|id| id.0 == 1 + led.0 % 3);
     cluster.put("k", "after").await;
     assert_eq!(cluster.get("k").await.as_deref(), Some(&b"after"[..]));

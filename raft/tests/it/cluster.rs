@@ -1,5 +1,6 @@
-//! Three hosts, one group, a transport in memory: writes, reads, failover, restart, snapshots. Finds
-//! what goes wrong between openraft, the log and apply; the network proper is the server's.
+//! Tests one group on three hosts with an in-memory transport: writes, reads, failover, restart and
+//! snapshots. Covers the integration of openraft, the log and apply; the server tests the real
+//! network.
 
 #![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
 
@@ -35,43 +36,43 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) const SHARD: ShardId = ShardId(1);
 
-/// Who is reachable from whom.
+/// The in-memory network, with its faults and counters.
 #[derive(Default)]
 pub(crate) struct Wires {
     hosts: Mutex<BTreeMap<NodeId, Arc<Host>>>,
-    /// They reach nobody, and nobody reaches them.
+    /// Fully isolated nodes.
     pub(crate) cut: Mutex<BTreeSet<NodeId>>,
-    /// They reach each other only.
+    /// Nodes that reach only each other.
     pub(crate) apart: Mutex<BTreeSet<NodeId>>,
-    /// No entries and no heartbeats come to them.
+    /// Nodes that receive no entries or heartbeats.
     pub(crate) held: Mutex<BTreeSet<NodeId>>,
-    /// They take one message with entries a second, of which each has a mebibyte at most.
+    /// Nodes that receive one append of at most 1 MiB per second.
     pub(crate) slow: Mutex<BTreeSet<NodeId>>,
-    /// Their clocks stray.
+    /// Nodes whose clocks are out of bounds.
     pub(crate) astray: Mutex<BTreeSet<NodeId>>,
-    /// To those that are slow.
+    /// Serializes appends to slow nodes.
     line: Arc<tokio::sync::Mutex<()>>,
-    /// Nobody has heard what their clocks show.
+    /// Nodes whose clocks are unknown to peers.
     pub(crate) unheard: Mutex<BTreeSet<NodeId>>,
-    /// Questions for read points.
+    /// Number of read index requests.
     pub(crate) points: AtomicUsize,
-    /// Leaderships that were sent to a node that had just restarted.
+    /// Number of leadership transfers sent to a node under the vote embargo.
     pub(crate) to_embargoed: AtomicUsize,
-    /// Bytes of appends that have arrived.
+    /// Bytes of appends delivered.
     pub(crate) appended: AtomicUsize,
-    /// Whoever is asked to take over a leadership is cut off before it hears of it.
+    /// Whether a transfer's target is isolated before the request reaches it.
     pub(crate) lose_transfers: AtomicBool,
-    /// Who sends a snapshot waits no longer than this for each piece to be taken, and for the whole to be installed.
+    /// The sender's timeout for each snapshot chunk and for the installation.
     pub(crate) snapshot_timeout: Mutex<Option<Duration>>,
-    /// Snapshots that were begun to be sent.
+    /// Number of snapshot transfers started.
     pub(crate) snapshots: AtomicUsize,
 }
 
-/// As a question for a read point stands on the wire.
+/// The encoding of a read index request.
 pub(crate) const READ_POINT: &[u8] = &[1, 8];
-/// As a transfer of leadership begins.
+/// The prefix of a leadership transfer request.
 const TRANSFER: &[u8] = &[1, 4];
-/// As questions begin that open the transfer of a snapshot, bring a piece, and end it.
+/// The prefixes of the requests that begin, continue and end a snapshot transfer.
 const SNAPSHOT: [&[u8]; 3] = [&[1, 5], &[1, 6], &[1, 7]];
 
 struct Wire {
@@ -140,7 +141,7 @@ impl Clock for WallClock {
     }
 }
 
-/// A node's clock, which may stray.
+/// A node's clock, which a test can put out of bounds.
 struct OwnClock {
     node: NodeId,
     wires: Arc<Wires>,
@@ -175,11 +176,10 @@ impl Observer for Deaf {
     fn elected(&self) {}
 }
 
-/// Told of each point that a node comes by; where it says false, whoever came there goes no further, as if the
-/// node had died.
+/// A hook called at every failpoint. Returning false halts the caller, as if the node had crashed.
 pub(crate) type Failpoint = Arc<dyn Fn(Point) -> bool + Send + Sync>;
 
-/// The real exec, and a test's word at each point.
+/// The real executor with a failpoint hook.
 pub(crate) struct Watched {
     real: RealExec,
     failpoint: Mutex<Option<Failpoint>>,
@@ -236,8 +236,8 @@ async fn start_with(
     let exec: Arc<dyn Exec> = watched.clone();
     let fs: Arc<dyn Fs> = Arc::new(disk.clone());
     let dir = PathBuf::from("/log");
-    // Little of the log stays in memory: what followers lack is read from files. A segment is nearly free where a 64th of
-    // it is live, as with the usual ones: else all that is written would be copied forward at once.
+    // A small cache makes lagging followers read from files. The cleaner's threshold stays at 1/64
+    // of a segment, as by default; otherwise it would copy every record forward immediately.
     let options = LogOptions {
         segment_bytes: 1 << 20,
         rewrite_small_bytes: 16 << 10,
@@ -307,7 +307,7 @@ impl Cluster {
         Self { disks, nodes, wires, sequence: 0 }
     }
 
-    /// Ends a node; what it had not synced is gone.
+    /// Stops a node and discards its unsynced writes.
     pub(crate) async fn stop(&mut self, id: NodeId) {
         let node = self.nodes.remove(&id).expect("it runs");
         node.stop(id, &self.wires).await;
@@ -320,13 +320,13 @@ impl Cluster {
         self.nodes.insert(id, node);
     }
 
-    /// As [`Cluster::restart`], and told of every point already while its replicas open.
+    /// Like [`Cluster::restart`], with a failpoint hook that is active while the replicas open.
     pub(crate) async fn restart_with(&mut self, id: NodeId, count: u64, failpoint: Failpoint) {
         let node = start_with(id, &self.disks[&id], &self.wires, count, Some(failpoint)).await;
         self.nodes.insert(id, node);
     }
 
-    /// One more node, without replicas.
+    /// Adds a node without replicas.
     pub(crate) async fn add(&mut self, id: NodeId) {
         let disk = FaultyFs::new(id.0);
         self.nodes.insert(id, start(id, &disk, &self.wires, 1).await);
@@ -341,7 +341,7 @@ impl Cluster {
         led.next()
     }
 
-    /// A put under a request id of its own.
+    /// Builds a put with a new request id.
     pub(crate) fn request(&mut self, key: &str, value: &str) -> Request {
         self.sequence += 1;
         let operation = Operation {
@@ -363,7 +363,7 @@ impl Cluster {
         }
     }
 
-    /// Writes until it is acknowledged, always with the same request id.
+    /// Retries a put with the same request id until it is acknowledged.
     pub(crate) async fn put(&mut self, key: &str, value: &str) -> Reply {
         let request = self.request(key, value);
         let until = Instant::now() + Duration::from_secs(20);
@@ -399,7 +399,7 @@ impl Cluster {
         }
     }
 
-    /// What each node says of itself.
+    /// Returns each node's status, for failure messages.
     fn told(&self) -> Vec<String> {
         let told = self.nodes.iter().map(|(id, Node { host, .. })| {
             let status = host.group(SHARD).map(|group| group.status());
@@ -409,7 +409,7 @@ impl Cluster {
         told.collect()
     }
 
-    /// A replica that does not lead, once it knows who does.
+    /// Waits for a follower that knows the leader.
     pub(crate) async fn follower(&self) -> (NodeId, Arc<Group>) {
         let until = Instant::now() + Duration::from_secs(20);
         loop {
@@ -491,7 +491,7 @@ async fn a_leader_that_is_cut_off_serves_no_read_after_another_was_elected() {
     assert_eq!(cluster.get("k0").await.as_deref(), Some(&b"new"[..]));
 }
 
-/// Who wrote there is to ask the next leader, not to wait.
+/// Writers should retry at the next leader instead of waiting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_cut_off_gives_up_what_it_has_under_way() {
     let mut cluster = Cluster::new().await;
@@ -554,7 +554,7 @@ async fn a_leader_whose_clock_strays_hands_over_to_one_whose_clock_is_right() {
     let (now, _) = cluster.leader().expect("a leader");
     assert!(now != follower, "its clock strays as well");
     cluster.put("k0", "new").await;
-    // Nobody whose clock is right is left: whoever leads goes on, and reads are served.
+    // With no correct clock left, the leader stays and serves reads.
     cluster.wires.astray.lock().insert(now);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(cluster.leader().map(|(leader, _)| leader), Some(now));

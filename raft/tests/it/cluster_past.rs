@@ -1,5 +1,5 @@
-//! Settings and pins of a group over the loss of its leader, the restart of all its nodes, and a
-//! snapshot. What they mean is `apply_past`.
+//! Tests that retention settings and pins survive failover, a full restart and a snapshot.
+//! `apply_past` tests their meaning.
 
 #![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
 
@@ -16,7 +16,7 @@ use crate::cluster::{Cluster, SHARD, WallClock};
 const KEYSPACE: u32 = 1;
 
 impl Cluster {
-    /// Asks whoever leads, until it is done.
+    /// Proposes the settings at the current leader until it succeeds.
     async fn adopt(&self, history_ms: u64, revision: u64) {
         let settings = Settings { keyspace: KEYSPACE, history_ms, revision };
         let until = Instant::now() + Duration::from_secs(20);
@@ -45,7 +45,7 @@ impl Cluster {
         }
     }
 
-    /// Every replica comes to have them.
+    /// Waits until every replica has this revision and GC threshold.
     async fn all_have(&self, revision: u64, threshold: u64) {
         let until = Instant::now() + Duration::from_secs(20);
         let has = |group: &Group| {
@@ -71,7 +71,7 @@ async fn settings_and_pins_survive_failover_restart_and_snapshot() {
     let version = HybridTime::at_ms(now_ms).0;
     let until_ms = now_ms + 500_000;
     assert_eq!(cluster.pin(version, until_ms).await, Pinned::Held { until_ms });
-    // The pin holds what six seconds of history would have passed.
+    // The pin keeps the version beyond the six-second retention.
     let until = Instant::now() + Duration::from_secs(30);
     while WallClock.now_ms() < now_ms + 6_500 {
         assert!(Instant::now() < until, "the clock stands still");
@@ -87,7 +87,7 @@ async fn settings_and_pins_survive_failover_restart_and_snapshot() {
     cluster.restart(leader, 2).await;
     cluster.all_have(2, version).await;
 
-    // One that is down while the log behind it is purged gets them with a snapshot.
+    // A follower that is down while the log is purged gets both by snapshot.
     let (leader, _) = cluster.leader().expect("a leader");
     let away = *cluster.nodes.keys().find(|id| **id != leader).expect("a follower");
     cluster.stop(away).await;

@@ -1,5 +1,5 @@
-//! Followers without room on their disks, and slow ones: the others go on, and nobody has to help them afterwards.
-//! What the log itself does without room, `storage` tests.
+//! Tests replicas with full disks and slow followers: the others continue, and recovery is
+//! automatic. `storage` tests the log itself on a full disk.
 
 #![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
 
@@ -14,9 +14,9 @@ use tokio::time::Instant;
 
 use crate::cluster::{Cluster, SHARD};
 
-/// What the shared log of these nodes is to keep to, see `cluster`.
+/// The log size budget of these nodes; see `cluster`.
 const LOG_BYTES: u64 = 8 << 20;
-/// Long enough for a follower to be given up, and too short for a slow one to catch up.
+/// Long enough for the leader to give up on a follower, too short for a slow one to catch up.
 const PURGED_MAX: Duration = Duration::from_secs(30);
 
 async fn write(cluster: &mut Cluster, rounds: std::ops::Range<u32>, bytes: usize) {
@@ -46,7 +46,7 @@ async fn a_follower_without_room_holds_nobody_up_and_comes_back_by_itself() {
     let (full, _) = cluster.follower().await;
     let disk = cluster.disks[&full].clone();
     disk.set_capacity(disk.used_bytes());
-    // Several times what its last segments hold.
+    // Several times the space left in its segments.
     let began = Instant::now();
     write(&mut cluster, 20..420, 50_000).await;
     assert!(began.elapsed() < Duration::from_secs(20), "the others go on as before");
@@ -56,7 +56,7 @@ async fn a_follower_without_room_holds_nobody_up_and_comes_back_by_itself() {
     let host = cluster.nodes[&full].host.clone();
     assert!(host.log_stats().full);
     assert_eq!(host.failed(), [] as [String; 0]);
-    // It still votes: with another one away it makes the majority, once it has room.
+    // With free space again, the follower completes the majority while another node is down.
     disk.set_capacity(1 << 40);
     let all = applied(&cluster, leader);
     until("it has caught up", Duration::from_secs(20), || applied(&cluster, full) >= all).await;
@@ -77,7 +77,7 @@ async fn a_follower_without_room_is_not_sent_the_same_all_the_time() {
     let sent = || cluster.wires.appended.load(Ordering::SeqCst);
     let before = sent();
     tokio::time::sleep(Duration::from_secs(3)).await;
-    // Without a pause, some mebibytes a second.
+    // Without backoff the leader would resend several MiB per second.
     assert!(sent() - before < 6 << 20, "{} bytes", sent() - before);
 }
 
@@ -125,12 +125,12 @@ async fn a_slow_follower_does_not_keep_the_log_of_its_leader() {
     write(&mut cluster, 20..620, 100_000).await;
     let (leader, _) = cluster.leader().expect("a leader");
     let host = cluster.nodes[&leader].host.clone();
-    // Less than a quarter of the disk is free: the log is to keep to its limits.
+    // With less than a quarter of the disk free, the log must keep to its budget.
     let disk = &cluster.disks[&leader];
     let other = disk.open(Path::new("/other"), OpenMode::CreateNew).expect("a healthy disk");
     other.allocate(1 << 30).expect("a healthy disk");
     disk.set_capacity(disk.used_bytes() + (256 << 20));
-    // It takes a mebibyte a second: by itself it would want all of that for a minute.
+    // At 1 MiB per second, the follower would need these entries for a minute.
     let (group, end) = (host.group(SHARD).expect("it is there"), Instant::now() + PURGED_MAX);
     while host.log_stats().bytes_on_disk > 2 * LOG_BYTES {
         let (log, status, lags) = (host.log_stats(), group.status(), group.lags());
@@ -152,7 +152,7 @@ async fn where_all_disks_are_full_reads_go_on_behind_a_restart() {
     for disk in cluster.disks.values() {
         disk.set_capacity(disk.used_bytes());
     }
-    // Leaders without room hand over, until none has any.
+    // Leaders with full disks transfer leadership, until all are full.
     let (filling, mut refused) = ("x".repeat(50_000), 0);
     while refused < 10 {
         let request = cluster.request("filling", &filling);
@@ -167,7 +167,7 @@ async fn where_all_disks_are_full_reads_go_on_behind_a_restart() {
     let nodes: Vec<NodeId> = cluster.nodes.keys().copied().collect();
     for node in &nodes {
         cluster.stop(*node).await;
-        // A start needs some, and no log gets another segment of it.
+        // Enough space to start, but not for another log segment.
         let disk = &cluster.disks[node];
         disk.set_capacity(disk.used_bytes() + (512 << 10));
     }
@@ -187,7 +187,7 @@ async fn what_the_last_leader_had_under_way_keeps_nobody_from_reading() {
         let disk = &cluster.disks[node];
         disk.set_capacity(disk.used_bytes());
     }
-    // Its own disk has room: it goes on until as much is under way as may be.
+    // The leader has free space, so it appends until its in-flight limit.
     let (filling, mut refused) = ("x".repeat(20_000), 0);
     while refused < 10 {
         let request = cluster.request("filling", &filling);
@@ -199,7 +199,7 @@ async fn what_the_last_leader_had_under_way_keeps_nobody_from_reading() {
     for node in followers.iter().chain([&leader]) {
         cluster.stop(*node).await;
     }
-    // Only the one that has more can win.
+    // Only the node with the longer log can win.
     for node in [leader, other] {
         let disk = &cluster.disks[&node];
         disk.set_capacity(disk.used_bytes() + (512 << 10));

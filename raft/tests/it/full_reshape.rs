@@ -1,5 +1,5 @@
-//! A split and a merge that find no room on one node's disk. Finds a replica that ends over it, or misses something, or
-//! fills its memory instead.
+//! Tests a split and a merge while one node's disk is full. Catches a replica that stops, misses
+//! data, or fills its memory instead.
 
 #![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
 
@@ -16,7 +16,7 @@ use crate::members::until;
 use crate::merge::halves;
 use crate::ring_rig::{AT, CHILD, Ring, child_of};
 
-/// From a step on the disk of one follower is full. Returns that node and its disk.
+/// Fills one follower's disk at a failpoint. Returns the node and its disk.
 async fn full_from(ring: &Ring, step: Point) -> (NodeId, FaultyFs) {
     let led = ring.leading(SHARD).await.status().leader;
     let node = (1..=3).map(NodeId).find(|node| led != Some(*node)).expect("three nodes");

@@ -1,5 +1,5 @@
-//! Replicas whose node's directory went back in time. Finds one that goes on, or is made anew under its id, and one that a
-//! split is just making and nobody knows of.
+//! Tests replicas of a rolled-back data directory. Catches one that keeps running or is recreated
+//! under its id, and an overlooked child of a split in progress.
 
 #![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
 
@@ -16,7 +16,7 @@ use crate::members::until;
 use crate::ring_rig::{CHILD, Ring, child_of};
 use crate::split::stop_at;
 
-/// A node that does not lead, and its replica.
+/// Returns a follower's node and replica id.
 async fn follower(ring: &Ring) -> (NodeId, ReplicaId) {
     let led = ring.leading(SHARD).await.status().leader;
     let mut groups = ring.groups();
@@ -52,13 +52,14 @@ async fn a_child_that_a_split_is_just_making_has_a_store() {
     ring.split().await;
     until("its child is being made", || reached.load(Ordering::SeqCst)).await;
     assert!(host.stores().await.contains(&ReplicaId(child_of(parent.0))));
-    // Its parent ends, whatever it waits for.
+    // The parent stops even while it is blocked.
     let _ =
         tokio::time::timeout(Duration::from_secs(1), host.lose(&[parent], "it went back")).await;
     assert!(host.group(SHARD).is_none());
 }
 
-/// Whoever ends the parent is not told of its child, which may have been there before, and have acknowledged more.
+/// The caller that stops the parent does not know of the child, which may have existed before the
+/// rollback and acknowledged more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_child_whose_parent_is_lost_while_it_is_made_never_runs() {
     for (step, left) in [

@@ -1,4 +1,4 @@
-//! The crate's integration tests, one binary. Each module says what only it can find.
+//! Collects the crate's integration tests in one binary. Each module states what it alone covers.
 
 mod apply_command;
 mod apply_dedup;

@@ -1,6 +1,5 @@
-//! Read replicas that come to a group and go. Finds a learner that counts for the quorum, leads, or is
-//! left behind by a purged log; a change that was planned on a group that is no more so; an id that
-//! comes back.
+//! Tests adding and removing read replicas. Catches a learner that counts for a quorum, leads, or
+//! is stranded by a purged log; a change planned on a stale epoch; and a reused id.
 
 #![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
 
@@ -60,7 +59,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until the learner holds all that the leader holds now.
+    /// Waits until the learner has all of the leader's entries.
     pub(crate) async fn caught_up(&self) {
         until("the learner has caught up", || {
             self.learner_lag().is_some_and(|lag| lag.entries == 0)
@@ -68,7 +67,7 @@ impl Cluster {
         .await;
     }
 
-    /// How far it is behind whoever leads now: that may change at any time.
+    /// Returns the learner's lag behind the current leader, which may change at any time.
     fn learner_lag(&self) -> Option<Lag> {
         self.leader()?.1.lags().get(&LEARNER.0).copied()
     }
@@ -133,7 +132,7 @@ async fn a_learner_counts_for_no_quorum_and_never_campaigns() {
     for node in &followers {
         cluster.stop(*node).await;
     }
-    // The learner is alive, and holds everything: still nothing is committed by it.
+    // The learner is up and caught up, but does not help to commit.
     let before = learner.status().committed;
     let far = Instant::now() + Duration::from_secs(3);
     let refused = group.add_learner(ReplicaId(99), NodeId(9), 2, far).await;
@@ -169,7 +168,7 @@ async fn a_change_planned_on_another_epoch_or_against_what_is_changes_nothing() 
     assert_eq!(leader.add_learner(other, NodeId(5), epoch - 1, soon()).await, passed);
     assert_eq!(leader.add_learner(other, NodeId(5), epoch + 1, soon()).await, passed);
     assert_eq!(leader.remove_learner(LEARNER, epoch - 1, soon()).await, passed);
-    // Done already: whatever epoch it was planned on.
+    // A change that is already in effect succeeds with any epoch.
     assert_eq!(leader.add_learner(LEARNER, FOURTH, epoch - 1, soon()).await, Ok(epoch));
     assert_eq!(leader.remove_learner(other, epoch - 1, soon()).await, Ok(epoch));
     for (replica, node) in [(other, FOURTH), (other, NodeId(1)), (LEARNER, NodeId(5))] {
@@ -181,7 +180,7 @@ async fn a_change_planned_on_another_epoch_or_against_what_is_changes_nothing() 
     assert!(matches!(refused, Err(ChangeError::Refused(_))), "{refused:?}");
     assert_eq!(leader.status().members.len(), members);
     assert_eq!(leader.descriptor().map(|descriptor| descriptor.epoch), Some(epoch));
-    // Of two at once only one is made.
+    // Only one of two concurrent changes succeeds.
     let (one, two) = tokio::join!(
         leader.add_learner(other, NodeId(5), epoch, soon()),
         leader.add_learner(ReplicaId(16), NodeId(6), epoch, soon()),
@@ -235,7 +234,7 @@ async fn a_removed_learner_is_destroyed_and_its_id_never_comes_back() {
     }
     let host = cluster.nodes[&FOURTH].host.clone();
     host.create(ReplicaId(16), initial()).await.expect("a fresh id");
-    // Another replica's destruction does not touch it.
+    // Destroying the old replica does not affect the new one.
     host.destroy(SHARD, LEARNER).await.expect("done already");
     assert_eq!(host.group(SHARD).map(|group| group.replica()), Some(ReplicaId(16)));
 }

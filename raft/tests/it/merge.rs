@@ -1,6 +1,6 @@
-//! A group that takes its neighbour in, on three hosts. Finds a write that is lost or applied twice, a frozen
-//! group that still serves, a key that comes back from what a split had left behind, and a crash or a cancel
-//! between two steps after which a key is of no group, or of two.
+//! Tests merges on three hosts. Catches lost or duplicated writes, a frozen group that serves,
+//! resurrected out-of-range keys, and a crash or cancellation that leaves a key in no group or in
+//! two.
 
 #![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
 
@@ -35,14 +35,14 @@ fn nodes() -> impl Iterator<Item = NodeId> + Clone {
     (1..=3).map(NodeId)
 }
 
-/// A key of the upper half.
+/// Returns a key in the upper half.
 fn upper() -> String {
     (0..).map(|n| format!("k{n}")).find(|key| position(key) >= AT).expect("half")
 }
 
 impl Ring {
-    /// Waits until nobody can read what was superseded up to now, and has every replica drop it: a delete
-    /// marker goes with all that it hides.
+    /// Waits for the GC threshold to pass the present, then compacts every replica, which drops
+    /// tombstones and the versions below them.
     async fn forget_the_past(&self, shard: ShardId) {
         let group = self.leading(shard).await;
         let short = Settings { keyspace: KEYSPACE, history_ms: 0, revision: 1 };
@@ -67,7 +67,7 @@ impl Ring {
         }
     }
 
-    /// What a node that is stopped has of a replica.
+    /// Opens a replica's store on a stopped node.
     fn on_disk(&self, node: NodeId, replica: u64) -> Overlay {
         let engines = MapEngines::new(Arc::new(self.cluster.disks[&node].clone()));
         let dir = format!("/shards/{replica:016x}");
@@ -75,8 +75,8 @@ impl Ring {
         store.expect("it is there").overlay()
     }
 
-    /// A merge goes on until a follower of the lower half has found its neighbour, and that node dies; its log
-    /// says durably that what it was to apply is committed.
+    /// Runs a merge and crashes a follower of the lower half once it has found its neighbour. Its
+    /// log durably records the absorb entry as committed.
     async fn dies_taking_in(&mut self) -> NodeId {
         let led = self.leading(SHARD).await.status().leader;
         let node = nodes().find(|node| led != Some(*node)).expect("three nodes");
@@ -109,7 +109,7 @@ impl Ring {
         group.and_then(|group| group.descriptor()).map_or(0, |descriptor| descriptor.epoch)
     }
 
-    /// Whether every node has a replica of the shard of which this holds.
+    /// Returns whether every node has a replica of the shard that satisfies `holds`.
     fn all(
         &self,
         shard: ShardId,
@@ -121,7 +121,7 @@ impl Ring {
         })
     }
 
-    /// Freezes the upper half, in as many tries as it takes.
+    /// Freezes the upper half, retrying as needed.
     async fn freeze(&self) {
         let until = Instant::now() + Duration::from_secs(30);
         while !self.all(CHILD, |status| status.frozen.is_some()) {
@@ -152,7 +152,7 @@ impl Ring {
         })
     }
 
-    /// Carries the merge to its end, from wherever it stands.
+    /// Completes the merge from any intermediate state.
     pub(crate) async fn merge(&self) {
         let until = Instant::now() + Duration::from_secs(60);
         let whole = |ring: &Ring| {
@@ -251,7 +251,7 @@ async fn a_frozen_group_serves_nothing_also_after_a_crash_and_serves_again_when_
         if round == 0 {
             for node in nodes() {
                 ring.cluster.stop(node).await;
-                // What it had said is on the disk: it does not wait for the log to say it again.
+                // A reported freeze is durable in the store, without log replay.
                 let state = GroupState::load(&mut ring.on_disk(node, 20 + node.0));
                 assert!(state.expect("readable").merge.frozen.is_some(), "n{}", node.0);
             }
@@ -275,7 +275,7 @@ async fn whatever_comes_after_a_cancel_fails() {
     let ring = halves(5).await;
     let (into, from) = (ring.leading(SHARD).await, ring.leading(CHILD).await);
     let (left, right) = (ring.epoch_of(SHARD), ring.epoch_of(CHILD));
-    // Cancelled before anything had happened: all of it comes late.
+    // Cancel before the first step, so that all commands arrive late.
     from.thaw(MERGE, right, soon()).await.expect("not frozen, and thawed");
     into.end_merge(MERGE, left, soon()).await.expect("not announced, and ended");
     let passed = |error: ChangeError| matches!(error, ChangeError::EpochPassed { .. });
@@ -284,7 +284,7 @@ async fn whatever_comes_after_a_cancel_fails() {
         from.prepare_merge(ring.prepare(CHILD, right), soon()).await.expect_err("late")
     ));
     assert!(passed(from.freeze(MERGE, right, soon()).await.expect_err("late")));
-    // Cancelled once it was frozen.
+    // Cancel after the freeze.
     ring.freeze().await;
     let plan = ring.plan_to_absorb().expect("both lead");
     from.thaw(MERGE, ring.epoch_of(CHILD), soon()).await.expect("thawed");
@@ -296,7 +296,7 @@ async fn whatever_comes_after_a_cancel_fails() {
     assert_eq!(refused, Err(ChangeError::UnderWay), "no such merge is under way");
     ring.fill(5..10).await;
     ring.check(0..10).await;
-    // And another one may begin.
+    // A new merge can start.
     ring.merge().await;
     ring.check(0..10).await;
 }
@@ -331,7 +331,7 @@ async fn a_key_that_was_deleted_in_the_neighbour_does_not_come_back() {
     ring.forget_the_past(CHILD).await;
     ring.merge().await;
     assert_eq!(ring.get(&key).await, None, "the lower half had it from before the split");
-    // The same delete again: its result came along, and is told with a place in this log.
+    // A retry of the delete finds the merged result, with a position in this log.
     let (shard, again) = ring.write(&request).await;
     assert_eq!((shard, again.duplicate), (SHARD, true));
     let (_, next) = ring.put(&key, "new").await;
@@ -339,7 +339,7 @@ async fn a_key_that_was_deleted_in_the_neighbour_does_not_come_back() {
     assert_eq!(ring.get(&key).await.as_deref(), Some("new"));
 }
 
-/// What happens to a group that has just taken its neighbour in.
+/// The event that follows a merge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum After {
     Nothing,
@@ -387,7 +387,7 @@ async fn no_version_is_fixed_below_what_the_neighbour_has_acknowledged() {
     let tidy = || ring.all(CHILD, |it| it.foreign_free.is_some());
     until("no foreign key is left", tidy).await;
     let (into, from) = (ring.leading(SHARD).await, ring.leading(CHILD).await);
-    // Its clock is ahead, as that of its leader's node may be, or of whoever reads.
+    // Advance the neighbour's clock, as a leader or reader with a fast clock could.
     let ahead = (WallClock.now_ms() + 450) << 16;
     from.fix_version(Some(ahead)).await.expect("within the bound");
     let lower = (0..).map(|n| format!("l{n}")).find(|key| position(key) < AT).expect("half");
@@ -395,7 +395,7 @@ async fn no_version_is_fixed_below_what_the_neighbour_has_acknowledged() {
     let Outcome::Applied { version, .. } = written.outcome else { panic!("{written:?}") };
     assert!(version > ahead);
     ring.freeze().await;
-    // Others have taken it in, and the one that leads has not.
+    // The followers absorb the neighbour, but the leader does not.
     let led = into.status().leader.expect("it leads");
     let (failpoint, reached) = stop_at(Point::NeighbourFound);
     ring.cluster.nodes[&led].exec.set_failpoint(failpoint);
@@ -405,7 +405,8 @@ async fn no_version_is_fixed_below_what_the_neighbour_has_acknowledged() {
         done = into.absorb(plan, soon()) => panic!("{done:?}"),
         () = until("it is found", || reached.load(Ordering::SeqCst)) => {}
     }
-    // It may wait until that is applied; what it fixes at once lies above.
+    // The call may wait for the absorb to apply; a version fixed earlier must still cover the
+    // write.
     let fixed = timeout(Duration::from_millis(300), into.fix_version(None)).await;
     if let Ok(fixed) = fixed {
         let fixed = fixed.expect("it leads").version;
@@ -413,7 +414,7 @@ async fn no_version_is_fixed_below_what_the_neighbour_has_acknowledged() {
     }
 }
 
-/// One node dies at each step of a merge, loses what it had not synced, and comes back.
+/// Crashes one node at each step of a merge, losing unsynced writes, and restarts it.
 async fn dies_at_each_step(leads: bool) {
     for (round, step) in Point::MERGE.into_iter().enumerate() {
         let mut ring = halves(20).await;
@@ -480,7 +481,7 @@ async fn a_merge_that_is_cancelled_at_any_step_before_it_is_decided_leaves_both_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_may_hold_keys_of_others_is_not_frozen() {
     let ring = Ring::new().await;
-    // Whoever leads first describes the group before it takes writes.
+    // The first leader writes the descriptor before it accepts writes.
     ring.put("k1", "v1").await;
     let group = ring.leading(SHARD).await;
     let refused = group.freeze(MERGE, ring.epoch_of(SHARD), soon()).await;
@@ -527,12 +528,12 @@ async fn a_replica_whose_neighbour_is_lost_says_that_it_has_stopped_and_its_node
     assert!(status.failed.is_some_and(|why| why.contains("to be taken in")));
     assert_eq!(group.merge_status().absorbed, None);
     drop(group);
-    // Its leader offers it a snapshot of some vote and size: it could not install it.
+    // Offer a snapshot with an arbitrary vote and size: the stopped replica cannot install it.
     let mut offer = vec![1, 11];
     offer.extend([0; 25]);
     let answer = host.answer(NodeId(1), SHARD, own, offer.into()).await.expect("an answer");
     assert!(String::from_utf8_lossy(&answer).contains("has stopped by itself"));
-    // The others go on, and it can be removed to be made anew.
+    // The other nodes continue, and the replica can be removed for a rebuild.
     ring.fill(30..40).await;
     for (shard, replica) in [(SHARD, own), (CHILD, other)] {
         let removed = timeout(Duration::from_secs(20), host.destroy(shard, replica)).await;

@@ -1,22 +1,22 @@
-//! Defects that openraft has had, or has, each shown through our log, our transport and our settings. Finds one that comes
-//! back with another version, or that a setting of ours brings about.
+//! Reproduces past and present openraft bugs with our log, transport and settings. Catches
+//! regressions from an upgrade or a changed setting.
 //!
-//! | issue | what it was | held by |
+//! | issue | bug | covered by |
 //! |---|---|---|
-//! | #1802 | two acknowledgements of five commit | `entries_that_two_of_five_have_are_not_committed`; in simulation `committed_is_on_a_majority` |
-//! | #1795 | a leader that can't read its log spoils its followers' | `a_leader_that_cannot_read_its_log_spoils_nobodys` |
-//! | #1747 | a transfer with reads under way stops all writes | `reads_and_writes_go_on_while_leadership_changes_hands` |
-//! | #2088 | a transfer to a dead voter leaves nobody leading | `leadership_is_not_handed_to_the_dead_or_to_learners`, `transfers::a_leader_whom_nobody_follows_does_not_wait_for_ever` |
+//! | #1802 | two of five acknowledgements commit | `entries_that_two_of_five_have_are_not_committed`; in simulation `committed_is_on_a_majority` |
+//! | #1795 | a leader that cannot read its log corrupts its followers' logs | `a_leader_that_cannot_read_its_log_spoils_nobodys` |
+//! | #1747 | a transfer with reads in flight stops all writes | `reads_and_writes_go_on_while_leadership_changes_hands` |
+//! | #2088 | a transfer to a dead voter leaves no leader | `leadership_is_not_handed_to_the_dead_or_to_learners`, `transfers::a_leader_whom_nobody_follows_does_not_wait_for_ever` |
 //! | #1805 | a transfer to a learner panics | the same |
-//! | open | a lease is forgotten in a restart | `a_voter_that_restarts_keeps_the_lease_that_it_gave`; in simulation `the_deposed_read_nothing` |
-//! | open | an old answer to an append counts for later ones without entries, and confirms a leader whose successor leads | in simulation `an_old_answer_confirms_no_leader_whose_link_comes_back` |
-//! | #1828 | a learner behind a log that is purged whole gets no snapshot | `members::a_learner_takes_a_snapshot_of_a_purged_log_and_follows_over_a_restart`, `split::a_child_begins_without_a_vote_and_its_log_behind_its_birth` |
+//! | open | a restart forgets a lease | `a_voter_that_restarts_keeps_the_lease_that_it_gave`; in simulation `the_deposed_read_nothing` |
+//! | open | an old append response counts for later empty appends, and confirms a deposed leader | in simulation `an_old_answer_confirms_no_leader_whose_link_comes_back` |
+//! | #1828 | a learner behind a fully purged log gets no snapshot | `members::a_learner_takes_a_snapshot_of_a_purged_log_and_follows_over_a_restart`, `split::a_child_begins_without_a_vote_and_its_log_behind_its_birth` |
 //! | #1871 | a joint configuration stays when its leader dies | `voters::a_change_of_voters_that_was_left_half_done_is_ended_by_whoever_leads` |
-//! | by design | a follower that has lost what it acknowledged ends its leader | `a_follower_whose_disk_went_back_in_time_ends_no_leader` |
-//! | #2118 | a new leader counts what it has not synced | can't arise: a vote is durable only behind the entries before it (the storage crate's `log_crash`) |
-//! | #1960 | completions out of order stall a leader | can't arise: the log answers in order (the storage crate's `log_calls`, `log_crash`) |
-//! | #2080 | a leader that hears nobody keeps a healthy majority waiting | in simulation: `serve_without_one`, a node that is heard and hears nothing |
-//! | #1810 | a follower that does not answer freezes its leader | in simulation: disks that hang |
+//! | by design | a follower that lost acknowledged entries stops its leader | `a_follower_whose_disk_went_back_in_time_ends_no_leader` |
+//! | #2118 | a new leader counts its unsynced entries | impossible: a vote is durable only after the entries before it (the storage crate's `log_crash`) |
+//! | #1960 | out-of-order completions stall a leader | impossible: the log completes in order (the storage crate's `log_calls`, `log_crash`) |
+//! | #2080 | a leader that receives nothing blocks a healthy majority | in simulation: `serve_without_one`, with a node that can send but not receive |
+//! | #1810 | an unresponsive follower freezes its leader | in simulation: disk stalls |
 
 #![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
 
@@ -36,7 +36,7 @@ use tokio::time::Instant;
 use crate::cluster::{Cluster, SHARD, WallClock};
 use crate::members::{FOURTH, soon, until};
 
-/// A write under an id of its own.
+/// Builds a write with the given id.
 fn request(client: u64, sequence: u64) -> Request {
     let value = Bytes::from(sequence.to_string());
     let change = Change::Put { value, ttl_ms: 0 };
@@ -73,14 +73,14 @@ async fn entries_that_two_of_five_have_are_not_committed() {
             until("somebody leads", || cluster.leader().is_some()).await;
             cluster.leader().expect("just seen")
         };
-        // Who gets entries changes all the time, so that progress is made in every order.
+        // Vary which followers get entries, so that they progress in every order.
         let followers = (1..=5).map(NodeId).filter(|node| *node != led);
         let held = followers.filter(|_| dice.one_in(2)).collect();
         *cluster.wires.held.lock() = held;
         let soon = Instant::now() + Duration::from_millis(60);
         refused += u64::from(leader.write(request(8, round), soon).await.is_err());
         let committed = leader.status().committed.map_or(0, |at| at.index);
-        // Read behind it: they only grow.
+        // Reading the logs after the commit index is safe: they only grow.
         let has = |node: &NodeId| {
             let group = cluster.nodes[node].host.group(SHARD).expect("it runs");
             group.status().last_index >= Some(committed)
@@ -109,7 +109,7 @@ async fn a_leader_that_cannot_read_its_log_spoils_nobodys() {
     for file in disk.read_dir(Path::new("/log")).expect("a directory") {
         disk.fail_reads(&Path::new("/log").join(file), 0..u64::MAX);
     }
-    // It lacks what its leader has only on disk.
+    // The follower needs entries that the leader has only on disk.
     cluster.restart(away, 2).await;
     until("the leader has met the error", || leader.status().state != Standing::Leader).await;
     drop(leader);
@@ -178,7 +178,7 @@ async fn a_voter_that_restarts_keeps_the_lease_that_it_gave() {
         let (led, old) = cluster.leader().expect("a leader");
         let others: Vec<NodeId> = (1..=3).map(NodeId).filter(|node| *node != led).collect();
         let [kept, lost] = others[..] else { unreachable!("three nodes") };
-        // It hears no leader, and campaigns; the other two refuse.
+        // This node gets no heartbeats and campaigns; the other two refuse.
         cluster.wires.held.lock().insert(lost);
         tokio::time::sleep(Duration::from_millis(1_500)).await;
         cluster.stop(kept).await;

@@ -1,6 +1,5 @@
-//! Reads by replicas that do not lead: what they may answer from, and what they must not. Finds a
-//! point that is older than its question, a state that is read before it is reached, a bound that is
-//! not kept; the server's part, arcs and expiry, is not here.
+//! Tests follower reads. Catches a read index older than its request, a read served before its
+//! index is applied, and a violated staleness bound. The server tests arcs and expiry.
 
 #![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
 
@@ -42,7 +41,7 @@ fn version(reply: &Reply) -> u64 {
     }
 }
 
-/// Reads until it is answered: a follower may have lost its leader for a moment.
+/// Retries a read until it succeeds: a follower may briefly lose its leader.
 async fn read(group: &Group, key: &'static str) -> Option<Bytes> {
     let until = soon(20_000);
     loop {
@@ -73,7 +72,8 @@ async fn a_followers_read_waits_for_what_was_acknowledged_before_it() {
         cluster.wires.held.lock().clear();
         match asked.await.expect("no panic") {
             Ok(found) => assert_eq!(found.as_deref(), Some(value.as_bytes())),
-            // On a busy machine the entries may come too late; the old value may not come at all.
+            // On a busy machine the entries may arrive too late, but the old value must never be
+            // returned.
             Err(error) => assert_eq!(error, GroupError::TooStale),
         }
         assert_eq!(read(&follower, "k0").await.as_deref(), Some(value.as_bytes()));
@@ -101,7 +101,7 @@ async fn a_deposed_leader_gives_no_point_after_another_was_elected() {
         async move { answer.await.expect("it is there") }
     };
     assert_eq!(asked(with).await[..2], [1, 9], "while it leads it gives points");
-    // Both believe in each other for a while; the others elect somebody, and write.
+    // Partition the leader with one follower; the majority elects a new leader.
     cluster.wires.apart.lock().extend([led, with]);
     cluster.another_leads(led).await;
     assert_eq!(old.status().state, Standing::Leader, "it has not heard of it");
@@ -118,7 +118,7 @@ async fn a_deposed_leader_gives_no_point_after_another_was_elected() {
     assert_eq!(read(&follower, "k0").await.as_deref(), Some(&b"new"[..]));
 }
 
-/// Memory has the newest version of a key that is read all the time, and never an older one than was acknowledged.
+/// A hot key is served by cached reads, and never older than its last acknowledged write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_of_keys_finds_in_memory_what_was_acknowledged_before_it() {
     let mut cluster = Cluster::new().await;
@@ -161,7 +161,8 @@ async fn a_bounded_read_needs_no_question_while_an_earlier_answer_is_young_enoug
         assert!(age < minute, "{age:?}");
     }
     assert_eq!(questions(), before, "a minute has not passed");
-    // Over half of its bound, the next is learnt beside the read, before anybody has to wait for it.
+    // Past half of the bound, a read refreshes the read index in the background, so that later
+    // reads need not wait.
     let bound = Duration::from_secs(2);
     assert_eq!(read(&follower, "k0").await.as_deref(), Some(&b"old"[..]));
     tokio::time::sleep(bound * 6 / 10).await;
@@ -173,7 +174,7 @@ async fn a_bounded_read_needs_no_question_while_an_earlier_answer_is_young_enoug
         assert!(Instant::now() < until, "nothing is refreshed");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    // Cut off, it serves what it has for as long as the bound allows, and says how old it is.
+    // An isolated follower serves within the bound and reports its staleness.
     assert_eq!(read(&follower, "k0").await.as_deref(), Some(&b"old"[..]));
     let known = Instant::now();
     cluster.wires.cut.lock().insert(id);
@@ -209,7 +210,7 @@ async fn a_version_that_a_follower_has_fixed_holds_for_every_later_write() {
         let (_, follower) = cluster.follower().await;
         let fixed = follower.fix_version(None).await.expect("the leader is there");
         assert!(fixed.version >= version(&written), "it holds what was acknowledged");
-        // Some lie beyond every ceiling, so that an entry has to be committed first.
+        // Some versions exceed the version ceiling, so an entry must commit first.
         let ahead = HybridTime::at_ms(WallClock.now_ms() + (n % 4) * 100).0;
         let ahead = follower.fix_version(Some(fixed.version.max(ahead))).await;
         let fixed = ahead.expect("within the clock's bound");

@@ -1,5 +1,5 @@
-//! What nobody can read any more leaves the disk: a whole group on RocksDB, with a clock that the test
-//! moves. Finds what is between the rules of `history`, the flush, and the compaction.
+//! Tests that unreadable versions leave the disk, with a group on RocksDB and a manual clock.
+//! Covers the integration of `history`, flush and compaction.
 
 #![allow(clippy::disallowed_methods, reason = "this host runs on the real seams")]
 
@@ -122,11 +122,11 @@ impl Rig {
         assert!(matches!(written.reply.outcome, Outcome::Applied { .. }), "{written:?}");
     }
 
-    /// Writes every key of a keyspace over and over; then a third is deleted, and a third expires.
+    /// Overwrites every key of a keyspace repeatedly; then a third is deleted and a third expires.
     async fn fill(&mut self, keyspace: u32) {
         for round in 0..ROUNDS {
             for number in 0..KEYS {
-                // Nothing that a compression finds anything in.
+                // Incompressible values.
                 let mut seed = keyspace as u64 * 1_000_003 + round * 997 + number + 1;
                 let byte = |_| {
                     seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -143,7 +143,7 @@ impl Rig {
         }
     }
 
-    /// Stored versions of a keyspace, delete markers and all.
+    /// Counts a keyspace's stored versions, including tombstones.
     async fn versions(&self, keyspace: u32) -> usize {
         let deadline = Instant::now() + Duration::from_secs(20);
         let count = self.group.read(deadline, move |state| {
@@ -166,12 +166,12 @@ async fn what_nobody_can_read_any_more_leaves_the_disk() {
     rig.fill(2).await;
     let all = (ROUNDS * KEYS + KEYS / 3) as usize;
 
-    // Within the history everything is there, whatever is compacted.
+    // Within the retention, compaction drops nothing.
     let first = rig.host.reclaim(rig.group.clone()).await.expect("a healthy group");
     assert_eq!((rig.versions(1).await, rig.versions(2).await), (all, all), "{first:?}");
 
-    // Beyond that of the first keyspace: of it a third of the keys is left, with one version each.
-    // Nothing has been written meanwhile, so the group's clock moves by the question alone.
+    // Past the first keyspace's retention, a third of its keys remain, with one version each. There
+    // were no writes, so the reclaim itself must advance the group clock.
     rig.advance(Duration::from_secs(120));
     let second = rig.host.reclaim(rig.group.clone()).await.expect("a healthy group");
     assert_eq!((rig.versions(1).await, rig.versions(2).await), ((KEYS / 3) as usize, all));

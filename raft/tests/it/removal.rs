@@ -1,5 +1,5 @@
-//! Replicas that go while something holds them. Finds a removal that waits for a whole store to be
-//! rewritten, one that holds up others, and a snapshot that brings back what was removed.
+//! Tests removing replicas that are in use. Catches a removal that waits for a full compaction or
+//! blocks other removals, and a snapshot that resurrects a removed replica.
 
 #![allow(clippy::disallowed_methods, reason = "this host runs on the real seams")]
 
@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{Cluster, Deaf, SHARD, WallClock};
 
-/// Long for what takes a moment, short for whoever waits for a test that hangs.
+/// Timeout that is ample for quick steps, yet ends a hung test soon.
 const SOON: Duration = Duration::from_secs(20);
 
 struct Nobody;
@@ -42,7 +42,7 @@ impl Transport for Nobody {
     }
 }
 
-/// Stores whose compaction lasts until it is ended, and that somebody holds.
+/// Stores whose compactions run until cancelled, and to which the test holds references.
 struct Endless {
     below: MapEngines,
     compacting: Arc<AtomicBool>,
@@ -60,7 +60,7 @@ struct EndlessStore {
 impl Engines for Endless {
     fn open(&self, dir: &Path, options: OpenState) -> Result<Arc<dyn Engine>, Error> {
         let (below, compacting) = (self.below.open(dir, options)?, self.compacting.clone());
-        // Of the replicas that the test makes, not of what the host looks at.
+        // Hold only the stores that the test creates, not those that the host inspects.
         if options.create {
             self.held.lock().push(below.clone());
         }
@@ -109,7 +109,7 @@ impl Engine for EndlessStore {
     fn compact(&self, _: Option<Range<Vec<u8>>>) -> Result<(), Error> {
         self.compacting.store(true, Ordering::SeqCst);
         let mut ended = self.ended.0.lock();
-        // A test that fails is not to hang for ever.
+        // A failing test must not hang.
         let until = std::time::Instant::now() + 2 * SOON;
         while !*ended {
             if self.ended.1.wait_until(&mut ended, until).timed_out() {
@@ -164,7 +164,7 @@ impl Rig {
         Rig::on(FaultyFs::new(1), "/log", false).await
     }
 
-    /// On a disk with stores, and with a log that is told to have lost something.
+    /// Starts on an existing disk; `lossy` makes log recovery report lost records.
     async fn on(disk: FaultyFs, log: &str, lossy: bool) -> Rig {
         let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
         let fs: Arc<dyn Fs> = Arc::new(disk.clone());
@@ -200,7 +200,7 @@ impl Rig {
         created.expect("it waits for nobody").expect("a new replica")
     }
 
-    /// As [`Rig::create`], and nobody else holds the store.
+    /// Like [`Rig::create`], without holding a reference to the store.
     async fn create_free(&self, shard: u64, replica: u64) -> Arc<Group> {
         let before = self.held.lock().len();
         let group = self.create(shard, replica).await;
@@ -245,7 +245,7 @@ async fn a_store_that_is_being_rewritten_is_removed_at_once() {
     let reclaimed = timeout(SOON, reclaim).await.expect("it was ended").expect("no panic");
     assert!(reclaimed.is_err(), "{reclaimed:?}");
 
-    // The node itself ends as soon.
+    // Shutdown does not wait for the compaction either.
     let group = rig.create_free(2, 12).await;
     rig.compacting.store(false, Ordering::SeqCst);
     let (host, compacting) = (rig.host.clone(), rig.compacting.clone());
@@ -266,7 +266,7 @@ async fn a_removal_that_waits_holds_up_no_other_and_is_joined() {
     until("it stops", || rig.host.group(SHARD).is_none()).await;
     let rest: Vec<_> = (0..50).map(|_| removal(rig.host.clone())).collect();
 
-    // Others come and go meanwhile.
+    // Other replicas are created and destroyed meanwhile.
     for replica in 21..24 {
         rig.create_free(2, replica).await;
         rig.destroy(2, replica).await;
@@ -323,7 +323,7 @@ async fn a_snapshot_that_is_being_installed_is_waited_for_and_brings_nothing_bac
     let (reached, swaps) = std::sync::mpsc::channel();
     let hook_gate = gate.clone();
     disk.set_hook(Some(Arc::new(move |op, path| {
-        // The old store has gone, the new one is about to get its name.
+        // The old store is gone, and the new one is about to be renamed.
         if op == Op::Name && path.extension().is_some_and(|extension| extension == "ready") {
             let _ = reached.send(());
             let mut open = hook_gate.0.lock();
@@ -347,7 +347,7 @@ async fn a_snapshot_that_is_being_installed_is_waited_for_and_brings_nothing_bac
     let removing = host.clone();
     let removal = tokio::spawn(async move { removing.destroy(SHARD, learner).await });
     until("it stops", || host.group(SHARD).is_none()).await;
-    // Long enough for a removal that waits for nobody.
+    // Long enough for a removal that does not wait.
     let early = Instant::now() + Duration::from_millis(500);
     while Instant::now() < early && !removal.is_finished() {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -369,7 +369,7 @@ async fn a_state_that_the_log_does_not_know_is_kept_where_the_log_has_lost_somet
     rig.create_free(1, 11).await;
     let disk = rig.disk.clone();
     rig.end().await;
-    // Nothing was applied to it, and it may have voted.
+    // The replica applied nothing, but may have voted.
     let rig = Rig::on(disk.clone(), "/log2", true).await;
     assert!(rig.disk.exists(&dir(11)), "it was taken for one that never took part");
     assert_eq!(rig.host.condition(ReplicaId(11)), Condition::Damaged);
@@ -379,7 +379,7 @@ async fn a_state_that_the_log_does_not_know_is_kept_where_the_log_has_lost_somet
     rig.create_free(1, 12).await;
     rig.destroy(1, 12).await;
     rig.end().await;
-    // A log that is whole says that its creation was cut short.
+    // With an intact log, an unknown store means an interrupted creation.
     let rig = Rig::on(disk, "/log3", false).await;
     assert!(!rig.disk.exists(&dir(11)));
     rig.create_free(1, 11).await;

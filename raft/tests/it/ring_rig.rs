@@ -1,5 +1,5 @@
-//! Owns a cluster whose group may be split: keys that find the group which holds them, as clients do. Does
-//! not judge anything but that what was acknowledged is there, once.
+//! Provides a test cluster whose group can split. Routes each key to its group, as clients do, and
+//! checks that acknowledged writes are applied exactly once.
 
 #![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
 
@@ -36,7 +36,7 @@ pub(crate) fn position(key: &str) -> u64 {
     rules().position(KEYSPACE, key.as_bytes()).expect("its rule is known")
 }
 
-/// The child's replica for one of the parent's.
+/// Returns the child's replica id for a parent's.
 pub(crate) fn child_of(replica: u64) -> u64 {
     replica + 10
 }
@@ -73,7 +73,7 @@ impl Ring {
         all.flat_map(|(id, node)| node.host.groups().into_iter().map(|group| (*id, group)))
     }
 
-    /// Has the stores of all children made ahead of a split.
+    /// Prepares all child stores ahead of a split.
     pub(crate) async fn expect(&self) {
         let groups = self.groups().filter(|(_, group)| group.shard() == SHARD);
         let children = groups.map(|(node, group)| async move {
@@ -84,7 +84,7 @@ impl Ring {
         expected.into_iter().for_each(|made| made.expect("a healthy node"));
     }
 
-    /// Who leads the group of a shard.
+    /// Returns a shard's leader.
     pub(crate) fn leader(&self, shard: ShardId) -> Option<Arc<Group>> {
         let mut led = self.groups().filter(|(_, group)| group.shard() == shard && group.leads());
         led.next().map(|(_, group)| group)
@@ -101,8 +101,8 @@ impl Ring {
         }
     }
 
-    /// Sends a write to whoever holds its key until it is answered: the first time and after every
-    /// doubt under the same id.
+    /// Sends a write to the group that owns its key, retrying with the same id until it gets a
+    /// reply.
     pub(crate) async fn write(&self, request: &Request) -> (ShardId, Reply) {
         let until = Instant::now() + Duration::from_secs(30);
         loop {
@@ -133,7 +133,7 @@ impl Ring {
         (shard, reply)
     }
 
-    /// Counts up, which shows what is applied twice.
+    /// Increments a counter, which exposes a write applied twice.
     pub(crate) async fn count(&self, key: &str) -> i64 {
         let request = self.request(key, Change::Increment { by: 1 });
         match self.write(&request).await.1.outcome {
@@ -186,7 +186,8 @@ impl Ring {
         }
     }
 
-    /// Splits the first group in the middle. In doubt it looks whether it has happened.
+    /// Splits the first group in the middle. After an unknown outcome, checks whether the split
+    /// happened.
     pub(crate) async fn split(&self) -> Option<Split> {
         let until = Instant::now() + Duration::from_secs(30);
         loop {
@@ -205,7 +206,7 @@ impl Ring {
         }
     }
 
-    /// Waits until a node's replica of a shard has all that its leader has.
+    /// Waits until a node's replica of a shard has caught up with its leader.
     pub(crate) async fn caught_up(&self, node: NodeId, shard: ShardId) -> Arc<Group> {
         let until = Instant::now() + Duration::from_secs(30);
         loop {
@@ -220,7 +221,7 @@ impl Ring {
         }
     }
 
-    /// All replicas of both shards hold the same, and only what is theirs is shown.
+    /// Asserts that the replicas of both shards agree on the keys in their arcs.
     pub(crate) async fn agree(&self, nodes: impl IntoIterator<Item = NodeId>) {
         self.agree_on(&[SHARD, CHILD], nodes).await;
     }

@@ -1,4 +1,4 @@
-//! Snapshots that take long on their way, or to be installed. Finds what is sent again and again.
+//! Tests snapshots that are slow to transfer or install. Catches needless resending.
 
 #![allow(
     clippy::disallowed_methods,
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::cluster::{Cluster, SHARD};
 
-/// Far more than anything here takes.
+/// Timeout far above any step of these tests.
 const SOON: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -34,7 +34,7 @@ async fn a_snapshot_that_a_slow_disk_takes_long_to_install_is_sent_once() {
         assert!(Instant::now() < until, "the log was not purged: {:?}", group.status());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // Each write of what comes in takes as long as its sender waits, and the swap ten times as long.
+    // Each chunk's write takes as long as the sender's timeout, and the swap ten times as long.
     let wait = Duration::from_millis(100);
     *cluster.wires.snapshot_timeout.lock() = Some(wait);
     cluster.disks[&id].set_hook(Some(Arc::new(move |op, path| {
@@ -67,12 +67,12 @@ async fn who_catches_up_by_the_log_needs_no_snapshot_when_its_connection_breaks(
     for _ in 0..120 {
         cluster.put("body", &body).await;
     }
-    // The log is far longer than it should be. It is looked at once a second.
+    // The log is far over its budget, which is checked once a second.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let (_, group) = cluster.leader().expect("a leader");
     let target = group.status().applied.expect("applied").index;
     assert!(follower.status().last_index < Some(target), "it has caught up already");
-    // It takes one message a second: of these some fail.
+    // The follower receives one message per second; make a few fail.
     cluster.wires.cut.lock().insert(slow);
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.wires.cut.lock().clear();

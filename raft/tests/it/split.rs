@@ -1,6 +1,6 @@
-//! A group that is split, on three hosts. Finds a write that is lost, applied twice, or answered by the wrong
-//! half; a crash between two steps after which a child is lacking, or there twice; a child that comes back;
-//! a replica that never gets one.
+//! Tests splits on three hosts. Catches writes that are lost, duplicated or served by the wrong
+//! half; a missing or duplicate child after a crash; a resurrected child; and a replica that never
+//! gets its child.
 
 #![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
 
@@ -24,7 +24,7 @@ use crate::cluster::{Failpoint, SHARD};
 use crate::members::{FOURTH, LEARNER, soon, until};
 use crate::ring_rig::{AT, CHILD, Ring, child_of, position};
 
-/// Keys of the lower and of the upper half.
+/// Partitions keys into the lower and upper half.
 fn sides(keys: std::ops::Range<u32>) -> (Vec<u32>, Vec<u32>) {
     keys.partition(|n| position(&format!("k{n}")) < AT)
 }
@@ -36,7 +36,7 @@ async fn writes_go_on_over_a_split_and_each_is_applied_once() {
     let over = AtomicBool::new(false);
     let counting = async {
         let mut count = 0;
-        // Both sides, and some more once the split is over.
+        // Write to both halves, and continue for a while after the split.
         let mut more = 20;
         while more > 0 {
             count += 1;
@@ -70,7 +70,7 @@ async fn writes_go_on_over_a_split_and_each_is_applied_once() {
     };
     assert_eq!(holders, BTreeSet::from([SHARD, CHILD]));
     ring.agree((1..=3).map(NodeId)).await;
-    // Half of the ring each: neither shows what the other holds.
+    // Each half serves only its own keys.
     let (lower, upper) = sides(0..40);
     assert!(!lower.is_empty() && !upper.is_empty());
     for n in lower {
@@ -81,7 +81,7 @@ async fn writes_go_on_over_a_split_and_each_is_applied_once() {
     }
 }
 
-/// Lets one node's replica of the parent go as far as a step, and tells when it is there.
+/// Returns a hook that halts at a failpoint, and a flag that is set when it is reached.
 pub(crate) fn stop_at(step: Point) -> (Failpoint, Arc<AtomicBool>) {
     let reached = Arc::new(AtomicBool::new(false));
     let seen = reached.clone();
@@ -94,12 +94,12 @@ pub(crate) fn stop_at(step: Point) -> (Failpoint, Arc<AtomicBool>) {
     (failpoint, reached)
 }
 
-/// Splits, as far as it goes, until what is waited for has come: with stores that are made ahead, or without.
+/// Starts a split and waits for a condition. `ahead` prepares the child stores first.
 async fn split_until(ring: &Ring, ahead: bool, what: &str, come: impl Fn() -> bool) {
     let group = ring.leading(SHARD).await;
     let splitting = async {
         if ahead {
-            // Who is held there goes on no more.
+            // A node halted at the failpoint never returns.
             let _ = tokio::time::timeout(Duration::from_millis(500), ring.expect()).await;
         }
         let _ = group.split(Ring::plan(&group), Instant::now() + Duration::from_secs(1)).await;
@@ -107,7 +107,7 @@ async fn split_until(ring: &Ring, ahead: bool, what: &str, come: impl Fn() -> bo
     tokio::join!(splitting, until(what, come));
 }
 
-/// One node dies at each step of a split, loses what it had not synced, and comes back.
+/// Crashes one node at each step of a split, losing unsynced writes, and restarts it.
 async fn dies_at_each_step(leads: bool) {
     for (round, step) in Point::SPLIT.into_iter().enumerate() {
         let mut ring = Ring::new().await;
@@ -117,7 +117,7 @@ async fn dies_at_each_step(leads: bool) {
         let node = nodes.clone().find(|node| (led == Some(*node)) == leads).expect("three nodes");
         let (failpoint, reached) = stop_at(step);
         ring.cluster.nodes[&node].exec.set_failpoint(failpoint);
-        // Some children are made ahead, some by their splits: both ways pass all these steps.
+        // Prepared and unprepared children both pass all these steps.
         let ahead = leads || step == Point::SplitExpected;
         let is_there = || reached.load(Ordering::SeqCst);
         split_until(&ring, ahead, &format!("{step:?} is reached"), is_there).await;
@@ -250,7 +250,7 @@ async fn a_retry_of_what_was_written_before_a_split_finds_its_result_in_the_chil
     assert_eq!(ring.get(&upper).await, Some("5".to_owned()));
     let next = ring.count(&upper).await;
     assert_eq!(next, 6);
-    // One that was refused by the parent after the split is new to the child.
+    // A write that the parent refused after the split is new to the child.
     let parent = ring.leading(SHARD).await;
     let request = ring.request(&upper, Change::Increment { by: 1 });
     let sent = parent.write(request.clone(), soon()).await.expect("it answers");
@@ -299,7 +299,8 @@ async fn a_read_replica_gets_its_child_as_the_voters_do() {
     ring.agree((1..=4).map(NodeId)).await;
 }
 
-/// Stops a follower, splits, and lets the parent's log pass what it has; returns it, running again.
+/// Stops a follower, splits, purges the parent's log past the follower, and restarts it. Returns
+/// its node.
 async fn left_behind(ring: &mut Ring) -> NodeId {
     ring.fill(0..10).await;
     let led = ring.leading(SHARD).await.status().leader;
@@ -327,7 +328,7 @@ async fn a_replica_that_takes_the_split_by_snapshot_gets_its_child_by_snapshot()
     assert_eq!(parent.descriptor().and_then(|known| known.arc), Some((0, AT)));
     let host = ring.cluster.nodes[&node].host.clone();
     assert!(host.group(CHILD).is_none(), "the snapshot was of behind the split");
-    // Whoever looks after replicas sees one in the map that its node has not made.
+    // Act as the controller, which creates replicas that are in the map but missing on their node.
     let replica = ReplicaId(child_of(parent.replica().0));
     assert_eq!(host.condition(replica), Condition::Absent);
     let initial = ring.leading(CHILD).await.descriptor().expect("described");
@@ -355,7 +356,8 @@ async fn a_late_split_brings_its_child_along_unless_it_was_destroyed() {
         if destroyed {
             host.destroy(CHILD, replica).await.expect("never made, and remembered");
         } else {
-            // An empty one would keep the parent from it, and the parent would drop the keys all the same.
+            // An empty child would stop the parent from creating the real one, and the parent would
+            // still drop the keys.
             let early = host.create(replica, initial).await.err().expect("refused").to_string();
             assert!(early.contains("still holds keys of"), "{early}");
         }

@@ -1,5 +1,5 @@
-//! A split on RocksDB and real files, one replica each. Finds a child whose store does not open, one that lacks
-//! what was in the write buffer, keys that stay behind for ever, and a median that halves nothing.
+//! Tests a single-replica split on RocksDB and real files. Catches a child store that does not open
+//! or lacks the write buffer's data, out-of-range keys that are never dropped, and a wrong median.
 
 #![allow(clippy::disallowed_methods, reason = "this host runs on the real seams")]
 
@@ -106,7 +106,7 @@ async fn put(group: &Group, n: u32) {
     assert!(matches!(written.reply.outcome, Outcome::Applied { .. }), "{written:?}");
 }
 
-/// The keys that a store holds, whoever owns them.
+/// Returns all keys in a store, including out-of-range keys.
 async fn stored(group: &Group) -> Vec<String> {
     let look = |state: &ReadState| {
         let view = state.reader.view();
@@ -122,7 +122,7 @@ async fn stored(group: &Group) -> Vec<String> {
     group.read_local(0, soon(), look).await.expect("it runs")
 }
 
-/// The child's store is made `ahead` of the split, or by it. What is on disk `survives`.
+/// Runs a split. `ahead` prepares the child's store first; `survives` adds a restart from disk.
 async fn splits_and_comes_back(
     engines: impl Fn() -> Arc<dyn Engines>,
     ahead: bool,
@@ -164,7 +164,8 @@ async fn splits_and_comes_back(
     if survives {
         node.leading(CHILD).await;
         node.end().await;
-        // A process that ends lets go of its files at once; here the last tasks do in their own time.
+        // An exiting process releases its files immediately; here the last tasks release them
+        // later.
         let again = engines();
         for replica in [11, 21] {
             let store = dir.path().join(format!("shards/{replica:016x}"));
@@ -177,7 +178,7 @@ async fn splits_and_comes_back(
         let group = node.leading(shard).await;
         let all = stored(&group).await;
         assert!(own.iter().all(|key| all.contains(key)), "{shard} lacks keys");
-        // In its own time: nobody reads them.
+        // Out-of-range keys are never read, so they are dropped lazily.
         let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
         loop {
             let found = stored(&group).await;

@@ -1,4 +1,4 @@
-//! Leadership that is handed over. Finds a leader that stops serving for a successor that may not be
+//! Tests leadership transfers. Catches a leader that stops serving for a successor that cannot be
 //! elected yet.
 
 #![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
@@ -13,10 +13,11 @@ use coracle_raft::types::NodeId;
 use crate::cluster::{Cluster, SHARD, WallClock};
 use crate::members::{soon, until};
 
-/// Each would carry the clock on by 250 ms, if a leader promised as much beyond its first stamp as beyond its clock.
+/// Number of transfers. Each would advance the clock by 250 ms if the version ceiling were based on
+/// the leader's first timestamp instead of its clock.
 const QUICK_CHANGES: u32 = 12;
 
-/// Restarts until one is caught in time: a slow machine may take longer than the embargo lasts.
+/// Maximum restarts to catch a replica under the embargo, which a slow machine may miss.
 const RESTARTS: u64 = 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -53,8 +54,8 @@ async fn nobody_hands_over_to_a_node_under_the_embargo() {
     assert_eq!(sent, 0, "leaderships went to nodes that could not take them");
 }
 
-/// A successor stamps above all that may have been served. A group whose versions lie far ahead of the clocks could
-/// not be read together with others.
+/// A successor starts above the version ceiling. A group whose versions run far ahead of the clocks
+/// could not be read together with others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quick_changes_of_the_leader_do_not_carry_the_clock_away() {
     let mut cluster = Cluster::new().await;
@@ -63,7 +64,7 @@ async fn quick_changes_of_the_leader_do_not_carry_the_clock_away() {
         turns += 1;
         assert!(turns <= 10 * QUICK_CHANGES, "{changes} changes in {turns} turns");
         cluster.put("k0", "v0").await;
-        // Refused where an election came between.
+        // Fails if an election intervenes.
         changes += u32::from(cluster.leading().await.hand_over(None, soon()).await.is_ok());
     }
     let Outcome::Applied { version, .. } = cluster.put("k0", "v1").await.outcome else {
@@ -94,7 +95,7 @@ async fn a_leader_whom_nobody_follows_does_not_wait_for_ever() {
     let leader = cluster.leading().await;
     cluster.wires.lose_transfers.store(true, Ordering::SeqCst);
     leader.hand_over(None, soon()).await.expect_err("nobody has heard of it");
-    // It would take no writes in this term, and could not be elected for another.
+    // Otherwise it would accept no writes in this term, and could not be elected for another.
     until("it steps down", || leader.status().state != Standing::Leader).await;
     cluster.wires.lose_transfers.store(false, Ordering::SeqCst);
     cluster.wires.cut.lock().clear();

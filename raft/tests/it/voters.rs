@@ -1,5 +1,5 @@
-//! Voters that take the place of others. Finds an acknowledged write that is lost with the voter that
-//! went, a change that stops the group, and one that is left half done for ever.
+//! Tests replacing voters. Catches an acknowledged write lost with the removed voter, a change that
+//! stalls the group, and a joint configuration that never ends.
 
 #![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
 
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::cluster::{Cluster, SHARD};
 use crate::members::{FOURTH, LEARNER, soon, until};
 
-/// The replica that the cluster makes on a node.
+/// Returns the id of a node's replica.
 fn on(node: NodeId) -> ReplicaId {
     ReplicaId(10 + node.0)
 }
@@ -24,7 +24,7 @@ fn is_refused(result: &Result<u64, ChangeError>) -> bool {
 }
 
 impl Cluster {
-    /// A read replica on the fourth node that holds all.
+    /// Adds a read replica on the fourth node and waits for it to catch up.
     async fn with_learner(&mut self) {
         let _ = self.make_learner().await;
         self.add_learner().await;
@@ -35,7 +35,7 @@ impl Cluster {
         self.leading().await.descriptor().expect("described").epoch
     }
 
-    /// A voter that does not lead.
+    /// Returns a voter that does not lead.
     async fn other_voter(&self) -> NodeId {
         self.follower().await.0
     }
@@ -64,7 +64,7 @@ async fn a_voter_takes_the_place_of_another_and_no_write_is_lost() {
     let again = leader.change_voters(Some(LEARNER), Some(on(old)), epoch, soon()).await;
     assert_eq!(again, Ok(behind), "done already");
 
-    // The one that went is not asked any more: without it and one other the new voter counts.
+    // The old voter no longer counts: with one more node down, the quorum needs the new voter.
     cluster.put("k20", "v20").await;
     let third = (1..=3).map(NodeId).find(|node| *node != led && *node != old).expect("a third");
     cluster.stop(third).await;
@@ -76,7 +76,7 @@ async fn a_voter_takes_the_place_of_another_and_no_write_is_lost() {
         let value = cluster.get(&format!("k{n}")).await;
         assert_eq!(value.as_deref(), Some(format!("v{n}").as_bytes()), "k{n}");
     }
-    // It was not told, campaigns maybe, and is never elected.
+    // The old voter does not know of its removal. It may campaign, but is never elected.
     let removed = cluster.nodes[&old].host.group(SHARD).expect("nobody removed it");
     assert_ne!(removed.status().state, Standing::Leader);
     drop(removed);
@@ -97,7 +97,7 @@ async fn a_group_gains_a_voter() {
     assert_eq!(told.members.len(), 4);
     cluster.put("k1", "v1").await;
 
-    // And loses one again: three of three are enough, two of four were not.
+    // Remove a voter again: two of three are a quorum, two of four were not.
     let (old, epoch) = (cluster.other_voter().await, cluster.epoch().await);
     let behind = cluster.leading().await.change_voters(None, Some(on(old)), epoch, soon()).await;
     assert!(behind.expect("all are well") > epoch);
@@ -143,7 +143,7 @@ async fn a_change_that_the_group_could_not_stand_is_refused_and_changes_nothing(
         assert!(is_refused(&refused), "{why}: {refused:?}");
     }
 
-    // It has fallen behind by more than a few entries.
+    // Make the learner lag by more than a few entries.
     cluster.stop(FOURTH).await;
     for n in 0..1_100 {
         cluster.put("k0", &format!("v{n}")).await;
@@ -153,7 +153,7 @@ async fn a_change_that_the_group_could_not_stand_is_refused_and_changes_nothing(
     cluster.restart(FOURTH, 2).await;
     cluster.caught_up().await;
 
-    // Of those who would vote, two are silent: with the new one the group would stand still.
+    // Two voters of the new configuration are unreachable, so the change would stall the group.
     let third = (1..=3).map(NodeId).find(|node| *node != led && *node != other).expect("a third");
     cluster.stop(FOURTH).await;
     cluster.stop(third).await;
@@ -178,7 +178,7 @@ async fn a_change_of_voters_that_was_left_half_done_is_ended_by_whoever_leads() 
     cluster.with_learner().await;
     let (leader, epoch) = (cluster.leading().await, cluster.epoch().await);
     let old = cluster.other_voter().await;
-    // Nothing comes through until the caller has gone: its second step is never proposed.
+    // Block replication until the caller times out, so that the second step is never proposed.
     let (led, _) = cluster.leader().expect("a leader");
     cluster.wires.held.lock().extend((1..=4).map(NodeId).filter(|node| *node != led));
     let brief = Instant::now() + Duration::from_millis(300);

@@ -1,5 +1,5 @@
-//! How settings are laid over each other and what is said about bad ones. The messages are golden: they
-//! are what people see.
+//! Tests the precedence of config sources and the errors for invalid settings. Users read these
+//! messages, so they are golden.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ fn without_any_source_the_defaults_hold() {
     }
 }
 
-/// A default has one home; where another crate has it too, the two agree.
+/// Defaults that another crate also defines must match.
 #[test]
 fn the_logs_defaults_are_storages() {
     let (config, log) = (load(&Sources::default()), coracle_storage::LogOptions::default());
@@ -180,7 +180,7 @@ fn a_file_that_is_not_toml_is_reported_by_place() {
     assert_eq!(codes(&file("raft = 3\n")), [Code::Type], "a section is no value");
 }
 
-/// Somebody who mends one thing at a time should not have to start the node five times.
+/// An operator should not need one restart per mistake.
 #[test]
 fn everything_that_is_wrong_is_said_at_once() {
     let mut sources = file(
@@ -196,13 +196,13 @@ fn everything_that_is_wrong_is_said_at_once() {
         (Code::Type, "coracle.toml:5:24"),
         (Code::Form, "environment variable CORACLE__LISTEN__CLIENT"),
         (Code::Range, "flag --set limits.connections"),
-        // Only the rule about values that could be read.
+        // Cross-setting rules apply only to values that parsed.
         (Code::RaftTiming, "coracle.toml:4:22"),
     ];
     assert_eq!(found, wanted.map(|(code, origin)| (code, origin.to_owned())));
 }
 
-/// Key, value, code, a part of the mend.
+/// Key, value, error code, and a fragment of the suggested fix.
 const NOT_MEANT: &[(&str, &str, Code, &str)] = &[
     ("storage.memory_budget", "64MB", Code::Form, "did you mean \"64MiB\"?"),
     ("storage.memory_budget", "1.5GiB", Code::Form, "write a whole number"),
@@ -274,7 +274,7 @@ fn listeners_have_ports_of_their_own() {
         \x20 allowed: each listener has a port of its own\n\
         \x20 mend:    give listen.http another port, or port 0 for any free one\n"
     );
-    // All interfaces include the one.
+    // The wildcard address includes loopback.
     let all = [("listen.http", "0.0.0.0:7400"), ("listen.insecure", "true")];
     assert_eq!(codes(&set(&all)), [Code::PortsClash]);
     load(&set(&[("listen.client", "127.0.0.1:0"), ("listen.peer", "127.0.0.1:0")]));
@@ -338,6 +338,6 @@ fn the_reserve_of_the_disk_holds_a_segment_of_the_log() {
         ]);
         load(&sizes).storage.disk_reserve_bytes >> 20
     };
-    // The first release took such sizes: they still start a node.
+    // The first release accepted these sizes, so they must still work.
     assert_eq!([reserve("64MiB"), reserve("256MiB"), reserve("1GiB")], [256, 256, 1024]);
 }

@@ -1,4 +1,4 @@
-//! How settings are told to people: the sample file, `config show`, `config explain`.
+//! Tests how settings are displayed: the sample file, `config show` and `config explain`.
 
 use std::path::Path;
 
@@ -22,7 +22,8 @@ fn the_sample_says_nothing_until_it_is_edited() {
     assert_eq!(load(&Config::sample()).show(false, true), "");
 }
 
-/// Every commented key, switched on, is read, and is the default (but for what depends on the machine).
+/// Every key of the sample parses when uncommented, and equals its default unless that depends on
+/// the machine.
 #[test]
 fn every_key_of_the_sample_can_be_switched_on() {
     let mut keys = 0;

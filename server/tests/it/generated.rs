@@ -1,10 +1,10 @@
-//! Owns comparing what is generated with what is checked in. With `CORACLE_REGENERATE=1` it writes
-//! instead.
+//! Compares generated files with the checked-in copies. With `CORACLE_REGENERATE=1` it rewrites
+//! them instead.
 
 use std::path::Path;
 use std::{env, fs};
 
-/// `path` is from the root of the checkout.
+/// Asserts a file's content. `path` is relative to the repository root.
 #[track_caller]
 pub(crate) fn expect_generated(path: &Path, wanted: &str) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a folder of the workspace");

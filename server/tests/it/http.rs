@@ -1,4 +1,4 @@
-//! The HTTP listener over real sockets: what it answers, and that it ends when it is told to.
+//! Tests the HTTP listener's responses and shutdown over real sockets.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -64,7 +64,7 @@ impl Server {
         TcpStream::connect(&self.address).await.expect("it listens")
     }
 
-    /// The whole answer, on a connection of its own.
+    /// Sends a request on a new connection and returns the whole response.
     async fn ask(&self, method: &str, path: &str) -> String {
         let mut stream = self.connect().await;
         let request = format!("{method} {path} HTTP/1.1\r\nHost: n1\r\nConnection: close\r\n\r\n");
@@ -126,7 +126,7 @@ async fn what_fails_is_said() {
     server.end().await;
 }
 
-/// Connections that send nothing, garbage, or half a request hold up nobody, and go with the node.
+/// Idle, garbage and half-sent requests block no other client, and close with the node.
 #[tokio::test]
 async fn odd_connections_hold_up_nobody() {
     let server = server().await;
@@ -142,7 +142,7 @@ async fn odd_connections_hold_up_nobody() {
     server.end().await;
     for stream in [&mut idle, &mut half] {
         let mut rest = Vec::new();
-        // An end or a reset: either way it is over.
+        // Both EOF and a reset count as closed.
         let _ = timeout(SOON, stream.read_to_end(&mut rest)).await.expect("closed with the node");
     }
     assert!(TcpStream::connect(address).await.is_err(), "nobody listens any more");

@@ -1,4 +1,5 @@
-//! Copies of data directories on a real file system: which are known without anybody's help, and what stays so.
+//! Tests copied data directories on a real file system: which copies a node detects without its
+//! peers, and which state persists.
 
 use std::fs;
 use std::path::Path;
@@ -22,7 +23,7 @@ fn open(dir: &Path) -> Result<Identity, Error> {
     }
 }
 
-/// A start that others hear of.
+/// Records a start that is announced to peers.
 fn start(dir: &Path) -> Identity {
     let mut identity = open(dir).expect("it opens");
     identity.begin(7, 100).expect("the disk is well");
@@ -67,7 +68,7 @@ fn a_copy_of_a_node_that_had_stopped_is_as_good_as_itself() {
     start(&dir("n3")).note_stop().expect("the disk is well");
     copy(&dir("n3"), &dir("copy"));
     assert!(!is_doubtful(&dir("copy")));
-    // The copy runs now, and is killed: what is copied then is doubtful again.
+    // The copy runs and is killed, so a copy of it is suspect again.
     drop(start(&dir("copy")));
     copy(&dir("copy"), &dir("second"));
     assert!(is_doubtful(&dir("second")));

@@ -1,5 +1,5 @@
-//! A whole cluster whose nodes were killed: its directories are copied, and start at other addresses. Finds nodes that
-//! wait for each other's word for ever.
+//! Tests a killed cluster whose directories are copied and started at other addresses. Catches
+//! nodes that wait forever for each other's confirmation.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -24,10 +24,10 @@ use crate::service_nodes::{get, put};
 
 const NODES: usize = 3;
 
-/// Where a node is.
+/// A node's directory and addresses.
 struct Place {
     dir: PathBuf,
-    /// For clients, for nodes, and for HTTP.
+    /// The client, peer and HTTP addresses.
     listens: [SocketAddr; 3],
 }
 
@@ -75,7 +75,7 @@ impl Place {
         format!("http://{}", self.listens[0])
     }
 
-    /// The directory as it would be if its node had been killed, and not stopped, is copied to `to`.
+    /// Copies the directory to `to` as if its node had been killed rather than stopped.
     async fn kill_and_copy(&self, node: Node, to: &Place) {
         let starts = fs::read(self.dir.join("STARTS")).unwrap();
         node.stop().await;

@@ -1,5 +1,5 @@
-//! Whose a data directory is: what opens, what is refused and how that is said, and that no crash lets
-//! a start count be used twice.
+//! Tests a data directory's identity: which directories open, the errors for the others, and that
+//! no crash reuses a start count.
 
 use std::io;
 use std::path::Path;
@@ -70,7 +70,7 @@ fn an_identity_stays_and_every_start_is_counted() {
     }
 }
 
-/// Golden: releases to come have to read it.
+/// Golden: future releases must read this file.
 #[test]
 fn the_file_is_text() {
     let bytes = read_file(&adopted(), &Path::new(DIR).join("IDENTITY")).expect("reads");
@@ -86,9 +86,8 @@ fn the_file_is_text() {
     );
 }
 
-/// The machine dies at every single operation of a first and of a second start, and may lose, keep or
-/// tear what was not synced: the directory opens again, and a count that a start has shown is never
-/// shown again.
+/// Crashes at every disk operation of two starts, losing, keeping or tearing unsynced writes. The
+/// directory must reopen and never repeat a returned start count.
 #[test]
 fn no_crash_takes_an_identity_back_or_a_count_twice() {
     let losses = [Loss::All, Loss::Subset, Loss::Nothing];
@@ -118,7 +117,7 @@ fn no_crash_takes_an_identity_back_or_a_count_twice() {
     assert!(crashes > 3 * 10, "only {crashes} crashes: is the machine ever killed?");
 }
 
-/// Adoption and one more start; returns the last start count that was shown.
+/// Adopts an identity and restarts once; returns the last start count returned.
 fn life(fs: &FaultyFs) -> Option<u64> {
     let Ok(Opened::Fresh(fresh)) = open(fs) else {
         return None;
@@ -284,7 +283,8 @@ fn the_plan_of_an_init_goes_when_its_cluster_stands() {
         home.keep_map(&v1::ShardMap { epoch, shards, ..Default::default() });
         assert_eq!(home.plan().is_some(), is_left, "epoch {epoch}");
     }
-    // The first release left it there: whoever asks for it while this node starts would take up an old identity.
+    // The first release kept the plan. A node that requested it during this start would adopt an
+    // old identity.
     home.keep_plan(b"plan").expect("writes");
     assert_eq!(home.plan(), None);
 }
@@ -320,7 +320,7 @@ fn one_process_at_a_time_on_a_real_disk() {
     assert_eq!(existing(open().expect("opens")).start_count(), 2);
 }
 
-/// Root may write anywhere, so the refusal comes from a file system that says no.
+/// Uses a fake file system, because root can write anywhere.
 #[test]
 fn a_directory_that_cannot_be_written_is_told() {
     for (kind, says) in [
@@ -334,7 +334,8 @@ fn a_directory_that_cannot_be_written_is_told() {
     }
 }
 
-/// Whoever takes it for *not there* gives the directory to another node, or runs what must not run.
+/// Treating the error as a missing file would give the directory to another node, or start a
+/// refused one.
 #[test]
 fn a_file_that_the_disk_does_not_tell_of_is_not_taken_for_gone() {
     for name in ["IDENTITY", "REFUSED", "STARTS"] {
@@ -344,7 +345,7 @@ fn a_file_that_the_disk_does_not_tell_of_is_not_taken_for_gone() {
     }
 }
 
-/// A file system on which no file can be made, and that does not tell of one whether it is there.
+/// A file system that cannot create files, and fails the existence check for one name.
 struct Sealed(FaultyFs, &'static str, io::ErrorKind);
 
 impl Fs for Sealed {

@@ -1,4 +1,4 @@
-//! The known nodes: kept over crashes, and only the later start of each is believed.
+//! Tests the list of known peers: it survives crashes, and only a later start updates an entry.
 
 use std::path::Path;
 
@@ -59,7 +59,7 @@ fn only_a_later_start_is_believed() {
     assert!(peers.forget(NodeId(2)) && !peers.forget(NodeId(2)));
 }
 
-/// What comes from the network cannot write a line or a field of its own into the file.
+/// Input from the network cannot inject a line or field into the file.
 #[test]
 fn words_that_would_break_the_file_are_not_kept() {
     for wrong in ["a:1 zone=x", "a:1\npeer = 9", "ä:1", &"a".repeat(300)] {

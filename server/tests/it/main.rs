@@ -1,5 +1,5 @@
-//! The node's tests. Each module begins with the name of the file of `src` that it tests; `generated`
-//! compares what is generated with what is checked in.
+//! Collects the server's integration tests. Each module's prefix names the part of `src` that it
+//! tests; `generated` compares generated files with the checked-in copies.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 #![allow(clippy::disallowed_methods, reason = "a test is outside of every seam")]

@@ -1,4 +1,5 @@
-//! The page and the scraped text agree with the table, and handles count what they say.
+//! Tests that the docs page and the scraped text match the metric table, and that handles update
+//! the right series.
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,7 +23,7 @@ fn the_generated_page_is_the_one_in_docs() {
     expect_generated(Path::new("docs/metrics.md"), &page());
 }
 
-/// Touches every metric that has labels, so that all are shown.
+/// Touches every labelled metric, so that all are rendered.
 fn touch(metrics: &Metrics) {
     metrics.identify("n1", "a");
     let get = metrics.method("Get");
@@ -109,7 +110,7 @@ fn stages_are_there_from_the_start_and_counted_one_by_one() {
     assert!(text.contains("coracle_deadline_dropped_total{stage=\"propose\"} 1\n"), "{text}");
 }
 
-/// What is gone is no longer shown; two nodes in one process count apart.
+/// Removed series are not rendered, and two nodes in one process have separate registries.
 #[test]
 fn series_can_be_removed_and_registries_are_apart() {
     let (one, other) = (Metrics::new(&build()), Metrics::new(&build()));
@@ -120,7 +121,7 @@ fn series_can_be_removed_and_registries_are_apart() {
     assert!(!one.render().contains("shard=\"s7\""));
 }
 
-/// Two scrapes differ only in what was counted: the order of series does not depend on the run.
+/// The order of series is deterministic, so scrapes differ only in values.
 #[test]
 fn the_order_of_series_is_fixed() {
     let text = |order: [&str; 3]| {

@@ -1,4 +1,4 @@
-//! A whole node in this process, from its start to its end: what it says of itself, and how it parts with its clients.
+//! Tests an in-process node from start to shutdown: its health reports, and how it drains clients.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -29,10 +29,10 @@ use tonic_health::pb::health_client::HealthClient;
 use crate::service_nodes::{get, put};
 
 const LONG: Duration = Duration::from_secs(20);
-/// The smallest that HTTP/2 begins with: a value of this size waits until the one before is read.
+/// HTTP/2's initial window. A value of this size waits until the previous one is read.
 const WINDOW: u32 = 65_535;
 
-/// What outlives a node's process.
+/// The state that outlives a node's process.
 struct Machine {
     files: FaultyFs,
     client: SocketAddr,
@@ -72,7 +72,7 @@ impl Machine {
         }
     }
 
-    /// A node that is a cluster of its own.
+    /// Starts a single-node cluster.
     async fn start(&self) -> Node {
         let node = Node::start(self.parts()).await.unwrap();
         let init = v1::InitRequest { shards: 1, replicas: 1, nodes: 1 };
@@ -85,7 +85,7 @@ impl Machine {
         endpoint.initial_stream_window_size(WINDOW).connect().await.unwrap()
     }
 
-    /// The first line of an HTTP answer, and its body.
+    /// Returns the status line and body of an HTTP response.
     async fn ask(&self, path: &str) -> Option<(String, String)> {
         let mut stream = TcpStream::connect(self.http).await.ok()?;
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.ok()?;
@@ -95,7 +95,7 @@ impl Machine {
         Some((head.lines().next()?.to_owned(), body.to_owned()))
     }
 
-    /// Waits until a path is answered with a body that has this in it; returns the status.
+    /// Polls a path until the body contains `holds`; returns the status.
     async fn until(&self, path: &str, holds: &str) -> String {
         let deadline = Instant::now() + LONG;
         loop {
@@ -154,7 +154,7 @@ async fn a_full_disk_keeps_nobody_away_and_a_log_that_is_replayed_ends_no_node()
     node.stop().await;
 }
 
-/// Whoever ended it for that would end it again and again: a start makes no room.
+/// A failing liveness probe would cause a restart loop, because a restart frees no space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_log_that_waits_for_room_ends_no_node() {
     let machine = Machine::new();
@@ -175,7 +175,7 @@ async fn a_log_that_waits_for_room_ends_no_node() {
     node.stop().await;
 }
 
-/// Whoever is refused on the only connection that he has can go nowhere else.
+/// A client that is refused on its only connection has no other node to try.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_stops_refuses_nothing_before_its_clients_are_told_to_go() {
     const KEYS: usize = 6;

@@ -1,4 +1,4 @@
-//! All nodes of a cluster start again, and one of them takes long: the others serve without it.
+//! Tests a full cluster restart in which one node starts slowly: the others serve without it.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -26,18 +26,18 @@ use crate::service_nodes::put;
 const LONG: Duration = Duration::from_secs(20);
 const NODES: usize = 3;
 const SHARDS: u32 = 8;
-/// So many that each shard has one.
+/// Enough keys to cover every shard.
 const KEYS: usize = 64;
 
-/// What outlives a node's process.
+/// The state that outlives a node's process.
 struct Machine {
     number: u64,
     files: FaultyFs,
-    /// For clients, for nodes, and for HTTP.
+    /// The client, peer and HTTP addresses.
     listens: [SocketAddr; 3],
 }
 
-/// Stores of which one does not open as long as it is held.
+/// Stores of which one blocks on open until released.
 struct Held {
     stores: MapEngines,
     dir: PathBuf,
@@ -116,7 +116,7 @@ impl Machine {
     }
 }
 
-/// Writes to every shard, as soon as it takes that.
+/// Writes to every shard, retrying until it succeeds.
 async fn write(kv: &mut KvServiceClient<Channel>, value: &str) {
     let deadline = Instant::now() + LONG;
     for key in (0..KEYS).map(|number| format!("k{number}")) {
@@ -148,7 +148,7 @@ async fn a_node_leads_nothing_before_it_can_serve() {
     let held = Held { stores: slow.stores(), dir: shards.join(last), holds: holds.clone() };
     let (runtime, parts) = (Handle::current(), slow.parts(&machines, Arc::new(held)));
     let starting = std::thread::spawn(move || runtime.block_on(Node::start(parts)));
-    // It has opened the others by then, and has been looking for votes.
+    // By then the node has opened its other stores and could have campaigned.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let others = [machines[1].start(&machines).await, machines[2].start(&machines).await];
     write(&mut KvServiceClient::connect(machines[1].url()).await.unwrap(), "behind").await;

@@ -1,5 +1,5 @@
-//! Delete-ranges over four shards on two nodes: what goes and what stays, limits, one entity at once,
-//! steps that go on by their token, answers that are lost, coordinators that come late.
+//! Tests delete-ranges over four shards on two nodes: bounds, limits, atomic deletes of one entity,
+//! resume tokens, lost responses and late coordinators.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -34,7 +34,7 @@ async fn begin(node: &Node, request: &v1::DeleteRangeRequest) -> Result<DeleteRa
     DeleteRange::begin(node.router.clone(), request.clone(), call).await
 }
 
-/// The same request with the token under which it deletes.
+/// Returns the request with its first resume token.
 async fn begun(
     node: &Node,
     request: v1::DeleteRangeRequest,
@@ -46,7 +46,7 @@ async fn begun(
     Ok(v1::DeleteRangeRequest { resume_token: first.resume_token, ..request })
 }
 
-/// All progress of a delete-range behind its first answer.
+/// Returns all progress responses of a delete-range after the first.
 async fn rounds(
     node: &Node,
     request: v1::DeleteRangeRequest,
@@ -69,7 +69,7 @@ async fn last(
     Ok(rounds(node, request).await?.pop().expect("it says when it is done"))
 }
 
-/// One step, or an atomic one, as a pipeline carries it.
+/// Sends one step or an atomic delete-range, as a pipeline does.
 async fn step(
     node: &Node,
     request: v1::DeleteRangeRequest,
@@ -198,7 +198,7 @@ async fn token_goes_on_at_any_node_with_nothing_left_out() {
     let request = v1::DeleteRangeRequest { step_keys: 3, ..range("k0010", "") };
     let (mut token, mut deleted) =
         (begun(&nodes.two, request.clone()).await.unwrap().resume_token, 0);
-    // Above the version of the token, as all that is written from now on: a key to come.
+    // Write a key ahead of the cursor. Like all later writes, it is above the token's version.
     nodes.two.put(put("k0119", "newer")).await.unwrap();
     for turn in 0.. {
         assert!(turn < 100, "it comes to its end");
@@ -209,7 +209,7 @@ async fn token_goes_on_at_any_node_with_nothing_left_out() {
         let round = delete.next_round().await.unwrap().unwrap();
         deleted += round.deleted;
         token = round.resume_token;
-        // And one behind its back.
+        // Also write a key behind the cursor.
         nodes.one.put(put("k0010", "newer")).await.unwrap();
         if round.done {
             break;
@@ -219,7 +219,7 @@ async fn token_goes_on_at_any_node_with_nothing_left_out() {
     let left = keys(&nodes.one, "").await;
     assert_eq!((left.len(), &left[10][..], &left[11][..]), (12, &b"k0010"[..], &b"k0119"[..]));
 
-    // A node that shuts down leaves the rest to another.
+    // A draining node leaves the rest to another node.
     let call = Call::client(None);
     let begun = DeleteRange::begin(nodes.one.router.clone(), request.clone(), call).await;
     nodes.one.draining.cancel();
@@ -269,7 +269,7 @@ async fn one_shard_alone_and_step_by_step() {
     nodes.stop().await;
 }
 
-/// The answer of a step is lost, and before the retry somebody writes one of its keys anew.
+/// A step's response is lost, and one of its keys is rewritten before the retry.
 #[tokio::test(flavor = "multi_thread")]
 async fn retried_step_deletes_nothing_that_was_written_since() {
     let nodes = Nodes::start().await;
@@ -279,7 +279,7 @@ async fn retried_step_deletes_nothing_that_was_written_since() {
     let request = v1::DeleteRangeRequest { only_shard, ..range("", "") };
     let request = begun(&nodes.one, request).await.unwrap();
     nodes.wires.lose.store(1, Ordering::SeqCst);
-    // Node one passes it on to node two, and tries again by itself.
+    // Node one forwards the step to node two and retries it.
     let router = nodes.one.router.clone();
     let deleting = tokio::spawn(async move {
         let mut delete = DeleteRange::begin(router, request, Call::client(None)).await?;
@@ -291,7 +291,7 @@ async fn retried_step_deletes_nothing_that_was_written_since() {
     assert_eq!(round.deleted, 1, "the first answer, as the retry gets it");
     assert!(nodes.wires.forwards.load(Ordering::SeqCst) >= 2, "it was sent again");
 
-    // By hand, whatever the timing: the same id, and a key that came in between.
+    // Repeat without depending on timing: the same id twice, with a write in between.
     let id = v1::RequestId {
         client: 77,
         sequence: 1,
@@ -311,7 +311,7 @@ async fn retried_step_deletes_nothing_that_was_written_since() {
     nodes.stop().await;
 }
 
-/// While one node is out of reach its shards wait; the others go on, and the token knows which.
+/// Shards on an unreachable node wait while the others proceed; the token records which remain.
 #[tokio::test(flavor = "multi_thread")]
 async fn shards_out_of_reach_are_left_to_whoever_goes_on() {
     let nodes = Nodes::start().await;
@@ -342,7 +342,7 @@ async fn shards_out_of_reach_are_left_to_whoever_goes_on() {
     nodes.stop().await;
 }
 
-/// Long runs of deleted keys end a step before they hold up the shard, and are passed all the same.
+/// A long run of tombstones ends a step before it blocks the shard; later steps get past it.
 #[tokio::test(flavor = "multi_thread")]
 async fn long_runs_of_deleted_keys_are_passed_in_several_steps() {
     let nodes = Nodes::start().await;
@@ -366,7 +366,7 @@ async fn long_runs_of_deleted_keys_are_passed_in_several_steps() {
     nodes.stop().await;
 }
 
-/// The map says that two shards are one; the group's own word counts.
+/// The map shows two shards as one; the group's descriptor takes precedence.
 #[tokio::test(flavor = "multi_thread")]
 async fn arc_that_the_map_has_wrong_is_gone_through_all_the_same() {
     let nodes = Nodes::start().await;
@@ -390,14 +390,15 @@ async fn arc_that_the_map_has_wrong_is_gone_through_all_the_same() {
     nodes.stop().await;
 }
 
-/// One coordinator is given up for dead; another finishes, and somebody writes: an acknowledged write.
+/// One coordinator is presumed dead. Another finishes, and later acknowledged writes must survive
+/// the first.
 #[tokio::test(flavor = "multi_thread")]
 async fn coordinator_that_comes_late_deletes_nothing_that_was_written_since() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, "", numbered(40)).await;
     let request = begun(&nodes.one, range("", "")).await.unwrap();
     let mut given_up = begin(&nodes.one, &request).await.unwrap();
-    // Without a token it has not even a version yet.
+    // Without a token, this coordinator has no version yet.
     let mut never_heard_of = begin(&nodes.one, &range("", "")).await.unwrap();
     assert_eq!(last(&nodes.two, request.clone()).await.unwrap().deleted, 40);
     fill(&nodes.two, "", numbered(20)).await;
@@ -410,7 +411,7 @@ async fn coordinator_that_comes_late_deletes_nothing_that_was_written_since() {
     assert_eq!((told.deleted, told.done), (0, false));
     assert_eq!(never_heard_of.next_round().await.unwrap(), None);
     assert_eq!(keys(&nodes.two, "").await.len(), 20, "it waits for somebody to go on");
-    // A token made up, with a version that no clock has reached, is no way around it.
+    // A forged token with a future version cannot bypass the fence.
     let mut token = DeleteToken::decode(&request.resume_token).unwrap();
     token.version = u64::MAX - 1;
     let made_up = v1::DeleteRangeRequest { resume_token: token.encode(), ..request };
@@ -422,7 +423,7 @@ async fn coordinator_that_comes_late_deletes_nothing_that_was_written_since() {
     nodes.stop().await;
 }
 
-/// One shard's clock is ahead of the others' by what readers have fixed on it.
+/// Readers have fixed a future version on one shard, so its clock is ahead of the others.
 #[tokio::test(flavor = "multi_thread")]
 async fn version_is_fixed_on_all_shards_before_anybody_is_told_of_it() {
     let nodes = Nodes::start().await;
@@ -440,7 +441,7 @@ async fn version_is_fixed_on_all_shards_before_anybody_is_told_of_it() {
     nodes.stop().await;
 }
 
-/// The range has come to hold more than an atomic delete-range may pass; the first answer stands.
+/// The range has outgrown the limit of an atomic delete-range, but the retry gets the first result.
 #[tokio::test(flavor = "multi_thread")]
 async fn retried_atomic_one_gets_its_first_answer_whatever_the_range_holds_by_now() {
     let nodes = Nodes::start().await;
@@ -475,7 +476,7 @@ async fn retried_atomic_one_gets_its_first_answer_whatever_the_range_holds_by_no
     nodes.stop().await;
 }
 
-/// A reader that stops holds no place among the requests, and no request id.
+/// A stalled reader holds no admission permit and no request id.
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_that_nobody_reads_holds_nothing() {
     let nodes = Nodes::start().await;
@@ -486,7 +487,7 @@ async fn stream_that_nobody_reads_holds_nothing() {
     let call = Call::client(Some(Duration::from_secs(2)));
     let deleting = DeleteRange::begin(nodes.one.router.clone(), request, call).await.unwrap();
     let mut stream = delete::open(deleting, &exec);
-    // The steps on the other node stay open: their outcome is not known here.
+    // The steps on the other node stay pending, with unknown outcome.
     nodes.wires.cut.store(true, Ordering::SeqCst);
     let round = stream.next().await.unwrap().unwrap();
     assert_eq!((round.deleted, round.done), (2, false));
@@ -503,7 +504,7 @@ async fn stream_that_nobody_reads_holds_nothing() {
     }
     let rest = v1::DeleteRangeRequest { resume_token: round.resume_token, ..range("", "") };
     assert_eq!(last(&nodes.two, rest).await.unwrap().deleted, 38);
-    // Its own deadline has passed meanwhile: it says so, and then no more.
+    // The stream's deadline has passed: it returns the error, then ends.
     let fault = stream.next().await.unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::DeadlineNotApplied, Outcome::Unknown));
     assert_eq!(stream.next().await.unwrap(), None);

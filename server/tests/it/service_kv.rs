@@ -1,4 +1,4 @@
-//! The services as a client meets them: over a socket, with statuses, streams, deadlines and health.
+//! Tests the gRPC services over a socket: statuses, streams, deadlines and health.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use crate::service_nodes::{Nodes, get, key_on, pass, put, until};
 
-/// The smallest that HTTP/2 begins with, so that a client that does not read is met soon.
+/// HTTP/2's initial window, so that a client that does not read causes backpressure soon.
 const WINDOW: u32 = 65_535;
 
 struct Taken;
@@ -67,7 +67,7 @@ impl Keyspaces for Taken {
     }
 }
 
-/// Serves node one; the channel to it, and what it says of its health.
+/// Serves node one; returns a channel to it and its health reporter.
 pub(crate) async fn serve(nodes: &Nodes) -> (Channel, Health) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -183,7 +183,7 @@ async fn pipeline_answers_every_operation_and_ends_when_the_node_drains() {
         };
         v1::PipelineRequest { id, timeout_ms: 5_000, needs: 0, operation }
     };
-    // Stays open: only the drain ends it.
+    // The request stream stays open; only the drain ends it.
     let together =
         |ids: std::ops::Range<u64>| v1::PipelineRequests { requests: ids.map(operation).collect() };
     let asked = [together(0..1), together(1..1_025), together(1_025..2_000)];
@@ -300,11 +300,11 @@ async fn scan_whose_reader_stops_holds_two_pages_that_are_counted_until_they_are
     let admission = nodes.one.router.admission().clone();
     let mut pages = kv.scan(v1::ScanRequest::default()).await.unwrap().into_inner();
     let mut found = vec![pages.message().await.unwrap().unwrap()];
-    // Beside the pages in the connection's buffer nothing is left, and no request is in flight.
+    // Only the pages in the connection's buffer remain, and no request is in flight.
     let most = 2 * (SCAN_PAGE_BYTES as u64 + (64 << 10));
     until(|| admission.in_flight().0 == 0).await;
     pass(2 * REST_AFTER).await;
-    // It stays so: what was read ahead is gone, and would be of about the same size.
+    // Wait for a stable value: the read-ahead, of about the same size, must be released.
     let (mut looks, mut held) = (0, 0);
     until(|| {
         let now = admission.in_flight().1;
@@ -320,7 +320,7 @@ async fn scan_whose_reader_stops_holds_two_pages_that_are_counted_until_they_are
     let found: Vec<_> = found.iter().flat_map(|page| &page.entries).collect();
     assert!(found.iter().map(|found| &found.key).eq(keys.iter().map(|key| key.as_bytes())));
     until(|| admission.in_flight() == (0, 0) && admission.scans_open() == 0).await;
-    // Who goes away without a word frees all that was held.
+    // A client that disconnects releases everything.
     let mut pages = kv.scan(v1::ScanRequest::default()).await.unwrap().into_inner();
     pages.message().await.unwrap().unwrap();
     assert_eq!(admission.scans_open(), 1);

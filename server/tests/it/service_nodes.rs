@@ -1,5 +1,5 @@
-//! Two nodes in one process, for the tests of the request path: real groups of one replica each, four
-//! shards of which each node holds two, and a way between the nodes that can lose answers.
+//! Provides two in-process nodes for request path tests. Each holds two of four single-replica
+//! shards, and the link between them can lose responses.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -40,7 +40,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) const SEED: u64 = 7;
 
-/// The wall clock of all nodes; a test may move it on.
+/// The wall clock of all nodes, which a test can advance.
 #[derive(Default)]
 pub(crate) struct TestClock(AtomicU64);
 
@@ -61,7 +61,7 @@ impl Clock for TestClock {
     }
 }
 
-/// Groups of one replica have nobody to ask.
+/// A transport for single-replica groups, which have no peers.
 struct Nobody;
 
 impl Transport for Nobody {
@@ -71,7 +71,7 @@ impl Transport for Nobody {
     }
 }
 
-/// Nobody looks at where these groups spend their time.
+/// An observer that ignores all events.
 struct Deaf;
 
 impl Observer for Deaf {
@@ -80,30 +80,30 @@ impl Observer for Deaf {
     fn elected(&self) {}
 }
 
-/// The way between the nodes.
+/// The link between the nodes, with its faults and counters.
 #[derive(Default)]
 pub(crate) struct Wires {
     routers: Mutex<BTreeMap<NodeId, Arc<Router>>>,
-    /// Answers that are lost from now on: the requests are served.
+    /// Number of responses to drop after serving the request.
     pub(crate) lose: AtomicUsize,
-    /// Requests that are never answered from now on, however long they are waited for.
+    /// Number of requests to leave hanging forever.
     pub(crate) ignore: AtomicUsize,
-    /// Nothing comes through.
+    /// Whether all traffic is blocked.
     pub(crate) cut: AtomicBool,
-    /// A node that has just started, and has no replicas yet.
+    /// The id of a node that is starting and has no replicas yet.
     pub(crate) starting: AtomicU64,
-    /// How long reads of a key are on their way.
+    /// Delay of gets.
     pub(crate) get_delay_ms: AtomicU64,
     pub(crate) forwards: AtomicUsize,
     /// Reason with which the next forwarded request is rejected.
     pub(crate) reject_next: Mutex<Option<Reason>>,
-    /// How long pages of scans are on their way.
+    /// Delay of scan pages.
     pub(crate) page_delay_ms: AtomicU64,
-    /// The same, added for those that are read at a version that the scan has already.
+    /// Extra delay of pages read at a version that the scan has already fixed.
     pub(crate) later_page_delay_ms: AtomicU64,
-    /// Pages that any replica could have read.
+    /// Number of page requests that any replica could have served.
     pub(crate) pages_behind: AtomicUsize,
-    /// The lowest unanswered sequence that the last put on its way has named.
+    /// The client watermark of the last forwarded put.
     pub(crate) last_mark: AtomicU64,
 }
 
@@ -175,7 +175,7 @@ impl Forwarder for Wire {
     }
 }
 
-/// A newer map that a refresh finds, once.
+/// A map source whose next refresh finds a newer map.
 #[derive(Default)]
 pub(crate) struct Source {
     pub(crate) newer: Mutex<Option<v1::ShardMap>>,
@@ -193,7 +193,7 @@ impl MapSource for Source {
     }
 }
 
-/// A disk that is full when the test says so.
+/// A write gate that reports a full disk on demand.
 #[derive(Default)]
 pub(crate) struct Gate(pub(crate) AtomicBool);
 
@@ -227,7 +227,8 @@ pub(crate) struct Nodes {
     _dir: tempfile::TempDir,
 }
 
-/// The map: four shards, the keyspaces `system`, `default` (whole keys) and `rows` (entity up to `/`).
+/// Returns a map with four shards and the keyspaces `system`, `default` (whole keys) and `rows`
+/// (entity up to `/`).
 pub(crate) fn shard_map(epoch: u64) -> v1::ShardMap {
     let replica =
         |shard: u64, node| v1::Replica { id: 100 + shard, node, role: 1, ..Default::default() };
@@ -270,7 +271,7 @@ pub(crate) fn shard_map(epoch: u64) -> v1::ShardMap {
 }
 
 impl Nodes {
-    /// Both nodes, with every shard led.
+    /// Starts both nodes and waits for all leaders.
     pub(crate) async fn start() -> Nodes {
         let dir = tempfile::tempdir().expect("a scratch directory");
         let (wires, clock) = (Arc::new(Wires::default()), Arc::new(TestClock::default()));
@@ -345,7 +346,7 @@ async fn start(id: u64, dir: &Path, wires: &Arc<Wires>, clock: &Arc<TestClock>) 
     Node { router, map: cache, source, gate, draining, metrics, host, log, stop }
 }
 
-/// Polls until it holds.
+/// Polls until the condition holds.
 pub(crate) async fn until(mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(20);
     while !holds() {
@@ -354,7 +355,7 @@ pub(crate) async fn until(mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Lets time pass for all timers at once, of a runtime of one thread.
+/// Advances all timers. Requires a single-threaded runtime.
 pub(crate) async fn pass(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
@@ -380,7 +381,7 @@ impl Node {
         }
     }
 
-    /// Has a shard's group take in a read replica that nobody has. Returns the group's epoch.
+    /// Adds a nonexistent read replica to a shard's group. Returns the new epoch.
     pub(crate) async fn add_learner(&self, shard: u64) -> u64 {
         let group = self.host.group(ShardId(shard)).expect("it is here");
         let deadline = Instant::now() + Duration::from_secs(20);
@@ -388,7 +389,7 @@ impl Node {
         added.expect("a healthy group")
     }
 
-    /// The value of a key of `default`.
+    /// Reads a key in `default`.
     pub(crate) async fn value(&self, key: &str) -> Option<String> {
         let answer = self.get(get(key)).await.expect("a read");
         answer.entry.map(|entry| String::from_utf8_lossy(&entry.value).into_owned())
@@ -404,14 +405,14 @@ pub(crate) fn put(key: &str, value: &str) -> v1::PutRequest {
     v1::PutRequest { key, value, ..Default::default() }
 }
 
-/// The shard that holds a key of a keyspace.
+/// Returns the shard that owns a key.
 pub(crate) fn shard_of(keyspace: &str, key: &str) -> u64 {
     let map = ShardMap::from_proto(&shard_map(1)).expect("a valid map");
     let keyspace = map.keyspace(keyspace).expect("one of the three");
     map.locate_key(keyspace, key.as_bytes()).id.0
 }
 
-/// A key of `default` that lives on this shard.
+/// Returns a key of `default` in this shard.
 pub(crate) fn key_on(shard: u64) -> String {
     let keys = (0..).map(|number| format!("key-{number}"));
     keys.into_iter().find(|key| shard_of("", key) == shard).expect("every shard has keys")

@@ -1,6 +1,6 @@
-//! What callers are told of writes that failed, on every way in and wherever it went wrong. Proxies and libraries
-//! send again by themselves what was answered `UNAVAILABLE`, some also what was `CANCELLED`: a write that may have
-//! been applied is never answered so.
+//! Tests the status of failed writes for every entry point and failure. Proxies and libraries retry
+//! `UNAVAILABLE` automatically, and some also `CANCELLED`, so a write that may have been applied
+//! must never get these codes.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use tonic::{Code, Request, Status};
 use crate::service_kv::serve;
 use crate::service_nodes::{Nodes, put, shard_of};
 
-/// What a caller waits: longer than the node goes on trying, so that its own word comes first.
+/// The caller's timeout; longer than the node's retries, so that the node's error arrives first.
 const TIMEOUT_MS: u64 = 20_000;
 
 #[derive(Clone, Copy, Debug)]
@@ -36,7 +36,7 @@ enum Way {
 const WAYS: [Way; 6] =
     [Way::Put, Way::Delete, Way::Write, Way::RangeAtOnce, Way::RangeInSteps, Way::Pipeline];
 
-/// Keys of a shard that the other node leads.
+/// Returns keys of a shard that the other node leads.
 fn keys(name: &str) -> Vec<String> {
     let keys = (0..).map(|number| format!("{name}-{number}"));
     keys.filter(|key| shard_of("", key) == 4).take(WAYS.len()).collect()
@@ -49,13 +49,13 @@ fn in_time<T>(message: T) -> Request<T> {
     request
 }
 
-/// Of this one key.
+/// Returns a delete-range for exactly this key.
 fn range(key: &str) -> v1::DeleteRangeRequest {
     let (start, end) = (key.to_owned().into(), format!("{key}\0").into());
     v1::DeleteRangeRequest { start, end, ..Default::default() }
 }
 
-/// Changes a key, by this way in. `token`: that with which steps go on.
+/// Changes a key through one entry point. `token` resumes a delete-range in steps.
 async fn change(
     nodes: &Nodes,
     mut kv: KvServiceClient<Channel>,
@@ -84,7 +84,8 @@ async fn change(
             Ok(())
         }
         Way::RangeInSteps => {
-            // It goes on until the time is up: behind the socket the end of that would be a race.
+            // Call it directly: it retries until the deadline, which would race with the socket's
+            // timeout.
             let told = |fault: Fault| told(fault.to_status());
             let call = Call::client(Some(Duration::from_millis(500)));
             let delete = v1::DeleteRangeRequest { resume_token: token, ..range(key) };
@@ -99,7 +100,7 @@ async fn change(
                 v1::PipelineRequest { id: 1, timeout_ms: TIMEOUT_MS, needs: 0, operation };
             let requests = v1::PipelineRequests { requests: vec![request] };
             let answers = kv.pipeline(stream::iter([requests])).await.map_err(told)?;
-            // A node that shuts down ends the stream, and says nothing.
+            // A draining node ends the stream without a response.
             let Some(answers) = answers.into_inner().message().await.map_err(told)? else {
                 return Ok(());
             };
@@ -113,7 +114,7 @@ async fn change(
     }
 }
 
-/// More than there will be, or none.
+/// Returns an unlimited count, or zero.
 fn many(on: bool) -> usize {
     if on { usize::MAX } else { 0 }
 }
@@ -124,7 +125,7 @@ async fn what_others_repeat_by_themselves_was_not_applied() {
     let (channel, _) = serve(&nodes).await;
     let kv = KvServiceClient::new(channel);
     type Fail = fn(&Nodes, bool);
-    // The last one can't be taken back.
+    // Draining comes last because it cannot be undone.
     let places: [(&str, Fail); 4] = [
         ("cut-off", |nodes, on| nodes.wires.cut.store(on, Ordering::SeqCst)),
         ("lost", |nodes, on| nodes.wires.lose.store(many(on), Ordering::SeqCst)),

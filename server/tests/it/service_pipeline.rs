@@ -1,5 +1,5 @@
-//! Pipelines whose callers do not take their answers, or ask for too much at once: what they hold counts,
-//! is bounded, and is given back.
+//! Tests pipelines whose callers do not read responses or send too much: their memory is counted,
+//! bounded and released.
 
 use coracle_proto::limits::{DEADLINE_MAX, MESSAGE_BYTES_MAX, PIPELINE_IN_FLIGHT_MAX};
 use coracle_proto::reason::{Fault, Reason};
@@ -15,7 +15,7 @@ use crate::service_nodes::{Nodes, get, key_on, pass, put, shard_of, until};
 
 const ALL: u64 = PIPELINE_IN_FLIGHT_MAX as u64;
 
-/// Operations with the ids from `first`.
+/// Batches operations, with ids starting at `first`.
 fn together(first: u64, operations: impl Iterator<Item = Operation>) -> v1::PipelineRequests {
     let request = |(id, operation)| v1::PipelineRequest {
         id,
@@ -26,7 +26,7 @@ fn together(first: u64, operations: impl Iterator<Item = Operation>) -> v1::Pipe
     v1::PipelineRequests { requests: (first..).zip(operations).map(request).collect() }
 }
 
-/// So many reads of a key whose value has so many bytes.
+/// Returns `count` reads of a key whose value has `value` bytes.
 async fn reads(
     nodes: &Nodes,
     count: usize,
@@ -42,7 +42,7 @@ async fn client(nodes: &Nodes) -> KvServiceClient<Channel> {
     KvServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// With and without an end of what is asked.
+/// Returns a request stream that either ends or stays open.
 fn asked(
     messages: Vec<v1::PipelineRequests>,
     ends: bool,
@@ -66,11 +66,11 @@ async fn caller_that_takes_nothing_loses_its_stream_and_what_waits_for_it_is_giv
         until(|| admission.in_flight().0 == 0).await;
         let held = admission.in_flight().1;
         assert!(held > (count as u64 - 20) * value as u64, "{held} bytes wait for their caller");
-        // Its watch may have begun before the last answer was taken.
+        // The idle timer may have started before the last response was read.
         for _ in 0..3 {
             pass(DEADLINE_MAX).await;
         }
-        // Beside what is in the connection's buffer nothing is left.
+        // Only the connection's buffer remains.
         until(|| admission.in_flight().1 < held / 4).await;
         let told = loop {
             match answers.message().await {
@@ -99,7 +99,7 @@ async fn operations_that_wait_for_their_turn_count() {
     let mut answers = kv.pipeline(asked(messages, true)).await.unwrap().into_inner();
     let mut ids: Vec<u64> = Vec::new();
     let admission = nodes.one.router.admission().clone();
-    // Not taken: all answers to the reads; most of the writes have to wait for them.
+    // The responses to the reads are unread, so most writes must wait.
     let answered = ALL * (2 << 10);
     until(|| admission.in_flight().0 == 0 && admission.in_flight().1 > answered).await;
     while let Some(together) = answers.message().await.unwrap() {
@@ -185,7 +185,7 @@ async fn gets_that_come_together_are_answered_as_each_alone() {
     for key in keys.iter().step_by(2) {
         nodes.one.put(put(key, key)).await.unwrap();
     }
-    // Behind them what one shard here cannot answer, among what it can.
+    // Append gets that a local shard cannot serve as part of its batch.
     let astray = v1::Route { shard: 2, shard_epoch: 1 };
     let any = v1::ReadOptions { consistency: v1::Consistency::Any.into(), ..Default::default() };
     let others = [
@@ -207,7 +207,7 @@ async fn gets_that_come_together_are_answered_as_each_alone() {
     let page = nodes.one.metrics.render();
     let counted = "method=\"Get\",code=\"OK\",reason=\"\"} 91";
     assert!(page.contains(counted), "each counts, whatever its way: {page}");
-    // Those of shard 1 took one look. Those of shard 2 went their own ways: among them is one that is astray.
+    // Shard 1's gets ran as one batch. Shard 2's ran singly, because one of them is misrouted.
     let on = |shard| keys.iter().filter(|key| shard_of("", key) == shard).count();
     let looks =
         format!("coracle_stage_duration_seconds_count{{stage=\"read\"}} {}\n", 1 + on(2) + 1);

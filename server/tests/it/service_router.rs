@@ -1,4 +1,4 @@
-//! Where requests go and what comes back: local, one hop on, lost on the way, refused.
+//! Tests request routing: local, forwarded, lost and refused requests.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ fn increment(key: &str, id: Option<v1::RequestId>) -> Operation {
     Operation::Write(v1::WriteRequest { operations, request_id: id, ..Default::default() })
 }
 
-/// Makes a node that nobody reaches a voter of shard 3.
+/// Makes an unreachable node a voter of shard 3.
 fn add_a_voter_on_node_9(nodes: &Nodes) {
     let mut map = shard_map(2);
     map.nodes.push(v1::Node { id: 9, ..map.nodes[0].clone() });
@@ -72,7 +72,7 @@ async fn lost_answer_is_asked_for_again_and_the_write_applied_once() {
     nodes.stop().await;
 }
 
-/// It was cut off, and whoever leads by now knows what became of the write.
+/// The silent node was partitioned, and the new leader knows the write's outcome.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_silent_node_is_given_up_as_soon_as_another_leads() {
     let nodes = Nodes::start().await;
@@ -85,14 +85,14 @@ async fn a_silent_node_is_given_up_as_soon_as_another_leads() {
         assert!(nodes.one.map.observe_leader(shard, 51, NodeId(9)));
     };
     let (written, ()) = tokio::join!(nodes.one.ask(increment(&key, None)), elected);
-    // Node 9 is not there, and so node 2 is asked again.
+    // Node 9 does not exist, so node 2 is tried again.
     let Answer::Write(written) = written.unwrap() else { panic!("a write's answer") };
     assert_eq!(written.results[0].counter, 1);
     nodes.stop().await;
 }
 
-/// A node that started after the election knows nobody but the leader of before, which may take long to open its
-/// replicas, or hang while it does.
+/// A node that started after the election knows only the previous leader, which may be slow to open
+/// its replicas, or hang.
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_knows_no_leader_is_not_asked_again_and_again() {
     let nodes = Nodes::start().await;
@@ -103,7 +103,7 @@ async fn whoever_knows_no_leader_is_not_asked_again_and_again() {
     let written = nodes.one.put(put(&key, "v")).await.expect("the other voter leads");
     assert_eq!(written.served.map(|served| served.node), Some(2));
     assert_eq!(nodes.wires.forwards.load(Ordering::SeqCst), 2);
-    // However far away the other one is: it is not given up for whom it was asked instead of.
+    // A slow voter is not abandoned in favour of the node that it replaced as the target.
     nodes.wires.get_delay_ms.store(300, Ordering::SeqCst);
     assert_eq!(nodes.one.value(&key).await.as_deref(), Some("v"));
     assert_eq!(nodes.wires.forwards.load(Ordering::SeqCst), 4);
@@ -171,7 +171,7 @@ async fn nothing_is_passed_on_twice_or_against_the_callers_will() {
     assert_eq!((answer.id, error.reason.as_str()), (1, "NOT_LEADER"));
     assert_eq!(nodes.wires.forwards.load(Ordering::SeqCst), 0);
 
-    // The leader's hint, once the map has it.
+    // The error carries a leader hint once the map has one.
     nodes.one.map.observe_leader(coracle_proto::shard_map::ShardId(3), 1, nodes.two.router.node());
     let fault = nodes.one.router.execute(Operation::Get(get(&key)), &call).await.unwrap_err();
     assert_eq!(fault.text(metadata::LEADER_ADDR), Some("node-2:7400"));
@@ -179,13 +179,13 @@ async fn nothing_is_passed_on_twice_or_against_the_callers_will() {
     nodes.stop().await;
 }
 
-/// Whoever passes a request on drops the fields that it does not know.
+/// A forwarding node drops fields that it does not know.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_request_needs_is_asked_of_every_node_that_it_passes() {
     let nodes = Nodes::start().await;
     let newer = Call::client(None).needing(1 << 40);
     let key = key_on(3);
-    // As by a node that knows the feature.
+    // Act as a node that supports the feature.
     let write = nodes.one.router.execute(Operation::Put(put(&key, "v")), &newer);
     let fault = write.await.unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::Unsupported, Outcome::NotApplied));
@@ -211,7 +211,7 @@ async fn stale_routes_are_refused_and_true_ones_served() {
     };
     routed(1, 0).await.unwrap();
     routed(1, 1).await.unwrap();
-    // A change of the members that the map here does not show yet: the arc is the same.
+    // A membership change that the local map lacks leaves the arc unchanged.
     routed(1, 2).await.unwrap();
     for (shard, epoch) in [(2, 1), (3, 1), (9, 1)] {
         let fault = routed(shard, epoch).await.unwrap_err();
@@ -235,7 +235,7 @@ async fn a_change_of_the_members_refuses_no_read() {
     for key in &keys {
         nodes.one.put(put(key, "v")).await.unwrap();
     }
-    // Each group takes a learner in; no map says so yet.
+    // Each group adds a learner, which no map shows yet.
     assert_eq!((nodes.one.add_learner(1).await, nodes.two.add_learner(3).await), (2, 2));
     for (key, consistency) in keys.iter().flat_map(|key| {
         use v1::Consistency::{Any, Linearizable, Session};
@@ -247,7 +247,7 @@ async fn a_change_of_the_members_refuses_no_read() {
         let answer = answer.unwrap_or_else(|fault| panic!("{key} {consistency:?}: {fault}"));
         assert_eq!(&answer.entry.unwrap().value[..], b"v");
     }
-    // A write was planned on what is no more so: its caller looks again.
+    // A write with the old epoch is refused, so that its caller refreshes the route.
     let written = v1::PutRequest { route: route(&keys[0]), ..put(&keys[0], "w") };
     let fault = nodes.one.put(written).await.unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::StaleRoute, Outcome::NotApplied));
@@ -500,7 +500,7 @@ async fn session_reads_wait_for_what_the_session_has_seen() {
     let served = found.served.unwrap();
     assert!(found.entry.is_some() && served.index >= put.index);
     assert_eq!(served.judged_at, 7 << 60, "no earlier than the session has seen");
-    // Nobody waits for what the shard never had, whichever replica is asked.
+    // No replica waits for an index that the shard never had.
     for node in [&nodes.one, &nodes.two] {
         let began = Instant::now();
         let fault = node.get(in_session(put.index + 1_000, 0)).await.unwrap_err();

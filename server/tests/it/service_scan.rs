@@ -1,4 +1,5 @@
-//! Scans over four shards on two nodes: order, bounds, one version, resuming, long runs of deleted keys.
+//! Tests scans over four shards on two nodes: order, bounds, a single version, resuming, and long
+//! runs of tombstones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -14,7 +15,7 @@ use coracle_server::scan::{PAGE_TIME, Scan};
 
 use crate::service_nodes::{Node, Nodes, key_on, put, shard_of};
 
-/// All pages of a scan.
+/// Returns all pages of a scan.
 pub(crate) async fn pages(
     node: &Node,
     request: v1::ScanRequest,
@@ -31,7 +32,7 @@ pub(crate) fn keys(pages: &[v1::ScanResponse]) -> Vec<Bytes> {
     pages.iter().flat_map(|page| &page.entries).map(|entry| entry.key.clone()).collect()
 }
 
-/// Keys of `default` over all shards, each with its value.
+/// Writes keys of `default` across all shards, and returns them with their values.
 pub(crate) async fn fill(node: &Node, count: usize) -> BTreeMap<Bytes, Bytes> {
     let mut all = BTreeMap::new();
     let value = "v".repeat(200);
@@ -106,7 +107,7 @@ async fn neighbours_that_are_all_of_one_shard_come_whole() {
     for key in &keys_there {
         nodes.one.put(put(key, "v")).await.unwrap();
     }
-    // One shard has many times its share of them.
+    // One shard supplies far more than its share of the keys.
     for limit in [1, 2, 50, 100] {
         let found = pages(&nodes.one, v1::ScanRequest { limit, ..scan() }).await.unwrap();
         let wanted: Vec<_> = keys_there.iter().take(limit as usize).cloned().collect();
@@ -139,7 +140,7 @@ async fn scan_resumes_anywhere_at_its_version_with_nothing_missing_or_twice() {
             token = page.resume_token.clone();
             let done = page.done;
             found.push(page);
-            // Whoever scans must not see what is written meanwhile.
+            // The scan must not see concurrent writes.
             let late = format!("k0{turn:03}x");
             nodes.one.put(put(&late, "late")).await.unwrap();
             nodes.two.put(put("k0100", "changed")).await.unwrap();
@@ -217,7 +218,7 @@ async fn short_scan_puts_one_question_to_each_shard() {
     let all = fill(&nodes.one, 40).await;
     for _ in 0..10 {
         nodes.one.put(put("k0007", "changed")).await.unwrap();
-        // The write may be ahead of the clock by a moment, as behind a scan.
+        // After a scan, a write's version may be slightly ahead of the clock.
         tokio::time::sleep(Duration::from_millis(5)).await;
         let before = nodes.wires.forwards.load(Ordering::SeqCst);
         let found = pages(&nodes.two, scan()).await.unwrap();
@@ -273,7 +274,7 @@ async fn write_rows(node: &Node, first: usize, kind: fn() -> v1::operation::Kind
 #[tokio::test(flavor = "multi_thread")]
 async fn long_deleted_run_is_passed_in_pages_of_bounded_time_each_resumed_elsewhere() {
     let nodes = Nodes::start().await;
-    // Three pages of one shard and more, with nothing to show.
+    // More than three shard pages of tombstones.
     for first in (0..100_000).step_by(1_000) {
         let gone = || v1::operation::Kind::Delete(v1::DeleteOperation {});
         write_rows(&nodes.one, first, gone).await;
@@ -283,7 +284,7 @@ async fn long_deleted_run_is_passed_in_pages_of_bounded_time_each_resumed_elsewh
         nodes.one.put(v1::PutRequest { keyspace: "rows".into(), ..put(key, "v") }).await.unwrap();
     }
     let mut expected: Vec<_> = around.iter().map(|key| Bytes::from(key.clone())).collect();
-    // A page of the gap takes longer than a scan's page may.
+    // Each shard page of tombstones exceeds the time limit of a scan page.
     nodes.wires.page_delay_ms.store(2 * PAGE_TIME.as_millis() as u64, Ordering::SeqCst);
     let away = if shard_of("rows", "r/") <= 2 { &nodes.two } else { &nodes.one };
     for reverse in [false, true] {

@@ -1,5 +1,5 @@
-//! Scans as clients read them, over four shards on two nodes: readers that stop, the places that they hold, versions that are
-//! kept for them.
+//! Tests scan streams over four shards on two nodes: stalled readers, their scan slots, and the
+//! versions pinned for them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use crate::service_nodes::{Node, Nodes, key_on, pass, put, until};
 use crate::service_scan::{fill, keys, pages, scan};
 
-/// A scan as a client's stream reads it.
+/// Opens a scan as a client stream does.
 async fn open(
     node: &Node,
     exec: &RealExec,
@@ -47,7 +47,7 @@ async fn reader_that_stops_holds_nothing_and_then_gets_exactly_the_rest() {
         assert_eq!((requests, admission.scans_open()), (0, 1), "no request between two pages");
         assert!(ahead > 64 << 10, "{ahead} bytes were read ahead");
         until(|| admission.in_flight() == (0, 0)).await;
-        // The next pages are read anew: at the version of the first.
+        // The dropped pages are read again, at the first page's version.
         nodes.one.put(put("k0200x", "late")).await.unwrap();
         nodes.one.put(put("k0300", "changed")).await.unwrap();
         while let Some(page) = reader.next().await.unwrap() {
@@ -127,7 +127,7 @@ async fn a_node_that_has_just_started_sends_scans_elsewhere_at_once() {
     admission.set_starting(true);
     let refused = open(&nodes.one, &exec, scan(), None).await.err().unwrap();
     assert_eq!((refused.reason, refused.retry_after_ms), (Reason::TooStale, 0));
-    // Pages that another node asks for are of a shard that it believes to be here.
+    // Only new scans are refused: other nodes request pages of shards that they expect here.
     assert_eq!(admission.scans_open(), 0);
     admission.set_starting(false);
     let found = open(&nodes.one, &exec, scan(), None).await.unwrap().next().await.unwrap();
@@ -147,7 +147,7 @@ impl Nodes {
     }
 }
 
-/// Writes down what is kept. The first time, the shards are others by then.
+/// A record of pin requests. The first one fails with a stale route.
 #[derive(Default)]
 struct Noted {
     made: usize,
@@ -194,7 +194,7 @@ async fn version_is_kept_on_all_shards_though_nobody_reads_until_the_reader_goes
     let mine = Arc::strong_count(&new);
     drop(reader);
     until(|| Arc::strong_count(&new) < mine).await;
-    // One entity's scan has one shard's pages, and never pins.
+    // A scan of one entity reads one shard and never pins.
     let row = v1::ScanRequest { keyspace: "rows".into(), prefix: "r/".into(), ..scan() };
     let mine = Arc::strong_count(&new);
     let mut reader = open(&nodes.one, &exec, row, Some(new.clone())).await.unwrap();
@@ -203,8 +203,8 @@ async fn version_is_kept_on_all_shards_though_nobody_reads_until_the_reader_goes
     nodes.stop().await;
 }
 
-/// Reads a shard of node one at a version ahead of the clock: scans that begin within the next half second are at it
-/// or above, and what other shards proposed is too low.
+/// Fixes a future version on a shard of node one. Scans in the next half second must read at or
+/// above it, so the other shards' versions are too low.
 async fn read_ahead(nodes: &Nodes) -> u64 {
     let ahead = (nodes.one.router.now_ms() + 450) << 16;
     let route = Some(v1::Route { shard: 1, shard_epoch: 0 });
@@ -248,7 +248,7 @@ async fn version_is_kept_while_the_first_page_is_on_its_way() {
     nodes.stop().await;
 }
 
-/// The pins of the server, counted.
+/// The server's pins, with a call counter.
 struct CountedPins(Box<dyn Pins>, Arc<AtomicUsize>);
 
 impl Pins for CountedPins {
@@ -270,14 +270,14 @@ impl Pins for CountedPins {
     }
 }
 
-/// Lets the clock go beyond half of the history and then beyond all of it, with writes on every shard,
-/// and with time for the scan to pin its version in between, while nobody reads.
+/// Advances the clock past half of the retention, then past all of it, writing to every shard.
+/// Gives the idle scan time to pin its version in between.
 async fn let_history_pass(nodes: &Nodes, looked: Option<&AtomicUsize>) {
     for _ in 0..2 {
         nodes.clock.advance(Duration::from_secs(40));
         if let Some(looked) = looked {
             let before = looked.load(Ordering::SeqCst);
-            // One look may have begun before.
+            // One pin check may have started before the clock advanced.
             until(|| looked.load(Ordering::SeqCst) >= before + 2).await;
         }
         for shard in 1..=4 {
@@ -309,7 +309,7 @@ async fn scan_over_several_shards_outlives_the_history() {
     }
     assert_eq!(keys(&pages), all);
     assert!(pages.iter().all(|page| page.version == pages[0].version));
-    // Held by nothing but the pins: they run out, and nobody goes on with it any more.
+    // Only the pins kept the version. They expire, because the scan no longer renews them.
     nodes.clock.advance(Duration::from_secs(120));
     for shard in 1..=4 {
         nodes.one.put(put(&key_on(shard), "last")).await.unwrap();
@@ -317,7 +317,7 @@ async fn scan_over_several_shards_outlives_the_history() {
     let read = Some(v1::ReadOptions { at_version: pages[0].version, ..Default::default() });
     let gone = self::pages(&nodes.one, v1::ScanRequest { read, ..request.clone() }).await;
     assert_eq!(gone.unwrap_err().reason, Reason::VersionGone);
-    // Without pins the same scan loses its version on the way.
+    // Without pins the same scan loses its version midway.
     let mut loose = open(&nodes.two, &exec, request, None).await.unwrap();
     loose.next().await.unwrap().unwrap();
     let_history_pass(&nodes, None).await;

@@ -1,5 +1,5 @@
-//! Requests over a split, on two nodes whose maps learn of it late. Finds a key that is asked of the wrong half
-//! for ever, a scan that misses or repeats keys, and a session that reads what is older than it has seen.
+//! Tests requests across a split, on two nodes with stale maps. Catches a key that is routed to the
+//! wrong half forever, a scan that misses or repeats keys, and a stale session read.
 
 use std::time::Duration;
 
@@ -17,11 +17,11 @@ use tokio::time::Instant;
 
 use crate::service_nodes::{Nodes, get, key_on, put, shard_map, shard_of, until};
 
-/// Shard 2, on node 1, which is split in the middle; its child.
+/// The shard on node 1 that is split in the middle, and its child.
 const PARENT: u64 = 2;
 const CHILD: u64 = 5;
 
-/// Splits on node 1. Nobody's map knows.
+/// Splits the shard on node 1 without updating any map.
 async fn split(nodes: &Nodes) -> Split {
     let map = ShardMap::from_proto(&shard_map(1)).expect("a valid map");
     let arc = map.shard(ShardId(PARENT)).and_then(|shard| shard.arc).expect("of the ring");
@@ -39,7 +39,7 @@ async fn split(nodes: &Nodes) -> Split {
     split.expect("a healthy group")
 }
 
-/// The map with the split in it.
+/// Returns the map after the split.
 fn newer(split: &Split) -> v1::ShardMap {
     let mut map = shard_map(2);
     let parent = map.shards.iter_mut().find(|shard| shard.id == PARENT).expect("it is there");
@@ -65,7 +65,7 @@ fn tell(nodes: &Nodes, split: &Split) {
     }
 }
 
-/// Keys of what was shard 2, of the half that the child holds.
+/// Returns keys that moved from shard 2 to the child.
 fn keys_of_child(split: &Split) -> impl Iterator<Item = String> {
     let map = ShardMap::from_proto(&newer(split)).expect("a valid map");
     let keys = (0..).map(|n| format!("k{n:04}"));
@@ -85,7 +85,7 @@ async fn requests_find_the_child_as_soon_as_the_map_knows_it() {
     let split = split(&nodes).await;
     let key = keys_of_child(&split).next().expect("one of many");
     assert_eq!(shard_of("", &key), PARENT, "as the maps have it");
-    // The group knows it before any map does.
+    // The group knows of the split before any map does.
     let route = Some(v1::Route { shard: PARENT, shard_epoch: 1 });
     let early = nodes.one.put(v1::PutRequest { route, ..put(&key, "early") }).await;
     let served = early.expect("its node holds the child").served;
@@ -102,7 +102,7 @@ async fn requests_find_the_child_as_soon_as_the_map_knows_it() {
     }
     let answer = nodes.two.put(put(&key, "new")).await.expect("a write");
     assert_eq!(answer.served.map(|served| served.shard), Some(CHILD));
-    // One that names the old route is told so.
+    // A request with the old route is now refused.
     let route = Some(v1::Route { shard: PARENT, shard_epoch: 1 });
     let stale = nodes.one.put(v1::PutRequest { route, ..put(&key, "x") }).await;
     assert_eq!(stale.expect_err("another shard's").reason, Reason::StaleRoute);
@@ -138,7 +138,7 @@ async fn a_scan_goes_on_over_a_split_with_nothing_missing_or_twice() {
             if pages == 1 {
                 let split = split(&nodes).await;
                 tell(&nodes, &split);
-                // What is written since is not of the scan.
+                // Later writes are invisible to the scan.
                 let key = keys_of_child(&split).nth(3).expect("one of many");
                 nodes.one.put(put(&format!("{key}-late"), &value)).await.expect("a write");
                 scan.rest();
@@ -159,7 +159,7 @@ async fn a_session_is_served_by_who_has_gone_through_what_it_has_seen() {
     let key = keys_of_child(&split).next().expect("one of many");
     tell(&nodes, &split);
     nodes.one.put(put(&key, "new")).await.expect("a write");
-    // How a session that has seen these shards is served: by what is at hand, or by the leader's word.
+    // Returns whether a session with this mark is served from local state, without a read index.
     let epoch = split.child.epoch;
     let at_hand = async |shard: u64, epoch: u64, route: u64| {
         let mut token = SessionToken::default();

@@ -1,4 +1,4 @@
-//! Tests of how nodes find each other: seeds, gossip, new addresses, commands, cuts.
+//! Tests peer discovery: seeds, gossip, address changes, commands and injected partitions.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -62,7 +62,7 @@ async fn a_node_that_comes_back_elsewhere_is_followed() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 3).await;
     nodes[2].stop().await;
-    // It reaches only the first node; the second hears of it by gossip.
+    // The node reaches only node 1; node 2 learns its address by gossip.
     net.ways("m3", "n2:1", |way| way.silent = true);
     let _back = Node::start(&net, settings(moved(3, 2), &[known(1, 1)])).await;
     let begun = Instant::now();
@@ -83,7 +83,7 @@ async fn a_cluster_whose_nodes_all_come_back_elsewhere_finds_itself() {
     let mut nodes = Vec::new();
     for id in 1..=3 {
         let node = Node::start(&net, settings(moved(id, 2), &remembered)).await;
-        // One address that is right, known to all.
+        // All nodes have one correct seed address.
         node.transport.dial_seed("m2:1");
         nodes.push(node);
     }
@@ -101,7 +101,7 @@ async fn nodes_without_a_cluster_meet_and_are_let_in() {
     let mut nodes = Vec::new();
     for id in 1..=3 {
         let node = Node::start(&net, settings(unborn(id), &[])).await;
-        // Only the first is known; the third still hears of the second.
+        // Node 1 is the only seed, but node 3 still learns of node 2.
         node.transport.dial_seed("n1:1");
         nodes.push(node);
     }
@@ -111,7 +111,7 @@ async fn nodes_without_a_cluster_meet_and_are_let_in() {
         assert!(node.transport.peers().is_empty());
     }
 
-    // Init runs on the third: it takes an identity and hands them to the others.
+    // Init runs on the third node, which takes an identity and assigns the others theirs.
     for (node, id) in [(&nodes[2], 1), (&nodes[0], 2), (&nodes[1], 3)] {
         if id > 1 {
             let address = node.transport.own().peer_address;
@@ -136,7 +136,7 @@ async fn nodes_without_a_cluster_meet_and_are_let_in() {
     .await;
 }
 
-/// As a headless service has it: one name for all pods, each of which finds itself first.
+/// Models a headless service: one name for all pods, each of which resolves itself first.
 #[tokio::test(start_paused = true)]
 async fn a_seed_that_is_the_name_of_all_nodes_isolates_none() {
     let net = MemoryNet::default();
@@ -148,7 +148,7 @@ async fn a_seed_that_is_the_name_of_all_nodes_isolates_none() {
         node.transport.dial_seed("all:1");
         nodes.push(node);
     }
-    // The first has met only itself for long when the name stands for the others too.
+    // The name resolves only to node 1 for a long time, then to another node too.
     tokio::time::sleep(Duration::from_secs(30)).await;
     nodes[1].stop().await;
     nodes[2].stop().await;
@@ -157,7 +157,7 @@ async fn a_seed_that_is_the_name_of_all_nodes_isolates_none() {
     let fourth = Node::start(&net, settings(unborn(4), &[])).await;
     until("the first finds the fourth", || nodes[0].transport.strangers() == [unborn(4)]).await;
 
-    // A member is found as well, and a name is no obstacle for commands.
+    // Members are discovered too, and commands accept a name.
     fourth.transport.set_identity("c", NodeId(4));
     let adopt = Adopt { cluster_id: "c".into(), node: 1, hash_seed: 0 };
     let to = Target::Address("all:1".into());
@@ -178,14 +178,14 @@ async fn what_is_forgotten_stays_away_and_makes_room() {
     nodes[0].transport.forget(NodeId(1));
     assert_eq!(*nodes[0].notes.forgotten.lock(), [NodeId(3)], "once, and never itself");
     let ids_of = |at: usize| ids(&nodes[at].transport.peers());
-    // The second still tells of it, and it dials by itself.
+    // Node 2 still gossips about the removed node, which also keeps dialling.
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!((ids_of(0), ids_of(1)), (vec![2], vec![1, 3]));
     unreachable(nodes[2].ask(1, Lane::Appends, "hello", LONG).await);
     unreachable(nodes[0].ask(3, Lane::Appends, "hello", LONG).await);
     assert!(nodes[0].transport.silence(NodeId(3)).is_none());
 
-    // As many as a directory holds come and go, and there is room for the next.
+    // Add and remove more nodes than the peer directory holds.
     for id in 10..2_000 {
         nodes[0].transport.set_known(&known(id, 1));
         assert!(ids_of(0).contains(&id), "{id}");

@@ -1,4 +1,4 @@
-//! Tests of the first frame, and of bytes that are not what they should be.
+//! Tests the handshake and the handling of malformed input.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -36,7 +36,7 @@ fn frame(message: &impl Message) -> Vec<u8> {
     frame
 }
 
-/// A connection from outside, that says what it likes.
+/// Opens a raw connection to n1 on the in-memory network.
 async fn connect(net: &MemoryNet) -> Box<dyn Stream> {
     net.host("outside").connect("n1:1").await.expect("n1 listens")
 }
@@ -107,7 +107,7 @@ async fn a_rolled_back_or_copied_directory_is_refused() {
     }
     assert_eq!(here.transport.peers()[0].start_count, 6);
 
-    // The refused one learns who took its place.
+    // The refused node learns which start superseded it.
     let copy = Node::start(&net, settings(known(2, 5), &[known(1, 1)])).await;
     until("the copy hears of the other", || !copy.notes.superseded.lock().is_empty()).await;
     assert_eq!(copy.notes.superseded.lock()[0].start_count, 6);
@@ -119,7 +119,7 @@ async fn a_later_start_waits_until_the_one_that_is_connected_is_gone() {
     let here = Node::start(&net, settings(known(1, 1), &[])).await;
     let (original, _) = greet(&net, &hello(known(2, 5), 1)).await;
     let copy = hello(known(2, 6), 1);
-    // Others may have let it in, and tell of it.
+    // Other nodes may have accepted the later start and gossip about it.
     let gossip = Hello { known: vec![known(2, 7)], ..hello(known(3, 1), 1) };
     for said in [&copy, &gossip, &copy] {
         let (_stream, answer) = greet(&net, said).await;
@@ -159,7 +159,7 @@ async fn a_copy_is_a_guest_and_takes_no_place_until_it_is_whole() {
         let memory = answer.memory.expect("of this cluster");
         (memory.connected, memory.gone)
     };
-    // Somebody may hear the original still, or it is paused.
+    // The original may still be reachable from another node, or paused.
     assert_eq!(ask().await, (true, false));
     drop(original);
     until("it is gone", || here.transport.status()[0].accepted.is_empty()).await;
@@ -184,7 +184,8 @@ async fn a_copy_takes_members_as_guests_too() {
     }
 }
 
-/// A cluster was killed, copied, and starts elsewhere: its nodes know each other, at addresses where nobody is.
+/// A cluster was killed, copied and started elsewhere, so its nodes know only each other's old
+/// addresses.
 #[tokio::test(start_paused = true)]
 async fn a_copy_at_a_new_address_is_greeted_until_it_is_known_there() {
     let net = MemoryNet::default();
@@ -208,11 +209,12 @@ async fn a_copy_at_a_new_address_is_greeted_until_it_is_known_there() {
     }
     nodes[0].reach(2).await;
     nodes[1].reach(1).await;
-    // Whoever decides later is not to take them for nodes that were started again.
+    // Later decisions must not mistake these nodes for ordinary restarts.
     assert!(nodes[0].transport.was_copy(NodeId(2)) && nodes[1].transport.was_copy(NodeId(1)));
 }
 
-/// A cloned machine has its original among its seeds, and greets it: that says nothing of who the others talk to.
+/// A clone has its original as a seed. Its handshake does not show which of the two the peers
+/// accept.
 #[tokio::test(start_paused = true)]
 async fn a_clone_that_greets_its_original_ends_it_not() {
     let net = MemoryNet::default();
@@ -226,7 +228,7 @@ async fn a_clone_that_greets_its_original_ends_it_not() {
     }
     assert_eq!(*here.notes.superseded.lock(), []);
     assert_eq!(*here.notes.reminded.lock(), [], "it tells what it has heard of itself");
-    // Whoever has let it in says so.
+    // A peer that has accepted the clone reports it.
     let clone = KnownNode { incarnation: 1, ..known(1, 6) };
     let _stream = greet(&net, &Hello { known: vec![clone.clone()], ..hello(known(2, 2), 1) }).await;
     assert_eq!(*here.notes.superseded.lock(), [clone]);
@@ -242,7 +244,7 @@ async fn a_node_whose_address_was_forgotten_is_reminded_all_the_same() {
     assert_eq!(answer.memory.expect("of this cluster").starts, [start]);
 }
 
-/// Addresses go from one node to another, and whoever has not heard of it greets the wrong one.
+/// Addresses get reassigned, so a peer with a stale address sends its handshake to the wrong node.
 #[tokio::test(start_paused = true)]
 async fn what_is_remembered_of_another_node_is_nobodys_own() {
     let net = MemoryNet::default();
@@ -269,7 +271,7 @@ async fn a_process_that_counts_on_from_a_later_start_stays_connected() {
     until("the others have heard", || is_known(0) && is_known(2)).await;
     for (from, to) in [(0, 2), (1, 1), (1, 3), (2, 2)] {
         nodes[from].reach(to).await;
-        // A connection that was not there before.
+        // The bulk lane needs a new connection.
         until("a new connection stands", || {
             let mut answer = nodes[from].ask(to, Lane::Bulk, "hello", LONG);
             let _ = poll(&mut answer);
@@ -311,11 +313,12 @@ async fn a_node_is_not_taken_for_another_that_had_its_address() {
     let here = Node::start(&net, settings(known(1, 1), &[])).await;
     let (_stream, answer) = greet(&net, &hello(known(2, 1), 3)).await;
     assert_eq!(answer.refused, "this is node 1, not 3");
-    // Refused, but of this cluster: what it says of itself is good.
+    // The peer is refused but belongs to this cluster, so its own details are recorded.
     assert_eq!(here.transport.peers(), [known(2, 1)]);
 }
 
-/// The older connection may still hold questions: none may come after one of the newer connection.
+/// The older connection may still hold requests; none may be delivered after one from the newer
+/// connection.
 #[tokio::test(start_paused = true)]
 async fn a_newer_connection_takes_the_place_of_the_older_one() {
     let net = MemoryNet::default();
@@ -329,7 +332,7 @@ async fn a_newer_connection_takes_the_place_of_the_older_one() {
     until("the older one is heard", || here.notes.asked() == ["older"]).await;
     let (mut newer, answer) = greet(&net, &hello(known(2, 1), 1)).await;
     assert!(answer.refused.is_empty());
-    // Whether it is noticed at once or not: it is not heard any more.
+    // This write may or may not fail, but it must not be delivered.
     let _ = older.write_all(&question("too late")).await;
     newer.write_all(&question("newer")).await.expect("open");
     until("the newer one is heard", || here.notes.asked().contains(&"newer".into())).await;
@@ -423,13 +426,13 @@ async fn garbage_never_harms() {
             greet(&net, &hello(known(3, 1), 1)).await.0
         };
         if round % 2 == 0 {
-            // A right frame around wrong bytes gets as far as the decoder.
+            // Garbage in a valid frame reaches the decoder.
             let mut framed = u32::try_from(garbage.len()).expect("small").to_be_bytes().to_vec();
             framed.extend(crc32fast::hash(&garbage).to_be_bytes());
             framed.extend(garbage);
             garbage = framed;
         }
-        // It may be closed in the middle.
+        // The node may close the connection midway.
         let _ = stream.write_all(&garbage).await;
     }
     assert_eq!(nodes[0].ask(2, Lane::Appends, "well?", LONG).await.expect("well"), "well?");

@@ -1,4 +1,4 @@
-//! Tests of asking: order, bounds, timeouts, coalescing, and what a break does.
+//! Tests peer requests: order, limits, timeouts, coalescing and broken connections.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ async fn questions_of_one_lane_arrive_in_the_order_of_asking() {
         let bodies: Vec<_> = (0..500).map(|i| format!("{lane:?} {i}")).collect();
         let mut answers: Vec<_> =
             bodies.iter().map(|body| nodes[0].ask(2, lane, body, LONG)).collect();
-        // The order is that of `ask`, not that of awaiting.
+        // Requests are ordered by the calls to `ask`, not by when they are awaited.
         answers.reverse();
         for (answer, body) in join_all(answers).await.into_iter().zip(bodies.iter().rev()) {
             assert_eq!(answer.expect("answered"), body.as_bytes());
@@ -94,7 +94,7 @@ async fn a_node_that_died_is_unreachable_at_once_and_found_when_it_is_back() {
     let begun = Instant::now();
     let why = unreachable(nodes[0].ask(2, Lane::Appends, "hello", LONG).await);
     assert!(begun.elapsed().is_zero(), "waited to hear: {why}");
-    // By now the pauses between attempts are long; that the node greets ends them.
+    // The redial backoff is long by now; the node's handshake resets it.
     tokio::time::sleep(Duration::from_secs(10)).await;
     let begun = Instant::now();
     let _back = Node::start(&net, settings(known(2, 2), &[known(1, 1)])).await;
@@ -113,13 +113,13 @@ async fn a_greeting_ends_the_pause_between_attempts() {
     unreachable(nodes[0].ask(2, Lane::Appends, "hello", LONG).await);
     net.ways("n1", "n2:1", |way| way.refused = false);
     let begun = Instant::now();
-    // The second node dials anew, and so it greets.
+    // Node 2 redials, which sends a handshake.
     net.break_connections("n1:1");
     nodes[0].reach(2).await;
     assert!(begun.elapsed() < Duration::from_millis(60), "{:?}", begun.elapsed());
 }
 
-/// No reset comes from a cut cable: only silence.
+/// A cut cable causes silence, not a reset.
 #[tokio::test(start_paused = true)]
 async fn a_silent_peer_times_out_and_its_connections_are_given_up() {
     let net = MemoryNet::default();
@@ -142,7 +142,8 @@ async fn a_silent_peer_times_out_and_its_connections_are_given_up() {
     assert!(healed.elapsed() < Duration::from_millis(1100), "{:?}", healed.elapsed());
 }
 
-/// A write that waits for the first connection to a node is told as refused, and not as one that may have been applied.
+/// A write that waits for the first connection fails as not sent, rather than with an unknown
+/// outcome.
 #[tokio::test(start_paused = true)]
 async fn what_had_not_left_is_told_as_not_sent() {
     let net = MemoryNet::default();
@@ -192,7 +193,7 @@ async fn what_is_under_way_is_bounded_in_bytes_for_each_lane() {
         "other lane"
     );
 
-    // Who does not wait any more gives the room back, sent or not.
+    // A dropped request releases its bytes, whether or not it was sent.
     waiting.truncate(6);
     let held = nodes[0].ask(2, Lane::Bulk, &body, LONG);
     drop(waiting);
@@ -213,7 +214,7 @@ async fn what_is_under_way_is_bounded_in_number() {
     let why = unreachable(nodes[0].ask(2, Lane::Control, "one more", LONG).await);
     assert!(why.contains("4096 questions"), "{why}");
     drop(waiting);
-    // Here they are withdrawn; there they are still being answered, and more are refused.
+    // The sender has cancelled the requests, but the receiver still handles them and refuses more.
     let why = unreachable(nodes[0].ask(2, Lane::Control, "one more", LONG).await);
     assert!(why.contains("being answered"), "{why}");
 }
@@ -234,7 +235,7 @@ async fn heartbeats_of_many_groups_leave_in_one_envelope_with_facts() {
     let nodes = cluster(&net, 2).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     net.ways("n1", "n2:1", |way| way.frames.clear());
-    // Both have told how they are, as soon as they were connected.
+    // Both nodes sent their facts on connecting.
     for (node, other) in [(0, 2), (1, 1)] {
         let heard = std::mem::take(&mut *nodes[node].notes.facts.lock());
         assert_eq!(heard, [(NodeId(other), other)]);
@@ -272,7 +273,7 @@ async fn a_vote_does_not_linger_and_takes_the_heartbeats_along() {
     assert!(begun.elapsed() < Duration::from_millis(1));
 }
 
-/// A slow link fills with what waits, not with one write for each question.
+/// A slow link carries batches of queued requests, not one write per request.
 #[tokio::test(start_paused = true)]
 async fn what_waits_leaves_together_and_large_messages_do_not_pile_into_one_frame() {
     let net = MemoryNet::default();

@@ -1,7 +1,7 @@
-//! A network in memory, for the tests of the transport.
+//! Provides an in-memory network for the transport tests.
 //!
-//! Owns links between named hosts that can go silent, be slow, or damage what passes, and that count
-//! the frames. Does not decide anything by itself.
+//! Links between named hosts record their frames, and a test can make them drop, delay or corrupt
+//! data.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,17 +14,17 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
 
-/// What happens on the way from one host to another.
+/// The faults and recorded frames of one direction of a link.
 #[derive(Clone, Default)]
 pub(crate) struct Way {
-    /// Nothing arrives, nothing breaks.
+    /// Whether data is dropped without breaking the connection.
     pub(crate) silent: bool,
-    /// Nobody listens: only of the way forth, and only for new connections.
+    /// Whether new connections are refused; applies only to the outbound direction.
     pub(crate) refused: bool,
     pub(crate) delay: Duration,
-    /// One bit of the next bytes is flipped.
+    /// Whether to flip one bit of the next data.
     pub(crate) damage: bool,
-    /// Bodies of all frames that passed, keep-alives left out.
+    /// Bodies of all delivered frames, except keep-alives.
     pub(crate) frames: Vec<Vec<u8>>,
 }
 
@@ -34,7 +34,7 @@ struct World {
     /// By dialling host and address dialled, then direction: `true` from the dialler.
     ways: BTreeMap<(String, String, bool), Way>,
     breaks: BTreeMap<String, u64>,
-    /// Names that stand for the addresses of several hosts.
+    /// Names that resolve to several addresses.
     names: BTreeMap<String, Vec<String>>,
 }
 
@@ -43,12 +43,12 @@ struct World {
 pub(crate) struct MemoryNet(Arc<Mutex<World>>);
 
 impl MemoryNet {
-    /// The network as one host sees it.
+    /// Returns one host's handle to the network.
     pub(crate) fn host(&self, name: &str) -> Arc<dyn Net> {
         Arc::new(Host { net: self.clone(), name: name.to_owned() })
     }
 
-    /// Changes or reads the way of what `from`'s connections to `address` carry: forth, or back.
+    /// Accesses one direction of the connections that `from` dials to `address`.
     pub(crate) fn way<T>(
         &self,
         from: &str,
@@ -60,19 +60,19 @@ impl MemoryNet {
         of(self.0.lock().ways.entry(key).or_default())
     }
 
-    /// Both directions of the connections that `from` dials to `address`.
+    /// Accesses both directions of the connections that `from` dials to `address`.
     pub(crate) fn ways(&self, from: &str, address: &str, mut of: impl FnMut(&mut Way)) {
         for forth in [true, false] {
             self.way(from, address, forth, &mut of);
         }
     }
 
-    /// Breaks all connections to `address`, as a process that dies does. New ones are let through.
+    /// Breaks all connections to `address`, as a process crash does. New connections succeed.
     pub(crate) fn break_connections(&self, address: &str) {
         *self.0.lock().breaks.entry(address.to_owned()).or_default() += 1;
     }
 
-    /// From now on a name stands for these addresses.
+    /// Makes a name resolve to these addresses.
     pub(crate) fn set_name(&self, name: &str, addresses: &[&str]) {
         let addresses = addresses.iter().map(|address| (*address).to_owned()).collect();
         self.0.lock().names.insert(name.to_owned(), addresses);
@@ -89,7 +89,7 @@ struct Host {
 }
 
 impl Host {
-    /// A host's own address comes first, as glibc has it.
+    /// Resolves a name. The host's own address comes first, as with glibc.
     fn addresses(&self, address: &str) -> Vec<String> {
         let known = self.net.0.lock().names.get(address).cloned();
         let mut addresses = known.unwrap_or_else(|| vec![address.to_owned()]);
@@ -149,7 +149,7 @@ impl Listener for MemoryListener {
     }
 }
 
-/// Carries one connection until an end closes it or it is broken.
+/// Relays one connection until it is closed or broken.
 async fn relay(
     net: MemoryNet,
     name: String,

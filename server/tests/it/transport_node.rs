@@ -1,6 +1,6 @@
-//! A node under test: a transport whose groups note what they are asked and answer on demand.
+//! Provides a test node: a transport whose fake groups record requests and respond on demand.
 //!
-//! Owns the answers and the notes. The network stands in `transport_net`.
+//! The network is in `transport_net`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +25,7 @@ use crate::transport_net::MemoryNet;
 
 pub(crate) const LONG: Duration = Duration::from_secs(20);
 
-/// What a node was asked and told.
+/// The requests and events that a node received.
 #[derive(Default)]
 pub(crate) struct Notes {
     pub(crate) questions: Mutex<Vec<(NodeId, Bytes)>>,
@@ -38,13 +38,14 @@ pub(crate) struct Notes {
     pub(crate) reminded: Mutex<Vec<(NodeId, Memory)>>,
     /// Whether the node's data directory is a copy.
     pub(crate) copied: AtomicBool,
-    /// The questions that are held.
+    /// Release signals of the held requests.
     held: Mutex<Vec<oneshot::Sender<()>>>,
     node: u64,
 }
 
 impl Inbound for Notes {
-    /// "hold…" waits for `release`, "never…" for ever, "refuse…" is not taken; all else comes back.
+    /// Echoes the request, except that "hold…" waits for `release`, "never…" hangs, and "refuse…"
+    /// fails.
     fn question(
         &self,
         from: NodeId,
@@ -86,7 +87,7 @@ impl Inbound for Notes {
 }
 
 impl Notes {
-    /// Lets the question that was held last be answered.
+    /// Releases the most recently held request.
     pub(crate) fn release_last(&self) {
         let last = self.held.lock().pop().expect("a question is held");
         last.send(()).expect("its answer is awaited");
@@ -143,7 +144,7 @@ pub(crate) struct Node {
     ended: CancellationToken,
 }
 
-/// A member of cluster "c" that says it began for the `start_count`th time.
+/// Describes a member of cluster "c" with the given start count.
 pub(crate) fn known(node: u64, start_count: u64) -> KnownNode {
     KnownNode {
         node,
@@ -167,7 +168,7 @@ pub(crate) fn settings(own: KnownNode, others: &[KnownNode]) -> Settings {
 }
 
 impl Node {
-    /// Starts a node; its host in the network is what its peer address begins with.
+    /// Starts a node on the host named in its peer address.
     pub(crate) async fn start(net: &MemoryNet, settings: Settings) -> Self {
         let address = settings.own.peer_address.clone();
         let host = net.host(address.split(':').next().expect("the part before the port"));
@@ -198,7 +199,7 @@ impl Node {
         self.transport.ask(to, lane, Bytes::copy_from_slice(body.as_bytes()), timeout)
     }
 
-    /// Asks until there is an answer: the connection may have to come first.
+    /// Retries a request until it succeeds; the connection may not exist yet.
     pub(crate) async fn reach(&self, to: u64) {
         let deadline = Instant::now() + LONG;
         while let Err(error) = self.ask(to, Lane::Appends, "reach", LONG).await {
@@ -208,7 +209,7 @@ impl Node {
     }
 }
 
-/// Nodes 1 to `count` that know each other.
+/// Starts nodes 1 to `count` and waits until they reach each other.
 pub(crate) async fn cluster(net: &MemoryNet, count: u64) -> Vec<Node> {
     let all: Vec<_> = (1..=count).map(|node| known(node, 1)).collect();
     let mut nodes = Vec::new();
@@ -223,7 +224,7 @@ pub(crate) async fn cluster(net: &MemoryNet, count: u64) -> Vec<Node> {
     nodes
 }
 
-/// Waits until it holds.
+/// Polls until the condition holds.
 pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + LONG;
     while !holds() {

@@ -1,4 +1,4 @@
-//! The transport over TCP, on this machine.
+//! Tests the transport over loopback TCP.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! Wrong clocks: nodes that start, join, lead and restart with clocks that are off by seconds to days,
-//! and are set right again. One wrong clock of three hinders nobody; behind all of them being set right,
-//! writes are taken and keys expire when their time has come.
+//! Tests nodes that start, join, lead and restart with clocks that are off by seconds to days. One
+//! wrong clock of three must not affect availability. After all clocks are corrected, writes must
+//! succeed and keys must expire on time.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -13,19 +13,20 @@ use crate::chaos::clock;
 
 const HOUR: i64 = 3_600;
 const DAY: i64 = 24 * HOUR;
-/// So long a wrong clock is borne.
+/// Time for which a clock stays wrong.
 const LASTS: Duration = Duration::from_secs(5);
-/// What a leader has heard of others' clocks is older than it goes by: longer than a term's first moments.
+/// Time for which a node leads before its clock jumps, so that the clock samples from the start of
+/// its term have expired.
 const LED: Duration = Duration::from_secs(16);
-/// A key lives for so long, and is gone some seconds later.
+/// TTL of the test keys, and how much later they must be gone.
 const TTL: Duration = Duration::from_secs(1);
 const GONE_MAX: Duration = Duration::from_secs(5);
-/// A node compares its clock with others' as soon as it runs and hears them.
+/// Timeout for detecting skew. A node compares clocks as soon as it reaches its peers.
 const NOTICED_MAX: Duration = Duration::from_secs(10);
-/// Versions may be that far ahead of the clocks, or behind: clocks may differ by half a second, and a new leader
-/// stamps above what the last one may have.
+/// Allowed offset between versions and real time: clocks may differ by half a second, and a new
+/// leader starts above the previous version ceiling.
 const STAMPS_OFF_MS: i64 = 1_000;
-/// Keys of all shards.
+/// Enough keys to cover all shards.
 const KEYS: usize = 16;
 const POLL: Duration = Duration::from_millis(100);
 
@@ -66,7 +67,7 @@ pub(super) const CASES: &[Case] = &[
         is_quick: true,
         play: |room| Box::pin(all_wrong(room, vec![2 * HOUR; 3])),
     },
-    // Clocks that go ahead were always borne: what bears those that go back must not hinder them.
+    // The handling of backward jumps must not break forward jumps.
     Case {
         name: "all-behind",
         what: "all clocks were a day behind, and are right after a restart",
@@ -89,13 +90,14 @@ fn set(scene: &Scene, at: usize, seconds: i64) -> Result<(), Broke> {
     scene.clocks[at].set(seconds).map_err(Broke::Untried)
 }
 
-/// The node runs by a wrong clock, or the case is none.
+/// Waits until the node detects its skew; otherwise the case is inconclusive.
 async fn is_noticed(scene: &Scene, at: usize, seconds: i64) -> Result<(), Broke> {
     let noticed = clock::is_noticed(scene.cluster.http(at), seconds, NOTICED_MAX).await;
     noticed.map_err(Broke::Untried)
 }
 
-/// Most clocks are right, so versions are, on every shard.
+/// Checks that versions follow real time on every shard, as they must while most clocks are
+/// correct.
 async fn stamps_are_right(scene: &mut Scene, when: &str) -> Result<(), Broke> {
     let off = stamps_off_ms(scene).await.map_err(|why| format!("{when}: {why}"))?;
     if off.iter().any(|ms| ms.abs() > STAMPS_OFF_MS) {
@@ -104,7 +106,7 @@ async fn stamps_are_right(scene: &mut Scene, when: &str) -> Result<(), Broke> {
     Ok(())
 }
 
-/// By how much new versions are ahead of the machine's clock.
+/// Returns how far new versions are ahead of the machine's clock.
 async fn stamps_off_ms(scene: &Scene) -> Result<Vec<i64>, String> {
     let now_ms = || {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -145,7 +147,7 @@ async fn leads(room: Room) -> Result<Shown, Broke> {
     let mut scene = Scene::open(&room, &opening(vec![0; 3])).await?;
     let played = async {
         leads_and_strays(&mut scene, 2, DAY).await?;
-        // Not before: requests that others hand on to a leader tell it the time.
+        // Start the load only now: forwarded requests give the leader clock samples.
         scene.load(&room).await?;
         is_borne(&mut scene, 2, DAY).await?;
         leads_and_strays(&mut scene, 0, -HOUR).await?;
@@ -155,14 +157,14 @@ async fn leads(room: Room) -> Result<Shown, Broke> {
     scene.end(played).await
 }
 
-/// The node has led everything for a while when its clock jumps.
+/// Lets a node lead all shards for a while, then shifts its clock.
 async fn leads_and_strays(scene: &mut Scene, at: usize, seconds: i64) -> Result<(), Broke> {
     scene.cluster.lead_all(at).await?;
     scene.pass(LED).await?;
     set(scene, at, seconds)
 }
 
-/// It knows, is named, and hinders nobody. Then its clock is set right.
+/// Checks that the skew is detected, reported and harmless, then corrects the clock.
 async fn is_borne(scene: &mut Scene, at: usize, seconds: i64) -> Result<(), Broke> {
     let when = format!("with n{}'s clock {seconds:+} s off", at + 1);
     is_noticed(scene, at, seconds).await?;
@@ -174,7 +176,8 @@ async fn is_borne(scene: &mut Scene, at: usize, seconds: i64) -> Result<(), Brok
     is_right(scene).await
 }
 
-/// Nobody can know that most clocks are wrong: time follows them, and goes on when they are set right.
+/// A majority of wrong clocks is undetectable: cluster time follows them, and must keep advancing
+/// after they are corrected.
 async fn jumps(room: Room) -> Result<Shown, Broke> {
     let mut scene = Scene::open(&room, &opening(vec![0; 3])).await?;
     let played = async {
@@ -216,7 +219,7 @@ async fn restarts(room: Room) -> Result<Shown, Broke> {
         let at = scene.join(&room, &opening(vec![0, 0, 0, 7 * DAY]))?;
         scene.start(at)?;
         let when = "beside a new node that is a week ahead";
-        // The others have noticed theirs: clocks can be set wrong here.
+        // Clock injection has worked for the other nodes, so a miss here is a violation.
         let noticed = clock::is_noticed(scene.cluster.http(at), 7 * DAY, NOTICED_MAX).await;
         noticed.unwrap_or_else(|why| scene.wrong(format!("{when}: {why}")));
         scene.go_on(when, 3 * LASTS).await?;
@@ -252,7 +255,7 @@ async fn all_wrong(room: Room, clocks: Vec<i64>) -> Result<Shown, Broke> {
     scene.end(played).await
 }
 
-/// All clocks are right: writes are taken, keys expire, and all is well.
+/// Checks that, with correct clocks, writes succeed, keys expire and the cluster is healthy.
 async fn is_right(scene: &mut Scene) -> Result<(), Broke> {
     let when = "with right clocks";
     scene.flows(when, BACK_MAX).await?;
@@ -261,7 +264,7 @@ async fn is_right(scene: &mut Scene) -> Result<(), Broke> {
     scene.well(when).await
 }
 
-/// Some keys, so that all shards are asked.
+/// Checks that keys expire on all shards.
 async fn expires(scene: &mut Scene) -> Result<(), Broke> {
     let client = scene.cluster.client().clone();
     let keys: Vec<String> = (0..KEYS).map(|number| format!("expires-{number}")).collect();

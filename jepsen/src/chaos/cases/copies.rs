@@ -1,6 +1,6 @@
-//! Directories from copies: restored ones of every age, clones beside their originals, a whole cluster that
-//! is started elsewhere. A copy has forgotten what its node promised since; no acknowledged write may be
-//! lost by that, and nobody's help be needed.
+//! Tests copied data directories: restored backups of any age, clones that run alongside their
+//! originals, and a whole relocated cluster. A copy lacks what its node acknowledged later. This
+//! must not lose an acknowledged write or require an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -13,20 +13,21 @@ use super::scene::{BACK_MAX, Opening, Scene, untried};
 use super::{Broke, Case, Room, Shown};
 use crate::chaos::shell;
 
-/// Load between a copy and what comes of it.
+/// Duration of the load between taking a copy and using it.
 const LASTS: Duration = Duration::from_secs(3);
-/// A clone is started so long, again and again, by its supervisor.
+/// Time for which the supervisor keeps restarting a clone.
 const CLONED: Duration = Duration::from_secs(9);
-/// Whom a node believes at all, it believes within this.
+/// Time within which a node trusts a peer, if it ever does.
 const HEARD: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
-/// One of two that are the same node has ended for good within this, also where both have started as often.
+/// Time within which one of two duplicates must exit permanently, even if their start counts are
+/// equal.
 const ONE_LEFT: Duration = Duration::from_secs(30);
-/// What a node writes into a directory that it does not start from again.
+/// Marker file in a data directory from which a node refuses to start again.
 const REFUSED: &str = "REFUSED";
-/// Of disks that are put back: room for what a node keeps in a case.
+/// Size of disks that are reverted: enough for a node's data in one case.
 const DISK_BYTES: u64 = 384 << 20;
-/// Keys of the cluster that is copied whole.
+/// Number of keys in the relocated cluster.
 const KEYS: usize = 300;
 
 pub(super) const CASES: &[Case] = &[
@@ -124,7 +125,7 @@ fn copy(from: &Path, to: &Path) -> Result<(), Broke> {
     shell::run(&words).map(drop).map_err(Broke::Untried)
 }
 
-/// Copies a directory at one moment, as a snapshot of its disk does.
+/// Takes a point-in-time copy of a data directory, like a disk snapshot.
 fn snapshot(scene: &Scene, at: usize, name: &str) -> Result<PathBuf, Broke> {
     let to = scene.dir.join(name);
     scene.cluster.pause(at, true).map_err(Broke::Untried)?;
@@ -133,7 +134,7 @@ fn snapshot(scene: &Scene, at: usize, name: &str) -> Result<PathBuf, Broke> {
     copied.map(|()| to)
 }
 
-/// The node has what the copy holds, and nothing else.
+/// Kills a node and replaces its data directory with a copy.
 fn restore(scene: &mut Scene, at: usize, from: &Path) -> Result<(), Broke> {
     scene.kill(at)?;
     let dir = scene.cluster.dir(at);
@@ -141,7 +142,7 @@ fn restore(scene: &mut Scene, at: usize, from: &Path) -> Result<(), Broke> {
     copy(from, dir)
 }
 
-/// The others serve, all is well by itself, and then the node is as good as any.
+/// Starts the node and checks that the cluster keeps serving and recovers unaided.
 async fn comes_back(scene: &mut Scene, at: usize, when: &str) -> Result<(), Broke> {
     scene.start(at)?;
     scene.flows(when, BACK_MAX).await?;
@@ -154,7 +155,7 @@ async fn restored(scene: &mut Scene) -> Result<(), Broke> {
     scene.pass(LASTS).await?;
     restore(scene, 2, &taken)?;
     comes_back(scene, 2, "with n3 from a copy").await?;
-    // Now it is half of a majority.
+    // Make the restored node necessary for a majority.
     scene.kill(0)?;
     scene.flows("with n3 from a copy, and n1 away", BACK_MAX).await?;
     scene.pass(LASTS).await?;
@@ -167,7 +168,8 @@ async fn forgotten(scene: &mut Scene) -> Result<(), Broke> {
     remember(scene).await
 }
 
-/// It ends before it leads, and n2 hangs so long: would n3 believe it, these two went on without what they lack.
+/// n1 returns while n2 is paused, and is killed before it can lead. If that contact let n3 rejoin,
+/// n2 and n3 would continue without the writes they lack.
 async fn reminded(scene: &mut Scene) -> Result<(), Broke> {
     forget(scene).await?;
     scene.cluster.pause(1, true).map_err(Broke::Untried)?;
@@ -189,18 +191,18 @@ async fn reminded(scene: &mut Scene) -> Result<(), Broke> {
     remember(scene).await
 }
 
-/// Of what was acknowledged last, nobody who runs knows: n1 is away, and n2 and n3 lack it.
+/// Leaves the latest acknowledged writes on no running node: n1 is down, and n2 and n3 lack them.
 async fn forget(scene: &mut Scene) -> Result<(), Broke> {
     let taken = snapshot(scene, 2, "copy")?;
     scene.kill(1)?;
     scene.flows("with n2 away", BACK_MAX).await?;
-    // What is acknowledged now, n1 and n3 hold.
+    // Only n1 and n3 store the writes acknowledged now.
     scene.pass(LASTS).await?;
     scene.kill(0)?;
     restore(scene, 2, &taken)?;
     scene.start(2)?;
     scene.start(1)?;
-    // Nobody who runs remembers it. They may refuse, and must not make up another truth.
+    // n2 and n3 may refuse requests, but must not start a divergent history.
     scene.pass(2 * LASTS).await
 }
 
@@ -226,7 +228,7 @@ async fn older(scene: &mut Scene) -> Result<(), Broke> {
     Ok(())
 }
 
-/// Such a copy looks like the disk after a power cut: only the others know what is missing.
+/// A reverted disk looks like one after a power cut: only the peers can detect the loss.
 async fn reverted(scene: &mut Scene) -> Result<(), Broke> {
     let taken = scene.dir.join("volume.img");
     scene.cluster.pause(2, true).map_err(Broke::Untried)?;
@@ -239,7 +241,8 @@ async fn reverted(scene: &mut Scene) -> Result<(), Broke> {
     comes_back(scene, 2, "with n3's disk as it was").await
 }
 
-/// Nothing is missing, so nothing is made anew. It was always so: what finds copies must not find one here.
+/// A moved directory lacks nothing, so rollback detection must not trigger and no replica may be
+/// recreated.
 async fn killed(scene: &mut Scene) -> Result<(), Broke> {
     let before = replicas(scene, 2).await?;
     scene.kill(2)?;
@@ -283,7 +286,7 @@ async fn cloned(scene: &mut Scene) -> Result<(), Broke> {
     scene.well("with the original started again").await
 }
 
-/// Either may stay. The other one ends for good, and the cluster does not notice.
+/// Either duplicate may survive. The other must exit permanently, without affecting the cluster.
 async fn replaced(scene: &mut Scene) -> Result<(), Broke> {
     scene.kill(2)?;
     scene.may_end(2);
@@ -306,9 +309,10 @@ async fn replaced(scene: &mut Scene) -> Result<(), Broke> {
     scene.well("with one of them left").await
 }
 
-/// Each node's directory is copied when none runs: that is a backup. It was always good: what finds copies must not refuse it.
+/// Copies all data directories while no node runs. This is a valid backup, which rollback detection
+/// must accept.
 async fn moved(room: Room, in_order: bool) -> Result<Shown, Broke> {
-    // Beside it: the logs of all cases are looked for at one depth.
+    // Use a sibling directory, because logs are collected at a fixed depth.
     let dir = room.dir.with_extension("before");
     let before = Room { dir, program: room.program.clone(), ..room };
     std::fs::create_dir(&before.dir).map_err(untried)?;

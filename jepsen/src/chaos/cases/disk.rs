@@ -1,5 +1,6 @@
-//! Disks without room: filled by the load, by somebody else, by compactions and by snapshots, and given
-//! room again. While one of three is full the others serve; behind room all is well by itself.
+//! Tests disks filled by the load, another program, compactions or snapshots. While one disk of
+//! three is full, the other nodes must serve. Once space is freed, the cluster must recover
+//! unaided.
 
 use std::time::Duration;
 
@@ -16,23 +17,24 @@ use super::{Broke, Case, Room, Shown};
 use crate::measure::foretold::SENT;
 use crate::measure::moves;
 
-/// Room for what a node keeps in a case, with its reserve of 64 MiB.
+/// Disk size: enough for a node's data in one case and its 64 MiB reserve.
 const DISK_BYTES: u64 = 384 << 20;
-/// A disk that is smaller than the reserve, and empty: no plan takes it for a full one.
+/// Size of a disk that is below the reserve while empty, so that placement does not consider it
+/// full.
 const SMALL_BYTES: u64 = 64 << 20;
-/// What is left where there is some room, and less than the reserve.
+/// An amount of free space that is above zero but below the reserve.
 const LOW_BYTES: u64 = 32 << 20;
-/// A node looks at its disk, and tells others, within this.
+/// Time for a node to check its disk and notify its peers.
 const NOTICED: Duration = Duration::from_secs(3);
-/// So long a full disk is borne.
+/// Time for which a disk stays full.
 const LASTS: Duration = Duration::from_secs(6);
-/// A balancer has found a new node, and given it something, within this.
+/// Time for the balancer to discover a new node and assign it a replica.
 const SPREAD: Duration = Duration::from_secs(15);
-/// Values that fill disks, how many are under way, and how long each is tried.
+/// Value size, concurrency and timeout of the writes that fill disks.
 const VALUE_BYTES: usize = 256 << 10;
 const UNDER_WAY: usize = 8;
 const TRIED: Duration = Duration::from_secs(10);
-/// Nobody needs so long to write what these disks hold.
+/// Timeout for filling a disk; well above the time needed.
 const POUR_MAX: Duration = Duration::from_secs(40);
 
 pub(super) const CASES: &[Case] = &[
@@ -81,7 +83,7 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 fn opening() -> Opening {
-    // Short logs: who was away for long needs snapshots.
+    // Keep logs short, so that a node that was down needs snapshots.
     let settings = ["storage.log_segment_bytes=2MiB", "storage.log_bytes_target=8MiB"];
     Opening {
         nodes: 3,
@@ -103,7 +105,7 @@ async fn play(
     scene.end(played).await
 }
 
-/// Who leads the meta group.
+/// Returns the index of the meta group's leader.
 async fn leader(scene: &Scene) -> Result<usize, Broke> {
     let leaders = scene.cluster.leaders().await;
     let meta = leaders.get(&ShardId(0)).ok_or("nobody leads the meta group".to_owned())?;
@@ -118,7 +120,7 @@ fn leave(scene: &mut Scene, at: usize, bytes: u64) -> Result<(), Broke> {
     scene.disks[at].leave(bytes).map_err(Broke::Untried)
 }
 
-/// There is room again, and all is well by itself.
+/// Frees disk space and checks that the cluster recovers unaided.
 async fn give_room(scene: &mut Scene, full: &[usize]) -> Result<(), Broke> {
     for at in full {
         scene.disks[*at].empty().map_err(Broke::Untried)?;
@@ -127,7 +129,7 @@ async fn give_room(scene: &mut Scene, full: &[usize]) -> Result<(), Broke> {
     scene.well("with room again").await
 }
 
-/// One of three has no room: the others serve, once they have noticed.
+/// Checks that the other nodes serve once they have noticed the full disk.
 async fn others_serve(scene: &mut Scene, when: &str) -> Result<(), Broke> {
     scene.pass(NOTICED).await?;
     scene.flows(when, BACK_MAX - NOTICED).await?;
@@ -154,7 +156,7 @@ async fn joins(scene: &mut Scene, room: &Room) -> Result<(), Broke> {
         return Err(Broke::Untried(format!("n{} is no member after {SPREAD:?}", at + 1)));
     }
     others_serve(scene, "beside a new node under its reserve").await?;
-    // It may go as it came: nothing rests on it.
+    // Nothing may depend on the new node.
     scene.kill(at)?;
     others_serve(scene, "with that node gone").await?;
     scene.well("with that node gone").await
@@ -176,7 +178,7 @@ async fn all_full(scene: &mut Scene, _: &Room) -> Result<(), Broke> {
     scene.flow("with all disks full", (true, false), BACK_MAX).await?;
     for at in 0..3 {
         scene.kill(at)?;
-        // It may have made room by that.
+        // Killing the node may have freed space.
         fill(scene, at)?;
     }
     for at in 0..3 {
@@ -215,8 +217,8 @@ async fn load(scene: &mut Scene, room: &Room) -> Result<(), Broke> {
     give_room(scene, &[0, 1, 2]).await
 }
 
-/// Writes go on while the disks fill up, and every replica is to be rewritten. Compactions wait for room: no node ends
-/// for want of it.
+/// Compacts every replica under load on nearly full disks. Compactions must wait for free space; no
+/// node may exit for lack of it.
 async fn compaction(scene: &mut Scene, room: &Room) -> Result<(), Broke> {
     let mut filler = Filler::new(scene.cluster.client(), room);
     let poured = filler.pour(96 << 20).await;
@@ -267,7 +269,7 @@ async fn snapshot(scene: &mut Scene, room: &Room) -> Result<(), Broke> {
     }
 }
 
-/// Large values, as many as are asked for.
+/// Writer of large values.
 struct Filler {
     client: Client,
     noise: StdRng,
@@ -277,7 +279,7 @@ struct Filler {
 #[derive(Clone, Copy, Debug, Default)]
 struct Poured {
     bytes: u64,
-    /// A write was refused for want of room.
+    /// Whether a write was refused because a disk was full.
     is_full: bool,
 }
 
@@ -287,12 +289,12 @@ impl Filler {
         Filler { client: client.clone(), noise, written: 0 }
     }
 
-    /// Writes so many bytes, or until there is no room.
+    /// Writes `bytes` bytes, or until the disks are full.
     async fn pour(&mut self, bytes: u64) -> Poured {
         let (client, began, mut poured) = (&self.client, Instant::now(), Poured::default());
         let noise = &mut self.noise;
         let writes = (self.written..).map(|number| {
-            // Noise, or compression would leave nothing on the disk.
+            // Random data, so that it does not compress.
             let mut value = vec![0; VALUE_BYTES];
             noise.fill_bytes(&mut value);
             async move { client.put(format!("filler-{number}"), value).timeout(TRIED).await }
@@ -311,7 +313,7 @@ impl Filler {
         poured
     }
 
-    /// Deletes one of them.
+    /// Deletes one of the values.
     async fn delete(&self) -> Result<(), String> {
         let deleted = self.client.delete("filler-0").timeout(TRIED).await;
         deleted.map(drop).map_err(|error| error.to_string())

@@ -1,6 +1,6 @@
-//! A cluster of a case: its processes, their disks and clocks, a checked load, and a supervisor that
-//! starts again who has ended, as systemd does. Owns how long the cluster may take, and what is wrong in
-//! any case: a panic, an acknowledged write that is gone, a node that ends again and again.
+//! Runs the cluster of one case: processes, disks, clocks, a checked load, and a supervisor that
+//! restarts exited nodes as systemd does. Defines the recovery deadlines and the checks common to
+//! all cases: no panic, no lost write, no crash loop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,20 +18,20 @@ use crate::chaos::load::Load;
 use crate::chaos::{desk, site};
 use crate::cluster::process::{Cluster, Place, Setup, http_get};
 
-/// Reads and writes flow again within this, once nothing stands against it.
+/// Deadline for reads and writes to resume once nothing prevents them.
 pub(super) const BACK_MAX: Duration = Duration::from_secs(10);
-/// Every replica is where it belongs, and holds what it should, within this.
+/// Deadline for all replicas to be in place and caught up.
 pub(super) const WELL_MAX: Duration = Duration::from_secs(60);
-/// While they flow, no answer takes longer: some elections on a busy machine.
+/// Longest allowed gap between responses while available: a few elections on a busy machine.
 const GAP_MAX: Duration = Duration::from_secs(5);
 /// `RestartSec` of `deploy/coracle.service`.
 const RESTART: Duration = Duration::from_secs(2);
-/// A node that ends more often would go on with it.
+/// Number of exits above which a node counts as crash-looping.
 const ENDS_MAX: usize = 3;
 const POLL: Duration = Duration::from_millis(50);
-/// What judges losses, what was refused, and what was applied twice.
+/// Workloads that detect lost writes, refused writes that were applied, and duplicates.
 const WORKLOADS: &[&str] = &["register", "set", "counter"];
-/// Where the shipped defaults are one, this is a sixteenth.
+/// Server settings; the sizes are a sixteenth of the shipped defaults.
 const SETTINGS: &[&str] = &[
     "observability.log_filter=info,openraft=warn",
     "storage.log_segment_bytes=4MiB",
@@ -39,27 +39,27 @@ const SETTINGS: &[&str] = &[
     "storage.disk_reserve_bytes=64MiB",
 ];
 
-/// Nothing of these is left when nobody asks.
+/// Gauges that must be zero on an idle node.
 const HELD: &[&str] = &[
     "coracle_requests_in_flight",
     "coracle_memory_bytes{part=\"requests\"}",
     "coracle_memory_bytes{part=\"log_queue\"}",
 ];
 
-/// How a case begins.
+/// Initial configuration of a scenario.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Opening {
     pub(super) nodes: usize,
-    /// The size of each node's disk; none has one of its own where there is no size.
+    /// Size of each node's disk; `None` for plain directories.
     pub(super) disk_bytes: Option<u64>,
-    /// By how many seconds each node's clock is wrong; all are the machine's where there are none.
+    /// Clock offset of each node in seconds; empty to use the machine's clock.
     pub(super) clocks: Vec<i64>,
     pub(super) settings: Vec<String>,
-    /// Where the data directories come from, and that they hold a cluster.
+    /// Data directories of an existing cluster to start from.
     pub(super) copies: Vec<PathBuf>,
 }
 
-/// See the module.
+/// A running scenario.
 pub(super) struct Scene {
     began: Instant,
     pub(super) cluster: Cluster,
@@ -68,24 +68,24 @@ pub(super) struct Scene {
     pub(super) dir: PathBuf,
     program: PathBuf,
     load: Option<Load>,
-    /// Nodes that shall not run.
+    /// Nodes that are intentionally down.
     down: BTreeSet<usize>,
-    /// Nodes that may end as often as they like: their directory has a double.
+    /// Nodes with a duplicated data directory, which may exit any number of times.
     doubles: BTreeSet<usize>,
-    /// When the supervisor starts a node again.
+    /// Times at which the supervisor restarts exited nodes.
     again: BTreeMap<usize, Instant>,
     ends: BTreeMap<usize, Vec<String>>,
     told: Vec<String>,
     wrong: Vec<String>,
 }
 
-/// On loopback. A cluster from copies is elsewhere than the one that they were made of.
+/// Returns a node's loopback address. A copied cluster gets different addresses from its original.
 fn address(opening: &Opening, at: usize) -> Ipv4Addr {
     Ipv4Addr::new(127, 0, if opening.copies.is_empty() { 1 } else { 2 }, at as u8 + 1)
 }
 
 impl Scene {
-    /// Starts a cluster. That it does not become one in time is a finding.
+    /// Starts a cluster. Failing to form in time is a violation.
     pub(super) async fn open(room: &Room, opening: &Opening) -> Result<Scene, Broke> {
         let (mut disks, mut clocks, mut places) = (Vec::new(), Vec::new(), Vec::new());
         for at in 0..opening.nodes {
@@ -123,7 +123,7 @@ impl Scene {
         })
     }
 
-    /// Seats the clients. Their first writes have to succeed.
+    /// Starts the load. Its first writes must succeed.
     pub(super) async fn load(&mut self, room: &Room) -> Result<(), Broke> {
         let mut desks = desk::all(Instant::now());
         desks.retain(|desk| WORKLOADS.contains(&desk.name()));
@@ -132,7 +132,7 @@ impl Scene {
         self.flows("at first", BACK_MAX).await
     }
 
-    /// Another node, with a disk and a clock like the others'; [`Scene::start`] starts it.
+    /// Adds a node with a disk and a clock like the others; [`Scene::start`] starts it.
     pub(super) fn join(&mut self, room: &Room, opening: &Opening) -> Result<usize, Broke> {
         let at = self.cluster.len();
         let place = seat(room, opening, at, &mut self.disks, &mut self.clocks)?;
@@ -140,7 +140,7 @@ impl Scene {
         Ok(self.cluster.place(place))
     }
 
-    /// A process on a copy of another's directory, at an address of its own.
+    /// Adds a process that uses a copy of another node's directory at a new address.
     pub(super) fn add_clone(&mut self, dir: PathBuf) -> usize {
         let at = self.cluster.len();
         self.down.insert(at);
@@ -149,24 +149,24 @@ impl Scene {
         self.cluster.place(Place { address, dir, log, through: Vec::new() })
     }
 
-    /// From now on its directory has a double, and one of the two has to end.
+    /// Marks a node as duplicated: it or its clone has to exit.
     pub(super) fn may_end(&mut self, at: usize) {
         self.doubles.insert(at);
     }
 
-    /// How often a node has ended by itself.
+    /// Returns how often a node has exited on its own.
     pub(super) fn ends(&self, at: usize) -> usize {
         self.ends.get(&at).map_or(0, Vec::len)
     }
 
-    /// SIGTERM.
+    /// Stops a node with SIGTERM.
     pub(super) async fn stop(&mut self, at: usize) -> Result<(), Broke> {
         self.down.insert(at);
         self.again.remove(&at);
         Ok(self.cluster.terminate(at).await.map(drop)?)
     }
 
-    /// SIGKILL.
+    /// Kills a node with SIGKILL.
     pub(super) fn kill(&mut self, at: usize) -> Result<(), Broke> {
         self.down.insert(at);
         self.again.remove(&at);
@@ -178,17 +178,17 @@ impl Scene {
         self.cluster.restart(at).map_err(Broke::Untried)
     }
 
-    /// Says something that is no finding.
+    /// Adds an informational line to the report.
     pub(super) fn tell(&mut self, line: impl Into<String>) {
         self.told.push(line.into());
     }
 
-    /// Something is wrong, and the case goes on.
+    /// Records a violation; the case continues.
     pub(super) fn wrong(&mut self, line: impl Into<String>) {
         self.wrong.push(line.into());
     }
 
-    /// The supervisor's look.
+    /// Runs one supervisor pass: detects exits and restarts the nodes that are due.
     fn tend(&mut self) -> Result<(), Broke> {
         let now = Instant::now();
         for at in (0..self.cluster.len()).filter(|at| !self.down.contains(at)) {
@@ -205,7 +205,7 @@ impl Scene {
         Ok(())
     }
 
-    /// Time passes, and the supervisor works.
+    /// Sleeps while running the supervisor.
     pub(super) async fn pass(&mut self, lasts: Duration) -> Result<(), Broke> {
         let until = Instant::now() + lasts;
         while Instant::now() < until {
@@ -215,12 +215,12 @@ impl Scene {
         Ok(())
     }
 
-    /// Waits until reads and writes of every shard flow; what does not in time is a finding.
+    /// Waits until every shard serves reads and writes. A timeout is a violation.
     pub(super) async fn flows(&mut self, when: &str, within: Duration) -> Result<(), Broke> {
         self.flow(when, (true, true), within).await
     }
 
-    /// The same, of reads and writes, or of one of them.
+    /// Waits until every shard serves the selected kinds of request.
     pub(super) async fn flow(
         &mut self,
         when: &str,
@@ -232,7 +232,7 @@ impl Scene {
         Ok(())
     }
 
-    /// Counts only what is asked from now on: how long that took.
+    /// Returns the time until requests sent from now on succeed.
     async fn wait_flow(
         &mut self,
         when: &str,
@@ -255,7 +255,8 @@ impl Scene {
         }
     }
 
-    /// For so long, reads and writes of every shard go on without a long pause, and do so in the end.
+    /// Checks that every shard serves reads and writes for `lasts` without a long gap, and still
+    /// does at the end.
     pub(super) async fn go_on(&mut self, when: &str, lasts: Duration) -> Result<(), Broke> {
         let began = Instant::now();
         self.pass(lasts).await?;
@@ -269,8 +270,8 @@ impl Scene {
         Ok(())
     }
 
-    /// Waits until all nodes that shall run are ready, every shard is whole, and `coracle status` finds nothing
-    /// wrong. Nobody helps but the supervisor.
+    /// Waits until all nodes that should run are ready, all shards are fully replicated, and
+    /// `coracle status` reports no problem. Only the supervisor intervenes.
     pub(super) async fn well(&mut self, when: &str) -> Result<(), Broke> {
         let began = Instant::now();
         loop {
@@ -293,7 +294,7 @@ impl Scene {
         if let Some(ill) = site::ill(&self.cluster, up).await {
             return Some(ill.into());
         }
-        // Whoever has gone for good is missed.
+        // The status command rightly reports a node that stays down.
         if self.down.iter().any(|at| !self.doubles.contains(at)) {
             return None;
         }
@@ -309,13 +310,13 @@ impl Scene {
         status::ask(&self.program, &addresses)
     }
 
-    /// `coracle status` has to name a sick node in time, by this word.
+    /// Checks that `coracle status` reports `problem` for a node in time.
     pub(super) async fn is_named(&mut self, at: usize, problem: &str) -> Result<(), Broke> {
         let began = Instant::now();
         loop {
             self.tend()?;
             let status = self.status().map_err(Broke::Untried)?;
-            // Ids were given in the order of the addresses.
+            // Node ids were assigned in address order.
             if status.names(at + 1, problem) {
                 return Ok(());
             }
@@ -328,12 +329,12 @@ impl Scene {
         }
     }
 
-    /// Once nobody asks, nothing is held for anybody: else it would be more each time.
+    /// Checks that idle nodes hold no request resources, which would be a leak.
     async fn at_rest(&mut self) {
         let began = Instant::now();
         for at in 0..self.cluster.len() {
             loop {
-                // Who does not answer is found by others.
+                // Other checks detect unreachable nodes.
                 let metrics = http_get(self.cluster.http(at), "/metrics").await;
                 let held = metrics.map_or_else(|_| Vec::new(), |metrics| held(&metrics));
                 if held.is_empty() {
@@ -348,7 +349,7 @@ impl Scene {
         }
     }
 
-    /// Ends the load, and judges it and the logs.
+    /// Stops the load and checks the histories and logs.
     pub(super) async fn end(mut self, played: Result<(), Broke>) -> Result<Shown, Broke> {
         match played {
             Err(Broke::Untried(why)) => return Err(Broke::Untried(why)),
@@ -380,7 +381,7 @@ impl Scene {
     }
 }
 
-/// Where a node stands, with its disk and its clock.
+/// Prepares a node's address, directory, disk and clock.
 fn seat(
     room: &Room,
     opening: &Opening,
@@ -412,7 +413,7 @@ fn seat(
     Ok(place)
 }
 
-/// What is counted of requests, and what waits for the log, where it is not nothing or not told.
+/// Lists the request and log queue gauges that are nonzero or missing.
 fn held(metrics: &str) -> Vec<String> {
     let told: BTreeMap<&str, &str> =
         metrics.lines().filter_map(|line| line.rsplit_once(' ')).collect();
@@ -423,12 +424,12 @@ fn held(metrics: &str) -> Vec<String> {
     HELD.iter().filter_map(of).collect()
 }
 
-/// What the harness itself could not do with a file.
+/// Converts an I/O error of the harness into an inconclusive result.
 pub(super) fn untried(error: std::io::Error) -> Broke {
     Broke::Untried(error.to_string())
 }
 
-/// Each place at which a process has panicked, with what it said.
+/// Returns the distinct panics in a log, with location and message.
 fn panics(log: &str) -> impl Iterator<Item = String> {
     let lines: Vec<&str> = log.lines().collect();
     let at = (0..lines.len()).filter(|at| lines[*at].contains("panicked at"));

@@ -1,4 +1,4 @@
-//! What `coracle status` says of a cluster to the one who operates it: how it ends, and which nodes it names.
+//! Runs `coracle status` as an operator would, and parses its exit code and list of sick nodes.
 
 use std::fmt;
 use std::path::Path;
@@ -6,19 +6,19 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-/// It ends so where anything is wrong.
+/// Exit code for an unhealthy cluster.
 const UNHEALTHY: i32 = 4;
 
-/// Its answer.
+/// Output of `coracle status`.
 #[derive(Clone, Debug)]
 pub(super) struct Status {
     code: Option<i32>,
     told: Value,
-    /// What it wrote to its standard error.
+    /// Standard error.
     why: String,
 }
 
-/// Asks these nodes.
+/// Runs the command against `addresses`.
 pub(super) fn ask(program: &Path, addresses: &[&str]) -> Result<Status, String> {
     let mut command = Command::new(program);
     command.args(["status", "--output=json", "--endpoints", &addresses.join(",")]);
@@ -26,19 +26,19 @@ pub(super) fn ask(program: &Path, addresses: &[&str]) -> Result<Status, String> 
     let ended = ended.map_err(|error| format!("{}: {error}", program.display()))?;
     Ok(Status {
         code: ended.status.code(),
-        // Where it could not look, it prints nothing.
+        // Standard output is empty if the command could not query the cluster.
         told: serde_json::from_slice(&ended.stdout).unwrap_or_default(),
         why: String::from_utf8_lossy(&ended.stderr).trim().to_owned(),
     })
 }
 
 impl Status {
-    /// What it finds wrong; `None` where it finds nothing.
+    /// Describes the reported problems; `None` if the cluster is healthy.
     pub(super) fn wrong(&self) -> Option<String> {
         (self.code != Some(0)).then(|| format!("`coracle status` says: {self}"))
     }
 
-    /// Whether it says this of a node, and ends accordingly.
+    /// Returns whether `problem` is reported for `node`, with the matching exit code.
     pub(super) fn names(&self, node: usize, problem: &str) -> bool {
         let sick = self.told["sickNodes"].as_array();
         let names = |sick: &Value| sick["node"] == node && sick["problem"] == problem;

@@ -1,5 +1,5 @@
-//! Disks that return something else than was written: bits that flip in the log, and in the tables of a
-//! replica's state, while the node is down or runs.
+//! Injects silent corruption: flips bits in the log or in a replica's SST files, while the node is
+//! down or running.
 
 use std::path::{Path, PathBuf};
 
@@ -10,8 +10,8 @@ use crate::chaos::disk::{files, flip};
 use crate::chaos::site::{Site, Target};
 
 const BITS: usize = 3;
-/// Damage to the last batch of a log, with nothing behind it, can't be told from a torn write: the log's
-/// format says so. This is more than what is written in the half second after which it can.
+/// Length of the log tail left intact. The log format cannot distinguish corruption of the last
+/// batch from a torn write for up to half a second; this exceeds the data written in that time.
 const SPARED: usize = 1 << 20;
 
 enum What {
@@ -46,7 +46,7 @@ impl Fault for Bits {
             let runs = match self.0 {
                 What::Log => false,
                 What::State => {
-                    // So that there are tables, and that all of them are read.
+                    // Ensure that SST files exist and that all of them are in use.
                     compact(site, target).await?;
                     dice.one_in(2)
                 }
@@ -75,12 +75,12 @@ impl Fault for Bits {
     }
 
     fn heal<'a>(&'a mut self, _: &'a mut Site) -> Doing<'a, Result<(), String>> {
-        // The cluster does it.
+        // The cluster repairs the damage itself.
         Box::pin(async { Ok(()) })
     }
 }
 
-/// Where the struck node keeps its replica of the shard.
+/// Returns the directory of the target's replica, relative to its data directory.
 async fn replica(site: &Site, target: &Target) -> Result<PathBuf, String> {
     let groups = site.cluster.status(target.at).await?.groups;
     let group = groups.iter().find(|group| group.shard == target.shard);
@@ -88,7 +88,7 @@ async fn replica(site: &Site, target: &Target) -> Result<PathBuf, String> {
     Ok(Path::new("shards").join(format!("{:016x}", group.replica.0)))
 }
 
-/// Rewrites the state of the target's replica.
+/// Compacts the target's replica.
 async fn compact(site: &Site, target: &Target) -> Result<(), String> {
     let address = site.cluster.address(target.at);
     let done = site.cluster.client().admin().compact_shard(address, target.shard).await;

@@ -1,4 +1,4 @@
-//! A wall clock that jumps, ahead or back, and later returns.
+//! Shifts a node's wall clock forward or back, and later restores it.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use super::{Doing, Fault, Installed, Missed};
 use crate::chaos::clock;
 use crate::chaos::site::{Site, Target};
 
-/// Just beyond what the cluster bears, up to a day.
+/// Offsets, from just above the tolerated skew up to a day.
 const JUMPS_S: [i64; 4] = [2, 60, 3_600, 86_400];
-/// It compares its clock with the others' all the time.
+/// Timeout for the fault to take effect. Nodes compare clocks continuously.
 const BITE_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Default)]

@@ -1,4 +1,4 @@
-//! Processes that end: one, a zone's, and one after the other as an operator does it.
+//! Kills one node or a whole zone, or performs a rolling restart.
 
 use super::{Doing, Fault, Installed, Missed};
 use crate::chaos::site::{NODES, Site, Target, zone_of};
@@ -8,7 +8,7 @@ enum Who {
     Zone,
 }
 
-/// SIGKILL.
+/// A crash by SIGKILL.
 struct Crash(Who);
 
 pub(super) fn leader() -> Box<dyn Fault> {
@@ -42,7 +42,7 @@ impl Fault for Crash {
     }
 }
 
-/// SIGTERM, and a start; the next when the last is ready.
+/// A rolling restart by SIGTERM, which waits for each node to be ready before the next.
 struct Roll;
 
 pub(super) fn roll() -> Box<dyn Fault> {

@@ -1,4 +1,4 @@
-//! Links that are bad, and not cut: packets that are lost, and a node that can send only little.
+//! Degrades a node's links with packet loss or a bandwidth limit.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use super::{Doing, Fault, Installed, Missed};
 use crate::chaos::site::{Site, Target};
 
 const LOST_PERCENT: u32 = 20;
-/// At most. Where a busy machine sends less, it is halved until packets have to wait.
+/// Initial bandwidth limit. On a busy machine with less traffic, it is halved until packets queue.
 const KILOBITS: u32 = 500;
 const KILOBITS_MIN: u32 = 60;
-/// The load sends more than it is given, within this.
+/// Time within which the load should exceed the limit.
 const BITE_MAX: Duration = Duration::from_secs(1);
 
 enum Ill {

@@ -1,5 +1,4 @@
-//! Links that are cut by packet filters, for as long as the fault lasts: connections stay open, and
-//! nobody is told.
+//! Partitions the network with packet filters. Connections stay open, and neither end is notified.
 
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use super::{Doing, Fault, Installed, Missed};
 use crate::chaos::net::{Net, Way};
 use crate::chaos::site::{Site, Target};
 
-/// Nodes send each other heartbeats all the time.
+/// Timeout for the first dropped packet. Nodes send heartbeats continuously.
 const BITE_MAX: Duration = Duration::from_secs(1);
 
 enum Shape {
@@ -62,7 +61,7 @@ impl Fault for Partition {
     }
 }
 
-/// Waits until packets of a node are dropped.
+/// Waits until the node's filters have dropped a packet.
 pub(super) async fn bites(net: Net, at: usize) -> Result<Installed, Missed> {
     let began = Instant::now();
     loop {

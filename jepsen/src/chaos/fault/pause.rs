@@ -1,4 +1,4 @@
-//! A process that stands still and does not know it: what it believes afterwards is old.
+//! Pauses a process, which later resumes with stale state, unaware of the pause.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::chaos::site::{Site, Target};
 
 const BITE_MAX: Duration = Duration::from_secs(1);
 
-/// SIGSTOP, and SIGCONT.
+/// A pause by SIGSTOP and SIGCONT.
 #[derive(Default)]
 struct Pause(Option<usize>);
 
@@ -31,13 +31,13 @@ impl Fault for Pause {
             loop {
                 let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"));
                 let stat = stat.map_err(|error| error.to_string())?;
-                // Behind the name, which is in parentheses.
+                // The state follows the process name, which is in parentheses.
                 match stat.rsplit(") ").next().and_then(|rest| rest.chars().next()) {
                     Some('T') => return Installed::by("the kernel says that it is stopped"),
                     state if began.elapsed() >= BITE_MAX => {
                         return Err(format!("its state is {state:?}").into());
                     }
-                    // All its threads have to see the signal first.
+                    // The signal has not reached all threads yet.
                     _ => tokio::time::sleep(Duration::from_millis(5)).await,
                 }
             }

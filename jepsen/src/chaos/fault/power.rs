@@ -1,5 +1,5 @@
-//! Power cuts: what was not synced is gone, on one node or on all at once. The second finds what was
-//! acknowledged too early.
+//! Simulates a power cut, which loses unsynced data, on one node or on all. A cut on all nodes
+//! exposes writes that were acknowledged before their sync.
 
 use super::{Doing, Fault, Installed, Missed};
 use crate::chaos::site::{NODES, Site, Target};

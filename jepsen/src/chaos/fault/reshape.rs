@@ -1,5 +1,4 @@
-//! Work on shards during which a leader dies: a move, a split, a merge. It must come to an end all the
-//! same, or be taken back.
+//! Kills a leader during a move, split or merge. The operation must still complete or roll back.
 
 use std::time::Duration;
 
@@ -12,9 +11,9 @@ use super::{Doing, Fault, Installed, Missed};
 use crate::chaos::site::{NODES, Site, Target, zone_of};
 use crate::measure::moves::{Arcs, arcs, middle};
 
-/// Steps follow each other within this time: the leader dies in any of them.
+/// Range of the random delay before the kill; it spans the steps of an operation.
 const WORK_MS: u64 = 1_000;
-/// The map may change while something is asked for.
+/// Time limit for retrying a request that conflicts with a shard map change.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 enum What {
@@ -88,7 +87,7 @@ impl From<Error> for Begin {
 }
 
 impl Reshape {
-    /// Returns when the work is recorded: on which shard, and what it is.
+    /// Starts the operation. Returns its shard and a description once it is recorded.
     async fn begin(
         &self,
         client: &Client,
@@ -98,7 +97,7 @@ impl Reshape {
         let admin = client.admin();
         if let What::Move = self.0 {
             let holders = [&[target.at], &target.followers[..]].concat();
-            // Two in one zone would be gone with it, and with them the majority.
+            // With two replicas in one zone, a zone failure would lose the majority.
             let is_apart = |from: usize, to: usize| {
                 holders.iter().all(|at| *at == from || zone_of(*at) != zone_of(to))
             };
@@ -128,7 +127,7 @@ impl Reshape {
         let right = behind(&arcs, end).filter(|right| *right != shard);
         let right = right.ok_or_else(|| Begin::Failed("there is only one shard".to_owned()))?;
         admin.merge_shards(shard, right, false).await.map_err(|error| match error.kind() {
-            // Something was split or merged since the map was asked for: they are no neighbours any more.
+            // A split or merge since the map was read has made the shards non-adjacent.
             ErrorKind::InvalidArgument => Begin::Conflict,
             _ => error.into(),
         })?;
@@ -136,7 +135,7 @@ impl Reshape {
     }
 }
 
-/// The shard that begins there.
+/// Returns the shard whose arc starts at `end`.
 fn behind(arcs: &Arcs, end: u64) -> Option<ShardId> {
     arcs.iter().find(|(_, (start, _))| *start == end).map(|(shard, _)| *shard)
 }

@@ -1,4 +1,4 @@
-//! A disk without any room: somebody else has filled it.
+//! Fills a node's disk completely, as another program might.
 
 use super::{Doing, Fault, Installed, Missed};
 use crate::chaos::site::{Site, Target};

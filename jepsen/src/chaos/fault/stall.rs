@@ -1,5 +1,5 @@
-//! A disk that hangs: no write ends, and none fails. The leader on it must notice by itself and give
-//! its leaderships up, and win no election until its disk is well.
+//! Stalls a disk, so that writes neither complete nor fail. The node must detect this, give up its
+//! leaderships, and win no election until the disk recovers.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use tokio::time::Instant;
 use super::{Doing, Fault, Installed, Missed};
 use crate::chaos::site::{Site, Target};
 
-/// The promise.
+/// Guaranteed deadline for giving up leadership.
 const LEADS_ON_MAX: Duration = Duration::from_secs(3);
-/// The disk hangs for so long: well below the 20 s after which the process gives up.
+/// Duration of the stall; well below the 20 s after which the process exits.
 const HANGS: Duration = Duration::from_secs(4);
-/// When the promise is not kept, it is measured up to here.
+/// Limit of the measurement if the deadline is missed.
 const LOOK_MAX: Duration = Duration::from_secs(12);
 const POLL: Duration = Duration::from_millis(20);
 

@@ -1,5 +1,5 @@
-//! Owns a node's wall clock in simulation: it starts off, runs at a rate of its own, and jumps when
-//! told to. Durations are not its business: they come from the runtime's clock.
+//! Simulates a node's wall clock, with offset, drift and injected jumps. Durations come from the
+//! runtime's clock instead.
 
 use std::sync::Arc;
 
@@ -7,39 +7,39 @@ use coracle_server::clock::Clock;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Wall time when a run begins: some moment in 2023, the same for every run.
+/// Wall time at the start of every run: an arbitrary moment in 2023.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
-/// A wall clock. Clones are the same clock; it outlives its node's restarts.
+/// A wall clock. Clones share it, and it survives node restarts.
 #[derive(Clone)]
 pub struct SimClock(Arc<Mutex<State>>);
 
 struct State {
     began: Instant,
     offset_ms: i64,
-    /// Parts per million that it is too fast.
+    /// Drift in parts per million; positive is fast.
     drift_ppm: i64,
 }
 
 impl SimClock {
-    /// A clock that is off by so much, and runs wrong by so much.
+    /// Creates a clock with the given offset and drift.
     pub fn new(offset_ms: i64, drift_ppm: i64) -> SimClock {
         SimClock(Arc::new(Mutex::new(State { began: Instant::now(), offset_ms, drift_ppm })))
     }
 
-    /// Sets it forward, or back.
+    /// Moves the clock forward or backward.
     pub fn jump(&self, by_ms: i64) {
         self.0.lock().offset_ms += by_ms;
     }
 
-    /// Sets it right, as NTP would; it goes on running wrong.
+    /// Corrects the offset, as NTP would. The drift remains.
     pub fn set_right(&self) {
         let mut state = self.0.lock();
         state.offset_ms = 0;
         state.offset_ms = -state.error_ms();
     }
 
-    /// How far it is ahead.
+    /// Returns how far the clock is ahead.
     pub fn error_ms(&self) -> i64 {
         self.0.lock().error_ms()
     }

@@ -1,5 +1,5 @@
-//! What becomes of a node whose disk went back in time, and of a second node on a copy of its disk. Simulated disks
-//! are copied without a trace, as by a snapshot: only the other nodes can tell.
+//! Tests a node whose disk was rolled back, and a second node on a copy of its disk. Like a machine
+//! snapshot, a simulated copy leaves no local trace: only peers can detect it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,7 +48,7 @@ pub(super) fn replicas(cluster: &Cluster, at: usize) -> BTreeSet<u64> {
     host.iter().flat_map(|host| host.groups()).map(|group| group.replica().0).collect()
 }
 
-/// Whether all replicas of a node vote, and no change of voters is half done.
+/// Returns whether all replicas of a node are voters and none is in a joint configuration.
 fn votes(cluster: &Cluster, at: usize) -> bool {
     let host = cluster.node(at).and_then(|node| node.host());
     host.iter().flat_map(|host| host.groups()).all(|group| {
@@ -58,7 +58,7 @@ fn votes(cluster: &Cluster, at: usize) -> bool {
     })
 }
 
-/// Waits until the node has as many voters as before, none of them one of those, and nothing is wrong with it.
+/// Waits until the node is healthy and all its replicas have been replaced by new voters.
 async fn is_made_anew(cluster: &Cluster, at: usize, before: &BTreeSet<u64>) {
     for _ in 0..1_200 {
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -78,7 +78,8 @@ async fn is_made_anew(cluster: &Cluster, at: usize, before: &BTreeSet<u64>) {
 
 #[test]
 fn a_node_whose_disk_went_back_forgets_no_write_and_harms_nobody() {
-    // In the same start, and in one before it; the copy may start again and again before it meets anybody.
+    // The copy is from the same start or an earlier one, and may restart repeatedly before it
+    // reaches a peer.
     for (seed, restarts, alone) in [(1, 0, 0), (2, 1, 0), (3, 2, 4)] {
         run(seed, 3, async |cluster, client| {
             put(&client, 0..10).await;
@@ -110,7 +111,7 @@ fn a_node_whose_disk_went_back_forgets_no_write_and_harms_nobody() {
                 let host = cluster.node(at).and_then(|node| node.host()).expect("a member");
                 assert_eq!(host.failed(), Vec::<String>::new(), "n{}", at + 1);
             }
-            // It counts again: the others may go one after the other.
+            // The node counts for quorums again, so the others may crash in turn.
             for at in 0..2 {
                 cluster.crash(at, Down::Process, Loss::All);
                 assert_eq!(missing(&client, 0..30).await, [0; 0], "seed {seed}");

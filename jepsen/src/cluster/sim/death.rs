@@ -1,4 +1,5 @@
-//! Owns what is said of a node's death: which situations it is, by what dies with it. Changes nothing.
+//! Records which situations a crash covers, based on the node's state at that moment. Does not
+//! affect the run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,17 +11,17 @@ use tokio::time::Instant;
 use super::Cluster;
 use crate::situation::Situation;
 
-/// So shortly behind an answer, what it rests on is as fresh as it gets.
+/// Window after an acknowledgement in which a power loss hits the most recently written data.
 const BEHIND_AN_ANSWER: Duration = Duration::from_millis(20);
 
-/// Nodes that lose their power within this lose it together.
+/// Window in which power losses count as simultaneous.
 const TOGETHER: Duration = Duration::from_millis(100);
 
-/// When each machine lost its power last.
+/// Time of each machine's last power loss.
 pub(super) type Deaths = BTreeMap<usize, Instant>;
 
 impl Cluster {
-    /// Before the node on a machine ends.
+    /// Records a crash's situations. Must be called before the node is killed.
     pub(super) fn look_at_death(&self, at: usize, loss: Loss) {
         let sightings = &self.points.sightings;
         let unfinished = sightings.died(at);

@@ -1,6 +1,6 @@
-//! Owns where a simulated node's work runs: on one thread at a time, after the virtual time that
-//! the real work would take. Everything belongs to one life of the node and ends with it. Does not
-//! model what the disk keeps (that is the faulty file system's), only how long it takes.
+//! Runs a simulated node's work, one thread at a time, after the virtual time that the real work
+//! would take. All work ends with the node's process. Models disk latency only; the faulty file
+//! system models durability.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,30 +19,30 @@ use tracing::Instrument;
 use super::long_jobs::LongJob;
 use super::points::Points;
 
-/// A store that is copied or rewritten takes so many syncs, at most: longer than anything else that is done to it.
+/// Maximum duration of a checkpoint or compaction, in syncs; longer than any other store operation.
 const LONG_SYNCS_MAX: u64 = 40;
 
-/// How long a node's disk takes.
+/// Latency of a node's disk.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskSpeed {
-    /// A write with its sync, at most.
+    /// Maximum duration of a write and its sync.
     pub sync_ms_max: u64,
-    /// One in so many takes ten times as long.
+    /// One in this many syncs takes ten times as long.
     pub slow_one_in: u64,
 }
 
-/// A node's disk, as far as time goes. Clones are the same; it outlives the node's restarts.
+/// A disk's latency model. Clones share it, and it survives node restarts.
 #[derive(Clone)]
 pub struct SimDisk {
     speed: DiskSpeed,
     dice: Arc<Mutex<Dice>>,
     stalled: watch::Sender<bool>,
-    /// Everything takes so many times as long.
+    /// Latency multiplier.
     times: Arc<AtomicU64>,
 }
 
 impl SimDisk {
-    /// A disk that works.
+    /// Creates a healthy disk.
     pub fn new(speed: DiskSpeed, seed: u64) -> SimDisk {
         SimDisk {
             speed,
@@ -52,17 +52,17 @@ impl SimDisk {
         }
     }
 
-    /// From now on nothing ends, or everything does again.
+    /// Stalls or resumes all operations.
     pub fn stall(&self, stalled: bool) {
         self.stalled.send_replace(stalled);
     }
 
-    /// Whether nothing ends.
+    /// Returns whether the disk is stalled.
     pub fn is_stalled(&self) -> bool {
         *self.stalled.borrow()
     }
 
-    /// From now on everything takes so many times as long; 1 is as always.
+    /// Sets the latency multiplier; 1 is normal.
     pub fn slow(&self, times: u64) {
         self.times.store(times, Ordering::Relaxed);
     }
@@ -73,7 +73,7 @@ impl SimDisk {
         if ms > 0 {
             tokio::time::sleep(Duration::from_millis(ms)).await;
         }
-        // The sender lives in self, so it ends only by what is waited for.
+        // Cannot fail: `self` holds the sender.
         let _ = self.stalled.subscribe().wait_for(|stalled| !stalled).await;
     }
 
@@ -85,7 +85,7 @@ impl SimDisk {
         .await;
     }
 
-    /// Most blocking jobs find what they need in memory.
+    /// Waits only occasionally: most blocking jobs are served from memory.
     async fn wait_for_job(&self) {
         self.wait(|dice, speed| if dice.one_in(8) { dice.below(speed.sync_ms_max + 1) } else { 0 })
             .await;
@@ -96,7 +96,7 @@ impl SimDisk {
     }
 }
 
-/// One life of a node. Dropping it ends that life too.
+/// The executor of one node process. Dropping it kills the process.
 pub struct SimExec {
     runtime: Handle,
     machine: Machine,
@@ -105,22 +105,23 @@ pub struct SimExec {
     tasks: Mutex<JoinSet<()>>,
 }
 
-/// What a life stands on.
+/// The machine that a process runs on.
 pub struct Machine {
-    /// Its number.
+    /// The machine's index.
     pub at: usize,
-    /// Its name.
+    /// The host name.
     pub name: String,
-    /// Its disk.
+    /// The disk's latency model.
     pub disk: SimDisk,
-    /// What becomes of it where.
+    /// The cluster's failpoints.
     pub points: Points,
-    /// Takes disk and network from a node whose life ends at a point. Whoever looks buries it.
+    /// Disconnects disk and network from a node killed at a failpoint. The harness cleans the node
+    /// up later.
     pub unplug: Box<dyn Fn(Point) + Send + Sync>,
 }
 
 impl SimExec {
-    /// Within the runtime of the run.
+    /// Creates the executor. Must be called inside the run's runtime.
     pub fn new(machine: Machine) -> SimExec {
         SimExec {
             runtime: Handle::current(),
@@ -131,14 +132,14 @@ impl SimExec {
         }
     }
 
-    /// Waits until this life has ended.
+    /// Waits until the process is killed.
     pub async fn ended(&self) {
-        // The sender lives in self.
+        // Cannot fail: `self` holds the sender.
         let _ = self.ended.subscribe().wait_for(|ended| *ended).await;
     }
 
-    /// Ends this life: every task is aborted, every worker and job stands still for ever, and what
-    /// somebody who does not know yet wants to start never begins.
+    /// Kills the process: aborts all tasks, halts all workers and jobs, and ignores work submitted
+    /// later.
     pub fn kill(&self) {
         self.dead.store(true, Ordering::SeqCst);
         self.tasks.lock().abort_all();
@@ -152,14 +153,14 @@ impl SimExec {
         let span = tracing::info_span!("node", name = %self.machine.name);
         let mut tasks = self.tasks.lock();
         tasks.spawn_on(task.instrument(span), &self.runtime);
-        // What has ended is let go of. A panic has been reported by the hook.
+        // Reap finished tasks. The panic hook has already reported panics.
         while tasks.try_join_next().is_some() {}
     }
 }
 
 impl Exec for SimExec {
     fn worker(&self, _name: &str, mut step: Step) -> Wake {
-        // Room for one: a wake that finds it taken is covered by the step to come.
+        // Capacity one: if the channel is full, the next step covers this wake too.
         let (sender, mut woken) = mpsc::channel::<()>(1);
         let (disk, dead) = (self.machine.disk.clone(), self.dead.clone());
         self.keep(async move {
@@ -169,7 +170,7 @@ impl Exec for SimExec {
                         return;
                     }
                     match step() {
-                        // What it has written is to be synced: that takes its time.
+                        // Simulate the latency of syncing what the step wrote.
                         Next::AtOnce => disk.wait_for_sync().await,
                         Next::AfterWake => break,
                         Next::Never => return,
@@ -192,7 +193,7 @@ impl Exec for SimExec {
         });
     }
 
-    /// Others go on in the midst of it.
+    /// Runs a job that other work can interleave with.
     fn background(&self, job: Job) {
         let (disk, dead) = (self.machine.disk.clone(), self.dead.clone());
         self.keep(async move {

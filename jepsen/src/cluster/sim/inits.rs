@@ -1,4 +1,4 @@
-//! An init that is cut short, at any moment: any node finishes it.
+//! Tests that any node can finish an init that was interrupted at any moment.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,7 +20,7 @@ async fn boot_all(cluster: &Cluster) {
     }
 }
 
-/// How an init ends that is asked for at one node; `None` where it is not waited for until then.
+/// Requests an init at one node; returns `None` on timeout.
 async fn init(cluster: &Cluster, at: usize, within: Duration) -> Option<Result<(), String>> {
     let client = cluster.client("init").seeds([listen(at, 7400)]);
     let client = client.connect_lazy().expect("settings that go together");
@@ -54,7 +54,7 @@ fn an_init_that_was_cut_short_is_finished_from_any_node() {
             assert_eq!(made, Some(Ok(())), "seed {seed}, n{} after n{}", second + 1, first + 1);
             let client = cluster.client("load").connect().await.expect("a client");
             client.put("k", "v").await.expect("it serves");
-            // What is left of a plan would make a later node the one of then.
+            // A leftover plan would give a later node an old identity.
             let has_plan = |at| cluster.files(at).exists(Path::new("/data/INIT"));
             for _ in 0..100 {
                 if !(0..3).any(has_plan) {

@@ -1,5 +1,5 @@
-//! Work in the background that takes long: it stands still where a store is copied or rewritten, and everything else goes
-//! on meanwhile. Owns the threads for that. Only one thread runs at a time, so one seed is a whole run still.
+//! Runs long background jobs on threads that suspend around checkpoints and compactions, so that
+//! other work interleaves. Only one thread runs at a time, which keeps runs deterministic.
 
 use std::cell::RefCell;
 use std::panic::resume_unwind;
@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use tracing::Span;
 
 thread_local! {
-    /// On the thread of a job: its link to whoever lets it go on.
+    /// On a job's thread: the channels to the task that resumes it.
     static LINK: RefCell<Option<Link>> = const { RefCell::new(None) };
 }
 
@@ -20,20 +20,20 @@ struct Link {
     goes_on: Receiver<()>,
 }
 
-/// The job of this thread stands still until it may go on. A job that is dropped meanwhile ends here. No lock may be held
-/// that others wait for. Does nothing on other threads.
+/// Suspends this thread's job until it is resumed; a job dropped meanwhile unwinds here. The caller
+/// must hold no contended lock. Does nothing on other threads.
 pub(super) fn stand_still() {
     LINK.with_borrow(|link| {
         let Some(link) = link.as_ref().filter(|_| !thread::panicking()) else { return };
         let goes_on = link.stands_still.send(()).is_ok() && link.goes_on.recv().is_ok();
         if !goes_on {
-            // Not a panic: nobody hears of it.
+            // Unwinds without calling the panic hook.
             resume_unwind(Box::new("the job was dropped"));
         }
     });
 }
 
-/// A job on a thread of its own. Dropping it ends the job where it stands.
+/// A job on its own thread. Dropping it aborts the job where it is suspended.
 pub(super) struct LongJob {
     go_on: Option<Sender<()>>,
     stood_still: Receiver<()>,
@@ -41,7 +41,7 @@ pub(super) struct LongJob {
 }
 
 impl LongJob {
-    /// A job that has not begun. Within the runtime of the run.
+    /// Creates a job without starting it. Must be called inside the run's runtime.
     pub(super) fn new(job: Job) -> LongJob {
         let (go_on, goes_on) = channel();
         let (stands_still, stood_still) = channel();
@@ -56,7 +56,7 @@ impl LongJob {
         LongJob { go_on: Some(go_on), stood_still, thread: Some(thread) }
     }
 
-    /// Lets it run until it stands still; false when it has ended.
+    /// Runs the job until it suspends; returns false if it has finished.
     pub(super) fn go_on(&mut self) -> bool {
         let told = self.go_on.as_ref().is_some_and(|go_on| go_on.send(()).is_ok());
         if told && self.stood_still.recv().is_ok() {
@@ -72,7 +72,7 @@ impl LongJob {
 impl Drop for LongJob {
     fn drop(&mut self) {
         self.go_on = None;
-        // What it held is gone when this returns.
+        // Join, so that the job's resources are released on return.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }

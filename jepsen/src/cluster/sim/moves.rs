@@ -1,5 +1,5 @@
-//! Disks that go to other machines, and disks that are put back: what a node's memory of the others is good for then.
-//! Copies of one disk stand in `copies`.
+//! Tests the start history when disks move to other machines or all are restored. `copies` tests
+//! copies of one disk.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::Cluster;
 use super::copies::{missing, put, replicas, run};
 use super::net::Down;
 
-/// Longer than anybody waits before it ends itself.
+/// Longer than any timeout after which a node stops itself.
 const LONG: Duration = Duration::from_secs(40);
 
 async fn boot_all(cluster: &Cluster, machines: &[usize]) {
@@ -23,11 +23,12 @@ async fn boot_all(cluster: &Cluster, machines: &[usize]) {
 
 #[test]
 fn nodes_at_the_addresses_of_others_stay_who_they_are() {
-    // Which machine's disk goes into which. In the second case the first node stays off, and all others dial the second
-    // one for it.
+    // Pairs of source and target machine. In the second case node 1 stays down, and the others
+    // reach node 2 at its address.
     for (seed, moves) in [(11, vec![(1, 0), (2, 1), (3, 2), (0, 3)]), (12, vec![(1, 0)])] {
         run(seed, 4, async |cluster, client| {
-            // The zone is the machine's, and the disks change places: replicas would follow.
+            // Zones belong to machines, so the balancer would move replicas after the disks are
+            // swapped.
             let manual = BalancingChange { automatic: Some(false), ..Default::default() };
             client.admin().set_balancing(manual).await.expect("a majority is there");
             put(&client, 0..20).await;
@@ -60,7 +61,7 @@ fn nodes_at_the_addresses_of_others_stay_who_they_are() {
     }
 }
 
-/// As `docs/operating.md` has it.
+/// Follows the procedure in `docs/operating.md`.
 #[test]
 fn disks_of_different_moments_serve_again_when_their_starts_are_removed() {
     run(13, 3, async |cluster, client| {
@@ -69,7 +70,7 @@ fn disks_of_different_moments_serve_again_when_their_starts_are_removed() {
         for at in 0..3 {
             disks.push(cluster.files(at).fork());
             put(&client, 10..20).await;
-            // What a node remembers of others is written now and then.
+            // A node persists its peers' start history only periodically.
             tokio::time::sleep(Duration::from_secs(15)).await;
         }
         for (at, disk) in disks.into_iter().enumerate() {

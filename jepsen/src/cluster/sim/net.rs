@@ -1,10 +1,9 @@
-//! Owns the network of a simulation: byte streams between named hosts, as the nodes' and the clients'
-//! seams want them. What travels on one connection is in `pipe`; what happens to links and hosts is
-//! decided elsewhere and set here. Does not look into the bytes.
+//! Simulates the network: opaque byte streams between named hosts, for the `Net` traits of server
+//! and client. `pipe` models one connection. Callers inject link and host faults here.
 //!
-//! It behaves as TCP does: what is sent arrives in order, or not at all. A blocked link holds bytes
-//! back until it is healed; a host that lost its power answers nothing until it is back, and then
-//! resets what it no longer knows; a process that died resets at once.
+//! Behaves like TCP: data arrives in order or not at all. A blocked link holds data back until it
+//! is healed. A host without power is silent, and resets unknown connections once it is back. A
+//! killed process resets its connections immediately.
 
 mod pipe;
 mod stream;
@@ -27,38 +26,38 @@ use self::pipe::{Connection, End, Item, Pipe, Pull, Push};
 use self::stream::SimStream;
 use crate::trace::Trace;
 
-/// How long messages take.
+/// Latency of a link.
 #[derive(Clone, Copy, Debug)]
 pub struct LinkSpeed {
-    /// At least.
+    /// Minimum latency.
     pub latency_ms_min: u64,
-    /// At most, as a rule.
+    /// Maximum latency, except for slow messages.
     pub latency_ms_max: u64,
-    /// One in so many takes ten times as long.
+    /// One in this many messages takes ten times as long.
     pub slow_one_in: u64,
 }
 
 /// How a host goes down.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Down {
-    /// The process ends: its peers are told.
+    /// The process dies, and its peers get a reset.
     Process,
-    /// The power goes: nobody is told.
+    /// The host loses power, and its peers get no signal.
     Power,
 }
 
-/// What a run saw of the network.
+/// Network counters of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NetStats {
-    /// Connections that stood.
+    /// Connections established.
     pub connections: u64,
-    /// Connections that were reset on purpose.
+    /// Connections reset by an injected fault.
     pub resets: u64,
-    /// Messages into connections whose other end had lost its power.
+    /// Messages sent to a host without power.
     pub half_open: u64,
 }
 
-/// The network. Clones are the same.
+/// The simulated network. Clones share it.
 #[derive(Clone)]
 pub struct SimNet {
     world: Arc<Mutex<World>>,
@@ -71,7 +70,7 @@ struct World {
     speed: LinkSpeed,
     trace: Trace,
     listeners: BTreeMap<String, (String, mpsc::UnboundedSender<Accepted>)>,
-    /// Whose an address was last.
+    /// The host that last listened on each address.
     owners: BTreeMap<String, String>,
     /// How often each host went down.
     lives: BTreeMap<String, u64>,
@@ -79,7 +78,7 @@ struct World {
     dark: BTreeSet<String>,
     blocked: BTreeSet<(String, String)>,
     slow: BTreeMap<(String, String), u64>,
-    /// Connections so far, by dialler and address: numbers that make up each one's luck.
+    /// Dial counts by host and address; they seed each connection's RNG.
     dialled: BTreeMap<(String, String), u64>,
     connections: BTreeMap<u64, Connection>,
     last: u64,
@@ -87,7 +86,7 @@ struct World {
 }
 
 impl SimNet {
-    /// A network on which all is well.
+    /// Creates a network without faults.
     pub fn new(seed: u64, speed: LinkSpeed, trace: Trace) -> SimNet {
         let world = World {
             seed,
@@ -107,34 +106,34 @@ impl SimNet {
         SimNet { world: Arc::new(Mutex::new(world)), changes: Arc::new(watch::Sender::new(0)) }
     }
 
-    /// The network as one host sees it, until it goes down: its next life asks again.
+    /// Returns a host's handle to the network. It is valid until the host goes down.
     pub fn host(&self, name: &str) -> Arc<Host> {
         let life = self.world.lock().life(name);
         Arc::new(Host { net: self.clone(), name: name.to_owned(), life })
     }
 
-    /// Nothing passes from one host to the other, until it is healed.
+    /// Blocks traffic in one direction until it is healed.
     pub fn block(&self, from: &str, to: &str) {
         self.world.lock().blocked.insert((from.to_owned(), to.to_owned()));
     }
 
-    /// Messages from one host to the other take so many times as long; 1 is as always.
+    /// Sets the latency multiplier of one direction; 1 is normal.
     pub fn slow(&self, from: &str, to: &str, times: u64) {
         self.world.lock().slow.insert((from.to_owned(), to.to_owned()), times);
     }
 
-    /// Whether no link is blocked or slow.
+    /// Returns whether no link is blocked or slow.
     pub fn is_whole(&self) -> bool {
         let world = self.world.lock();
         world.blocked.is_empty() && world.slow.values().all(|times| *times == 1)
     }
 
-    /// Ends all blocks; slow links stay slow. What was held back arrives as it is sent again.
+    /// Unblocks all links and retransmits held data. Slow links stay slow.
     pub fn heal(&self) {
         self.lift(|_, _| true);
     }
 
-    /// Ends the blocks from one host to another of which this says so.
+    /// Unblocks the directions that match the predicate.
     pub fn lift(&self, is_meant: impl Fn(&str, &str) -> bool) {
         let woken = {
             let mut world = self.world.lock();
@@ -175,8 +174,8 @@ impl SimNet {
         self.changed(woken);
     }
 
-    /// A host goes down with everything that it has open. Whoever still holds a stream of it, on that
-    /// host, can neither send nor hear.
+    /// Takes a host down with its listeners and connections. Its remaining streams can neither send
+    /// nor receive.
     pub fn take_down(&self, host: &str, how: Down) {
         let mut woken = Vec::new();
         {
@@ -198,7 +197,7 @@ impl SimNet {
         self.changed(woken);
     }
 
-    /// A host has power. What it had open before, it no longer knows: whoever sends there is told.
+    /// Restores a host's power. It answers traffic on its old connections with resets.
     pub fn bring_up(&self, host: &str) {
         let mut woken = Vec::new();
         {
@@ -216,7 +215,7 @@ impl SimNet {
         self.changed(woken);
     }
 
-    /// What was seen so far.
+    /// Returns the current counters.
     pub fn stats(&self) -> NetStats {
         self.world.lock().stats
     }
@@ -259,8 +258,8 @@ impl SimNet {
         let is_blocked = world.blocked.contains(&connection.way(1 - side));
         let (pulled, woken) = connection.pull(side, room, is_blocked, context);
         if let Pull::Bytes(_, true) = &pulled {
-            // Not how many bytes, nor in how many reads they were taken: gRPC's answers carry the real time
-            // of day, packed, and are a byte longer at some times than at others.
+            // Trace neither sizes nor read counts: gRPC responses carry the real time of day,
+            // compressed, so their length varies by a byte.
             world.trace.message(&[number, side as u64]);
         }
         if let Some(waker) = woken {
@@ -326,7 +325,7 @@ impl World {
         self.lives.get(host).copied().unwrap_or(0)
     }
 
-    /// A number of the dialling, and how long it takes there and back.
+    /// Returns the dial's sequence number and round-trip time.
     fn begin_dial(&mut self, from: &str, address: &str) -> (u64, Duration) {
         let number = self.dialled.entry((from.to_owned(), address.to_owned())).or_default();
         *number += 1;
@@ -345,7 +344,7 @@ impl World {
         if is_cut || self.dark.contains(&owner) {
             return Dialled::NoAnswer;
         }
-        // A node that is stopping has let go of its listener.
+        // A stopping node has dropped its listener.
         let listening = self.listeners.get(address).filter(|(_, incoming)| !incoming.is_closed());
         let Some((_, incoming)) = listening else {
             return Dialled::Refused;
@@ -364,7 +363,7 @@ impl World {
         Dialled::Stands(SimStream::new(net.clone(), id, 0))
     }
 
-    /// The luck of one direction of one connection depends on nothing else that goes on.
+    /// Returns the RNG for one direction of one connection, independent of all other traffic.
     fn luck(&self, from: &str, address: &str, number: u64, side: u64) -> Dice {
         let mut seed = self.seed ^ number.rotate_left(32) ^ side;
         for byte in from.bytes().chain([b'>']).chain(address.bytes()) {
@@ -373,7 +372,7 @@ impl World {
         Dice::new(seed)
     }
 
-    /// Forgets connections that nobody holds any more.
+    /// Removes connections whose ends are both closed or dead.
     fn sweep(&mut self) {
         self.connections.retain(|_, connection| !connection.is_over());
     }
@@ -387,7 +386,7 @@ impl LinkSpeed {
     }
 }
 
-/// The network as one host sees it: the nodes' seam and the clients'.
+/// One host's handle to the network. Implements the `Net` traits of server and client.
 pub struct Host {
     net: SimNet,
     name: String,
@@ -438,7 +437,7 @@ impl Listener for SimListener {
         Box::pin(async move {
             match self.incoming.recv().await {
                 Some(accepted) => Ok(accepted),
-                // The host is down: nothing will ever come.
+                // The host is down: no connection will arrive.
                 None => std::future::pending().await,
             }
         })

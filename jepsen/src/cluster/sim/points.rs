@@ -1,5 +1,5 @@
-//! Owns what becomes of simulated nodes at the points that they come by: orders to cut one short, and how often each
-//! point was reached and cut. Does not decide when (see `nemesis`), nor how a life ends (see `exec`).
+//! Evaluates failpoints for simulated nodes, and counts how often each was reached and triggered.
+//! `nemesis` arms them, and `exec` kills nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,27 +12,27 @@ use tokio::time::Instant;
 
 use crate::situation::Sightings;
 
-/// To cut a node short.
+/// A one-shot failpoint trigger.
 #[derive(Clone, Debug)]
 pub struct Order {
-    /// At the first of these.
+    /// Fires at the first of these failpoints that is reached.
     pub points: BTreeSet<Point>,
-    /// Only this machine; `None`: whichever comes first.
+    /// The target machine; `None` for any.
     pub node: Option<usize>,
-    /// So many times they are passed before.
+    /// Number of hits to skip before firing.
     pub skips: u64,
-    /// What becomes of it.
+    /// The action to take.
     pub course: Course,
 }
 
-/// How often a point was reached, and nodes were cut short there.
+/// How often each failpoint was reached and triggered.
 pub type Tally = BTreeMap<Point, [u64; 2]>;
 
-/// The points of all nodes of a cluster. Clones are the same.
+/// The failpoints of all nodes of a cluster. Clones share them.
 #[derive(Clone, Default)]
 pub struct Points {
     state: Arc<Mutex<State>>,
-    /// Told of every point.
+    /// Situation coverage, notified of every failpoint.
     pub sightings: Sightings,
 }
 
@@ -40,19 +40,19 @@ pub struct Points {
 struct State {
     tally: Tally,
     order: Option<Order>,
-    /// Whoever comes to one of these next waits there for so long.
+    /// A delay for the next node that reaches one of these failpoints.
     hold: Option<(Vec<Point>, Duration)>,
     taken: Option<(usize, Point)>,
-    /// Machines of which something was refused, in this life.
+    /// Machines that got an injected error since their last boot.
     refused: BTreeSet<usize>,
-    /// Machines whose disk is full, in whatever life.
+    /// Machines whose disk is full; survives restarts.
     full: BTreeSet<usize>,
-    /// When somebody came by each point last.
+    /// When each failpoint was last reached.
     passed: BTreeMap<Point, Instant>,
 }
 
 impl Points {
-    /// A node comes by a point.
+    /// Records that a node reached a failpoint, and returns the action to take.
     pub(super) fn course(&self, node: usize, point: Point, of: u64) -> Course {
         self.sightings.passed(node, point, of);
         let mut state = self.state.lock();
@@ -81,33 +81,35 @@ impl Points {
         course
     }
 
-    /// When somebody came by a point last.
+    /// Returns when a failpoint was last reached.
     pub fn last_pass(&self, point: Point) -> Option<Instant> {
         self.state.lock().passed.get(&point).copied()
     }
 
-    /// Holds up whoever comes to one of these points next, beside any order; without points nobody.
+    /// Delays the next node that reaches one of these failpoints, independently of the trigger. An
+    /// empty list cancels the delay.
     pub fn hold(&self, points: &[Point], lasts: Duration) {
         self.state.lock().hold = Some((points.to_vec(), lasts));
     }
 
-    /// Gives an order, in the place of the one before.
+    /// Arms a trigger, replacing the previous one.
     pub fn order(&self, order: Order) {
         let mut state = self.state.lock();
         (state.order, state.taken) = (Some(order), None);
     }
 
-    /// Who has come to the last order, and where.
+    /// Returns the machine and failpoint at which the last trigger fired.
     pub fn taken(&self) -> Option<(usize, Point)> {
         self.state.lock().taken
     }
 
-    /// Takes the last order back.
+    /// Disarms the trigger.
     pub fn withdraw(&self) {
         self.state.lock().order = None;
     }
 
-    /// A machine's disk is full from now on, or has room again; what was refused meanwhile stays so.
+    /// Marks a machine's disk as full or not. The machine still counts as having had injected
+    /// errors afterwards.
     pub fn fill(&self, node: usize, is_full: bool) {
         let mut state = self.state.lock();
         let was_full = match is_full {
@@ -119,18 +121,18 @@ impl Points {
         }
     }
 
-    /// Whether a node was refused something, which may end it.
+    /// Returns whether a node got an injected error, which may stop it.
     pub fn was_refused(&self, node: usize) -> bool {
         let state = self.state.lock();
         state.refused.contains(&node) || state.full.contains(&node)
     }
 
-    /// A machine begins another life.
+    /// Clears a machine's injected errors when it boots.
     pub(super) fn forget_refusals(&self, node: usize) {
         self.state.lock().refused.remove(&node);
     }
 
-    /// How often each was reached, and cut.
+    /// Returns how often each failpoint was reached and triggered.
     pub fn tally(&self) -> Tally {
         self.state.lock().tally.clone()
     }

@@ -1,5 +1,5 @@
-//! Owns where a simulated store takes long: before and after it is rewritten or copied. Everything else is the map
-//! engine's.
+//! Wraps the map engine so that checkpoints and compactions take time: they suspend before and
+//! after the work.
 
 use std::ops::Range;
 use std::path::Path;
@@ -18,7 +18,7 @@ use crate::situation::{Sightings, Situation};
 /// The stores of a node.
 pub(super) struct Stores {
     pub(super) engines: MapEngines,
-    /// Told of writes that come in the midst of it.
+    /// Situation coverage, notified of writes during a checkpoint or compaction.
     pub(super) sightings: Sightings,
 }
 
@@ -48,12 +48,13 @@ impl Engines for Stores {
 struct Store {
     engine: Arc<dyn Engine>,
     sightings: Sightings,
-    /// Jobs that copy or rewrite it.
+    /// Number of checkpoints and compactions in progress.
     busy: AtomicU64,
 }
 
 impl Store {
-    /// Nobody who does this holds a lock: on real disks it takes minutes.
+    /// Suspends before and after `act`. Callers hold no lock, because on real disks the work takes
+    /// minutes.
     fn take_long<T>(&self, act: impl FnOnce() -> T) -> T {
         let busy = Busy::new(&self.busy);
         stand_still();
@@ -64,7 +65,7 @@ impl Store {
     }
 }
 
-/// Also where the job is ended in the midst of it.
+/// Guard that decrements the count even if the job is aborted.
 struct Busy<'a>(&'a AtomicU64);
 
 impl Busy<'_> {

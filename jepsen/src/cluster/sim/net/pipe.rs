@@ -1,5 +1,5 @@
-//! Owns one connection: two ends, and a pipe each way with what is under way in it. Pure but for the
-//! runtime's clock. Does not know the links: whether one is blocked comes in with each call.
+//! Models one connection: two ends, and one pipe of in-flight data per direction. Pure except for
+//! the runtime's clock; callers pass in the link's state.
 
 use std::collections::VecDeque;
 use std::task::{Context, Waker};
@@ -10,54 +10,54 @@ use tokio::time::Instant;
 
 use super::{LinkSpeed, at};
 
-/// Bytes under way in one direction, as in a socket's buffers: beyond it the sender waits.
+/// Limit on in-flight bytes per direction, like socket buffers. Beyond it the sender waits.
 const IN_FLIGHT_BYTES_MAX: usize = 256 << 10;
 
-/// After a block ends, the sender's next try may be so far away.
+/// Maximum retransmission delay after a link is unblocked.
 const RETRANSMIT_MS_MAX: u64 = 200;
 
-/// One end of a connection.
+/// The state of one end of a connection.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum End {
     /// In use.
     Open,
-    /// Whoever held it let go of it.
+    /// Dropped by its owner.
     Closed,
-    /// It has learned that the connection is broken.
+    /// Received a reset.
     Reset,
     /// Its host went down.
     Dead,
 }
 
-/// What travels.
+/// An item in flight.
 pub(super) enum Item {
     /// Bytes.
     Data(Bytes),
-    /// Nothing more will come.
+    /// End of stream (FIN).
     Finish,
     /// The other end does not know this connection.
     Reset,
 }
 
-/// What a reader gets.
+/// The result of a read.
 pub(super) enum Pull {
-    /// And whether that is the end of what was sent at once.
+    /// Data, and whether it completes one write of the sender.
     Bytes(Bytes, bool),
     End,
-    /// There is something, but it arrives later.
+    /// Data is in flight and arrives at this time.
     Until(Instant),
     Wait,
     Broken,
 }
 
-/// What a writer gets.
+/// The result of a write.
 pub(super) enum Push {
     Taken,
     Wait,
     Broken,
 }
 
-/// One direction.
+/// One direction of a connection.
 pub(super) struct Pipe {
     dice: Dice,
     speed: LinkSpeed,
@@ -83,7 +83,7 @@ impl Pipe {
         }
     }
 
-    /// What was held back is sent again, in order.
+    /// Retransmits the held items, in order.
     pub(super) fn retransmit(&mut self) -> Option<Waker> {
         let again = at(self.dice.below(RETRANSMIT_MS_MAX + 1));
         for (arrives, _) in &mut self.items {
@@ -100,7 +100,7 @@ impl Pipe {
         let arrives = at(self.speed.draw(&mut self.dice) * times).max(self.last);
         self.last = arrives;
         self.items.push_back((arrives, item));
-        // Behind something else it changes nothing for the reader.
+        // The reader needs a wake only if the queue was empty.
         if self.items.len() == 1 { self.reader.take() } else { None }
     }
 }
@@ -117,12 +117,12 @@ impl Connection {
         Connection { hosts, ends: [End::Open; 2], pipes }
     }
 
-    /// From whom to whom a pipe goes.
+    /// Returns the sending and receiving host of a pipe.
     pub(super) fn way(&self, side: usize) -> (String, String) {
         (self.hosts[side].clone(), self.hosts[1 - side].clone())
     }
 
-    /// Whether nobody holds it any more.
+    /// Returns whether both ends are closed or dead.
     pub(super) fn is_over(&self) -> bool {
         self.ends.iter().all(|end| matches!(end, End::Closed | End::Dead))
     }
@@ -133,7 +133,7 @@ impl Connection {
         wakers.flatten().collect()
     }
 
-    /// The host of this end goes down. A process that dies leaves a system that tells the other end.
+    /// Marks this end as dead. If only the process died, its OS resets the other end.
     pub(super) fn die(&mut self, side: usize, is_told: bool) -> Vec<Waker> {
         let was_open = self.ends[side] == End::Open;
         self.ends[side] = End::Dead;
@@ -143,7 +143,7 @@ impl Connection {
         self.wakers()
     }
 
-    /// The host of a dead end is back: if anything is on its way there, it answers with a reset.
+    /// Sends a reset from a dead end whose host is back, if data is in flight to it.
     pub(super) fn answer_with_reset(&mut self, side: usize) -> Option<Waker> {
         let is_asked = !self.pipes[1 - side].items.is_empty();
         if is_asked { self.pipes[side].send(Item::Reset, 1) } else { None }
@@ -174,7 +174,7 @@ impl Connection {
             Item::Finish => (Pull::End, None),
             Item::Reset => {
                 self.ends[side] = End::Reset;
-                // Who waits to send is told as well.
+                // Wake a blocked writer too.
                 (Pull::Broken, self.pipes[side].writer.take())
             }
             Item::Data(bytes) => {
@@ -189,7 +189,8 @@ impl Connection {
         }
     }
 
-    /// `is_heard`: what the other end's system answers comes back. `is_dark`: its host has no power.
+    /// Sends an item. `is_heard`: replies of the remote OS get through. `is_dark`: the remote host
+    /// has no power.
     pub(super) fn push(
         &mut self,
         side: usize,
@@ -204,8 +205,8 @@ impl Connection {
         }
         match self.ends[1 - side] {
             End::Closed | End::Dead if is_heard && !is_dark => {
-                // The system there does not know the connection any more, and says so: behind what it
-                // still had to send, which is read all the same.
+                // The remote OS no longer knows the connection. Its reset queues behind its pending
+                // data, which is still delivered.
                 let back = &mut self.pipes[1 - side];
                 return match back.items.back() {
                     Some((arrives, Item::Reset)) if *arrives <= Instant::now() => {
@@ -225,7 +226,7 @@ impl Connection {
         (Push::Taken, pipe.send(item, times))
     }
 
-    /// This end sends nothing more.
+    /// Shuts down this end for writing.
     pub(super) fn finish(&mut self, side: usize) -> Option<Waker> {
         let pipe = &mut self.pipes[side];
         if self.ends[side] != End::Open || std::mem::replace(&mut pipe.is_finished, true) {
@@ -234,7 +235,7 @@ impl Connection {
         pipe.send(Item::Finish, 1)
     }
 
-    /// This end is let go of; who waits to send to it need not wait any more.
+    /// Closes this end and returns the waker of a blocked remote writer.
     pub(super) fn close(&mut self, side: usize) -> Option<Waker> {
         if self.ends[side] != End::Dead {
             self.ends[side] = End::Closed;

@@ -1,4 +1,5 @@
-//! Owns one end of a connection as the runtime's reader and writer. What travels is in `pipe`.
+//! Implements tokio's reader and writer for one end of a connection. `pipe` holds the data in
+//! flight.
 
 use std::io;
 use std::pin::Pin;
@@ -10,7 +11,7 @@ use tokio::time::Sleep;
 use super::SimNet;
 use super::pipe::{Pull, Push};
 
-/// One end. Dropping it closes it.
+/// One end of a connection; closed on drop.
 pub(super) struct SimStream {
     net: SimNet,
     connection: u64,
