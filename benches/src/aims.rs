@@ -100,7 +100,7 @@ fn at_most(results: &Results, work: &str, aim: f64, cell: &str, quantile: Quanti
 fn part(results: &Results, work: &str, aim: f64, cell: &str) -> Aim {
     let (ours, limit) = (format!("{cell}/coracle"), format!("{cell}/rocksdb"));
     let batch = results.rate(&format!("{cell}/puts per sync"));
-    let batch = batch.map_or(String::new(), |batch| format!(", {batch:.0} puts to a sync"));
+    let batch = batch.map_or(String::new(), |batch| format!(", {batch:.0} puts per sync"));
     Aim {
         work: work.to_owned(),
         measure: "of the limit",
@@ -151,7 +151,7 @@ fn idle(results: &Results) -> Vec<Aim> {
         aim,
         at_least: false,
         reached: results.rate(&format!("idle {shards}/cores")),
-        figures: format!("{} MiB in all", rate(results, &format!("idle {shards}/memory"))),
+        figures: format!("{} MiB total", rate(results, &format!("idle {shards}/memory"))),
     };
     let [few, many] = [16, 64].map(|shards| results.rate(&format!("idle {shards}/memory")));
     // Three replicas of each shard.

@@ -96,7 +96,7 @@ impl Baseline {
         let mut text = report::table(&["", "baseline", "now", "change", ""], &rows);
         if self.machine != earlier.machine {
             text.push_str(&format!(
-                "the baseline is from another machine ({}): only ratios compare\n",
+                "the baseline is from another machine ({}): only ratios are comparable\n",
                 earlier.machine
             ));
         }

@@ -269,6 +269,6 @@ mod tests {
             names: vec!["x".to_owned(), "y".to_owned()],
             groups: vec![("A".to_owned(), vec![Some(10.0), None]), ("B".to_owned(), vec![])],
         };
-        assert_eq!(bars.svg().matches("<rect").count(), 3, "a bar and the legend's two");
+        assert_eq!(bars.svg().matches("<rect").count(), 3, "one bar and two legend entries");
     }
 }

@@ -50,7 +50,7 @@ impl Cluster {
     pub async fn start(plan: &ClusterPlan) -> Result<Cluster, Failure> {
         let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(&plan.dir);
         let dir =
-            dir.map_err(Failure::of(format!("make a directory in {}", plan.dir.display())))?;
+            dir.map_err(Failure::of(format!("create a directory in {}", plan.dir.display())))?;
         let ports = free_ports(Ipv4Addr::LOCALHOST.into(), plan.nodes * 3)?;
         let peers: Vec<SocketAddr> = (0..plan.nodes).map(|node| ports[node * 3 + 1]).collect();
         let nodes = ports.chunks(3).enumerate();
@@ -66,7 +66,7 @@ impl Cluster {
         }
         let nodes = plan.nodes as u32;
         let init = Init { shards: plan.shards, replicas: 0, nodes };
-        client.admin().init(init).await.map_err(Failure::of("make the cluster"))?;
+        client.admin().init(init).await.map_err(Failure::of("bootstrap the cluster"))?;
         client.close().await;
         Ok(cluster)
     }

@@ -83,7 +83,7 @@ pub async fn run(
         }
         let free = free_bytes(&plan.dir)?;
         if free < keys * DISK_BYTES_PER_KEY {
-            said(&format!("{} {step} is left out: {} GiB are free", axis.name(), free >> 30));
+            said(&format!("skipping {} {step}: only {} GiB free", axis.name(), free >> 30));
             continue;
         }
         let workload = Workload::new(Mix::reads(0), Distribution::Uniform, keys, value, 1)?;
@@ -112,6 +112,6 @@ pub async fn run(
 }
 
 fn free_bytes(dir: &std::path::Path) -> Result<u64, Failure> {
-    let stat = rustix::fs::statvfs(dir).map_err(Failure::of("look at the disk"))?;
+    let stat = rustix::fs::statvfs(dir).map_err(Failure::of("query free disk space"))?;
     Ok(stat.f_bavail * stat.f_frsize)
 }

@@ -170,7 +170,7 @@ impl Caller {
         let ascend = found.windows(2).all(|pair| pair[0].0 < pair[1].0);
         if !ascend || found.len() as u64 > keys || found.first().is_none_or(|(key, _)| *key < from)
         {
-            return Err("wrong: not the range that was asked for".to_owned());
+            return Err("wrong: scan result does not match the requested range".to_owned());
         }
         Ok(())
     }
@@ -180,7 +180,7 @@ impl Caller {
         let floors: Vec<u64> = numbers.iter().map(|number| self.witness.floor(*number)).collect();
         let found = self.port.get_many(numbers.iter().map(|number| key(*number)).collect()).await?;
         if found.len() != numbers.len() {
-            return Err("wrong: answers are missing".to_owned());
+            return Err("wrong: responses are missing".to_owned());
         }
         for ((number, floor), found) in numbers.into_iter().zip(floors).zip(found) {
             self.witness.judge(number, floor, found.as_deref())?;
@@ -209,7 +209,7 @@ impl Caller {
 /// Runs a load. The system's bindings are assigned to callers round-robin.
 pub async fn run(system: &System, workload: &Workload, plan: Plan) -> Result<Tallies, Failure> {
     if system.ports.is_empty() || plan.callers == 0 || plan.window.is_zero() || plan.batch == 0 {
-        return Err(Failure::new("there must be a client, a connection and a second at least"));
+        return Err(Failure::new("need at least one client, one connection and one second"));
     }
     let workload = workload.adding_to(system.added.clone());
     let before = system.callers.fetch_add(plan.callers as u64, Ordering::Relaxed) as usize;
@@ -249,8 +249,8 @@ pub async fn fill(system: &System, workload: &Workload) -> Result<(), Failure> {
         });
     }
     while let Some(written) = filling.join_next().await {
-        let written: Result<(), String> = written.map_err(Failure::of("fill the keys in"))?;
-        written.map_err(Failure::of("fill the keys in"))?;
+        let written: Result<(), String> = written.map_err(Failure::of("preload the keys"))?;
+        written.map_err(Failure::of("preload the keys"))?;
     }
     Ok(())
 }
@@ -440,7 +440,7 @@ mod tests {
         let tally = with_stall(0, 1).await;
         // 9 s at 1 to 2 ms each.
         assert!((4_000..=9_001).contains(&tally.ok), "{}", tally.ok);
-        assert!(tally.quantile(0.999) < Duration::from_millis(5), "the stall counted once");
+        assert!(tally.quantile(0.999) < Duration::from_millis(5), "the stall is counted once");
         assert!(tally.max() >= Duration::from_millis(950));
     }
 

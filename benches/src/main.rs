@@ -310,7 +310,7 @@ fn main() -> ExitCode {
         Command::Scan { endpoints, times } => runtime.block_on(run_scans(&endpoints, times)),
         Command::Ycsb { workload, load } => match workload::ycsb(workload) {
             Some((mix, skew)) => runtime.block_on(put_load(load, mix, Some(skew))),
-            None => Err(Failure::new("YCSB's workloads are a to f")),
+            None => Err(Failure::new("unknown YCSB workload: use a to f")),
         },
         Command::Limit(limit) => measure_limit(limit),
         Command::Stages(plan) => runtime.block_on(run_stages(plan)),
@@ -394,7 +394,7 @@ async fn put_load(load: Load, mix: Mix, skew: Option<Distribution>) -> Result<()
         tallies.each().map(|(kind, tally)| Row::new(kind.name(), tally, plan.window)).collect();
     let how = match load.rate {
         0 => "closed loop".to_owned(),
-        rate => format!("open loop, {rate} due per second"),
+        rate => format!("open loop at {rate} per second"),
     };
     let title = format!(
         "{} clients on {} connections, {how}, {} s · values of {} bytes, {} keys",
@@ -403,11 +403,11 @@ async fn put_load(load: Load, mix: Mix, skew: Option<Distribution>) -> Result<()
     show(&title, &rows, load.json.as_deref())?;
     let mut errors = rows.iter().flat_map(|row| row.errors.keys());
     if let Some(wrong) = errors.find(|error| error.starts_with("wrong")) {
-        return Err(Failure::new(format!("an answer was {wrong}")));
+        return Err(Failure::new(format!("a response was {wrong}")));
     }
     match rows.iter().any(|row| row.per_second > 0.0) {
         true => Ok(()),
-        false => Err(Failure::new("not one operation succeeded")),
+        false => Err(Failure::new("no operation succeeded")),
     }
 }
 
@@ -479,7 +479,7 @@ async fn run_report(args: Report) -> Result<(), Failure> {
             // Keep the results so far if an axis fails.
             if let Err(failure) = grow::run(axis, &plan, pace.window / 2, &mut results, &said).await
             {
-                said(&format!("{} ends early: {failure}", axis.name()));
+                said(&format!("axis {} aborted: {failure}", axis.name()));
                 failed = Err(failure);
             }
         }
@@ -522,7 +522,7 @@ async fn run_overload(args: OverloadArgs) -> Result<(), Failure> {
 fn verdict(results: &Results) -> Result<(), Failure> {
     match results.wrong() {
         wrong if wrong.is_empty() => Ok(()),
-        wrong => Err(Failure::new(format!("answers were wrong:\n{}", wrong.join("\n")))),
+        wrong => Err(Failure::new(format!("wrong responses:\n{}", wrong.join("\n")))),
     }
 }
 
@@ -558,7 +558,7 @@ async fn run_compare(args: Compare) -> Result<(), Failure> {
         let (text, worse) = now.since(&Baseline::read(&args.baseline)?);
         print!("{text}");
         if worse > 0 {
-            said(&format!("{worse} figures are clearly worse"));
+            said(&format!("{worse} figures regressed beyond noise"));
         }
     }
     verdict(&results)
@@ -569,13 +569,12 @@ fn program(given: Option<PathBuf>) -> Result<PathBuf, Failure> {
 }
 
 fn beside_this_one() -> Result<PathBuf, Failure> {
-    let this = std::env::current_exe().map_err(Failure::of("find this program"))?;
+    let this = std::env::current_exe().map_err(Failure::of("locate the current executable"))?;
     let program = this.with_file_name("coracle");
     match program.exists() {
         true => Ok(program),
         false => {
-            let text =
-                format!("{} is not there: build it, or name one with --program", program.display());
+            let text = format!("{} not found: build it, or pass --program", program.display());
             Err(Failure::new(text))
         }
     }

@@ -79,7 +79,7 @@ pub fn operate(dir: &Path, part: &str, operations: u64) -> Result<u64, Failure> 
     let mut parts = Parts { only: Some((part.to_owned(), operations)), found: Vec::new() };
     parts.measure_all(&GROUPS, dir)?;
     let done = parts.found.first().map(|(_, done)| *done as u64);
-    done.ok_or_else(|| Failure::new(format!("there is no part {part:?}")))
+    done.ok_or_else(|| Failure::new(format!("unknown microbenchmark {part:?}")))
 }
 
 /// A group of benchmarks that share their setup.

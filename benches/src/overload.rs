@@ -51,7 +51,7 @@ impl Overload {
         let quota = match Quota::hold(&cluster.pids(), CORES) {
             Ok(quota) => quota,
             Err(failure) => {
-                said(&format!("overload is left out: {failure}"));
+                said(&format!("skipping overload: {failure}"));
                 return Ok(());
             }
         };

@@ -18,7 +18,7 @@ pub fn find(program: &str) -> Result<PathBuf, Failure> {
     let path = std::env::var("PATH").unwrap_or_default();
     let places = path.split(':').chain(PLACES).map(Path::new);
     let found = places.map(|place| place.join(program)).find(|file| file.is_file());
-    found.ok_or_else(|| Failure::new(format!("{program} is not there: run ./x bench setup")))
+    found.ok_or_else(|| Failure::new(format!("{program} not found: run ./x bench setup")))
 }
 
 /// Returns the first line of a program's `--version` output.

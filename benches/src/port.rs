@@ -131,7 +131,7 @@ impl Port {
                 let answer = kv.range(request).await.map_err(status_kind)?;
                 Ok(answer.kvs.into_iter().map(|entry| (entry.key, entry.value)).collect())
             }
-            Port::Unary(_) | Port::Redis(_) => Err("no scans".to_owned()),
+            Port::Unary(_) | Port::Redis(_) => Err("scans are not supported".to_owned()),
         }
     }
 
@@ -153,7 +153,7 @@ impl Port {
                 let found = keyspace.multi_get(keys).await.map_err(error_kind)?;
                 Ok(found.into_iter().map(|found| found.map(|entry| entry.value)).collect())
             }
-            Port::Unary(_) | Port::Redis(_) => Err("no batches of reads".to_owned()),
+            Port::Unary(_) | Port::Redis(_) => Err("batch reads are not supported".to_owned()),
         }
     }
 
@@ -167,7 +167,9 @@ impl Port {
             }
             Port::Redis(port) => port.put(entries).await,
             // A batch is limited to one entity, and each of these keys is its own entity.
-            Port::Coracle(_) | Port::Unary(_) => Err("no batches over entities".to_owned()),
+            Port::Coracle(_) | Port::Unary(_) => {
+                Err("batches across entities are not supported".to_owned())
+            }
         }
     }
 }

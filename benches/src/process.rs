@@ -65,14 +65,14 @@ impl Process {
             if answers().await {
                 return Ok(());
             }
-            let ended = self.child.try_wait().map_err(Failure::of("look after a process"))?;
+            let ended = self.child.try_wait().map_err(Failure::of("poll a child process"))?;
             if ended.is_some() || Instant::now() >= deadline {
                 let log = fs::read_to_string(&self.log).unwrap_or_default();
                 let lines: Vec<&str> = log.lines().rev().take(10).collect();
                 let lines: Vec<&str> = lines.into_iter().rev().collect();
                 let (name, end) = (&self.name, lines.join("\n"));
                 return Err(Failure::new(format!(
-                    "{name} does not start; its log ends with:\n{end}"
+                    "{name} failed to start; its log ends with:\n{end}"
                 )));
             }
             tokio::time::sleep(POLL).await;
@@ -153,7 +153,7 @@ impl Quota {
 fn write(file: &Path, text: &str) -> Result<(), Failure> {
     fs::write(file, text).map_err(|error| {
         let file = file.display();
-        Failure::new(format!("{file}: {error} (control groups are written by root only)"))
+        Failure::new(format!("{file}: {error} (writing cgroups requires root)"))
     })
 }
 

@@ -89,7 +89,7 @@ impl Rig {
         scan(&clients[0]).await?;
         read_all(&coracle, workload).await?;
 
-        said("starting three nodes of etcd");
+        said("starting three etcd nodes");
         let etcd = Etcd::start(dir).await?;
         let ports = etcd.connect(CONNECTIONS)?.into_iter().map(Port::Etcd).collect();
         let witness = Arc::new(Witness::new(keys));
@@ -167,7 +167,7 @@ pub async fn load(
     let seconds = began.elapsed().as_secs_f64();
     let per_second = workload.keys as f64 / seconds;
     let (name, keys) = (system.name, workload.keys);
-    said(&format!("{name}: {keys} keys in {seconds:.0} s, {per_second:.0} a second"));
+    said(&format!("{name}: {keys} keys in {seconds:.0} s, {per_second:.0} per second"));
     Ok(())
 }
 
@@ -185,7 +185,7 @@ pub async fn scan(client: &Client) -> Result<(u64, u64), Failure> {
 
 async fn start_echo(dir: &Path) -> Result<(Process, SocketAddr), Failure> {
     let address = free_ports(Ipv4Addr::LOCALHOST.into(), 1)?[0];
-    let this = std::env::current_exe().map_err(Failure::of("find this program"))?;
+    let this = std::env::current_exe().map_err(Failure::of("locate the current executable"))?;
     let args = ["echo".to_owned(), address.to_string()];
     let log = dir.join(format!("coracle-bench-echo-{}.log", std::process::id()));
     let mut process = Process::start(&this, &args, log.clone())?;

@@ -49,6 +49,6 @@ mod tests {
         let late = |ms| due + Duration::from_millis(ms);
         assert_eq!(counted_from(due, late(1), true), late(1));
         assert_eq!(counted_from(due, late(3), true), due);
-        assert_eq!(counted_from(due, late(1), false), due, "it was held up by another operation");
+        assert_eq!(counted_from(due, late(1), false), due, "delayed by the previous operation");
     }
 }

@@ -112,7 +112,7 @@ pub async fn run(
     workload: &Workload,
     said: impl Fn(&str),
 ) -> Result<Comparison, Failure> {
-    said("measuring the disk alone");
+    said("measuring the raw disk");
     let nodes = plan.cluster.nodes;
     let (one, all) = (disk_row(plan, 1).await?, disk_row(plan, nodes).await?);
     let disk = DiskLimit { writers: nodes, one, all };
@@ -286,14 +286,13 @@ const HEADING: [&str; 11] = [
     "load cores",
 ];
 
-const DISTURBED: &str = "\
-the disk's limit is not known: one writer was slower than each of several, so it waited for the \
-processor.\nAll figures are those of a busy machine: run it again on an idle one.\n";
+const DISTURBED: &str = "disk limit unknown: a single writer was slower than each of several, so it waited for a \
+     CPU.\nThese figures are from a busy machine: rerun on an idle one.\n";
 
 impl Comparison {
     /// Formats the results as text.
     pub fn text(&self) -> String {
-        let disk = report::text("the disk alone", &[self.disk.one.clone(), self.disk.all.clone()]);
+        let disk = report::text("raw disk", &[self.disk.one.clone(), self.disk.all.clone()]);
         let steps: Vec<_> = self.steps.iter().map(|step| step.cells(&self.disk)).collect();
         let mut text = format!("{disk}\n{}", report::table(&HEADING, &steps));
         if self.disk.is_disturbed() {
@@ -308,7 +307,7 @@ impl Comparison {
         let stages: Vec<_> = measured.map(|step| self.stage_cells(step)).collect();
         if !stages.is_empty() {
             let heading = [&["clients"], &STAGES[..]].concat();
-            text.push_str("\nmean of each stage, on the servers\n");
+            text.push_str("\nmean server time per stage\n");
             text.push_str(&report::table(&heading, &stages));
         }
         text

@@ -25,7 +25,7 @@ impl Default for Tally {
         Tally {
             ok: 0,
             errors: BTreeMap::new(),
-            latencies: latencies.expect("the bounds are constants that it takes"),
+            latencies: latencies.expect("the constant bounds are valid"),
         }
     }
 }

@@ -117,10 +117,10 @@ impl Witness {
         };
         let sequence = sequence.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
         if floor != LOST && sequence < floor {
-            return Err("wrong: an acknowledged write is not there");
+            return Err("wrong: an acknowledged write is missing");
         }
         if sequence > watched.issued.load(Ordering::SeqCst) {
-            return Err("wrong: a write that nobody made");
+            return Err("wrong: an unwritten value");
         }
         Ok(())
     }
@@ -137,23 +137,23 @@ mod tests {
         assert_eq!(judge(5, 0, loaded(5)), Ok(()));
         assert!(judge(5, 0, loaded(6)).is_err_and(|wrong| wrong.contains("another key")));
         assert!(witness.judge(5, 0, None).is_err_and(|wrong| wrong.contains("gone")));
-        assert_eq!(witness.judge(1_000, 0, None), Ok(()), "it may not have been added yet");
+        assert_eq!(witness.judge(1_000, 0, None), Ok(()), "the insert may be in flight");
 
         let before = witness.floor(63);
         let first = witness.begin(63, 0, 4);
         assert_eq!(first.number, 63);
-        assert_eq!(judge(63, before, first.head()), Ok(()), "under way it may be seen or not");
+        assert_eq!(judge(63, before, first.head()), Ok(()), "an in-flight write may be visible");
         assert_eq!(judge(63, before, loaded(63)), Ok(()));
         witness.end(&first, true);
         let floor = witness.floor(63);
         assert_eq!(judge(63, floor, first.head()), Ok(()));
         assert!(judge(63, floor, loaded(63)).is_err_and(|wrong| wrong.contains("acknowledged")));
-        assert!(judge(63, floor, head(63, 2)).is_err_and(|wrong| wrong.contains("nobody")));
+        assert!(judge(63, floor, head(63, 2)).is_err_and(|wrong| wrong.contains("unwritten")));
 
         let open = witness.begin(63, 0, 4);
         witness.end(&open, false);
         witness.end(&witness.begin(63, 0, 4), true);
-        assert_eq!(judge(63, witness.floor(63), loaded(63)), Ok(()), "its order is not known");
+        assert_eq!(judge(63, witness.floor(63), loaded(63)), Ok(()), "the write order is unknown");
     }
 
     #[test]

@@ -122,11 +122,12 @@ impl Workload {
     ) -> Result<Workload, Failure> {
         if mix.0.iter().sum::<u32>() != 100 || keys == 0 {
             return Err(Failure::new(
-                "the shares must be 100 percent together, and there is a key",
+                "the mix must total 100 percent, and at least one key is required",
             ));
         }
         if value_bytes > VALUE_BYTES_MAX {
-            let text = format!("a value has at most {VALUE_BYTES_MAX} bytes, not {value_bytes}");
+            let text =
+                format!("value size {value_bytes} exceeds the limit of {VALUE_BYTES_MAX} bytes");
             return Err(Failure::new(text));
         }
         // Random, so that compression does not make the disk look faster than it is.
@@ -202,7 +203,7 @@ impl Choices {
             }
             left -= share;
         }
-        unreachable!("the shares are a hundred together")
+        unreachable!("the mix totals 100 percent")
     }
 
     /// Draws the number of an existing key.
@@ -351,7 +352,7 @@ mod tests {
         let hundred: u32 = by_count[..100].iter().sum();
         assert!((0.30..0.40).contains(&share(hundred)), "{hundred}");
         let hottest = counts.iter().max_by_key(|(_, count)| **count).unwrap();
-        assert!(*hottest.0 > 100, "hot keys lie anywhere");
+        assert!(*hottest.0 > 100, "hot keys are scattered");
     }
 
     #[test]
@@ -361,7 +362,7 @@ mod tests {
         let mut choices = workload.choices(0);
         assert_eq!((choices.new_number(), choices.new_number()), (10_000, 10_001));
         let other = workload.doing(Mix::reads(0), Distribution::Uniform);
-        assert_eq!(other.choices(1).new_number(), 10_002, "loads on one set of keys share it");
+        assert_eq!(other.choices(1).new_number(), 10_002, "workloads share the insert count");
         let newest = (0..1_000).filter(|_| choices.number() > 9_900).count();
         assert!(newest > 400, "{newest}");
         assert!((0..1_000).all(|_| choices.number() <= 10_002));

@@ -30,11 +30,11 @@ pub use files::{Column, Export, Import, RecordFormat, Table};
     version,
     about = "A strongly consistent, sharded key-value service",
     after_help = "Examples:\n  \
-        coracle demo                        five nodes on this machine, and a load to watch\n  \
-        coracle put hello world             in a second terminal\n  \
-        coracle get hello\n  \
-        coracle status\n\n\
-        `coracle COMMAND --help` says more. Exit codes and output formats: docs/cli.md"
+         coracle demo                        run five local nodes under load\n  \
+         coracle put hello world             in a second terminal\n  \
+         coracle get hello\n  \
+         coracle status\n\nSee `coracle COMMAND --help` for details. Exit codes and output \
+         formats: docs/cli.md"
 )]
 pub struct Cli {
     /// Options shared by all commands.
@@ -126,20 +126,20 @@ pub enum Command {
     Put(Put),
     /// Read one or more values
     #[command(after_help = "Examples:\n  \
-        coracle get hello\n  \
-        coracle get user/1 user/2 user/3\n  \
-        coracle get photo >cat.jpg\n  \
-        coracle get hello -o json\n\n\
-        A key that does not exist: exit code 3; of several, those that exist are printed.")]
+         coracle get hello\n  \
+         coracle get user/1 user/2 user/3\n  \
+         coracle get photo >cat.jpg\n  \
+         coracle get hello -o json\n\nExits with code 3 if a key does not exist. The keys \
+         that exist are still printed.")]
     Get(Get),
     /// Add to a counter and print its new value
     #[command(
         alias = "incr",
         after_help = "Examples:\n  \
-        coracle increment visits\n  \
-        coracle increment stock/7 -5\n\n\
-        An absent key counts as 0. A value that is not a whole number stays as it is: exit code 2.\n\
-        The key no longer expires, also where it had a time to live."
+             coracle increment visits\n  \
+             coracle increment stock/7 -5\n\nA missing key counts as 0. A value that is not \
+             an integer is left unchanged (exit code 2).\nIncrementing a key removes its \
+             time to live."
     )]
     Increment(Increment),
     /// Delete a key
@@ -152,23 +152,23 @@ pub enum Command {
     Delete(Delete),
     /// Apply several operations atomically
     #[command(after_help = "Examples:\n  \
-        coracle batch -k orders 'put 7/state paid --if-value open' 'increment 7/events'\n  \
-        coracle batch -k orders - <changes.txt\n\n\
-        Operations:\n  \
-        put KEY VALUE [--ttl TIME]\n  \
-        delete KEY\n  \
-        increment KEY [BY]\n  \
-        check KEY                   changes nothing: for its condition\n\n\
-        Each takes one condition: --if-absent, --if-version VERSION or --if-value VALUE. When one does\n\
-        not hold, nothing is changed: exit code 8. What has blanks, or begins with -- or a quote,\n\
-        stands in '…' or \"…\". All keys must share their entity: coracle keyspace create --help")]
+         coracle batch -k orders 'put 7/state paid --if-value open' 'increment 7/events'\n  \
+         coracle batch -k orders - <changes.txt\n\nOperations:\n  \
+         put KEY VALUE [--ttl TIME]\n  \
+         delete KEY\n  \
+         increment KEY [BY]\n  \
+         check KEY                   only checks a condition\n\nEach accepts one condition: \
+         --if-absent, --if-version VERSION or --if-value VALUE. If any\ncondition fails, \
+         nothing changes (exit code 8). Use '…' or \"…\" around arguments that \
+         contain\nspaces or start with -- or a quote. All keys must have the same entity: \
+         see\ncoracle keyspace create --help")]
     Batch(Batch),
     /// Delete a range of keys
     #[command(after_help = "Examples:\n  \
-        coracle delete-range --prefix user/7/ --atomic\n  \
-        coracle delete-range --start a --end b --dry-run\n  \
-        coracle delete-range --prefix tmp/ --resume tmp.state\n\n\
-        Without --atomic in steps over all shards: what is written once they have begun stays.")]
+         coracle delete-range --prefix user/7/ --atomic\n  \
+         coracle delete-range --start a --end b --dry-run\n  \
+         coracle delete-range --prefix tmp/ --resume tmp.state\n\nWithout --atomic, deletes \
+         in steps across all shards. Keys written after it starts are kept.")]
     DeleteRange(DeleteRange),
     /// List keys in order, at a consistent version
     #[command(after_help = "Examples:\n  \
@@ -190,9 +190,10 @@ pub enum Command {
     Export(Export),
     /// Run a node
     #[command(after_help = "Examples:\n  \
-        coracle server --data-dir /var/lib/coracle --join n1:7500,n2:7500,n3:7500\n  \
-        coracle server --config /etc/coracle.toml --set raft.heartbeat_interval=50ms\n\n\
-        Every setting: coracle config init. After the first start of all nodes: coracle init.")]
+         coracle server --data-dir /var/lib/coracle --join n1:7500,n2:7500,n3:7500\n  \
+         coracle server --config /etc/coracle.toml --set \
+         raft.heartbeat_interval=50ms\n\ncoracle config init lists all settings. After first \
+         starting all nodes, run coracle init.")]
     Server(Server),
     /// Bootstrap a cluster from running nodes
     #[command(after_help = "Examples:\n  \
@@ -232,13 +233,13 @@ pub enum Command {
     Context(Context),
     /// Run a local cluster with a verified load and fault injection
     #[command(after_help = "Examples:\n  \
-        coracle demo\n  \
-        coracle demo --nodes 3 --data-dir ./demo-data\n  \
-        coracle demo --script tour\n\n\
-        Other terminals need no flags meanwhile, unless a context is set there: --context demo")]
+         coracle demo\n  \
+         coracle demo --nodes 3 --data-dir ./demo-data\n  \
+         coracle demo --script tour\n\nCommands in other terminals use the demo by default. \
+         If another context is set, pass --context demo.")]
     Demo(Demo),
     /// Print the version of this program
-    #[command(after_help = "The versions of the nodes: coracle node ls -o wide")]
+    #[command(after_help = "For the versions of the nodes: coracle node ls -o wide")]
     Version,
     /// Print a shell completion script
     #[command(after_help = "Example:\n  \
@@ -330,10 +331,10 @@ pub enum Keyspace {
     Ls,
     /// Create a keyspace
     #[command(after_help = "Examples:\n  \
-        coracle keyspace create orders --entity delimiter:/\n  \
-        coracle keyspace create cache --history 0s\n\n\
-        Keys that share that part are on one shard, and only they can be written in one batch.\n\
-        The rule cannot be changed later. How to choose it, and its traps: docs/keys.md")]
+         coracle keyspace create orders --entity delimiter:/\n  \
+         coracle keyspace create cache --history 0s\n\nKeys with the same entity are on one \
+         shard, and only such keys can be written in one batch.\nThe entity rule cannot be \
+         changed later. For advice and pitfalls, see docs/keys.md")]
     Create {
         /// Keyspace name: a to z, 0 to 9, _ and -
         name: String,
@@ -362,9 +363,9 @@ pub enum Keyspace {
     },
     /// Delete a keyspace with all its keys
     #[command(after_help = "Examples:\n  \
-        coracle keyspace delete orders\n  \
-        coracle keyspace delete orders --yes       for scripts\n\n\
-        Its keys cannot be brought back. Its name can be used again at once, for a keyspace with another rule.")]
+         coracle keyspace delete orders\n  \
+         coracle keyspace delete orders --yes       for scripts\n\nThe keys cannot be \
+         recovered. The name can be reused immediately, even with another entity rule.")]
     Delete {
         /// Keyspace name
         name: String,
@@ -530,7 +531,8 @@ pub fn command() -> clap::Command {
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let wrong = || {
         format!(
-            "{text:?} is no duration: write a number with its unit, like 250ms, 30s, 5m, 12h, 7d"
+            "invalid duration {text:?}: use a number and a unit, such as 250ms, 30s, 5m, 12h \
+             or 7d"
         )
     };
     let at = text.find(|char: char| !char.is_ascii_digit()).ok_or_else(wrong)?;
@@ -549,19 +551,20 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 /// Parses a node id: `n3` or `3`.
 pub fn parse_node(text: &str) -> Result<NodeId, String> {
     let number = text.strip_prefix('n').unwrap_or(text).parse().ok().filter(|id| *id > 0);
-    number.map(NodeId).ok_or_else(|| format!("{text:?} is no node: write n3 or 3"))
+    number.map(NodeId).ok_or_else(|| format!("invalid node {text:?}: use n3 or 3"))
 }
 
 /// Parses a shard id: `7` or `s7`. Shard `0` is the meta group.
 pub fn parse_shard(text: &str) -> Result<ShardId, String> {
     let number = text.strip_prefix('s').unwrap_or(text).parse().ok();
-    number.map(ShardId).ok_or_else(|| format!("{text:?} is no shard: write its number"))
+    number.map(ShardId).ok_or_else(|| format!("invalid shard {text:?}: use its numeric id"))
 }
 
 /// Parses an entity rule: `whole`, `delimiter:/`, `delimiter:0x00`, `prefix:8`.
 pub fn parse_entity(text: &str) -> Result<EntityRule, String> {
-    let wrong =
-        || format!("{text:?} is no entity rule: whole, delimiter:/, delimiter:0x00 or prefix:8");
+    let wrong = || {
+        format!("invalid entity rule {text:?}: use whole, delimiter:/, delimiter:0x00 or prefix:8")
+    };
     match text.split_once(':') {
         None if text == "whole" => Ok(EntityRule::Whole),
         Some(("delimiter", byte)) => match byte.as_bytes() {

@@ -17,7 +17,7 @@ pub(crate) async fn for_name(
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Err(Failure::usage(what).next(next));
     }
-    let answer = answer(&format!("{what}. Type its name to go on:"), output).await?;
+    let answer = answer(&format!("{what}. Type its name to continue:"), output).await?;
     match answer == keyspace {
         true => Ok(()),
         false => Err(Failure::usage("nothing was deleted: that is not the keyspace's name")),
@@ -30,7 +30,7 @@ pub(crate) async fn answer(question: &str, output: &Output) -> Result<String, Fa
     // On a blocking thread, so that Ctrl-C still works.
     let line = || io::stdin().lock().lines().next().transpose();
     let answer = tokio::task::spawn_blocking(line).await;
-    let answer = answer.map_err(|error| Failure::failed(format!("cannot ask: {error}")))?;
+    let answer = answer.map_err(|error| Failure::failed(format!("cannot prompt: {error}")))?;
     let answer = answer.map_err(|error| Failure::io("read", "standard input", &error))?;
     Ok(answer.unwrap_or_default().trim().to_owned())
 }

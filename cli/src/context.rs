@@ -104,8 +104,8 @@ impl Environment {
             (Some(config), _) => PathBuf::from(config),
             (None, Some(home)) => Path::new(home).join(".config"),
             (None, None) => {
-                return Err(Failure::failed("no place for contexts: HOME is not set")
-                    .next("set HOME or XDG_CONFIG_HOME, or name nodes with --endpoints"));
+                return Err(Failure::failed("cannot locate the contexts file: HOME is not set")
+                    .next("set HOME or XDG_CONFIG_HOME, or pass --endpoints"));
             }
         };
         Ok(base.join("coracle").join("contexts.toml"))
@@ -138,7 +138,7 @@ impl Contexts {
             Err(error) => return Err(Failure::io("read", path, &error)),
         };
         toml::from_str(&text).map_err(|error| {
-            Failure::failed(format!("{} cannot be read: {error}", path.display()))
+            Failure::failed(format!("cannot parse {}: {error}", path.display()))
                 .next("correct the file, or remove it and add the clusters again")
         })
     }
@@ -223,8 +223,8 @@ pub fn addresses(written: &[String], origin: &str) -> Result<Vec<String>, Failur
                 rest.trim_end_matches('/')
             }
             Some((scheme, _)) => {
-                let what = format!("{text:?} ({origin}): nodes do not speak {scheme}");
-                return Err(Failure::usage(what).next("write host:port, such as n1:7400"));
+                let what = format!("{text:?} ({origin}): unsupported scheme {scheme}");
+                return Err(Failure::usage(what).next("use host:port, such as n1:7400"));
             }
         };
         if !address.is_empty() {
@@ -233,15 +233,15 @@ pub fn addresses(written: &[String], origin: &str) -> Result<Vec<String>, Failur
     }
     match addresses.is_empty() {
         true => Err(Failure::usage(format!("there is no address in {origin}"))
-            .next("write host:port, such as n1:7400; several with commas between them")),
+            .next("use host:port, such as n1:7400; separate several with commas")),
         false => Ok(addresses),
     }
 }
 
 fn named(name: &str, origin: &str, contexts: &Contexts) -> Result<Target, Failure> {
     let entry = contexts.contexts.get(name).ok_or_else(|| {
-        Failure::usage(format!("there is no context {name:?} ({origin})"))
-            .next("coracle context ls shows them, coracle context add NAME HOST:PORT makes one")
+        Failure::usage(format!("context {name:?} does not exist ({origin})"))
+            .next("see coracle context ls, or add it with coracle context add NAME HOST:PORT")
     })?;
     Ok(Target {
         endpoints: addresses(&entry.endpoints, &format!("context {name}"))?,
@@ -271,7 +271,7 @@ impl Target {
             .name(concat!("coracle-cli/", env!("CARGO_PKG_VERSION")))
             .operation_timeout(global.timeout.unwrap_or(TIMEOUT_DEFAULT));
         builder.connect_lazy().map_err(|error| {
-            let next = format!("write nodes like 127.0.0.1:7400; these are: {}", self.describe());
+            let next = format!("use addresses like 127.0.0.1:7400; got: {}", self.describe());
             Failure::usage(error.to_string()).next(next)
         })
     }
@@ -318,25 +318,29 @@ impl Target {
         failure.next(match (&self.context, self.origin.as_str()) {
             // A demo that was killed could not remove its context.
             (Some(name), _) if name.starts_with("demo") => {
-                format!("has the demo ended? coracle context rm {name} goes back to the context before")
+                format!(
+                    "has the demo ended? coracle context rm {name} restores the previous context"
+                )
             }
             (Some(name), _) => format!(
-                "is it running? coracle context show says why {name} is meant; --endpoints names others"
+                "is the cluster running? coracle context show explains why {name} is \
+                 selected; --endpoints overrides it"
             ),
             (None, ENDPOINTS_FLAG | ENDPOINTS_VARIABLE) => format!(
-                "does a node run there, and is that its --listen address, not --peer-listen? {} names it",
+                "check that {} is the --listen address of a running node, not its \
+                 --peer-listen address",
                 self.origin
             ),
-            (None, _) => "start one with coracle demo, or name a node with --endpoints".to_owned(),
+            (None, _) => "start a cluster with coracle demo, or pass --endpoints".to_owned(),
         })
     }
 }
 
 /// Builds the error for running nodes that have not been bootstrapped.
 fn no_cluster(node: &str) -> Failure {
-    let what = format!("{node} runs, and there is no cluster yet");
+    let what = format!("{node} is running, but there is no cluster yet");
     Failure::new(Exit::Unreachable, what)
-        .next(format!("when all nodes run, once: {}", init_command("N", node)))
+        .next(format!("when all nodes are up, run once: {}", init_command("N", node)))
 }
 
 #[cfg(test)]
@@ -439,7 +443,7 @@ mod tests {
     fn contexts_of_another_user_are_none() {
         let (path, denied) = (Path::new("contexts.toml"), std::io::ErrorKind::PermissionDenied);
         assert_eq!(Contexts::optional(Err(denied.into()), path).unwrap(), Contexts::default());
-        assert!(Contexts::parse(Err(denied.into()), path).is_err(), "where a context is asked for");
+        assert!(Contexts::parse(Err(denied.into()), path).is_err(), "a context is required");
         assert!(Contexts::optional(Ok("current =".to_owned()), path).is_err());
     }
 
@@ -457,7 +461,7 @@ mod tests {
         assert!(next("default", None).contains("coracle demo"));
         let named = next("--endpoints", None);
         assert!(named.contains("--peer-listen") && !named.contains("demo"), "{named}");
-        assert!(next("current context", Some("prod")).contains("why prod is meant"));
+        assert!(next("current context", Some("prod")).contains("why prod is selected"));
         assert!(next("current context", Some("demo")).contains("coracle context rm demo"));
         let made = no_cluster("n1:7400").next.unwrap();
         assert!(made.ends_with("coracle init --nodes N --endpoints n1:7400"), "{made}");

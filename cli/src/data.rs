@@ -93,8 +93,8 @@ impl<'a> Place<'a> {
             let mark = mark.into_bytes().map(SessionMark::from_bytes);
             let taken = mark.and_then(|mark| client.take_in(&mark).map_err(|e| e.to_string()));
             taken.map_err(|error| {
-                Failure::failed(format!("{} is no session's: {error}", path.display()))
-                    .next("name another file, or remove it to begin anew")
+                Failure::failed(format!("{} is not a session file: {error}", path.display()))
+                    .next("use another file, or remove it to start over")
             })?;
         }
         let keyspace = client.keyspace(keyspace_name(&target, addressing.keyspace.as_deref()));
@@ -214,7 +214,7 @@ fn consistency(get: &Get) -> Result<Consistency, Failure> {
             return Err(Failure::usage("--consistency bounded needs --max-staleness"));
         }
         (_, Some(_), _) => {
-            return Err(Failure::usage("--max-staleness goes with --consistency bounded"));
+            return Err(Failure::usage("--max-staleness requires --consistency bounded"));
         }
         (Some(Freshness::Session), None, _) | (None, None, Some(_)) => Consistency::Session,
         (Some(Freshness::Any), None, _) => Consistency::Any,
@@ -377,7 +377,7 @@ fn value(put: &Put) -> Result<Bytes, Failure> {
         reader.read_to_end(&mut value).map_err(|error| Failure::io("read", name, &error))?;
         if value.len() as u64 > VALUE_BYTES_MAX {
             let limit = bytes(VALUE_BYTES_MAX);
-            return Err(Failure::usage(format!("{name} has more than {limit}: it is no value")));
+            return Err(Failure::usage(format!("{name} exceeds {limit}: too large for a value")));
         }
         Ok(Bytes::from(value))
     };
@@ -387,7 +387,7 @@ fn value(put: &Put) -> Result<Bytes, Failure> {
     if let Some(path) = put.value.strip_prefix('@') {
         let mut file = std::fs::File::open(path).map_err(|error| {
             Failure::io("read", path, &error)
-                .next("@ names a file; a value that begins with it: '\\x40…' --encoding escape")
+                .next("@ names a file; for a literal @, use '\\x40…' --encoding escape")
         })?;
         return read(path, &mut file);
     }
@@ -408,9 +408,9 @@ fn report(
         Cas::Mismatch { current, .. } => {
             let current = match current {
                 Some(entry) => format!("its version is {}", entry.version),
-                None => "it is absent".to_owned(),
+                None => "it does not exist".to_owned(),
             };
-            let text = format!("did not {what}: the condition does not hold, {current}");
+            let text = format!("did not {what}: condition failed, {current}");
             Err(Failure::new(Exit::Precondition, text)
                 .next("coracle get KEY -o json shows the key"))
         }

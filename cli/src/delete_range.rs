@@ -80,7 +80,7 @@ pub async fn run(delete: DeleteRange, global: &Global, output: &Output) -> Resul
     let is_everything = prefix.is_empty() && start.is_empty() && end.is_none();
     if is_everything && !delete.yes && !delete.dry_run {
         let what = format!("this deletes every key of keyspace {name}");
-        let next = "say --yes, or name a range: --prefix, --start, --end";
+        let next = "pass --yes, or specify a range with --prefix, --start or --end";
         ask::for_name(&name, &what, next, output).await?;
     }
     let client = target.client(global).await?;
@@ -212,9 +212,12 @@ fn begin(fresh: Progressed, state: Option<&Path>) -> Result<Progressed, Failure>
         (of.keyspace.clone(), of.prefix.clone(), of.start.clone(), of.end.clone())
     };
     if range(&then) != range(&fresh) {
-        let text =
-            format!("{} is of another delete-range, of keyspace {}", path.display(), then.keyspace);
-        return Err(Failure::usage(text).next("name another state file for another range"));
+        let text = format!(
+            "{} belongs to another delete-range, in keyspace {}",
+            path.display(),
+            then.keyspace
+        );
+        return Err(Failure::usage(text).next("use a separate state file for each range"));
     }
     state::check_origin(path, &then.origin, &fresh.origin)?;
     match then.done {
@@ -256,13 +259,13 @@ impl Run {
         let failure = Failure::call("delete the range", error);
         match (error.limit(), &self.state) {
             (Some(limit), _) if atomic && limit.starts_with("DELETE_RANGE") => {
-                failure.next("without --atomic it is deleted in steps")
+                failure.next("omit --atomic to delete the range in steps")
             }
-            (_, Some(_)) => failure.next("the same command again goes on"),
+            (_, Some(_)) => failure.next("rerun the command to resume"),
             (_, None) if self.done.deleted > 0 => {
                 let deleted = count(self.done.deleted);
                 failure.next(format!(
-                    "{deleted} keys are deleted; the same command again does the rest"
+                    "{deleted} keys were deleted; rerun the command to delete the rest"
                 ))
             }
             (_, None) => failure,

@@ -51,7 +51,7 @@ const ALIVE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Runs `coracle demo`.
 pub async fn run(demo: Demo, output: &Output) -> Result<(), Failure> {
     let program = std::env::current_exe()
-        .map_err(|error| Failure::failed(format!("cannot find this program's file: {error}")))?;
+        .map_err(|error| Failure::failed(format!("cannot locate this executable: {error}")))?;
     let plan = ClusterPlan {
         program,
         nodes: demo.nodes.into(),
@@ -63,7 +63,7 @@ pub async fn run(demo: Demo, output: &Output) -> Result<(), Failure> {
     };
     // Install the handler before starting any node, so that a signal always shuts down cleanly.
     let mut terminate = signal(SignalKind::terminate())
-        .map_err(|error| Failure::failed(format!("cannot wait for signals: {error}")))?;
+        .map_err(|error| Failure::failed(format!("cannot listen for signals: {error}")))?;
     let screen = Screen::new(output, demo.plain);
     let mut cluster = Cluster::prepare(&plan)?;
     let mut context = None;
@@ -81,8 +81,8 @@ pub async fn run(demo: Demo, output: &Output) -> Result<(), Failure> {
     let dir = cluster.dir().display().to_string();
     cluster.stop().await;
     let data = match failed || demo.data_dir.is_some() {
-        true => format!("data and logs stay in {dir}"),
-        false => "the data are gone".to_owned(),
+        true => format!("data and logs are kept in {dir}"),
+        false => "data deleted".to_owned(),
     };
     screen.line(&format!("  all nodes stopped in {}; {data}", duration(stopping.elapsed())));
     result
@@ -124,7 +124,7 @@ fn announce(demo: &Demo, cluster: &Cluster, screen: &Screen<'_>) {
     ));
     screen.line("");
     if !cluster.has_preferred_ports() {
-        screen.line("  some of the usual ports are taken; these are used instead:");
+        screen.line("  some default ports are in use; using these instead:");
     }
 }
 
@@ -169,7 +169,7 @@ fn second_terminal(
     };
     let mut lines = vec![match current {
         Some(current) if current != name => {
-            format!("  Second terminal (context {current} stays the current one):")
+            format!("  Second terminal (context {current} remains current):")
         }
         _ => format!("  Second terminal (context {name}):"),
     }];
@@ -234,10 +234,10 @@ async fn is_alive(endpoints: &[String]) -> bool {
 async fn by_hand(demo: &Demo, cluster: &mut Cluster, screen: &Screen<'_>) -> Result<(), Failure> {
     let logs = cluster.dir().display().to_string();
     screen.line(&match (&demo.data_dir, demo.in_memory) {
-        (Some(_), _) => format!("  Real disk, real fsync. Data and logs stay in {logs}"),
-        (None, true) => format!("  In memory: a node that is killed has lost everything. Logs: {logs}"),
+        (Some(_), _) => format!("  Real disk, real fsync. Data and logs are kept in {logs}"),
+        (None, true) => format!("  In memory: a killed node loses all its data. Logs: {logs}"),
         (None, false) => format!(
-            "  Real disk, real fsync. The data go when the demo ends (--data-dir keeps them). Logs: {logs}"
+            "  Real disk, real fsync. Data is deleted on exit (--data-dir keeps it). Logs: {logs}"
         ),
     });
     screen.line("");
@@ -298,7 +298,7 @@ async fn last_check(
 ) -> Result<(), Failure> {
     let check = verify(cluster.client(), "default", ledger);
     let Ok(Ok(verified)) = tokio::time::timeout(CHECK_TIMEOUT, check).await else {
-        screen.line("  not every key can be read now, so the acknowledged writes were not checked");
+        screen.line("  some keys are unavailable, so the acknowledged writes were not checked");
         return Ok(());
     };
     let Verified { acknowledged, lost, .. } = verified;
@@ -329,12 +329,13 @@ impl Hand<'_> {
                 let at = self.place(node)?;
                 self.cluster.partition(at).await?;
                 let name = self.cluster.nodes()[at].name();
-                self.screen.event(&format!("{name} is cut off from all others. :heal ends it"));
+                self.screen
+                    .event(&format!("{name} is isolated from its peers. :heal reconnects it"));
                 Ok(())
             }
             Command::Heal => {
                 self.cluster.heal().await?;
-                self.screen.event("every partition is healed");
+                self.screen.event("all partitions healed");
                 Ok(())
             }
             Command::Status => self.status().await,
@@ -352,11 +353,11 @@ impl Hand<'_> {
         let busiest = || tour::busiest(self.ledger).map(|(node, _)| node);
         let running = || self.cluster.nodes().iter().find(|node| node.is_started());
         let node = node.or_else(busiest).or_else(|| running().map(|node| node.id));
-        let node = node.ok_or_else(|| Failure::usage("no node runs: r starts them again"))?;
+        let node = node.ok_or_else(|| Failure::usage("no node is running: r restarts them"))?;
         let at = self.cluster.find(node)?;
         match self.cluster.nodes()[at].is_started() {
             true => Ok(at),
-            false => Err(Failure::usage(format!("n{node} does not run: :restart n{node}"))),
+            false => Err(Failure::usage(format!("n{node} is not running: :restart n{node}"))),
         }
     }
 
@@ -370,7 +371,7 @@ impl Hand<'_> {
         self.ledger.watch_failover(id, led, killed);
         self.cluster.reap(at).await;
         self.screen
-            .event(&format!("killed n{id} (led {shards} shards of the load). r starts it again"));
+            .event(&format!("killed n{id} (leader of {shards} shards under load). r restarts it"));
         Ok(())
     }
 
@@ -382,7 +383,7 @@ impl Hand<'_> {
         let stopped = |at: &usize| !self.cluster.nodes()[*at].is_started();
         let places: Vec<usize> = places.into_iter().filter(stopped).collect();
         if places.is_empty() {
-            return Err(Failure::usage("nothing was killed"));
+            return Err(Failure::usage("no node to restart"));
         }
         self.cluster.restart(&places).await?;
         for at in places {
@@ -404,7 +405,7 @@ impl Hand<'_> {
             let slowest = slowest.map_or_else(|| "never".to_owned(), |after| duration(*after));
             let (back, led) = (failover.first_writes.len(), failover.led.len());
             self.screen.line(&format!(
-                "  last kill: {back} of {led} shards write again, the slowest after {slowest}"
+                "  last kill: {back} of {led} shards recovered, the slowest after {slowest}"
             ));
         }
         Ok(())
@@ -420,7 +421,7 @@ mod tests {
         let entry = Entry { endpoints: vec!["127.0.0.1:1".to_owned()], keyspace: None };
         let mut contexts = Contexts::default();
         enter(&mut contexts, "demo", &entry);
-        assert_eq!(contexts.current.as_deref(), Some("demo"), "nothing else is meant");
+        assert_eq!(contexts.current.as_deref(), Some("demo"), "no other context was current");
         contexts.contexts.insert("prod".to_owned(), entry.clone());
         contexts.choose("prod");
         enter(&mut contexts, "demo", &entry);

@@ -57,9 +57,9 @@ pub fn decode(encoding: Encoding, text: &str) -> Result<Vec<u8>, String> {
                 hex.then(|| u8::from_str_radix(pair, 16).ok())?
             };
             let bytes: Option<Vec<u8>> = digits.chunks(2).map(byte).collect();
-            bytes
-                .filter(|_| digits.len().is_multiple_of(2))
-                .ok_or_else(|| format!("{text:?} is not hex: an even number of digits 0 to f"))
+            bytes.filter(|_| digits.len().is_multiple_of(2)).ok_or_else(|| {
+                format!("{text:?} is not hex: expected an even number of digits 0 to f")
+            })
         }
         Encoding::Base64 => {
             STANDARD.decode(text).map_err(|error| format!("{text:?} is not base64: {error}"))
@@ -120,7 +120,7 @@ pub fn unescape(text: &[u8]) -> Result<Vec<u8>, String> {
         };
         let at = text.len() - rest.len() - 1;
         let byte = known.ok_or_else(|| {
-            format!("unknown escape at byte {at}: known are \\n, \\r, \\t, \\\\ and \\x00 to \\xff")
+            format!("unknown escape at byte {at}: expected \\n, \\r, \\t, \\\\ or \\x00 to \\xff")
         })?;
         out.push(byte);
         rest = &rest[used..];

@@ -149,12 +149,13 @@ pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(),
     if export.format.is_none()
         && let Some(extension) = sheet(&export.file)
     {
-        output.note(&format!("a .{extension} is written as ndjson; --format tsv writes a table"));
+        output
+            .note(&format!("writing ndjson to a .{extension} file; use --format tsv for a table"));
     }
     let is_stdout = export.file == Path::new("-");
     if is_stdout && export.resume.is_some() {
         return Err(Failure::usage(
-            "--resume needs a FILE: what left by a pipe cannot be gone on with",
+            "--resume requires a FILE: an export to a pipe cannot be resumed",
         ));
     }
     let prefix = decode(&export.addressing, "--prefix", &export.prefix)?;
@@ -182,10 +183,10 @@ pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(),
             let failure = Failure::call("export", &error);
             match (error.reason(), &run.state) {
                 (Some("VERSION_GONE"), Some(state)) => failure.next(format!(
-                    "the version that it began with is no longer kept: remove {} to begin anew",
+                    "the export's version is no longer retained: remove {} to start over",
                     state.display()
                 )),
-                (_, Some(_)) => failure.next("the same command again goes on"),
+                (_, Some(_)) => failure.next("rerun the command to resume"),
                 (_, None) => failure,
             }
         })?;
@@ -239,13 +240,13 @@ fn begin(
     };
     if same != then {
         let text = format!(
-            "{} is of an export of keyspace {} to {} as {}",
+            "{} belongs to an export of keyspace {} to {} as {}",
             path.display(),
             then.keyspace,
             then.file,
             then.format
         );
-        return Err(Failure::usage(text).next("name another state file for another export"));
+        return Err(Failure::usage(text).next("use a separate state file for each export"));
     }
     if then.done || !to.written.exists() {
         let Progressed { file, keyspace, format, prefix, .. } = then;
@@ -263,8 +264,8 @@ fn open(path: &Path, bytes: u64) -> Result<BufWriter<File>, Failure> {
     // Pipes and devices have no length to check or truncate.
     if metadata.is_file() {
         if metadata.len() < bytes {
-            let text = format!("{} is shorter than what was exported to it", path.display());
-            return Err(Failure::failed(text).next("remove the state to begin anew"));
+            let text = format!("{} is shorter than the state file records", path.display());
+            return Err(Failure::failed(text).next("remove the state file to start over"));
         }
         file.set_len(bytes).map_err(failed)?;
         file.seek(SeekFrom::Start(bytes)).map_err(failed)?;
@@ -379,7 +380,7 @@ mod tests {
                 to.finish().unwrap();
             }
             drop(to);
-            assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "nothing is left beside it");
+            assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "no temporary file remains");
         }
         assert_eq!(fs::read(&path).unwrap(), b"new");
         let device = Destination::new(Path::new("/dev/null"));
@@ -402,7 +403,7 @@ mod tests {
         let fresh = begin();
         let mut half = Progressed { bytes: 4, records: 1, ..fresh.clone() };
         state::save(&state, &half).unwrap();
-        assert_eq!(begin(), fresh, "what was written is gone");
+        assert_eq!(begin(), fresh, "the partial file is missing");
         fs::write(&to.written, "a\t1\n").unwrap();
         assert_eq!(begin(), half);
         half.done = true;

@@ -121,18 +121,21 @@ fn next_of(error: &Error) -> Option<&'static str> {
     Some(match (error.reason(), error.kind()) {
         // The client sets no reason when the keyspace is missing from its own shard map.
         (Some("UNKNOWN_KEYSPACE") | None, ErrorKind::NotFound) => {
-            "coracle keyspace ls shows them, coracle keyspace create NAME makes one"
+            "see coracle keyspace ls, or create it with coracle keyspace create NAME"
         }
         (Some("UNKNOWN_SHARD"), _) => "coracle shard ls",
         (Some("UNKNOWN_NODE"), _) => "coracle node ls",
         (_, ErrorKind::NotInitialized) => "start all nodes, then: coracle init --nodes N",
         (_, ErrorKind::Unavailable | ErrorKind::TimedOut) => {
-            "coracle status shows which nodes answer; --timeout waits longer"
+            "coracle status shows which nodes are reachable; raise --timeout to wait longer"
         }
-        (_, ErrorKind::Overloaded) => "try again later, or with less at a time",
-        (_, ErrorKind::DiskFull) => "coracle status names the node: make room there, or add a node",
+        (_, ErrorKind::Overloaded) => "retry later, or with lower concurrency",
+        (_, ErrorKind::DiskFull) => {
+            "coracle status shows the node: free disk space there, or add a node"
+        }
         (_, ErrorKind::VersionGone) => {
-            "coracle keyspace ls shows how far back; coracle keyspace set NAME --history 1h keeps more from now on"
+            "coracle keyspace ls shows the retained history; coracle keyspace set NAME \
+             --history 1h keeps more from now on"
         }
         (_, ErrorKind::CrossEntity) => {
             "only keys of one entity can be written together: coracle keyspace ls shows the keyspace's entity rule, which cannot be changed"
@@ -144,7 +147,7 @@ fn next_of(error: &Error) -> Option<&'static str> {
 fn details_of(error: &Error) -> String {
     let mut details = format!("kind {:?}, outcome {}", error.kind(), error.outcome());
     if let Some(pause) = error.retry_after() {
-        details.push_str(&format!(", asked to wait {} ms", pause.as_millis()));
+        details.push_str(&format!(", retry after {} ms", pause.as_millis()));
     }
     details
 }

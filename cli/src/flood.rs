@@ -54,7 +54,7 @@ impl Flood {
             tokio::time::sleep(TOLD_EVERY).await;
             let left_out = self.0.left_out.swap(0, Ordering::Relaxed);
             if left_out > 0 {
-                tracing::warn!(left_out, "openraft said the same again: lines that are not shown");
+                tracing::warn!(left_out, "suppressed repeated openraft log lines");
             }
         }
     }
@@ -121,7 +121,7 @@ mod tests {
             let span = tracing::error_span!(target: "openraft", "any");
             found = span.metadata();
         });
-        let (metadata, now) = (found.expect("it is enabled"), Instant::now());
+        let (metadata, now) = (found.expect("the span is enabled"), Instant::now());
         let shown = |at: Duration| (0..9).filter(|_| flood.shows(metadata, now + at)).count();
         assert_eq!(shown(Duration::ZERO), SHOWN_MAX as usize);
         assert_eq!(shown(WINDOW - Duration::from_millis(1)), 0);

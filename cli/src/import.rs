@@ -156,15 +156,15 @@ pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(),
         let mut text = format!("{} records in keyspace {}", count(records), keyspace.name());
         for (number, what) in [
             (earlier, "of them by earlier runs"),
-            (skipped, "bad ones passed over"),
-            (expired, "left out that have expired"),
+            (skipped, "bad records skipped"),
+            (expired, "expired records skipped"),
         ] {
             if number > 0 {
                 text.push_str(&format!(", {} {what}", count(number)));
             }
         }
         if let Some(path) = &view.bad_file {
-            text.push_str(&format!("; the bad ones are in {}", path.display()));
+            text.push_str(&format!("; bad records saved to {}", path.display()));
         }
         text
     })
@@ -187,7 +187,7 @@ pub async fn import_all(
     let begun = if is_same { then } else { fresh };
     if !is_same {
         let file = plan.file.display();
-        output.note(&format!("{file} is not what was imported before: it is imported anew"));
+        output.note(&format!("{file} changed since the last import: starting over"));
     }
     let bad = keep_bad(plan, &begun, layout, spool)?;
     let steps = read_ahead(Records::new(reader, layout, begun.position))?;
@@ -206,8 +206,8 @@ pub async fn import_all(
     let mut result = run.all(steps).await;
     if let Err(failure) = &mut result {
         let next = match &plan.resume {
-            Some(state) => format!("the same command again goes on, from {}", state.display()),
-            None => "with --resume STATE an import goes on where it stopped".to_owned(),
+            Some(state) => format!("rerun the command to resume from {}", state.display()),
+            None => "use --resume STATE to make an import resumable".to_owned(),
         };
         failure.next.get_or_insert(next);
     }
@@ -253,8 +253,9 @@ fn begin(plan: &Plan, layout: Layout, keyspace: &str) -> Result<(Progressed, Pro
         ("format", &state.format, &fresh.format),
     ] {
         if then != now {
-            let text = format!("{} is of an import with {what} {then}, not {now}", path.display());
-            return Err(Failure::usage(text).next("name another state file for another import"));
+            let text =
+                format!("{} belongs to an import with {what} {then}, not {now}", path.display());
+            return Err(Failure::usage(text).next("use a separate state file for each import"));
         }
     }
     state::check_origin(path, &state.origin, &fresh.origin)?;
@@ -273,7 +274,7 @@ fn detached(work: impl FnOnce() + Send + 'static) -> Result<(), Failure> {
 async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
     let (tx, rx) = oneshot::channel();
     detached(move || drop(tx.send(work())))?;
-    rx.await.map_err(|_| Failure::failed("the thread that reads the file has ended"))
+    rx.await.map_err(|_| Failure::failed("the file reader thread exited"))
 }
 
 /// Parses records on a separate thread, ahead of the writes.
@@ -344,7 +345,7 @@ impl Run<'_> {
                 && self.flight.bytes < BYTES_IN_FLIGHT_MAX;
             tokio::select! {
                 answered = self.flight.answers.next(), if !self.flight.answers.is_empty() => {
-                    self.passed(answered.expect("it is not empty"))?;
+                    self.passed(answered.expect("a write is in flight"))?;
                 }
                 step = steps.recv(), if may_take => {
                     let step = match step {
@@ -394,7 +395,7 @@ impl Run<'_> {
         // Writes to the same key must not race: the later record in the file wins.
         while self.flight.keys.contains(&record.key) {
             let answered = self.flight.answers.next().await;
-            self.passed(answered.expect("a key in flight has its answer there"))?;
+            self.passed(answered.expect("an in-flight key has a pending write"))?;
         }
         self.flight.keys.insert(record.key.clone());
         let bytes = record.key.len() + record.value.len();
@@ -427,7 +428,7 @@ impl Run<'_> {
                 if failure.exit == Exit::Usage {
                     // The input file is at fault, so this is not a usage error.
                     failure.exit = Exit::Failed;
-                    failure.next.get_or_insert("--skip-bad passes over such records".to_owned());
+                    failure.next.get_or_insert("--skip-bad skips such records".to_owned());
                 }
                 return Err(failure);
             }
@@ -470,11 +471,11 @@ impl Run<'_> {
         let text = format!("{}:{line}: {why}", self.plan.file.display());
         if self.plan.on_bad == OnBad::Stop {
             let failure = Failure::failed(format!("bad record at {text}"));
-            return Err(failure.next("correct the line, or pass over such lines with --skip-bad"));
+            return Err(failure.next("fix the line, or skip such lines with --skip-bad"));
         }
         self.progress.clear();
         match self.done.skipped {
-            ..REPORTED_MAX => self.output.note(&format!("passed over {text}")),
+            ..REPORTED_MAX => self.output.note(&format!("skipped {text}")),
             REPORTED_MAX => self.output.note("further bad records are only counted"),
             _ => {}
         }
@@ -514,7 +515,7 @@ async fn put(keyspace: &Keyspace, record: Record, line: u64) -> Result<Written, 
             ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::TimedOut
         ) || error.outcome() == Outcome::Unknown;
         if !passes || Instant::now() >= deadline {
-            return Err(Failure::call(format!("write the record of line {line}"), &error));
+            return Err(Failure::call(format!("write the record on line {line}"), &error));
         }
         tokio::time::sleep(error.retry_after().unwrap_or(PAUSE)).await;
     }
@@ -552,7 +553,7 @@ mod tests {
         let cluster = FakeCluster::start();
         cluster.advance(Duration::from_secs(10 * 365 * 24 * 3_600));
         let keyspace = cluster.client().await.keyspace("default");
-        assert_eq!(keyspace.get("a").await.expect("an answer, which tells the time"), None);
+        assert_eq!(keyspace.get("a").await.expect("the response carries the server time"), None);
         let now_ms = keyspace.server_time_ms().expect("the read above has set it");
         let write = async |expires_at_ms| {
             let (key, value) = (Bytes::from_static(b"a"), Bytes::from_static(b"1"));
@@ -561,8 +562,8 @@ mod tests {
         };
         assert_eq!(write(now_ms - 1).await, Written::Expired);
         assert_eq!(write(now_ms + 60_000).await, Written::Yes);
-        let entry = keyspace.get("a").await.expect("a get").expect("it is there");
-        let expires_at_ms = entry.expires_at_ms.expect("it expires");
+        let entry = keyspace.get("a").await.expect("a get").expect("the key exists");
+        let expires_at_ms = entry.expires_at_ms.expect("the key has an expiry time");
         assert!(expires_at_ms.abs_diff(now_ms + 60_000) < 10_000, "{expires_at_ms}, {now_ms}");
     }
 

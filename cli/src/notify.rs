@@ -38,7 +38,7 @@ impl Notifier {
         let Some(name) = &self.socket else { return };
         // A failed notification must not stop a serving node.
         if let Err(error) = send(name, what) {
-            tracing::warn!(%error, socket = %name.display(), "the service manager is not told");
+            tracing::warn!(%error, socket = %name.display(), "cannot notify the service manager");
         }
     }
 }

@@ -51,7 +51,7 @@ pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
     let is_member = identity.exists();
     let node = tokio::select! {
         node = coracle_server::run(config) => node.map_err(|error| {
-            Failure::failed(format!("the node does not start: {error}"))
+            Failure::failed(format!("cannot start the node: {error}"))
                 .next("nothing was changed; `coracle config show --origin` shows the settings")
         })?,
         _ = terminate.recv() => return Ok(()),
@@ -85,7 +85,7 @@ pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
         // Report readiness only once the node can lead again, because a rolling restart then
         // proceeds.
         node.ready().await;
-        notifier.ready(&format!("listens for clients at {}", addresses.client));
+        notifier.ready(&format!("listening for clients at {}", addresses.client));
         let mut interval = tokio::time::interval(WATCHDOG_INTERVAL);
         loop {
             interval.tick().await;
@@ -100,7 +100,7 @@ pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
         () = flood.tell() => Ok(()),
         () = seeds::watch(&join, &identity) => Ok(()),
         () = stopped(&node) => {
-            Err(Failure::failed("the node has stopped by itself; its log says why"))
+            Err(Failure::failed("the node stopped unexpectedly; see its log"))
         }
         _ = terminate.recv() => drain(&node, "SIGTERM", &notifier, interrupt).await,
         _ = interrupt.recv() => drain(&node, "SIGINT", &notifier, interrupt).await,
@@ -120,17 +120,17 @@ async fn drain(
     notifier: &Notifier,
     mut interrupt: Signal,
 ) -> Result<(), Failure> {
-    notifier.stopping("hands leaderships over", node.stop_delay() + STOP_MARGIN);
-    tracing::info!(signal, "handing leaderships over, then stopping");
+    notifier.stopping("transferring leaderships", node.stop_delay() + STOP_MARGIN);
+    tracing::info!(signal, "transferring leaderships, then stopping");
     tokio::select! {
         () = node.drain_and_stop(DRAIN_DEADLINE) => tracing::info!("stopped"),
-        _ = interrupt.recv() => tracing::warn!("ended before leaderships were handed over"),
+        _ = interrupt.recv() => tracing::warn!("interrupted before leaderships were transferred"),
     }
     Ok(())
 }
 
 fn listen(kind: SignalKind) -> Result<Signal, Failure> {
-    signal(kind).map_err(|error| Failure::failed(format!("cannot wait for signals: {error}")))
+    signal(kind).map_err(|error| Failure::failed(format!("cannot listen for signals: {error}")))
 }
 
 /// Returns when `parent` is no longer this process's parent. Never returns for `None`.
@@ -242,8 +242,9 @@ fn first_step(client: &str, peer: &str, join: &BTreeSet<String>) -> String {
         let init = init_command("1", client);
         return format!(
             "  no cluster yet: this node waits for coracle init\n  \
-               alone:          {init}\n  \
-               with others:    start them with --join {peer}, then the same with their number"
+             single node:    {init}\n  \
+             several nodes:  start the others with --join {peer}, then init with the node \
+             count"
         );
     }
     // A join list that includes this node is probably the full list, shared by all nodes.
@@ -252,8 +253,9 @@ fn first_step(client: &str, peer: &str, join: &BTreeSet<String>) -> String {
         false => "N".to_owned(),
     };
     format!(
-        "  no cluster yet: if one runs at the --join addresses, this node joins it by itself\n  \
-           else:           start all nodes, then once: {}",
+        "  no cluster yet: if one runs at the --join addresses, this node joins it \
+         automatically\n  \
+         otherwise:      start all nodes, then run once: {}",
         init_command(&nodes, client)
     )
 }
@@ -270,10 +272,10 @@ fn banner(config: &Config, settings: &str) -> String {
         text.push_str(&format!("  {line}\n"));
     }
     if config.test.in_memory {
-        text.push_str("  IN MEMORY: everything is gone when this process ends\n");
+        text.push_str("  IN MEMORY: all data is lost when this process exits\n");
     }
     if config.listen.insecure {
-        text.push_str("  INSECURE: nothing is encrypted, and nobody has to say who they are\n");
+        text.push_str("  INSECURE: no encryption and no authentication\n");
     }
     text
 }

@@ -19,8 +19,8 @@ pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
         Err(error) => return Err(Failure::io("read", path, &error)),
     };
     serde_json::from_slice(&text).map(Some).map_err(|error| {
-        Failure::failed(format!("{} is no state of this command: {error}", path.display()))
-            .next("name another file, or remove it to begin anew")
+        Failure::failed(format!("{} is not a state file of this command: {error}", path.display()))
+            .next("use another file, or remove it to start over")
     })
 }
 
@@ -55,10 +55,10 @@ pub fn check_origin(path: &Path, then: &str, now: &str) -> Result<(), Failure> {
         return Ok(());
     }
     let what = format!(
-        "{} is of another cluster, or of a keyspace that was deleted since",
+        "{} belongs to another cluster, or to a keyspace that has been deleted",
         path.display()
     );
-    Err(Failure::usage(what).next("name another state file, or remove it to begin anew"))
+    Err(Failure::usage(what).next("use another state file, or remove it to start over"))
 }
 
 #[cfg(test)]

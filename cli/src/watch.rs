@@ -69,7 +69,7 @@ mod tests {
         let ended = repeat(Duration::ZERO, &output, &once).await;
         assert_eq!((ended, rounds.get()), (Err(Failure::usage("no such context")), 4));
         rounds.set(1);
-        let ended = show(false, &output, &once).await.expect_err("once is once");
+        let ended = show(false, &output, &once).await.expect_err("a single run returns its error");
         assert_eq!((ended.exit, rounds.get()), (Exit::Unhealthy, 2));
     }
 }

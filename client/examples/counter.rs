@@ -46,8 +46,8 @@ pub(crate) async fn run(kv: &Client) -> Result<(), Error> {
     for task in tasks {
         applied += task.await.expect("no task panics")?;
     }
-    let entry = kv.get(key).await?.expect("it was counted");
-    assert_eq!(entry.value, applied.to_string(), "nothing is lost and nothing counts twice");
+    let entry = kv.get(key).await?.expect("the counter exists");
+    assert_eq!(entry.value, applied.to_string(), "every increment counts exactly once");
     println!("counter: {applied} increments, and the counter says {applied}");
     Ok(())
 }

@@ -65,7 +65,7 @@ pub(crate) async fn run(kv: &Client, pause: impl AsyncFn(Duration)) -> Result<()
     }
 
     let ada = take(&locks, "report", "ada").await?.expect("the lock is free");
-    assert!(take(&locks, "report", "grace").await?.is_none(), "it is held");
+    assert!(take(&locks, "report", "grace").await?.is_none(), "the lock is held");
     assert!(write(&locks, &ada, "by ada").await?, "the holder may write");
 
     // Ada's process stalls, for example on garbage collection, scheduling or the network.
@@ -75,9 +75,9 @@ pub(crate) async fn run(kv: &Client, pause: impl AsyncFn(Duration)) -> Result<()
     assert!(write(&locks, &grace, "by grace").await?);
 
     // Ada resumes, unaware that the lock has expired.
-    assert!(!write(&locks, &ada, "by ada, too late").await?, "it is fenced off");
-    assert!(!release(&locks, ada).await?, "nor can it give away what is not its own");
-    let data = locks.get("report/data").await?.expect("it was written");
+    assert!(!write(&locks, &ada, "by ada, too late").await?, "Ada is fenced off");
+    assert!(!release(&locks, ada).await?, "Ada cannot release Grace's lock");
+    let data = locks.get("report/data").await?.expect("the data exists");
     assert_eq!(data.value, "by grace");
     assert!(release(&locks, grace).await?);
     println!("lock: a paused holder was fenced off");

@@ -54,7 +54,7 @@ pub(crate) async fn run(one: &Client, other: &Client) -> Result<(), Error> {
     while let Some(token) = next {
         let process = if pages % 2 == 0 { &one } else { &other };
         let found = match page(process, 1, token).await {
-            Err(error) if error.kind() == ErrorKind::VersionGone => panic!("show it anew: {error}"),
+            Err(error) if error.kind() == ErrorKind::VersionGone => panic!("reload: {error}"),
             found => found?,
         };
         shown.extend(found.comments);

@@ -47,9 +47,9 @@ pub(crate) async fn run(one: &Client, other: &Client) -> Result<(), Error> {
         let name = format!("Ada {round}");
         let (writes, reads) = if round % 2 == 0 { (&one, &other) } else { (&other, &one) };
         cookie = writes.rename(&cookie, &name).await?;
-        assert_eq!(reads.show(&cookie).await?, name, "the user's own write, wherever it went");
+        assert_eq!(reads.show(&cookie).await?, name, "the user reads their own write");
     }
-    println!("session: 20 hand-overs, and every read had the write before it");
+    println!("session: 20 handoffs, and every read saw the preceding write");
     Ok(())
 }
 

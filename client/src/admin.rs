@@ -258,7 +258,7 @@ impl Admin {
         if !new.validate_only {
             let is_known = self.driver.follower.wait_for_keyspace(&new.name, deadline).await;
             if !is_known {
-                let message = format!("keyspace {:?} was made, but no map shows it yet", new.name);
+                let message = format!("created keyspace {:?}, but no map shows it yet", new.name);
                 let fault = Fault::new(Reason::Unreachable, message);
                 return Err(Error::of_fault(fault.with_outcome(Outcome::Applied), 1, true));
             }
@@ -470,7 +470,7 @@ impl Admin {
         call: impl Fn(Arc<Pipeline>) -> F,
     ) -> Result<T, Fault> {
         let Some(pipeline) = self.driver.follower.pool.get(address) else {
-            return Err(Fault::invalid("address", format!("{address:?} is no host:port")));
+            return Err(Fault::invalid("address", format!("{address:?} is not host:port")));
         };
         match timeout_at(until, call(pipeline.clone())).await {
             Ok(Ok(response)) => {
@@ -489,7 +489,7 @@ impl Admin {
 fn checked(map: Option<v1::ShardMap>) -> Result<ClusterMap, Error> {
     let map = map.unwrap_or_default();
     if map.cluster_id.is_empty() {
-        let fault = Fault::new(Reason::NotInitialized, "the cluster has not been made yet");
+        let fault = Fault::new(Reason::NotInitialized, "the cluster is not initialized");
         return Err(Error::of_fault(fault, 1, false));
     }
     ShardMap::for_client(&map).map(|map| ClusterMap::of(&map)).map_err(unreadable)

@@ -54,7 +54,7 @@ impl Budget {
         let mut state = self.state.lock();
         state.refill(now);
         state.tokens = (state.tokens - 1.0).max(0.0);
-        assert!((0.0..=CAPACITY).contains(&state.tokens), "the budget left its bounds");
+        assert!((0.0..=CAPACITY).contains(&state.tokens), "retry budget is out of range");
     }
 }
 
@@ -81,7 +81,7 @@ mod tests {
         assert!(!budget.has_token(start));
         budget.spend(start);
         let later = start + Duration::from_millis(100);
-        assert!(budget.has_token(later), "10 tokens a second give one after 100 ms");
+        assert!(budget.has_token(later), "one token refills in 100 ms");
         budget.spend(later);
         assert!(!budget.has_token(later));
     }

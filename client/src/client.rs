@@ -54,7 +54,7 @@ pub struct Keyspace {
 
 /// Builder of a [`Client`].
 #[derive(Clone)]
-#[must_use = "it ends with connect or connect_lazy"]
+#[must_use = "call connect or connect_lazy"]
 pub struct Builder {
     seeds: Vec<String>,
     name: String,
@@ -379,11 +379,11 @@ impl Builder {
             return Err(Error::invalid("no seeds: name at least one node as host:port"));
         }
         if let Some(seed) = self.seeds.iter().find(|seed| !Dialer::is_address(seed)) {
-            return Err(Error::invalid(format!("seed {seed:?} is no host:port")));
+            return Err(Error::invalid(format!("seed {seed:?} is not host:port")));
         }
         if !(1..=PIPELINE_IN_FLIGHT_MAX).contains(&self.in_flight_max) {
             return Err(Error::invalid(format!(
-                "max_in_flight_per_node is {}, allowed are 1 to {PIPELINE_IN_FLIGHT_MAX}",
+                "max_in_flight_per_node is {}, must be 1 to {PIPELINE_IN_FLIGHT_MAX}",
                 self.in_flight_max
             )));
         }

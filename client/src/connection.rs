@@ -173,7 +173,7 @@ impl Connection {
         }
         (health.is_down, health.failures) = (true, health.failures.saturating_add(1));
         drop(health);
-        tracing::debug!(node = %self.address, "node does not answer");
+        tracing::debug!(node = %self.address, "node is unreachable");
         self.went_down.notify_waiters();
     }
 

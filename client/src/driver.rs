@@ -246,7 +246,7 @@ impl<'a> Attempts<'a> {
             if Instant::now() >= self.deadline {
                 return Err(match self.telling.take() {
                     Some(setback) => self.error(&route, setback),
-                    None => self.give_up(ErrorKind::TimedOut, "no time was left to ask a node"),
+                    None => self.give_up(ErrorKind::TimedOut, "deadline passed before sending"),
                 });
             }
             let setback = match self.attempt(&route).await {
@@ -269,13 +269,13 @@ impl<'a> Attempts<'a> {
                     let (follower, keyspace) = (&self.driver.follower, &self.call.keyspace);
                     if !Box::pin(follower.look_up_keyspace(keyspace, self.deadline)).await {
                         let message =
-                            format!("no node tells whether there is a keyspace {keyspace:?}");
+                            format!("cannot look up keyspace {keyspace:?}: no node answers");
                         return Err(self.give_up(ErrorKind::Unavailable, message));
                     }
                 }
                 Err(NoRoute::NewerKeyspace) => {
                     let message = format!(
-                        "keyspace {:?} is of a kind that this client does not know: update the client",
+                        "keyspace {:?} is of a kind unknown to this client: update the client",
                         self.call.keyspace
                     );
                     return Err(self.give_up(ErrorKind::Unsupported, message));
@@ -342,7 +342,7 @@ impl<'a> Attempts<'a> {
                 Err(self.judge(route, node, fault))
             }
             Ok(answer) if may_lack_value(&answer) => {
-                let message = "what the condition met is not known any more";
+                let message = "the compared value is no longer retained";
                 Err(self.judge(route, node, Fault::new(Reason::VersionGone, message)))
             }
             Ok(answer) => {

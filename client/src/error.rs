@@ -111,7 +111,7 @@ impl Error {
 
     /// Creates the error for a response of the wrong type.
     pub(crate) fn wrong_answer(is_write: bool) -> Error {
-        let fault = Fault::new(Reason::Internal, "the answer does not fit the request");
+        let fault = Fault::new(Reason::Internal, "the response does not match the request");
         Error::of_fault(fault, 1, is_write)
     }
 

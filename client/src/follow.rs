@@ -136,7 +136,7 @@ impl Follower {
         if !heard {
             pipeline.connection().failed();
         }
-        tracing::debug!(node = address, %why, heard, "no longer follows the map here");
+        tracing::debug!(node = address, %why, heard, "map watch ended");
         *self.last_failure.lock() = Some(format!("{address}: {}", why.message()));
         heard
     }
@@ -250,7 +250,9 @@ impl Follower {
                 pipeline.connection().heard();
                 return self.install(response.into_inner().map.unwrap_or_default()).is_ok();
             }
-            Ok(Err(status)) => tracing::debug!(node = address, %status, "gave no map"),
+            Ok(Err(status)) => {
+                tracing::debug!(node = address, %status, "cannot fetch the shard map")
+            }
             Err(_) => pipeline.connection().failed(),
         }
         false

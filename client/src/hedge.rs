@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn the_quantile_is_within_a_bucket_of_the_truth_and_follows_it() {
         let mut latencies = Latencies::default();
-        assert_eq!(latencies.quantile(QUANTILE), None, "nobody knows yet");
+        assert_eq!(latencies.quantile(QUANTILE), None, "too few samples");
         for n in 1..=900 {
             latencies.add(n * MS);
         }
@@ -144,7 +144,7 @@ mod tests {
             hedging.begin();
         }
         let burst = (0..100).filter(|_| hedging.pay()).count();
-        assert_eq!(burst, 5, "a long calm saves up for no more");
+        assert_eq!(burst, 5, "credit is capped");
     }
 
     #[test]

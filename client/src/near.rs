@@ -200,7 +200,7 @@ mod tests {
         measure(&near, NodeId(1), 10 * MS, now);
         measure(&near, NodeId(2), 14 * MS, now);
         measure(&near, NodeId(3), 12 * MS, now);
-        assert_eq!(order(&near, &three(), 2, now), [3, 2, 1], "so little makes no difference");
+        assert_eq!(order(&near, &three(), 2, now), [3, 2, 1], "similar latencies are equal");
     }
 
     #[test]
@@ -210,7 +210,7 @@ mod tests {
         measure(&near, NodeId(1), 50 * MS, now);
         measure(&near, NodeId(2), 9 * MS, now);
         measure(&near, NodeId(3), 2 * MS, now);
-        assert_eq!(order(&near, &replicas, 0, now), [1, 3, 2], "even its leader");
+        assert_eq!(order(&near, &replicas, 0, now), [1, 3, 2], "even if it leads");
         assert_eq!(order(&near, &three(), 0, now), [3, 2, 1]);
         measure(&near, NodeId(1), MS, now + 10 * MEMORY);
         measure(&near, NodeId(3), 9 * MS, now + 10 * MEMORY);
@@ -223,7 +223,7 @@ mod tests {
         near.failed(SHARD, NodeId(2), now);
         assert_eq!(order(&near, &three(), 0, now), [3, 1, 2]);
         let other = near.order(ShardId(2), &three(), 0, NEVER, now);
-        assert_eq!(other[0], NodeId(2), "only of that shard");
+        assert_eq!(other[0], NodeId(2), "penalties are per shard");
         assert_eq!(order(&near, &three(), 0, now + PENALTY), [2, 3, 1]);
     }
 

@@ -302,7 +302,7 @@ impl Shared {
             (Some(waiting), Some(result)) => drop(waiting.send(Reply::Answer(result))),
             // Dropping the sender reports the operation as sent, with an unknown outcome.
             (Some(waiting), None) => drop(waiting),
-            (None, _) => tracing::trace!(id = answer.id, "answer after its call had ended"),
+            (None, _) => tracing::trace!(id = answer.id, "ignoring a late response"),
         }
     }
 
@@ -454,7 +454,7 @@ mod tests {
         pipeline.shared.ended(1, Err(Status::unavailable("cut")));
         assert!(matches!(first.answer().await, Reply::Broken { left: true, .. }));
         assert!(matches!(second.answer().await, Reply::Broken { left: false, .. }));
-        assert!(outgoing.next().await.is_none(), "the broken stream is over");
+        assert!(outgoing.next().await.is_none(), "the broken stream has ended");
         assert_eq!(pipeline.counts(), (0, 0));
         assert!(!pipeline.connection().is_usable());
     }
@@ -479,7 +479,7 @@ mod tests {
         let mut outgoing = Outgoing { shared: pipeline.shared.clone(), stream: 1 };
         assert_eq!(next_ids(&mut outgoing).await, [second.id]);
         assert!(second.withdraw());
-        assert_eq!(pipeline.counts(), (0, 0), "nothing is kept for calls that gave up");
+        assert_eq!(pipeline.counts(), (0, 0), "abandoned calls leave no state");
     }
 
     #[tokio::test]

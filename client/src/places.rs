@@ -202,10 +202,10 @@ mod tests {
         let probes: Vec<_> = std::iter::from_fn(|| places.take_at_once(SILENT)).collect();
         assert_eq!(probes.len(), PROBES);
         assert!(!places.are_taken());
-        assert!(places.take_at_once(None).is_some(), "what any replica serves goes on");
+        assert!(places.take_at_once(None).is_some(), "reads without a quorum continue");
         assert!(places.take_at_once(Some(ShardId(2))).is_some());
         advance(LATE * 2).await;
-        assert!(places.take_at_once(SILENT).is_some(), "the probes may have had no time");
+        assert!(places.take_at_once(SILENT).is_some(), "the restriction expires");
     }
 
     #[tokio::test(start_paused = true)]
@@ -234,6 +234,6 @@ mod tests {
         let soon = Duration::from_millis(1);
         assert!(tokio::time::timeout(soon, &mut other).await.is_err());
         places.ended(&probes[0], Instant::now(), Instant::now(), Ended::Served);
-        tokio::time::timeout(soon, other).await.expect("while the probes still hold their places");
+        tokio::time::timeout(soon, other).await.expect("the probes still hold their slots");
     }
 }

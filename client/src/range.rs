@@ -31,7 +31,7 @@ use crate::scan::KeyRange;
 
 /// Builder of a delete-range. Awaiting it yields [`DeletedRange`]; [`DeleteRange::stream`] reports
 /// progress.
-#[must_use = "a call is made when it is awaited"]
+#[must_use = "a call does nothing unless awaited"]
 pub struct DeleteRange {
     target: Target,
     request: v1::DeleteRangeRequest,
@@ -167,7 +167,7 @@ impl IntoFuture for DeleteRange {
 }
 
 /// Progress reports of a delete-range. Ends after an error; resume with the last report's token.
-#[must_use = "it deletes as it is polled"]
+#[must_use = "a stream deletes nothing unless polled"]
 pub struct DeleteStream {
     progress: Pin<Box<dyn Stream<Item = Result<DeleteProgress, Error>> + Send>>,
     may_be_more: Arc<AtomicBool>,

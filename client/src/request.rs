@@ -58,7 +58,7 @@ pub(crate) fn no_version_0() -> Error {
 }
 
 /// Builder of a single-key read. Awaiting it yields `Option<Entry>`.
-#[must_use = "a call is made when it is awaited"]
+#[must_use = "a call does nothing unless awaited"]
 pub struct Get {
     target: Target,
     key: Bytes,
@@ -134,7 +134,7 @@ pub struct Always(());
 pub struct When(v1::condition::Kind);
 
 /// Builder of a put. Awaiting it yields [`Written`], or [`Cas`] if conditional.
-#[must_use = "a call is made when it is awaited"]
+#[must_use = "a call does nothing unless awaited"]
 pub struct Put<C = Always> {
     target: Target,
     key: Bytes,
@@ -222,7 +222,7 @@ impl IntoFuture for Put<When> {
 
 /// Builder of a delete; deleting an absent key succeeds. Awaiting it yields [`Written`], or [`Cas`]
 /// if conditional.
-#[must_use = "a call is made when it is awaited"]
+#[must_use = "a call does nothing unless awaited"]
 pub struct Delete<C = Always> {
     target: Target,
     key: Bytes,
@@ -357,7 +357,7 @@ impl Operation {
 }
 
 /// Builder of an atomic batch within one entity. Awaiting it yields [`BatchOutcome`].
-#[must_use = "a call is made when it is awaited"]
+#[must_use = "a call does nothing unless awaited"]
 pub struct Batch {
     target: Target,
     operations: Vec<v1::Operation>,
@@ -399,7 +399,7 @@ impl IntoFuture for Batch {
 }
 
 /// Builder of a counter increment. Awaiting it yields [`Counter`].
-#[must_use = "a call is made when it is awaited"]
+#[must_use = "a call does nothing unless awaited"]
 pub struct Increment {
     batch: Batch,
 }
@@ -437,7 +437,7 @@ impl IntoFuture for Increment {
 /// Builder of a multi-key read, batched by shard. Awaiting it yields `Vec<Option<Entry>>` in
 /// request order; one failed key fails the call. Shards are read at different moments: for a
 /// consistent view, scan or name a version.
-#[must_use = "a call is made when it is awaited"]
+#[must_use = "a call does nothing unless awaited"]
 pub struct MultiGet {
     target: Target,
     keys: Vec<Bytes>,
@@ -499,7 +499,7 @@ impl MultiGet {
             results[place] = Some(result);
         }
         let each = results.into_iter();
-        each.map(|result| result.expect("every key is of one part or was refused")).collect()
+        each.map(|result| result.expect("every key was read or rejected")).collect()
     }
 }
 
@@ -567,7 +567,7 @@ fn unconditional(outcome: Cas) -> Result<Written, Error> {
 fn ttl_ms(ttl: Option<Duration>) -> Result<u64, Error> {
     match ttl {
         None => Ok(0),
-        Some(Duration::ZERO) => Err(Error::invalid("ttl is zero: leave it out to keep for ever")),
+        Some(Duration::ZERO) => Err(Error::invalid("ttl is zero: omit it for no expiry")),
         Some(ttl) => {
             let ms = ttl.as_nanos().div_ceil(1_000_000);
             Ok(u64::try_from(ms).unwrap_or(u64::MAX))

@@ -160,7 +160,7 @@ impl<R: Resumable> Resumed<R> {
             self.open = Some((pipeline, answer?.into_inner()));
             self.streams += 1;
         }
-        let (pipeline, stream) = self.open.as_mut().expect("it was opened above");
+        let (pipeline, stream) = self.open.as_mut().expect("the stream was opened above");
         let part = match timeout_at(until, stream.message()).await {
             Ok(Ok(Some(part))) => part,
             Ok(Ok(None)) => {
@@ -241,8 +241,8 @@ mod tests {
         let ms = Duration::from_millis;
         let of = |timeout| [1, 2, 3, 4, 5].map(|n| patience(ms(1_000), timeout, n).as_millis());
         assert_eq!(of(ms(2_000)), [500, 500, 1_000, 1_000, 1_500]);
-        assert_eq!(of(ms(5_000)), [1_000, 1_000, 2_000, 2_000, 3_000], "as without");
-        assert_eq!(of(ms(400)), [300, 300, 600, 600, 900], "a page has its time");
+        assert_eq!(of(ms(5_000)), [1_000, 1_000, 2_000, 2_000, 3_000], "not shortened");
+        assert_eq!(of(ms(400)), [300, 300, 600, 600, 900], "the minimum applies");
     }
 
     #[test]

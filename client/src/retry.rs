@@ -319,7 +319,7 @@ mod tests {
             decide(&info)
         };
         assert_eq!(wish(300 * MS, 5_000 * MS), step(Decision::SameNode, 300 * MS, true));
-        assert_eq!(wish(2 * MS, 5_000 * MS).wait, 5 * MS, "the longer of both");
+        assert_eq!(wish(2 * MS, 5_000 * MS).wait, 5 * MS, "the longer wait wins");
         assert_eq!(wish(300 * MS, 300 * MS), Step::STOP, "never past the deadline");
     }
 
@@ -337,7 +337,7 @@ mod tests {
             jitter: 0.99,
             ..info(Failure::Unavailable)
         };
-        assert_eq!(decide(&late).wait, 20 * MS, "half of the rest stays for the attempt");
+        assert_eq!(decide(&late).wait, 20 * MS, "half the time is left for the attempt");
     }
 
     #[test]

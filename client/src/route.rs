@@ -99,7 +99,7 @@ impl Routes {
                 table.learn_leader(shard, node, term, sure);
                 Ok(())
             })
-            .expect("learning a leader cannot be refused");
+            .expect("recording a leader cannot fail");
         }
     }
 
@@ -113,7 +113,7 @@ impl Routes {
                 }
                 Ok(())
             })
-            .expect("forgetting a leader cannot be refused");
+            .expect("clearing a leader cannot fail");
         }
     }
 
@@ -127,7 +127,7 @@ impl Routes {
                 *known = epoch.max(*known);
                 Ok(())
             })
-            .expect("learning an epoch cannot be refused");
+            .expect("recording an epoch cannot fail");
         }
     }
 
@@ -138,7 +138,7 @@ impl Routes {
                 table.addresses.entry(node).or_insert_with(|| address.to_owned());
                 Ok(())
             })
-            .expect("learning an address cannot be refused");
+            .expect("recording an address cannot fail");
         }
     }
 
@@ -430,16 +430,16 @@ mod tests {
         routes.saw_leader(SHARD, B, 4, true);
         assert_eq!(leader(&routes), Some(A), "an older term changes nothing");
         routes.saw_leader(SHARD, B, 5, false);
-        assert_eq!(leader(&routes), Some(A), "nor does hearsay of the same");
+        assert_eq!(leader(&routes), Some(A), "nor does a hint of the same term");
         routes.saw_leader(SHARD, B, 0, false);
         assert_eq!(leader(&routes), Some(A), "nor a guess");
         routes.saw_leader(SHARD, B, 6, false);
         assert_eq!(leader(&routes), Some(B));
         routes.install(&map("c", 2, A, 5)).expect("a newer map");
-        assert_eq!(leader(&routes), Some(B), "a map knows no better for being new");
+        assert_eq!(leader(&routes), Some(B), "a newer map with an older term loses");
         routes.install(&map("c", 1, C, 7)).expect("an older map");
-        assert_eq!(leader(&routes), Some(C), "but even an old one for its term");
-        assert_eq!(routes.table().snapshot().epoch, 2, "the map itself stays");
+        assert_eq!(leader(&routes), Some(C), "an older map with a newer term wins");
+        assert_eq!(routes.table().snapshot().epoch, 2, "the newer map is kept");
     }
 
     #[test]
@@ -447,11 +447,11 @@ mod tests {
         let routes = Routes::new();
         routes.install(&map("c", 1, A, 5)).expect("a first map");
         routes.saw_follower(SHARD, B);
-        assert_eq!(leader(&routes), Some(A), "it was never believed of this one");
+        assert_eq!(leader(&routes), Some(A), "B was not the cached leader");
         routes.saw_follower(SHARD, A);
         assert_eq!(leader(&routes), None);
         routes.install(&map("c", 1, A, 5)).expect("the same map");
-        assert_eq!(leader(&routes), None, "the map only repeats what was denied");
+        assert_eq!(leader(&routes), None, "the map repeats the denied hint");
         routes.saw_leader(SHARD, A, 5, true);
         assert_eq!(leader(&routes), Some(A), "until it answers as the leader");
     }
@@ -462,16 +462,16 @@ mod tests {
         routes.saw_epoch(SHARD, 9);
         routes.install(&map("c", 5, A, 5)).expect("a first map");
         let epoch = || routes.table().route_of(SHARD).expect("a route").epoch;
-        assert_eq!(epoch(), 5, "of a shard that no map has, nothing is kept");
+        assert_eq!(epoch(), 5, "epochs of unknown shards are ignored");
         routes.saw_epoch(SHARD, 4);
-        assert_eq!(epoch(), 5, "an older one");
+        assert_eq!(epoch(), 5, "an older epoch is ignored");
         routes.saw_epoch(SHARD, 7);
         assert_eq!(epoch(), 7);
-        routes.install(&map("c", 6, A, 5)).expect("a newer map, older than the group's word");
+        routes.install(&map("c", 6, A, 5)).expect("a newer map, still behind the group");
         assert_eq!(epoch(), 7);
-        routes.install(&map("c", 8, A, 5)).expect("a map that has it");
+        routes.install(&map("c", 8, A, 5)).expect("a map that has caught up");
         assert_eq!(epoch(), 8);
-        assert!(routes.table().epochs.is_empty(), "and nothing is kept");
+        assert!(routes.table().epochs.is_empty(), "the override is dropped");
     }
 
     #[test]
@@ -502,9 +502,9 @@ mod tests {
         assert_eq!(route.choose(7, None, all), Some(A), "whatever the turn");
         assert_eq!(route.choose(0, Some(A), all), Some(B));
         assert_eq!(route.choose(2, Some(A), all), Some(C));
-        assert_eq!(route.choose(0, None, |node| node == C), Some(C), "only one answers");
+        assert_eq!(route.choose(0, None, |node| node == C), Some(C), "only C is usable");
         assert_eq!(route.choose(0, Some(C), |node| node == C), Some(A), "not twice in a row");
-        assert_eq!(route.choose(1, None, |_| false), Some(B), "nobody answers: still somebody");
+        assert_eq!(route.choose(1, None, |_| false), Some(B), "picks a node even if all are down");
         let nobody = Route { leader: Leader::default(), voters: vec![], ..route };
         assert_eq!(nobody.choose(3, None, all), None);
     }
@@ -553,9 +553,9 @@ mod tests {
         let nodes = |known: Vec<Replica>| known.iter().map(|known| known.node).collect::<Vec<_>>();
         assert_eq!(nodes(routes.table().readable(SHARD, Some("z2"))), [A]);
         let shown = routes.table().snapshot();
-        let replicas = &shown.shard(SHARD).expect("it is in the map").replicas;
+        let replicas = &shown.shard(SHARD).expect("the shard is in the map").replicas;
         let joining = replicas.iter().filter(|replica| replica.joining).map(|known| known.node);
-        assert_eq!(joining.collect::<Vec<_>>(), [B], "people are shown which");
+        assert_eq!(joining.collect::<Vec<_>>(), [B], "the public map marks it as joining");
     }
 
     #[tokio::test]
@@ -570,8 +570,8 @@ mod tests {
         tokio::task::yield_now().await;
         routes.saw_leader(SHARD, A, 6, true);
         tokio::task::yield_now().await;
-        assert!(!waiting.is_finished(), "the node that is being asked is no news");
+        assert!(!waiting.is_finished(), "the same node was re-elected");
         routes.saw_leader(SHARD, C, 7, false);
-        waiting.await.expect("it ends");
+        waiting.await.expect("the wait ends");
     }
 }

@@ -232,7 +232,7 @@ mod tests {
         let carried = |session: &Session, shard| {
             let token = session.token_for(ShardId(shard), &map);
             let token = SessionToken::decode(&token).expect("a token");
-            assert_eq!(token.version(), 900, "the highest that was judged at");
+            assert_eq!(token.version(), 900, "the highest expiry check version");
             token.seen().map(|(shard, seen)| (shard.0, seen.epoch, seen.index)).collect::<Vec<_>>()
         };
         assert_eq!(carried(&session, 1), [(1, 2, 10)]);
@@ -252,11 +252,11 @@ mod tests {
         const NOW_MS: u64 = 1_800_000_000_000;
         let session = Arc::new(Session::new(7));
         let birth = || session.open(ShardId(1)).id().birth;
-        assert_eq!(birth(), 0, "no server has told its time");
+        assert_eq!(birth(), 0, "no server time is known yet");
         for told_ms in [NOW_MS + 500_000, NOW_MS, 0] {
             session.saw_server_time(told_ms);
         }
-        assert_eq!(birth(), NOW_MS, "the newest answer counts");
+        assert_eq!(birth(), NOW_MS, "the latest response wins");
         for hours in [1, 24, 24 * 30] {
             session.saw_server_time(NOW_MS);
             tokio::time::advance(Duration::from_secs(hours * 3_600)).await;

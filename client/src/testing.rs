@@ -109,7 +109,7 @@ pub struct FakeCluster {
 
 /// Builder of a [`FakeCluster`].
 #[derive(Clone, Debug)]
-#[must_use = "it ends with start"]
+#[must_use = "call start"]
 pub struct Shape {
     nodes: u32,
     shards: u32,
@@ -202,8 +202,8 @@ impl Shape {
         let holders = self.nodes.saturating_sub(self.spares);
         let voters = self.voters.unwrap_or(holders);
         let counts = [u64::from(holders), u64::from(self.shards), u64::from(voters)];
-        assert!(counts.iter().all(|count| *count > 0), "a fake cluster of nothing: {self:?}");
-        assert!(self.page_entries > 0, "pages without entries never end: {self:?}");
+        assert!(counts.iter().all(|count| *count > 0), "no nodes, shards or voters: {self:?}");
+        assert!(self.page_entries > 0, "page_entries must be positive: {self:?}");
         let model = Model::new(&self);
         let links = Links::new(model.nodes());
         let published = watch::Sender::new(model.wire_map());
@@ -403,7 +403,7 @@ impl FakeCluster {
     /// # Panics
     /// If `nth` is 0.
     pub fn delay_every(&self, nth: u64, by: Duration) {
-        assert!(nth > 0, "each 0th request is none");
+        assert!(nth > 0, "nth must be positive");
         self.state.lock().faults.nth_delay = Some((nth, by));
     }
 
@@ -583,7 +583,7 @@ impl Model {
             Operation::Delete(delete) => Write::delete(delete)?,
             Operation::Write(write) => Write::batch(write)?,
             _ => {
-                let message = "an operation that a fake cluster does not know";
+                let message = "the fake cluster does not support this operation";
                 return Err(Fault::new(Reason::Unsupported, message).into());
             }
         };

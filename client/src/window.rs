@@ -60,7 +60,7 @@ impl Window {
 
     /// Acquires a permit in FIFO order.
     pub(crate) async fn permit(self: &Arc<Self>) -> Permit {
-        let permit = self.permits.clone().acquire_owned().await.expect("it is never closed");
+        let permit = self.permits.clone().acquire_owned().await.expect("never closed");
         Permit { permit: Some(permit), window: self.clone() }
     }
 
@@ -130,7 +130,7 @@ impl Drop for Permit {
         let mut state = self.window.state.lock();
         if state.excess > 0 {
             state.excess -= 1;
-            self.permit.take().expect("it is taken only here").forget();
+            self.permit.take().expect("only drop takes the permit").forget();
         }
     }
 }
@@ -154,7 +154,7 @@ mod tests {
         }
         assert_eq!(size, 1_024);
         assert_eq!(next_size(20, MS * 60_000, 1_024), SIZE_MIN);
-        assert_eq!(next_size(2, MS * 60_000, 2), 2, "as the builder has it");
+        assert_eq!(next_size(2, MS * 60_000, 2), 2, "the configured maximum wins");
     }
 
     #[tokio::test(start_paused = true)]
@@ -167,7 +167,7 @@ mod tests {
         (0..49).for_each(|_| window.ended(sent, sent + LATE * 2, true));
         assert_eq!(window.state.lock().size, 50);
         permits.truncate(50);
-        assert!(window.permit_at_once().is_none(), "half of them are gone");
+        assert!(window.permit_at_once().is_none(), "half of the permits were discarded");
         permits.truncate(49);
         assert!(window.permit_at_once().is_some());
         drop(permits);
@@ -190,6 +190,6 @@ mod tests {
         (0..1_000).for_each(|_| window.ended(sent, sent + LATE * 2, true));
         assert_eq!(window.state.lock().size, 1_024);
         (0..1_000).for_each(|_| window.ended(sent, sent + LATE * 4, false));
-        assert!(window.state.lock().size < 1_024, "what is given up late counts");
+        assert!(window.state.lock().size < 1_024, "late timeouts count");
     }
 }

@@ -66,9 +66,9 @@ pub enum Command {
     Check(Check),
     /// Real processes: all workloads under every fault this machine supports; requires root
     #[command(after_help = "Examples:\n  \
-        coracle-jepsen run                        # 25 minutes; --quick: some five\n  \
-        coracle-jepsen run --only stall --times 5\n  \
-        coracle-jepsen run --resume coracle-run-1")]
+         coracle-jepsen run                        # 25 minutes; --quick: about 5\n  \
+         coracle-jepsen run --only stall --times 5\n  \
+         coracle-jepsen run --resume coracle-run-1")]
     Run(Run),
     /// Real processes: full, filling and undersized disks; requires root
     Disk(Cases),
@@ -475,14 +475,14 @@ fn log_histories(asked: &LogHistories) -> bool {
             Err(why) => {
                 println!("{why}");
                 println!("again: coracle-jepsen log-histories --count 1 --from {seed}");
-                println!("histories until then: {}", seed - asked.from + 1);
+                println!("histories run: {}", seed - asked.from + 1);
                 return false;
             }
         }
     }
     let count = asked.count;
     println!(
-        "{count} histories, {acknowledged} acknowledged operations, {crashes} crashes: all held"
+        "{count} histories, {acknowledged} acknowledged operations, {crashes} crashes: all passed"
     );
     true
 }

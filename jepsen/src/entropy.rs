@@ -36,7 +36,7 @@ fn fill(bytes: &mut [u8]) -> bool {
 ///
 /// # Safety
 /// As in the C library: `buffer` is valid for `length` bytes.
-#[allow(unsafe_code, reason = "the C library's interface; nothing else can stand in its place")]
+#[allow(unsafe_code, reason = "overrides a C library symbol, which has no safe alternative")]
 #[unsafe(no_mangle)]
 pub(crate) unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
     if length == 0 {

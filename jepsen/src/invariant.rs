@@ -263,28 +263,25 @@ mod tests {
             look
         };
         let cases: Vec<(&str, Look)> = vec![
-            (
-                "what is committed at an index is final",
-                change(&|look| look.status.committed = at(2, 11)),
-            ),
-            (
-                "the term in which a replica leads never goes back",
-                change(&|look| look.status.term = 2),
-            ),
+            ("a committed entry never changes", change(&|look| look.status.committed = at(2, 11))),
+            ("a replica's leader term never decreases", change(&|look| look.status.term = 2)),
             (
                 "a read replica never campaigns or leads",
                 change(&|look| look.status.members.get_mut(&11).expect("it").role = Role::Learner),
             ),
-            ("in one term, one replica of a group leads", change(&|look| look.replica = 12)),
-            ("a replica's number is never used for another", change(&|look| look.node = 2)),
-            ("has applied only grows", change(&|look| look.status.applied = at(3, 9))),
-            ("has applied only grows", change(&|look| look.clock = 99)),
+            ("a group has one leader per term", change(&|look| look.replica = 12)),
+            ("a replica id is never reused", change(&|look| look.node = 2)),
             (
-                "the epoch of a running replica never goes back",
+                "applied index and clock never decrease",
+                change(&|look| look.status.applied = at(3, 9)),
+            ),
+            ("applied index and clock never decrease", change(&|look| look.clock = 99)),
+            (
+                "a running replica's epoch never decreases",
                 change(&|look| look.descriptor.as_mut().expect("it").epoch = 3),
             ),
             (
-                "a leader holds all that was committed",
+                "a leader has all entries committed",
                 change(&|look| (look.status.term, look.status.last_index) = (4, Some(10))),
             ),
             (
@@ -296,15 +293,18 @@ mod tests {
                 change(&|look| look.status.failed = Some("no".to_owned())),
             ),
             (
-                "at one epoch, a shard is one arc",
+                "a shard has one arc per epoch",
                 change(&|look| look.descriptor.as_mut().expect("it").arc = Some((0, 5))),
             ),
             (
-                "all who know who leads a term know the same one",
+                "replicas agree on the leader of a term",
                 change(&|look| look.status.leader_replica = Some(12)),
             ),
-            ("what is purged was applied", change(&|look| look.status.purged = at(3, 11))),
-            ("the later one has no lower term", change(&|look| look.status.committed = at(2, 12))),
+            ("purged <= applied", change(&|look| look.status.purged = at(3, 11))),
+            (
+                "terms never decrease along the log",
+                change(&|look| look.status.committed = at(2, 12)),
+            ),
         ];
         assert_eq!(sentences(&[good(), good()]), [""; 0]);
         for (sentence, bad) in cases {
@@ -325,7 +325,7 @@ mod tests {
         };
         let checked = |ms| {
             let looks = [at(11, 3, 0, Some(0)), at(12, 4, 50, None), at(11, 3, 100, Some(ms))];
-            sentences(&looks).iter().any(|one| one.contains("whose successor leads"))
+            sentences(&looks).iter().any(|one| one.contains("a deposed leader"))
         };
         assert!(!checked(40), "before the other was elected");
         assert!(checked(60));
@@ -340,9 +340,13 @@ mod tests {
             look
         };
         assert_eq!(sentences(&[at(3, None, true), at(4, Some(13), true)]), [""; 0]);
-        assert_eq!(sentences(&[at(3, None, true), at(4, None, false)]), [""; 0], "later it may");
+        assert_eq!(
+            sentences(&[at(3, None, true), at(4, None, false)]),
+            [""; 0],
+            "the embargo has ended"
+        );
         let voted = sentences(&[at(3, None, true), at(4, None, true)]);
-        assert!(voted.len() == 1 && voted[0].contains("gives no vote"), "{voted:?}");
+        assert!(voted.len() == 1 && voted[0].contains("grants no vote"), "{voted:?}");
     }
 
     #[test]
@@ -355,9 +359,9 @@ mod tests {
         };
         let check = committed_is_on_a_majority::check;
         assert_eq!(check(&[good(), follower(12, 11), follower(13, 2)]), [""; 0]);
-        assert_eq!(check(&[good(), follower(13, 2)]), [""; 0], "of one nothing is known");
+        assert_eq!(check(&[good(), follower(13, 2)]), [""; 0], "one voter was not sampled");
         assert_eq!(check(&[good(), follower(12, 10), follower(13, 2)]).len(), 1);
         let old = Look { is_old_and_mute: true, ..follower(12, 10) };
-        assert_eq!(check(&[good(), old, follower(13, 2)]), [""; 0], "it votes for nobody");
+        assert_eq!(check(&[good(), old, follower(13, 2)]), [""; 0], "the replica cannot vote");
     }
 }

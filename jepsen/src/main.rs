@@ -19,7 +19,7 @@ fn main() -> ExitCode {
         // The panic has already been printed.
         Ok(Err(_)) => ExitCode::from(1),
         Err(error) => {
-            eprintln!("coracle-jepsen: the system refuses a thread: {error}");
+            eprintln!("coracle-jepsen: cannot spawn a thread: {error}");
             ExitCode::from(2)
         }
     }

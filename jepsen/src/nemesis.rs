@@ -78,7 +78,7 @@ pub enum Fault {
 impl Fault {
     /// Returns the name used on the command line.
     pub fn name(self) -> String {
-        let value = self.to_possible_value().expect("none is hidden");
+        let value = self.to_possible_value().expect("no variant is hidden");
         value.get_name().to_owned()
     }
 }

@@ -16,17 +16,17 @@ const SHOWN_MAX: usize = 20;
 /// non-linearizable key to `html`.
 pub fn check(path: &Path, html: Option<&Path>) -> Result<bool, String> {
     let failed = |error: Error| match error.kind() {
-        ErrorKind::InvalidData => format!("{}: no history: {error}", path.display()),
+        ErrorKind::InvalidData => format!("{}: not a valid history: {error}", path.display()),
         _ => format!("{}: {error}", path.display()),
     };
     let file = File::open(path).map_err(failed)?;
     let history = History::read(&mut BufReader::new(file)).map_err(failed)?;
     let operations = history.operations();
     let by_order = witness::check(&history);
-    println!("{} operations, judged by the order that the servers say:", operations.len());
+    println!("{} operations, checked against the order that the servers report:", operations.len());
     tell(by_order.iter());
     let unexplained = search::check(&history);
-    println!("judged by searching for an order:");
+    println!("checked by searching for an order:");
     tell(unexplained.iter());
     if let (Some(first), Some(out)) = (unexplained.first(), html) {
         let mut of_key = operations;
@@ -39,7 +39,7 @@ pub fn check(path: &Path, html: Option<&Path>) -> Result<bool, String> {
 fn tell(found: impl ExactSizeIterator<Item: std::fmt::Display>) {
     let count = found.len();
     if count == 0 {
-        println!("  nothing is wrong");
+        println!("  no violations");
     }
     found.take(SHOWN_MAX).for_each(|one| println!("  {one}"));
     if count > SHOWN_MAX {
@@ -55,6 +55,6 @@ fn draw(found: &search::Unexplained, operations: &[Operation], out: &Path) -> Re
     let culprit = search::check_key(found.key.clone(), &small).and_then(|found| found.call);
     let page = timeline::page(&format!("key {}", found.key), &found.to_string(), &small, culprit);
     std::fs::write(out, page).map_err(|error| format!("{}: {error}", out.display()))?;
-    println!("{} operations that have no explanation are drawn in {}", small.len(), out.display());
+    println!("a counterexample of {} operations is drawn in {}", small.len(), out.display());
     Ok(())
 }

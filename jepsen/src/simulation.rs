@@ -176,13 +176,13 @@ impl Run {
         nemesis::set_one_wrong(&self.cluster, &self.mix, self.seed);
         match tokio::time::timeout(FORM_DEADLINE, self.cluster.form()).await {
             Ok(Ok(())) => {
-                self.trace.event(format_args!("the cluster stands"));
+                self.trace.event(format_args!("the cluster is bootstrapped"));
                 self.set_keyspaces().await;
                 self.suffer().await;
                 verdict::check(&mut self).await;
             }
-            Ok(Err(why)) => self.violations.push(format!("the cluster does not form: {why}")),
-            Err(_) => self.violations.push("the cluster does not form in time".to_owned()),
+            Ok(Err(why)) => self.violations.push(format!("bootstrap failed: {why}")),
+            Err(_) => self.violations.push("bootstrap timed out".to_owned()),
         }
         self.report()
     }
@@ -204,8 +204,8 @@ impl Run {
         let set = tokio::time::timeout(FORM_DEADLINE, set).await;
         match set {
             Ok(Ok(())) => {}
-            Ok(Err(why)) => self.violations.push(format!("the keyspaces are not set: {why}")),
-            Err(_) => self.violations.push("the keyspaces are not set in time".to_owned()),
+            Ok(Err(why)) => self.violations.push(format!("keyspace setup failed: {why}")),
+            Err(_) => self.violations.push("keyspace setup timed out".to_owned()),
         }
     }
 
@@ -268,8 +268,8 @@ impl Run {
         let finished = tokio::select! {
             biased;
             finished = rage => finished,
-            () = look => unreachable!("it looks for ever"),
-            () = reclaim => unreachable!("it goes on for ever"),
+            () = look => unreachable!("the sampling loop never ends"),
+            () = reclaim => unreachable!("the reclaim loop never ends"),
         };
         if !finished {
             self.violations.push("every call ends within its timeout: clients hang".to_owned());

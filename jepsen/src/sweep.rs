@@ -65,13 +65,13 @@ impl Sweep {
                         each(&report);
                         let failed = !report.violations.is_empty();
                         ends.fetch_or(self.until_failure && failed, Ordering::SeqCst);
-                        let mut reports = reports.lock().expect("nobody panics with the lock");
+                        let mut reports = reports.lock().expect("the lock is not poisoned");
                         reports.insert(report.seed, report);
                     }
                 });
             }
         });
-        let reports = reports.into_inner().expect("nobody panicked with the lock");
+        let reports = reports.into_inner().expect("the lock is not poisoned");
         Summary { reports, took: began.elapsed() }
     }
 
@@ -97,8 +97,8 @@ impl Sweep {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;
-        let mut out = child.stdout.take().expect("it was asked for");
-        let mut err = child.stderr.take().expect("it was asked for");
+        let mut out = child.stdout.take().expect("stdout is piped");
+        let mut err = child.stderr.take().expect("stderr is piped");
         let (out, err, ended) = thread::scope(|scope| {
             let out = scope.spawn(move || text(&mut out));
             let err = scope.spawn(move || text(&mut err));
@@ -107,9 +107,9 @@ impl Sweep {
         });
         match ended? {
             true => Ok(format!("{err}{out}")),
-            false => {
-                Err(io::Error::other(format!("it did not end within {SEED_DEADLINE:?}\n{err}")))
-            }
+            false => Err(io::Error::other(format!(
+                "the run did not end within {SEED_DEADLINE:?}\n{err}"
+            ))),
         }
     }
 }
@@ -204,7 +204,7 @@ impl Summary {
             format!("{} {passed}/{cut}", point.name())
         };
         let rows: Vec<String> = Point::ALL.iter().map(row).collect();
-        format!("points, passed/cut short: {}", rows.join(", "))
+        format!("failpoints, reached/triggered: {}", rows.join(", "))
     }
 
     /// Formats the summary.

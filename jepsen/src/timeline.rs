@@ -30,11 +30,11 @@ pub fn page(title: &str, why: &str, operations: &[Operation], culprit: Option<u6
     }
     let (wide, high) = (LEFT + (places.len() + 1) * STEP, TOP + (clients.len() + 1) * ROW);
     let mut page = format!(
-        "<!doctype html><meta charset=utf-8><title>{title}</title><style>{STYLE}</style>\
-         <h1>{title}</h1><p>{why}</p>\
-         <p>From left to right: begins and ends in their order, not to scale. Green was answered, yellow \
-         may still happen, grey did not happen, red has no explanation.</p>\
-         <svg width={wide} height={high}>\n",
+        "<!doctype html><meta \
+         charset=utf-8><title>{title}</title><style>{STYLE}</style><h1>{title}</h1><p>{why}</p><p>Starts \
+         and ends are ordered from left to right, not to scale. Green succeeded, yellow has \
+         an unknown outcome, grey did not happen, red cannot be linearized.</p><svg \
+         width={wide} height={high}>\n",
         title = escape(title),
         why = escape(why),
     );
@@ -73,7 +73,7 @@ pub fn page(title: &str, why: &str, operations: &[Operation], culprit: Option<u6
 }
 
 fn line(page: &mut String, what: std::fmt::Arguments<'_>) {
-    writeln!(page, "{what}").expect("a String takes all");
+    writeln!(page, "{what}").expect("writing to a String cannot fail");
 }
 
 /// Returns a short label for an operation and its response.

@@ -12,7 +12,8 @@ pub fn check(header: Option<&[u8]>, own: &str) -> Result<(), Fault> {
     match header {
         Some(meant) if meant != own.as_bytes() => {
             let message = format!(
-                "this node belongs to cluster {own}, and the call is meant for {}: the address has changed hands",
+                "this node belongs to cluster {own}, but the call is for cluster {}: the \
+                 address was reassigned",
                 meant.escape_ascii()
             );
             Err(Fault::new(Reason::WrongCluster, message))
@@ -29,10 +30,10 @@ mod tests {
     #[test]
     fn only_another_cluster_is_refused() {
         for header in [None, Some(&b"ours"[..])] {
-            check(header, "ours").expect("it is served");
+            check(header, "ours").expect("accepted");
         }
         for header in ["theirs", "", "our", "ours "] {
-            let fault = check(Some(header.as_bytes()), "ours").expect_err("of another cluster");
+            let fault = check(Some(header.as_bytes()), "ours").expect_err("wrong cluster");
             assert_eq!((fault.reason, fault.outcome), (Reason::WrongCluster, Outcome::NotApplied));
         }
     }

@@ -52,12 +52,13 @@ fn check(
     is_of_one_entity: bool,
 ) -> Result<(), Fault> {
     if keyspace.id == SYSTEM_KEYSPACE {
-        let message = "the cluster's own records are deleted one by one";
+        let message = "delete-range is not allowed in the system keyspace";
         return Err(Fault::new(Reason::NotAllowed, message));
     }
     if request.atomic && !is_of_one_entity {
         let message = format!(
-            "the range may hold several entities of keyspace {}: name a prefix of one, or delete it in steps, without atomic",
+            "the range may hold several entities of keyspace {}: use one entity's prefix, or \
+             delete in steps, without atomic",
             keyspace.name
         );
         return Err(Fault::new(Reason::CrossEntity, message)
@@ -65,7 +66,7 @@ fn check(
             .with(metadata::FIELD, "atomic"));
     }
     if request.atomic && !request.resume_token.is_empty() {
-        let message = "an atomic delete-range is done at once: it is never gone on with";
+        let message = "an atomic delete-range cannot be resumed";
         return Err(Fault::invalid("resume_token", message));
     }
     Ok(())
@@ -94,11 +95,11 @@ impl Asked {
                 Ok(Some(token.clone()))
             }
             Some(_) => {
-                let message = "a step is of one arc: this token is of a delete-range over several";
+                let message = "a step covers one arc, but this token covers several";
                 Err(Fault::invalid("resume_token", message))
             }
             None => {
-                let message = "a step goes on with a token: call DeleteRange for one";
+                let message = "a step needs a resume token: call DeleteRange to get one";
                 Err(Fault::invalid("resume_token", message))
             }
         }

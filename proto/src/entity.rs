@@ -26,13 +26,13 @@ pub enum EntityRule {
 pub enum EntityRuleError {
     /// The rule is missing or unknown. It must not default to [`EntityRule::Whole`], which would
     /// misroute keys under a newer version's rule.
-    #[error("entity rule is missing or of a newer version")]
+    #[error("entity rule is missing or from a newer version")]
     Unknown,
     /// The delimiter is not a byte.
     #[error("entity delimiter {0} is not a byte (0 to 255)")]
     Delimiter(u32),
     /// The length is 0, which would put the whole keyspace on one shard, or exceeds the key limit.
-    #[error("entity prefix of {0} bytes, allowed are 1 to {KEY_BYTES_MAX} (KEY_BYTES_MAX)")]
+    #[error("entity prefix is {0} bytes, must be 1 to {KEY_BYTES_MAX} (KEY_BYTES_MAX)")]
     Prefix(u32),
 }
 

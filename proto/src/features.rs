@@ -17,7 +17,8 @@ pub fn check(needs: u64) -> Result<(), Fault> {
         0 => Ok(()),
         lacking => {
             let message = format!(
-                "this node lacks what the request needs (features {lacking:#x}): finish the upgrade of the cluster first"
+                "this node lacks required features {lacking:#x}: finish the upgrade of the \
+                 cluster first"
             );
             Err(Fault::new(Reason::Unsupported, message))
         }

@@ -6,7 +6,7 @@
     clippy::all,
     clippy::too_many_lines,
     clippy::allow_attributes_without_reason,
-    reason = "generated; what is missing stands in the .proto files"
+    reason = "generated code; documented in the .proto files"
 )]
 pub mod v1 {
     //! The public services, generated from `proto/coracle/v1`.
@@ -18,7 +18,7 @@ pub mod v1 {
     clippy::all,
     clippy::too_many_lines,
     clippy::allow_attributes_without_reason,
-    reason = "generated; what is missing stands in the .proto files"
+    reason = "generated code; documented in the .proto files"
 )]
 pub mod peer {
     //! The node-to-node protocol, generated from `proto/coracle/peer/v1`. Not gRPC.

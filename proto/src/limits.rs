@@ -205,7 +205,7 @@ const fn max_of(sizes: &[usize]) -> usize {
 
 /// A violated limit, with enough detail for the caller to act on.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{field} has {got} {unit}, allowed are {min} to {max} ({limit})")]
+#[error("{field} has {got} {unit}, must have {min} to {max} ({limit})")]
 pub struct LimitError {
     /// Name of the constant in this module.
     pub limit: &'static str,
@@ -236,7 +236,7 @@ pub enum KeyspaceNameError {
     Length(#[from] LimitError),
     /// A byte outside `[a-z0-9_-]`.
     #[error(
-        "keyspace name has {byte:#04x} at byte {at}; allowed are a-z, 0-9, _ and - (KEYSPACE_NAME)"
+        "keyspace name has {byte:#04x} at byte {at}; use only a-z, 0-9, _ and - (KEYSPACE_NAME)"
     )]
     Byte {
         /// Offset of the byte.

@@ -116,7 +116,7 @@ impl fmt::Display for Arc {
 /// # Panics
 /// If `n` is 0.
 pub fn equal_arcs(n: u32) -> Vec<Arc> {
-    assert!(n > 0, "a ring of no arcs tiles nothing");
+    assert!(n > 0, "the ring needs at least one arc");
     let n = u128::from(n);
     // The last boundary is 2^64, which wraps to its encoding, 0.
     let cut = |i: u128| ((i << 64) / n) as u64;

@@ -55,7 +55,7 @@ impl Sequences {
         if !self.by_shard.contains_key(&shard) {
             self.begin(shard);
         }
-        let count = self.by_shard.get_mut(&shard).expect("it was begun above");
+        let count = self.by_shard.get_mut(&shard).expect("inserted above");
         let sequence = count.next;
         count.next += 1;
         count.unanswered.insert(sequence);
@@ -79,7 +79,7 @@ impl Sequences {
     pub fn lowest_unanswered(&self, open: &Numbered) -> u64 {
         let lowest = self.by_shard.get(&open.shard).and_then(|count| count.unanswered.first());
         let lowest = *lowest.expect("this request itself is open");
-        assert!(lowest <= open.sequence, "an open request keeps the mark down");
+        assert!(lowest <= open.sequence, "the watermark must not pass an open request");
         lowest
     }
 
@@ -103,10 +103,10 @@ mod tests {
         assert_eq!((stuck.client, stuck.sequence), (7, 1));
         assert_eq!((first.sequence, second.sequence), (1, 2));
         assert_eq!(first.client, second.client);
-        assert_ne!(first.client, stuck.client, "a mark of one means nothing to the other");
+        assert_ne!(first.client, stuck.client, "each shard has its own client id");
         assert_eq!(sequences.lowest_unanswered(&second), 1);
         sequences.close(&first);
-        assert_eq!(sequences.lowest_unanswered(&second), 2, "whatever hangs on shard 1");
+        assert_eq!(sequences.lowest_unanswered(&second), 2, "independent of shard 1");
         assert_eq!(sequences.lowest_unanswered(&stuck), 1);
     }
 
@@ -121,7 +121,7 @@ mod tests {
             sequences.close(&open);
             assert!(sequences.by_shard.len() <= SHARDS_MAX);
         }
-        assert_eq!(sequences.open(ShardId(0)), Numbered { sequence: 2, ..stuck }, "it is in use");
+        assert_eq!(sequences.open(ShardId(0)), Numbered { sequence: 2, ..stuck }, "not evicted");
         let again = sequences.open(ShardId(1));
         assert!(again.sequence == 1 && clients.insert(again.client));
     }

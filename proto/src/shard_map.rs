@@ -284,10 +284,10 @@ fn checked_shards(
         let shard = read(shard)?;
         let wrong = |why| ShardMapError::Shard { id: shard.id, why };
         if !ids.insert(shard.id) {
-            return Err(wrong("it stands in the map twice"));
+            return Err(wrong("duplicate shard id"));
         }
         if !shard.replicas.iter().all(|replica| replicas.insert(replica.id)) {
-            return Err(wrong("one of its replica ids stands in the map twice"));
+            return Err(wrong("duplicate replica id"));
         }
         match shard.id {
             META_SHARD => meta = Some(shard),
@@ -307,7 +307,7 @@ fn checked_nodes(given: &[v1::Node]) -> Result<BTreeMap<NodeId, Node>, ShardMapE
         let node = Node::from_proto(node)?;
         let id = node.id;
         if nodes.insert(id, node).is_some() {
-            return Err(ShardMapError::Node { id, why: "it stands in the map twice" });
+            return Err(ShardMapError::Node { id, why: "duplicate node id" });
         }
     }
     Ok(nodes)
@@ -344,7 +344,7 @@ fn checked_keyspaces(given: &[v1::Keyspace]) -> Result<Keyspaces, ShardMapError>
         let id = keyspace.id;
         let named_twice = names.insert(keyspace.name.clone(), id).is_some();
         if keyspaces.insert(id, keyspace).is_some() || named_twice {
-            return Err(ShardMapError::Keyspace { id, why: "its id or name stands twice" });
+            return Err(ShardMapError::Keyspace { id, why: "duplicate id or name" });
         }
     }
     Ok(Keyspaces { keyspaces, names, newer })

@@ -245,7 +245,7 @@ impl ScanToken {
     /// # Panics
     /// If the last key exceeds the key size limit.
     pub fn encode(&self) -> Bytes {
-        assert!(self.last_key.len() <= KEY_BYTES_MAX, "a scan delivers keys within KEY_BYTES_MAX");
+        assert!(self.last_key.len() <= KEY_BYTES_MAX, "last key exceeds KEY_BYTES_MAX");
         let mut out = begin(KIND_SCAN, 31 + self.last_key.len());
         out.put_u8(self.reverse.into());
         out.put_u8(self.remaining.is_some().into());
@@ -263,7 +263,7 @@ impl ScanToken {
         let (reverse, limited) = (body.flag()?, body.flag()?);
         let remaining = body.u64()?;
         if !limited && remaining != 0 {
-            return Err(TokenError::Damaged("a rest without a limit"));
+            return Err(TokenError::Damaged("remaining count without a limit"));
         }
         let (version, keyspace) = (body.u64()?, KeyspaceId(body.u32()?));
         let digest = body.u64()?;
@@ -297,7 +297,7 @@ fn begin(kind: u8, body_bytes: usize) -> BytesMut {
 
 fn finish(mut out: BytesMut, bytes_max: usize) -> Bytes {
     out.put_u32(crc32fast::hash(&out));
-    assert!(out.len() <= bytes_max, "the limits on tokens follow from the limits on their parts");
+    assert!(out.len() <= bytes_max, "token exceeds the limit derived from its parts");
     out.freeze()
 }
 
@@ -307,7 +307,7 @@ fn open(kind: u8, token: &[u8], bytes_max: usize) -> Result<Body<'_>, TokenError
         return Err(TokenError::Damaged("too short"));
     };
     if got != kind {
-        return Err(TokenError::Damaged("of another kind"));
+        return Err(TokenError::Damaged("wrong kind"));
     }
     if format != FORMAT {
         return Err(TokenError::Format(format));

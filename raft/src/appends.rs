@@ -67,16 +67,16 @@ impl Appends {
             streams.insert(from, Incoming { id, appends });
         }
         let Some(stream) = streams.get(&from).filter(|stream| stream.id == id) else {
-            return failed("this stream of appends is over");
+            return failed("append stream is closed");
         };
         let (answer, receiver) = oneshot::channel();
         if stream.appends.try_send((request, answer)).is_err() {
-            return failed("this replica takes no more appends at the moment");
+            return failed("replica is not accepting appends");
         }
         Box::pin(async move {
             match receiver.await {
                 Ok(result) => Ok(Answer::Append(result).encode()),
-                Err(_) => Err(TransportError::Unreachable("the stream of appends ended".into())),
+                Err(_) => Err(TransportError::Unreachable("append stream ended".into())),
             }
         })
     }
@@ -119,7 +119,7 @@ async fn feed(
             result = results.next() => result,
         };
         let Some(Ok(result)) = result else { return };
-        let answer = answers.lock().pop_front().expect("one answer waits for every request");
+        let answer = answers.lock().pop_front().expect("every request has a queued responder");
         // The peer's connection may have closed.
         let _ = answer.send(result);
     }

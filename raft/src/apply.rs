@@ -60,8 +60,8 @@ const RETRY_AFTER_MS: u64 = 1_000;
 const LAST_MS: u64 = u64::MAX >> COUNTER_BITS;
 
 const NO_OPERATIONS: &str = "the request has no operations";
-const ID_CONTRADICTS: &str = "the request id's lowest unanswered sequence lies above its sequence";
-const SEQUENCE_RESERVED: &str = "the request id's sequence is the reserved one";
+const ID_CONTRADICTS: &str = "the request id's lowest unanswered sequence exceeds its sequence";
+const SEQUENCE_RESERVED: &str = "the request id uses the reserved sequence number";
 
 /// The outcome of a write, pin or reshape command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -380,7 +380,7 @@ fn apply_request(
     let verdict = match range::of(request) {
         Some(range) => {
             let descriptor = state.descriptor.as_ref();
-            let descriptor = descriptor.expect("only a group with a descriptor serves");
+            let descriptor = descriptor.expect("a serving group has a descriptor");
             range::judge(overlay, descriptor, request, range, version)?
         }
         None => judge(overlay, request, version)?,
@@ -460,7 +460,7 @@ fn judge(overlay: &mut Overlay, request: &Request, version: u64) -> Result<Verdi
                 }
             }
             Change::Check => continue,
-            Change::DeleteRange(_) => unreachable!("a delete-range is judged by itself"),
+            Change::DeleteRange(_) => unreachable!("delete-ranges are evaluated separately"),
         };
         writes.insert(&operation.key, write);
     }
@@ -590,7 +590,7 @@ fn reply(
             Outcome::ConditionFailed { results }
         }
         Verdict::RangeDeleted { .. } | Verdict::RangeTooLarge { .. } => {
-            range_outcome(stored).expect("it is of a delete-range")
+            range_outcome(stored).expect("the verdict is a delete-range's")
         }
         Verdict::Invalid(invalid) => Outcome::Invalid { why: invalid.why() },
     };

@@ -168,7 +168,7 @@ pub struct Stamped {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// Written by a newer release.
-    #[error("command of format version {found}, newest known here is {FORMAT_VERSION}")]
+    #[error("command has format version {found}, newest supported is {FORMAT_VERSION}")]
     UnknownVersion {
         /// The entry's first byte.
         found: u8,

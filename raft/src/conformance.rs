@@ -37,7 +37,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Built {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        self.0.take().ok_or_else(|| io::Error::other("built already"))
+        self.0.take().ok_or_else(|| io::Error::other("snapshot already built"))
     }
 }
 
@@ -71,7 +71,7 @@ impl RaftStateMachine<TypeConfig> for Local {
         snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
         let SnapshotData::Checkpoint(from) = snapshot else {
-            return Err(io::Error::other("a snapshot without files"));
+            return Err(io::Error::other("snapshot has no files"));
         };
         let mut incoming = self.live.as_os_str().to_os_string();
         incoming.push(".incoming");
@@ -143,5 +143,5 @@ impl StoreBuilder<TypeConfig, LogStore, Local, tempfile::TempDir> for Builder {
 #[allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn openraft_suite() {
-    Suite::test_all(Builder).await.expect("our storage is one that openraft accepts");
+    Suite::test_all(Builder).await.expect("openraft's storage suite passes");
 }

@@ -253,7 +253,7 @@ impl Dedup {
         id: &RequestId,
         result: Bytes,
     ) -> Result<(), Error> {
-        assert!(id.sequence != SEQUENCE_OF_MARK, "this sequence stands for a client's mark");
+        assert!(id.sequence != SEQUENCE_OF_MARK, "sequence is reserved for the client watermark");
         let newest_ms = end_of_minute(id.birth_ms);
         let mut mark = match self.mark(overlay, id.client)? {
             Some(mark) => mark,
@@ -356,7 +356,7 @@ impl Dedup {
 
     fn forget_result(&mut self, bytes: u64) -> Result<(), Error> {
         let left = self.results.checked_sub(1).zip(self.result_bytes.checked_sub(bytes));
-        let (results, result_bytes) = left.ok_or_else(|| damaged("the count of results"))?;
+        let (results, result_bytes) = left.ok_or_else(|| damaged("result count"))?;
         (self.results, self.result_bytes) = (results, result_bytes);
         Ok(())
     }
@@ -384,7 +384,7 @@ impl Dedup {
         self.oldest_ms = end_ms;
         for (physical, age) in found {
             let Some(Key::ResultAge { birth, client, sequence }) = Key::decode(&physical) else {
-                return Err(damaged("an age's key"));
+                return Err(damaged("age index key"));
             };
             overlay.delete_raw(physical);
             if sequence == SEQUENCE_OF_MARK {
@@ -395,7 +395,7 @@ impl Dedup {
             } else {
                 overlay.delete_raw(key::result(client, sequence, birth));
                 self.recent.forget_result(client, (sequence, birth));
-                self.forget_result(decode_age(age).map_err(|_| damaged("an age"))?)?;
+                self.forget_result(decode_age(age).map_err(|_| damaged("age index value"))?)?;
                 let mark = self.mark(overlay, client)?;
                 if mark.is_none_or(|mark| sequence >= mark.lowest_unanswered) {
                     self.raise_floor(birth);
@@ -584,11 +584,11 @@ fn decode_age(bytes: Bytes) -> Result<u64, Malformed> {
 
 fn format(reader: &mut Reader) -> Result<(), Malformed> {
     if reader.u8()? != FORMAT_VERSION {
-        return Err(Malformed("a record of an unknown format version"));
+        return Err(Malformed("unknown record format version"));
     }
     Ok(())
 }
 
 fn damaged(what: &str) -> Error {
-    Error::corruption("state".as_ref(), 0, format!("{what} does not hold"))
+    Error::corruption("state".as_ref(), 0, format!("{what} is invalid"))
 }

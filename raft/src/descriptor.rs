@@ -78,13 +78,13 @@ impl Descriptor {
 
     pub(crate) fn get(reader: &mut Reader) -> Result<Descriptor, Malformed> {
         if reader.u8()? != FORMAT_VERSION {
-            return Err(Malformed("a descriptor of an unknown format version"));
+            return Err(Malformed("unknown descriptor format version"));
         }
         let (shard, epoch) = (reader.u64()?, reader.u64()?);
         let arc = reader.option(|reader| Ok((reader.u64()?, reader.u64()?)))?;
         let descriptor = Descriptor { shard, arc, epoch };
         if !descriptor.is_valid() {
-            return Err(Malformed("a descriptor without an arc or epoch"));
+            return Err(Malformed("descriptor has an invalid arc or epoch"));
         }
         Ok(descriptor)
     }

@@ -35,7 +35,7 @@ pub(crate) fn encode_payload(entry: &Entry) -> Bytes {
 
 pub(crate) fn decode_payload(id: LogId, bytes: Bytes) -> Result<Entry, Malformed> {
     let payload = match bytes.first() {
-        None => return Err(Malformed("an empty entry")),
+        None => return Err(Malformed("empty entry")),
         Some(&BLANK) => EntryPayload::Blank,
         Some(&MEMBERSHIP) => {
             let mut reader = Reader::new(bytes.slice(1..));
@@ -82,7 +82,7 @@ fn get_membership(reader: &mut Reader) -> Result<Membership, Malformed> {
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
-    Membership::new(configs, nodes).map_err(|_| Malformed("a membership that contradicts itself"))
+    Membership::new(configs, nodes).map_err(|_| Malformed("inconsistent membership"))
 }
 
 pub(crate) fn put_log_id(out: &mut BytesMut, id: &Option<LogId>) {

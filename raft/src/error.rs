@@ -70,13 +70,13 @@ pub enum ChangeError {
         epoch: u64,
     },
     /// Another change is in progress or incomplete. Retry later.
-    #[error("another change of the members is under way")]
+    #[error("another membership change is in progress")]
     UnderWay,
     /// The change is invalid in the group's current state.
     #[error("{0}")]
     Refused(String),
     /// The group is unavailable. Nothing was proposed.
-    #[error("the group does not answer: {0}")]
+    #[error("the group is unavailable: {0}")]
     Unavailable(String),
     /// The change was proposed and its outcome is unknown. Check the group or retry.
     #[error("the outcome is unknown: {0}")]

@@ -393,7 +393,7 @@ impl Group {
                 Ok(Answer::Append(answer.into_stream_result(previous, last)))
             }
             Question::Vote { .. } if self.embargo.holds() && !Mutant::VotesUnderEmbargo.is_in() => {
-                Err("the node has just restarted and gives no vote yet".to_owned())
+                Err("the node has just restarted and is under vote embargo".to_owned())
             }
             Question::Vote { pre: true, request } => {
                 Ok(Answer::Vote(self.raft.pre_vote(request).await.map_err(|e| why(&e))?))
@@ -411,7 +411,7 @@ impl Group {
             Question::SnapshotOffer { vote, bytes } => {
                 if let Some(why) = self.status().failed {
                     // It would repeatedly receive the whole snapshot and fail to install it.
-                    let why = format!("the replica has stopped by itself: {why}");
+                    let why = format!("the replica has failed: {why}");
                     return Ok(Answer::SnapshotRefused(why));
                 }
                 let would_take = self.snapshots.would_take(vote, bytes).await;
@@ -513,7 +513,7 @@ impl Group {
         // Skipped if the node is stopping, when nothing waits for it.
         let _ = blocking(&*self.environment.exec, move || state.end_compactions()).await;
         if let Err(error) = self.raft.shutdown().await {
-            tracing::error!(shard = %self.shard, %error, "the group's core had failed");
+            tracing::error!(shard = %self.shard, %error, "the group's Raft core had failed");
         }
     }
 
@@ -552,7 +552,7 @@ impl Group {
             }
         }
         if let Some(why) = self.status().failed.filter(|_| !self.stop.is_cancelled()) {
-            tracing::error!(shard = %self.shard, why, "the replica has stopped by itself");
+            tracing::error!(shard = %self.shard, why, "the replica has failed");
         }
     }
 

@@ -284,7 +284,7 @@ impl Pins {
 
 fn count(reader: &mut Reader, item_bytes: usize) -> Result<usize, Malformed> {
     if reader.u8()? != FORMAT_VERSION {
-        return Err(Malformed("a record of an unknown format version"));
+        return Err(Malformed("unknown record format version"));
     }
     reader.count(item_bytes)
 }

@@ -223,19 +223,19 @@ impl Host {
                 return Ok(group);
             }
             return Err(Error::invalid(format!(
-                "{shard} has replica {} on this node already",
+                "{shard} already has replica {} on this node",
                 group.replica().0
             )));
         }
         if let Some(parent) = self.holder_of(&initial) {
             return Err(Error::invalid(format!(
-                "{parent} still holds keys of {shard} on this node: it has to pass the split first, and brings \
-                 this replica along"
+                "{parent} still holds keys of {shard} on this node: it will create this \
+                 replica when it applies the split"
             )));
         }
         // Never recreate a replica that failed to open: its log or state still exists.
         if self.is_kept(replica) {
-            let why = format!("replica {} of {shard} is here, and does not run", replica.0);
+            let why = format!("replica {} of {shard} exists but is not running", replica.0);
             return Err(Error::invalid(why));
         }
         match self.environment.log.state(replica) {
@@ -247,7 +247,7 @@ impl Host {
             }
             Err(error) => return Err(error),
             Ok(_) => {
-                let why = format!("replica {} of {shard} is here, and does not run", replica.0);
+                let why = format!("replica {} of {shard} exists but is not running", replica.0);
                 return Err(Error::invalid(why));
             }
         }
@@ -297,7 +297,7 @@ impl Host {
         let shard = ShardId(initial.shard);
         if let Some(other) = self.group(shard) {
             let other = other.replica().0;
-            return Err(Error::invalid(format!("replica {other} of {shard} runs already")));
+            return Err(Error::invalid(format!("replica {other} of {shard} is already running")));
         }
         let start = Start { shard, replica, live, state, initial, restarted };
         let group = Group::start(start, self.environment.clone()).await?;
@@ -474,7 +474,7 @@ impl Host {
             let well = disk == Disk::Well;
             let changed = self.environment.healthy.swap(well, Ordering::AcqRel) != well;
             if changed {
-                tracing::warn!(well, "the log's disk changed");
+                tracing::warn!(well, "the log disk's health changed");
             }
             // Repeated while stalled: a transfer may become possible once a follower catches up.
             // Spawned, because this task must keep watching for a hang.

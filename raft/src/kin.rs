@@ -102,7 +102,7 @@ impl Lineage {
 
     pub(crate) fn get(reader: &mut Reader) -> Result<Lineage, Malformed> {
         if reader.u8()? != FORMAT_VERSION {
-            return Err(Malformed("a lineage of an unknown format version"));
+            return Err(Malformed("unknown lineage format version"));
         }
         let until = reader.u64()?;
         let place = Position { term: reader.u64()?, index: reader.u64()? };
@@ -126,12 +126,12 @@ mod tests {
         let mut kin = Kin::default();
         kin.learn(&Rules { hash_seed: 9, keyspaces: [].into() });
         kin.take_over(7, Position { term: 0, index: 1 });
-        let (lineage, rules) = kin.take_changed().expect("it has changed");
+        let (lineage, rules) = kin.take_changed().expect("the records changed");
         let wanted =
             "01".to_owned() + "0000000000000007" + "00000000000000000000000000000001" + "00000000";
         assert_eq!(hex(&lineage), wanted);
-        assert_eq!(hex(&rules), "01000000000000000000000000", "no rules say nothing of the seed");
-        let read = Lineage::get(&mut Reader::new(lineage.freeze())).expect("our own bytes");
+        assert_eq!(hex(&rules), "01000000000000000000000000", "empty rules do not set the seed");
+        let read = Lineage::get(&mut Reader::new(lineage.freeze())).expect("a valid encoding");
         assert_eq!(read, *kin.lineage());
         assert!(kin.take_changed().is_none());
     }

@@ -180,7 +180,7 @@ mod tests {
         assert_eq!(lately, Duration::from_secs(10), "the newest are exact");
         growth.sample(now, 4, 99_999);
         let after = growth.lag(at(now, 50), 99_999, None).age;
-        assert_eq!(after, Duration::from_millis(50), "a new term begins anew");
+        assert_eq!(after, Duration::from_millis(50), "a new term resets the samples");
     }
 
     #[test]
@@ -193,7 +193,7 @@ mod tests {
             growth.follow(at(start, 1_000 * second), members);
         }
         let read = |at_ms, purged, without: &[u64]| growth.read(at(start, at_ms), purged, without);
-        assert_eq!(read(4_000, 0, &[]), Some(50), "it may be back in a moment");
+        assert_eq!(read(4_000, 0, &[]), Some(50), "it may reconnect soon");
         assert_eq!(read(4_000, 51, &[]), Some(109), "it gets a snapshot anyway");
         assert_eq!((read(9_000, 0, &[]), read(9_000, 0, &[2])), (Some(109), None));
         let now = at(start, 9_000);

@@ -43,7 +43,7 @@ pub mod host;
 #[cfg(test)]
 mod conformance;
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, reason = "these run on a runtime and threads of their own")]
+#[allow(clippy::disallowed_methods, reason = "these tests use their own runtime and threads")]
 mod safety;
 
 pub use wire::Malformed;

@@ -71,7 +71,7 @@ impl LogStore {
         // The range was purged concurrently. openraft would mistake the first returned entry for
         // the requested one.
         if let Some(entry) = entries.first().filter(|entry| entry.index != first) {
-            let why = format!("the log begins at {}, {first} was asked for", entry.index);
+            let why = format!("the log begins at {}, but {first} was requested", entry.index);
             return Err(io::Error::other(why));
         }
         entries.into_iter().map(entry_from_log).collect()
@@ -142,10 +142,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 let range = range.filter(|range| !range.is_empty())?;
                 match store.read(range.clone(), READ_BYTES_MAX).await {
                     Ok(entries) => {
-                        assert!(
-                            !entries.is_empty(),
-                            "a range that exists reads at least one entry"
-                        );
+                        assert!(!entries.is_empty(), "a non-empty range yields at least one entry");
                         let next = range.start + entries.len() as u64;
                         let items = entries.into_iter().map(Ok).collect::<Vec<_>>();
                         Some((items, Some(next..range.end)))
@@ -284,7 +281,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // before space is freed, and the log cleaner ensures that.
         let done: Done = Box::new(|result| {
             if let Err(error) = result {
-                tracing::error!(%error, "a purge was not recorded");
+                tracing::error!(%error, "failed to record a purge");
             }
         });
         self.log.purge(self.replica, upto.index(), id_bytes(&upto), done);

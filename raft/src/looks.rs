@@ -53,7 +53,7 @@ pub(crate) fn look<T: Send + 'static>(
         if state.as_ref().is_ok_and(|state| state.reader.may_lack()) {
             return Looked::NeedsView;
         }
-        let (answer, look) = waiting.take().expect("a look is called until it is done");
+        let (answer, look) = waiting.take().expect("a finished read is not called again");
         if !answer.is_closed() {
             // The caller may have timed out, here and below.
             let _ = answer.send(state.map(look));
@@ -76,7 +76,7 @@ pub(crate) fn look_at_keys<T: Send + 'static>(
         if let Ok((_, true)) = found {
             return Looked::Lacked;
         }
-        let answer = waiting.take().expect("a look is called until it is done");
+        let answer = waiting.take().expect("a finished read is not called again");
         let _ = answer.send(found.map(|(found, _)| found));
         Looked::Done
     })
@@ -164,7 +164,7 @@ impl Job {
         let state = self.looks.state.read();
         for mut look in mine {
             let looked = look(state.as_ref().map_err(Clone::clone));
-            assert!(looked == Looked::Done, "a view has all that there is");
+            assert!(looked == Looked::Done, "a read on a full view always completes");
         }
     }
 }

@@ -112,12 +112,12 @@ mod tests {
         assert_eq!(
             transfer_targets(&silent, own, None, fresh),
             [(12, NodeId(3)), (11, NodeId(2))],
-            "heard last"
+            "most recent contact first"
         );
         assert!(!is_alone(&silent, own, fresh));
         silent.members.get_mut(&12).expect("a member").heard = Some(Duration::from_secs(2));
         assert_eq!(transfer_target(&silent, own, None, fresh), Some(11), "12 may be dead");
-        assert!(!is_alone(&silent, own, fresh), "11 is there");
+        assert!(!is_alone(&silent, own, fresh), "11 is reachable");
         silent.members.get_mut(&11).expect("a member").heard = None;
         assert_eq!(transfer_target(&silent, own, None, fresh), None);
         assert!(is_alone(&silent, own, fresh));
@@ -129,13 +129,13 @@ mod tests {
         let mut status = status([Some(7), None, Some(7)]);
         let learner = status.members.get_mut(&12).expect("a member");
         learner.role = Role::Learner;
-        assert_eq!(transfer_target(&status, own, None, fresh), None, "it holds all, and votes not");
+        assert_eq!(transfer_target(&status, own, None, fresh), None, "caught up, but not a voter");
         assert!(!has_other_voter(&status, own, Some(NodeId(3))));
         assert!(has_other_voter(&status, own, Some(NodeId(2))));
         assert_eq!(campaign_rank(&status, ReplicaId(12)), None);
         assert_eq!(campaign_rank(&status, ReplicaId(11)), Some(0));
         status.members.get_mut(&11).expect("a member").heard = None;
-        assert!(is_alone(&status, own, fresh), "a learner is no company");
+        assert!(is_alone(&status, own, fresh), "learners do not count");
     }
 
     #[test]
@@ -155,10 +155,6 @@ mod tests {
         );
         status.term = 2;
         assert_ne!(ranks(&status), first);
-        assert_eq!(
-            campaign_rank(&status, ReplicaId(10)),
-            None,
-            "the lost leader is not among them"
-        );
+        assert_eq!(campaign_rank(&status, ReplicaId(10)), None, "the lost leader has no rank");
     }
 }

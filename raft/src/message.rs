@@ -191,7 +191,7 @@ impl Question {
             9 => Self::Fix { version: reader.option(Reader::u64)? },
             10 => Self::MayLead,
             11 => Self::SnapshotOffer { vote: get_vote(&mut reader)?, bytes: reader.u64()? },
-            _ => return Err(Malformed("an unknown kind of question")),
+            _ => return Err(Malformed("unknown request kind")),
         };
         reader.end()?;
         Ok(question)
@@ -287,7 +287,7 @@ impl Answer {
         let answer = match reader.u8()? {
             1 => Self::Append(Ok(get_log_id(&mut reader)?)),
             2 => {
-                let at = get_log_id(&mut reader)?.ok_or(Malformed("a conflict at nothing"))?;
+                let at = get_log_id(&mut reader)?.ok_or(Malformed("conflict without a log id"))?;
                 Self::Append(Err(StreamAppendError::Conflict(at)))
             }
             3 => Self::Append(Err(StreamAppendError::HigherVote(get_vote(&mut reader)?))),
@@ -305,9 +305,9 @@ impl Answer {
                 1 => Refused::NotLeader(reader.option(Reader::u64)?.map(NodeId)),
                 2 => Refused::Overloaded(reader.u64()?),
                 3 => Refused::ClockOutOfBound,
-                _ => return Err(Malformed("an unknown kind of refusal")),
+                _ => return Err(Malformed("unknown refusal kind")),
             }),
-            _ => return Err(Malformed("an unknown kind of answer")),
+            _ => return Err(Malformed("unknown response kind")),
         };
         reader.end()?;
         Ok(answer)
@@ -315,7 +315,7 @@ impl Answer {
 }
 
 fn check_format(reader: &mut Reader) -> Result<(), Malformed> {
-    if reader.u8()? == FORMAT { Ok(()) } else { Err(Malformed("an unknown format version")) }
+    if reader.u8()? == FORMAT { Ok(()) } else { Err(Malformed("unknown format version")) }
 }
 
 fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
@@ -369,10 +369,10 @@ mod tests {
         ];
         for (question, bytes) in golden {
             assert_eq!(&question.encode()[..], bytes);
-            let again = Question::decode(Bytes::from_static(bytes)).expect("as it was written");
+            let again = Question::decode(Bytes::from_static(bytes)).expect("a valid encoding");
             assert_eq!(format!("{again:?}"), format!("{question:?}"));
             let longer = [bytes, &[0]].concat();
-            Question::decode(longer.into()).expect_err("bytes behind the end");
+            Question::decode(longer.into()).expect_err("trailing bytes");
             Question::decode(bytes[..bytes.len() - 1].to_vec().into()).expect_err("cut");
         }
     }
@@ -395,7 +395,7 @@ mod tests {
         ];
         for (answer, bytes) in golden {
             assert_eq!(&answer.encode()[..], bytes);
-            let again = Answer::decode(Bytes::from_static(bytes)).expect("as it was written");
+            let again = Answer::decode(Bytes::from_static(bytes)).expect("a valid encoding");
             assert_eq!(format!("{again:?}"), format!("{answer:?}"));
             Answer::decode(bytes[..bytes.len() - 1].to_vec().into()).expect_err("cut");
         }

@@ -128,11 +128,11 @@ fn append_result(
     sent: Option<LogId>,
 ) -> RpcResult<StreamAppendResult<TypeConfig>> {
     match answer? {
-        Answer::Append(Ok(has)) if has > sent => {
-            Err(unreachable(format!("{has:?} was acknowledged, up to {sent:?} was sent")))
-        }
+        Answer::Append(Ok(has)) if has > sent => Err(unreachable(format!(
+            "follower acknowledged {has:?}, but the last entry sent was {sent:?}"
+        ))),
         Answer::Append(result) => Ok(result),
-        other => Err(unreachable(format!("an append was answered with {other:?}"))),
+        other => Err(unreachable(format!("unexpected response to an append: {other:?}"))),
     }
 }
 
@@ -208,7 +208,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
                 let is_old = is_mistaken.load(Ordering::Relaxed) && sent.elapsed() > mistaken_max;
                 let answer = match answer {
                     Ok(Ok(_)) if is_old => {
-                        Err(unreachable("an answer that came too late to count"))
+                        Err(unreachable("response is too old to renew the lease"))
                     }
                     // openraft purges nothing that the follower lacks while its stream is open.
                     Ok(Ok(matched))
@@ -216,7 +216,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
                             && snapshots
                                 .is_abandoned(to.replica.0, matched.map(|id| id.index())) =>
                     {
-                        Err(unreachable("it is so far behind that it is to get a snapshot"))
+                        Err(unreachable("follower is too far behind and needs a snapshot"))
                     }
                     answer => answer,
                 };
@@ -281,7 +281,9 @@ impl RaftNetworkV2<TypeConfig> for Network {
             Answer::Transfer(false) => {
                 Ok(Err(TransferLeaderError::VoteChanged { expected: vote, actual: vote }))
             }
-            other => Err(unreachable(format!("a transfer was answered with {other:?}"))),
+            other => {
+                Err(unreachable(format!("unexpected response to a leadership transfer: {other:?}")))
+            }
         }
     }
 
@@ -302,7 +304,7 @@ impl Network {
         let question = Question::Vote { pre, request }.encode();
         match self.ask(Lane::Control, question, VOTE_TIMEOUT).await? {
             Answer::Vote(response) => Ok(response),
-            other => Err(unreachable(format!("a vote was answered with {other:?}"))),
+            other => Err(unreachable(format!("unexpected response to a vote request: {other:?}"))),
         }
     }
 }

@@ -365,9 +365,9 @@ mod tests {
         assert_eq!(notes.fresh(4), None);
         assert_eq!(notes.fresh(5), Some(at(10)));
         assert_eq!(notes.fresh(8), Some(at(20)));
-        assert_eq!(notes.fresh(8), Some(at(20)), "still, until more is applied");
+        assert_eq!(notes.fresh(8), Some(at(20)), "unchanged until more is applied");
         notes.take_down(at(25), 9);
-        assert_eq!(notes.0.len(), 2, "a later moment by the same index says more");
+        assert_eq!(notes.0.len(), 2, "a later sample with the same index supersedes it");
         assert_eq!(notes.fresh(9), Some(at(30)));
         notes.take_down(at(40), 9);
         assert_eq!(notes.fresh(9), Some(at(40)), "an idle group stays fresh");

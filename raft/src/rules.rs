@@ -73,7 +73,7 @@ impl Rules {
 
     pub(crate) fn get(reader: &mut Reader) -> Result<Rules, Malformed> {
         if reader.u8()? != FORMAT_VERSION {
-            return Err(Malformed("entity rules of an unknown format version"));
+            return Err(Malformed("unknown entity rules format version"));
         }
         let hash_seed = reader.u64()?;
         let mut keyspaces = BTreeMap::new();
@@ -100,9 +100,9 @@ pub(crate) fn get_rule(reader: &mut Reader) -> Result<EntityRule, Malformed> {
     Ok(match kind {
         RULE_WHOLE if detail == 0 => EntityRule::Whole,
         RULE_DELIMITER => EntityRule::Delimiter(
-            u8::try_from(detail).map_err(|_| Malformed("a delimiter of no byte"))?,
+            u8::try_from(detail).map_err(|_| Malformed("delimiter is not a byte"))?,
         ),
         RULE_PREFIX => EntityRule::Prefix(detail),
-        _ => return Err(Malformed("an unknown entity rule")),
+        _ => return Err(Malformed("unknown entity rule")),
     })
 }

@@ -103,18 +103,18 @@ async fn a_position_up_to_which_the_log_may_be_purged_survives_a_crash() {
         // At startup openraft replays committed entries, asks for the current snapshot, and may
         // purge up to it.
         let mut starting = machine(&engines(&fs), live, false);
-        assert!(applied(&mut starting).await >= Some(5), "what was built is there");
+        assert!(applied(&mut starting).await >= Some(5), "the snapshot's state is durable");
         apply(&mut starting, 8..=9).await;
         let current = starting.get_current_snapshot().await.expect("a healthy disk");
         let named = current.expect("something was applied").meta.last_log_id;
-        assert!(named.map(|id| id.index()) >= Some(5), "what was built is there");
+        assert!(named.map(|id| id.index()) >= Some(5), "the snapshot's state is durable");
         purged = named;
     }
     fs = fs.crash(Loss::All);
     let durable = applied(&mut machine(&engines(&fs), live, false)).await;
     assert!(
         durable >= purged.map(|id| id.index()),
-        "purged up to {purged:?}, and {durable:?} is left"
+        "purged up to {purged:?}, but durable only up to {durable:?}"
     );
 }
 
@@ -122,7 +122,7 @@ async fn a_position_up_to_which_the_log_may_be_purged_survives_a_crash() {
 async fn a_store_is_not_replaced_while_anybody_reads_or_flushes_it() {
     let dir = tempfile::tempdir().expect("a scratch directory");
     let engines = RocksEngines::on_disk(&StateOptions::test_min(), Arc::new(|_| {}));
-    let engines: Arc<dyn Engines> = Arc::new(engines.expect("options that fit"));
+    let engines: Arc<dyn Engines> = Arc::new(engines.expect("valid options"));
     let (source, live) = (dir.path().join("1"), dir.path().join("2"));
     let mut leader = machine(&engines, &source, true);
     apply(&mut leader, 1..=9).await;
@@ -142,16 +142,16 @@ async fn a_store_is_not_replaced_while_anybody_reads_or_flushes_it() {
     {
         let mut install = pin!(follower.install_snapshot(&sent.meta, received));
         let moment = Duration::from_millis(100);
-        assert!(tokio::time::timeout(moment, &mut install).await.is_err(), "somebody reads");
+        assert!(tokio::time::timeout(moment, &mut install).await.is_err(), "a read is open");
         assert!(RealFs.exists(&incoming), "the swap has not begun");
         assert_eq!(look.position.index, 3);
         drop(look);
-        assert!(tokio::time::timeout(moment, &mut install).await.is_err(), "a flush is to come");
+        assert!(tokio::time::timeout(moment, &mut install).await.is_err(), "a flush is pending");
         assert!(RealFs.exists(&incoming), "the swap has not begun");
-        let built = builder.build_snapshot().await.expect("of the store that it was made for");
+        let built = builder.build_snapshot().await.expect("the old store is still open");
         assert_eq!(built.meta.last_log_id.map(|id| id.index()), Some(3));
         let installed = tokio::time::timeout(Duration::from_secs(30), install).await;
-        installed.expect("nobody holds the store any more").expect("a healthy disk");
+        installed.expect("the store was released").expect("a healthy disk");
     }
     assert_eq!(applied(&mut follower).await, Some(9));
     assert_eq!(follower.shared().read().expect("readable").position.index, 9);
@@ -187,12 +187,12 @@ async fn an_append_that_finds_no_room_in_the_log_waits() {
             append.await.expect("taken");
         } else if tokio::time::timeout(Duration::from_secs(1), &mut append).await.is_err() {
             waited = true;
-            assert!(log.stats().queue_bytes > room, "only beyond the bound");
+            assert!(log.stats().queue_bytes > room, "appends wait only on a full queue");
             stalled.store(false, Ordering::SeqCst);
             append.await.expect("taken");
         }
     }
-    assert!(waited, "a queue without end");
+    assert!(waited, "the queue must be bounded");
     for flushed in flushed {
         flushed.await.expect("answered").expect("no append is refused");
     }
@@ -246,26 +246,26 @@ impl Receiver {
 async fn transfers_do_not_touch_each_others_files() {
     let receiver = Receiver::new();
     receiver.begin(1, 1).await.expect("a free slot");
-    receiver.chunk(1).await.expect("the chunk of the manifest");
+    receiver.chunk(1).await.expect("a valid chunk");
     let waiting = receiver.end(1).await.expect("whole");
     // The next transfer starts while the first waits to be installed.
     receiver.begin(2, 2).await.expect("a newer leader");
-    receiver.manifest.verify(&*receiver.fs, &waiting.path).expect("as it was received");
+    receiver.manifest.verify(&*receiver.fs, &waiting.path).expect("the files are intact");
     // A deposed leader cannot preempt a newer leader's transfer; the newer leader can.
     receiver.begin(1, 3).await.expect_err("an older leader");
-    receiver.chunk(3).await.expect_err("it was not begun");
+    receiver.chunk(3).await.expect_err("never started");
     receiver.begin(2, 4).await.expect("the same leader, again");
-    receiver.chunk(2).await.expect_err("given up by its leader");
-    receiver.end(4).await.expect_err("no chunk has come");
+    receiver.chunk(2).await.expect_err("abandoned by its leader");
+    receiver.end(4).await.expect_err("no chunk was received");
     receiver.begin(2, 5).await.expect("again");
-    receiver.chunk(5).await.expect("the chunk of the manifest");
+    receiver.chunk(5).await.expect("a valid chunk");
     let newest = receiver.end(5).await.expect("whole");
     assert_ne!(newest.path, waiting.path);
-    receiver.manifest.verify(&*receiver.fs, &waiting.path).expect("as it was received");
+    receiver.manifest.verify(&*receiver.fs, &waiting.path).expect("the files are intact");
     drop((newest, waiting));
     let until = tokio::time::Instant::now() + Duration::from_secs(20);
     while !receiver.fs.read_dir(Path::new("/shards")).expect("readable").is_empty() {
-        assert!(tokio::time::Instant::now() < until, "whoever lets go of a directory removes it");
+        assert!(tokio::time::Instant::now() < until, "dropping the handle removes the directory");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -279,7 +279,7 @@ async fn a_transfer_of_which_nothing_is_heard_gives_its_slot_back() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(29)).await;
     receiver.snapshots.forget_idle();
-    assert_eq!(free(), all - 1, "it may go on");
+    assert_eq!(free(), all - 1, "not timed out yet");
     tokio::time::advance(Duration::from_secs(2)).await;
     receiver.snapshots.forget_idle();
     assert_eq!(free(), all);
@@ -296,7 +296,7 @@ impl Transport for Slow {
     fn ask(&self, _: Address, _: Lane, question: Bytes, _: Duration) -> Answering {
         let (question, goes_on) = (Question::decode(question), self.goes_on.clone());
         Box::pin(async move {
-            let answer = match question.expect("one of ours") {
+            let answer = match question.expect("a valid request") {
                 Question::SnapshotChunk { .. } => {
                     goes_on.notified().await;
                     Answer::SnapshotTaken
@@ -323,15 +323,15 @@ async fn the_log_behind_a_snapshot_is_kept_while_it_is_sent_and_a_little_longer(
     let waits = tokio::time::timeout(Duration::from_millis(50), &mut sending).await;
     assert!(waits.is_err(), "the follower is slow");
     assert_eq!(snapshots.followed(7), Some(7));
-    assert_eq!(snapshots.followed(8), None, "it needs another one anyway");
+    assert_eq!(snapshots.followed(8), None, "it needs another snapshot anyway");
     assert_eq!([1, 2].map(|replica| snapshots.is_followed_by(replica)), [false, true]);
     follower.goes_on.notify_one();
     assert_eq!(sending.await, Ok(vote));
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(9)).await;
     snapshots.forget_idle();
-    assert_eq!(snapshots.followed(0), Some(7), "it still asks for what came meanwhile");
-    assert!(snapshots.is_followed_by(2), "and lacks so much that it must not get another one");
+    assert_eq!(snapshots.followed(0), Some(7), "it still needs the later entries");
+    assert!(snapshots.is_followed_by(2), "its lag must not trigger another snapshot");
     tokio::time::advance(Duration::from_secs(2)).await;
     snapshots.forget_idle();
     assert_eq!(snapshots.followed(0), None);
@@ -348,7 +348,7 @@ struct Away {
 
 impl Transport for Away {
     fn ask(&self, _: Address, _: Lane, question: Bytes, _: Duration) -> Answering {
-        let question = Question::decode(question).expect("one of ours");
+        let question = Question::decode(question).expect("a valid request");
         let is_small = matches!(question, Question::SnapshotOffer { .. } | Question::MayLead);
         self.bothered.fetch_or(!is_small, Ordering::SeqCst);
         let answer = match (self.is_back.load(Ordering::SeqCst), question) {
@@ -380,15 +380,12 @@ async fn a_snapshot_for_a_dead_follower_is_neither_read_nor_kept_and_takes_no_sl
     let all = slots.send.available_permits();
     let mut sending = pin!(snapshots.send(&follower, to, vote, snapshot));
     let waits = tokio::time::timeout(Duration::from_millis(500), &mut sending).await;
-    assert!(waits.is_err(), "for as long as it is away");
+    assert!(waits.is_err(), "the send waits while the follower is offline");
     assert_eq!(slots.send.available_permits(), all);
-    assert!(!fs.exists(Path::new("/source")), "it would hold what the store has replaced");
-    assert!(
-        reads.load(Ordering::SeqCst) <= 2,
-        "the directory is listed, and its file has a length"
-    );
+    assert!(!fs.exists(Path::new("/source")), "the checkpoint would pin obsolete files");
+    assert!(reads.load(Ordering::SeqCst) <= 2, "only the listing and the file length are read");
     follower.is_back.store(true, Ordering::SeqCst);
-    let again = tokio::time::timeout(Duration::from_secs(20), sending).await.expect("it is back");
+    let again = tokio::time::timeout(Duration::from_secs(20), sending).await.expect("back online");
     assert!(again.is_err(), "openraft asks for a new checkpoint: {again:?}");
     assert!(!follower.bothered.load(Ordering::SeqCst));
 }
@@ -409,7 +406,7 @@ async fn a_snapshot_for_which_the_log_grows_does_not_keep_to_its_pace() {
     let snapshot = Snapshot { meta, snapshot: SnapshotData::Checkpoint(Arc::new(dir)) };
     let sending = snapshots.send(&follower, to, vote, snapshot);
     let sent = tokio::time::timeout(Duration::from_secs(10), sending).await;
-    assert_eq!(sent.expect("its pace would take 15 s"), Ok(vote));
+    assert_eq!(sent.expect("throttling would take 15 s"), Ok(vote));
 }
 
 #[tokio::test]
@@ -419,11 +416,11 @@ async fn a_snapshot_for_which_there_is_no_room_is_refused_before_it_is_sent() {
     receiver.snapshots.would_take(vote, bytes).await.expect("an empty disk");
     let used = receiver.fs.used_bytes();
     receiver.fs.set_capacity(used + bytes);
-    let refused = receiver.snapshots.would_take(vote, bytes).await.expect_err("no room is left");
+    let refused = receiver.snapshots.would_take(vote, bytes).await.expect_err("a full disk");
     assert!(refused.contains("no space left"), "{refused}");
-    receiver.begin(1, 1).await.expect_err("no room is left");
+    receiver.begin(1, 1).await.expect_err("a full disk");
     assert_eq!(receiver.fs.used_bytes(), used, "nothing was reserved");
     receiver.fs.set_capacity(1 << 30);
-    receiver.begin(1, 2).await.expect("there is room");
-    receiver.snapshots.would_take(vote, bytes).await.expect("it takes the place of the one before");
+    receiver.begin(1, 2).await.expect("enough space");
+    receiver.snapshots.would_take(vote, bytes).await.expect("it replaces the previous transfer");
 }

@@ -163,7 +163,7 @@ impl Drop for CheckpointDir {
             if fs.exists(&path)
                 && let Err(error) = fs.remove_dir_all(&path)
             {
-                tracing::warn!(%error, path = %path.display(), "a checkpoint was not removed");
+                tracing::warn!(%error, path = %path.display(), "failed to remove a checkpoint");
             }
         }));
     }
@@ -286,13 +286,13 @@ impl Snapshots {
         let slot = match self.find_place(transport, to, vote, bytes).await {
             Ok(slot) => slot,
             Err(why) => {
-                tracing::info!(node = to.node.0, shard = %to.shard, %why, "a snapshot has to wait");
+                tracing::info!(node = to.node.0, shard = %to.shard, %why, "snapshot transfer postponed");
                 drop(checkpoint);
                 let mut pause = OFFER_PAUSE;
                 loop {
                     tokio::time::sleep(pause).await;
                     if self.find_place(transport, to, vote, bytes).await.is_ok() {
-                        return Err(format!("{why}; now it could be sent"));
+                        return Err(format!("{why}; ready to retry"));
                     }
                     pause = (pause * 2).min(OFFER_PAUSE_MAX);
                 }
@@ -346,7 +346,7 @@ impl Snapshots {
         for (file, entry) in manifest.files.iter().enumerate() {
             for chunk in 0..entry.chunk_crcs.len() {
                 if under_way.len() == CHUNKS_IN_FLIGHT {
-                    under_way.next().await.expect("some are under way")?;
+                    under_way.next().await.expect("chunks are in flight")?;
                 }
                 let (offset, len) = entry.chunk(chunk).expect("a chunk that the manifest lists");
                 // The bytes already sent determine when this chunk is due.
@@ -509,7 +509,7 @@ impl Snapshots {
         let incoming = {
             let mut receiving = self.receiving.lock();
             let receiving = receiving.as_mut().filter(|receiving| receiving.transfer == transfer);
-            let receiving = receiving.ok_or("this transfer is not known here")?;
+            let receiving = receiving.ok_or("unknown snapshot transfer")?;
             receiving.heard = Instant::now();
             receiving.incoming.clone()
         };
@@ -523,9 +523,9 @@ impl Snapshots {
         let receiving = {
             let mut receiving = self.receiving.lock();
             if receiving.as_ref().is_none_or(|receiving| receiving.transfer != transfer) {
-                return Err("this transfer is not known here".to_owned());
+                return Err("unknown snapshot transfer".to_owned());
             }
-            receiving.take().expect("it was there under the same lock")
+            receiving.take().expect("checked under the same lock")
         };
         let Receiving { meta, incoming, dir, .. } = receiving;
         // A resent chunk may still be being written. No new ones are accepted.
@@ -602,7 +602,7 @@ async fn ask_until_answered(
 fn refused(answer: Answer) -> String {
     match answer {
         Answer::SnapshotRefused(why) => why,
-        other => format!("an unexpected answer: {other:?}"),
+        other => format!("unexpected response: {other:?}"),
     }
 }
 

@@ -150,7 +150,7 @@ impl StateMachine {
     /// Pauses before a retry on a full disk. Startup must not block, so there it defers the entry
     /// and fails.
     async fn wait_for_room(&self, error: io::Error) -> io::Result<()> {
-        tracing::warn!(live = %self.parts.live.display(), %error, "waiting for room");
+        tracing::warn!(live = %self.parts.live.display(), %error, "waiting for disk space");
         if !self.parts.starting.has_ended() {
             self.parts.starting.put_off();
             return Err(error);
@@ -205,7 +205,7 @@ impl StateMachine {
     ) -> io::Result<()> {
         let mut answer = |replies: Vec<Replies>| {
             for replies in replies {
-                let responder = responders.pop_front().expect("one for each entry");
+                let responder = responders.pop_front().expect("one responder per entry");
                 if let Some(responder) = responder {
                     responder.send(replies);
                 }
@@ -244,7 +244,7 @@ impl StateMachine {
                 if !self.parts.starting.has_ended() {
                     self.parts.starting.put_off();
                     return Err(io::Error::other(
-                        "what waits for a neighbour is not applied at start",
+                        "absorbing a neighbour is deferred until after startup",
                     ));
                 }
                 let _busy = Busy::new(&self.parts.shared);
@@ -270,7 +270,7 @@ impl StateMachine {
         self.recent = None;
         let (births, own) = (&self.parts.births, self.parts.replica);
         let other = plan.replicas.get(&own.0).copied().map(ReplicaId).ok_or_else(|| {
-            io::Error::other("this replica is no member of the group that takes another in")
+            io::Error::other("this replica is not a member of the absorbing group")
         })?;
         let sealed = tokio::select! {
             // The neighbour may never freeze, so shutdown must interrupt the wait.
@@ -282,7 +282,7 @@ impl StateMachine {
         if self.parts.shared.merge_status().foreign_free.is_none() {
             // Stale keys that an earlier split left in the neighbour's arc would reappear.
             if !self.run_with_room(SharedState::drop_foreign).await? {
-                return Err(io::Error::other("keys outside the arc could not be dropped"));
+                return Err(io::Error::other("failed to drop out-of-range keys"));
             }
         }
         self.reach(Point::ForeignDropped).await;
@@ -332,7 +332,7 @@ impl StateMachine {
         let membership = child_membership(&prepared.membership, &child.replicas)?;
         loop {
             let birth = Birth {
-                descriptor: child.state.descriptor.clone().expect("a child is described"),
+                descriptor: child.state.descriptor.clone().expect("a child has a descriptor"),
                 replica,
                 membership: membership.clone(),
                 state: child.state.clone(),
@@ -435,7 +435,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let current = Current::load(store.map_err(io::Error::other)?)?;
             assert_eq!(
                 current.last_applied, named,
-                "a snapshot's files hold exactly the state of the position that it names"
+                "a snapshot's files must match its log position"
             );
             Ok(current)
         };
@@ -455,7 +455,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             // At startup openraft needs only the position, and may purge up to it. The entries just
             // replayed are not durable, and flushing them needs time and space that a full disk
             // lacks.
-            let meta = self.parts.starting.durable.get().expect("set at the beginning").clone();
+            let meta = self.parts.starting.durable.get().expect("set by the constructor").clone();
             let snapshot = SnapshotData::Durable;
             let is_some = meta.last_log_id.is_some();
             return Ok(is_some.then_some(openraft::Snapshot { meta, snapshot }));
@@ -465,7 +465,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             Err(error) => {
                 // An error would stop the group because of one follower. A snapshot without files
                 // is not sent, and openraft retries.
-                tracing::warn!(%error, live = %self.parts.live.display(), "a checkpoint was not made");
+                tracing::warn!(%error, live = %self.parts.live.display(), "failed to create a checkpoint");
                 (self.meta(), SnapshotData::Durable)
             }
         };
@@ -515,7 +515,7 @@ impl RaftSnapshotBuilder<TypeConfig> for DurableBuilder {
     async fn build_snapshot(
         &mut self,
     ) -> Result<openraft::alias::SnapshotOf<TypeConfig, SnapshotData>, io::Error> {
-        let closed = || Err(io::Error::other("the snapshot was built before"));
+        let closed = || Err(io::Error::other("snapshot already built"));
         let sealing = std::mem::replace(&mut self.sealing, closed())?;
         self.exec.reach(Point::Flush, self.replica.0).await;
         let ended = blocking(&*self.exec, move || sealing.end()).await.map_err(io::Error::other)?;
@@ -523,7 +523,7 @@ impl RaftSnapshotBuilder<TypeConfig> for DurableBuilder {
             // An error would stop the group. An empty snapshot has no effect, and the flush is
             // retried.
             Err(error) if lacks_room(&error) => {
-                tracing::warn!(replica = self.replica.0, %error, "the state is not flushed");
+                tracing::warn!(replica = self.replica.0, %error, "failed to flush the state");
                 let (meta, snapshot) = (SnapshotMeta::default(), SnapshotData::Durable);
                 return Ok(openraft::Snapshot { meta, snapshot });
             }

@@ -50,14 +50,14 @@ mod tests {
     #[test]
     fn one_name_waits_and_others_do_not() {
         let turns = Turns::default();
-        let first = turns.take(1).now_or_never().expect("nobody is before it");
+        let first = turns.take(1).now_or_never().expect("the lock is free");
         assert!(turns.take(1).now_or_never().is_none());
-        let other = turns.take(2).now_or_never().expect("another thing");
+        let other = turns.take(2).now_or_never().expect("a different key");
         drop(first);
-        let second = turns.take(1).now_or_never().expect("its turn has come");
+        let second = turns.take(1).now_or_never().expect("the lock was released");
         assert_eq!(turns.0.lock().len(), 2);
         drop((second, other));
         drop(turns.take(3).now_or_never());
-        assert!(turns.0.lock().len() <= 1, "what is over is forgotten");
+        assert!(turns.0.lock().len() <= 1, "unused locks are removed");
     }
 }

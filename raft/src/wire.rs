@@ -18,22 +18,22 @@ impl Reader {
     }
 
     pub(crate) fn u8(&mut self) -> Result<u8, Malformed> {
-        self.0.try_get_u8().map_err(|_| Malformed("ends inside a byte field"))
+        self.0.try_get_u8().map_err(|_| Malformed("truncated byte field"))
     }
 
     pub(crate) fn u32(&mut self) -> Result<u32, Malformed> {
-        self.0.try_get_u32().map_err(|_| Malformed("ends inside a 32-bit field"))
+        self.0.try_get_u32().map_err(|_| Malformed("truncated 32-bit field"))
     }
 
     pub(crate) fn u64(&mut self) -> Result<u64, Malformed> {
-        self.0.try_get_u64().map_err(|_| Malformed("ends inside a 64-bit field"))
+        self.0.try_get_u64().map_err(|_| Malformed("truncated 64-bit field"))
     }
 
     pub(crate) fn bool(&mut self) -> Result<bool, Malformed> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(Malformed("a flag that is neither 0 nor 1")),
+            _ => Err(Malformed("flag is neither 0 nor 1")),
         }
     }
 
@@ -41,7 +41,7 @@ impl Reader {
     pub(crate) fn bytes(&mut self) -> Result<Bytes, Malformed> {
         let len = self.u32()? as usize;
         if len > self.0.len() {
-            return Err(Malformed("a length beyond the end"));
+            return Err(Malformed("length exceeds the input"));
         }
         Ok(self.0.split_to(len))
     }
@@ -51,7 +51,7 @@ impl Reader {
     pub(crate) fn count(&mut self, item_bytes_min: usize) -> Result<usize, Malformed> {
         let count = self.u32()? as usize;
         if count.saturating_mul(item_bytes_min) > self.0.len() {
-            return Err(Malformed("a count beyond the end"));
+            return Err(Malformed("count exceeds the input"));
         }
         Ok(count)
     }
@@ -65,6 +65,6 @@ impl Reader {
 
     /// Fails if unread bytes remain.
     pub(crate) fn end(self) -> Result<(), Malformed> {
-        if self.0.is_empty() { Ok(()) } else { Err(Malformed("bytes behind the end")) }
+        if self.0.is_empty() { Ok(()) } else { Err(Malformed("trailing bytes")) }
     }
 }

@@ -59,7 +59,10 @@ impl Call {
     pub fn from_metadata(metadata: &MetadataMap) -> Result<Call, Fault> {
         let asked = match metadata.get("grpc-timeout") {
             Some(text) => Some(text.to_str().ok().and_then(parse_timeout).ok_or_else(|| {
-                Fault::invalid("grpc-timeout", "grpc-timeout is not digits and one of HMSmun")
+                Fault::invalid(
+                    "grpc-timeout",
+                    "grpc-timeout must be digits followed by one of HMSmun",
+                )
             })?),
             None => None,
         };
@@ -69,7 +72,7 @@ impl Call {
                 text.to_str().ok().and_then(|text| text.parse().ok()).ok_or_else(|| {
                     Fault::invalid(
                         features::HEADER,
-                        "the features that a call needs are one number",
+                        "the required features must be given as a single number",
                     )
                 })?
             }
@@ -222,7 +225,7 @@ impl Admission {
     /// client scans, which another node can serve immediately.
     pub fn open_scan(self: &Arc<Self>, origin: Origin) -> Result<Seat, Fault> {
         if origin == Origin::Client && self.is_starting() {
-            let message = "this node has just started, and has not caught up yet: ask another";
+            let message = "this node has just started and has not caught up yet: try another node";
             return Err(Fault::new(Reason::TooStale, message));
         }
         if self.scans.fetch_add(1, Ordering::AcqRel) >= self.scans_max {
@@ -398,7 +401,7 @@ mod tests {
         let answer = admission.admit(30).unwrap().end(7);
         assert_eq!(admission.in_flight(), (0, 7));
         let mut held = admission.hold(200);
-        assert_eq!(admission.in_flight(), (0, 207), "what is there is counted, whatever the limit");
+        assert_eq!(admission.in_flight(), (0, 207), "allocated bytes count even over the limit");
         assert!(admission.admit(0).is_ok() && held.set(201).is_err());
         held.set(90).unwrap();
         assert!(held.set(94).is_err() && held.set(93).is_ok());

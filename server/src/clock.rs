@@ -29,7 +29,7 @@ pub struct RealClock;
 
 impl Clock for RealClock {
     fn now_ms(&self) -> u64 {
-        #[allow(clippy::disallowed_methods, reason = "this is the seam")]
+        #[allow(clippy::disallowed_methods, reason = "real implementation of the env")]
         let now = std::time::SystemTime::now();
         // A time before 1970 means that the clock was never set; 0 is far out of bounds, as
         // intended.
@@ -132,7 +132,7 @@ struct Median {
 /// This node's clock is too far from the others'.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this node's clock is {} ms {} the median of the cluster's clocks, allowed are {} ms: \
+    "this node's clock is {} ms {} the median of the cluster's clocks, the limit is {} ms: \
      check that NTP runs on this machine",
     offset_ms.unsigned_abs(), if *offset_ms < 0 { "behind" } else { "ahead of" }, bound.as_millis()
 )]
@@ -476,7 +476,7 @@ fn difference(left: u64, right: u64) -> i64 {
 
 /// Returns the two middle values; they are equal for an odd count.
 fn middle(values: &mut [i64]) -> (i64, i64) {
-    assert!(!values.is_empty(), "the node's own clock is always there");
+    assert!(!values.is_empty(), "there is at least one clock");
     values.sort_unstable();
     (values[(values.len() - 1) / 2], values[values.len() / 2])
 }

@@ -208,7 +208,7 @@ impl Cluster {
             Kind::Elastic(asked) => return self.answer_elastic(asked).await,
             Kind::Probe(probe) => return self.answer_probe(probe),
             Kind::Reshape(asked) => return self.reshape_here(asked).await,
-            Kind::Done(_) => Err("an answer where a question was expected".to_owned()),
+            Kind::Done(_) => Err("expected a command, got a reply".to_owned()),
         };
         match result {
             Ok(body) => peer::CommandDone { body, ..Default::default() },
@@ -221,7 +221,7 @@ impl Cluster {
         let arc = (shard.id != META_SHARD.0).then_some((shard.start, shard.end));
         let initial = Descriptor { shard: shard.id, arc, epoch: shard.epoch };
         if !initial.is_valid() {
-            return Err(format!("the descriptor of s{} makes no sense", shard.id));
+            return Err(format!("invalid descriptor for s{}", shard.id));
         }
         let members: BTreeMap<u64, NodeId> =
             shard.replicas.iter().map(|r| (r.id, NodeId(r.node))).collect();
@@ -243,7 +243,7 @@ impl Cluster {
     /// Admits a node under a new id. A retry gets the same id.
     async fn join(&self, join: peer::Join) -> peer::CommandDone {
         let Some(from) = join.from else {
-            return refused("the question does not say who asks".to_owned());
+            return refused("join request has no sender".to_owned());
         };
         let changed = self.records.change(|map, ids| {
             if map.nodes.iter().any(|node| node.join_nonce == from.start_count) {
@@ -301,7 +301,7 @@ impl Cluster {
                 continue;
             };
             if let Err(error) = self.map.update_from_proto(&snapshot.map) {
-                tracing::error!(%error, "the cluster's map is not one");
+                tracing::error!(%error, "recorded shard map is invalid");
                 continue;
             }
             let group = self.host.group(META_SHARD);
@@ -340,7 +340,9 @@ impl Cluster {
         for shard in map.shards.iter().filter(|shard| shard.forming) {
             match self.make_first(shard, is_late, &mut stalled).await {
                 Ok(()) => drop(whole.insert(shard.id)),
-                Err(why) => tracing::info!(shard = shard.id, why, "not made yet"),
+                Err(why) => {
+                    tracing::info!(shard = shard.id, why, "initial replicas not created yet")
+                }
             }
         }
         if whole.is_empty() {
@@ -354,7 +356,7 @@ impl Cluster {
             Ok(changed)
         });
         if let Err(error) = formed.await {
-            tracing::info!(%error, "the records could not be changed");
+            tracing::info!(%error, "failed to record formed shards");
         }
     }
 
@@ -446,7 +448,7 @@ impl Cluster {
             Ok(changed)
         });
         if let Err(error) = changed.await {
-            tracing::info!(%error, "addresses could not be entered");
+            tracing::info!(%error, "failed to record node addresses");
         }
     }
 
@@ -454,7 +456,7 @@ impl Cluster {
     /// any of them. Unreachable nodes get it when they return.
     async fn publish(&self, map: &v1::ShardMap) {
         if let Err(error) = self.map.update_from_proto(map) {
-            tracing::error!(%error, "the cluster's map is not one");
+            tracing::error!(%error, "recorded shard map is invalid");
         }
         self.tell_map(map, PUBLISH_TIMEOUT).await;
     }

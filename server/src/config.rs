@@ -294,35 +294,35 @@ impl Take<'_> {
     fn text(&self, name: &str) -> String {
         match &self.0[name].value {
             Value::Text(text) => text.clone(),
-            other => panic!("{name} is no text but {other:?}"),
+            other => panic!("{name}: expected text, found {other:?}"),
         }
     }
 
     fn bool(&self, name: &str) -> bool {
         match &self.0[name].value {
             Value::Bool(bool) => *bool,
-            other => panic!("{name} is no bool but {other:?}"),
+            other => panic!("{name}: expected a bool, found {other:?}"),
         }
     }
 
     fn number(&self, name: &str) -> u64 {
         match &self.0[name].value {
             Value::Count(number) | Value::Bytes(number) => *number,
-            other => panic!("{name} is no number but {other:?}"),
+            other => panic!("{name}: expected a number, found {other:?}"),
         }
     }
 
     fn span(&self, name: &str) -> Duration {
         match &self.0[name].value {
             Value::Span(span) => *span,
-            other => panic!("{name} is no duration but {other:?}"),
+            other => panic!("{name}: expected a duration, found {other:?}"),
         }
     }
 
     fn socket(&self, name: &str) -> SocketAddr {
         match &self.0[name].value {
             Value::Listen(address) => *address,
-            other => panic!("{name} is no listener but {other:?}"),
+            other => panic!("{name}: expected a listen address, found {other:?}"),
         }
     }
 
@@ -330,14 +330,14 @@ impl Take<'_> {
         match &self.0[name].value {
             Value::Address(address) => Some(address.clone()),
             Value::Unset => None,
-            other => panic!("{name} is no address but {other:?}"),
+            other => panic!("{name}: expected an address, found {other:?}"),
         }
     }
 
     fn addresses(&self, name: &str) -> Vec<Address> {
         match &self.0[name].value {
             Value::Addresses(list) => list.clone(),
-            other => panic!("{name} is no list of addresses but {other:?}"),
+            other => panic!("{name}: expected a list of addresses, found {other:?}"),
         }
     }
 }

@@ -84,7 +84,8 @@ impl DeleteRange {
         call: Call,
     ) -> Result<DeleteRange, Fault> {
         if !request.atomic && request.request_id.is_some() {
-            let message = "the steps of a delete-range have ids of their own: leave it out";
+            let message =
+                "a non-atomic delete-range assigns a request id to each step: omit request_id";
             return Err(Fault::invalid("request_id", message));
         }
         // A node that is shutting down would not reach the second step.
@@ -148,7 +149,7 @@ impl DeleteRange {
         // Otherwise the steps would be rejected until the deadline.
         let furthest = self.router.now_ms() + VERSION_AHEAD_MS;
         if HybridTime(self.token.version).ms() > furthest {
-            let message = "the token's version lies ahead of every clock";
+            let message = "the token's version is ahead of every clock";
             return Err(Fault::new(Reason::ClockOutOfBound, message));
         }
         loop {

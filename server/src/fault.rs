@@ -46,7 +46,7 @@ pub fn leader_of(fault: &Fault) -> Option<Leader> {
 
 /// Builds the error for a shard whose leader cannot be found.
 pub fn no_quorum(map: Option<&ShardMap>, shard: ShardId) -> Fault {
-    let message = "the shard has no leader, or its leader no majority";
+    let message = "the shard has no leader, or its leader cannot reach a majority";
     about(Fault::new(Reason::NoQuorum, message), map, shard).with_retry_after(NO_QUORUM_RETRY)
 }
 
@@ -57,7 +57,7 @@ pub fn stale_route(
     shard: ShardId,
     descriptor: Option<&Descriptor>,
 ) -> Fault {
-    let message = "the route is of another epoch, or the shard does not hold the key";
+    let message = "the route's epoch does not match, or the shard does not own the key";
     let fault = about(Fault::new(Reason::StaleRoute, message), map, shard);
     match descriptor {
         Some(descriptor) => fault.with(metadata::EPOCH, descriptor.epoch),
@@ -73,7 +73,7 @@ pub fn expired() -> Fault {
 
 /// Builds the error for a write that may have been applied.
 pub fn unknown(why: impl std::fmt::Display) -> Fault {
-    let message = format!("the write may have been applied, ask with the same request id: {why}");
+    let message = format!("the write may have been applied, retry with the same request id: {why}");
     Fault::new(Reason::OutcomeUnknown, message)
 }
 

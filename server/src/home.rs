@@ -107,7 +107,7 @@ impl Home {
     pub async fn joined(&self) -> Own {
         let mut own = self.own.subscribe();
         let joined = own.wait_for(Option::is_some).await;
-        joined.expect("the sender lives in self").clone().expect("waited for")
+        joined.expect("the sender lives in self").clone().expect("checked by wait_for")
     }
 
     /// Records that this start opened a log ending at `log_end`, with the replicas `found`. Blocks
@@ -191,7 +191,7 @@ impl Home {
     pub fn note_stop(&self) {
         if let Err(error) = self.change(Identity::note_stop) {
             // The only consequence is that a copy made now needs verification by the peers.
-            tracing::warn!(%error, "the end of this start could not be written down");
+            tracing::warn!(%error, "failed to record the clean shutdown");
         }
     }
 
@@ -225,7 +225,7 @@ impl Home {
         match seen.save(&*self.fs, &self.dir) {
             Ok(()) => *kept = seen,
             Err(error) => {
-                tracing::warn!(%error, "the starts of other nodes could not be written down");
+                tracing::warn!(%error, "failed to persist the peers' start histories");
             }
         }
     }
@@ -276,7 +276,7 @@ impl Home {
         }
         if let Err(error) = peers.save(&*self.fs, &self.dir) {
             // Gossip supplies them again, unless the whole cluster moves to new addresses.
-            tracing::warn!(%error, "the known nodes could not be written");
+            tracing::warn!(%error, "failed to persist the known peers");
         }
     }
 
@@ -288,7 +288,7 @@ impl Home {
     /// Persists a shard map for the next start. Blocks on disk I/O.
     pub fn keep_map(&self, map: &v1::ShardMap) {
         if let Err(error) = self.write("MAP", &map.encode_to_vec()) {
-            tracing::warn!(error, "the shard map could not be kept for the next start");
+            tracing::warn!(error, "failed to persist the shard map");
             return;
         }
         if stands(map) {
@@ -317,7 +317,8 @@ impl Home {
         if begun {
             // With a different salt every log record would look torn.
             return Err(format!(
-                "{}: gone, but the log that it belongs to is there. Put the file back, or remove the whole data directory and start it as a new node",
+                "{}: missing, but the log that needs it exists. Restore the file, or remove \
+                 the whole data directory and start it as a new node",
                 self.path("SALT")
             ));
         }
@@ -344,7 +345,7 @@ impl Home {
         let path = self.dir.join(name);
         let bytes = self.fs.exists(&path).then(|| read_file(&*self.fs, &path))?;
         bytes
-            .inspect_err(|error| tracing::warn!(%error, path = %path.display(), "not readable"))
+            .inspect_err(|error| tracing::warn!(%error, path = %path.display(), "read failed"))
             .ok()
     }
 
@@ -383,9 +384,9 @@ impl Membership for Home {
             return Err(format!("this node is {node} of cluster {cluster} already"));
         }
         let cluster = ClusterId::parse(&adopt.cluster_id)
-            .ok_or_else(|| format!("{:?} is no cluster id", adopt.cluster_id))?;
+            .ok_or_else(|| format!("{:?} is not a valid cluster id", adopt.cluster_id))?;
         if adopt.node == 0 {
-            return Err("0 is no node id".to_owned());
+            return Err("0 is not a valid node id".to_owned());
         }
         let taken = fresh.take().ok_or("an earlier attempt failed: restart this node")?;
         let identity = taken.adopt(cluster, NodeId(adopt.node), adopt.hash_seed);
@@ -411,7 +412,7 @@ impl Membership for Home {
             return;
         }
         if let Err(error) = self.fs.remove_file(&self.dir.join("INIT")) {
-            tracing::warn!(%error, "the plan of an init that is over was not removed");
+            tracing::warn!(%error, "failed to remove the completed bootstrap plan");
         }
     }
 }

@@ -127,7 +127,7 @@ fn router(probe: Arc<dyn Probe>) -> Router {
         .fallback(|| async {
             plain(
                 StatusCode::NOT_FOUND,
-                "here are /metrics, /livez and /readyz?verbose\n".to_owned(),
+                "available paths: /metrics, /livez and /readyz?verbose\n".to_owned(),
             )
         })
         .with_state(probe)

@@ -102,9 +102,9 @@ pub enum Error {
     },
     /// The directory contains node data but no identity.
     #[error(
-        "{} holds {found} but no IDENTITY: the node that it belonged to cannot be told. \
-         Bring IDENTITY back from where the directory was copied from, or start this node empty in a \
-         new directory: its cluster rebuilds its replicas", dir.display()
+        "{} holds {found} but no IDENTITY, so its node is unknown. Restore IDENTITY from the \
+         original directory, or start this node empty in a new directory: its cluster \
+         rebuilds its replicas", dir.display()
     )]
     Beheaded {
         /// The directory.
@@ -116,7 +116,7 @@ pub enum Error {
     #[error(
         "{} is damaged: {why}. Start this node empty in a new directory: its cluster rebuilds its \
          replicas{aside}", file.display(),
-        aside = if file.ends_with("PEERS") { "; or remove PEERS, which is learnt anew from --join" } else { "" }
+        aside = if file.ends_with("PEERS") { "; or remove PEERS, which is rebuilt from --join" } else { "" }
     )]
     Damaged {
         /// The file.
@@ -164,9 +164,9 @@ pub enum Error {
     },
     /// The same node is running from another directory.
     #[error(
-        "{} must not be started: {why}. Remove it; in an empty directory this process becomes a node of its own. If \
-         that other process and its directory are gone for good, remove only {}: the node then starts here, and is \
-         given anew what this directory lacks", dir.display(), dir.join("REFUSED").display()
+        "{} must not be started: {why}. Remove it; with an empty directory this process \
+         becomes a new node. If the other process and its directory are permanently gone, \
+         remove only {}: the node then starts here and the cluster rebuilds the missing data", dir.display(), dir.join("REFUSED").display()
     )]
     Refused {
         /// The directory.
@@ -187,7 +187,7 @@ pub enum Error {
         holder: Option<String>,
     },
     /// The disk is full.
-    #[error("{}: the disk is full: make room (a node needs some even to start)", path.display())]
+    #[error("{}: the disk is full: free some space (a node needs it even to start)", path.display())]
     Full {
         /// Path that could not be written.
         path: PathBuf,
@@ -321,7 +321,7 @@ impl Identity {
         let identity = Identity {
             starts,
             cluster_id: ClusterId::parse(cluster)
-                .ok_or_else(|| reader.damaged(format!("{cluster:?} is no cluster id")))?,
+                .ok_or_else(|| reader.damaged(format!("{cluster:?} is not a valid cluster id")))?,
             node_id: NodeId(reader.take_number("node")?),
             hash_seed: reader.take_number("hash_seed")?,
             start_count: reader.take_number("start_count")?,
@@ -391,7 +391,7 @@ impl Fresh {
         node_id: NodeId,
         hash_seed: u64,
     ) -> Result<Identity, Error> {
-        assert!(node_id.0 != 0, "node 0 stands for a node without identity");
+        assert!(node_id.0 != 0, "node id 0 means no identity");
         let (home, starts) = (self.home, Starts::default());
         let identity = Identity { home, cluster_id, node_id, hash_seed, start_count: 1, starts };
         identity.write()?;
@@ -454,7 +454,7 @@ fn refuse_foreign(dir: &Path, names: &[String]) -> Result<(), Error> {
 }
 
 /// Takes the lock and records the process id for error messages.
-#[allow(clippy::disallowed_methods, reason = "the lock is the system's; the simulation takes none")]
+#[allow(clippy::disallowed_methods, reason = "an OS file lock; the simulation takes none")]
 fn lock(dir: &Path) -> Result<std::fs::File, Error> {
     let path = dir.join(LOCK);
     let open =

@@ -121,7 +121,7 @@ mod tests {
         assert!((295..=300).contains(&reads) && (19..=20).contains(&writes), "{reads}, {writes}");
         tokio::time::advance(DECAY).await;
         let reads = loads.rates(SHARD).reads;
-        assert!((100..=115).contains(&reads), "a third of it: {reads}");
+        assert!((100..=115).contains(&reads), "decayed to a third: {reads}");
         loads.retain(|_| false);
         assert_eq!(loads.rates(SHARD), Rates::default());
     }

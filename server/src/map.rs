@@ -187,10 +187,10 @@ mod tests {
     #[test]
     fn leader_of_the_higher_term_stands_over_every_map() {
         let cache = MapCache::new();
-        assert!(!cache.observe_leader(ShardId(1), 5, NodeId(2)), "there is no map to hint on");
+        assert!(!cache.observe_leader(ShardId(1), 5, NodeId(2)), "no map yet");
         cache.update(map(2, 1, 3)).unwrap();
         let watch = cache.watch();
-        assert!(!cache.observe_leader(ShardId(1), 3, NodeId(2)), "one leader a term");
+        assert!(!cache.observe_leader(ShardId(1), 3, NodeId(2)), "one leader per term");
         assert!(!watch.has_changed().unwrap());
         assert!(cache.observe_leader(ShardId(1), 5, NodeId(2)));
         assert!(watch.has_changed().unwrap());
@@ -206,12 +206,12 @@ mod tests {
         for cache in [&first, &second] {
             cache.update(map(2, 1, 3)).unwrap();
         }
-        assert_eq!(first.leader_news(), [], "what the map says is no news");
+        assert_eq!(first.leader_news(), [], "leaders in the map are not gossiped");
         first.observe_leader(ShardId(1), 5, NodeId(2));
         assert!(second.observe_leaders(&first.leader_news()));
         assert_eq!(second.leader_news(), [Elected { shard: 1, term: 5, node: 2 }]);
         tokio::time::advance(NEWS_FRESH / 2).await;
-        assert!(!second.observe_leaders(&first.leader_news()), "it knows");
+        assert!(!second.observe_leaders(&first.leader_news()), "already known");
         tokio::time::advance(NEWS_FRESH / 2).await;
         assert_eq!((first.leader_news(), second.leader_news()), (vec![], vec![]));
     }

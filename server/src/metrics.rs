@@ -149,33 +149,34 @@ macro_rules! metrics {
 metrics! {
     "Build and node" {
         build_info: Family<Gauge, 4>, "coracle_build_info", ["version", "git", "rocksdb", "engine"],
-            "Always 1; what runs stands in the labels";
+            "Always 1; the labels describe the build";
         node_info: Family<Gauge, 2>, "coracle_node_info", ["node", "zone"],
-            "Always 1; which node it is stands in the labels";
+            "Always 1; the labels identify the node";
         uptime_seconds: GaugeF64, "coracle_uptime_seconds", [],
             "Time since the node was started";
         open_handles: Gauge, "process_open_fds", [],
-            "File handles in use: files, connections and listeners";
+            "Open file descriptors: files, connections and listeners";
         handles_max: Gauge, "process_max_fds", [],
-            "File handles that the process may have; clients' connections take three quarters of them at most";
+            "File descriptor limit of the process; client connections use at most three \
+             quarters of it";
     }
     "Requests" {
         requests: Family<Counter, 3>, "coracle_requests_total", ["method", "code", "reason"],
-            "Requests answered";
+            "Completed requests";
         request_duration_seconds: Family<Histogram, 2>, "coracle_request_duration_seconds", ["method", "consistency"],
-            "From a request's arrival to its answer";
+            "Time from a request's arrival to its response";
         requests_in_flight: Gauge, "coracle_requests_in_flight", [],
-            "Requests being worked on";
+            "Requests in flight";
         forwarded_requests: Counter, "coracle_forwarded_requests_total", [],
-            "Requests handed on to the node that serves them";
+            "Requests forwarded to another node";
         deadline_dropped: Family<Counter, 1>, "coracle_deadline_dropped_total", ["stage"],
             "Requests dropped because their deadline had passed";
         reads: Family<Counter, 1>, "coracle_reads_total", ["served"],
-            "Reads by how the replica here knew that its state is fresh enough";
+            "Reads, by how the local replica established freshness";
         slow_requests: Counter, "coracle_slow_requests_total", [],
             "Requests that took longer than observability.slow_request";
         stage_duration_seconds: Family<Histogram, 1>, "coracle_stage_duration_seconds", ["stage"],
-            "What a stage of a request took";
+            "Duration of each stage of a request";
     }
     "Raft" {
         raft_groups: Gauge, "coracle_raft_groups", [],
@@ -185,17 +186,19 @@ metrics! {
         raft_groups_without_leader: Gauge, "coracle_raft_groups_without_leader", [],
             "Groups with a replica on this node that know no leader";
         raft_elections: Counter, "coracle_raft_elections_total", [],
-            "Leaderships that replicas on this node won";
+            "Elections won by replicas on this node";
         snapshot_sent_bytes: Counter, "coracle_snapshot_sent_bytes_total", [],
-            "Bytes of replicas' states that this node has sent to others";
+            "Snapshot bytes sent to other nodes";
         replica_lag_entries: Family<Gauge, 2>, "coracle_replica_lag_entries", ["shard", "peer"],
-            "Entries of a group led here that the peer's replica is not known to hold";
+            "Log entries that the peer's replica has not acknowledged, for groups led by \
+             this node";
         replica_lag_seconds: Family<GaugeF64, 2>, "coracle_replica_lag_seconds", ["shard", "peer"],
-            "For how long the first entry that the peer's replica lacks has been in the log led here";
+            "Age of the oldest log entry that the peer's replica lacks, for groups led by \
+             this node";
     }
     "Log" {
         log_fsync_duration_seconds: Histogram, "coracle_log_fsync_duration_seconds", [],
-            "One sync of the Raft log";
+            "Duration of one Raft log sync";
         log_size_bytes: Gauge, "coracle_log_size_bytes", [],
             "Bytes of the Raft log on disk";
     }
@@ -203,29 +206,32 @@ metrics! {
         shard_size_bytes: Family<Gauge, 1>, "coracle_shard_size_bytes", ["shard"],
             "Approximate size of a shard's replica on this node";
         shard_reads_per_second: Family<Gauge, 1>, "coracle_shard_reads_per_second", ["shard"],
-            "Keys read by a shard's replica on this node, of late";
+            "Moving average of keys read per second from a shard's replica on this node";
         shard_writes_per_second: Family<Gauge, 1>, "coracle_shard_writes_per_second", ["shard"],
-            "Keys written through a shard's replica on this node, of late";
+            "Moving average of keys written per second through a shard's replica on this node";
         disk_free_bytes: Gauge, "coracle_disk_free_bytes", [],
-            "Free space where the data directory lives";
+            "Free space on the data directory's file system";
         disk_total_bytes: Gauge, "coracle_disk_total_bytes", [],
-            "Size of the file system where the data directory lives";
+            "Size of the data directory's file system";
     }
     "Memory" {
         resident_memory_bytes: Gauge, "coracle_resident_memory_bytes", [],
             "Resident memory of the process";
         memory_bytes: Family<Gauge, 1>, "coracle_memory_bytes", ["part"],
-            "What the parts with a budget hold; the rest of the process's memory is code, stacks and what the allocator keeps";
+            "Memory used by each budgeted component; the rest is code, stacks and allocator \
+             overhead";
     }
     "Operations" {
         operations_active: Gauge, "coracle_operations_active", [],
-            "Operations under way; only on the node that leads the meta group";
+            "Operations in progress; only on the node that leads the meta group";
         balancer_automatic: Gauge, "coracle_balancer_automatic", [],
-            "1 where balancing is automatic; only on the node that leads the meta group";
+            "1 if automatic balancing is on; only on the node that leads the meta group";
         balancer_split_bytes: Gauge, "coracle_balancer_split_bytes", [],
-            "The size at which a shard is split by itself; only on the node that leads the meta group";
+            "Shard size that triggers an automatic split; only on the node that leads the \
+             meta group";
         balancer_split_keys_per_second: Gauge, "coracle_balancer_split_keys_per_second", [],
-            "The load from which one is; only on the node that leads the meta group";
+            "Shard load that triggers an automatic split; only on the node that leads the \
+             meta group";
     }
     "Clock" {
         clock_offset_seconds: Family<GaugeF64, 1>, "coracle_clock_offset_seconds", ["peer"],
@@ -236,22 +242,26 @@ metrics! {
 /// Values of each label. All are closed sets, which bounds the number of series.
 const LABELS: &[(&str, &str)] = &[
     ("code", "gRPC code: `OK`, `UNAVAILABLE`, …"),
-    ("consistency", "`linearizable`, `session`, `bounded`, `any`; empty for writes and the rest"),
-    ("engine", "where state is kept: `rocksdb` or `memory`"),
+    (
+        "consistency",
+        "`linearizable`, `session`, `bounded`, `any`; empty for requests other than reads",
+    ),
+    ("engine", "storage engine: `rocksdb` or `memory`"),
     ("git", "commit of the build"),
     ("method", "gRPC method: `Get`, `Put`, …"),
     ("node", "this node: `n1`"),
     (
         "part",
-        "of the memory: `block_cache`, `write_buffers`, `rows`, `log_cache`, `log_index`, `log_queue`, `requests`",
+        "memory component: `block_cache`, `write_buffers`, `rows`, `log_cache`, `log_index`, \
+         `log_queue`, `requests`",
     ),
     ("peer", "another node: `n2`"),
-    ("reason", "the error's reason from the closed list; empty for `OK` and for foreign errors"),
+    ("reason", "error reason; empty for `OK` and for errors that do not come from Coracle"),
     ("rocksdb", "version of RocksDB"),
     (
         "served",
-        "`lease` and `heartbeats` by the leader itself, `asked` by a question to it, `bounded` by an \
-         earlier one, `session` and `any` without one",
+        "`lease`, `heartbeats`: on the leader; `asked`: read index from the leader; \
+         `bounded`: an earlier read index; `session`, `any`: no read index",
     ),
     ("shard", "a shard with a replica on this node: `s7`"),
     ("stage", "`admission`, `queue`, `propose`, `log_sync`, `replicate`, `apply`, `read`"),
@@ -454,7 +464,7 @@ impl Metrics {
         self.uptime_seconds.set(self.started.elapsed().as_secs_f64());
         let mut out = String::with_capacity(16 << 10);
         let registry = self.registry.lock();
-        text::encode(&mut out, &registry).expect("a string takes every write");
+        text::encode(&mut out, &registry).expect("writing to a String cannot fail");
         out
     }
 }

@@ -54,7 +54,7 @@ impl Net for RealNet {
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
         let address = address.to_owned();
         Box::pin(async move {
-            #[allow(clippy::disallowed_methods, reason = "this is the seam")]
+            #[allow(clippy::disallowed_methods, reason = "real implementation of the env")]
             let stream = TcpStream::connect(address).await?;
             tune(&stream)?;
             Ok(Box::new(stream) as Box<dyn Stream>)
@@ -65,7 +65,7 @@ impl Net for RealNet {
         let address = address.to_owned();
         Box::pin(async move {
             // tokio sets SO_REUSEADDR, so a node that restarts gets its port back at once.
-            #[allow(clippy::disallowed_methods, reason = "this is the seam")]
+            #[allow(clippy::disallowed_methods, reason = "real implementation of the env")]
             let listener = TcpListener::bind(address).await?;
             let local_address = listener.local_addr()?.to_string();
             Ok(Box::new(RealListener { listener, local_address }) as Box<dyn Listener>)
@@ -75,7 +75,7 @@ impl Net for RealNet {
     fn resolve(&self, address: &str) -> BoxFuture<'static, io::Result<Vec<String>>> {
         let address = address.to_owned();
         Box::pin(async move {
-            #[allow(clippy::disallowed_methods, reason = "this is the seam")]
+            #[allow(clippy::disallowed_methods, reason = "real implementation of the env")]
             let found = tokio::net::lookup_host(address).await?;
             let mut addresses: Vec<String> = Vec::new();
             for address in found.map(|address| address.to_string()) {

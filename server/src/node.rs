@@ -131,7 +131,7 @@ impl Shared {
         if let Some(kept) = home.map()
             && let Err(error) = map.update_from_proto(&kept)
         {
-            tracing::warn!(%error, "the kept shard map is not used");
+            tracing::warn!(%error, "ignoring the persisted shard map");
         }
         let clocks = Arc::new(PeerClocks::new(parts.clock.clone()));
         let neighbours = Neighbours::new(
@@ -182,7 +182,7 @@ impl Shared {
     async fn started(&self) -> Arc<Member> {
         let mut members = self.member.subscribe();
         let started = members.wait_for(Option::is_some).await;
-        started.expect("the sender lives in self").clone().expect("waited for")
+        started.expect("the sender lives in self").clone().expect("checked by wait_for")
     }
 
     pub(crate) fn commands(&self) -> Arc<dyn Commands> {
@@ -462,7 +462,8 @@ async fn listen(
 ) -> Result<Box<dyn Listener>, String> {
     net.listen(&address.to_string()).await.map_err(|error| {
         format!(
-            "cannot listen at {address} ({key}): {error}. Stop what listens there, or choose another address"
+            "cannot listen at {address} ({key}): {error}. Stop the process that uses it, or \
+             choose another address"
         )
     })
 }
@@ -493,7 +494,10 @@ fn settings(home: &Home, config: &Config, addresses: &Addresses, rng: &mut StdRn
 /// Builds the error that sends clients to another node during log replay. It is not `TOO_STALE`, on
 /// which first-release clients do not retry shard map and admin requests elsewhere.
 fn still_starting() -> Fault {
-    Fault::new(Reason::NotLeader, "this node has just started, and replays its log: ask another")
+    Fault::new(
+        Reason::NotLeader,
+        "this node has just started and is replaying its log: try another node",
+    )
 }
 
 /// Makes all methods outside `routes` fail with `why` instead of `UNIMPLEMENTED`.
@@ -559,7 +563,7 @@ impl Shared {
                 Ok(Ok(nonce)) => {
                     cluster::join_when_alone(&*commands, &*joining.home, nonce, stop).await;
                 }
-                Ok(Err(error)) => tracing::error!(error, "this node joins no cluster by itself"),
+                Ok(Err(error)) => tracing::error!(error, "this node cannot join automatically"),
                 Err(_) => {}
             }
         };

@@ -260,7 +260,8 @@ impl WriteGate for Neighbours {
         let full = voters.iter().filter(|(_, disk)| *disk == Disk::Full);
         let full: Vec<String> = full.map(|(node, _)| format!("n{node}")).collect();
         let message = format!(
-            "shard {shard} takes only deletes: no majority of its voters has room, the disks of {} are under their reserve. Free space there, or add a node",
+            "shard {shard} accepts only deletes: no majority of its voters has free space, \
+             the disks of {} are under their reserve. Free space there, or add a node",
             full.join(", ")
         );
         let fault = Fault::new(Reason::DiskFull, message);
@@ -278,7 +279,7 @@ impl Neighbours {
         if !self.is_nearly_full() || leads() != Some(true) {
             return Ok(());
         }
-        let message = "the disk of this node is nearly full: another one is to lead the shard";
+        let message = "this node's disk is nearly full: another node will lead the shard";
         Err(Fault::new(Reason::NotLeader, message).with(metadata::SHARD, shard))
     }
 
@@ -301,7 +302,7 @@ impl Neighbours {
             });
             for (shard, handed) in futures_util::future::join_all(hand_over).await {
                 if let Err(error) = handed {
-                    tracing::info!(%shard, %error, "the disk is nearly full, and nobody else leads yet");
+                    tracing::info!(%shard, %error, "disk nearly full and leadership transfer failed");
                 }
             }
         }
@@ -325,7 +326,7 @@ impl StampClock {
         let strayed = self.strays.swap(judged.is_err(), Ordering::Relaxed);
         match (&judged, strayed) {
             (Err(out), false) => tracing::warn!(%out, "writes are refused"),
-            (Ok(_), true) => tracing::info!("the clock is right again: writes are taken"),
+            (Ok(_), true) => tracing::info!("the clock is within bounds again: accepting writes"),
             _ => {}
         }
         judged.map_err(|_| GroupError::ClockOutOfBound)

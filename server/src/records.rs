@@ -171,7 +171,7 @@ impl Records {
                 return Ok(snapshot);
             }
         }
-        Err(RecordsError::Unavailable("others keep changing the records".to_owned()))
+        Err(RecordsError::Unavailable("too many concurrent updates of the records".to_owned()))
     }
 
     /// Writes the first map of a new cluster, unless one exists.
@@ -223,7 +223,7 @@ impl Records {
             let reply = match group.write(request.clone(), deadline).await {
                 Ok(written) => written.reply,
                 Err(GroupError::Unknown(why)) if Instant::now() < deadline => {
-                    tracing::debug!(why, "a change of the records is asked for again");
+                    tracing::debug!(why, "retrying an update of the records");
                     lost = Some(why);
                     tokio::time::sleep(Duration::from_millis(20)).await;
                     continue;
@@ -297,7 +297,7 @@ mod tests {
         };
         assert_eq!(first(OperationState::Running, SplitStep::Split), 7);
         assert_eq!(first(OperationState::Paused, SplitStep::Split), 7);
-        assert_eq!(first(OperationState::Running, SplitStep::Plan), 9, "that one never comes");
+        assert_eq!(first(OperationState::Running, SplitStep::Plan), 9, "id 7 was abandoned");
         assert_eq!(first(OperationState::Done, SplitStep::Done), 9, "it is in the map, or gone");
     }
 }

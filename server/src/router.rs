@@ -184,7 +184,7 @@ impl Router {
             return Ok(());
         }
         let (version, seconds) = (read.at_version, ahead_ms / 1_000);
-        let message = format!("version {version} lies {seconds} s in the future");
+        let message = format!("version {version} is {seconds} s in the future");
         Err(Fault::invalid("read.at_version", message))
     }
 
@@ -267,7 +267,7 @@ impl Router {
             let size = body.len() as u64;
             let request = v1::PipelineRequest::decode(body);
             let request =
-                request.map_err(|error| format!("node {from} sent no request: {error}"))?;
+                request.map_err(|error| format!("invalid request from node {from}: {error}"))?;
             let call = Call::forwarded(request.timeout_ms).needing(request.needs);
             let served = router.admitted(size, request.operation, &call).await;
             let result = served.map(|(answer, _permit)| answer);
@@ -286,7 +286,7 @@ impl Router {
         features::check(call.needs)?;
         let mut permit = self.parts.admission.admit(bytes)?;
         let operation = operation.ok_or_else(|| {
-            let message = "an operation of no kind, or of one that this version does not know";
+            let message = "the operation kind is missing or unknown to this version";
             Fault::new(Reason::Unsupported, message)
         })?;
         let write = is_write(&operation);
@@ -315,7 +315,7 @@ impl Router {
 
     /// Returns the cached shard map, or `NOT_INITIALIZED`.
     pub fn current_map(&self) -> Result<Arc<ShardMap>, Fault> {
-        let message = "the cluster has not been made yet: run `coracle init`";
+        let message = "the cluster is not initialized: run `coracle init`";
         self.parts.map.current().ok_or_else(|| Fault::new(Reason::NotInitialized, message))
     }
 
@@ -631,6 +631,6 @@ fn name_of(operation: &Operation) -> &'static str {
 
 /// Builds the error for a peer's response of the wrong kind.
 pub(crate) fn mismatched() -> Fault {
-    Fault::new(Reason::Internal, "an answer does not fit its question")
+    Fault::new(Reason::Internal, "the response does not match the request")
         .with_outcome(Outcome::Unknown)
 }

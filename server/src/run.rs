@@ -68,7 +68,7 @@ fn raise_handles() {
         return;
     }
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::warn!(%error, limit = limit.current, "the limit of file handles could not be raised");
+        tracing::warn!(%error, limit = limit.current, "failed to raise the file descriptor limit");
     }
 }
 
@@ -84,7 +84,7 @@ pub async fn run(config: Config) -> Result<RunningNode, StartError> {
     raise_handles();
     let (fatal_sender, fatal) = watch::channel(None);
     let on_fatal: Arc<dyn Fn(String) + Send + Sync> = Arc::new(move |why: String| {
-        tracing::error!(why, "the node cannot go on and stops");
+        tracing::error!(why, "fatal error: stopping the node");
         fatal_sender.send_replace(Some(why));
         std::mem::forget(end_process_after(LAST_WORDS));
     });
@@ -133,7 +133,7 @@ fn put_in(mutant: &str) -> Result<(), StartError> {
     match Mutant::named(mutant) {
         _ if mutant == Mutant::None.name() => Ok(()),
         Some(mutant) if mutant.choose() => {
-            tracing::warn!(defect = mutant.name(), "this node is broken on purpose");
+            tracing::warn!(defect = mutant.name(), "running with an injected defect");
             Ok(())
         }
         Some(_) => Err(StartError("test.mutant: a release build has no defects".to_owned())),
@@ -181,7 +181,10 @@ impl RunningNode {
         }
         let left = self.node.drain_and_stop(Instant::now() + within).await;
         if left > 0 {
-            tracing::warn!(left, "some leaderships were not taken over: their shards elect anew");
+            tracing::warn!(
+                left,
+                "some leaderships were not transferred: their shards will hold elections"
+            );
         }
         self.exec.shutdown().await;
     }
@@ -189,7 +192,7 @@ impl RunningNode {
 
 /// Aborts the process after `within` unless the returned guard is dropped first. Works even if the
 /// disk hangs.
-#[allow(clippy::disallowed_methods, reason = "the runtime may be what hangs")]
+#[allow(clippy::disallowed_methods, reason = "the runtime itself may hang")]
 fn end_process_after(within: Duration) -> mpsc::Sender<()> {
     let (alive, dropped) = mpsc::channel();
     let ended = std::thread::Builder::new().name("last words".to_owned()).spawn(move || {

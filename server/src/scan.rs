@@ -177,7 +177,7 @@ impl Scan {
         let page = match self.made.take() {
             Some((page, _)) => {
                 let held = self.held_by_lanes() as u64;
-                self.ahead.set(held).expect("holding less is always allowed");
+                self.ahead.set(held).expect("shrinking always succeeds");
                 Ok(page)
             }
             None => self.admitted_page(&self.call.next_page()).await,
@@ -221,7 +221,7 @@ impl Scan {
         if let Shape::All(lanes) = &mut self.shape {
             *lanes = None;
         }
-        self.ahead.set(0).expect("holding less is always allowed");
+        self.ahead.set(0).expect("shrinking always succeeds");
     }
 
     /// Subscribes to the scan's version.
@@ -276,7 +276,9 @@ impl Scan {
     }
 
     async fn merged_page(&mut self, call: &Call) -> Result<v1::ScanResponse, Fault> {
-        let Shape::All(slot) = &mut self.shape else { unreachable!("asked by page_of_all alone") };
+        let Shape::All(slot) = &mut self.shape else {
+            unreachable!("only multi-shard scans merge")
+        };
         let until = Instant::now() + PAGE_TIME;
         let lanes = match slot {
             Some(lanes) => lanes,
@@ -478,6 +480,6 @@ fn position_of(page: &v1::ScanResponse) -> Result<ScanToken, Fault> {
 /// Builds the error for a shard that returned out-of-range or unordered keys.
 fn broken(_: OutOfOrder) -> Fault {
     let message =
-        "two shards gave the same key, or one gave its keys out of order or went no further";
+        "two shards returned the same key, or one returned unordered keys or made no progress";
     Fault::new(Reason::Internal, message).with_outcome(Outcome::NotApplied)
 }

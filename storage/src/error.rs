@@ -23,8 +23,8 @@ pub enum Error {
     },
     /// The file has an unknown format version. Use a newer release.
     #[error(
-        "{}: format version {found} is not known here (newest known: {known}); \
-         start it with the newer release that wrote it", file.display()
+        "{}: unknown format version {found} (newest supported: {known}); start the node with \
+         the newer release that wrote it", file.display()
     )]
     Format {
         /// The file with the unknown format.

@@ -97,7 +97,7 @@ impl dyn Exec {
 }
 
 fn refused(point: Point) -> io::Error {
-    io::Error::other(format!("cut short at {} (injected)", point.name()))
+    io::Error::other(format!("failed at failpoint {} (injected)", point.name()))
 }
 
 /// Handle that wakes one worker. Cheap to clone, never blocks.
@@ -128,7 +128,7 @@ const BACKGROUND_NICENESS: i32 = 5;
 
 /// Runs `start` on a thread with background priority. Threads that it spawns inherit the priority.
 pub(crate) fn start_in_background<T: Send>(start: impl FnOnce() -> T + Send) -> T {
-    #[allow(clippy::disallowed_methods, reason = "this is the seam")]
+    #[allow(clippy::disallowed_methods, reason = "this implements the env")]
     thread::scope(|scope| {
         let niceness = background_niceness();
         let started = scope.spawn(move || {
@@ -190,11 +190,11 @@ impl RealExec {
         let mut workers = self.pool.close();
         workers.extend(self.background.close());
         workers.extend(std::mem::take(&mut *self.workers.lock()));
-        #[allow(clippy::disallowed_methods, reason = "this is the seam")]
+        #[allow(clippy::disallowed_methods, reason = "this implements the env")]
         let joined = self.runtime.spawn_blocking(move || {
             for worker in workers {
                 if worker.join().is_err() {
-                    tracing::error!("a worker thread had panicked");
+                    tracing::error!("a worker thread panicked");
                 }
             }
         });
@@ -211,7 +211,7 @@ impl RealExec {
             if let Err(error) = ended
                 && error.is_panic()
             {
-                tracing::error!(%error, started = name, "a task had panicked");
+                tracing::error!(%error, started = name, "a task panicked");
             }
         }
     }
@@ -221,7 +221,7 @@ impl Exec for RealExec {
     fn worker(&self, name: &str, mut step: Step) -> Wake {
         // Capacity 1: if the channel is full, the pending step covers this wakeup too.
         let (sender, receiver) = mpsc::sync_channel::<()>(1);
-        #[allow(clippy::disallowed_methods, reason = "this is the seam")]
+        #[allow(clippy::disallowed_methods, reason = "this implements the env")]
         let worker = thread::Builder::new()
             .name(name.to_owned())
             .spawn(move || {
@@ -237,7 +237,7 @@ impl Exec for RealExec {
                     }
                 }
             })
-            .expect("the system refuses a thread at start: there is nothing to fall back to");
+            .expect("cannot spawn a worker thread");
         let mut workers = self.workers.lock();
         workers.retain(|worker| !worker.is_finished());
         workers.push(worker);
@@ -315,11 +315,11 @@ impl Pool {
         } else if state.threads.len() < self.max {
             state.coming = true;
             let (pool, runtime) = (self.clone(), runtime.clone());
-            #[allow(clippy::disallowed_methods, reason = "this is the seam")]
+            #[allow(clippy::disallowed_methods, reason = "this implements the env")]
             let thread = thread::Builder::new()
                 .name(self.name.to_owned())
                 .spawn(move || pool.work(&runtime))
-                .expect("the system refuses one of a few dozen threads: nothing can go on");
+                .expect("cannot spawn a pool thread");
             state.threads.push(thread);
         }
     }
@@ -340,7 +340,7 @@ impl Pool {
                 drop(state);
                 // A job whose panic must be fatal aborts the process itself.
                 if catch_unwind(AssertUnwindSafe(job)).is_err() {
-                    tracing::error!("a blocking job had panicked");
+                    tracing::error!("a blocking job panicked");
                 }
                 state = self.state.lock();
             }
@@ -378,7 +378,7 @@ impl Drop for RealExec {
 }
 
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, reason = "tests of the seam itself")]
+#[allow(clippy::disallowed_methods, reason = "tests of the env itself")]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
@@ -430,7 +430,7 @@ mod tests {
         wake.wake();
         drop(wake);
         runtime.block_on(exec.shutdown());
-        assert_eq!(steps.load(Ordering::SeqCst), 2, "what belongs together is done");
+        assert_eq!(steps.load(Ordering::SeqCst), 2, "a step requested immediately still runs");
     }
 
     #[test]
@@ -447,21 +447,21 @@ mod tests {
                 let _ = released.lock().recv();
             }));
         }
-        exec.blocking(Box::new(|| panic!("of the test")));
+        exec.blocking(Box::new(|| panic!("injected by the test")));
         for burst in [1, 1, 20, 1] {
             for _ in 0..burst {
                 let report = report.clone();
                 exec.blocking(Box::new(move || report.send(()).expect("the test listens")));
             }
             for _ in 0..burst {
-                reports.recv_timeout(Duration::from_secs(30)).expect("it is not held up");
+                reports.recv_timeout(Duration::from_secs(30)).expect("the job is not blocked");
             }
         }
         drop(release);
         runtime.block_on(exec.shutdown());
         let (late, lost) = mpsc::channel::<()>();
         exec.blocking(Box::new(move || drop(late)));
-        assert!(lost.recv().is_err(), "after the end jobs are dropped");
+        assert!(lost.recv().is_err(), "jobs are dropped after shutdown");
     }
 
     #[test]
@@ -470,11 +470,12 @@ mod tests {
         let exec = RealExec::new(runtime.handle().clone(), 4);
         let (report, reports) = mpsc::channel();
         let niceness = move || {
-            let niceness = rustix::process::getpriority_process(None).expect("always known");
+            let niceness =
+                rustix::process::getpriority_process(None).expect("the priority is readable");
             report.send(niceness).expect("the test listens");
         };
         exec.blocking(Box::new(niceness.clone()));
-        let usual = reports.recv().expect("it runs");
+        let usual = reports.recv().expect("the job runs");
         // Each thread spawns the next; their nice values must not add up.
         let together = Arc::new(std::sync::Barrier::new(4));
         for _ in 0..4 {
@@ -485,10 +486,10 @@ mod tests {
             }));
         }
         for _ in 0..4 {
-            assert_eq!(reports.recv().expect("it runs"), usual + BACKGROUND_NICENESS);
+            assert_eq!(reports.recv().expect("the job runs"), usual + BACKGROUND_NICENESS);
         }
-        start_in_background(|| thread::spawn(niceness)).join().expect("it runs");
-        assert_eq!(reports.recv().expect("it runs"), usual + BACKGROUND_NICENESS);
+        start_in_background(|| thread::spawn(niceness)).join().expect("the thread runs");
+        assert_eq!(reports.recv().expect("the thread runs"), usual + BACKGROUND_NICENESS);
         runtime.block_on(exec.shutdown());
     }
 

@@ -91,7 +91,7 @@ pub fn check_room(fs: &dyn Fs, path: &Path, bytes: u64, left: u64) -> io::Result
     if free >= bytes.saturating_add(left) {
         return Ok(());
     }
-    let why = format!("{free} bytes are free, {bytes} are needed, and {left} to be left");
+    let why = format!("{free} bytes are free, {bytes} are needed, and {left} must stay free");
     Err(io::Error::new(io::ErrorKind::StorageFull, why))
 }
 
@@ -99,7 +99,7 @@ pub fn check_room(fs: &dyn Fs, path: &Path, bytes: u64, left: u64) -> io::Result
 pub fn read_exact_at(file: &dyn File, buf: &mut [u8], offset: u64) -> io::Result<()> {
     let read = read_full_at(file, buf, offset)?;
     if read < buf.len() {
-        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the file ends too early"));
+        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "unexpected end of file"));
     }
     Ok(())
 }
@@ -172,7 +172,7 @@ struct RealFile(real::File);
 /// Size of each write of zeros where `fallocate` is unsupported.
 const ZEROS_BYTES: u64 = 1 << 20;
 
-#[allow(clippy::disallowed_methods, reason = "this is the seam")]
+#[allow(clippy::disallowed_methods, reason = "this implements the env")]
 impl Fs for RealFs {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
         let mut options = real::OpenOptions::new();
@@ -220,7 +220,7 @@ impl Fs for RealFs {
             names.push(name.into_string().map_err(|name| {
                 io::Error::new(
                     io::ErrorKind::InvalidData,
-                    format!("not one of our names: {name:?}"),
+                    format!("file name is not valid UTF-8: {name:?}"),
                 )
             })?);
         }

@@ -191,7 +191,7 @@ mod tests {
         let alone = Alone::load(dir.path(), &workload).unwrap();
         assert!(alone.gets(2, window).unwrap() > 0.0);
         assert!(alone.puts(2, 10, window).unwrap() > 0.0);
-        assert_eq!(alone.scan().unwrap(), 2_500 * (16 + 64), "every key once");
+        assert_eq!(alone.scan().unwrap(), 2_500 * (16 + 64), "each key is scanned once");
         assert!(singly(&alone, window).unwrap().ok > 0);
         drop(alone);
         assert!(three(dir.path(), &workload, 10, window).unwrap() > 0.0);

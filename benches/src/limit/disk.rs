@@ -22,7 +22,7 @@ pub fn run(
     window: Duration,
 ) -> Result<Tally, Failure> {
     if writers == 0 || block_bytes == 0 || block_bytes as u64 > FILE_BYTES {
-        let text = format!("there must be a writer, and blocks of 1 to {FILE_BYTES} bytes");
+        let text = format!("need at least one writer and a block size of 1 to {FILE_BYTES} bytes");
         return Err(Failure::new(text));
     }
     let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(dir);

@@ -29,7 +29,7 @@ struct Nothing;
 type Answer<T> = Result<Response<T>, Status>;
 
 fn no<T>() -> Answer<T> {
-    Err(Status::unimplemented("it only echoes"))
+    Err(Status::unimplemented("not supported by the echo server"))
 }
 
 #[tonic::async_trait]

@@ -30,7 +30,7 @@ pub fn run(
     window: Duration,
 ) -> Result<Written, Failure> {
     if batch_puts == 0 {
-        return Err(Failure::new("a batch has a put at least"));
+        return Err(Failure::new("a batch needs at least one put"));
     }
     let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(dir);
     let dir = dir.map_err(Failure::of("make a directory"))?;

@@ -30,7 +30,7 @@ pub(super) async fn of(
 
 /// Returns the instruction count and the operation count of one run.
 async fn run(dir: &Path, part: &str, operations: u64) -> Result<Option<(u64, u64)>, Failure> {
-    let this = std::env::current_exe().map_err(Failure::of("find this program"))?;
+    let this = std::env::current_exe().map_err(Failure::of("locate the current executable"))?;
     let mut valgrind = Command::new("valgrind");
     valgrind.args(["--tool=cachegrind", "--cache-sim=no", "--cachegrind-out-file=/dev/null"]);
     valgrind.arg(this).args(["part", part, &operations.to_string(), "--dir"]).arg(dir);

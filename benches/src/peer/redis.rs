@@ -127,7 +127,7 @@ impl Port {
             return Ok(Reply::Bulk(None));
         }
         let length = length.parse().ok().filter(|length| *length <= BULK_BYTES_MAX);
-        let length = length.ok_or_else(|| std::io::Error::other("no length of a value"))?;
+        let length = length.ok_or_else(|| std::io::Error::other("invalid bulk length"))?;
         let mut value = vec![0; length + 2];
         stream.read_exact(&mut value).await?;
         value.truncate(length);

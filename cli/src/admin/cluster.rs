@@ -65,7 +65,7 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
     let made = match made {
         Ok(made) => made,
         Err(error) if error.reason() == Some("ALREADY_INITIALIZED") => {
-            let failure = Failure::call("make the cluster", &error);
+            let failure = Failure::call("initialize the cluster", &error);
             return Err(failure.next("nothing to do: coracle status"));
         }
         Err(error) if error.outcome() == Outcome::Unknown => {
@@ -73,12 +73,11 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
             return Err(delay.failure(Some(&error), began.elapsed()));
         }
         Err(error) if is_starting(&error) => {
-            let failure = Failure::call("make the cluster", &error);
-            return Err(
-                failure.next("start the nodes first: coracle server; --endpoints names one")
-            );
+            let failure = Failure::call("initialize the cluster", &error);
+            return Err(failure
+                .next("start the nodes first with coracle server, and pass one in --endpoints"));
         }
-        Err(error) => return Err(Failure::call("make the cluster", &error)),
+        Err(error) => return Err(Failure::call("initialize the cluster", &error)),
     };
     for warning in &made.warnings {
         output.note(&format!("warning: {warning}"));
@@ -142,10 +141,12 @@ impl Delay {
 
     fn sentence(&self) -> String {
         match self {
-            Delay::Silent { endpoints } => format!("waiting for a node to answer at {endpoints}"),
+            Delay::Silent { endpoints } => format!("waiting for a node to respond at {endpoints}"),
             Delay::Nodes { wanted, endpoint, peer_address, others } => {
                 let known = match others.len() {
-                    0 => format!("waiting until {endpoint} knows {wanted} nodes, itself included"),
+                    0 => format!(
+                        "waiting for {endpoint} to discover {wanted} nodes, including itself"
+                    ),
                     count => format!(
                         "{} of {wanted} nodes known: {peer_address}, {}",
                         count + 1,
@@ -155,7 +156,10 @@ impl Delay {
                 format!("{known}. Start the others with: coracle server --join {peer_address}")
             }
             Delay::Leaders { endpoint } => {
-                format!("{endpoint} makes the cluster: waiting until every shard has a leader")
+                format!(
+                    "{endpoint} is initializing the cluster: waiting for all shards to elect \
+                     a leader"
+                )
             }
         }
     }
@@ -163,10 +167,10 @@ impl Delay {
     /// Builds the error for a failed call or an expired `--timeout`.
     fn failure(&self, error: Option<&Error>, waited: Duration) -> Failure {
         let call = || match error {
-            Some(error) => Failure::call("make the cluster", error),
+            Some(error) => Failure::call("initialize the cluster", error),
             None => Failure::new(
                 Exit::Unreachable,
-                format!("the cluster is not made yet, after {} s", waited.as_secs()),
+                format!("the cluster is not initialized after {} s", waited.as_secs()),
             ),
         };
         match self {
@@ -177,17 +181,19 @@ impl Delay {
                 };
                 let seconds = waited.as_secs();
                 let what =
-                    format!("there is no cluster yet: after {seconds} s {endpoint} knows {known}");
+                    format!("there is no cluster yet: after {seconds} s {endpoint} found {known}");
                 Failure::new(Exit::Unreachable, what).next(format!(
-                    "start the others with --join {peer_address}, then the same command again; with those that run: {}",
+                    "start the other nodes with --join {peer_address} and rerun the command; \
+                     to use only the running nodes: {}",
                     init_command(&(others.len() + 1).to_string(), endpoint)
                 ))
             }
             Delay::Leaders { endpoint } => call().next(format!(
-                "the same command again goes on from there, at the same node: --endpoints {endpoint}"
+                "rerun the command against the same node to resume: --endpoints {endpoint}"
             )),
-            Delay::Silent { .. } => call()
-                .next("see whether the node runs, then the same command again goes on from there"),
+            Delay::Silent { .. } => {
+                call().next("check that the node is running, then rerun the command to resume")
+            }
         }
     }
 }
@@ -263,7 +269,7 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     output.item("ClusterStatus", &view, || text(&view))?;
     match view.health.verdict() {
         None if !returned.is_empty() => {
-            let what = "every key is served, and a node runs that was given up";
+            let what = "all keys are available, but a node marked as gone is running";
             Err(Failure::new(Exit::Unhealthy, what)
                 .next("coracle node ls --all shows what it holds"))
         }
@@ -282,7 +288,7 @@ fn text(view: &StatusView) -> String {
         view.health.sentence(),
         String::new(),
         format!("cluster    {}  (map epoch {})", view.cluster_id, view.map_epoch),
-        format!("nodes      {} of {} answer", view.nodes_answering, view.nodes),
+        format!("nodes      {} of {} reachable", view.nodes_answering, view.nodes),
         match view.read_replicas {
             0 => format!("shards     {}", view.shards),
             learners => format!("shards     {}, {learners} read replicas", view.shards),
@@ -296,17 +302,16 @@ fn text(view: &StatusView) -> String {
     }
     if !view.health.decommissioning_nodes.is_empty() {
         let leaving = names(&view.health.decommissioning_nodes);
-        lines.push(format!("leaving    {leaving}: do not stop before decommissioned"));
+        lines.push(format!("leaving    {leaving}: keep running until decommissioned"));
     }
     match view.health.joining_replicas {
         0 => {}
-        many => {
-            lines.push(format!("moving     {}", plural(many, "replica comes", "replicas come")))
-        }
+        many => lines
+            .push(format!("moving     {}", plural(many, "replica joining", "replicas joining"))),
     }
     lines.extend(view.moving.iter().map(|text| format!("moving     {text}")));
     if view.is_manual {
-        lines.push("balancing  off; on again: coracle rebalance auto on".to_owned());
+        lines.push("balancing  off; to enable: coracle rebalance auto on".to_owned());
     }
     let mut problems = view.health.problems();
     problems.extend_from_slice(&view.outlook);
@@ -343,7 +348,7 @@ mod tests {
         assert!(sentence.contains("3 nodes") && sentence.contains("--join n1:7500"), "{sentence}");
         let error = Client::builder().connect_lazy().err().expect("there are no seeds");
         let failure = delay.failure(Some(&error), Duration::from_secs(30));
-        assert_eq!(failure.exit, Exit::Unreachable, "nothing was written, so nothing is unknown");
+        assert_eq!(failure.exit, Exit::Unreachable, "nothing was written: the outcome is known");
         assert!(failure.what.contains("no cluster yet") && failure.what.contains("30 s"));
         let next = failure.next.unwrap_or_default();
         assert!(

@@ -13,11 +13,11 @@ pub fn run(command: Config, output: &Output) -> Result<(), Failure> {
         Config::Check { file, settings } => {
             if file.is_some() && settings.config.is_some() && file != settings.config {
                 return Err(Failure::usage(
-                    "name one file, not one as FILE and another as --config",
+                    "FILE and --config specify different files: pass only one",
                 ));
             }
             load(&settings, file.as_deref())?;
-            output.line("the settings are sound")
+            output.line("the settings are valid")
         }
         Config::Show { origin, diff_default, settings } => {
             let config = load(&settings, None)?;

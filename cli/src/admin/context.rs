@@ -57,14 +57,14 @@ pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Fai
                 origin: target.origin,
             };
             output.item("Context", &view, || match &view.context {
-                Some(_) => format!("{text}, because of: {origin}"),
+                Some(_) => format!("{text}, selected by: {origin}"),
                 None => text,
             })
         }
         Context::Use { name } => {
             let name = match name.as_str() {
                 "-" => contexts.previous.clone().ok_or_else(|| {
-                    Failure::usage("there is no context before this one").next("coracle context ls")
+                    Failure::usage("there is no previous context").next("coracle context ls")
                 })?,
                 _ => name,
             };
@@ -82,7 +82,7 @@ pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Fai
             }
             contexts.save(&path)?;
             output.line(&match is_first {
-                true => format!("{name} added, and switched to it"),
+                true => format!("{name} added and set as the current context"),
                 false => format!("{name} added. Next: coracle context use {name}"),
             })
         }
@@ -99,7 +99,8 @@ fn known(contexts: &Contexts, name: &str) -> Result<(), Failure> {
     match contexts.contexts.contains_key(name) {
         true => Ok(()),
         false => {
-            Err(Failure::usage(format!("there is no context {name:?}")).next("coracle context ls"))
+            Err(Failure::usage(format!("context {name:?} does not exist"))
+                .next("coracle context ls"))
         }
     }
 }

@@ -126,25 +126,24 @@ impl Health {
 
     /// Returns the most severe problem and its remedy, or `None` if the cluster is healthy.
     pub fn verdict(&self) -> Option<(&'static str, String)> {
-        let look = || "coracle node ls and coracle shard ls show where".to_owned();
+        let look = || "see coracle node ls and coracle shard ls for details".to_owned();
         if !self.is_available() {
-            let next =
-                "coracle node ls and coracle shard ls show which; start the nodes that are down";
-            return Some(("some keys are not served", next.to_owned()));
+            let next = "start the nodes that are down; see coracle node ls and coracle shard ls";
+            return Some(("some keys are unavailable", next.to_owned()));
         }
         let what = match (&*self.refusing_writes, self.is_well()) {
             (_, true) => return None,
-            ([], false) => "every key is served, and something is wrong",
-            (_, false) => "some shards take no writes",
+            ([], false) => "all keys are available, but the cluster is degraded",
+            (_, false) => "some shards reject writes",
         };
         let next = match (self.sick_nodes.first(), self.silent_nodes.first()) {
             (Some(sick), _) => sick.next.clone(),
             (None, Some(node)) => format!(
-                "start n{node} again, with its data directory. Only if it never comes back: start \
-                 another node with --join, then coracle node gone n{node}"
+                "start n{node} again with its data directory. Only if it is permanently \
+                 lost: start another node with --join, then run coracle node gone n{node}"
             ),
             (None, None) if self.nodes_missing > 0 && !self.under_replicated.is_empty() => {
-                "start another node with --join: the missing replicas are made there".to_owned()
+                "start another node with --join to host the missing replicas".to_owned()
             }
             (None, None) => look(),
         };
@@ -163,20 +162,20 @@ impl Health {
         if !self.refusing_writes.is_empty() {
             let shards = self.refusing_writes.len();
             return format!(
-                "Fault tolerance: none for writes. {} no writes at the moment",
-                plural(shards, "shard takes", "shards take")
+                "Fault tolerance: none for writes. {} writes at the moment",
+                plural(shards, "shard rejects", "shards reject")
             );
         }
         let nodes = match self.nodes_to_lose {
             0 => {
-                return "Fault tolerance: none. One more node lost, and some keys are not served"
+                return "Fault tolerance: none. Another node failure makes some keys unavailable"
                     .to_owned();
             }
             1 => "any 1 node".to_owned(),
             many => format!("any {many} nodes"),
         };
         let zone = if self.zone_to_lose { ", or any 1 zone," } else { "" };
-        format!("Fault tolerance: can lose {nodes}{zone} and keep every key and every write")
+        format!("Fault tolerance: can lose {nodes}{zone} without losing data or availability")
     }
 
     /// Returns one line per problem.
@@ -186,13 +185,13 @@ impl Health {
             (!ids.is_empty()).then(|| format!("{what}: shards {}", names.join(", ")))
         };
         let nodes: Vec<String> = self.silent_nodes.iter().map(|id| format!("n{id}")).collect();
-        let silent = (!nodes.is_empty()).then(|| format!("no answer from: {}", nodes.join(", ")));
+        let silent = (!nodes.is_empty()).then(|| format!("unreachable: {}", nodes.join(", ")));
         let lists = [
             silent,
             shards(&self.without_quorum, "no quorum"),
             shards(&self.without_leader, "no leader"),
-            shards(&self.refusing_writes, "no writes"),
-            shards(&self.under_replicated, "a voter is missing"),
+            shards(&self.refusing_writes, "rejecting writes"),
+            shards(&self.under_replicated, "under-replicated"),
         ];
         let sick = self.sick_nodes.iter().map(SickNode::sentence);
         let recovering = self.recovering.iter().map(|text| format!("recovering: {text}"));
@@ -323,7 +322,8 @@ pub(super) mod tests {
         assert!(health.is_well() && health.zone_to_lose, "{health:?}");
         assert_eq!(
             health.sentence(),
-            "Fault tolerance: can lose any 1 node, or any 1 zone, and keep every key and every write"
+            "Fault tolerance: can lose any 1 node, or any 1 zone, without losing data or \
+             availability"
         );
         assert_eq!(health.problems(), Vec::<String>::new());
     }
@@ -333,7 +333,7 @@ pub(super) mod tests {
         let map = map();
         let health = of(&map, &statuses(&map, &[1, 2, 3, 4], 1));
         assert_eq!((health.nodes_to_lose, health.zone_to_lose), (1, true));
-        assert_eq!(health.problems(), ["no answer from: n5"]);
+        assert_eq!(health.problems(), ["unreachable: n5"]);
     }
 
     #[test]
@@ -342,7 +342,7 @@ pub(super) mod tests {
         let health = of(&map, &statuses(&map, &[1, 2, 4, 5], 1));
         assert!(health.is_available() && !health.is_well() && !health.zone_to_lose);
         assert!(health.sentence().contains("none"), "{}", health.sentence());
-        assert_eq!(health.problems(), ["no answer from: n3", "a voter is missing: shards 1"]);
+        assert_eq!(health.problems(), ["unreachable: n3", "under-replicated: shards 1"]);
     }
 
     #[test]
@@ -399,7 +399,7 @@ pub(super) mod tests {
             [("absent", 0, 0), ("stopped", 1, 0), ("recovering", 0, 0), ("recovering", 1, 1)]
         {
             let mut nodes = statuses(&map, &[1, 2, 3, 4, 5], 1);
-            let group = &mut nodes.get_mut(&NodeId(2)).expect("it answers").groups[0];
+            let group = &mut nodes.get_mut(&NodeId(2)).expect("n2 responds").groups[0];
             (group.role, group.term) = (role.to_owned(), term);
             let health = of(&map, &nodes);
             assert_eq!(health.nodes_to_lose, nodes_to_lose, "{role} in term {term}");
@@ -414,7 +414,7 @@ pub(super) mod tests {
         map.shards[0].replicas.pop();
         let health = of(&map, &statuses(&map, &[1, 2, 3, 4, 5], 1));
         assert_eq!((health.under_replicated.clone(), health.nodes_to_lose), (vec![1], 0));
-        assert_eq!(health.problems(), ["a voter is missing: shards 1"]);
+        assert_eq!(health.problems(), ["under-replicated: shards 1"]);
         // A shard is not under-replicated if the cluster has no further nodes.
         for node in &mut map.nodes[2..] {
             node.state = NodeState::Gone;

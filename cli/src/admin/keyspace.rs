@@ -40,7 +40,7 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             let view = view(changed.map_err(|error| Failure::call(what, &error))?);
             output.item("Keyspace", &view, || {
                 let history = self::history(view.history_ms);
-                let verb = if dry_run { "could keep" } else { "keeps" };
+                let verb = if dry_run { "would keep" } else { "keeps" };
                 format!("keyspace {} {verb} a history of {history}", view.name)
             })
         }
@@ -49,12 +49,12 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             let keyspaces =
                 keyspaces.map_err(|error| Failure::call("list the keyspaces", &error))?;
             let Some(keyspace) = keyspaces.into_iter().find(|there| there.name == name) else {
-                let failure = Failure::failed(format!("there is no keyspace {name:?}"));
+                let failure = Failure::failed(format!("keyspace {name:?} does not exist"));
                 return Err(failure.next("coracle keyspace ls"));
             };
             if !yes && !dry_run {
                 let what = format!("this deletes keyspace {name} with all its keys");
-                ask::for_name(&name, &what, "say --yes", output).await?;
+                ask::for_name(&name, &what, "pass --yes", output).await?;
             }
             let what = format!("delete keyspace {name:?}");
             let deleted = admin.delete_keyspace(&keyspace, dry_run).await;
@@ -62,11 +62,11 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             let view = view(keyspace);
             output.item("Keyspace", &view, || match dry_run {
                 true => format!(
-                    "keyspace {name} can be deleted. How many keys it has: \
-                     coracle delete-range -k {name} --dry-run"
+                    "keyspace {name} can be deleted. To count its keys: coracle delete-range \
+                     -k {name} --dry-run"
                 ),
                 false => {
-                    format!("keyspace {name} deleted; its keys leave the disks within minutes")
+                    format!("keyspace {name} deleted; its disk space is freed within minutes")
                 }
             })
         }
@@ -79,7 +79,7 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
         }
         Keyspace::Create { name, entity, history, dry_run } => {
             let new = NewKeyspace { name, entity_rule: entity, history, validate_only: dry_run };
-            let what = format!("make keyspace {:?}", new.name);
+            let what = format!("create keyspace {:?}", new.name);
             // Creating it again with the same settings succeeds and changes nothing.
             let known = admin.keyspaces().await;
             let known = known.is_ok_and(|all| all.iter().any(|known| known.name == new.name));
@@ -87,13 +87,14 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             let view = view(made.map_err(|error| not_made(what, &error))?);
             output.item("Keyspace", &view, || match dry_run {
                 _ if known => {
-                    format!("keyspace {} exists already (entity {})", view.name, view.entity)
+                    format!("keyspace {} already exists (entity {})", view.name, view.entity)
                 }
-                true => format!("keyspace {} can be made", view.name),
+                true => format!("keyspace {} can be created", view.name),
                 false => {
                     let KeyspaceView { name, entity, .. } = &view;
                     format!(
-                        "keyspace {name} made (entity {entity}). Next: coracle put K V -k {name}"
+                        "keyspace {name} created (entity {entity}). Next: coracle put K V -k \
+                         {name}"
                     )
                 }
             })

@@ -63,11 +63,11 @@ pub async fn run(command: Node, global: &Global, output: &Output) -> Result<(), 
         }
         Node::Weight { node, weight } => {
             let set = client.admin().set_node_weight(node, weight).await;
-            let what = format!("give n{node} another weight");
+            let what = format!("set the weight of n{node}");
             let set = set.map_err(|error| begin_failure(what, &error))?;
             let view = WeightView { node: node.0, weight: f64::from(set.weight) / 1_000.0 };
             output.item("NodeWeight", &view, || {
-                format!("n{node} counts as {} nodes. Next: coracle rebalance plan", view.weight)
+                format!("n{node} now has weight {}. Next: coracle rebalance plan", view.weight)
             })
         }
         Node::Drain { node, wait } => drain(&client, node, wait, global, output).await,
@@ -103,16 +103,16 @@ async fn not_added(client: &Client, address: &str, error: &Error) -> Failure {
     let status = tokio::time::timeout(STATUS_TIMEOUT, client.admin().node_status(address)).await;
     let Ok(Ok(status)) = status else {
         return begin_failure(format!("add {address}"), error).next(
-            "see whether it runs, has no cluster yet, and has this address as its --peer-listen",
+            "check that the node is running, is not in a cluster, and has this --peer-listen \
+             address",
         );
     };
     let peer_address = status.node.peer_address;
-    let what = format!(
-        "{address} is where a node listens to clients; other nodes reach it at {peer_address}"
-    );
+    let what =
+        format!("{address} is the client address of a node; its peer address is {peer_address}");
     Failure::new(Exit::Precondition, what).next(match status.cluster_id.is_empty() {
         true => format!("coracle node add {peer_address}"),
-        false => "it has a cluster already: coracle node ls".to_owned(),
+        false => "the node already belongs to a cluster: coracle node ls".to_owned(),
     })
 }
 
@@ -138,13 +138,17 @@ async fn drain(
     let view = leave_view(node, set.state, None);
     if !wait {
         return output.item("Node", &view, || {
-            format!("n{node} gives its leaderships away. Next: coracle node ls, coracle node undrain n{node}")
+            format!(
+                "n{node} is transferring its leaderships. Next: coracle node ls, coracle \
+                 node undrain n{node}"
+            )
         });
     }
     let words = Words {
         what: format!("draining n{node}"),
         back: format!(
-            "coracle node drain n{node} --wait comes back to it, coracle node undrain n{node} ends it"
+            "keep waiting with coracle node drain n{node} --wait, or cancel with coracle \
+             node undrain n{node}"
         ),
     };
     wait::until(&words, global, output, async || {
@@ -187,14 +191,15 @@ fn would_leave(picture: &Picture, node: NodeId, output: &Output) -> Result<(), F
     output.item("NodeHolds", &view, || {
         let HoldView { leaders, voters, learners, state_bytes, .. } = &view;
         format!(
-            "n{node} would give away {voters} voters and {learners} read replicas ({}), and lead {leaders} shards no more",
+            "n{node} would give up {voters} voters and {learners} read replicas ({}), and \
+             the leadership of {leaders} shards",
             bytes(*state_bytes)
         )
     })
 }
 
 fn unknown(node: NodeId) -> Failure {
-    Failure::failed(format!("there is no node n{node}")).next("coracle node ls")
+    Failure::failed(format!("node n{node} does not exist")).next("coracle node ls")
 }
 
 /// Reports the started decommission. With `wait`, waits until the node holds no replicas.
@@ -224,7 +229,8 @@ async fn leave(
     let words = Words {
         what: format!("decommissioning n{node}"),
         back: format!(
-            "coracle node decommission n{node} --wait comes back to it, coracle node undrain n{node} takes it back"
+            "keep waiting with coracle node decommission n{node} --wait, or cancel with \
+             coracle node undrain n{node}"
         ),
     };
     wait::until(&words, global, output, async || {
@@ -232,11 +238,11 @@ async fn leave(
         let known = picture.map.node(node).ok_or_else(|| unknown(node))?;
         if known.state == NodeState::Active {
             let failure = Failure::new(Exit::Precondition, format!("n{node} is active again"));
-            return Err(failure.next("somebody took it back: coracle node ls"));
+            return Err(failure.next("the decommission was cancelled: coracle node ls"));
         }
         Ok(match held(&picture, node) {
             0 if known.state == NodeState::Decommissioned => Look::Done(()),
-            0 => Look::NotYet(format!("holds nothing, still {}", known.state)),
+            0 => Look::NotYet(format!("no replicas left, still {}", known.state)),
             left => Look::NotYet(plural(left, "replica left", "replicas left")),
         })
     })
@@ -270,36 +276,40 @@ async fn gone(
         return Err(unknown(node));
     }
     if picture.nodes.contains_key(&node) {
-        let failure = Failure::new(Exit::Precondition, format!("n{node} answers: it is not lost"));
-        return Err(failure.next(format!("to have it leave: coracle node decommission n{node}")));
+        let failure = Failure::new(Exit::Precondition, format!("n{node} is still reachable"));
+        return Err(failure.next(format!("to remove it: coracle node decommission n{node}")));
     }
     let lost = lost_without(&picture.map, &picture, node);
     if !lost.is_empty() {
         output.note(&format!(
-            "warning: without n{node} no majority is left of shards {}",
+            "warning: without n{node} these shards have no quorum: {}",
             lost.join(", ")
         ));
     }
     confirm(target, &picture.map.cluster_id, node, said, output).await?;
     let set = client.admin().mark_gone(node).await;
-    let what = format!("give n{node} up");
+    let what = format!("mark n{node} as gone");
     let (set, operation) = set.map_err(|error| begin_failure(what, &error))?;
     if let Some(begun) = operation.as_ref().filter(|_| wait) {
         let ended = wait::operation(client, begun.id, global, output, |_| Ok(())).await?;
         let view = leave_view(node, set.state, Some(&ended));
         return output.item("Node", &view, || {
-            format!("n{node} is gone, and its {} replicas are made elsewhere", ended.moves_done)
+            format!(
+                "n{node} is gone; its {} replicas were rebuilt on other nodes",
+                ended.moves_done
+            )
         });
     }
     output.item("Node", &leave_view(node, set.state, operation.as_ref()), || match &operation {
         Some(begun) => format!(
-            "n{node} is gone: operation {} makes its replicas elsewhere. Next: coracle operation watch {}",
+            "n{node} is gone: operation {} rebuilds its replicas on other nodes. Next: \
+             coracle operation watch {}",
             begun.id, begun.id
         ),
         None if held(&picture, node) > 0 => format!(
             "n{node} is gone; no other node can take its replicas yet. Next: start another node with --join"
         ),
-        None => format!("n{node} is gone; it held nothing"),
+        None => format!("n{node} is gone; it held no replicas"),
     })
 }
 
@@ -326,15 +336,15 @@ async fn confirm(
     let is_it = |text: &str| text == name || text == cluster_id;
     let nothing = |what: &str| {
         Failure::usage(format!("nothing was done: {what} is not the cluster's name"))
-            .next(format!("this is {name}: {}", target.describe()))
+            .next(format!("this cluster is {name}: {}", target.describe()))
     };
     if let Some(said) = said {
         return if is_it(said) { Ok(()) } else { Err(nothing(said)) };
     }
-    let what = format!("this gives n{node} up for good: what only it held is lost");
+    let what = format!("this removes n{node} permanently: data stored only there is lost");
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Err(Failure::usage(what).next(format!("say --yes-i-mean {name}")));
+        return Err(Failure::usage(what).next(format!("pass --yes-i-mean {name}")));
     }
-    let answer = ask::answer(&format!("{what}. Type {name} to go on:"), output).await?;
+    let answer = ask::answer(&format!("{what}. Type {name} to continue:"), output).await?;
     if is_it(&answer) { Ok(()) } else { Err(nothing(&answer)) }
 }

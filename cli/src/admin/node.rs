@@ -201,14 +201,14 @@ mod tests {
             connected: node == 2,
             silent: std::time::Duration::ZERO,
         };
-        nodes.get_mut(&NodeId(1)).expect("it answers").peers = vec![peer(2), peer(3), peer(5)];
+        nodes.get_mut(&NodeId(1)).expect("n1 responds").peers = vec![peer(2), peer(3), peer(5)];
         let picture = Picture { map, nodes, problems: Vec::new() };
         let views = views(&picture);
         // A decommissioned node that still runs must be stopped, and a down node is missing. Both
         // are listed.
         let listed = views.iter().filter(|node| !is_past(&picture, node)).map(|node| node.id);
         assert_eq!(listed.collect::<Vec<_>>(), [1, 2, 3, 4]);
-        let answer = views[0].answer.as_ref().expect("it answers");
+        let answer = views[0].answer.as_ref().expect("n1 responds");
         assert_eq!((answer.peers_connected, answer.peers), (1, 2));
     }
 

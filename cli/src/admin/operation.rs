@@ -131,7 +131,8 @@ pub async fn run(command: Operation, global: &Global, output: &Output) -> Result
 
 /// Notice printed after an undo or a cancelled balance operation. Both turn automatic balancing
 /// off.
-pub const AUTOMATIC_OFF: &str = "automatic balancing is off now, or it would make the same moves again. On again: coracle rebalance auto on";
+pub const AUTOMATIC_OFF: &str = "automatic balancing is now off, so that it does not repeat the moves. To enable it: \
+     coracle rebalance auto on";
 
 /// Pauses, resumes or cancels an operation and prints the result.
 pub async fn control(
@@ -148,14 +149,16 @@ pub async fn control(
         let id = operation.id;
         match control {
             Control::Pause => format!(
-                "operation {id} is paused: what was begun is finished. Next: coracle rebalance resume {id}"
+                "operation {id} is paused: moves in progress will finish. Next: coracle \
+                 rebalance resume {id}"
             ),
             Control::Resume => {
-                format!("operation {id} goes on. Next: coracle operation watch {id}")
+                format!("operation {id} resumed. Next: coracle operation watch {id}")
             }
             Control::Cancel if operation.has_ended() => format!("operation {id} is cancelled"),
             Control::Cancel => format!(
-                "operation {id} is given up: what is half done is taken back. Next: coracle operation watch {id}"
+                "operation {id} is being cancelled: unfinished moves are rolled back. Next: \
+                 coracle operation watch {id}"
             ),
             Control::Undo => begun(&operation),
         }
@@ -211,9 +214,11 @@ async fn only_one(client: &Client) -> Result<OperationId, Failure> {
     let mut open = list.iter().filter(|operation| !operation.has_ended());
     match (open.next(), open.next()) {
         (Some(one), None) => Ok(one.id),
-        (None, _) => Err(Failure::failed("no operation is under way").next("coracle operation ls")),
-        _ => Err(Failure::usage("more than one operation is under way")
-            .next("coracle operation ls shows them: name one")),
+        (None, _) => {
+            Err(Failure::failed("no operation is in progress").next("coracle operation ls"))
+        }
+        _ => Err(Failure::usage("more than one operation is in progress")
+            .next("specify an id from coracle operation ls")),
     }
 }
 
@@ -221,7 +226,7 @@ async fn only_one(client: &Client) -> Result<OperationId, Failure> {
 pub fn begin_failure(what: String, error: &coracle_client::Error) -> Failure {
     let failure = Failure::call(what, error);
     match (failure.exit, &failure.next) {
-        (Exit::Unknown, _) => failure.next("coracle operation ls shows whether it was begun"),
+        (Exit::Unknown, _) => failure.next("coracle operation ls shows whether it started"),
         (Exit::Precondition, None) => {
             failure.next("coracle operation ls, coracle rebalance status")
         }
@@ -233,11 +238,11 @@ pub fn begin_failure(what: String, error: &coracle_client::Error) -> Failure {
 pub fn begun(operation: &ClusterOperation) -> String {
     let id = operation.id;
     let moves = match (&operation.split, &operation.merge) {
-        (Some(split), _) => format!("shard {} is split", split.shard),
-        (_, Some(merge)) => format!("shard {} takes shard {} in", merge.left, merge.right),
+        (Some(split), _) => format!("splitting shard {}", split.shard),
+        (_, Some(merge)) => format!("merging shards {} and {}", merge.left, merge.right),
         _ => plural(operation.moves_all, "move", "moves"),
     };
-    format!("operation {id} is begun: {moves}. Next: coracle operation watch {id}")
+    format!("operation {id} started: {moves}. Next: coracle operation watch {id}")
 }
 
 /// Formats the message for a finished operation.
@@ -248,9 +253,12 @@ pub fn done(operation: &ClusterOperation) -> String {
     let what = match (&operation.split, &operation.merge) {
         (Some(split), _) => match split.child {
             Some(child) => {
-                format!("shard {} ends where shard {child} begins, {:016x}", split.shard, split.at)
+                format!(
+                    "shard {} split, new shard {child} starts at {:016x}",
+                    split.shard, split.at
+                )
             }
-            None => format!("shard {} is as it was", split.shard),
+            None => format!("shard {} is unchanged", split.shard),
         },
         (_, Some(merge)) => format!("shards {} and {}", merge.left, merge.right),
         _ => plural(operation.moves_done, "move", "moves"),

@@ -33,12 +33,12 @@ pub fn man(dir: Option<&Path>, output: &Output) -> Result<(), Failure> {
     if let Some(dir) = dir {
         let written =
             std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(command(), dir));
-        written.map_err(|error| Failure::io("write the pages to", dir, &error))?;
+        written.map_err(|error| Failure::io("write the man pages to", dir, &error))?;
         return output.line(&format!("pages written: man {}/coracle.1", dir.display()));
     }
     let mut page = Vec::new();
     clap_mangen::Man::new(command())
         .render(&mut page)
-        .map_err(|error| Failure::failed(format!("cannot make the page: {error}")))?;
+        .map_err(|error| Failure::failed(format!("cannot render the man page: {error}")))?;
     output.data(&page)
 }

@@ -138,8 +138,8 @@ impl PlanView {
     /// Parses a plan's JSON document.
     pub fn read(text: &[u8]) -> Result<PlanView, Failure> {
         let wrong = |why: String| {
-            Failure::usage(format!("this is no plan: {why}"))
-                .next("coracle rebalance plan -o json >plan.json makes one")
+            Failure::usage(format!("invalid plan: {why}"))
+                .next("create one with: coracle rebalance plan -o json >plan.json")
         };
         let read = serde_json::from_slice::<Document>(text);
         let document = read.map_err(|error| wrong(error.to_string()))?;
@@ -225,7 +225,7 @@ pub fn text(plan: &Plan, wide: bool) -> String {
     }));
     let more = plan.transfers.len().saturating_sub(MOVES_SHOWN);
     if !wide && more > 0 {
-        lines.push(format!("  and {more} more leaderships: -o wide"));
+        lines.push(format!("  and {more} more leadership transfers: -o wide"));
     }
     if !plan.is_empty() && !plan.nodes.is_empty() {
         lines.push(String::new());
@@ -239,7 +239,7 @@ fn heading(plan: &Plan) -> String {
     let epoch = plan.epoch;
     if plan.is_empty() {
         return match plan.stalled.is_empty() {
-            true => format!("Nothing to move: replicas are as they should be (map epoch {epoch})"),
+            true => format!("Nothing to move: replicas are balanced (map epoch {epoch})"),
             false => format!("Nothing can be moved (map epoch {epoch})"),
         };
     }
@@ -283,7 +283,7 @@ fn pairs(plan: &Plan) -> Vec<String> {
         let replicas = plural(count, "replica", "replicas");
         lines.push(format!("  {}  {replicas}  {}", way(from, to), bytes(size)));
     }
-    lines.push("  each of them: -o wide".to_owned());
+    lines.push("  to list every move: -o wide".to_owned());
     lines
 }
 

@@ -64,7 +64,7 @@ fn lost(picture: &Picture, only: Option<ShardId>) -> Option<String> {
         [shard] => format!("shard {} has no quorum", shard.id),
         shards => format!("{} shards have no quorum", shards.len()),
     };
-    (!names.is_empty()).then(|| format!("{what}: no answer from {}", names.join(", ")))
+    (!names.is_empty()).then(|| format!("{what}: cannot reach {}", names.join(", ")))
 }
 
 #[cfg(test)]
@@ -79,7 +79,7 @@ mod tests {
             let nodes = statuses(&map, answering, 1);
             lost(&Picture { map: map.clone(), nodes, problems: Vec::new() }, only)
         };
-        let expected = "shard 1 has no quorum: no answer from n2, n3";
+        let expected = "shard 1 has no quorum: cannot reach n2, n3";
         assert_eq!(of(&[1, 4, 5], None).as_deref(), Some(expected));
         assert_eq!(of(&[1, 4, 5], Some(ShardId(1))).as_deref(), Some(expected));
         assert_eq!(of(&[1, 4, 5], Some(ShardId(2))), None);

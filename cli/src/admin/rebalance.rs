@@ -67,7 +67,7 @@ pub async fn run(command: Rebalance, global: &Global, output: &Output) -> Result
         Rebalance::Apply(_) => Ok(()),
         Rebalance::Status => {
             let list = client.admin().operations().await;
-            let list = list.map_err(|error| Failure::call("ask for the balancer", &error))?;
+            let list = list.map_err(|error| Failure::call("query the balancer", &error))?;
             let view = status_view(&list, now_ms());
             output.item("RebalanceStatus", &view, || status_text(&list, now_ms()))
         }
@@ -89,7 +89,7 @@ pub async fn run(command: Rebalance, global: &Global, output: &Output) -> Result
 
 async fn make(client: &Client, options: &PlanOptions) -> Result<Plan, Failure> {
     let plan = client.admin().plan_rebalance(options).await;
-    plan.map_err(|error| Failure::call("make a plan", &error))
+    plan.map_err(|error| Failure::call("create a plan", &error))
 }
 
 async fn show(plan: &Plan, client: &Client, output: &Output) -> Result<(), Failure> {
@@ -160,10 +160,10 @@ async fn check(client: &Client, plan: &Plan) -> Result<(), Failure> {
     let map = map.map_err(|error| Failure::call("read the shard map", &error))?;
     let failure = match () {
         () if map.cluster_id != plan.cluster_id => {
-            format!("the plan is of cluster {}, and this is {}", plan.cluster_id, map.cluster_id)
+            format!("plan is for cluster {}, this cluster is {}", plan.cluster_id, map.cluster_id)
         }
         () if map.epoch != plan.epoch => {
-            format!("the plan is of map epoch {}, and the map is of {} now", plan.epoch, map.epoch)
+            format!("plan is for shard map epoch {}, current epoch is {}", plan.epoch, map.epoch)
         }
         () => return Ok(()),
     };
@@ -171,10 +171,10 @@ async fn check(client: &Client, plan: &Plan) -> Result<(), Failure> {
 }
 
 const ANEW: &str =
-    "nothing was moved; coracle rebalance plan makes a new plan: look at it, and apply that";
+    "nothing was moved; run coracle rebalance plan, then review and apply the new plan";
 
 fn refused(error: &Error) -> Failure {
-    let failure = operation::begin_failure("carry out the plan".to_owned(), error);
+    let failure = operation::begin_failure("apply the plan".to_owned(), error);
     match error.kind() {
         ErrorKind::Conflict => failure.next(ANEW),
         _ => failure,
@@ -197,8 +197,8 @@ fn read(path: &Path) -> Result<Plan, Failure> {
 async fn confirm(question: &str, apply: &Apply, output: &Output) -> Result<(), Failure> {
     let from_stdin = apply.file.as_deref().is_some_and(|file| file.as_os_str() == "-");
     if from_stdin || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        let failure = Failure::usage("this moves data, and nobody can be asked");
-        return Err(failure.next("say --yes, or look first: --dry-run"));
+        let failure = Failure::usage("this moves data and needs confirmation, but cannot prompt");
+        return Err(failure.next("pass --yes, or preview with --dry-run"));
     }
     let answer = ask::answer(question, output).await?;
     match ["y", "yes"].contains(&answer.to_lowercase().as_str()) {
@@ -231,7 +231,7 @@ async fn set(client: &Client, setting: Setting, output: &Output) -> Result<(), F
         split_pause: setting.split_pause,
     };
     let set = client.admin().set_balancing(change).await;
-    let set = set.map_err(|error| Failure::call("set the balancer", &error))?;
+    let set = set.map_err(|error| Failure::call("configure the balancer", &error))?;
     output.item("Balancing", &balancing_view(&set), || balancing_text(&set))
 }
 
@@ -260,8 +260,8 @@ fn status_view(list: &Operations, now_ms: u64) -> StatusView {
 
 fn balancing_text(balancing: &Balancing) -> String {
     let automatic = match balancing.automatic {
-        true => "moves replicas by itself",
-        false => "moves only what it is told to (coracle rebalance auto on changes that)",
+        true => "moves replicas automatically",
+        false => "moves replicas only on request (see coracle rebalance auto on)",
     };
     let percent = |part: u32| format!("{} %", f64::from(part) / 10.0);
     let threshold = match balancing.threshold {
@@ -277,7 +277,8 @@ fn balancing_text(balancing: &Balancing) -> String {
         false => String::new(),
     };
     format!(
-        "balancer {}: {automatic}{threshold}, {} at a time; fills disks up to {}{splits}; replaces nodes that are silent for {}; {} between two splits on a node",
+        "balancer {}: {automatic}{threshold}, {} at a time; fills disks up to {}{splits}; \
+         replaces nodes that are unreachable for {}; {} between splits on a node",
         balancing.state,
         balancing.moves_at_a_time,
         percent(balancing.disk_fill_max),
@@ -293,7 +294,7 @@ pub fn status_text(list: &Operations, now_ms: u64) -> String {
     let open: Vec<&ClusterOperation> =
         list.operations.iter().filter(|operation| !operation.has_ended()).collect();
     if open.is_empty() {
-        lines.push("no operation is under way".to_owned());
+        lines.push("no operation is in progress".to_owned());
         return lines.join("\n");
     }
     lines.push(String::new());

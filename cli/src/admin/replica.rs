@@ -123,8 +123,8 @@ pub async fn run(command: Replica, global: &Global, output: &Output) -> Result<(
 async fn list(client: &Client, shard: Option<ShardId>, output: &Output) -> Result<(), Failure> {
     let (picture, replicas) = look(client).await?;
     if let Some(shard) = shard.filter(|shard| picture.map.shard(*shard).is_none()) {
-        return Err(Failure::usage(format!("there is no shard {shard}"))
-            .next("coracle shard ls shows which there are"));
+        return Err(Failure::usage(format!("shard {shard} does not exist"))
+            .next("coracle shard ls lists the shards"));
     }
     let places = replicas.places.iter().filter(|place| shard.is_none_or(|id| place.shard == id));
     let views: Vec<ReplicaView> = places.map(|place| view(place, &picture)).collect();
@@ -196,8 +196,8 @@ async fn check_zone(client: &Client, zone: &str) -> Result<(), Failure> {
     }
     let zones: Vec<&str> = zones.into_iter().filter(|zone| !zone.is_empty()).collect();
     let what = match zones.as_slice() {
-        [] => format!("no node is in zone {zone}, or in any"),
-        zones => format!("no node is in zone {zone}; there are {}", zones.join(", ")),
+        [] => format!("no node is in zone {zone}; no zones are configured"),
+        zones => format!("no node is in zone {zone}; known zones: {}", zones.join(", ")),
     };
     Err(Failure::usage(what)
         .next(format!("start a node there first: coracle server --zone {zone}")))
@@ -241,7 +241,8 @@ async fn set(
         let (made, removed) = (view.made.len(), view.removed.len());
         let will = if dry_run { "would be" } else { "will be" };
         let mut lines = vec![format!(
-            "{learners} read replicas per shard in {place}: {made} {will} made, {removed} removed"
+            "{learners} read replicas per shard in {place}: {made} {will} created, {removed} \
+             removed"
         )];
         let name = |sign: char, change: &ChangeView| {
             format!("{sign} shard {} on n{}", change.shard, change.node)
@@ -279,9 +280,9 @@ async fn wait_for(
             Err(failure) => return Err(failure),
         };
         if until.is_some_and(|until| Instant::now() >= until) {
-            let what = format!("the read replicas are not all there: {left}");
+            let what = format!("the read replica change has not finished: {left}");
             return Err(Failure::new(Exit::Unhealthy, what)
-                .next("the cluster goes on by itself; coracle replica ls shows how far it is"));
+                .next("it continues in the background; coracle replica ls shows the progress"));
         }
         progress.update(|| format!("read replicas: {left}"));
         tokio::time::sleep(LOOK_INTERVAL).await;
@@ -290,7 +291,7 @@ async fn wait_for(
 
 async fn still_to_do(client: &Client, zone: &str, learners: u32) -> Result<String, Failure> {
     let planned = client.admin().set_read_replicas(zone, learners, true).await;
-    let planned = planned.map_err(|error| Failure::call("look at the read replicas", &error))?;
+    let planned = planned.map_err(|error| Failure::call("check the read replicas", &error))?;
     let (picture, replicas) = look(client).await?;
     // Future voters are added by operations, not by this setting.
     let joining = replicas.places.iter().filter(|place| place.joining && !place.becomes_voter);
@@ -298,7 +299,7 @@ async fn still_to_do(client: &Client, zone: &str, learners: u32) -> Result<Strin
     let leaving =
         groups.filter(|group| !replicas.places.iter().any(|place| place.replica == group.replica));
     let counts = [
-        (planned.made.len(), "to be made"),
+        (planned.made.len(), "to be created"),
         (joining.count(), "joining"),
         (planned.removed.len() + leaving.count(), "to be removed"),
     ];

@@ -102,9 +102,11 @@ async fn where_to(client: &Client, target: &Target, asked: &Split) -> Result<Spl
     if let Some((key, keyspace)) = &asked.key {
         let keyspace = keyspace_name(target, keyspace.as_deref());
         let position = client.admin().position(&keyspace, key.as_bytes()).await;
-        let position = position.map_err(|error| Failure::call("find the key's place", &error))?;
+        let position =
+            position.map_err(|error| Failure::call("find the key's position", &error))?;
         let unknown = || {
-            Failure::failed(format!("there is no keyspace {keyspace}")).next("coracle keyspace ls")
+            Failure::failed(format!("keyspace {keyspace} does not exist"))
+                .next("coracle keyspace ls")
         };
         return position.map(SplitAt::Position).ok_or_else(unknown);
     }

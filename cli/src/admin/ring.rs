@@ -158,9 +158,9 @@ fn circle(ring: &Ring<'_>, width: usize) -> Vec<String> {
         format!("{} shards", arcs.len()),
         format!("map epoch {}", ring.map.epoch),
         match moving {
-            0 => "nothing moves".to_owned(),
-            1 => "1 replica moves".to_owned(),
-            many => format!("{many} replicas move"),
+            0 => "no moves".to_owned(),
+            1 => "1 replica moving".to_owned(),
+            many => format!("{many} replicas moving"),
         },
     ];
     for (line, text) in words.iter().enumerate() {
@@ -183,7 +183,7 @@ fn legend(ring: &Ring<'_>, width: usize) -> Vec<String> {
             (true, NodeState::Active) => String::new(),
             (true, state) => format!(", {state}"),
             (false, state) if state.has_left() => format!(", {state}"),
-            (false, _) => ", does not answer".to_owned(),
+            (false, _) => ", unreachable".to_owned(),
         };
         format!("{} n{}{zone} leads {led}{state}", letter(ring.map, node.id), node.id)
     };
@@ -237,7 +237,7 @@ fn table(ring: &Ring<'_>, width: usize) -> Vec<String> {
             }
         });
     }
-    let marks = ["L leads", "v votes", "r reads", "+ comes", "- goes", "! does not answer"];
+    let marks = ["L leads", "v votes", "r reads", "+ joining", "- leaving", "! unreachable"];
     lines.push(String::new());
     lines.extend(flow(&marks.map(str::to_owned), width));
     lines
@@ -269,14 +269,14 @@ fn moves(map: &ClusterMap) -> Vec<String> {
             });
             let what = match (from, replica.becomes_voter) {
                 (Some(from), _) => format!("n{from} -> n{}", replica.node),
-                (None, true) => format!("a voter comes to n{}", replica.node),
-                (None, false) => format!("a read replica comes to n{}", replica.node),
+                (None, true) => format!("new voter on n{}", replica.node),
+                (None, false) => format!("new read replica on n{}", replica.node),
             };
-            let far = if replica.joining { "copying" } else { "about to vote" };
+            let far = if replica.joining { "copying" } else { "promoting" };
             lines.push(format!("shard {}: {what}, {far}", shard.id));
         }
         for replica in shard.replicas.iter().filter(|replica| replica.goes) {
-            lines.push(format!("shard {}: the voter on n{} goes", shard.id, replica.node));
+            lines.push(format!("shard {}: removing the voter on n{}", shard.id, replica.node));
         }
     }
     lines

@@ -141,7 +141,7 @@ async fn show(shard: ShardId, global: &Global, output: &Output) -> Result<(), Fa
             true => "the meta group, no arc".to_owned(),
             false => format!("{start} up to {end}"),
         };
-        let joint = if *joint { ", between two sets of voters" } else { "" };
+        let joint = if *joint { ", joint configuration" } else { "" };
         format!(
             "shard {id}: {arc}\nleader {leader}, term {term}, epoch {epoch}, {}{joint}\n\n{}",
             bytes(*state_bytes),
@@ -176,7 +176,7 @@ async fn of_key(
     let keyspace = keyspace_name(&target, addressing.keyspace.as_deref());
     let key = decode(addressing, "KEY", key)?;
     if key.is_empty() {
-        return Err(Failure::usage("KEY is empty: a key has at least 1 byte"));
+        return Err(Failure::usage("KEY is empty: a key needs at least 1 byte"));
     }
     let position = client.admin().position(&keyspace, &key).await;
     let position = position.map_err(|error| Failure::call("find the key's shard", &error))?;
@@ -298,11 +298,11 @@ async fn transfer(
     output: &Output,
 ) -> Result<(), Failure> {
     let (_, client) = client(global).await?;
-    let what = format!("hand over the leadership of shard {shard}");
+    let what = format!("transfer the leadership of shard {shard}");
     let leader = client.admin().transfer_leader(shard, to).await;
     let leader = leader.map_err(|error| Failure::call(what, &error))?;
     let view = TransferView { shard: shard.0, leader: leader.0 };
-    output.item("LeaderTransfer", &view, || format!("n{leader} leads shard {shard} now"))
+    output.item("LeaderTransfer", &view, || format!("n{leader} now leads shard {shard}"))
 }
 
 fn views(picture: &Picture) -> Vec<ShardView> {

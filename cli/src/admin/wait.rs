@@ -67,7 +67,7 @@ pub async fn until<T>(
         };
         if ends.is_some_and(|ends| Instant::now() >= ends) {
             let what = format!("{} is not done yet: {text}", words.what);
-            let next = format!("the cluster goes on by itself; {}", words.back);
+            let next = format!("it continues in the background; {}", words.back);
             return Err(Failure::new(Exit::Unhealthy, what).next(next));
         }
         progress.update(|| format!("{}: {text}", words.what));
@@ -79,7 +79,7 @@ pub async fn until<T>(
 }
 
 fn detached(words: &Words) -> Failure {
-    let what = format!("detached: {} goes on by itself", words.what);
+    let what = format!("detached: {} continues in the background", words.what);
     Failure::new(Exit::Interrupted, what).next(words.back.clone())
 }
 
@@ -95,7 +95,8 @@ pub async fn operation(
     let words = Words {
         what: format!("operation {id}"),
         back: format!(
-            "coracle operation watch {id} comes back to it, coracle operation cancel {id} ends it"
+            "follow it with coracle operation watch {id}, or stop it with coracle operation \
+             cancel {id}"
         ),
     };
     let admin = client.admin();
@@ -103,10 +104,10 @@ pub async fn operation(
     let ended = until(&words, global, output, async || {
         let found = admin.operation(id).await;
         let found = found
-            .map_err(|error| Failure::call(format!("look at operation {id}"), &error))?
+            .map_err(|error| Failure::call(format!("query operation {id}"), &error))?
             .ok_or_else(|| {
                 Failure::failed(format!("there is no operation {id}"))
-                    .next("coracle operation ls shows those that are remembered")
+                    .next("coracle operation ls lists recent operations")
             })?;
         if last.as_ref() != Some(&found) {
             seen(&found)?;
@@ -126,7 +127,7 @@ pub async fn operation(
                 message => format!(": {message}"),
             };
             let failure = Failure::failed(format!("operation {id} is {state}{because}"));
-            Err(failure.next("what was done stands: coracle rebalance plan shows what is left"))
+            Err(failure.next("completed moves are kept; coracle rebalance plan shows the rest"))
         }
     }
 }
@@ -157,7 +158,7 @@ mod tests {
         let found = until(&words, &global, &output, async || {
             looks += 1;
             match looks {
-                1 => Err(Failure::new(Exit::Unreachable, "nobody answers")),
+                1 => Err(Failure::new(Exit::Unreachable, "no node responds")),
                 2 => Ok(Look::NotYet("half".to_owned())),
                 _ => Ok(Look::Done(looks)),
             }

@@ -22,8 +22,9 @@ pub enum Node {
         watch: bool,
     },
     /// Add a running node that is not yet in a cluster
-    #[command(after_help = "Example:\n  coracle node add n6:7500\n\n\
-        A node that is started with --join does not need this: it joins by itself.")]
+    #[command(after_help = "Example:\n  \
+         coracle node add n6:7500\n\nNot needed for a node started with --join, which joins \
+         automatically.")]
     Add {
         /// Peer address of the node (its --peer-listen), as host:port
         #[arg(value_name = "ADDR")]
@@ -31,10 +32,9 @@ pub enum Node {
     },
     /// Transfer all leaderships off a node and give it no new ones
     #[command(after_help = "Examples:\n  \
-        coracle node drain n3 --wait\n  \
-        coracle node undrain n3\n\n\
-        It goes on voting and serving reads. Before a planned stop nothing of this is needed: a\n\
-        server drains by itself on SIGTERM.")]
+         coracle node drain n3 --wait\n  \
+         coracle node undrain n3\n\nThe node keeps voting and serving reads. Not needed \
+         before a planned stop: a server drains\nautomatically on SIGTERM.")]
     Drain {
         /// Node id, such as n3
         #[arg(value_parser = parse_node)]
@@ -52,9 +52,9 @@ pub enum Node {
     },
     /// Set a node's share of replicas
     #[command(after_help = "Examples:\n  \
-        coracle node weight n3 0.5\n  \
-        coracle node weight n3 1\n\n\
-        With automatic balancing on, replicas move at once; else by the next plan.")]
+         coracle node weight n3 0.5\n  \
+         coracle node weight n3 1\n\nWith automatic balancing on, replicas move immediately; \
+         otherwise with the next plan.")]
     Weight {
         /// Node id, such as n3
         #[arg(value_parser = parse_node)]
@@ -65,9 +65,9 @@ pub enum Node {
     },
     /// Move all replicas off a node so that it can be removed
     #[command(after_help = "Examples:\n  \
-        coracle node decommission n3 --dry-run\n  \
-        coracle node decommission n3 --wait\n\n\
-        Nothing is lost or unavailable meanwhile. coracle node undrain n3 takes it back.")]
+         coracle node decommission n3 --dry-run\n  \
+         coracle node decommission n3 --wait\n\nAll data stays available meanwhile. To \
+         cancel: coracle node undrain n3")]
     Decommission {
         /// Node id, such as n3
         #[arg(value_parser = parse_node)]
@@ -81,10 +81,10 @@ pub enum Node {
     },
     /// Mark a down node as permanently lost and rebuild its replicas elsewhere
     #[command(after_help = "Examples:\n  \
-        coracle node gone n3\n  \
-        coracle node gone n3 --yes-i-mean prod --wait\n\n\
-        It is never let in again, and what only it held is lost. Asks for the cluster's name: that of\n\
-        the context, or the cluster's id. Of a node that may come back: wait, or start it again.")]
+         coracle node gone n3\n  \
+         coracle node gone n3 --yes-i-mean prod --wait\n\nThe node can never rejoin, and \
+         data stored only there is lost. Asks you to confirm with the\ncontext name or the \
+         cluster id. If the node may come back, wait or restart it instead.")]
     Gone {
         /// Node id, such as n3
         #[arg(value_parser = parse_node)]
@@ -112,9 +112,9 @@ pub enum Shard {
     },
     /// Show which shard holds a key, and on which nodes; the key need not exist
     #[command(after_help = "Examples:\n  \
-        coracle shard of user/42\n  \
-        coracle shard of 7/state --keyspace orders -o json\n\n\
-        The keyspace's entity rule says which part of a key decides its shard.")]
+         coracle shard of user/42\n  \
+         coracle shard of 7/state --keyspace orders -o json\n\nThe keyspace's entity rule \
+         selects which part of a key determines its shard.")]
     Of {
         /// Key to locate
         key: String,
@@ -188,9 +188,9 @@ pub enum Shard {
     },
     /// Merge two adjacent shards, first moving the right shard's replicas to the left shard's nodes
     #[command(after_help = "Examples:\n  \
-        coracle shard merge 7 8 --dry-run\n  \
-        coracle shard merge 7 8 --wait\n\n\
-        The right one serves nothing for half a second at most; clients wait that long.")]
+         coracle shard merge 7 8 --dry-run\n  \
+         coracle shard merge 7 8 --wait\n\nRequests to the right shard pause for at most \
+         half a second.")]
     Merge {
         /// Left shard, which remains
         #[arg(value_parser = parse_shard)]
@@ -287,10 +287,10 @@ pub enum Rebalance {
     },
     /// Apply a plan from a file, or create, show and apply a new one
     #[command(after_help = "Examples:\n  \
-        coracle rebalance apply\n  \
-        coracle rebalance apply plan.json --yes --wait\n  \
-        coracle rebalance plan -o json | coracle rebalance apply - --yes\n\n\
-        A plan holds for the map that it was made for. When that has changed: exit code 8.")]
+         coracle rebalance apply\n  \
+         coracle rebalance apply plan.json --yes --wait\n  \
+         coracle rebalance plan -o json | coracle rebalance apply - --yes\n\nExits with code \
+         8 if the shard map has changed since the plan was created.")]
     Apply(Apply),
     /// Show the balancer's state, reasons for stalls, and operations in progress
     Status,
@@ -304,11 +304,10 @@ pub enum Rebalance {
     #[command(after_help = "Example:\n  coracle rebalance cancel 7")]
     Cancel(Which),
     /// Revert all moves of an operation
-    #[command(
-        after_help = "Examples:\n  coracle rebalance undo\n  coracle rebalance undo 7 --wait\n\n\
-        Turns automatic balancing off, or it would make the same moves again.\n\
-        coracle rebalance auto on turns it on again."
-    )]
+    #[command(after_help = "Examples:\n  \
+             coracle rebalance undo\n  \
+             coracle rebalance undo 7 --wait\n\nTurns automatic balancing off so that it \
+             does not repeat the moves.\nTo enable it again: coracle rebalance auto on")]
     Undo {
         /// The operation to undo.
         #[command(flatten)]
@@ -319,8 +318,7 @@ pub enum Rebalance {
     },
     /// Turn automatic balancing on or off
     #[command(after_help = "Example:\n  \
-        coracle rebalance auto off\n\n\
-        Replicas of lost nodes are replaced in any case.")]
+         coracle rebalance auto off\n\nReplicas of lost nodes are replaced either way.")]
     Auto {
         /// New state
         switch: Switch,
@@ -418,12 +416,12 @@ fn parse_position(text: &str) -> Result<u64, String> {
     let digits = text.strip_prefix("0x").unwrap_or(text);
     let is_hex = digits.len() <= 16 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
     let position = u64::from_str_radix(digits, 16).ok().filter(|_| is_hex);
-    position.ok_or_else(|| format!("{text:?} is no position: write up to 16 hex digits"))
+    position.ok_or_else(|| format!("invalid position {text:?}: use up to 16 hex digits"))
 }
 
 /// Parses a size: `64GiB`, `500MiB`, `1048576`.
 fn parse_size(text: &str) -> Result<u64, String> {
-    let wrong = || format!("{text:?} is no size: write 64GiB, 500MiB or a number of bytes");
+    let wrong = || format!("invalid size {text:?}: use 64GiB, 500MiB or a number of bytes");
     let at = text.find(|digit: char| !digit.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(at);
     let shift = match unit.trim() {
@@ -441,13 +439,13 @@ fn parse_size(text: &str) -> Result<u64, String> {
 /// Parses a percentage (`5%`, `12.5`) into thousandths.
 fn parse_percent(text: &str) -> Result<u32, String> {
     let number = text.trim_end_matches('%').trim_end();
-    thousandths(number, 10.0).ok_or_else(|| format!("{text:?} is no percentage: write 5% or 12.5%"))
+    thousandths(number, 10.0).ok_or_else(|| format!("invalid percentage {text:?}: use 5% or 12.5%"))
 }
 
 /// Parses a weight (`0.5`) into thousandths.
 fn parse_weight(text: &str) -> Result<u32, String> {
     let weight = thousandths(text, 1_000.0).filter(|weight| (1..=0xffff).contains(weight));
-    weight.ok_or_else(|| format!("{text:?} is no weight: write a number between 0.001 and 65.535"))
+    weight.ok_or_else(|| format!("invalid weight {text:?}: use a number between 0.001 and 65.535"))
 }
 
 fn thousandths(text: &str, by: f64) -> Option<u32> {
@@ -456,12 +454,12 @@ fn thousandths(text: &str, by: f64) -> Option<u32> {
 }
 
 fn parse_node_weight(text: &str) -> Result<(NodeId, u32), String> {
-    let (node, weight) = text.split_once('=').ok_or("write it as n3=0.5")?;
+    let (node, weight) = text.split_once('=').ok_or("expected NODE=WEIGHT, such as n3=0.5")?;
     Ok((parse_node(node)?, parse_weight(weight)?))
 }
 
 /// Parses an operation id, such as `7`.
 pub fn parse_operation(text: &str) -> Result<OperationId, String> {
     let number = text.parse().ok().filter(|id| *id > 0);
-    number.map(OperationId).ok_or_else(|| format!("{text:?} is no operation: write its number"))
+    number.map(OperationId).ok_or_else(|| format!("invalid operation {text:?}: use its numeric id"))
 }

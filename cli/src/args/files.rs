@@ -51,9 +51,9 @@ pub struct Table {
 
 fn parse_column(text: &str) -> Result<Column, String> {
     match text.parse() {
-        Ok(0) => Err("columns are counted from 1".to_owned()),
+        Ok(0) => Err("column numbers start at 1".to_owned()),
         Ok(number) => Ok(Column::Number(number)),
-        Err(_) if text.trim().is_empty() => Err("a column has a name or a number".to_owned()),
+        Err(_) if text.trim().is_empty() => Err("expected a column name or number".to_owned()),
         Err(_) => Ok(Column::Name(text.to_owned())),
     }
 }
@@ -62,7 +62,7 @@ fn parse_delimiter(text: &str) -> Result<u8, String> {
     match text.as_bytes() {
         b"\\t" => Ok(b'\t'),
         [byte] if byte.is_ascii_punctuation() && *byte != b'"' || *byte == b'\t' => Ok(*byte),
-        _ => Err("it is one character, such as , or ; or \\t".to_owned()),
+        _ => Err("expected one character, such as , or ; or \\t".to_owned()),
     }
 }
 

@@ -45,7 +45,7 @@ fn nodes_shards_and_rules() {
 #[test]
 fn what_people_type_from_habit_is_understood() {
     let parse = |args: &[&str]| Cli::try_parse_from([&["coracle"], args].concat());
-    let command = |args: &[&str]| parse(args).expect("it is understood").command;
+    let command = |args: &[&str]| parse(args).expect("valid arguments").command;
     assert!(matches!(command(&["set", "a", "b"]), Command::Put(_)));
     assert!(matches!(command(&["del", "a"]), Command::Delete(_)));
     assert!(matches!(command(&["health"]), Command::Status { watch: false }));
@@ -57,8 +57,8 @@ fn what_people_type_from_habit_is_understood() {
     assert_eq!(by(&["increment", "a"]), 1);
     assert_eq!(by(&["incr", "a", "-5"]), -5);
     for wrong in ["1.5", "x", "9223372036854775808"] {
-        let error = parse(&["increment", "a", wrong]).expect_err("no whole number").to_string();
+        let error = parse(&["increment", "a", wrong]).expect_err("not an integer").to_string();
         assert!(error.contains("write 5 or -5"), "{error}");
     }
-    assert!(parse(&["get"]).is_err(), "no key at all");
+    assert!(parse(&["get"]).is_err(), "get requires a key");
 }

@@ -23,20 +23,22 @@ fn tip(kind: ErrorKind, usage: &str, wrong: &str) -> Option<String> {
     let is = |command: &str| usage.contains(&format!("coracle {command} "));
     Some(match (kind, wrong) {
         (ErrorKind::UnknownArgument, "--entity") if is("keyspace set") => {
-            "an entity rule cannot be changed: make another keyspace, and copy the keys (docs/keys.md)".to_owned()
+            "an entity rule cannot be changed: create another keyspace and copy the keys \
+             (docs/keys.md)"
+                .to_owned()
         }
         (ErrorKind::UnknownArgument, _) if wrong.starts_with('-') => return None,
         (ErrorKind::UnknownArgument, _) if is("put") => {
-            "what has blanks stands in quotes: coracle put hello 'big world'".to_owned()
+            "quote arguments that contain spaces: coracle put hello 'big world'".to_owned()
         }
         (ErrorKind::UnknownArgument, _) if is("scan") => {
-            format!("keys that begin with it: coracle scan --prefix {wrong}")
+            format!("to scan by prefix: coracle scan --prefix {wrong}")
         }
         (ErrorKind::InvalidSubcommand, "keys" | "ls" | "list") if is("[OPTIONS]") => {
-            "coracle scan --keys-only lists keys, coracle keyspace ls keyspaces".to_owned()
+            "coracle scan --keys-only lists keys, coracle keyspace ls lists keyspaces".to_owned()
         }
         (ErrorKind::InvalidSubcommand, "exists" | "ttl") if is("[OPTIONS]") => {
-            "coracle get KEY -o json shows whether it exists, and when it expires".to_owned()
+            "coracle get KEY -o json shows whether a key exists and when it expires".to_owned()
         }
         _ => return None,
     })
@@ -50,7 +52,7 @@ mod tests {
     #[test]
     fn what_was_meant_is_said() {
         for (line, meant) in [
-            ("put greeting hello world", "stands in quotes"),
+            ("put greeting hello world", "quote arguments"),
             ("scan user/", "--prefix user/"),
             ("keyspace set orders --entity delimiter:/", "cannot be changed"),
             ("keys", "coracle scan --keys-only"),
@@ -71,6 +73,6 @@ mod tests {
 
     fn refused(line: &str) -> String {
         let words = ["coracle"].into_iter().chain(line.split(' '));
-        add(command().try_get_matches_from(words).expect_err("it is refused")).to_string()
+        add(command().try_get_matches_from(words).expect_err("invalid arguments")).to_string()
     }
 }

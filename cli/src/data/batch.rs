@@ -70,9 +70,9 @@ pub async fn batch(batch: Batch, global: &Global, output: &Output) -> Result<(),
         let failure = Failure::call("apply the batch", &error);
         match error.kind() {
             ErrorKind::CrossEntity => failure.next(
-                "batch only keys that share their entity; with the rule `whole` no two keys do. \
-                 coracle keyspace ls shows the rule, and coracle keyspace create NAME --entity delimiter:/ \
-                 makes a keyspace with another",
+                "all keys of a batch must have the same entity; with the rule `whole` no two \
+                 keys do. coracle keyspace ls shows the rule. For another rule: coracle \
+                 keyspace create NAME --entity delimiter:/",
             ),
             _ => failure,
         }
@@ -89,12 +89,12 @@ fn standard_input() -> Result<String, Failure> {
     read.map_err(|error| Failure::io("read", "standard input", &error))?;
     if bytes.len() as u64 > INPUT_BYTES_MAX {
         return Err(Failure::usage("standard input is too long for a batch")
-            .next("coracle import writes any number of records, though not all or none"));
+            .next("coracle import writes any number of records, but not atomically"));
     }
     String::from_utf8(bytes).map_err(|error| {
         let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
         let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
-        Failure::usage(format!("standard input, line {line}: this is not UTF-8"))
+        Failure::usage(format!("standard input, line {line}: invalid UTF-8"))
             .next("write keys and values with --encoding hex, base64 or escape")
     })
 }
@@ -109,7 +109,7 @@ fn from_lines(text: &str, encoding: Encoding) -> Result<Vec<Change>, Failure> {
     });
     let changes: Vec<Change> = changes.collect::<Result<_, _>>()?;
     if changes.is_empty() {
-        let what = format!("standard input has no operation: write {FORMS} on a line");
+        let what = format!("no operations on standard input: expected one per line, {FORMS}");
         return Err(Failure::usage(what));
     }
     Ok(changes)
@@ -134,8 +134,8 @@ fn words(text: &str) -> Result<Vec<Word<'_>>, String> {
             let (word, behind) = rest[1..].split_once(first).ok_or_else(unclosed)?;
             if behind.starts_with(|next: char| !next.is_whitespace()) {
                 return Err(format!(
-                    "{behind:?} stands directly behind a closing {first}: put a blank between \
-                     them, or the other quotes around the whole"
+                    "unexpected {behind:?} after a closing {first}: add a space, or enclose \
+                     the whole argument in the other kind of quotes"
                 ));
             }
             (word, behind)
@@ -180,7 +180,7 @@ impl<'a> Flags<'a> {
             "--ttl" => {
                 let ttl = parse_duration(value()?)?;
                 if ttl.is_zero() {
-                    return Err("--ttl is zero: leave it out to keep the key for ever".to_owned());
+                    return Err("--ttl is zero: omit it for a key that never expires".to_owned());
                 }
                 self.ttl = Some(ttl);
                 return Ok(());
@@ -194,14 +194,14 @@ impl<'a> Flags<'a> {
             "--if-value" => Condition::Value(value()?),
             _ => {
                 return Err(format!(
-                    "unknown flag {flag:?}: there are --ttl, --if-absent, --if-version and \
-                     --if-value; a key or value that begins with -- stands in quotes"
+                    "unknown flag {flag:?}: expected --ttl, --if-absent, --if-version or \
+                     --if-value; quote keys and values that start with --"
                 ));
             }
         };
         match self.condition.replace(condition) {
             None => Ok(()),
-            Some(_) => Err("an operation has one condition at most".to_owned()),
+            Some(_) => Err("an operation accepts at most one condition".to_owned()),
         }
     }
 }
@@ -241,14 +241,14 @@ fn change(text: &str, encoding: Encoding) -> Result<Change, String> {
         }
         _ => {
             return Err(format!(
-                "{:?} is not an operation: write {FORMS}; what has blanks stands in quotes",
+                "{:?} is not an operation: expected {FORMS}; put arguments with spaces in quotes",
                 text.trim()
             ));
         }
     };
     if let Some(ttl) = flags.ttl {
         if verb != "put" {
-            return Err("--ttl goes with put".to_owned());
+            return Err("--ttl only applies to put".to_owned());
         }
         operation = operation.ttl(ttl);
     }
@@ -299,13 +299,13 @@ fn refused(changes: &[Change], outcome: &BatchOutcome) -> Failure {
     let failed = failed.map(|(at, (change, result))| {
         let current = match &result.current {
             Some(entry) => format!("its version is {}", entry.version),
-            None => "it is absent".to_owned(),
+            None => "it does not exist".to_owned(),
         };
         let key = encoding::escape(&change.key);
         format!("operation {}, {} \"{key}\": {current}", at + 1, change.verb)
     });
     let failed: Vec<String> = failed.collect();
-    let what = format!("nothing was changed: a condition does not hold ({})", failed.join("; "));
+    let what = format!("nothing was changed: a condition failed ({})", failed.join("; "));
     Failure::new(Exit::Precondition, what).next("coracle get KEY -o json shows a key")
 }
 
@@ -344,8 +344,8 @@ mod tests {
             ("put a b --ttl 5", "30s"),
             ("put a b --ttl 0s", "zero"),
             ("put a b --if-version x", "not a version"),
-            ("delete a --ttl 5s", "--ttl goes with put"),
-            ("increment a 1.5", "whole number"),
+            ("delete a --ttl 5s", "--ttl only applies to put"),
+            ("increment a 1.5", "64-bit integer"),
             ("check a", "--if-version"),
         ] {
             let failure = from_lines(&format!("put a b\r\n\n{line}\n"), Encoding::Utf8);
@@ -365,7 +365,7 @@ mod tests {
         let apply = async |text| {
             let changes = read(text);
             let operations = changes.iter().map(|change| change.operation.clone());
-            let outcome = orders.batch(operations).await.expect("it is judged");
+            let outcome = orders.batch(operations).await.expect("the batch is evaluated");
             (changes, outcome)
         };
         let first =
@@ -378,8 +378,8 @@ mod tests {
         let second =
             "incr 7/events\nput 7/state \"--if-absent\" --if-value 'to pay'\ncheck 7/x --if-absent";
         assert!(apply(second).await.1.applied.is_some());
-        let state = orders.get("7/state").await.expect("it answers").expect("it was written");
-        assert_eq!(state.value, "--if-absent", "in quotes it is no flag");
+        let state = orders.get("7/state").await.expect("get succeeds").expect("the key exists");
+        assert_eq!(state.value, "--if-absent", "a quoted token is not a flag");
 
         let third = format!("del 7/events\nput 7/state new --if-version {version}");
         let (changes, outcome) = apply(&third).await;
@@ -387,7 +387,7 @@ mod tests {
         let named = format!("operation 2, put \"7/state\": its version is {}", state.version);
         assert!(failure.what.contains(&named), "{}", failure.what);
         assert_eq!(failure.exit, Exit::Precondition);
-        let events = orders.get("7/events").await.expect("it answers").expect("it is still there");
+        let events = orders.get("7/events").await.expect("get succeeds").expect("the key exists");
         assert_eq!(events.value, "42");
     }
 }

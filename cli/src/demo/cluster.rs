@@ -108,7 +108,7 @@ impl Cluster {
             None => {
                 let scratch = tempfile::Builder::new().prefix("coracle-demo-").tempdir();
                 let scratch = scratch.map_err(|error| {
-                    Failure::io("make a directory in", std::env::temp_dir(), &error)
+                    Failure::io("create a directory in", std::env::temp_dir(), &error)
                 })?;
                 (scratch.path().to_owned(), Some(scratch))
             }
@@ -126,7 +126,7 @@ impl Cluster {
             .seeds(ports.iter().map(|ports| ports.client.to_string()))
             .name("coracle-demo")
             .connect_lazy()
-            .map_err(|error| Failure::call("make a client", &error))?;
+            .map_err(|error| Failure::call("create a client", &error))?;
         let keep = plan.data_dir.is_some();
         Ok(Cluster { nodes: nodes.collect(), client, keep, is_preferred, scratch })
     }
@@ -178,7 +178,7 @@ impl Cluster {
             let nodes = self.nodes.len() as u32;
             let init = Init { nodes, shards: SHARDS, replicas: 3.min(nodes) };
             let made = self.client.admin().init(init).await;
-            made.map_err(|error| self.explained("make the cluster", &error))?;
+            made.map_err(|error| self.explained("initialize the cluster", &error))?;
         }
         self.wait_led(deadline).await?;
         for at in 0..self.nodes.len() {
@@ -192,7 +192,7 @@ impl Cluster {
     pub fn find(&self, id: NodeId) -> Result<usize, Failure> {
         self.nodes.iter().position(|node| node.id == id).ok_or_else(|| {
             let names: Vec<String> = self.nodes.iter().map(Node::name).collect();
-            Failure::usage(format!("there is no n{id}: {}", names.join(", ")))
+            Failure::usage(format!("unknown node n{id}; the nodes are {}", names.join(", ")))
         })
     }
 
@@ -235,7 +235,7 @@ impl Cluster {
         let others = self.nodes.iter().map(|node| node.id).filter(|id| *id != node.id);
         let cut_from: Vec<NodeId> = others.collect();
         let cut = self.client.admin().inject_fault(&node.address(), &cut_from).await;
-        cut.map_err(|error| Failure::call(format!("cut off {}", node.name()), &error))
+        cut.map_err(|error| Failure::call(format!("isolate {}", node.name()), &error))
     }
 
     /// Heals all partitions.
@@ -276,7 +276,7 @@ impl Cluster {
             if caught_up {
                 return Ok(());
             }
-            let what = || format!("{} has not caught up in time", self.nodes[at].name());
+            let what = || format!("{} did not catch up in time", self.nodes[at].name());
             self.pause(deadline, what).await?;
         }
     }
@@ -316,12 +316,13 @@ impl Cluster {
                 return Ok(status);
             }
             if let Some(why) = node.process.ended() {
-                let text = format!("a node does not start ({}): {why}", node.address());
+                let text = format!("node {} failed to start: {why}", node.address());
                 return Err(Failure::failed(text));
             }
             let address = node.address();
             let log = node.process.plan().log();
-            let what = || format!("no answer from {address} in time; its log: {}", log.display());
+            let what =
+                || format!("{address} did not respond in time; see its log: {}", log.display());
             self.pause(deadline, what).await?;
         }
     }
@@ -337,7 +338,7 @@ impl Cluster {
                     return Ok(());
                 }
             }
-            self.pause(deadline, || "not every shard has found a leader in time".to_owned())
+            self.pause(deadline, || "some shards did not elect a leader in time".to_owned())
                 .await?;
         }
     }
@@ -387,7 +388,9 @@ fn kept_dir(dir: &Path, nodes: usize) -> Result<PathBuf, Failure> {
     let found = (1..).take_while(|at| dir.join(format!("node{at}")).is_dir()).count();
     if found != 0 && found != nodes {
         let text = format!("{} holds a cluster of {found} nodes, not {nodes}", dir.display());
-        return Err(Failure::usage(text).next(format!("--nodes {found}, or another --data-dir")));
+        return Err(
+            Failure::usage(text).next(format!("pass --nodes {found} or another --data-dir"))
+        );
     }
     Ok(dir)
 }
@@ -436,7 +439,7 @@ mod tests {
         }
         assert!(Cluster::prepare(&plan(2, Some(dir.path().to_owned()))).is_ok());
         let Err(failure) = Cluster::prepare(&plan(3, Some(dir.path().to_owned()))) else {
-            panic!("two are three");
+            panic!("a directory of two nodes was accepted for three");
         };
         assert!(failure.what.contains("2 nodes"), "{failure:?}");
     }
@@ -448,7 +451,7 @@ mod tests {
         wrong.program = "/bin/false".into();
         let mut cluster = Cluster::prepare(&wrong).unwrap();
         let failure = cluster.start(|_, _| {}).await.unwrap_err();
-        assert!(failure.what.contains("it ended"), "{failure:?}");
+        assert!(failure.what.contains("process exited"), "{failure:?}");
         cluster.stop().await;
     }
 }

@@ -68,7 +68,7 @@ impl Dataset {
             }
         }
         Dataset::read(Path::new(STATUS), STATUS.to_owned()).map_err(|failure| {
-            failure.next(format!("name a file of Debian control records with {OVERRIDE}"))
+            failure.next(format!("set {OVERRIDE} to a file of Debian control records"))
         })
     }
 

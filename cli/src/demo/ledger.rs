@@ -121,7 +121,7 @@ impl Ledger {
     /// Records the start of a key's next write.
     pub fn begin(&self, id: KeyId) -> Attempt {
         let mut state = self.state();
-        assert!(state.keys[id.0 as usize].unknown.is_none(), "a retired key is not written again");
+        assert!(state.keys[id.0 as usize].unknown.is_none(), "write to a retired key");
         let sequence = state.next_sequence.entry(id).or_insert(0);
         *sequence += 1;
         let sequence = *sequence;

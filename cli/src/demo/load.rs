@@ -66,7 +66,7 @@ impl Window {
             ok: 0,
             failed: 0,
             lost: 0,
-            latencies: latencies.expect("the bounds are constants that it takes"),
+            latencies: latencies.expect("the histogram bounds are valid constants"),
             last_failure: None,
         }
     }
@@ -271,7 +271,7 @@ fn loss(ledger: &Ledger, id: KeyId, entry: Option<&coracle_client::Entry>) -> St
             format!("is {text:?} at version {}", entry.version)
         }
     };
-    format!("{key}: write {} was acknowledged, the key {found}", expected.acknowledged)
+    format!("{key}: write {} was acknowledged, but the key {found}", expected.acknowledged)
 }
 
 #[cfg(test)]

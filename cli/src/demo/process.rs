@@ -83,7 +83,7 @@ impl NodeProcess {
 
     /// Spawns the process without waiting for it to serve.
     pub fn start(&mut self) -> Result<(), Failure> {
-        assert!(self.child.is_none(), "a node is started when it does not run");
+        assert!(self.child.is_none(), "the node is already running");
         let path = self.plan.log();
         let opened = || -> std::io::Result<[fs::File; 2]> {
             if let Some(dir) = path.parent() {
@@ -119,7 +119,7 @@ impl NodeProcess {
     pub fn ended(&mut self) -> Option<String> {
         let status = self.child.as_mut()?.try_wait().ok()??;
         self.child = None;
-        Some(format!("it ended ({status}); its log ends with:\n{}", self.log_tail()))
+        Some(format!("process exited ({status}); its log ends with:\n{}", self.log_tail()))
     }
 
     /// Sends SIGKILL without waiting. Follow with [`NodeProcess::reap`].

@@ -33,13 +33,11 @@ pub enum Command {
 }
 
 /// Help text for the interactive commands.
-pub const HELP: &str = "\
-k  kill -9 the node that leads the busiest shard   :kill n3
-r  restart what was killed                         :restart n3
-p  cut that node off from all others               :partition n3
-h  heal every partition                            :heal
-s  how the cluster is                              :status
-q  quit                                            (each followed by Enter)";
+pub const HELP: &str = "k  kill -9 the node that leads the busiest shard   :kill n3\nr  restart killed \
+     nodes                            :restart n3\np  isolate the busiest leader's \
+     node               :partition n3\nh  heal every partition                            \
+     :heal\ns  show cluster health                             :status\nq  \
+     quit                                            (each followed by Enter)";
 
 impl Command {
     /// Parses one line. Returns `None` if it is empty.
@@ -57,7 +55,7 @@ impl Command {
             "s" | "status" => Command::Status,
             "?" | "help" => Command::Help,
             "q" | "quit" => Command::Quit,
-            other => return Err(format!("{other:?}? Known are:\n{HELP}")),
+            other => return Err(format!("unknown command {other:?}. Commands:\n{HELP}")),
         };
         Ok(Some(command))
     }

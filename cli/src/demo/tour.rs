@@ -63,7 +63,7 @@ pub async fn run(
         ..Figures::default()
     };
 
-    screen.caption("Load: writers that note every acknowledgement, and read their own keys back");
+    screen.caption("Load: writers record every acknowledgement and read their own keys back");
     let ledger = Arc::new(Ledger::new(format!("{:08x}", rand::random::<u32>())));
     let keyspace = cluster.client().keyspace("default");
     let load = Load::start(vec![keyspace; WRITERS], ledger.clone(), rate);
@@ -80,7 +80,7 @@ pub async fn run(
     let all = failover.first_writes.len() == failover.led.len();
     figures.failover_last = failover.first_writes.values().max().copied().filter(|_| all);
 
-    screen.caption("Start it again, and wait until it has caught up");
+    screen.caption("Restart the node and wait until it has caught up");
     let restarted = Instant::now();
     cluster.restart(&[victim]).await?;
     cluster.wait_caught_up(victim, restarted + CATCH_UP_DEADLINE).await?;
@@ -106,7 +106,7 @@ pub async fn run(
     screen.line(figures.block().trim_end());
     match figures.shortcomings().is_empty() {
         true => Ok(()),
-        false => Err(Failure::new(Exit::Unhealthy, "the tour has not shown what it should")),
+        false => Err(Failure::new(Exit::Unhealthy, "the tour failed")),
     }
 }
 
@@ -120,7 +120,7 @@ async fn import(
     screen.caption("Import a real data set, one record per package");
     let writer = client(cluster, 0)?;
     let made = writer.admin().create_keyspace(NewKeyspace::new(KEYSPACE)).await;
-    made.map_err(|error| Failure::call("make the keyspace", &error))?;
+    made.map_err(|error| Failure::call("create the keyspace", &error))?;
     let plan = Plan {
         file: dataset.file.clone(),
         format: Some(RecordFormat::Packages),
@@ -134,7 +134,7 @@ async fn import(
     let started = Instant::now();
     let done = import_all(&plan, &writer.keyspace(KEYSPACE), output).await?;
     screen.event(&format!(
-        "{} records of {} imported through {} in {}",
+        "{} records from {} imported through {} in {}",
         count(done.records),
         dataset.origin,
         cluster.nodes()[0].name(),
@@ -144,7 +144,7 @@ async fn import(
     let started = Instant::now();
     let compared = dataset.compare(&client(cluster, other)?.keyspace(KEYSPACE)).await?;
     screen.event(&format!(
-        "{} read back through {} in {}, each the same byte for byte: {}",
+        "{} read back through {} in {}, all identical byte for byte: {}",
         count(compared.equal),
         cluster.nodes()[other].name(),
         duration(started.elapsed()),
@@ -160,7 +160,7 @@ fn client(cluster: &Cluster, at: usize) -> Result<Client, Failure> {
     builder
         .operation_timeout(crate::context::TIMEOUT_DEFAULT)
         .connect_lazy()
-        .map_err(|error| Failure::call("make a client", &error))
+        .map_err(|error| Failure::call("create a client", &error))
 }
 
 /// Returns the leader of the shard with the most writes, and all shards that it leads.
@@ -211,12 +211,12 @@ async fn watch_failover(watch: &mut Watch<'_>, ledger: &Ledger, screen: &Screen<
         ledger.failover().is_some_and(|failover| failover.first_writes.len() == failover.led.len())
     };
     watch.until(FAILOVER_DEADLINE, done).await;
-    let failover = ledger.failover().expect("the kill has begun it");
+    let failover = ledger.failover().expect("the kill started failover tracking");
     let (first, last) =
         (failover.first_writes.values().min(), failover.first_writes.values().max());
     if let (Some(first), Some(last)) = (first, last) {
         screen.event(&format!(
-            "first write after {:.2} s; {} of {} shards write again, the slowest after {:.2} s",
+            "first write after {:.2} s; {} of {} shards recovered, the slowest after {:.2} s",
             first.as_secs_f64(),
             failover.first_writes.len(),
             failover.led.len(),

@@ -52,19 +52,19 @@ impl Figures {
         expect(differ == 0, format!("{} records were not read back as written", count(differ)));
         expect(
             self.imported.equal >= RECORDS_MIN as u64,
-            format!("only {} records, at least {RECORDS_MIN} are wanted", self.imported.equal),
+            format!("only {} records, at least {RECORDS_MIN} are required", self.imported.equal),
         );
         expect(
             self.verified.acknowledged >= WRITES_MIN,
             format!(
-                "only {} acknowledged writes, at least {WRITES_MIN} are wanted",
+                "only {} acknowledged writes, at least {WRITES_MIN} are required",
                 self.verified.acknowledged
             ),
         );
         expect(self.in_flight_at_kill > 0, "no write was in flight at the kill".to_owned());
         expect(
             self.failover_last.is_some(),
-            "not every shard of the killed node took a write again".to_owned(),
+            "some shards of the killed node did not recover".to_owned(),
         );
         wrong
     }
@@ -138,7 +138,7 @@ mod tests {
             ("only 999 records", |figures| figures.imported.equal = 999),
             ("only 9999 acknowledged", |figures| figures.verified.acknowledged = 9_999),
             ("in flight", |figures| figures.in_flight_at_kill = 0),
-            ("took a write again", |figures| figures.failover_last = None),
+            ("did not recover", |figures| figures.failover_last = None),
             ("were lost", |figures| figures.lost_under_load = u64::from(u32::MAX)),
         ];
         for (what, spoil) in cases {

@@ -59,7 +59,7 @@ impl<R: BufRead> BufRead for Spool<R> {
         let new = &available[(self.written - self.offset) as usize..];
         self.file.write_all_at(new, self.written).map_err(|error| {
             let dir = std::env::temp_dir();
-            let why = format!("no room in {} to remember bad records: {error}", dir.display());
+            let why = format!("cannot spool input in {} for --skip-bad: {error}", dir.display());
             io::Error::new(error.kind(), why)
         })?;
         self.written += new.len() as u64;
@@ -152,7 +152,7 @@ impl BadRecords {
         goes_on: bool,
     ) -> Result<(), Failure> {
         if path.exists() && source.canonicalize().ok() == path.canonicalize().ok() {
-            return Err(Failure::usage("--bad-file names the file that is imported"));
+            return Err(Failure::usage("--bad-file must differ from the input file"));
         }
         let unwritable = |error: io::Error| Failure::io("write", path, &error);
         let mut options = OpenOptions::new();
@@ -183,13 +183,13 @@ impl BadRecords {
             let Some((file, path)) = made else {
                 let dirs = names.iter().map(|names| Path::new(".").join(&names.dir));
                 let dirs: Vec<String> = dirs.map(|dir| dir.display().to_string()).collect();
-                let what = format!("cannot keep bad records in {}", dirs.join(", or "));
-                return Err(Failure::failed(what).next("name a file for them: --bad-file FILE"));
+                let what = format!("cannot save bad records in {}", dirs.join(", or "));
+                return Err(Failure::failed(what).next("specify a file with --bad-file FILE"));
             };
             self.copy_header(&file).map_err(|error| Failure::io("write", &path, &error))?;
             self.to = To::File(file, path);
         }
-        let To::File(to, path) = &self.to else { unreachable!("it was made above") };
+        let To::File(to, path) = &self.to else { unreachable!("created above") };
         self.copy(bytes, to).map_err(|error| Failure::io("write", path, &error))
     }
 

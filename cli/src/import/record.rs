@@ -13,7 +13,8 @@ use crate::encoding::{Text, escape, unescape};
 use super::table::{self, BYTE_ORDER_MARK, Layout, Row};
 
 /// Hint for importing a TSV file that a spreadsheet wrote.
-const AS_SHEET: &str = "as a spreadsheet means it: --key-column 1 --value-column 2, and --skip-header where a header is above";
+const AS_SHEET: &str = "for a spreadsheet file use --key-column 1 --value-column 2, plus --skip-header if it \
+     has a header";
 
 /// Maximum record size. Fits a key and a 1 MiB value with every byte escaped as `\u0000`. A longer
 /// record is bad and is skipped without being buffered.
@@ -51,7 +52,8 @@ impl Lifetime {
     pub fn check(self, now_ms: u64) -> Result<(), String> {
         match self {
             Lifetime::UntilMs(ms) if ms < now_ms.saturating_sub(EXPIRED_MS_MAX) => Err(format!(
-                "it would have expired long ago: {ms} milliseconds since 1970; seconds need three more digits"
+                "the record would have expired long ago, at {ms} milliseconds since 1970; \
+                 multiply seconds by 1000"
             )),
             _ => Ok(()),
         }
@@ -206,7 +208,7 @@ impl<R: BufRead> Records<R> {
                 Line::TooLong => Err(too_long()),
                 Line::Whole if line <= self.layout.lines_before => continue,
                 Line::Whole if !row.take(&self.line) && !self.read_rest(&mut row)? => {
-                    Err("the quote that opens a field here has no end".to_owned())
+                    Err("unterminated quote in a field".to_owned())
                 }
                 Line::Whole if row.is_empty() => continue,
                 Line::Whole => row.fields().and_then(|fields| {
@@ -238,7 +240,7 @@ impl<R: BufRead> Records<R> {
             (None, None) => return Ok(None),
         };
         if is_sure && !is_certain {
-            return Err(format!("{what}; as it stands: --format tsv"));
+            return Err(format!("{what}; to import it unchanged use --format tsv"));
         }
         Ok((!std::mem::replace(&mut self.is_doubted, true)).then_some(what))
     }
@@ -340,12 +342,13 @@ struct NdjsonLine {
 fn ndjson(line: &[u8]) -> Result<Record, String> {
     if line.trim_ascii_start().starts_with(b"[") {
         return Err(
-            "a list, where each line is one record: jq -c '.[]' FILE | coracle import -".to_owned()
+            "found an array, expected one record per line: jq -c '.[]' FILE | coracle import -"
+                .to_owned(),
         );
     }
     if !line.trim_ascii_start().starts_with(b"{") {
         let begin = escape(&line[..line.len().min(20)]);
-        return Err(format!("not a record: it begins with {begin:?} in place of {{"));
+        return Err(format!("not a record: it starts with {begin:?} instead of {{"));
     }
     let parsed: NdjsonLine = serde_json::from_slice(line).map_err(|error| {
         let why = error.to_string();
@@ -353,7 +356,8 @@ fn ndjson(line: &[u8]) -> Result<Record, String> {
         let (why, column) = why.split_once(" at line 1 column ").unwrap_or((&why, "0"));
         match error.classify() {
             Category::Eof => format!(
-                "not a record: {why}. Each stands on one line: jq -c . FILE | coracle import -"
+                "not a record: {why}. Each record must be on one line: jq -c . FILE | \
+                 coracle import -"
             ),
             _ => format!("not a record: {why} at character {column}"),
         }
@@ -367,7 +371,7 @@ fn ndjson(line: &[u8]) -> Result<Record, String> {
     };
     let lifetime = match (parsed.ttl_ms, parsed.expires_at_ms) {
         (None, None) => Lifetime::Forever,
-        (Some(0), None) => return Err("ttl_ms is 0: leave it out to keep for ever".to_owned()),
+        (Some(0), None) => return Err("ttl_ms is 0: omit it for no expiry".to_owned()),
         (Some(ms), None) => Lifetime::For(Duration::from_millis(ms)),
         (None, Some(ms)) => Lifetime::UntilMs(ms),
         (Some(_), Some(_)) => return Err("ttl_ms and expires_at_ms exclude each other".to_owned()),
@@ -382,8 +386,8 @@ fn table(layout: &Layout, fields: &[Vec<u8>]) -> Result<Record, String> {
     if let Some(at) = fields.iter().enumerate().position(unknown).filter(|_| !layout.is_chosen) {
         let column = at + 1;
         return Err(format!(
-            "column {column} is neither key nor value: --expires-column {column} reads when the record \
-             expires, --key-column and --value-column choose others"
+            "column {column} is neither key nor value: use --expires-column {column} if it \
+             is the expiry time, or select columns with --key-column and --value-column"
         ));
     }
     let bytes = |name: &str, at: usize| -> Result<Bytes, String> {
@@ -392,13 +396,13 @@ fn table(layout: &Layout, fields: &[Vec<u8>]) -> Result<Record, String> {
                 (RecordFormat::Tsv, 1) => {
                     "the line has no tab; --format csv reads commas and semicolons".to_owned()
                 }
-                (_, len) => format!("it stands in column {}, and the row has {len}", at + 1),
+                (_, len) => format!("expected in column {}, but the row has only {len}", at + 1),
             };
             format!("no {name}: {row}")
         })?;
         if layout.format == RecordFormat::Tsv {
             return unescape(field).map(Bytes::from).map_err(|error| {
-                format!("{name}: {error}; --format csv reads a backslash as it stands")
+                format!("{name}: {error}; --format csv reads backslashes literally")
             });
         }
         match std::str::from_utf8(field) {
@@ -450,7 +454,7 @@ pub fn write(format: RecordFormat, key: &[u8], value: &[u8], expires_at_ms: Opti
         }
         RecordFormat::Ndjson | RecordFormat::Packages | RecordFormat::Csv => {
             let line = Line { key: Text::of(key), value: Text::of(value), expires_at_ms };
-            let json = serde_json::to_string(&line).expect("texts and a number are always JSON");
+            let json = serde_json::to_string(&line).expect("strings and a number always serialize");
             format!("{json}\n")
         }
     }

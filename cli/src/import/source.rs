@@ -46,7 +46,7 @@ pub(super) fn recognised(plan: &Plan) -> Result<Source, Failure> {
     let mut reader = open(path)?;
     let mut spool = None;
     if matches!(plan.on_bad, OnBad::Keep(_)) && !is_file(path) {
-        let failed = |error| Failure::io("remember bad records in", std::env::temp_dir(), &error);
+        let failed = |error| Failure::io("spool the input in", std::env::temp_dir(), &error);
         let (spooled, file) = Spool::new(reader).map_err(failed)?;
         (reader, spool) = (Box::new(spooled), Some(file));
     }
@@ -108,8 +108,8 @@ pub(super) fn pass(
         return Ok((reader, true));
     }
     if !is_file(path) {
-        let text = format!("{} is not what was imported before", path.display());
-        return Err(Failure::failed(text).next("remove the state to import it from its beginning"));
+        let text = format!("{} changed since the last import", path.display());
+        return Err(Failure::failed(text).next("remove the state file to start over"));
     }
     Ok((open(path)?, false))
 }

@@ -86,13 +86,14 @@ pub fn recognise(
     };
     let layout = match format {
         RecordFormat::Tsv if table.delimiter.is_some() => {
-            Err("columns of tsv are separated by tabs: --delimiter needs --format csv".to_owned())
+            Err("tsv is always tab-separated: --delimiter requires --format csv".to_owned())
         }
         RecordFormat::Csv => layout(text, format, true, table),
         RecordFormat::Tsv => layout(text, format, is_sheet(table, is_certain), table),
         _ if *table == Table::default() => Ok(format.into()),
         _ => Err(format!(
-            "columns are chosen in csv and tsv, and this is read as {}; --format csv reads it as a table",
+            "column options require csv or tsv, but the file is read as {}; use --format csv \
+             to read it as a table",
             Layout::from(format).name()
         )),
     };
@@ -141,9 +142,7 @@ fn format_of(name: &Path, text: &[u8]) -> Result<RecordFormat, String> {
         _ if is_json || text.trim_ascii().is_empty() => Ok(RecordFormat::Ndjson),
         _ if any_has(b"\t") => Ok(RecordFormat::Tsv),
         _ if any_has(b",;|") => Ok(RecordFormat::Csv),
-        _ => {
-            Err("its format is not recognised: choose with --format ndjson, csv or tsv".to_owned())
-        }
+        _ => Err("cannot detect the format: pass --format ndjson, csv or tsv".to_owned()),
     }
 }
 
@@ -171,13 +170,13 @@ pub fn doubt(fields: &[Vec<u8>]) -> Option<Doubt> {
         let inside = field.strip_prefix(b"\"")?;
         let has_no_end = inside.iter().filter(|byte| **byte == b'"').count() % 2 == 0;
         if has_no_end {
-            let what = format!("the quote that opens {} has no end in this line", shown());
+            let what = format!("the opening quote of {} is not closed on this line", shown());
             return Some(Doubt { what, is_sure: true });
         }
         let inside = inside.strip_suffix(b"\"")?;
         let is_doubled = inside.windows(2).any(|two| two == b"\"\"");
         let is_sure = !inside.is_empty() && (column == 0 || is_doubled);
-        let what = || format!("in tsv the quotes of {} belong to it", shown());
+        let what = || format!("in tsv the quotes in {} are part of the data", shown());
         // Spreadsheets also quote fields with a comma, but the field could be a JSON string.
         (is_sure || inside.contains(&b',')).then(|| Doubt { what: what(), is_sure })
     })
@@ -196,7 +195,7 @@ pub fn title(head: &[u8]) -> Option<String> {
     let is_title =
         !has_value(first) && rest.len() > 1 && rest.iter().all(|(_, row)| has_value(row));
     let name = escape(&first[0]);
-    let text = format!("line {line}, {name:?}, is read as a record; --skip-header passes over it");
+    let text = format!("line {line}, {name:?}, is read as a record; --skip-header skips it");
     (is_title || (is(0, "key") && is(1, "value"))).then_some(text)
 }
 
@@ -274,7 +273,7 @@ fn by_name(
         // On a tie prefer the first row, which is the most likely header.
         (found, filled, std::cmp::Reverse(*line))
     });
-    let (line, fields) = nearest.expect("a table without rows has been passed over");
+    let (line, fields) = nearest.expect("empty tables were handled earlier");
     let found: Vec<String> = fields.iter().take(12).map(|field| escape(field)).collect();
     let names: Vec<&str> = columns
         .iter()
@@ -309,9 +308,9 @@ fn by_number<'a>(
     match (best.next(), best.next()) {
         (Some((delimiter, rows)), None) => Ok((*delimiter, rows)),
         _ if most == 0 => {
-            Err(format!("no line has {width} columns; --delimiter says what is between them"))
+            Err(format!("no line has {width} columns; set the separator with --delimiter"))
         }
-        _ => Err("what separates its columns is not clear: choose with --delimiter".to_owned()),
+        _ => Err("the column separator is ambiguous: pass --delimiter".to_owned()),
     }
 }
 

@@ -37,7 +37,7 @@ async fn mistake(address: &str) -> Option<String> {
     let status = tokio::time::timeout(ANSWER_TIMEOUT, admin.node_status(address)).await;
     let peer_address = status.ok()?.ok()?.node.peer_address;
     Some(format!(
-        "--join names {address}, where a node listens to clients; other nodes reach it at \
-         {peer_address}: start this node again with --join {peer_address}"
+        "--join lists {address}, which is a node's client address; its peer address is \
+         {peer_address}: restart this node with --join {peer_address}"
     ))
 }

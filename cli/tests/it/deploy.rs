@@ -172,7 +172,7 @@ fn a_service_manager_hears_when_the_node_is_up_and_when_it_ends() {
     let server = server.stdout(Stdio::null()).stderr(stderr).spawn().unwrap();
     let mut server = Killed(server);
     let ready = heard();
-    assert!(ready.starts_with("READY=1\nSTATUS=listens for clients at 127.0.0.1:"), "{ready}");
+    assert!(ready.starts_with("READY=1\nSTATUS=listening for clients at 127.0.0.1:"), "{ready}");
     let pid = Pid::from_raw(i32::try_from(server.0.id()).unwrap()).unwrap();
     kill_process(pid, Signal::TERM).unwrap();
     let mut heard_next = heard();
@@ -189,5 +189,5 @@ fn a_service_manager_hears_when_the_node_is_up_and_when_it_ends() {
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    panic!("the node does not end");
+    panic!("the node did not exit");
 }

@@ -24,7 +24,7 @@ fn the_first_help_is_as_agreed() {
 fn the_reference_page_says_what_the_program_says() {
     let page = root().join("docs/cli.md");
     let text = fs::read_to_string(&page).unwrap();
-    let (by_hand, _) = text.split_once(MARK).expect("the page has its mark");
+    let (by_hand, _) = text.split_once(MARK).expect("the page contains the marker");
     let mut reference = String::from("\n## Reference\n");
     let mut commands = command().term_width(COLUMNS);
     commands.build();
@@ -86,7 +86,7 @@ pub(crate) fn same(path: &Path, before: &str, now: &str) {
     let at = |text: &str| text.lines().nth(line).unwrap_or("nothing").to_owned();
     assert!(
         then == now,
-        "{}:{}: {:?} has become {:?}; CORACLE_REGENERATE=1 writes it anew",
+        "{}:{}: {:?} changed to {:?}; CORACLE_REGENERATE=1 updates the file",
         path.display(),
         line + 1,
         at(&then),

@@ -169,13 +169,13 @@ fn a_reader_that_goes_away_ends_it_quietly() {
 #[test]
 fn an_address_without_a_port_is_shown_how_to_write() {
     let error = run(&home(), &["get", "a", "--endpoints", "127.0.0.1"], 2);
-    assert!(text(&error.stderr).contains("next: write nodes like 127.0.0.1:7400"));
+    assert!(text(&error.stderr).contains("next: use addresses like 127.0.0.1:7400"));
 }
 
 #[test]
 fn missing_quotes_are_named() {
     let error = run(&home(), &["put", "greeting", "hello", "world"], 2);
-    assert!(text(&error.stderr).contains("stands in quotes"), "{}", text(&error.stderr));
+    assert!(text(&error.stderr).contains("quote arguments"), "{}", text(&error.stderr));
 }
 
 #[test]
@@ -195,5 +195,5 @@ fn values_that_cannot_be_read_write_nothing() {
     while stdin.write_all(&block).is_ok() {}
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(2));
-    assert!(text(&output.stderr).contains("no value"), "{}", text(&output.stderr));
+    assert!(text(&output.stderr).contains("too large"), "{}", text(&output.stderr));
 }

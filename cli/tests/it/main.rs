@@ -1,6 +1,6 @@
 //! Lists the modules of this crate's single integration test binary.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod deploy;
 mod e2e;

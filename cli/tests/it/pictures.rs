@@ -194,7 +194,7 @@ fn a_plan_comes_back_from_its_file() {
     assert!(wrong.what.contains("it is a NodeList"), "{wrong:?}");
     for text in ["", "{}", "[]", r#"{"kind":"RebalancePlan","epoch":"x"}"#] {
         let wrong = PlanView::read(text.as_bytes()).unwrap_err();
-        assert!(wrong.what.contains("no plan") && wrong.next.is_some(), "{text}: {wrong:?}");
+        assert!(wrong.what.contains("invalid plan") && wrong.next.is_some(), "{text}: {wrong:?}");
     }
 }
 

@@ -106,7 +106,7 @@ impl Node {
     fn hears(&self, what: &str) {
         let mut buffer = [0; 512];
         loop {
-            let bytes = self.told.recv(&mut buffer).expect("the node tells its service manager");
+            let bytes = self.told.recv(&mut buffer).expect("the node sends a notification");
             let told = String::from_utf8_lossy(&buffer[..bytes]);
             // Skip the periodic watchdog keep-alives.
             if told.trim_end() != "WATCHDOG=1" {
@@ -139,7 +139,7 @@ impl Node {
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        panic!("the node does not end");
+        panic!("the node did not exit");
     }
 }
 
@@ -173,6 +173,6 @@ fn the_newest_program_takes_over_what_the_first_release_left_and_leaves_it_to_it
         node.run(&["put", &added, "written by the newest"]);
         assert_eq!(node.run(&["get", &added]).trim_end(), "written by the newest");
         node.stop();
-        assert_eq!(formats(&dir), first, "the formats of the first release, in turn {turn}");
+        assert_eq!(formats(&dir), first, "file formats changed in round {turn}");
     }
 }

@@ -75,20 +75,20 @@ impl Attempts<'_> {
             }
             Err(_) => {
                 let why = match shard.is_some_and(|shard| places.is_silent(shard)) {
-                    true => "the shard answers nobody",
-                    false => "it has more to do than it can",
+                    true => "the shard is unresponsive",
+                    false => "the node is overloaded",
                 };
                 (Failure::Fatal, Reason::DeadlineNotApplied, why)
             }
             Ok(_) if newest.leader.node.is_some_and(|leader| leader != node) => {
-                (Failure::LeaderChanged, Reason::NotLeader, "another one leads now")
+                (Failure::LeaderChanged, Reason::NotLeader, "the leader changed")
             }
             Ok(_) if !pipeline.connection().is_usable() => {
-                (Failure::Unavailable, Reason::Unreachable, "it does not answer")
+                (Failure::Unavailable, Reason::Unreachable, "the node is unreachable")
             }
             Ok(place) => return Ok((place, Some(newest))),
         };
-        let message = format!("no place on the pipeline to node {node}: {why}");
+        let message = format!("no slot on the pipeline to node {node}: {why}");
         Err((failure, Fault::new(reason, message).with_outcome(Outcome::NotApplied)))
     }
 
@@ -105,12 +105,12 @@ impl Attempts<'_> {
             // Nothing was sent, so do not mark the node down.
             match shard.filter(|shard| places.is_silent(*shard)) {
                 Some(shard) => {
-                    let message = format!("shard {shard} answers nobody at node {node}");
+                    let message = format!("shard {shard} is unresponsive on node {node}");
                     let fault = Fault::new(Reason::NoQuorum, message);
                     (Failure::Unavailable, fault.with_outcome(Outcome::NotApplied))
                 }
                 None => {
-                    let message = format!("no place on the pipeline to node {node} in time");
+                    let message = format!("no slot on the pipeline to node {node} in time");
                     (Failure::TimedOut, Fault::new(Reason::DeadlineNotApplied, message))
                 }
             }

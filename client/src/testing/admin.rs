@@ -16,7 +16,7 @@ impl Model {
     pub(super) fn init(&mut self, request: v1::InitRequest) -> Result<v1::InitResponse, Fault> {
         limits::check_shards(request.shards)?;
         if self.is_made {
-            let message = "the cluster has been made before";
+            let message = "the cluster is already initialized";
             return Err(Fault::new(Reason::AlreadyInitialized, message));
         }
         let mut shape = self.shape.clone();
@@ -34,7 +34,7 @@ impl Model {
         if self.is_made {
             return Ok(());
         }
-        let message = "the cluster has not been made yet: run `coracle init`";
+        let message = "the cluster is not initialized: run `coracle init`";
         Err(Fault::new(Reason::NotInitialized, message))
     }
 
@@ -46,7 +46,7 @@ impl Model {
     ) -> Result<NodeId, Fault> {
         let shard = ShardId(request.shard);
         let Some(known) = self.map.shard(shard) else {
-            return Err(Fault::new(Reason::UnknownShard, "there is no shard of this id"));
+            return Err(Fault::new(Reason::UnknownShard, "no shard has this id"));
         };
         if known.leader != Some(asked) {
             let fault = Fault::new(Reason::NotLeader, "this node does not lead the shard");
@@ -58,7 +58,7 @@ impl Model {
         };
         let to = known.voters().map(|voter| voter.node).find(|node| fits(*node));
         let Some(to) = to else {
-            return Err(Fault::new(Reason::UnknownNode, "no voter to hand the shard over to"));
+            return Err(Fault::new(Reason::UnknownNode, "no voter can take over the leadership"));
         };
         self.elect(shard, Some(to));
         Ok(to)
@@ -73,7 +73,7 @@ impl Model {
             .map(|shard| shard.id)
             .collect();
         for (turn, shard) in led.into_iter().enumerate() {
-            let known = self.map.shard(shard).expect("it was found just now");
+            let known = self.map.shard(shard).expect("the shard was listed above");
             let others = known.voters().map(|voter| voter.node);
             let others: Vec<NodeId> =
                 others.filter(|other| *other != node && !self.down.contains(other)).collect();

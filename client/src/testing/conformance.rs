@@ -32,54 +32,54 @@ pub async fn run(kv: &Client, mut started: impl FnMut(&str)) {
     ok(kv.admin().create_keyspace(new).await);
     started("versions rise with every write of a key");
     versions_rise(kv).await;
-    started("a condition decides, and what it met is told");
+    started("a failed condition returns the current entry");
     conditions_decide(kv).await;
-    started("a batch happens as a whole or not at all");
+    started("a batch is atomic");
     batches_are_atomic(kv).await;
-    started("a batch of two entities is refused, and names both keys");
+    started("a cross-entity batch is rejected, naming both keys");
     entities_are_not_crossed(kv).await;
-    started("counters count in decimal and refuse what is none");
+    started("counters are decimal and reject other values");
     counters_count(kv).await;
     started("increments from many tasks add up");
     increments_add_up(kv).await;
-    started("what has expired is gone for reads, conditions and scans");
+    started("expired keys are absent for reads, conditions and scans");
     what_expired_is_gone(kv).await;
-    started("many keys come in the caller's order");
+    started("a multi-get returns keys in request order");
     order_is_the_callers(kv).await;
     started("a scan shows a range in key order, in both directions");
     scans_show_ranges(kv).await;
-    started("a scan shows one version, whatever is written meanwhile");
+    started("a scan reads one version despite concurrent writes");
     scans_show_one_version(kv).await;
-    started("a scan goes on behind its resume token");
+    started("a scan continues after its resume token");
     scans_resume(kv).await;
-    started("a range is deleted in steps, and no key beyond it");
+    started("a stepwise delete-range deletes exactly its range");
     past::ranges_go_in_steps(kv).await;
-    started("a range of one entity is deleted at once or not at all");
+    started("a delete-range within one entity can be atomic");
     past::ranges_go_at_once(kv).await;
-    started("a range of too many keys is not deleted at once");
+    started("an atomic delete-range rejects too many keys");
     past::too_much_at_once_is_refused(kv).await;
-    started("a read at a version finds what was there");
+    started("a read at a version returns the value at that version");
     past::the_past_is_read(kv).await;
-    started("a scan at a version shows what was there");
+    started("a scan at a version returns the state at that version");
     past::the_past_is_scanned(kv).await;
-    started("a keyspace's history is set, and what is gone stays gone");
+    started("a longer history does not restore dropped versions");
     past::history_is_set(kv).await;
-    started("a session reads its own writes, and hands them over");
+    started("a session reads its own writes and exports its mark");
     sessions_hold(kv).await;
-    started("what lies beyond a limit is refused and not applied");
+    started("a request that exceeds a limit is not applied");
     limits_hold(kv).await;
-    started("a keyspace is apart from the others, and has one rule");
+    started("keyspaces are isolated and keep their entity rule");
     keyspaces_are_apart(kv).await;
 }
 
 #[track_caller]
 fn ok<T>(result: Result<T, Error>) -> T {
-    result.unwrap_or_else(|error| panic!("the cluster does not serve: {error}"))
+    result.unwrap_or_else(|error| panic!("the call failed: {error}"))
 }
 
 #[track_caller]
 fn refused<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind) -> Error {
-    let error = result.expect_err("it is refused");
+    let error = result.expect_err("the call is rejected");
     assert_eq!((error.kind(), error.outcome()), (kind, Outcome::NotApplied), "{error}");
     error
 }
@@ -123,7 +123,7 @@ async fn versions_rise(kv: &Client) {
         assert!(read.served.index >= written.served.index, "a read is not behind the write");
     }
     let again = ok(kv.delete("conformance-version").await);
-    assert!(again.version > last, "deleting what is absent is a write too");
+    assert!(again.version > last, "deleting an absent key is a write too");
 }
 
 async fn conditions_decide(kv: &Client) {
@@ -134,19 +134,19 @@ async fn conditions_decide(kv: &Client) {
         Cas::Applied(written) => written.version,
         Cas::Mismatch { current, .. } => panic!("the key was deleted, found {current:?}"),
     };
-    let current = mismatch(ok(kv.put(key, "b").if_absent().await)).expect("it is there");
+    let current = mismatch(ok(kv.put(key, "b").if_absent().await)).expect("present");
     assert_eq!((&current.value[..], current.version), (&b"a"[..], first));
     assert!(!ok(kv.put(key, "b").if_version(Version(first.0 + 1)).await).is_applied());
     assert!(!ok(kv.put(key, "b").if_value("x").await).is_applied());
     assert!(!ok(kv.delete(key).if_value("x").await).is_applied());
     assert!(!ok(kv.delete(key).if_version(Version(first.0 - 1)).await).is_applied());
-    let unchanged = ok(kv.get(key).await).expect("nothing has changed it");
+    let unchanged = ok(kv.get(key).await).expect("the key still exists");
     assert_eq!((&unchanged.value[..], unchanged.version), (&b"a"[..], first));
     assert!(ok(kv.put(key, "b").if_version(first).await).is_applied());
     assert!(!ok(kv.put(key, "c").if_version(first).await).is_applied(), "only once");
     assert!(ok(kv.put(key, "c").if_value("b").await).is_applied());
     assert!(ok(kv.delete(key).if_value("c").await).is_applied());
-    assert_eq!(mismatch(ok(kv.put(key, "d").if_version(first).await)), None, "nothing is there");
+    assert_eq!(mismatch(ok(kv.put(key, "d").if_version(first).await)), None, "the key is absent");
     assert_eq!(mismatch(ok(kv.put(key, "d").if_value("c").await)), None);
 }
 
@@ -168,10 +168,10 @@ async fn batches_are_atomic(kv: &Client) {
     assert_eq!(done.results.len(), 5);
     assert_eq!((done.results[2].counter, done.results[3].counter), (5, 3));
     for key in ["b/1", "b/2", "b/n"] {
-        let entry = ok(kv.get(key).await).expect("it was written");
+        let entry = ok(kv.get(key).await).expect("the key was written");
         assert_eq!(entry.version, version, "{key}: one version for all");
     }
-    assert_eq!(value(&kv, "b/n").await.as_deref(), Some(&b"3"[..]), "the last one stays");
+    assert_eq!(value(&kv, "b/n").await.as_deref(), Some(&b"3"[..]), "the last write wins");
     let failed = ok(kv
         .batch([
             Operation::put("b/2", "changed"),
@@ -182,10 +182,10 @@ async fn batches_are_atomic(kv: &Client) {
         .await);
     assert_eq!(failed.applied, None);
     let told: Vec<_> = failed.results.iter().map(|result| result.condition_failed).collect();
-    assert_eq!(told, [false, true, false, true], "each that failed is told");
-    let current = failed.results[1].current.as_ref().expect("what it met");
+    assert_eq!(told, [false, true, false, true], "each failed condition is reported");
+    let current = failed.results[1].current.as_ref().expect("the current entry");
     assert_eq!((&current.value[..], current.version), (&b"one"[..], version));
-    assert_eq!(failed.results[3].current, None, "nothing was there");
+    assert_eq!(failed.results[3].current, None, "the key was absent");
     assert_eq!(value(&kv, "b/2").await.as_deref(), Some(&b"two"[..]), "nothing has changed");
     assert_eq!(value(&kv, "b/3").await, None);
 }
@@ -212,12 +212,12 @@ async fn counters_count(kv: &Client) {
     assert_eq!(ok(kv.increment(key, 2).await).value, 42);
     ok(kv.put(key, "1").ttl(Duration::from_secs(3_600)).await);
     assert_eq!(ok(kv.increment(key, 1).await).value, 2);
-    assert_eq!(ok(kv.get(key).await).expect("there").expires_at_ms, None, "it lives for ever");
+    assert_eq!(ok(kv.get(key).await).expect("there").expires_at_ms, None, "TTL is cleared");
     ok(kv.put(key, i64::MAX.to_string()).await);
     refused(kv.increment(key, 1).await, ErrorKind::InvalidArgument);
     ok(kv.put(key, "many").await);
     refused(kv.increment(key, 1).await, ErrorKind::InvalidArgument);
-    assert_eq!(value(&kv, key).await.as_deref(), Some(&b"many"[..]), "it stays as it was");
+    assert_eq!(value(&kv, key).await.as_deref(), Some(&b"many"[..]), "the value is unchanged");
 }
 
 async fn increments_add_up(kv: &Client) {
@@ -227,7 +227,7 @@ async fn increments_add_up(kv: &Client) {
     let add = |_| async { ok(kv.increment(key, 1).await).value };
     let mut seen = futures_util::future::join_all((0..100).map(add)).await;
     seen.sort_unstable();
-    assert_eq!(seen, (1..=100).collect::<Vec<i64>>(), "each sees a sum of its own");
+    assert_eq!(seen, (1..=100).collect::<Vec<i64>>(), "each increment sees a distinct sum");
     assert_eq!(value(&kv, key).await.as_deref(), Some(&b"100"[..]));
 }
 
@@ -241,28 +241,28 @@ async fn what_expired_is_gone(kv: &Client) {
     ok(kv.put("t/long", "x").ttl(Duration::from_secs(3_600)).await);
     ok(kv.put("t/kept", "x").ttl(ttl).await);
     ok(kv.put("t/kept", "y").await);
-    let entry = ok(kv.get("t/short").await).expect("it has not expired");
+    let entry = ok(kv.get("t/short").await).expect("not expired yet");
     let version_ms = entry.version.0 >> 16;
     assert_eq!(entry.expires_at_ms, Some(version_ms + 1_200), "counted from the version");
     assert_eq!(ok(kv.get("t/kept").await).expect("there").expires_at_ms, None);
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     while ok(kv.get("t/short").await).is_some() {
-        assert!(tokio::time::Instant::now() < deadline, "it never expires");
+        assert!(tokio::time::Instant::now() < deadline, "the key never expired");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     match ok(kv.put("t/long", "y").if_absent().await) {
         Cas::Mismatch { current: Some(current), .. } => {
             let version_ms = current.version.0 >> 16;
-            assert_eq!(current.expires_at_ms, Some(version_ms + 3_600_000), "as a read tells it");
+            assert_eq!(current.expires_at_ms, Some(version_ms + 3_600_000), "same as in a read");
         }
-        other => panic!("it is there: {other:?}"),
+        other => panic!("expected a mismatch: {other:?}"),
     }
     let keys = keys(&kv.scan(..).prefix("t/").stream().try_collect::<Vec<_>>().await);
     assert_eq!(keys, ["t/kept", "t/long"]);
     let session = kv.with_consistency(Consistency::Session);
     assert_eq!(value(&session, "t/short").await, None, "gone for sessions too");
     let again = ok(kv.put("t/short", "z").if_absent().await);
-    assert!(again.is_applied(), "for a condition it is absent");
+    assert!(again.is_applied(), "an expired key satisfies if_absent");
     assert_eq!(ok(kv.increment("t/n", 1).await).value, 1);
     ok(kv.delete("t/n").await);
 }
@@ -299,7 +299,7 @@ async fn scans_show_ranges(kv: &Client) {
     assert_eq!(scanned(range().reverse()).await, reverse);
     assert_eq!(scanned(range().reverse().limit(3)).await, reverse[..3]);
     assert_eq!(scanned(range().limit(7)).await, all[..7]);
-    assert_eq!(scanned(kv.scan("s05/k".."s08/k")).await, all[5..8], "the end is not in it");
+    assert_eq!(scanned(kv.scan("s05/k".."s08/k")).await, all[5..8], "the end is exclusive");
     assert_eq!(scanned(kv.scan(..).prefix("s1")).await, all[10..20]);
     assert_eq!(scanned(kv.scan("s07/".."s08").prefix("s07/")).await, all[7..8], "one entity");
     assert!(scanned(kv.scan("s08".."s05")).await.is_empty());
@@ -321,15 +321,15 @@ async fn scans_show_one_version(kv: &Client) {
     assert!(shown.len() < 10, "a page holds 1 MiB at most");
     for number in 0..10 {
         let written = ok(kv.put(key(number), "after").await);
-        assert!(written.version > first.version, "a version that was read at is not written at");
+        assert!(written.version > first.version, "later writes get higher versions");
     }
     ok(kv.put("v99/k", "after").await);
     while let Some(page) = ok(pages.try_next().await) {
         assert_eq!(page.version, first.version, "one version throughout");
         shown.extend(page.entries);
     }
-    assert_eq!(shown.len(), 10, "what came later is not in it");
-    assert!(shown.iter().all(|pair| pair.value.starts_with(b"before")), "nor what it changed");
+    assert_eq!(shown.len(), 10, "later inserts are invisible");
+    assert!(shown.iter().all(|pair| pair.value.starts_with(b"before")), "so are later updates");
     let now: Vec<KeyValue> = ok(kv.scan("v".."w").stream().try_collect().await);
     assert_eq!(now.len(), 11, "a new scan sees the new state");
     assert!(now.iter().all(|pair| pair.value == "after"));
@@ -359,7 +359,7 @@ async fn scans_resume(kv: &Client) {
             break;
         }
     }
-    assert_eq!(found, all, "nothing is missing and nothing comes twice");
+    assert_eq!(found, all, "no gaps and no duplicates");
     let other = kv.scan(..).prefix("s").resume(token).pages().try_next().await;
     refused(other.map(|_| ()), ErrorKind::InvalidArgument);
     for key in all.iter().map(String::as_str).chain(["r/9"]) {
@@ -375,7 +375,7 @@ async fn sessions_hold(kv: &Client) {
         let value = format!("{stamp}-{round}");
         ok(session.put(key.clone(), value.clone()).await);
         let read = ok(session.get(key.clone()).read().await);
-        let entry = read.entry.expect("its own write is there");
+        let entry = read.entry.expect("the session sees its own write");
         assert_eq!(entry.value, value, "served by {:?}", read.served);
         let mark = SessionMark::from_bytes(session.session_mark().as_bytes().clone());
         ok(session.take_in(&mark));
@@ -395,7 +395,7 @@ async fn limits_hold(kv: &Client) {
     let longest = vec![b'k'; 4_096];
     let largest = Bytes::from(vec![7; 1 << 20]);
     ok(kv.put(longest.clone(), largest.clone()).await);
-    let entry = ok(kv.get(longest.clone()).await).expect("the largest that may be");
+    let entry = ok(kv.get(longest.clone()).await).expect("the largest allowed entry");
     assert_eq!(entry.value, largest);
     ok(kv.delete(longest).await);
     ok(kv.put("conformance-limit", "").await);

@@ -69,8 +69,8 @@ impl Refusal {
     /// If the reason is unknown.
     pub fn new(reason: &str) -> Refusal {
         let known = Reason::parse(reason);
-        let reason = known.unwrap_or_else(|| panic!("there is no reason {reason:?}"));
-        Refusal(Fault::new(reason, "the test said so"))
+        let reason = known.unwrap_or_else(|| panic!("unknown reason {reason:?}"));
+        Refusal(Fault::new(reason, "injected by the test"))
     }
 
     /// Creates a `NOT_LEADER` error with an optional leader hint.

@@ -207,7 +207,7 @@ impl Model {
 
     pub(super) fn change_map(&mut self, change: impl FnOnce(&mut v1::ShardMap)) {
         change(&mut self.wire);
-        self.map = ShardMap::from_proto(&self.wire).expect("a change keeps the map whole");
+        self.map = ShardMap::from_proto(&self.wire).expect("the changed map is valid");
     }
 
     pub(super) fn nodes(&self) -> Vec<NodeId> {
@@ -222,7 +222,7 @@ impl Model {
     pub(super) fn elect(&mut self, shard: ShardId, node: Option<NodeId>) {
         let known = self.map.shard(shard).unwrap_or_else(|| panic!("there is no shard {shard}"));
         let votes = |node: NodeId| known.voters().any(|voter| voter.node == node);
-        assert!(node.is_none_or(votes), "{node:?} is no voter of shard {shard}");
+        assert!(node.is_none_or(votes), "{node:?} is not a voter of shard {shard}");
         self.change_map(|map| {
             let shards = map.shards.iter_mut().filter(|other| other.id == shard.0);
             for shard in shards {
@@ -267,7 +267,7 @@ impl Model {
         };
         if let Some(known) = self.map.keyspace(&request.name) {
             let same = known.rule == rule && known.history_ms == history_ms;
-            let message = "a keyspace of this name stands, with other settings";
+            let message = "a keyspace of this name exists with other settings";
             let exists = Fault::new(Reason::KeyspaceExists, message);
             return if same { Ok(known.to_proto()) } else { Err(exists) };
         }
@@ -305,7 +305,7 @@ impl Model {
             self.change_map(|map| {
                 map.epoch += 1;
                 let known = map.keyspaces.iter_mut().find(|known| known.id == changed.id);
-                *known.expect("it was found just now") = changed.clone();
+                *known.expect("found above") = changed.clone();
             });
         }
         Ok(changed)
@@ -320,11 +320,11 @@ impl Model {
             _ if request.id != 0 && request.id < self.next_keyspace => {
                 return Ok(v1::Keyspace { id: request.id, ..v1::Keyspace::default() });
             }
-            Ok(_) => return Err(Fault::new(Reason::UnknownKeyspace, "the id is of no keyspace")),
+            Ok(_) => return Err(Fault::new(Reason::UnknownKeyspace, "no keyspace has this id")),
             Err(fault) => return Err(fault),
         };
         if deleted.id == DEFAULT_KEYSPACE.0 {
-            return Err(Fault::new(Reason::NotAllowed, "the keyspace default stays"));
+            return Err(Fault::new(Reason::NotAllowed, "cannot delete keyspace default"));
         }
         if !request.validate_only {
             self.keys.retain(|(keyspace, _), _| keyspace.0 != deleted.id);
@@ -369,7 +369,7 @@ impl Model {
             route.shard == shard.id.0 && (epoch == 0 || epoch == shard.epoch.0)
         };
         if !route.filter(|route| route.shard != 0).is_none_or(fits) {
-            let message = "the route is of another epoch, or the shard does not hold the key";
+            let message = "the route's epoch is stale, or the shard does not hold the key";
             return Err(Fault::new(Reason::StaleRoute, message)
                 .with(metadata::SHARD, shard.id)
                 .with(metadata::EPOCH, shard.epoch.0));
@@ -379,7 +379,7 @@ impl Model {
 
     /// Returns the shard's leader if `asked` is the leader or can forward to it.
     pub(super) fn leader_from(&mut self, asked: NodeId, shard: ShardId) -> Result<NodeId, Fault> {
-        let known = self.map.shard(shard).expect("a place is of a shard");
+        let known = self.map.shard(shard).expect("the shard exists");
         match known.leader {
             Some(leader) if leader == asked => Ok(leader),
             Some(leader) if self.forwards && !self.down.contains(&leader) => {
@@ -387,7 +387,7 @@ impl Model {
                 Ok(leader)
             }
             _ if self.forwards => {
-                let message = "the shard has no leader, or its leader no majority";
+                let message = "the shard has no leader or no quorum";
                 Err(Fault::new(Reason::NoQuorum, message)
                     .with(metadata::SHARD, shard)
                     .with_retry_after(NO_QUORUM_RETRY))

@@ -104,17 +104,17 @@ impl Model {
         self.check_made()?;
         let map = self.wire_map();
         if plan.cluster_id != map.cluster_id {
-            return Err(Fault::new(Reason::Conflict, "the plan is of another cluster"));
+            return Err(Fault::new(Reason::Conflict, "plan is for another cluster"));
         }
         if plan.epoch != map.epoch {
             let message = format!(
-                "the plan is of map epoch {}, and the map is of epoch {} now",
+                "plan is for shard map epoch {}, current epoch is {}",
                 plan.epoch, map.epoch
             );
             return Err(Fault::new(Reason::Conflict, message).with(metadata::MAP_EPOCH, map.epoch));
         }
         if !plan.transfers.is_empty() {
-            let message = "a fake cluster plans no transfers of leaderships";
+            let message = "the fake cluster does not support planned leadership transfers";
             return Err(Fault::new(Reason::Unsupported, message));
         }
         let step = |planned: &v1::PlannedMove| Step {
@@ -143,7 +143,7 @@ impl Model {
         let (node, state) = (NodeId(request.node), request.state());
         let known = self.map.node(node).ok_or_else(|| unknown_node(node.0))?.to_proto();
         if known.state() == v1::NodeState::Gone {
-            return Err(Fault::new(Reason::Conflict, "the node is gone, and never comes back"));
+            return Err(Fault::new(Reason::Conflict, "the node is gone and cannot rejoin"));
         }
         let operation = match state {
             v1::NodeState::Active => {
@@ -161,7 +161,10 @@ impl Model {
                 operation
             }
             v1::NodeState::Gone if !self.down.contains(&node) => {
-                return Err(Fault::new(Reason::Conflict, "the node answers: it is not lost"));
+                return Err(Fault::new(
+                    Reason::Conflict,
+                    "the node is reachable, so it is not lost",
+                ));
             }
             v1::NodeState::Gone => {
                 self.check_quorums(node)?;
@@ -170,7 +173,7 @@ impl Model {
                 operation
             }
             _ => {
-                let message = "a node can be made active, draining, decommissioning or gone";
+                let message = "state must be active, draining, decommissioning or gone";
                 return Err(Fault::invalid("state", message));
             }
         };
@@ -196,8 +199,7 @@ impl Model {
         for shard in self.map.all_shards().filter(|shard| shard.replica_on(lost).is_some()) {
             let live = shard.voters().filter(|voter| !self.down.contains(&voter.node)).count();
             if live <= shard.voters().count() / 2 {
-                let message =
-                    format!("shard {} has no majority: its voters can't change", shard.id);
+                let message = format!("shard {} has no quorum to change its voters", shard.id);
                 return Err(Fault::new(Reason::NoQuorum, message).with(metadata::SHARD, shard.id));
             }
         }
@@ -221,7 +223,7 @@ impl Model {
         self.check_made()?;
         let asked = request.weight.unwrap_or_default();
         if !(1..=0xffff).contains(&asked.weight) {
-            return Err(Fault::invalid("weight", "a weight is between 0.001 and 65.535"));
+            return Err(Fault::invalid("weight", "weight must be between 0.001 and 65.535"));
         }
         let node = NodeId(asked.node);
         self.map.node(node).ok_or_else(|| unknown_node(node.0))?;
@@ -291,7 +293,7 @@ impl Model {
         }
         match request.control() {
             v1::OperationControl::Unspecified => {
-                Err(Fault::invalid("control", "it is not said what shall become of the operation"))
+                Err(Fault::invalid("control", "no action is specified"))
             }
             v1::OperationControl::Undo => {
                 let fits = |known: &&v1::ClusterOperation| match request.id {
@@ -299,10 +301,10 @@ impl Model {
                     id => known.id == id && can_be_undone(known),
                 };
                 let found = operations.iter().rev().find(fits).cloned();
-                let none = || Fault::new(Reason::Conflict, "there is nothing to be undone");
+                let none = || Fault::new(Reason::Conflict, "there is nothing to undo");
                 self.undo(&found.ok_or_else(none)?)
             }
-            _ => Err(Fault::new(Reason::Conflict, "no operation is under way: all have ended")),
+            _ => Err(Fault::new(Reason::Conflict, "no operation is in progress")),
         }
     }
 
@@ -335,11 +337,11 @@ impl Model {
     ) -> Result<v1::Balancing, Fault> {
         self.check_made()?;
         if request.automatic == Some(true) {
-            let message = "a fake cluster moves nothing by itself";
+            let message = "the fake cluster does not support automatic balancing";
             return Err(Fault::new(Reason::Unsupported, message));
         }
         if request.moves_at_a_time == Some(0) {
-            let message = "with no move at a time nothing ever moves: pause operations instead";
+            let message = "moves_at_a_time must be positive: pause operations instead";
             return Err(Fault::invalid("moves_at_a_time", message));
         }
         let ledger = &mut self.ledger;
@@ -425,7 +427,7 @@ impl Model {
         what: impl FnOnce(&mut v1::ClusterOperation),
     ) -> v1::ClusterOperation {
         let mut all = self.ledger.operations.iter_mut();
-        let operation = all.find(|known| known.id == id).expect("it was made just now");
+        let operation = all.find(|known| known.id == id).expect("just recorded");
         what(operation);
         operation.clone()
     }

@@ -68,7 +68,7 @@ impl Model {
     ) -> Result<Deleting, Fault> {
         self.check_made()?;
         if !request.atomic && request.request_id.is_some() {
-            let message = "the steps of a delete-range have ids of their own: leave it out";
+            let message = "omit the request id: each step of a delete-range gets its own";
             return Err(Fault::invalid("request_id", message));
         }
         let token = self.begun(&request)?;
@@ -108,7 +108,7 @@ impl Model {
             version = version.max(self.groups[shard].clock);
         }
         for shard in &shards {
-            let group = self.groups.get_mut(shard).expect("it is of the map");
+            let group = self.groups.get_mut(shard).expect("the shard is in the map");
             group.clock = group.clock.max(version);
         }
         Ok(version)
@@ -186,11 +186,11 @@ impl Model {
     fn step_of(&self, request: &v1::DeleteRangeRequest) -> Result<Step, Fault> {
         let keyspace = self.keyspace(&request.keyspace)?;
         let Some(asked) = delete_range::read(&self.map, keyspace, request)? else {
-            return Err(Fault::invalid("end", "the range is empty: no key can be in it"));
+            return Err(Fault::invalid("end", "the range is empty"));
         };
         let lane = asked.lane(request)?;
         let begins = lane.as_ref().map(|token| token.lanes[0].arc.start()).or(asked.position);
-        let shard = self.map.locate(begins.expect("an atomic one is of an entity"));
+        let shard = self.map.locate(begins.expect("an atomic delete has an entity"));
         let route = request.only_shard.filter(|route| route.shard != 0);
         self.check_route(shard, route.as_ref())?;
         let from = lane.as_ref().map_or_else(Bytes::new, |token| token.lanes[0].from.clone());
@@ -238,7 +238,7 @@ impl Model {
             return Vec::new();
         }
         let id = step.place.keyspace;
-        let keyspace = self.map.keyspace_by_id(id).expect("keyspaces stay");
+        let keyspace = self.map.keyspace_by_id(id).expect("the keyspace exists");
         let end = match &step.end {
             Some(end) => (id, end.clone()),
             None => (KeyspaceId(id.0 + 1), Bytes::new()),
@@ -272,7 +272,7 @@ impl Model {
             let is_over = next.is_empty() || step.end.as_ref().is_some_and(|end| next >= end);
             let begun = token.lanes[0].arc.start().0;
             if !token.settle(begun, deleted.arc, (!is_over).then(|| next.clone())) {
-                let message = "a step has covered another arc than it was of";
+                let message = "a step covered the wrong arc";
                 return Err(Fault::new(Reason::Internal, message));
             }
         }
@@ -341,7 +341,8 @@ impl Deleting {
 fn too_large(shard: ShardId) -> Fault {
     let limit = DELETE_RANGE_KEYS_MAX;
     let message = format!(
-        "more than {limit} keys are in the range (DELETE_RANGE_KEYS_MAX): without atomic it is deleted in steps"
+        "the range has more than {limit} keys (DELETE_RANGE_KEYS_MAX): delete it in steps, \
+         without atomic"
     );
     Fault::new(Reason::TooLarge, message)
         .with(metadata::LIMIT, "DELETE_RANGE_KEYS_MAX")

@@ -96,7 +96,7 @@ impl Model {
             // Later writes must also see the key as expired. Cap the version: tokens are untrusted.
             let ahead = limits::CLOCK_BOUND.as_millis() as u64;
             let promised = window.judged_at.min(version_at(self.now_ms() + ahead));
-            let group = self.groups.get_mut(&place.shard).expect("a place is of a shard");
+            let group = self.groups.get_mut(&place.shard).expect("the shard exists");
             group.clock = group.clock.max(promised);
         }
         let held = held.filter(|held| !held.is_absent_at(window.judged_at));
@@ -172,11 +172,11 @@ impl Model {
         }
         let ahead = limits::CLOCK_BOUND.as_millis() as u64;
         if version > version_at(self.now_ms() + 4 * ahead) {
-            let message = format!("version {version} lies in the future");
+            let message = format!("version {version} is in the future");
             return Err(Fault::invalid("read.at_version", message));
         }
         if version > version_at(self.now_ms() + ahead) {
-            let message = "the version lies ahead of the shard's clock";
+            let message = "the version is ahead of the shard's clock";
             return Err(
                 Fault::new(Reason::ClockOutOfBound, message).with(metadata::SHARD, place.shard)
             );

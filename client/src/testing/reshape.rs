@@ -15,7 +15,7 @@ impl Model {
         self.check_made()?;
         let (shard, place) = self.shard_on_ring(request.shard)?;
         if request.at.is_none() && request.by() == v1::SplitBy::Load {
-            let message = "a fake cluster does not measure loads";
+            let message = "the fake cluster does not measure load";
             return Err(Fault::new(Reason::Unsupported, message));
         }
         let half = shard.end.wrapping_sub(shard.start) / 2;
@@ -24,7 +24,7 @@ impl Model {
         if at <= shard.start || (shard.end != 0 && at >= shard.end) {
             return Err(Fault::invalid(
                 "at",
-                "it is not inside the arc, behind its first position",
+                "the position must be inside the arc and after its start",
             ));
         }
         let mut response = v1::SplitShardResponse {
@@ -77,7 +77,7 @@ impl Model {
         let (left, place) = self.shard_on_ring(request.left)?;
         let (right, _) = self.shard_on_ring(request.right)?;
         if left.end == 0 || left.end != right.start {
-            let message = "only a shard and its right neighbour merge";
+            let message = "a shard can merge only with its right neighbour";
             return Err(Fault::invalid("right", message));
         }
         let mut response = v1::MergeShardsResponse {

@@ -38,7 +38,7 @@ impl Model {
         limits::check_scan(&request)?;
         limits::check_read(request.read.as_ref())?;
         if request.only_shard.is_some_and(|route| route.shard != 0) {
-            let message = "scans of one shard are between nodes: a fake cluster has none";
+            let message = "the fake cluster does not support node-to-node scans of one shard";
             return Err(Fault::new(Reason::Unsupported, message));
         }
         let keyspace = self.keyspace(&request.keyspace)?.clone();
@@ -71,7 +71,7 @@ impl Model {
         }
         for shard in &shards {
             self.check_readable(Place { keyspace: keyspace.id, shard: *shard }, token.version)?;
-            let group = self.groups.get_mut(shard).expect("it is of the map");
+            let group = self.groups.get_mut(shard).expect("the shard is in the map");
             group.clock = group.clock.max(token.version);
         }
         let done = token.remaining == Some(0);

@@ -112,7 +112,7 @@ impl Node {
             None => std::future::pending().await,
         };
         let mismatched = || {
-            let fault = Fault::new(Reason::Internal, "an answer does not fit its question");
+            let fault = Fault::new(Reason::Internal, "the response does not match the request");
             fault.with_outcome(Outcome::Unknown).to_status()
         };
         take(answer).map(Response::new).ok_or_else(mismatched)
@@ -124,7 +124,7 @@ impl Node {
         let result = match operation {
             Some(operation) => self.cluster.serve(self.id, operation).await,
             None => {
-                let message = "an operation of no kind, or of one that this version does not know";
+                let message = "operation kind is missing or unknown to this version";
                 Some(Answer::Error(Fault::new(Reason::Unsupported, message).to_pipeline()))
             }
         };
@@ -384,14 +384,14 @@ impl AdminService for Node {
         &self,
         _: Request<v1::CompactShardRequest>,
     ) -> Result<Response<v1::CompactShardResponse>, Status> {
-        Err(Fault::new(Reason::Unsupported, "nothing of a fake cluster is on a disk").to_status())
+        Err(Fault::new(Reason::Unsupported, "the fake cluster has no disks").to_status())
     }
 
     async fn set_read_replicas(
         &self,
         _: Request<v1::SetReadReplicasRequest>,
     ) -> Result<Response<v1::SetReadReplicasResponse>, Status> {
-        let message = "a fake cluster's replicas are those of its shape";
+        let message = "the fake cluster's read replicas are fixed by its shape";
         Err(Fault::new(Reason::Unsupported, message).to_status())
     }
 
@@ -401,7 +401,7 @@ impl AdminService for Node {
     ) -> Result<Response<v1::PlanRebalanceResponse>, Status> {
         let v1::PlanRebalanceRequest { moves_max, weights, .. } = request.into_inner();
         if !weights.is_empty() {
-            let message = "a fake cluster's nodes count alike";
+            let message = "the fake cluster does not plan with weights";
             return Err(Fault::new(Reason::Unsupported, message).to_status());
         }
         let plan = self.cluster.state.lock().model.plan_rebalance(moves_max)?;

@@ -154,7 +154,7 @@ impl Model {
         judge: impl FnOnce(&mut Model, u64) -> Verdict,
     ) -> Result<Stored, Fault> {
         let now_ms = self.now_ms();
-        let group = self.groups.get_mut(&place.shard).expect("a place is of a shard");
+        let group = self.groups.get_mut(&place.shard).expect("the shard exists");
         if let Some(id) = id {
             match group.memory.admit(id, now_ms) {
                 Ok(None) => {}
@@ -175,7 +175,7 @@ impl Model {
         let verdict = judge(self, version);
         let stored = Stored { decided_before: false, step, version, verdict };
         if let Some(id) = id {
-            let group = self.groups.get_mut(&place.shard).expect("it was there before");
+            let group = self.groups.get_mut(&place.shard).expect("the shard exists");
             group.memory.remember(id, stored.clone());
         }
         Ok(stored)
@@ -269,11 +269,11 @@ impl Memory {
     /// Returns `None` for a new id, the stored result for a retry, or the reason to reject the id.
     fn admit(&mut self, id: &v1::RequestId, now_ms: u64) -> Result<Option<Stored>, Fault> {
         if id.lowest_unanswered > id.sequence {
-            let message = "the request id's lowest unanswered sequence lies above its sequence";
+            let message = "the request id's lowest_unanswered exceeds its sequence";
             return Err(Fault::new(Reason::InvalidArgument, message));
         }
         let passed = || {
-            let message = "the request id is too old to tell whether it was applied before";
+            let message = "the request id is too old to be deduplicated";
             Err(Fault::new(Reason::RetryWindowPassed, message))
         };
         if let Some(mark) = self.marks.get_mut(&id.client) {
@@ -290,7 +290,7 @@ impl Memory {
             return Ok(Some(stored.clone()));
         }
         if id.birth > now_ms + limits::CLOCK_BOUND.as_millis() as u64 {
-            let message = "the request id's birth lies ahead of the shard's clock";
+            let message = "the request id's creation time is ahead of the shard's clock";
             return Err(Fault::new(Reason::ClockOutOfBound, message));
         }
         self.forget_before(now_ms.saturating_sub(RESULT_AGE_MS));
@@ -298,7 +298,7 @@ impl Memory {
             return passed();
         }
         if self.results.len() >= RESULTS_MAX {
-            let message = "the shard's memory of request ids is full of young ones";
+            let message = "the shard's result table is full of recent request ids";
             let fault = Fault::new(Reason::Overloaded, message);
             return Err(fault.with_retry_after(std::time::Duration::from_millis(RETRY_AFTER_MS)));
         }
@@ -326,7 +326,7 @@ impl Memory {
 
 /// Returns the error for a request id shared by a delete-range and another write.
 pub(super) fn another_writes_id() -> Fault {
-    let message = "the request id is that of another write, which was judged before";
+    let message = "the request id was already used for a different write";
     Fault::invalid("request_id", message)
 }
 
@@ -334,15 +334,15 @@ pub(super) fn another_writes_id() -> Fault {
 fn check_operation(operation: &v1::Operation) -> Result<(), Fault> {
     use condition::Kind::IfAbsent;
     if operation.kind.is_none() {
-        let message = "an operation of no kind, or of one that this version does not know";
+        let message = "operation kind is missing or unknown to this version";
         return Err(Fault::invalid("operations.kind", message));
     }
     match operation.condition.as_ref().map(|condition| &condition.kind) {
         Some(Some(IfAbsent(false))) => {
-            Err(Fault::invalid("condition.if_absent", "if_absent is true or not there at all"))
+            Err(Fault::invalid("condition.if_absent", "if_absent must be true or unset"))
         }
         Some(None) => {
-            let message = "a condition of no kind, or of one that this version does not know";
+            let message = "condition kind is missing or unknown to this version";
             Err(Fault::invalid("condition.kind", message))
         }
         _ => Ok(()),
@@ -356,7 +356,7 @@ fn one_entity(keyspace: &Keyspace, operations: &[v1::Operation]) -> Result<(), F
     let other = operations.iter().find(|other| keyspace.rule.entity(&other.key) != entity);
     let Some(other) = other else { return Ok(()) };
     let message = format!(
-        "the keys \"{}\" and \"{}\" are of different entities of keyspace {}",
+        "keys \"{}\" and \"{}\" belong to different entities of keyspace {}",
         first.key.escape_ascii(),
         other.key.escape_ascii(),
         keyspace.name
@@ -406,7 +406,7 @@ fn add(before: Option<&[u8]>, by: i64) -> Result<i64, &'static str> {
         Some(text) => std::str::from_utf8(text)
             .ok()
             .and_then(|text| text.parse::<i64>().ok())
-            .ok_or("the value to increment is no decimal number of 64 bits")?,
+            .ok_or("the value to increment is not a 64-bit decimal number")?,
     };
     before.checked_add(by).ok_or("the counter would overflow")
 }

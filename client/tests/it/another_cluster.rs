@@ -43,7 +43,7 @@ async fn reads_scans_and_deletes_go_to_nodes_of_the_clients_own_cluster() {
     let (moved, kv) = moved().await;
     let any = kv.with_consistency(Consistency::Any);
     for _ in 0..50 {
-        let entry = any.get("a").await.expect("another replica serves").expect("it is there");
+        let entry = any.get("a").await.expect("another replica serves").expect("present");
         assert_eq!(&entry.value[..], b"ours");
         let found: Vec<_> = kv.scan(..).stream().try_collect().await.expect("a scan");
         assert_eq!(&found[0].value[..], b"ours");
@@ -51,9 +51,9 @@ async fn reads_scans_and_deletes_go_to_nodes_of_the_clients_own_cluster() {
     for _ in 0..10 {
         kv.delete_range(..).await.expect("a delete-range");
     }
-    assert_eq!(moved.second.take_requests(), [], "none of it came to the other cluster");
+    assert_eq!(moved.second.take_requests(), [], "no request reached the other cluster");
     let there = moved.second.client().await.get("a").await.expect("a get");
-    assert_eq!(&there.expect("nobody has deleted it").value[..], b"of another cluster");
+    assert_eq!(&there.expect("not deleted").value[..], b"of another cluster");
 }
 
 #[tokio::test(start_paused = true)]
@@ -62,10 +62,10 @@ async fn a_write_that_only_the_other_cluster_could_take_is_not_applied() {
     for node in [N1, N2] {
         moved.first.stop(node);
     }
-    let error = kv.put("a", "1").await.expect_err("its own cluster is gone");
+    let error = kv.put("a", "1").await.expect_err("the client's cluster is down");
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied));
     assert_eq!(moved.second.take_requests(), []);
-    let told = kv.admin().node_status("n3:7400").await.expect_err("of another cluster");
+    let told = kv.admin().node_status("n3:7400").await.expect_err("wrong cluster");
     assert!(told.to_string().contains("another"), "{told}");
     assert_eq!(told.reason(), Some("WRONG_CLUSTER"));
 }

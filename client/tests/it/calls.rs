@@ -29,7 +29,7 @@ async fn what_is_written_is_read() {
     assert_eq!(kv.get("a").await.expect("a get"), None);
     let read = kv.get("a").read().await.expect("a get");
     assert_eq!(read.entry, None);
-    assert_ne!(read.served.shard, ShardId(0), "also of an absent key");
+    assert_ne!(read.served.shard, ShardId(0), "set even for an absent key");
 }
 
 #[tokio::test(start_paused = true)]
@@ -67,9 +67,9 @@ async fn batches_and_counters() {
     assert_eq!(outcome.results.len(), 4);
     assert_eq!(outcome.results[1].counter, -3);
     assert_eq!(kv.increment("7/n", 10).await.expect("a counter").value, 7);
-    let entry = kv.get("7/a").await.expect("a get").expect("it has 2 ms");
+    let entry = kv.get("7/a").await.expect("a get").expect("the TTL is 2 ms");
     let born_ms = entry.version.0 >> 16;
-    assert_eq!(entry.expires_at_ms, Some(born_ms + 2), "rounded up, never down to for ever");
+    assert_eq!(entry.expires_at_ms, Some(born_ms + 2), "the TTL is rounded up");
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,7 +87,7 @@ async fn multi_get_keeps_the_callers_order_over_shards() {
         wanted.iter().map(|n| (*n < 50).then(|| format!("v{n}").into())).collect();
     assert_eq!(got, expected);
     let parts = cluster.take_requests().len();
-    assert!((2..=8).contains(&parts), "one request a shard: {parts}");
+    assert!((2..=8).contains(&parts), "one request per shard: {parts}");
     assert_eq!(kv.multi_get(Vec::<&str>::new()).await.expect("nothing").len(), 0);
 }
 
@@ -100,7 +100,7 @@ async fn multi_get_reports_each_key_by_itself() {
     assert!(matches!(&each[0], Ok(Some(entry)) if entry.value == "v"));
     assert_eq!(each[1].as_ref().expect_err("empty").kind(), ErrorKind::InvalidArgument);
     assert!(matches!(each[2], Ok(None)));
-    let whole = kv.multi_get(["k", ""]).await.expect_err("one key fails the whole");
+    let whole = kv.multi_get(["k", ""]).await.expect_err("one bad key fails the call");
     assert_eq!(whole.kind(), ErrorKind::InvalidArgument);
 }
 
@@ -118,7 +118,7 @@ async fn an_answer_that_would_be_too_large_is_asked_for_in_parts() {
     assert_eq!(got, ["v0", "v1", "v2", "v3", "v4"]);
     assert_eq!(cluster.take_requests().len(), 5, "5 = 2 + 3, 2 = 1 + 1");
     cluster.script(N1, [refuse("TOO_LARGE")]);
-    let single = kv.multi_get(["k0"]).await.expect_err("one key cannot be cut");
+    let single = kv.multi_get(["k0"]).await.expect_err("one key cannot be split");
     assert_eq!(single.kind(), ErrorKind::TooLarge);
 }
 
@@ -131,7 +131,7 @@ async fn what_lies_beyond_a_limit_is_never_sent() {
     assert!(long.to_string().contains("KEY_BYTES_MAX"), "{long}");
     let empty = kv.get("").await.expect_err("empty");
     assert_eq!(empty.kind(), ErrorKind::InvalidArgument);
-    let ttl = kv.put("k", "v").ttl(Duration::ZERO).await.expect_err("zero would mean for ever");
+    let ttl = kv.put("k", "v").ttl(Duration::ZERO).await.expect_err("zero would mean no expiry");
     assert_eq!(ttl.kind(), ErrorKind::InvalidArgument);
     let ttl = kv.batch([Operation::put("k", "v").ttl(Duration::ZERO)]).await;
     assert!(ttl.is_err());
@@ -149,7 +149,7 @@ async fn a_keyspace_is_looked_for_again_before_it_is_missing() {
     // Create the keyspace without notifying the client's watch.
     cluster.hold_map();
     cluster.create_keyspace("orders", EntityRule::Delimiter(b'/'));
-    kv.keyspace("orders").put("7/a", "1").await.expect("found by asking again");
+    kv.keyspace("orders").put("7/a", "1").await.expect("found by refetching the map");
     let seen = cluster.take_requests();
     assert_eq!((seen[0].method, seen[0].keyspace.as_str()), ("put", "orders"));
 }
@@ -159,7 +159,7 @@ async fn a_keyspace_is_not_missing_where_no_node_can_tell() {
     let cluster = start(1, 1);
     let kv = cluster.client().await;
     cluster.stop(N1);
-    let untold = kv.keyspace("orders").get("k").await.expect_err("nobody answers");
+    let untold = kv.keyspace("orders").get("k").await.expect_err("no node is reachable");
     assert_eq!((untold.kind(), untold.is_retryable()), (ErrorKind::Unavailable, true), "{untold}");
 }
 
@@ -176,7 +176,7 @@ async fn the_mark_is_the_oldest_write_that_is_still_tried() {
     go.release();
     held.await.expect("no panic").expect("a put");
     cluster.advance(Duration::from_secs(1));
-    kv.get("c").await.expect("it tells the time");
+    kv.get("c").await.expect("a get, which updates the cluster time");
     kv.put("c", "1").await.expect("a put");
     let seen = cluster.take_requests();
     let writes = seen.iter().filter_map(|seen| Some((seen.request_id?, seen.lowest_unanswered)));
@@ -184,8 +184,8 @@ async fn the_mark_is_the_oldest_write_that_is_still_tried() {
     let marks: Vec<_> = ids.iter().map(|id| id.sequence).zip(lowest).collect();
     assert_eq!(marks, [(1, 1), (2, 1), (3, 1), (4, 4)]);
     assert!(ids.iter().all(|id| id.client == ids[0].client && id.client != 0));
-    assert!(ids.iter().all(|id| id.birth >= 1_000_000), "births are server times: {ids:?}");
-    assert!(ids[3].birth > ids[0].birth, "and follow them");
+    assert!(ids.iter().all(|id| id.birth >= 1_000_000), "ids carry cluster time: {ids:?}");
+    assert!(ids[3].birth > ids[0].birth, "creation times advance");
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,7 +203,7 @@ async fn in_flight_is_bounded_and_calls_wait() {
     let open =
         seen.iter().filter_map(|seen| Some(seen.request_id?.sequence - seen.lowest_unanswered));
     let open = open.max().expect("the puts were seen");
-    assert!(open < 4, "who waits has no request id yet, and holds no mark down");
+    assert!(open < 4, "queued writes do not hold back the client watermark");
 }
 
 #[tokio::test(start_paused = true)]
@@ -215,12 +215,12 @@ async fn in_flight_is_bounded_and_calls_fail_if_that_is_wanted() {
     cluster.script(N1, [Act::Hold(go.clone())]);
     let first = tokio::spawn(kv.put("a", "1").into_future());
     until(&cluster, |seen| seen.requests_seen() == 1).await;
-    let full = kv.put("b", "1").await.expect_err("no place");
+    let full = kv.put("b", "1").await.expect_err("no free slot");
     assert_eq!((full.kind(), full.outcome()), (ErrorKind::Overloaded, Outcome::NotApplied));
     assert!(full.is_retryable());
     go.release();
     first.await.expect("no panic").expect("a put");
-    kv.put("b", "1").await.expect("there is a place again");
+    kv.put("b", "1").await.expect("a slot is free again");
 }
 
 /// Starts ten puts against a leader that serves one at a time, in 700 ms each.
@@ -240,12 +240,12 @@ async fn calls_wait_for_a_busy_leader_and_ask_nobody_else() {
     for call in calls {
         if let Err(error) = call.await.expect("no panic") {
             assert_eq!((error.kind(), error.outcome()), (ErrorKind::TimedOut, Outcome::NotApplied));
-            assert!(error.to_string().contains("more to do than it can"), "{error}");
+            assert!(error.to_string().contains("the node is overloaded"), "{error}");
             late += 1;
         }
     }
     // One of the five seconds is reserved for the response.
-    assert_eq!(late, 4, "six get their place within four seconds");
+    assert_eq!(late, 4, "six calls get a slot within four seconds");
     let seen = cluster.take_requests();
     assert!(seen.len() == 6 && seen.iter().all(|seen| seen.node == N1), "{seen:?}");
 }
@@ -271,8 +271,8 @@ async fn a_silent_shard_leaves_the_node_to_others() {
     for key in ["a", "b", "c", "d", "e", "f", "g", "h"] {
         by_shard.insert(kv.get(key).read().await.expect("a get").served.shard, key);
     }
-    let (silent, key) = by_shard.pop_first().expect("they are somewhere");
-    let (_, other) = by_shard.pop_first().expect("eight keys are not all in one of four shards");
+    let (silent, key) = by_shard.pop_first().expect("at least one shard");
+    let (_, other) = by_shard.pop_first().expect("eight keys span at least two shards");
     cluster.silence(silent);
     let put = |_| tokio::spawn(kv.put(key, "v").timeout(Duration::from_secs(30)).into_future());
     let calls: Vec<_> = (0..1_000).map(put).collect();
@@ -280,7 +280,7 @@ async fn a_silent_shard_leaves_the_node_to_others() {
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     for _ in 0..100 {
         let started = Instant::now();
-        kv.put(other, "v").await.expect("its shard is well");
+        kv.put(other, "v").await.expect("the other shard is healthy");
         kv.get(key).consistency(Consistency::Any).await.expect("any replica serves it");
         assert!(started.elapsed() < Duration::from_millis(50), "{:?}", started.elapsed());
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -288,7 +288,7 @@ async fn a_silent_shard_leaves_the_node_to_others() {
     cluster.unsilence(silent);
     let started = Instant::now();
     for call in calls {
-        call.await.expect("no panic").expect("it is served in the end");
+        call.await.expect("no panic").expect("the put eventually succeeds");
     }
     assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
 }
@@ -306,7 +306,7 @@ async fn a_lazy_client_waits_for_its_cluster() {
     cluster.stop(N1);
     let started = Instant::now();
     let builder = cluster.client_builder().operation_timeout(Duration::from_secs(2));
-    let nobody = builder.connect().await.map(drop).expect_err("nobody is there");
+    let nobody = builder.connect().await.map(drop).expect_err("no node is up");
     assert_eq!((nobody.kind(), nobody.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied));
     assert!(nobody.to_string().contains("n1:7400"), "{nobody}");
     assert_eq!(started.elapsed().as_secs(), 2);
@@ -337,7 +337,7 @@ async fn a_closed_client_says_so() {
     let under_way = tokio::spawn(kv.put("a", "1").into_future());
     until(&cluster, |seen| seen.requests_seen() == 1).await;
     kv.clone().close().await;
-    let ended = under_way.await.expect("no panic").expect_err("closed under way");
+    let ended = under_way.await.expect("no panic").expect_err("closed in flight");
     assert_eq!((ended.kind(), ended.outcome()), (ErrorKind::Closed, Outcome::Unknown));
     let later = kv.put("b", "1").await.expect_err("closed");
     assert_eq!((later.kind(), later.outcome()), (ErrorKind::Closed, Outcome::NotApplied));

@@ -82,7 +82,7 @@ async fn an_empty_range_is_empty_and_not_everything() {
         let outside = kv.delete_range(.."k").prefix("k0");
         assert_eq!(outside.await.expect("nothing to do").deleted, 0);
     }
-    assert!(cluster.take_requests().is_empty(), "nobody is asked");
+    assert!(cluster.take_requests().is_empty(), "no request is sent");
     assert_eq!(left(&cluster).await.len(), 3);
 }
 
@@ -102,7 +102,7 @@ async fn a_broken_delete_range_goes_on_behind_its_last_progress() {
     let mut stream = kv.delete_range(..).stream();
     let mut told = Vec::new();
     let mut before = 0;
-    while let Some(progress) = stream.try_next().await.expect("it goes on by itself") {
+    while let Some(progress) = stream.try_next().await.expect("the stream resumes") {
         told.push(progress.deleted);
         if told.len() == 5 {
             // New writes survive on both sides of the resume position.
@@ -115,7 +115,7 @@ async fn a_broken_delete_range_goes_on_behind_its_last_progress() {
     assert_eq!(told, expected, "each key once");
     assert_eq!(left(&cluster).await, [0, 19]);
     let after = streams();
-    assert!(before >= 3 && after >= 3, "it was broken before and after: {before}, {after}");
+    assert!(before >= 3 && after >= 3, "streams broke before and after: {before}, {after}");
     assert!(started.elapsed() < Duration::from_millis(500), "{:?}", started.elapsed());
 }
 
@@ -128,8 +128,8 @@ async fn a_broken_one_over_many_shards_goes_on_behind_its_last_progress() {
     }
     let mut stream = kv.delete_range("k04".."k76").stream();
     let (mut told, mut is_done) = (vec![0], false);
-    while let Some(progress) = stream.try_next().await.expect("it goes on by itself") {
-        let last = *told.last().expect("one was put in");
+    while let Some(progress) = stream.try_next().await.expect("the stream resumes") {
+        let last = *told.last().expect("never empty");
         assert!((last..=last + 8).contains(&progress.deleted), "two keys of each shard at most");
         told.push(progress.deleted);
         is_done = progress.done;
@@ -147,15 +147,15 @@ async fn a_lost_progress_is_not_waited_for_and_what_it_did_stays_done() {
     let mut stream = kv.delete_range(..).stream();
     let mut last = stream.try_next().await.expect("the third is answered").expect("a progress");
     assert_eq!((cluster.counts().lost_answers, last.deleted), (2, 0));
-    assert!(!stream.may_be_more(), "these have deleted nothing");
+    assert!(!stream.may_be_more(), "fixing the version deletes nothing");
     assert_eq!(left(&cluster).await.len(), 12);
     cluster.lose_answers(2);
     while let Some(progress) = stream.try_next().await.expect("the third is answered") {
         last = progress;
     }
     assert_eq!(cluster.counts().lost_answers, 4);
-    assert!(last.deleted < 12, "what was not told of is not counted: {}", last.deleted);
-    assert!(stream.may_be_more(), "and that is said");
+    assert!(last.deleted < 12, "lost steps are not counted: {}", last.deleted);
+    assert!(stream.may_be_more(), "the stream reports the undercount");
     assert!(left(&cluster).await.is_empty());
 }
 
@@ -177,7 +177,7 @@ async fn another_client_goes_on_with_the_token() {
     let token = first.resume_token;
     let rest = other.delete_range(..).resume(token.clone()).await.expect("the rest");
     assert_eq!((rest.deleted, left(&cluster).await), (before.len() as u64, vec![0]));
-    let error = other.delete_range("k".."l").resume(token).await.expect_err("of another range");
+    let error = other.delete_range("k".."l").resume(token).await.expect_err("wrong range");
     assert_eq!(error.kind(), ErrorKind::InvalidArgument);
 }
 
@@ -215,7 +215,7 @@ async fn what_failed_says_whether_something_may_be_deleted() {
             }
         };
         assert_eq!(refused(error), (ErrorKind::NotAllowed, Outcome::Unknown));
-        assert!(stream.try_next().await.expect("it has ended").is_none());
+        assert!(stream.try_next().await.expect("end of stream").is_none());
     }
 }
 
@@ -240,10 +240,10 @@ async fn an_atomic_one_is_one_write_under_one_request_id() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let other = cluster.client().await.keyspace("lists");
-    assert_eq!(numbers(&other).await, [0, 1, 5, 6, 7], "all of it, and nothing else");
+    assert_eq!(numbers(&other).await, [0, 1, 5, 6, 7], "exactly the range is deleted");
     other.put("l/00002", "newer").await.expect("a put");
     retry.release();
-    let done = call.await.expect("no panic").expect("the first answer");
+    let done = call.await.expect("no panic").expect("the stored result");
     assert_eq!(done.deleted, 3);
     let newer = other.get("l/00002").await.expect("a get").expect("newer").version;
     assert!(Version(0) < done.version && done.version < newer, "the version of the first attempt");
@@ -286,7 +286,7 @@ async fn too_many_keys_at_once_are_refused_by_the_limits_name() {
     assert_eq!(error.limit(), Some("DELETE_RANGE_KEYS_MAX"));
     assert_eq!(numbers(&lists).await.len(), 10_001, "nothing was deleted");
     lists.delete("l/00000").await.expect("a delete");
-    assert_eq!(all().await.expect("10,000 are not too many").deleted, 10_000);
-    let several = kv.delete_range("a".."b").atomic().await.expect_err("of several entities");
+    assert_eq!(all().await.expect("10,000 keys are allowed").deleted, 10_000);
+    let several = kv.delete_range("a".."b").atomic().await.expect_err("spans entities");
     assert_eq!(several.kind(), ErrorKind::CrossEntity);
 }

@@ -14,7 +14,7 @@ async fn keys_of(cluster: &FakeCluster, kv: &Client) -> Vec<String> {
     for number in 0.. {
         let key = format!("k{number}");
         let shard = kv.put(key.clone(), "0").await.expect("a put").served.shard;
-        let place = cluster.shards().iter().position(|known| *known == shard).expect("it is there");
+        let place = cluster.shards().iter().position(|known| *known == shard).expect("known shard");
         keys[place].get_or_insert(key);
         if keys.iter().all(Option::is_some) {
             break;
@@ -31,11 +31,11 @@ async fn a_client_that_was_idle_for_long_still_writes_once() {
     let (kv, other) = (cluster.client().await, cluster.client().await);
     kv.increment("n", 1).await.expect("the first result");
     sleep(Duration::from_secs(3_600)).await;
-    other.put("a", "1").await.expect("a put, which tells its client the time");
+    other.put("a", "1").await.expect("a put that updates the client's time");
     cluster.script(N1, [Act::LoseAnswer]);
     let again = tokio::spawn(kv.increment("n", 1).into_future());
     until(&cluster, |seen| seen.counts().lost_answers == 1).await;
-    other.put("a", "2").await.expect("a put, before which old results are forgotten");
+    other.put("a", "2").await.expect("a put that evicts old results");
     let counter = again.await.expect("no panic").expect("the first result");
     assert_eq!((counter.value, cluster.counts().duplicates), (2, 1));
 }
@@ -60,7 +60,7 @@ async fn a_condition_is_judged_anew_where_what_it_met_is_gone() {
     let Cas::Mismatch { current: Some(current), .. } = judged else { panic!("{judged:?}") };
     assert_eq!((current.value.len(), current.version), (0, empty));
     let sent = cluster.take_requests().into_iter().map(|sent| sent.request_id.expect("a write"));
-    let [lost, retry, anew] = sent.collect::<Vec<_>>()[..] else { panic!("three were sent") };
+    let [lost, retry, anew] = sent.collect::<Vec<_>>()[..] else { panic!("three requests") };
     assert!(lost == retry && retry != anew, "{lost}, {retry}, {anew}");
 }
 
@@ -73,7 +73,7 @@ async fn a_write_keeps_its_id_on_the_shard_that_takes_its_own_in() {
     let again = tokio::spawn(kv.increment(right.clone(), 1).into_future());
     until(&cluster, |seen| seen.counts().lost_answers == 1).await;
     for _ in 0..3 {
-        kv.put(left.clone(), "1").await.expect("its shard is told that these are answered");
+        kv.put(left.clone(), "1").await.expect("a put that raises the client watermark");
     }
     let shards = cluster.shards();
     kv.admin().merge_shards(shards[0], shards[1], false).await.expect("neighbours merge");
@@ -100,9 +100,9 @@ async fn a_shard_that_hangs_keeps_no_results_of_others() {
     let seen = cluster.take_requests();
     for write in seen.iter().filter(|seen| seen.key == *well) {
         let id = write.request_id.expect("a write");
-        assert_eq!(write.lowest_unanswered, id.sequence, "nothing else is open there");
+        assert_eq!(write.lowest_unanswered, id.sequence, "no older write is open on this shard");
     }
     let ids = seen.iter().filter_map(|seen| seen.request_id);
     let clients: std::collections::BTreeSet<u64> = ids.map(|id| id.client).collect();
-    assert_eq!(clients.len(), 2, "one for each shard");
+    assert_eq!(clients.len(), 2, "one client id per shard");
 }

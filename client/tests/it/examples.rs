@@ -21,7 +21,7 @@ mod session;
 #[tokio::test(start_paused = true)]
 async fn lock_fences_off_a_paused_holder() {
     let fake = FakeCluster::start();
-    lock::run(&fake.client().await, async |pause| fake.advance(pause)).await.expect("it runs");
+    lock::run(&fake.client().await, async |pause| fake.advance(pause)).await.expect("success");
 }
 
 #[tokio::test(start_paused = true)]
@@ -38,7 +38,7 @@ async fn counter_is_exact_though_answers_are_lost_and_leaders_move() {
         }
     };
     let (done, ()) = tokio::join!(counter::run(&kv), trouble);
-    done.expect("it runs");
+    done.expect("the example succeeds");
     let counts = fake.counts();
     assert!(counts.lost_answers > 0 && counts.duplicates > 0, "{counts:?}");
 }
@@ -50,11 +50,11 @@ async fn session_is_handed_over_between_processes() {
     for node in fake.nodes() {
         fake.hold_back(node, Duration::from_millis(100));
     }
-    session::run(&fake.client().await, &fake.client().await).await.expect("it runs");
+    session::run(&fake.client().await, &fake.client().await).await.expect("the example succeeds");
 }
 
 #[tokio::test(start_paused = true)]
 async fn paging_shows_one_state_on_all_pages() {
     let fake = FakeCluster::start();
-    paging::run(&fake.client().await, &fake.client().await).await.expect("it runs");
+    paging::run(&fake.client().await, &fake.client().await).await.expect("the example succeeds");
 }

@@ -19,7 +19,7 @@ fn nodes(cluster: &FakeCluster) -> Vec<u64> {
 
 async fn stored(cluster: &FakeCluster) -> i64 {
     let entry = cluster.client().await.get("n").await.expect("a get");
-    number(&entry.expect("it is there").value)
+    number(&entry.expect("the counter exists").value)
 }
 
 fn points_to(leader: NodeId) -> Act {
@@ -48,9 +48,9 @@ async fn nodes_that_point_at_each_other_are_not_hammered() {
         cluster.script(N2, [points_to(N1)]);
     }
     let started = Instant::now();
-    kv.put("a", "1").await.expect("a put, in the end");
+    kv.put("a", "1").await.expect("the put eventually succeeds");
     let seen = nodes(&cluster);
-    assert_eq!(seen[..6], [1, 2, 1, 2, 1, 2], "five redirects at once");
+    assert_eq!(seen[..6], [1, 2, 1, 2, 1, 2], "five redirects without backoff");
     assert!(seen.len() >= 9);
     assert!(started.elapsed() > 3 * MS, "then a wait");
 }
@@ -96,7 +96,7 @@ async fn a_broken_stream_ends_its_calls_at_once() {
     let started = Instant::now();
     assert_eq!(kv.increment("n", 1).await.expect("the first result").value, 1);
     assert_eq!(stored(&cluster).await, 1, "applied once");
-    assert!(started.elapsed() < 500 * MS, "no timeout is waited for: {:?}", started.elapsed());
+    assert!(started.elapsed() < 500 * MS, "fails before the timeout: {:?}", started.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
@@ -146,8 +146,8 @@ async fn without_a_quorum_a_write_is_not_applied() {
     assert_eq!(error.reason(), Some("NO_QUORUM"));
     assert!(error.is_retryable());
     assert!(started.elapsed() <= Duration::from_secs(5));
-    assert!(started.elapsed() > Duration::from_secs(4), "tried as long as there was time");
-    assert!((8..60).contains(&error.attempts()), "and not too often: {}", error.attempts());
+    assert!(started.elapsed() > Duration::from_secs(4), "retries until the deadline");
+    assert!((8..60).contains(&error.attempts()), "retries back off: {}", error.attempts());
 }
 
 #[tokio::test(start_paused = true)]
@@ -155,7 +155,7 @@ async fn a_write_that_never_left_is_not_applied() {
     let cluster = start(3, 1);
     let kv = cluster.client().await;
     [N1, N2, N3].into_iter().for_each(|node| cluster.stop(node));
-    let error = kv.put("a", "1").timeout(2_000 * MS).await.expect_err("nobody is there");
+    let error = kv.put("a", "1").timeout(2_000 * MS).await.expect_err("no node is up");
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied));
 }
 
@@ -175,7 +175,7 @@ async fn a_passed_window_means_a_new_id_when_nothing_is_open() {
     assert_eq!(ids.len(), 2);
     assert!(ids[1].sequence > ids[0].sequence);
     assert_eq!(ids[1].birth, now_ms);
-    assert_eq!(seen[1].lowest_unanswered, ids[1].sequence, "the old one is given up");
+    assert_eq!(seen[1].lowest_unanswered, ids[1].sequence, "the old id is closed");
 }
 
 #[tokio::test(start_paused = true)]
@@ -183,7 +183,7 @@ async fn a_passed_window_leaves_an_open_write_unknown() {
     let cluster = start(1, 1);
     let kv = cluster.client().await;
     cluster.script(N1, [Act::LoseAnswer, refuse("RETRY_WINDOW_PASSED")]);
-    let error = kv.increment("n", 1).await.expect_err("nobody can tell any more");
+    let error = kv.increment("n", 1).await.expect_err("the result was evicted");
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::RetryWindowPassed, Outcome::Unknown));
     assert_eq!(stored(&cluster).await, 1, "never twice");
 }
@@ -208,10 +208,10 @@ async fn overload_is_waited_out_as_the_server_asks() {
     let started = Instant::now();
     kv.put("a", "1").await.expect("a put");
     assert!(started.elapsed() >= 600 * MS, "{:?}", started.elapsed());
-    assert_eq!(nodes(&cluster), [1, 1, 1], "another node would not be the leader");
+    assert_eq!(nodes(&cluster), [1, 1, 1], "retries stay on the leader");
     cluster.refuse(1, Refusal::overloaded(Duration::from_secs(60)));
     let started = Instant::now();
-    let error = kv.put("a", "1").await.expect_err("it would be too late then");
+    let error = kv.put("a", "1").await.expect_err("the delay exceeds the deadline");
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Overloaded, Outcome::NotApplied));
     assert_eq!(error.retry_after(), Some(Duration::from_secs(60)));
     assert!(started.elapsed() < 10 * MS);
@@ -249,7 +249,7 @@ async fn an_empty_budget_does_not_end_an_open_write() {
         refused += usize::from(other.await.expect("no panic").is_err());
     }
     assert!(refused > 0, "the budget is empty");
-    let counter = open.await.expect("no panic").expect("the first result, in the end");
+    let counter = open.await.expect("no panic").expect("the stored result");
     assert_eq!(counter.value, 1);
 }
 
@@ -268,14 +268,14 @@ async fn a_killed_leader_costs_no_more_than_the_election() {
     sleep(election).await;
     elect(&cluster, Some(N3));
     cluster.publish_map();
-    let counter = under_way.await.expect("no panic").expect("carried over");
+    let counter = under_way.await.expect("no panic").expect("survives the failover");
     assert_eq!((counter.value, counter.written.served.term), (1, 1), "the first result");
-    assert_eq!(counter.written.served.node, N3, "told by the new leader");
+    assert_eq!(counter.written.served.node, N3, "served by the new leader");
     let gap = started.elapsed() - election;
-    assert!(gap < 20 * MS, "waiting calls hear of the new leader: {gap:?}");
+    assert!(gap < 20 * MS, "a new leader wakes waiting calls: {gap:?}");
     let started = Instant::now();
     kv.put("b", "1").await.expect("a put");
-    assert!(started.elapsed() < 5 * MS, "others go straight to it: {:?}", started.elapsed());
+    assert!(started.elapsed() < 5 * MS, "later calls go direct: {:?}", started.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
@@ -342,7 +342,7 @@ async fn a_node_that_has_yet_to_hear_of_a_keyspace_is_not_believed() {
     let cluster = start(3, 1);
     let kv = cluster.client().await;
     let admin = kv.admin();
-    let made = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("it is made");
+    let made = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("created");
     let orders = kv.keyspace("orders");
     let not_yet = || [refuse("UNKNOWN_KEYSPACE"), refuse("UNKNOWN_KEYSPACE")];
     cluster.script(N1, not_yet());
@@ -356,8 +356,8 @@ async fn a_node_that_has_yet_to_hear_of_a_keyspace_is_not_believed() {
     assert_eq!(found.len(), 1);
 
     let (started, other) = (Instant::now(), cluster.client().await);
-    other.admin().delete_keyspace(&made, false).await.expect("it is deleted");
-    let gone = orders.get("a").await.expect_err("there is none");
+    other.admin().delete_keyspace(&made, false).await.expect("deleted");
+    let gone = orders.get("a").await.expect_err("the keyspace is gone");
     assert_eq!(gone.kind(), ErrorKind::NotFound, "{gone}");
     assert!(started.elapsed() < 100 * MS, "{:?}", started.elapsed());
 }

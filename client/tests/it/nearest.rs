@@ -30,7 +30,7 @@ async fn client(fake: &FakeCluster, zone: &str) -> Client {
 /// Runs `reads` reads and returns the request count per node.
 async fn asked(fake: &FakeCluster, kv: &Client, reads: u32) -> Vec<usize> {
     for _ in 0..reads {
-        assert_eq!(kv.get("k").await.expect("a get").expect("it is there").value, "v");
+        assert_eq!(kv.get("k").await.expect("a get").expect("present").value, "v");
     }
     let seen = fake.take_requests();
     let of = |node: &NodeId| seen.iter().filter(|seen| seen.node == *node).count();
@@ -116,7 +116,7 @@ async fn a_node_that_goes_away_costs_one_detour_without_a_wait() {
     assert!(started.elapsed() < 20 * MS, "{:?}", started.elapsed());
     assert_eq!(seen[1] + seen[3], 0);
     assert_eq!(seen[2] + seen[4], 20 - seen[0]);
-    assert!(seen[0] <= 5, "the leader only now and then: {seen:?}");
+    assert!(seen[0] <= 5, "the leader is rarely asked: {seen:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -195,7 +195,7 @@ async fn a_session_is_never_behind_what_a_scan_has_shown() {
         let key = round.to_string();
         other.put(key.clone(), "new").await.expect("a put");
         let mut found = kv.scan(..).prefix(key.clone()).stream();
-        let shown = found.next().await.expect("it is there").expect("a scan");
+        let shown = found.next().await.expect("an entry").expect("a scan");
         assert_eq!(shown.key, key);
         let read = kv.get(key).read().await.expect("a get");
         assert!(read.entry.is_some(), "{round}, served by {:?}", read.served);
@@ -276,8 +276,8 @@ async fn a_cluster_that_is_slow_as_a_whole_gets_two_of_a_hundred_reads_twice_at_
     let reads = (0..10_000).map(|_| async { kv.get("k").await.expect("a get") });
     futures_util::stream::iter(reads).buffer_unordered(64).for_each(async |_| {}).await;
     let extra = kv.stats().requests - before.requests - 10_000;
-    assert!(extra > 0, "it was slower than before");
-    assert!(extra <= 205, "{extra} requests more");
+    assert!(extra > 0, "the slowdown triggers hedges");
+    assert!(extra <= 205, "{extra} extra requests");
     assert_eq!(extra, kv.stats().hedges - before.hedges);
 }
 
@@ -320,5 +320,5 @@ async fn while_a_machine_is_off_no_read_waits_for_it() {
     tokio::time::sleep(Duration::from_secs(5)).await;
     fake.take_requests();
     let seen = asked(&fake, &kv, 1_000).await;
-    assert!(seen[1] > 0, "it is back: {seen:?}");
+    assert!(seen[1] > 0, "the node is used again: {seen:?}");
 }

@@ -48,7 +48,7 @@ async fn a_plan_is_looked_at_carried_out_and_undone() {
     assert_eq!(counts, [4, 4, 4, 3]);
     let planned: Vec<u32> = plan.nodes.iter().map(|node| node.replicas_after).collect();
     assert_eq!(planned, [4, 4, 4, 3]);
-    assert_eq!(kv.get("a").await.expect("a get").expect("it is there").value, "1");
+    assert_eq!(kv.get("a").await.expect("a get").expect("present").value, "1");
     kv.put("a", "2").await.expect("a put");
 
     let undone = admin.control(None, Control::Undo).await.expect("undone");
@@ -56,7 +56,7 @@ async fn a_plan_is_looked_at_carried_out_and_undone() {
     let back = admin.map().await.expect("a map");
     let counts: Vec<usize> = [N1, N2, N3, N4].map(|node| voters(&back, node)).to_vec();
     assert_eq!(counts, [5, 5, 5, 0]);
-    let again = admin.control(Some(operation.id), Control::Undo).await.expect_err("undone before");
+    let again = admin.control(Some(operation.id), Control::Undo).await.expect_err("already undone");
     assert_eq!((again.kind(), again.outcome()), (ErrorKind::Conflict, Outcome::NotApplied));
     let list = admin.operations().await.expect("a list").operations;
     let ids: Vec<u64> = list.iter().map(|operation| operation.id.0).collect();
@@ -96,12 +96,12 @@ async fn one_replica_moves_under_a_fresh_id() {
     let before = admin.map().await.expect("a map");
     let done = moved(1, N1, N4).await.expect("moved");
     let map = admin.map().await.expect("a map");
-    let shard = map.shard(ShardId(1)).expect("the first");
+    let shard = map.shard(ShardId(1)).expect("shard 1");
     let ids = before.shards.iter().flat_map(|shard| &shard.replicas).map(|replica| replica.id);
-    let new = shard.replicas.iter().find(|replica| replica.node == N4).expect("it is there");
+    let new = shard.replicas.iter().find(|replica| replica.node == N4).expect("new replica");
     assert!(ids.into_iter().all(|id| id != new.id), "{new:?}");
     assert_eq!(done.moves[0].to_replica, Some(new.id));
-    assert!(shard.epoch > before.shard(ShardId(1)).expect("the first").epoch);
+    assert!(shard.epoch > before.shard(ShardId(1)).expect("shard 1").epoch);
     assert!(shard.replicas.iter().all(|replica| replica.node != N1));
 }
 
@@ -116,24 +116,24 @@ async fn nodes_drain_leave_and_are_lost() {
 
     let (node, operation) = admin.decommission(N2).await.expect("decommissioned");
     assert_eq!(node.state, NodeState::Decommissioned);
-    let operation = operation.expect("it held something");
+    let operation = operation.expect("the node had replicas");
     assert_eq!((operation.kind, operation.node), (OperationKind::Decommission, Some(N2)));
     let map = admin.map().await.expect("a map");
     assert_eq!((voters(&map, N2), voters(&map, N4)), (0, 5));
 
-    let alive = admin.mark_gone(N3).await.expect_err("it answers");
+    let alive = admin.mark_gone(N3).await.expect_err("the node is reachable");
     assert_eq!(alive.kind(), ErrorKind::Conflict);
     // No node can take its replicas, and the fake cluster does not wait for one.
-    let none = admin.decommission(N1).await.expect_err("nobody left");
+    let none = admin.decommission(N1).await.expect_err("no target node");
     assert_eq!(none.kind(), ErrorKind::Unsupported);
     admin.undrain(N2).await.expect("back");
     cluster.fail_over(N3);
     let (node, operation) = admin.mark_gone(N3).await.expect("gone");
     assert_eq!(node.state, NodeState::Gone);
-    assert_eq!(operation.expect("it held something").kind, OperationKind::Repair);
+    assert_eq!(operation.expect("the node had replicas").kind, OperationKind::Repair);
     let map = admin.map().await.expect("a map");
     assert_eq!((voters(&map, N3), voters(&map, N2)), (0, 5));
-    assert_eq!(admin.undrain(N3).await.expect_err("for ever").kind(), ErrorKind::Conflict);
+    assert_eq!(admin.undrain(N3).await.expect_err("gone").kind(), ErrorKind::Conflict);
     assert_eq!(admin.drain(NodeId(9)).await.expect_err("none").reason(), Some("UNKNOWN_NODE"));
 }
 
@@ -148,7 +148,7 @@ async fn any_node_can_be_asked_and_settings_stay() {
     let weight = admin.set_node_weight(N2, 1_500).await.expect("set").weight;
     let map = admin.map().await.expect("a map");
     assert_eq!((weight, map.node(N2).expect("known").weight), (1_500, 1_500));
-    assert_eq!(map.node(N1).expect("known").weight, 1_000, "unless it is said");
+    assert_eq!(map.node(N1).expect("known").weight, 1_000, "the default weight");
     let none = admin.set_node_weight(N2, 0).await.expect_err("nothing");
     assert_eq!(none.kind(), ErrorKind::InvalidArgument);
     let change = BalancingChange {
@@ -165,7 +165,7 @@ async fn any_node_can_be_asked_and_settings_stay() {
     assert_eq!((set.moves_at_a_time, now.moves_at_a_time, now.down_after), (5, 5, down_after));
     assert_eq!((now.state, now.automatic), (Balancer::Off, false));
     let zero = BalancingChange { moves_at_a_time: Some(0), ..BalancingChange::default() };
-    let zero = admin.set_balancing(zero).await.expect_err("none at a time");
+    let zero = admin.set_balancing(zero).await.expect_err("zero is invalid");
     assert_eq!(zero.kind(), ErrorKind::InvalidArgument);
     let pause = admin.control(None, Control::Pause).await.expect_err("nothing to pause");
     assert_eq!((pause.kind(), pause.outcome()), (ErrorKind::Conflict, Outcome::NotApplied));
@@ -183,34 +183,34 @@ async fn a_shard_is_split_merged_again_and_nothing_is_lost() {
     let looked = admin.split_shard(first.id, SplitAt::Size, true).await.expect("a look");
     assert!(looked.operation.is_none() && looked.at > first.start);
     let begun = admin.split_shard(first.id, SplitAt::Position(looked.at), false).await;
-    let begun = begun.expect("a split").operation.expect("it is begun");
+    let begun = begun.expect("a split").operation.expect("an operation");
     let split = begun.split.clone().expect("a split");
     assert_eq!(
         (begun.kind, split.step, split.at),
         (OperationKind::Split, SplitStep::Done, looked.at)
     );
-    let child = split.child.expect("it has an id");
+    let child = split.child.expect("the child has an id");
     let map = admin.map().await.expect("a map");
-    let born = map.shard(child).expect("it is there");
+    let born = map.shard(child).expect("the child is in the map");
     assert_eq!((born.start, born.end), (looked.at, first.end));
     let key = (0..50).map(|number| format!("k{number}"));
     let all = kv.multi_get(key.clone()).await.expect("all");
     assert!(all.iter().all(Option::is_some));
     kv.put("k7", "2").await.expect("a put");
-    let position = admin.position("default", b"k7").await.expect("known").expect("it stands");
+    let position = admin.position("default", b"k7").await.expect("known").expect("a position");
     let holds = |shard: &&coracle_client::topology::Shard| {
         shard.id.0 != 0 && shard.start <= position && (shard.end == 0 || position < shard.end)
     };
     assert_eq!(map.shards.iter().filter(holds).count(), 1);
     assert_eq!(admin.position("nowhere", b"k7").await.expect("known"), None);
-    let wrong = admin.merge_shards(child, first.id, false).await.expect_err("the wrong way");
+    let wrong = admin.merge_shards(child, first.id, false).await.expect_err("wrong order");
     assert_eq!(wrong.kind(), ErrorKind::InvalidArgument);
     let undone = admin.control(Some(begun.id), Control::Undo).await.expect("undone");
     let merge = undone.merge.clone().expect("a merge");
     assert_eq!((undone.undoes, merge.step), (Some(begun.id), MergeStep::Done));
     assert_eq!((merge.left, merge.right), (first.id, child));
     let map = admin.map().await.expect("a map");
-    assert_eq!(map.shard(first.id).expect("it stays").end, first.end);
+    assert_eq!(map.shard(first.id).expect("the left shard survives").end, first.end);
     let all = kv.multi_get(key).await.expect("all");
     assert!(all.iter().all(Option::is_some));
     let load = admin.split_shard(first.id, SplitAt::Load, false).await.expect_err("none");

@@ -17,9 +17,9 @@ async fn the_map_is_shown_as_it_is() {
         let map = map.expect("a map");
         assert_eq!((map.cluster_id.as_str(), map.epoch), ("fake", 1));
         assert_eq!((map.shards.len(), map.nodes.len()), (5, 3));
-        assert_eq!(map.shard(ShardId(4)).expect("the last").end, 0);
-        assert_eq!(map.shard(ShardId(1)).expect("the first").leader, Some(NodeId(1)));
-        assert_eq!(map.node(NodeId(3)).expect("the third").state, NodeState::Active);
+        assert_eq!(map.shard(ShardId(4)).expect("shard 4").end, 0);
+        assert_eq!(map.shard(ShardId(1)).expect("shard 1").leader, Some(NodeId(1)));
+        assert_eq!(map.node(NodeId(3)).expect("node 3").state, NodeState::Active);
     }
 }
 
@@ -54,7 +54,7 @@ async fn init_goes_past_dead_seeds_but_never_twice() {
     cluster.script(N3, [Act::Cut]);
     let lost = kv.admin().init(Init::default()).await.expect_err("the answer is lost");
     assert_eq!(lost.outcome(), Outcome::Unknown, "{lost}");
-    let again = kv.admin().init(Init::default()).await.expect_err("made before");
+    let again = kv.admin().init(Init::default()).await.expect_err("already initialized");
     assert_eq!((again.kind(), again.outcome()), (ErrorKind::Conflict, Outcome::NotApplied));
 }
 
@@ -84,6 +84,6 @@ async fn one_node_is_asked_for_itself() {
     tokio::time::sleep(Duration::from_millis(1)).await;
     let dead = kv.admin().inject_fault(&address(N2), &[]).await.expect_err("dead");
     assert_eq!((dead.kind(), dead.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied));
-    let nonsense = kv.admin().node_status("nonsense").await.expect_err("no address");
+    let nonsense = kv.admin().node_status("nonsense").await.expect_err("invalid address");
     assert_eq!(nonsense.kind(), ErrorKind::InvalidArgument);
 }

@@ -66,7 +66,7 @@ async fn a_broken_scan_goes_on_with_nothing_missing_and_nothing_twice() {
         cluster.script(NodeId(node), [Act::CutAfterPages(1), Act::CutAfterPages(1)]);
     }
     let reverse = kv.scan(..).reverse().limit(13).stream();
-    assert_eq!(keys(reverse).await, expected((17..30).rev()), "the limit holds over all parts");
+    assert_eq!(keys(reverse).await, expected((17..30).rev()), "the limit spans resumed streams");
 }
 
 #[tokio::test(start_paused = true)]
@@ -80,7 +80,7 @@ async fn a_silent_node_is_left_for_another() {
         cluster.script(NodeId(node), vec![Act::LoseRequest; 20]);
     }
     let started = Instant::now();
-    let error = kv.scan(..).pages().try_next().await.expect_err("nobody answers");
+    let error = kv.scan(..).pages().try_next().await.expect_err("no node responds");
     assert_eq!(error.kind(), ErrorKind::TimedOut);
     assert_eq!(started.elapsed().as_secs(), 5);
 }
@@ -130,7 +130,7 @@ async fn what_cannot_go_on_is_said() {
     let mut stream = kv.scan(..).stream();
     let error = stream.try_next().await.expect_err("the version is gone");
     assert_eq!((error.kind(), error.attempts()), (ErrorKind::VersionGone, 1));
-    assert!(stream.try_next().await.expect("it has ended").is_none());
+    assert!(stream.try_next().await.expect("end of stream").is_none());
     let long = kv.scan(..).prefix(vec![b'x'; 5_000]).stream().try_next().await;
     assert_eq!(long.expect_err("too long").kind(), ErrorKind::TooLarge);
 }
@@ -165,7 +165,7 @@ async fn empty_pages_are_passed_and_can_be_resumed_from() {
         for node in 1..=3 {
             cluster.script(NodeId(node), vec![Act::CutAfterPages(1); 4]);
         }
-        assert_eq!(keys(scan().stream()).await, expected(left), "over streams that break");
+        assert_eq!(keys(scan().stream()).await, expected(left), "across broken streams");
     }
 }
 
@@ -231,5 +231,5 @@ async fn a_version_that_is_gone_midway_is_said_behind_what_was_read() {
     }
     let error = stream.try_next().await.expect_err("the version is gone");
     assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::VersionGone, false));
-    assert!(stream.try_next().await.expect("it has ended").is_none());
+    assert!(stream.try_next().await.expect("end of stream").is_none());
 }

@@ -42,7 +42,9 @@ pub(crate) async fn until(cluster: &FakeCluster, wanted: impl Fn(&FakeCluster) -
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), looks).await.expect("it comes to that");
+    tokio::time::timeout(Duration::from_secs(30), looks)
+        .await
+        .expect("the condition holds in time");
 }
 
 pub(crate) fn number(value: &[u8]) -> i64 {

@@ -114,7 +114,7 @@ impl Sickness {
         let (all, only) = (self.cases(), &asked.only);
         if let Some(other) = only.iter().find(|name| all.iter().all(|case| case.name != **name)) {
             let names: Vec<&str> = all.iter().map(|case| case.name).collect();
-            return Err(format!("there is no case {other}; there are {}", names.join(", ")));
+            return Err(format!("unknown case {other}; available: {}", names.join(", ")));
         }
         let is_wanted = |case: &&Case| match only.is_empty() {
             true => case.is_quick || !asked.quick,
@@ -142,7 +142,7 @@ pub fn run_cases(
     shell::sh("ip link set lo up")?;
     let prefix = format!("coracle-{}-", sickness.name());
     let scratch = tempfile::Builder::new().prefix(&prefix).tempdir();
-    let scratch = scratch.map_err(|error| format!("a scratch directory: {error}"))?;
+    let scratch = scratch.map_err(|error| format!("create a scratch directory: {error}"))?;
     // However this process exits, nothing remains except the logs of failed cases.
     let _guard = Guard::over(scratch.path())?;
     // Clusters create their own temporary directories. No earlier override exists.
@@ -190,7 +190,7 @@ pub fn run_cases(
 fn tell(shown: &Shown, took: f64) {
     shown.told.iter().for_each(|line| println!("  {line}"));
     let Shown { operations, wrong, .. } = shown;
-    println!("  {operations} operations judged, {} wrong; {took:.0} s", wrong.len());
+    println!("  {operations} operations checked, {} wrong; {took:.0} s", wrong.len());
     wrong.iter().take(WRONG_MAX).for_each(|line| println!("  WRONG: {line}"));
 }
 

@@ -55,7 +55,7 @@ pub(super) async fn play(
                 rounds.push(round);
             }
             Err(why) => {
-                closed.findings.push(format!("{}: the chapter ends here: {why}", kind.name));
+                closed.findings.push(format!("{}: test run aborted: {why}", kind.name));
                 closed.is_cut_short = true;
                 break;
             }
@@ -148,7 +148,7 @@ fn line(round: &Round) -> String {
     let mut line = match round.struck {
         Struck::Installed => format!(
             "{chapter:>3} {fault:<12} no reads for {reads_ms:>7.1} ms, no writes for \
-             {writes_ms:>7.1} ms; well after {took:>4.1} s; {why}"
+             {writes_ms:>7.1} ms; healthy after {took:>4.1} s; {why}"
         ),
         Struck::Skipped => format!("{chapter:>3} {fault:<12} SKIPPED: {why}"),
         Struck::Indeterminate => format!("{chapter:>3} {fault:<12} INDETERMINATE: {why}"),

@@ -56,7 +56,7 @@ impl Clock {
     pub(super) fn is_ours(&self) -> Result<(), String> {
         match self.library {
             Some(_) => Ok(()),
-            None => Err("there is no libfaketime: install it".to_owned()),
+            None => Err("libfaketime not found: install it".to_owned()),
         }
     }
 
@@ -81,7 +81,7 @@ pub(super) async fn is_noticed(http: &str, seconds: i64, within: Duration) -> Re
             return Ok(());
         }
         if began.elapsed() >= within {
-            return Err(format!("{http} does not see that its clock is wrong by {seconds} s"));
+            return Err(format!("{http} did not detect its clock offset of {seconds} s"));
         }
         tokio::time::sleep(POLL).await;
     }

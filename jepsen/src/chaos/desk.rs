@@ -190,7 +190,7 @@ impl Desk for Registers {
         let mut worker = self.worker(REGISTER_CLIENTS + 1, client, 0);
         Box::pin(async move {
             let all = worker.read_all().await;
-            all.then_some(()).ok_or_else(|| "a register can't be read".to_owned())
+            all.then_some(()).ok_or_else(|| "cannot read a register".to_owned())
         })
     }
 
@@ -248,14 +248,15 @@ pub fn replay(dir: &Path) -> Result<bool, String> {
             let Ok(file) = File::open(&path) else { continue };
             judged += 1;
             let found = desk.judge_file(file);
-            let found = found.map_err(|why| format!("{}: no history: {why}", path.display()))?;
+            let found =
+                found.map_err(|why| format!("{}: invalid history: {why}", path.display()))?;
             println!("{}: {} found", path.display(), found.len());
             found.iter().take(20).for_each(|finding| println!("  {}", finding.text));
             wrong += found.len();
         }
     }
     match judged {
-        0 => Err(format!("{}: there are no histories", dir.display())),
+        0 => Err(format!("{}: no histories found", dir.display())),
         _ => Ok(wrong == 0),
     }
 }

@@ -149,7 +149,7 @@ impl Disk {
         // The file may exist: syncing another file persists its name, but not its data.
         match fs::read(self.folder.join(WITNESS)) {
             Ok(bytes) if bytes == LOST => {
-                Err("the power cut lost nothing: what was not synced is there".to_owned())
+                Err("the power cut had no effect: unsynced data survived".to_owned())
             }
             _ => Ok(()),
         }
@@ -170,7 +170,7 @@ fn copy(from: &Path, to: &Path) -> Result<(), String> {
 }
 
 /// Shuts down an ext4 file system as a power cut would, without flushing its journal.
-#[allow(unsafe_code, reason = "the kernel's interface; no safe one has this call")]
+#[allow(unsafe_code, reason = "this ioctl has no safe wrapper")]
 fn shut_down(folder: &File) -> Result<(), Errno> {
     use rustix::ioctl::{Setter, ioctl, opcode};
     const EXT4_IOC_SHUTDOWN: rustix::ioctl::Opcode = opcode::read::<u32>(b'X', 125);
@@ -193,7 +193,7 @@ pub(super) fn flip(
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     let full: Vec<usize> = (0..end.saturating_sub(spared)).filter(|at| bytes[*at] != 0).collect();
     if full.is_empty() {
-        return Err(format!("{} holds too little", path.display()));
+        return Err(format!("{} has too little data", path.display()));
     }
     let mut first = u64::MAX;
     for _ in 0..bits {
@@ -236,7 +236,7 @@ mod tests {
         let before = [vec![0; 500], vec![7; 20], vec![0; 500]].concat();
         fs::write(&path, &before).expect("a file");
         assert_eq!(files(dir.path(), "sst"), std::slice::from_ref(&path));
-        let first = flip(&path, 1, 10, &mut Dice::new(1)).expect("it holds something") as usize;
+        let first = flip(&path, 1, 10, &mut Dice::new(1)).expect("the file has data") as usize;
         let after = fs::read(&path).expect("a file");
         let changed: Vec<usize> = (0..1_020).filter(|at| before[*at] != after[*at]).collect();
         assert_eq!(changed, [first]);

@@ -110,18 +110,18 @@ pub(super) const KINDS: &[Kind] = &[
     kind("pause", "the leader is stopped for 2 s (SIGSTOP)", 2_000, pause::make),
     kind("cut", "the leader is cut off from all nodes", 1_500, partition::whole),
     kind("cut-partly", "the leader is cut off from one follower", 1_500, partition::partly),
-    kind("cut-one-way", "the leader only hears, or is only heard", 1_500, partition::one_way),
-    kind("loss", "20 of 100 packets of the leader's node are lost", 3_000, links::loss),
+    kind("cut-one-way", "the leader can only send, or only receive", 1_500, partition::one_way),
+    kind("loss", "the leader's node has 20 % packet loss", 3_000, links::loss),
     kind("slow", "the leader's node sends 500 kbit/s at most", 3_000, links::slow),
     kind("clock", "the leader's clock jumps by up to a day", 3_000, clocks::make),
     kind("zone", "all nodes of the leader's zone are killed", 1_000, crash::zone),
     kind("stall", "the leader's disk hangs for 4 s", 0, stall::make),
     Kind { owes: Owes::Reads, may_end: true, ..kind("full", FULL, 2_000, room::make) },
-    Kind { may_end: true, ..kind("power", "the leader's node loses its power", 1_000, power::one) },
+    Kind { may_end: true, ..kind("power", "the leader's node loses power", 1_000, power::one) },
     Kind {
         owes: Owes::Nothing,
         may_end: true,
-        ..kind("blackout", "all nodes lose their power at once", 0, power::all)
+        ..kind("blackout", "all nodes lose power at once", 0, power::all)
     },
     Kind { may_end: true, ..kind("bits-log", "bits flip in the leader's log", 0, bits::log) },
     kind("bits-state", BITS, 0, bits::state),
@@ -132,7 +132,7 @@ pub(super) const KINDS: &[Kind] = &[
 ];
 
 const FULL: &str = "the leader's disk is full for 2 s";
-const BITS: &str = "bits flip in the leader's tables, while it runs or not";
+const BITS: &str = "bits flip in the leader's SST files, online or offline";
 
 /// Returns the names of all faults.
 pub fn names() -> impl Iterator<Item = &'static str> {

@@ -97,10 +97,10 @@ impl Journal {
     }
 
     pub(super) fn write(&mut self, line: &Line) -> Result<(), String> {
-        let mut text = serde_json::to_string(line).expect("plain values");
+        let mut text = serde_json::to_string(line).expect("a line is serializable");
         text.push('\n');
         let written = self.0.write_all(text.as_bytes()).and_then(|()| self.0.sync_data());
-        written.map_err(|error| format!("the journal: {error}"))
+        written.map_err(|error| format!("write the journal: {error}"))
     }
 }
 
@@ -114,7 +114,7 @@ pub(super) fn read(dir: &Path) -> Result<Story, String> {
         // Ignore a truncated last line.
         lines.extend(serde_json::from_str(&line).ok());
     }
-    story(lines).ok_or_else(|| format!("{}: it does not say what was run", path.display()))
+    story(lines).ok_or_else(|| format!("{}: the journal has no header", path.display()))
 }
 
 fn story(lines: Vec<Line>) -> Option<Story> {

@@ -64,7 +64,7 @@ impl Load {
         self.stop.send_replace(true);
         let stopped = async { while self.tasks.join_next().await.is_some() {} };
         if tokio::time::timeout(STOP_MAX, stopped).await.is_err() {
-            judged.missing.push(format!("some calls have not ended after {STOP_MAX:?}"));
+            judged.missing.push(format!("calls still in flight after {STOP_MAX:?}"));
         }
         self.probes.stop().await;
         judged.missing.extend(look(cluster, &self.desks).await);
@@ -85,11 +85,11 @@ async fn look(cluster: &Cluster, desks: &[Box<dyn Desk>]) -> Vec<String> {
                 Ok(client) => tokio::time::timeout(left, desk.look(client)).await,
                 Err(why) => Ok(Err(why)),
             };
-            let looked = looked.unwrap_or_else(|_| Err(format!("no answer within {left:.0?}")));
+            let looked = looked.unwrap_or_else(|_| Err(format!("no response within {left:.0?}")));
             match looked {
                 Ok(()) => break,
                 Err(why) if began.elapsed() >= LOOK_MAX => {
-                    findings.push(format!("{} can't be read in the end: {why}", desk.name()));
+                    findings.push(format!("final read of {} failed: {why}", desk.name()));
                     break;
                 }
                 Err(_) => tokio::time::sleep(Duration::from_millis(200)).await,

@@ -163,7 +163,7 @@ async fn keys_of_shards(client: &Client, keyspace: &Keyspace) -> Result<Vec<Stri
             _ => {}
         }
     }
-    Err(format!("{TRIES_MAX} keys do not reach every shard"))
+    Err(format!("{TRIES_MAX} keys do not cover every shard"))
 }
 
 async fn write(keyspace: Keyspace, key: String, known: Arc<Key>, stopped: watch::Receiver<bool>) {
@@ -191,7 +191,7 @@ async fn read(
             known.reads.lock().add(asked, now);
             let version = entry.map_or(0, |entry| entry.version.0);
             if version < least {
-                let what = format!("{key} was acknowledged at {least}, and read at {version}");
+                let what = format!("{key} was acknowledged at {least} but read at {version}");
                 lost.lock().push((now, what));
             }
         }
@@ -221,7 +221,7 @@ mod tests {
         assert!(!beats.flow(at(0), at(0)));
         beats.add(at(100), at(150));
         assert!(beats.flow(at(100), at(200)));
-        assert!(!beats.flow(at(101), at(200)), "it was asked before");
-        assert!(!beats.flow(at(100), at(450)), "nothing was answered since");
+        assert!(!beats.flow(at(101), at(200)), "the request is too old");
+        assert!(!beats.flow(at(100), at(450)), "the response is too old");
     }
 }

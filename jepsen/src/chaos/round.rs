@@ -90,7 +90,7 @@ async fn flow(probes: &Probes, owed: (bool, bool), began: Instant) -> Option<Str
             return None;
         }
         if began.elapsed() >= FAILOVER_MAX {
-            return Some(format!("after {FAILOVER_MAX:?}: reads flow: {reads}, writes: {writes}"));
+            return Some(format!("after {FAILOVER_MAX:?}, readable: {reads}, writable: {writes}"));
         }
         tokio::time::sleep(POLL).await;
     }

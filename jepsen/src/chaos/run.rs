@@ -57,7 +57,7 @@ pub fn run(start: Start, inside: bool, flag: &str) -> Result<bool, String> {
         Start::New(plan, dir) => {
             if journal::read(&dir).is_ok() {
                 let dir = dir.display();
-                return Err(format!("{dir} holds a run: go on with --resume, or name another"));
+                return Err(format!("{dir} already holds a run: use --resume or another --dir"));
             }
             (dir, open(plan))
         }
@@ -111,7 +111,7 @@ async fn play(dir: &Path, net: Net) -> Result<(), String> {
         let closed = chapter::play(&mut frame, chapter, &strokes).await?;
         let minutes = began.elapsed().as_secs_f64() / Duration::from_secs(60).as_secs_f64();
         println!(
-            "chapter {chapter}: {} operations judged, {} wrong; {minutes:.1} min so far",
+            "chapter {chapter}: {} operations checked, {} wrong; {minutes:.1} min so far",
             closed.operations,
             closed.findings.len()
         );
@@ -162,8 +162,8 @@ fn wrong(story: &Story) -> Vec<String> {
         if installed < wanted {
             let (skipped, unknown) = (of(Struck::Skipped), of(Struck::Indeterminate));
             wrong.push(format!(
-                "{name} struck {installed} times, not {wanted}: {skipped} skipped, {unknown} \
-                 indeterminate (--allow-skip {name} lets it pass)"
+                "{name} was injected {installed} of {wanted} times: {skipped} skipped, \
+                 {unknown} indeterminate (accept this with --allow-skip {name})"
             ));
         }
     }
@@ -193,7 +193,7 @@ mod tests {
         let again = strokes(&unsure);
         assert_eq!(again.iter().map(|kind| kind.name).collect::<Vec<_>>(), ["cut"]);
         unsure.rounds.push(unsure.rounds[0].clone());
-        assert!(strokes(&unsure).is_empty(), "not for ever");
+        assert!(strokes(&unsure).is_empty(), "retries are bounded");
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 /// milliseconds, and the harness's main thread has no other work.
 pub(super) fn run<S: AsRef<str>>(words: &[S]) -> Result<String, String> {
     let words: Vec<&str> = words.iter().map(AsRef::as_ref).collect();
-    let (program, args) = words.split_first().ok_or("no program is named")?;
+    let (program, args) = words.split_first().ok_or("empty command")?;
     let ended = Command::new(program).args(args).stdin(Stdio::null()).output();
     let ended = ended.map_err(|error| format!("{program}: {error}"))?;
     match ended.status.success() {

@@ -184,11 +184,11 @@ impl Site {
                     return Err(why);
                 }
                 if ends > ENDS_MAX {
-                    return Err(format!("again and again {why}"));
+                    return Err(format!("crash loop: {why}"));
                 }
             }
             if began.elapsed() >= within {
-                return Err(format!("after {within:?} not all is well: {why}"));
+                return Err(format!("still unhealthy after {within:?}: {why}"));
             }
             tokio::time::sleep(POLL).await;
         }
@@ -200,7 +200,7 @@ pub(super) fn ended(cluster: &mut Cluster, at: usize) -> Option<String> {
     let told = cluster.ended(at)?;
     let errors: Vec<&str> = told.lines().filter(|line| line.contains("ERROR")).collect();
     let last = errors.last().copied().or(told.lines().last()).unwrap_or_default();
-    Some(format!("n{} ended by itself: {last}", at + 1))
+    Some(format!("n{} exited on its own: {last}", at + 1))
 }
 
 /// The reason a cluster is not healthy yet.
@@ -236,7 +236,7 @@ pub(super) async fn ill(cluster: &Cluster, nodes: impl IntoIterator<Item = usize
             || shard.replicas.iter().any(|replica| replica.joining || replica.goes)
     };
     let shard = map.shards.iter().find(voters)?;
-    Some(Ill::Sick(format!("shard {} is not whole", shard.id)))
+    Some(Ill::Sick(format!("shard {} is not fully replicated", shard.id)))
 }
 
 /// Returns the first health problem of `nodes`.

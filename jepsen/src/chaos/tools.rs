@@ -36,7 +36,7 @@ pub(super) fn faketime() -> Option<PathBuf> {
 /// Installs the missing tools. The error lists the packages to install manually.
 pub(super) fn prepare(wanted: &[&[Program]]) -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
-        return Err("namespaces, mounts and packet filters need root: run it as root".to_owned());
+        return Err("namespaces, mounts and packet filters require root: rerun as root".to_owned());
     }
     let is_there = |program: &str| {
         let folders = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
@@ -56,7 +56,7 @@ pub(super) fn prepare(wanted: &[&[Program]]) -> Result<(), String> {
     println!("installing Debian packages: {list}");
     let installed = shell::sh("apt-get update -q")
         .and_then(|_| shell::sh(&format!("apt-get install -q -y --no-install-recommends {list}")));
-    installed.map(drop).map_err(|why| format!("install {list}, and run it again: {why}"))
+    installed.map(drop).map_err(|why| format!("install {list} and retry: {why}"))
 }
 
 /// Environment variable that names the mount namespace that [`enter`] left. The parent process
@@ -74,7 +74,7 @@ fn namespace() -> Result<OsString, String> {
 pub(super) fn check_entered() -> Result<(), String> {
     match std::env::var_os(LEFT) {
         Some(left) if left != namespace()? => Ok(()),
-        _ => Err("this process is in no namespace of its own: run it without --inside".to_owned()),
+        _ => Err("not in a private namespace: run without --inside".to_owned()),
     }
 }
 
@@ -82,7 +82,7 @@ pub(super) fn check_entered() -> Result<(), String> {
 pub(super) fn enter(flag: &str) -> String {
     let program = match std::env::current_exe() {
         Ok(program) => program,
-        Err(error) => return format!("this program: {error}"),
+        Err(error) => return format!("current executable: {error}"),
     };
     let left = match namespace() {
         Ok(left) => left,

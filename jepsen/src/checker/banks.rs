@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{LOST, UNSEEN, Violation};
 use crate::history::calls::{Call, End};
 
-const CONSTANT: &str = "a transfer is seen whole or not at all";
+const CONSTANT: &str = "a transfer is atomic";
 
 /// An operation on a bank.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
             Act::Read { bank, balances } if call.is_ok() => {
                 let sum: i64 = balances.iter().sum();
                 if sum != 0 {
-                    add(CONSTANT, *bank, format!("{balances:?} is {sum} in all, not 0"), &[at]);
+                    add(CONSTANT, *bank, format!("{balances:?} sums to {sum}, not 0"), &[at]);
                 }
                 last.insert(*bank, (at, balances));
             }
@@ -123,10 +123,10 @@ mod tests {
     #[test]
     fn half_transfers_and_lost_ones_are_found() {
         assert_eq!(broken(&[-10, 10, 0]), Vec::<&str>::new());
-        assert_eq!(broken(&[-10, 6, 4]), Vec::<&str>::new(), "the unknown one was applied");
+        assert_eq!(broken(&[-10, 6, 4]), Vec::<&str>::new(), "the unknown write was applied");
         assert_eq!(broken(&[-10, 6, 0]), [CONSTANT]);
-        assert_eq!(broken(&[0, 0, 0]), [LOST, LOST], "both sides are gone: the sum is right");
-        assert_eq!(broken(&[-110, 10, 100]), [LOST, LOST], "a refused one was applied");
+        assert_eq!(broken(&[0, 0, 0]), [LOST, LOST], "both sides are lost, so the sum is right");
+        assert_eq!(broken(&[-110, 10, 100]), [LOST, LOST], "a refused transfer was applied");
         assert_eq!(broken(&[]), [UNSEEN, UNSEEN, UNSEEN]);
     }
 }

@@ -8,7 +8,7 @@ use super::{LOST, UNSEEN, Violation};
 use crate::history::calls::{Call, End};
 
 const ONCE: &str = "an increment counts once";
-const BACK: &str = "a counter never goes back";
+const BACK: &str = "a counter never decreases";
 
 /// An operation on a counter.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
@@ -75,13 +75,13 @@ fn check_one(key: u64, calls: &[(u64, &Call<Act>)]) -> Vec<Violation> {
             Act::Read { value, .. } => (value, highest.0),
         };
         if value < least {
-            let why = format!("it is at {value}, {} had been told", highest.0);
+            let why = format!("returned {value} after {} had been returned", highest.0);
             add(BACK, why, vec![highest.1, *at]);
         }
         if let Act::Add { value, .. } = call.act
             && let Some(other) = told.insert(value, *at)
         {
-            add(ONCE, format!("two are told {value}"), vec![other, *at]);
+            add(ONCE, format!("two increments returned {value}"), vec![other, *at]);
         }
     }
     let last = calls.iter().filter(|(_, call)| call.is_ok()).max_by_key(|(_, call)| call.began_us);
@@ -125,8 +125,8 @@ mod tests {
     fn the_sum_is_exact() {
         let fine = Vec::<&str>::new();
         assert_eq!(broken(2, 2), fine);
-        assert_eq!(broken(3, 3), fine, "the unknown one was applied");
-        assert_eq!(broken(2, 3), fine, "and it may be, later");
+        assert_eq!(broken(3, 3), fine, "the unknown write was applied");
+        assert_eq!(broken(2, 3), fine, "the unknown write was applied later");
         assert_eq!(broken(2, 4), [ONCE]);
         assert_eq!(broken(2, 1), [BACK, LOST]);
         assert_eq!(broken(1, 2), [BACK, ONCE]);

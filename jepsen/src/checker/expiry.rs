@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use super::{LOST, UNSEEN, Violation};
 use crate::history::calls::{Call, End};
 
-const GONE: &str = "a key is gone when it has expired";
-const FOREIGN: &str = "only what was written is seen";
+const GONE: &str = "an expired key is absent";
+const FOREIGN: &str = "only written data is read";
 const REFUSED: &str = "a write that was refused is never seen";
-const TIME: &str = "keys expire when their time has come";
+const TIME: &str = "keys expire on time";
 
 /// A version's upper bits are milliseconds.
 const COUNTER_BITS: u32 = 16;
@@ -110,10 +110,10 @@ impl Write<'_> {
         let gone_us = self.call.ended_us + self.ttl_ms * 1_000 + SLACK_US;
         match free_at {
             Some(at) if self.version <= at && at < self.expires(self.version) => {
-                Some((LOST, format!("of version {}, free at {at}", self.version)))
+                Some((LOST, format!("written at version {}, absent at {at}", self.version)))
             }
             None if asked.began_us > gone_us => {
-                Some((TIME, "it is not free long after".to_owned()))
+                Some((TIME, "the key is not free long after its TTL".to_owned()))
             }
             _ => None,
         }
@@ -132,8 +132,12 @@ impl Write<'_> {
             let lives = self.version <= at && at < self.expires(self.version);
             let early = ended < scan.began_us && scan.ended_us + SLACK_US < began + ttl_us;
             return match self.call.is_ok() {
-                true if lives => Some((LOST, format!("of version {}, at {at}", self.version))),
-                true if early => Some((TIME, "it is gone long before".to_owned())),
+                true if lives => {
+                    Some((LOST, format!("written at version {}, missing at {at}", self.version)))
+                }
+                true if early => {
+                    Some((TIME, "the key is absent long before its TTL ends".to_owned()))
+                }
                 _ => None,
             };
         };
@@ -144,10 +148,10 @@ impl Write<'_> {
             return Some((FOREIGN, format!("version {version}, not {}", self.version)));
         }
         if at >= self.expires(version) {
-            return Some((GONE, format!("of version {version}, shown at {at}")));
+            return Some((GONE, format!("written at version {version}, returned at {at}")));
         }
         let late = scan.began_us > ended.saturating_add(ttl_us + SLACK_US);
-        (self.call.is_ok() && late).then(|| (TIME, "it is there long after".to_owned()))
+        (self.call.is_ok() && late).then(|| (TIME, "the key exists long after its TTL".to_owned()))
     }
 }
 
@@ -202,8 +206,8 @@ mod tests {
         assert_eq!(broken(5_999, 5_999, None), [LOST]);
         assert_eq!(broken(6_000, 6_000, Some(1_000)), [GONE]);
         assert_eq!(broken(2_000, 2_000, Some(1_001)), [FOREIGN]);
-        assert_eq!(broken(2_000, 9_000, None), [TIME], "the cluster's time has run away");
-        assert_eq!(broken(9_000, 2_000, Some(1_000)), [TIME], "it stands still");
+        assert_eq!(broken(2_000, 9_000, None), [TIME], "cluster time has run ahead");
+        assert_eq!(broken(9_000, 2_000, Some(1_000)), [TIME], "cluster time has stopped");
         assert_eq!(check(&[])[0].rule, UNSEEN);
     }
 }

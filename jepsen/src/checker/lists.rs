@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{LOST, UNSEEN, Violation};
 use crate::history::calls::{Call, End};
 
-const ORDER: &str = "all who read a list see one order";
+const ORDER: &str = "all readers of a list see one order";
 const ONCE: &str = "an element is appended once";
 const BACK: &str = "a list never gets shorter";
 const REFUSED: &str = "a write that was refused is never seen";
@@ -63,18 +63,22 @@ fn check_one(list: u64, calls: &[(u64, &Call<Act>)]) -> Vec<Violation> {
         .collect();
     let Some((longest_at, _, longest)) = reads.iter().max_by_key(|(.., elements)| elements.len())
     else {
-        add(UNSEEN, "nobody has read it".to_owned(), Vec::new());
+        add(UNSEEN, "the list was never read".to_owned(), Vec::new());
         return found;
     };
     let mut places = BTreeMap::new();
     for (place, element) in longest.iter().enumerate() {
         if *places.entry(*element).or_insert(place) != place {
-            add(ONCE, format!("{element} is there twice"), vec![*longest_at]);
+            add(ONCE, format!("{element} appears twice"), vec![*longest_at]);
         }
     }
     for (at, _, elements) in &reads {
         if !longest.starts_with(elements) {
-            add(ORDER, format!("{elements:?} does not begin {longest:?}"), vec![*at, *longest_at]);
+            add(
+                ORDER,
+                format!("{elements:?} is not a prefix of {longest:?}"),
+                vec![*at, *longest_at],
+            );
         }
     }
     // Each response gives a lower bound on the list's length.
@@ -85,13 +89,13 @@ fn check_one(list: u64, calls: &[(u64, &Call<Act>)]) -> Vec<Violation> {
         sent.insert(*element);
         match (call.end, places.get(element)) {
             (End::Ok, Some(place)) => lengths.push((call.ended_us, place + 1, *at)),
-            (End::Ok, None) => add(LOST, format!("{element} is not there"), vec![*at, *longest_at]),
+            (End::Ok, None) => add(LOST, format!("{element} is missing"), vec![*at, *longest_at]),
             (End::Fail, Some(_)) => add(REFUSED, element.to_string(), vec![*at, *longest_at]),
             _ => {}
         }
     }
     for element in places.keys().filter(|element| !sent.contains(element)) {
-        add(ORDER, format!("nobody has appended {element}"), vec![*longest_at]);
+        add(ORDER, format!("{element} was never appended"), vec![*longest_at]);
     }
     lengths.extend(reads.iter().map(|(at, read, seen)| (read.ended_us, seen.len(), *at)));
     lengths.sort_unstable();
@@ -103,7 +107,7 @@ fn check_one(list: u64, calls: &[(u64, &Call<Act>)]) -> Vec<Violation> {
             least = least.max((*length, *by));
         }
         if elements.len() < least.0 {
-            let why = format!("{} elements, it had {}", elements.len(), least.0);
+            let why = format!("{} elements, previously {}", elements.len(), least.0);
             add(BACK, why, vec![least.1, at]);
         }
     }
@@ -139,7 +143,7 @@ mod tests {
     fn lost_reordered_and_doubled_elements_are_found() {
         let fine = Vec::<&str>::new();
         assert_eq!(broken(&[1, 4], &[1, 4]), fine);
-        assert_eq!(broken(&[1, 4], &[1, 4, 2]), fine, "the unknown one came late");
+        assert_eq!(broken(&[1, 4], &[1, 4, 2]), fine, "the unknown append was applied late");
         assert_eq!(broken(&[1], &[1, 4]), [BACK]);
         assert_eq!(broken(&[1, 4], &[4, 1, 2]), [ORDER]);
         assert_eq!(broken(&[1], &[1]), [LOST]);

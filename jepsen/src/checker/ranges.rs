@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::{LOST, UNSEEN, Violation};
 use crate::history::calls::{Call, End};
 
-const GONE: &str = "what was there when its range was deleted is gone";
-const FOREIGN: &str = "only what was written is seen";
+const GONE: &str = "a delete-range removes all earlier writes";
+const FOREIGN: &str = "only written data is read";
 
 /// An operation on a range.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
@@ -65,7 +65,7 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
             let sent = written
                 .filter(|(_, write)| write.end != End::Fail && write.began_us <= scan.ended_us);
             let Some((by, write)) = sent else {
-                add(FOREIGN, *key, "nobody had written it", vec![at]);
+                add(FOREIGN, *key, "the key was never written", vec![at]);
                 continue;
             };
             // A write with unknown outcome may have been applied later.
@@ -76,7 +76,7 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
                     && clear.call.is_before(scan)
             });
             if let Some(clear) = gone.next() {
-                add(GONE, *key, "it is still there", vec![*by, clear.at, at]);
+                add(GONE, *key, "the key still exists", vec![*by, clear.at, at]);
             }
         }
         for ((_, key), (by, write)) in writes.range((*range, 0)..=(*range, u64::MAX)) {
@@ -85,7 +85,7 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
                 clear.call.began_us <= scan.ended_us && write.began_us <= clear.fixed_us
             };
             if is_due && !of_range().any(may_be_deleted) {
-                add(LOST, *key, "no delete of its range explains that it is gone", vec![*by, at]);
+                add(LOST, *key, "no delete-range explains the missing key", vec![*by, at]);
             }
         }
     }
@@ -126,10 +126,10 @@ mod tests {
         let fine = Vec::<&str>::new();
         assert_eq!(broken(End::Ok, &[2]), fine);
         assert_eq!(broken(End::Ok, &[1, 2]), [GONE]);
-        assert_eq!(broken(End::Ok, &[]), [LOST], "it was written when all that goes was named");
-        assert_eq!(broken(End::Unknown, &[1, 2]), fine, "it was not deleted to the end");
+        assert_eq!(broken(End::Ok, &[]), [LOST], "key 2 was written after the fence");
+        assert_eq!(broken(End::Unknown, &[1, 2]), fine, "the delete-range did not finish");
         assert_eq!(broken(End::Unknown, &[2]), fine);
-        assert_eq!(broken(End::Ok, &[2, 3]), [FOREIGN], "it was refused");
+        assert_eq!(broken(End::Ok, &[2, 3]), [FOREIGN], "the write was refused");
         assert_eq!(check(&[])[0].rule, UNSEEN);
     }
 }

@@ -137,7 +137,7 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
         for rule in verdict.broken.keys() {
             let why = verdict.told.iter().find(|told| told.starts_with(rule));
             let why =
-                format!("{}; {} in all", why.map_or("", String::as_str), verdict.broken[rule]);
+                format!("{}; {} in total", why.map_or("", String::as_str), verdict.broken[rule]);
             let rule = if ["missing", "stale"].contains(rule) { LOST } else { *rule };
             let key = format!("scan at {}", scan.version);
             found.push(Violation { rule, key, why, calls: vec![*at] });
@@ -197,7 +197,7 @@ impl Ledger {
                 std::cmp::Ordering::Less => {}
                 std::cmp::Ordering::Equal => verdict.add("shown twice", key, "in a row".to_owned()),
                 std::cmp::Ordering::Greater => {
-                    verdict.add("out of order", key, format!("behind key {}", pair[0].key));
+                    verdict.add("out of order", key, format!("after key {}", pair[0].key));
                 }
             }
         }
@@ -223,7 +223,7 @@ impl Ledger {
             }
         }
         for (key, entry) in shown {
-            verdict.add("never written", key, format!("it shows version {}", entry.version));
+            verdict.add("never written", key, format!("returned version {}", entry.version));
         }
         verdict
     }
@@ -243,7 +243,7 @@ impl History {
         let wrong = match (there, shown) {
             (None, None) => None,
             (Some((version, value)), Some(shown)) if shown.version == version => {
-                (shown.value != value).then(|| ("wrong value", format!("of version {version}")))
+                (shown.value != value).then(|| ("wrong value", format!("at version {version}")))
             }
             (_, Some(shown)) if self.resolves(at, newest, shown) => {
                 let (version, left) = (shown.version, Some(shown.value));
@@ -253,7 +253,7 @@ impl History {
                 return None;
             }
             (Some(_), None) if self.unknown == Some(None) => None,
-            (Some((version, _)), None) => Some(("missing", format!("version {version} of it"))),
+            (Some((version, _)), None) => Some(("missing", format!("expected version {version}"))),
             (Some((version, _)), Some(shown)) if shown.version < version => {
                 Some(("stale", format!("version {}, newest is {version}", shown.version)))
             }
@@ -261,10 +261,11 @@ impl History {
                 Some(("unknown version", format!("{}, newest is {version}", shown.version)))
             }
             (None, Some(shown)) => {
-                let gone = newest.map_or("never written up to there".to_owned(), |newest| {
-                    format!("deleted at version {}", newest.version)
-                });
-                Some(("not there", format!("version {} is shown; {gone}", shown.version)))
+                let gone = newest
+                    .map_or("not written up to the scan's version".to_owned(), |newest| {
+                        format!("deleted at version {}", newest.version)
+                    });
+                Some(("not there", format!("returned version {}; {gone}", shown.version)))
             }
         };
         let shows_delete = self.unknown == Some(None) && shown.is_none();
@@ -383,7 +384,7 @@ mod tests {
         ledger.judge(&right());
         assert!(
             !ledger.judge(&Scanned { version: 205, ..with(210, 22) }).holds(),
-            "behind the scan"
+            "above the scan's version"
         );
         assert!(ledger.judge(&later(210, 22)).holds(), "applied");
         assert!(ledger.judge(&later(210, 22)).holds());

@@ -22,8 +22,8 @@ use std::fmt;
 use super::Violation;
 use crate::history::{Action, Answer, History, Operation, Outcome};
 
-const LINEARIZABLE: &str = "some order of the operations explains every answer";
-const DECIDED: &str = "the search comes to its end";
+const LINEARIZABLE: &str = "some order of the operations explains every response";
+const DECIDED: &str = "the search completes";
 
 /// Maximum number of configurations per key. Beyond it the result is undecided, which fails the
 /// check.
@@ -86,8 +86,8 @@ impl fmt::Display for Unexplained {
 impl From<Unexplained> for Violation {
     fn from(found: Unexplained) -> Violation {
         let (rule, why) = match found.call {
-            Some(call) => (LINEARIZABLE, format!("nothing explains the answer of call {call}")),
-            None => (DECIDED, "too many operations of it are open at a time".to_owned()),
+            Some(call) => (LINEARIZABLE, format!("no order explains the response of call {call}")),
+            None => (DECIDED, "too many concurrent operations on the key".to_owned()),
         };
         let calls = found.call.into_iter().collect();
         Violation { rule, key: found.key, why, calls }
@@ -148,7 +148,7 @@ impl<'a> Names<'a> {
     }
 
     fn known(&self, value: &str) -> Value {
-        self.values.get(value).copied().expect("every value of the key was named")
+        self.values.get(value).copied().expect("every value of the key has a number")
     }
 
     /// Returns the value that a conditional write expects.
@@ -279,7 +279,7 @@ fn search(moves: &[Move], open_deletes: &[usize]) -> Result<(), Option<u64>> {
             open[free] = Some(at);
             continue;
         }
-        let slot = slot(Some(at)).expect("what ends was open");
+        let slot = slot(Some(at)).expect("a completing operation is pending");
         let deletes = open_deletes.partition_point(|begin| *begin < place);
         all = end(all, slot, moves, &open, deletes)?;
         if all.is_empty() {

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::{UNSEEN, Violation};
 use crate::history::calls::{Call, End};
 
-const BACK: &str = "a session never goes back";
+const BACK: &str = "session reads are monotonic";
 const OWN: &str = "a session reads its own writes";
-const FOREIGN: &str = "only what was written is seen";
+const FOREIGN: &str = "only written data is read";
 
 /// An operation in a session.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
@@ -59,13 +59,13 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
             };
             if number < newest.0 {
                 let rule = if newest.1 { OWN } else { BACK };
-                add(rule, format!("{number}, it knew {}", newest.0), vec![newest.2, at]);
+                add(rule, format!("read {number} after seeing {}", newest.0), vec![newest.2, at]);
             }
             let write = writes.get(&(key, number));
             let sent =
                 |write: &&Call<Act>| write.end != End::Fail && write.began_us <= call.ended_us;
             if number != 0 && !write.is_some_and(sent) {
-                add(FOREIGN, format!("nobody had written {number}"), vec![at]);
+                add(FOREIGN, format!("{number} was never written"), vec![at]);
             }
         }
         if number > newest.0 {
@@ -104,7 +104,7 @@ mod tests {
         assert_eq!(broken([2, 0, 1]), fine, "another session may be behind");
         assert_eq!(broken([1, 0, 1]), [OWN]);
         assert_eq!(broken([2, 2, 1]), [BACK]);
-        assert_eq!(broken([2, 2, 3]), [FOREIGN], "it was refused");
+        assert_eq!(broken([2, 2, 3]), [FOREIGN], "the write was refused");
         assert_eq!(broken([2, 2, 9]), [FOREIGN]);
         assert_eq!(check(&[])[0].rule, UNSEEN);
     }

@@ -10,7 +10,7 @@ use crate::history::calls::{Call, End};
 
 const STAYS: &str = "an element that was seen stays";
 const REFUSED: &str = "a write that was refused is never seen";
-const FOREIGN: &str = "only what was written is seen";
+const FOREIGN: &str = "only written data is read";
 
 /// An operation on the set.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
         for (element, (since, by)) in &there {
             if *since < read.began_us && !shown.contains(element) {
                 let rule = if matches!(calls[*by].act, Act::Add(_)) { LOST } else { STAYS };
-                let why = "a read that began later does not show it".to_owned();
+                let why = "a later read does not return the element".to_owned();
                 add(rule, *element, why, vec![*by as u64, at as u64]);
             }
         }
@@ -67,7 +67,9 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
                     add(REFUSED, element, String::new(), vec![by as u64, at as u64]);
                 }
                 Some((_, call)) if call.began_us <= read.ended_us => {}
-                _ => add(FOREIGN, element, "nobody had added it".to_owned(), vec![at as u64]),
+                _ => {
+                    add(FOREIGN, element, "the element was never added".to_owned(), vec![at as u64])
+                }
             }
         }
     }
@@ -107,7 +109,7 @@ mod tests {
     #[test]
     fn what_is_lost_refused_or_foreign_is_found() {
         assert_eq!(check(&good()), []);
-        assert_eq!(broken(&[1, 4]), Vec::<&str>::new(), "the unknown one may never have come");
+        assert_eq!(broken(&[1, 4]), Vec::<&str>::new(), "the unknown write need not be applied");
         assert_eq!(broken(&[1, 2]), [LOST]);
         assert_eq!(broken(&[1, 3, 4]), [REFUSED]);
         assert_eq!(broken(&[1, 4, 9]), [FOREIGN]);

@@ -24,13 +24,13 @@ const NEVER_WRITTEN: &str = "a read returns a value that was written";
 const REFUSED_IS_SEEN: &str = "a write that was refused is never seen";
 const APPLIED_ONCE: &str = "a write is applied once";
 const RISES: &str = "versions rise with the log";
-const REAL_TIME: &str = "no operation stands before one that had completed when it began";
-const NEWEST: &str = "a read returns the newest write up to its place in the log";
+const REAL_TIME: &str = "the order of operations respects real time";
+const NEWEST: &str = "a read returns the newest write up to its log position";
 const FUTURE: &str = "no read returns what was not yet written";
-const CONDITION: &str = "a condition is judged against the version right before";
+const CONDITION: &str = "a condition is evaluated against the preceding version";
 const SESSION: &str = "a session read is not behind what its client has seen";
-const BOUND: &str = "a bounded read lacks nothing older than its bound";
-const AGE: &str = "a read lacks nothing older than the age that it tells";
+const BOUND: &str = "a bounded read misses nothing older than its bound";
+const AGE: &str = "a read misses nothing older than its reported staleness";
 const AT: &str = "a read at a version returns the newest write up to it";
 const ABSENT: &str = "an absent key was deleted, or never written";
 
@@ -87,11 +87,11 @@ fn check_sessions(operations: &[Operation]) -> Vec<Violation> {
             found.push(Violation { rule: SESSION, key, why, calls });
         };
         if let Some(version) = version.filter(|version| *version < newest.0) {
-            add(format!("it saw version {version}, {} had been seen", newest.0), newest.1);
+            add(format!("read version {version} after seeing {}", newest.0), newest.1);
         }
         if at.index < entry.0 {
             let why = format!(
-                "it was read up to entry {} of shard {}, entry {} had been seen",
+                "read up to entry {} of shard {} after seeing entry {}",
                 at.index, at.shard, entry.0
             );
             add(why, entry.1);
@@ -248,7 +248,7 @@ impl<'a> Register<'a> {
                 }
                 (Some(seen), Some(newest)) if newest.version > Some(seen.version) => {
                     let why = format!(
-                        "version {} was read at version {version}, where {:?} stood",
+                        "version {} was read at version {version}, where {:?} was current",
                         seen.version, newest.version
                     );
                     problems.push((why, vec![newest.operation.call, by]));
@@ -256,8 +256,10 @@ impl<'a> Register<'a> {
                 (None, Some(newest))
                     if !newest.is_delete() && !self.may_be_deleted(operation.end) =>
                 {
-                    let why =
-                        format!("absent at version {version}, where {:?} stood", newest.version);
+                    let why = format!(
+                        "absent at version {version}, where {:?} was current",
+                        newest.version
+                    );
                     problems.push((why, vec![newest.operation.call, by]));
                 }
                 _ => {}
@@ -324,7 +326,7 @@ impl<'a> Register<'a> {
             }
             let known = *write.version.get_or_insert(seen.version);
             if known != seen.version {
-                let why = format!("{value:?} stands at versions {known} and {}", seen.version);
+                let why = format!("{value:?} appears at versions {known} and {}", seen.version);
                 problems.push((APPLIED_ONCE, why, calls));
             }
             write.seen_at(look.at);
@@ -342,7 +344,7 @@ impl<'a> Register<'a> {
         for pair in self.writes.windows(2) {
             let calls = [pair[0].operation.call, pair[1].operation.call];
             if pair[0].version == pair[1].version {
-                problems.push((format!("version {:?} was given twice", pair[0].version), calls));
+                problems.push((format!("version {:?} was assigned twice", pair[0].version), calls));
             }
         }
         let mut last: BTreeMap<u64, (u64, &Write<'_>)> = BTreeMap::new();
@@ -376,7 +378,8 @@ impl<'a> Register<'a> {
         let newer = newer.filter(|write| write.version > Some(seen.version));
         if let Some(newer) = newer {
             let why = format!(
-                "{:?} at version {} was read in entry {}, where version {:?} already stood (entry {})",
+                "{:?} at version {} was read in entry {}, after version {:?} was written \
+                 (entry {})",
                 seen.value,
                 seen.version,
                 look.upto,
@@ -412,7 +415,7 @@ impl<'a> Register<'a> {
             return;
         }
         let why = format!(
-            "absent in entry {}, but version {:?} was written in entry {} and nobody deleted it",
+            "absent in entry {}, but version {:?} was written in entry {} and never deleted",
             look.at.index,
             newest.version,
             newest.stands_in(look.at.shard)
@@ -456,19 +459,19 @@ impl<'a> Register<'a> {
                     if before.version != Some(*version) =>
                 {
                     let why = format!(
-                        "version {:?} was to follow {version}, but follows {:?}",
+                        "version {:?} should follow {version}, but follows {:?}",
                         write.version, before.version
                     );
                     problems.push((why, calls(before)));
                 }
                 (Action::PutIfVersion { version, .. }, None) => {
-                    let why = format!("it was to follow {version}, but is the first write");
+                    let why = format!("the write should follow {version}, but is the first");
                     problems.push((why, vec![write.operation.call]));
                 }
                 (Action::PutIfAbsent { .. }, Some(before))
                     if !before.is_delete() && !self.may_be_deleted(write.operation.end) =>
                 {
-                    let why = format!("the key was there, at version {:?}", before.version);
+                    let why = format!("the key existed at version {:?}", before.version);
                     problems.push((why, calls(before)));
                 }
                 _ => {}
@@ -486,7 +489,7 @@ impl<'a> Register<'a> {
                 _ => true,
             };
             if held {
-                let why = "it was refused although it held".to_owned();
+                let why = "the write was refused although its condition held".to_owned();
                 problems.push((why, vec![operation.call]));
             }
         }
@@ -552,7 +555,7 @@ impl<'a> Register<'a> {
             }
             if most < newest || (is_write && most == newest) {
                 let verb = if is_write { "wrote" } else { "saw" };
-                let why = format!("it {verb} version {most}, {newest} had been answered before");
+                let why = format!("{verb} version {most} after {newest} had been returned");
                 problems.push((why, vec![by, operation.call]));
             }
         }
@@ -599,7 +602,8 @@ impl Register<'_> {
                 let seen = standings.get(&operation.call).map_or(0, |standing| standing.most);
                 if let Some((version, by)) = newest.filter(|(version, _)| *version > seen) {
                     let why = format!(
-                        "it saw version {seen}, {version} had been answered more than {ms} ms before"
+                        "read version {seen}, but {version} had been returned more than {ms} \
+                         ms earlier"
                     );
                     problems.push((rule, why, vec![by, operation.call]));
                 }
@@ -608,7 +612,7 @@ impl Register<'_> {
                 && age_ms > bound_ms
             {
                 let why =
-                    format!("it tells an age of {age_ms} ms, and was to be within {bound_ms}");
+                    format!("reported staleness of {age_ms} ms exceeds the bound of {bound_ms} ms");
                 problems.push((BOUND, why, vec![operation.call]));
             }
         }

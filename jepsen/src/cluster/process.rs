@@ -125,7 +125,7 @@ impl Cluster {
         let Setup { program, nodes, shards, replicas, settings, late, places, exists } = setup;
         let program = program_of(program)?;
         let scratch = tempfile::Builder::new().prefix("coracle-jepsen-").tempdir();
-        let scratch = scratch.map_err(|error| format!("a scratch directory: {error}"))?;
+        let scratch = scratch.map_err(|error| format!("create a scratch directory: {error}"))?;
         let ports = match places.is_empty() {
             true => free_ports(nodes * 3).map_err(|error| format!("free ports: {error}"))?,
             false => usual_ports(&places),
@@ -211,7 +211,7 @@ impl Cluster {
                 return Ok(at);
             }
             if Instant::now() >= deadline {
-                return Err(format!("n{} is not in the map in time", at + 1));
+                return Err(format!("timed out waiting for n{} to join", at + 1));
             }
             tokio::time::sleep(POLL).await;
         }
@@ -308,7 +308,7 @@ impl Cluster {
     pub async fn lead_all(&self, at: usize) -> Result<(), String> {
         let manual = BalancingChange { automatic: Some(false), ..BalancingChange::default() };
         let set = self.client.admin().set_balancing(manual).await;
-        set.map_err(|error| format!("balance nothing: {error}"))?;
+        set.map_err(|error| format!("disable balancing: {error}"))?;
         let (deadline, to) = (Instant::now() + START_DEADLINE, self.status(at).await?.node.id);
         loop {
             let leaders = self.leaders().await;
@@ -323,7 +323,7 @@ impl Cluster {
                 last = self.client.admin().transfer_leader(shard, Some(to)).await.err().or(last);
             }
             if Instant::now() >= deadline {
-                return Err(format!("n{} does not lead everything: {last:?}", at + 1));
+                return Err(format!("n{} does not lead all shards: {last:?}", at + 1));
             }
             tokio::time::sleep(POLL).await;
         }
@@ -361,7 +361,7 @@ impl Cluster {
                 return Ok(at);
             }
         }
-        Err(format!("nobody answers as n{node}"))
+        Err(format!("no process responds as n{node}"))
     }
 
     /// Kills a node with SIGKILL.
@@ -381,7 +381,7 @@ impl Cluster {
         let (began, node) = (Instant::now(), &mut self.nodes[at]);
         node.signal(Signal::TERM)?;
         loop {
-            let child = node.child.as_mut().ok_or("it does not run")?;
+            let child = node.child.as_mut().ok_or("the node is not running")?;
             match child.try_wait().map_err(|error| error.to_string())? {
                 Some(status) if status.success() => {
                     node.child = None;
@@ -389,7 +389,7 @@ impl Cluster {
                 }
                 Some(status) => return Err(format!("n{} ended: {status}", at + 1)),
                 None if began.elapsed() >= STOP_DEADLINE => {
-                    return Err(format!("n{} does not end within {STOP_DEADLINE:?}", at + 1));
+                    return Err(format!("n{} did not exit within {STOP_DEADLINE:?}", at + 1));
                 }
                 None => tokio::time::sleep(POLL).await,
             }
@@ -425,13 +425,13 @@ impl Cluster {
         let cut_from: Vec<NodeId> = if is_cut { others.collect() } else { Vec::new() };
         let admin = self.client.admin();
         let cut = admin.inject_fault(&self.nodes[at].address, &cut_from).await;
-        cut.map_err(|error| format!("cut off n{own}: {error}"))
+        cut.map_err(|error| format!("partition n{own}: {error}"))
     }
 
     /// Delays incoming peer traffic of the node chosen at setup. That node lags, but loses no
     /// message and still serves clients. The delay rises gradually, so that no heartbeat times out.
     pub async fn hold_back(&self, delay: Duration) -> Result<(), String> {
-        let relay = self.relay.as_ref().ok_or("no node was said to be late")?;
+        let relay = self.relay.as_ref().ok_or("no node was set up with a relay")?;
         for step in 1..=HOLD_BACK_STEPS {
             relay.set_delay(delay * step / HOLD_BACK_STEPS);
             tokio::time::sleep(HOLD_BACK_PAUSE).await;
@@ -536,12 +536,12 @@ pub async fn http_get(address: &str, path: &str) -> Result<String, String> {
 
 /// Returns the server binary: `named`, or the one next to the harness. Fails if it does not exist.
 pub fn program_of(named: Option<PathBuf>) -> Result<PathBuf, String> {
-    let own = std::env::current_exe().map_err(|error| format!("this program: {error}"))?;
+    let own = std::env::current_exe().map_err(|error| format!("current executable: {error}"))?;
     let program = named.unwrap_or_else(|| own.with_file_name("coracle"));
     match program.exists() {
         true => Ok(program),
         false => Err(format!(
-            "{} does not exist: build it (cargo build -p coracle-cli), or name it with --program",
+            "{} not found: build it (cargo build -p coracle-cli), or pass --program",
             program.display()
         )),
     }
@@ -560,14 +560,14 @@ fn free_ports(count: usize) -> io::Result<Vec<SocketAddr>> {
 
 impl Process {
     fn signal(&self, signal: Signal) -> Result<(), String> {
-        let child = self.child.as_ref().ok_or("it does not run")?;
+        let child = self.child.as_ref().ok_or("the node is not running")?;
         let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-        let pid = pid.ok_or("it has no process id")?;
+        let pid = pid.ok_or("invalid process id")?;
         kill_process(pid, signal).map_err(|error| error.to_string())
     }
 
     fn start(&mut self) -> Result<(), String> {
-        assert!(self.child.is_none(), "a node is started when it does not run");
+        assert!(self.child.is_none(), "the node is already running");
         let failed = |error: io::Error| format!("{}: {error}", self.log.display());
         let log = OpenOptions::new().create(true).append(true).open(&self.log).map_err(failed)?;
         let err = log.try_clone().map_err(failed)?;

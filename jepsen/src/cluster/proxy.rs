@@ -94,7 +94,7 @@ impl Proxies {
         let shared = Arc::new(Shared::new(nodes, mix, seed));
         let (mut table, mut tasks) = (BTreeMap::new(), JoinSet::new());
         for (at, address) in addresses.iter().enumerate() {
-            let failed = |error: std::io::Error| format!("a proxy for {address}: {error}");
+            let failed = |error: std::io::Error| format!("proxy for {address}: {error}");
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(failed)?;
             let own = listener.local_addr().map_err(failed)?;
             table.insert(address.clone(), own.to_string());
@@ -108,7 +108,7 @@ impl Proxies {
                 .serve_with_incoming(incoming);
             tasks.spawn(async move {
                 if let Err(error) = served.await {
-                    eprintln!("the proxy at {own} ended: {error}");
+                    eprintln!("the proxy at {own} failed: {error}");
                 }
             });
         }
@@ -291,7 +291,7 @@ impl Proxy {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let ready = node.ready().await;
-        ready.map_err(|error| Status::unavailable(format!("beyond the proxy: {error}")))?;
+        ready.map_err(|error| Status::unavailable(format!("proxy upstream: {error}")))?;
         let mut asking = Request::new(asked);
         *asking.metadata_mut() = metadata;
         let (metadata, answers, extensions) = node.streaming(asking, path, Raw).await?.into_parts();
@@ -423,7 +423,7 @@ mod tests {
         let none = shared(Mix::default());
         assert_eq!(none.thinned(message.clone()), Some(message.clone()));
         let all = shared(Mix { drop: 1.0, ..Mix::default() });
-        let left = all.thinned(message.clone()).expect("not all of it is dropped");
+        let left = all.thinned(message.clone()).expect("some responses remain");
         let left = v1::PipelineResponses::decode(left).expect("a message").responses;
         assert_eq!(left.iter().map(|answer| answer.id).collect::<Vec<_>>(), [2, 3, 4]);
         assert_eq!(all.dropped.load(Ordering::Relaxed), 2);

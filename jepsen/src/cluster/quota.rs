@@ -43,9 +43,8 @@ impl Quota {
 }
 
 fn write(file: &Path, text: &str) -> Result<(), String> {
-    fs::write(file, text).map_err(|error| {
-        format!("{}: {error} (control groups are written by root only)", file.display())
-    })
+    fs::write(file, text)
+        .map_err(|error| format!("{}: {error} (writing cgroups requires root)", file.display()))
 }
 
 impl Drop for Quota {

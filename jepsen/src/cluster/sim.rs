@@ -196,7 +196,7 @@ impl Cluster {
         let mut unborn = Unborn(Some(exec.clone()));
         let started = tokio::select! {
             biased;
-            () = exec.ended() => Err("its life has ended".to_owned()),
+            () = exec.ended() => Err("the node was killed".to_owned()),
             started = Node::start(parts) => started,
         };
         match started {
@@ -210,7 +210,7 @@ impl Cluster {
             }
             Err(why) => {
                 self.net.take_down(&name, Down::Process);
-                Err(format!("{name} does not start: {why}"))
+                Err(format!("{name} failed to start: {why}"))
             }
         }
     }
@@ -232,7 +232,7 @@ impl Cluster {
             unplug: Box::new(move |point| {
                 files.halt();
                 net.take_down(&name, Down::Power);
-                ended.lock().get_or_insert(format!("it ended at {}", point.name()));
+                ended.lock().get_or_insert(format!("killed at failpoint {}", point.name()));
             }),
         }));
         let on_fatal: Arc<dyn Fn(String) + Send + Sync> = Arc::new(move |why| {
@@ -356,7 +356,7 @@ fn config(at: usize, settings: &Settings) -> Config {
     ];
     let set = set.map(|(key, value)| (key.to_owned(), value)).to_vec();
     let loaded = Config::load(&Sources { set, ..Sources::default() });
-    loaded.unwrap_or_else(|problems| panic!("the settings of a simulated node: {problems:?}"))
+    loaded.unwrap_or_else(|problems| panic!("invalid config for a simulated node: {problems:?}"))
 }
 
 #[cfg(test)]
@@ -389,11 +389,11 @@ mod tests {
             client.put("k", "v").await.expect("a put");
             cluster.crash(1, Down::Process, Loss::All);
             tokio::time::sleep(Duration::from_secs(5)).await;
-            cluster.boot(1).await.expect("it comes back");
-            let node = cluster.node(1).expect("it runs");
-            let groups = node.host().expect("it is a member").groups();
+            cluster.boot(1).await.expect("the node restarts");
+            let node = cluster.node(1).expect("the node is running");
+            let groups = node.host().expect("the node is a member").groups();
             assert_eq!(groups.len(), 5, "the meta group, and four shards");
-            assert!(node.ready().now_or_never().is_none(), "it has heard nobody yet");
+            assert!(node.ready().now_or_never().is_none(), "the node has not contacted a peer yet");
             node.ready().await;
             for group in groups {
                 assert!(!group.is_under_embargo(), "shard {}", group.shard());

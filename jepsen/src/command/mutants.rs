@@ -45,7 +45,7 @@ pub(super) fn run(asked: &Mutants) -> Result<bool, String> {
         return Ok(true);
     }
     if !cfg!(debug_assertions) {
-        return Err("a release build has no defects to put in: build it without --release".into());
+        return Err("release builds have no mutants: build without --release".into());
     }
     println!("{:26} {:>5} {:>6} {:>8}  found by", "defect", "seed", "seeds", "took");
     let (mut missed, mut needed) = (Vec::new(), 0);
@@ -67,19 +67,20 @@ pub(super) fn run(asked: &Mutants) -> Result<bool, String> {
     let sound = sweep(asked, needed, None)?.run(|_| ());
     let failed = sound.failed();
     let took = told(began.elapsed());
-    println!("without any: {needed} seeds, {} failed, {took}", failed.len());
+    println!("without a mutant: {needed} seeds, {} failed, {took}", failed.len());
     for seed in &failed {
         println!("  again: coracle-jepsen sim --seed {seed} --seconds {} --trace", asked.seconds);
     }
     match missed.is_empty() {
-        true => println!("each of {} was found", mutants.len()),
+        true => println!("all {} mutants were found", mutants.len()),
         false => println!("not found: {}", missed.join(", ")),
     }
     Ok(missed.is_empty() && failed.is_empty())
 }
 
 fn sweep(asked: &Mutants, seeds: u64, mutant: Option<Mutant>) -> Result<Sweep, String> {
-    let program = std::env::current_exe().map_err(|error| format!("this program: {error}"))?;
+    let program =
+        std::env::current_exe().map_err(|error| format!("current executable: {error}"))?;
     let (from, jobs) = (asked.from, asked.jobs.unwrap_or_else(cores));
     let (until_failure, asked) =
         (mutant.is_some(), Asked { mutant, ..Asked::seconds(asked.seconds) });

@@ -76,9 +76,7 @@ fn one_seed(seed: u64, sim: &Sim) -> Result<bool, String> {
     if let Some(mutant) = sim.asked.mutant
         && !mutant.choose()
     {
-        return Err(
-            "a release build has no defects to put in: build it without --release".to_owned()
-        );
+        return Err("release builds have no mutants: build without --release".to_owned());
     }
     let detail = match (sim.messages, sim.trace) {
         (true, _) => Detail::Messages,
@@ -88,14 +86,14 @@ fn one_seed(seed: u64, sim: &Sim) -> Result<bool, String> {
     let options = Options { asked: sim.asked.clone(), detail, history: sim.history.clone() };
     let report = simulation::run(seed, &options);
     if sim.report {
-        let json = serde_json::to_string(&report).expect("a report is plain values");
+        let json = serde_json::to_string(&report).expect("a report is serializable");
         println!("{REPORT_MARK}{json}");
     } else {
         println!("{}", sweep::line(&report));
         let faults = report.faults.iter().map(|(kind, times)| format!("{kind} {times}"));
         println!("faults: {}", faults.collect::<Vec<_>>().join(", "));
         let reached = report.situations.iter().map(|(name, times)| format!("{name} {times}"));
-        println!("came to: {}", reached.collect::<Vec<_>>().join(", "));
+        println!("reached: {}", reached.collect::<Vec<_>>().join(", "));
         report.violations.iter().for_each(|violation| println!("  {violation}"));
     }
     Ok(report.violations.is_empty())
@@ -117,7 +115,8 @@ fn begin_log(filter: Option<&str>) {
 
 /// Prepares a sweep, which runs each seed in its own process.
 fn sweep_of(sim: &Sim) -> Result<Sweep, String> {
-    let program = std::env::current_exe().map_err(|error| format!("this program: {error}"))?;
+    let program =
+        std::env::current_exe().map_err(|error| format!("current executable: {error}"))?;
     let (from, seeds) = (sim.from, sim.seeds);
     let jobs = sim.jobs.unwrap_or_else(cores);
     let (until_failure, asked) = (false, sim.asked.clone());
@@ -139,8 +138,8 @@ fn make_smaller(sweep: &Sweep, failed: &Report, within: Duration) {
     let seed = failed.seed;
     let until = Instant::now() + within;
     let smaller = smaller::make(&sweep.asked, failed, until, |asked| sweep.one(seed, asked));
-    println!("seed {seed} fails by: {}", smaller::sentence(&failed.violations[0]));
-    println!("the smallest run of {} that does so:", smaller.tries + 1);
+    println!("seed {seed} violates: {}", smaller::sentence(&failed.violations[0]));
+    println!("smallest failing run of {} tried:", smaller.tries + 1);
     println!("  {}", sweep::reproduction(seed, &smaller.asked));
 }
 

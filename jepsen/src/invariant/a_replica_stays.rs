@@ -13,7 +13,7 @@ pub(super) struct AReplicaStays {
 
 impl Invariant for AReplicaStays {
     fn sentence(&self) -> &'static str {
-        "a replica's number is never used for another"
+        "a replica id is never reused"
     }
 
     fn look(&mut self, look: &Look) -> Option<String> {
@@ -21,7 +21,10 @@ impl Invariant for AReplicaStays {
         let (shard, node) = *self.places.entry(look.replica).or_insert(here);
         ((shard, node) != here).then(|| {
             let (replica, now) = (look.replica, look.node + 1);
-            format!("replica {replica} was of shard {shard} on n{}, and is on n{now}", node + 1)
+            format!(
+                "replica {replica} belonged to shard {shard} on n{}, and is now on n{now}",
+                node + 1
+            )
         })
     }
 }

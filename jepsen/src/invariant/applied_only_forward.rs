@@ -13,7 +13,7 @@ pub(super) struct AppliedOnlyForward {
 
 impl Invariant for AppliedOnlyForward {
     fn sentence(&self) -> &'static str {
-        "what a running replica has applied only grows, and its clock with it"
+        "a running replica's applied index and clock never decrease"
     }
 
     fn look(&mut self, look: &Look) -> Option<String> {

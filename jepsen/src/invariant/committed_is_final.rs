@@ -13,7 +13,7 @@ pub(super) struct CommittedIsFinal {
 
 impl Invariant for CommittedIsFinal {
     fn sentence(&self) -> &'static str {
-        "what is committed at an index is final"
+        "a committed entry never changes"
     }
 
     fn look(&mut self, look: &Look) -> Option<String> {
@@ -23,7 +23,7 @@ impl Invariant for CommittedIsFinal {
             let term = *self.terms.entry(at).or_insert(position.term);
             if term != position.term {
                 return Some(format!(
-                    "index {} is of term {term}, and of term {} on n{}",
+                    "index {} has term {term}, but term {} on n{}",
                     position.index,
                     position.term,
                     look.node + 1

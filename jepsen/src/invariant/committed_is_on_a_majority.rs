@@ -32,7 +32,8 @@ fn lacking(leader: &Look, looks: &[Look]) -> Option<String> {
     let without: Vec<u64> = voters.iter().filter(lacks).copied().collect();
     (2 * (voters.len() - without.len()) <= voters.len()).then(|| {
         format!(
-            "what is committed is in the logs of a majority: shard {}: {committed} is not in those of {without:?}",
+            "committed entries are in the logs of a majority: shard {}: {committed} is \
+             missing on {without:?}",
             leader.shard
         )
     })

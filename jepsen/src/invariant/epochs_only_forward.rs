@@ -13,7 +13,7 @@ pub(super) struct EpochsOnlyForward {
 
 impl Invariant for EpochsOnlyForward {
     fn sentence(&self) -> &'static str {
-        "the epoch of a running replica never goes back"
+        "a running replica's epoch never decreases"
     }
 
     fn look(&mut self, look: &Look) -> Option<String> {

@@ -16,7 +16,7 @@ pub(super) struct LeadersHoldWhatIsCommitted {
 
 impl Invariant for LeadersHoldWhatIsCommitted {
     fn sentence(&self) -> &'static str {
-        "a leader holds all that was committed before its term"
+        "a leader has all entries committed before its term"
     }
 
     fn look(&mut self, look: &Look) -> Option<String> {

@@ -12,7 +12,7 @@ pub(super) fn check(node: usize, log: &LogStats) -> Option<String> {
     let cache_max = LogOptions::default().cache_bytes + log.queue_bytes;
     (log.queue_bytes > queue_max || log.cache_bytes > cache_max).then(|| {
         format!(
-            "what a log holds in memory is bounded: n{} has {} bytes waiting, {} bytes cached",
+            "the log's memory is bounded: n{} has {} bytes queued, {} bytes cached",
             node + 1,
             log.queue_bytes,
             log.cache_bytes

@@ -24,13 +24,13 @@ impl MapsAgree {
         let before = self.epochs.insert((node, boot), epoch).unwrap_or(0);
         if epoch < before {
             return Some(format!(
-                "a node's map gets no older: n{} had {before}, has {epoch}",
+                "a node's map epoch never decreases: n{} had {before}, has {epoch}",
                 node + 1
             ));
         }
         let known = self.maps.entry(epoch).or_insert_with(|| shown.clone());
         (*known != shown).then(|| {
-            format!("maps of epoch {epoch} are one map: {known}, and {shown} on n{}", node + 1)
+            format!("maps of epoch {epoch} are equal: {known}, but {shown} on n{}", node + 1)
         })
     }
 }

@@ -13,18 +13,21 @@ pub(super) struct OneArcPerEpoch {
 
 impl Invariant for OneArcPerEpoch {
     fn sentence(&self) -> &'static str {
-        "at one epoch, a shard is one arc"
+        "a shard has one arc per epoch"
     }
 
     fn look(&mut self, look: &Look) -> Option<String> {
         let held = look.descriptor.as_ref()?;
         if held.shard != look.shard {
-            return Some(format!("replica {} says that it is shard {}", look.replica, held.shard));
+            return Some(format!(
+                "replica {} has the descriptor of shard {}",
+                look.replica, held.shard
+            ));
         }
         let known = *self.arcs.entry((look.shard, held.epoch)).or_insert(held.arc);
         (known != held.arc).then(|| {
             let (node, epoch, arc) = (look.node + 1, held.epoch, held.arc);
-            format!("at epoch {epoch} it is {known:?}, and {arc:?} on n{node}")
+            format!("the arc at epoch {epoch} is {known:?}, but {arc:?} on n{node}")
         })
     }
 }

@@ -13,7 +13,7 @@ pub(super) struct OneLeaderIsKnownPerTerm {
 
 impl Invariant for OneLeaderIsKnownPerTerm {
     fn sentence(&self) -> &'static str {
-        "all who know who leads a term know the same one"
+        "replicas agree on the leader of a term"
     }
 
     fn look(&mut self, look: &Look) -> Option<String> {
@@ -21,7 +21,7 @@ impl Invariant for OneLeaderIsKnownPerTerm {
         let known = *self.leaders.entry((look.shard, look.status.term)).or_insert(leader);
         (known != leader).then(|| {
             let (node, term) = (look.node + 1, look.status.term);
-            format!("n{node} takes replica {leader} for the leader of term {term}, not {known}")
+            format!("n{node} considers replica {leader} the leader of term {term}, not {known}")
         })
     }
 }

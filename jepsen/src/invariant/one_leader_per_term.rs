@@ -26,7 +26,7 @@ impl OneLeaderPerTerm {
 
 impl Invariant for OneLeaderPerTerm {
     fn sentence(&self) -> &'static str {
-        "in one term, one replica of a group leads"
+        "a group has one leader per term"
     }
 
     fn look(&mut self, look: &Look) -> Option<String> {

@@ -16,7 +16,7 @@ pub(super) struct OnlyForward {
 
 impl Invariant for OnlyForward {
     fn sentence(&self) -> &'static str {
-        "the term in which a replica leads never goes back"
+        "a replica's leader term never decreases"
     }
 
     fn look(&mut self, look: &Look) -> Option<String> {

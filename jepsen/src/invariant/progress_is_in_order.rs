@@ -9,7 +9,7 @@ pub(super) struct ProgressIsInOrder;
 
 impl Invariant for ProgressIsInOrder {
     fn sentence(&self) -> &'static str {
-        "what is purged was applied, what is applied is committed, what is committed is in the log"
+        "purged <= applied <= committed <= last index"
     }
 
     fn look(&mut self, look: &Look) -> Option<String> {

@@ -14,7 +14,7 @@ pub(super) struct RestartedGiveNoVote {
 
 impl Invariant for RestartedGiveNoVote {
     fn sentence(&self) -> &'static str {
-        "a replica that has just restarted gives no vote"
+        "a restarted replica grants no vote during its embargo"
     }
 
     fn look(&mut self, look: &Look) -> Option<String> {

@@ -13,7 +13,7 @@ pub(super) struct TermsRiseWithTheLog {
 
 impl Invariant for TermsRiseWithTheLog {
     fn sentence(&self) -> &'static str {
-        "of two entries of a group, the later one has no lower term"
+        "terms never decrease along the log"
     }
 
     fn look(&mut self, look: &Look) -> Option<String> {
@@ -26,7 +26,9 @@ impl Invariant for TermsRiseWithTheLog {
             let lower_after = after.filter(|(_, after)| **after < term);
             if let Some(((_, index), other)) = higher_before.or(lower_after) {
                 let own = position.index;
-                return Some(format!("index {own} is of term {term}, index {index} of {other}"));
+                return Some(format!(
+                    "index {own} has term {term}, index {index} has term {other}"
+                ));
             }
         }
         None

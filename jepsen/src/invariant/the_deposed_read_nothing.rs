@@ -17,7 +17,7 @@ pub(super) struct TheDeposedReadNothing {
 
 impl Invariant for TheDeposedReadNothing {
     fn sentence(&self) -> &'static str {
-        "a leader whose successor leads passes no check of its leadership"
+        "a deposed leader passes no leadership check"
     }
 
     fn look(&mut self, look: &Look) -> Option<String> {
@@ -33,7 +33,7 @@ impl Invariant for TheDeposedReadNothing {
         let is_deposed = term < newest.0;
         let has_checked = look.checked.is_some_and(|checked| checked > newest.1);
         (is_deposed && has_checked).then(|| {
-            format!("replica {} of term {term} did, under term {}", look.replica, newest.0)
+            format!("replica {} of term {term} passed one during term {}", look.replica, newest.0)
         })
     }
 }

@@ -67,10 +67,10 @@ struct Run<'a> {
 async fn measure(plan: &Plan) -> Result<bool, String> {
     let Shape { keys, rate, deadline, .. } = plan.shape;
     println!(
-        "{} nodes, {} shards; {rate} requests/s on {keys} keys, each within {deadline:?}{}",
+        "{} nodes, {} shards; {rate} requests/s on {keys} keys, deadline {deadline:?}{}",
         plan.nodes,
         plan.shards,
-        if plan.no_drain { "; the control: nobody drains" } else { "" }
+        if plan.no_drain { "; negative control: no draining" } else { "" }
     );
     let attempts = Attempts::listen()?;
     let cluster = Cluster::start_as(Setup {
@@ -109,7 +109,7 @@ impl Run<'_> {
         // Let caches fill and connections open before measuring the baseline.
         self.begin("warm up");
         self.hold(began, plan.base / 3).await;
-        let from = self.begin("base line");
+        let from = self.begin("baseline");
         self.hold(from, plan.base).await;
         loop {
             self.grow().await?;
@@ -197,7 +197,7 @@ impl Run<'_> {
         let map = admin.map().await.map_err(|error| error.to_string())?;
         let state = map.node(node).map(|node| node.state);
         if state != Some(NodeState::Decommissioned) {
-            return Err(format!("n{node} is {state:?} behind its decommission"));
+            return Err(format!("n{node} is {state:?} after its decommission"));
         }
         let took = self.cluster.terminate(at).await?;
         println!("        n{node} is empty, and stopped in {:.1} s", took.as_secs_f64());
@@ -222,12 +222,12 @@ impl Run<'_> {
         for shard in before.keys() {
             let behind = halves.get(shard).ok_or_else(|| format!("shard {shard} is gone"))?.1;
             let right = halves.iter().find(|(_, (start, _))| *start == behind);
-            let (right, _) = right.ok_or_else(|| format!("nothing is behind shard {shard}"))?;
+            let (right, _) = right.ok_or_else(|| format!("shard {shard} has no successor"))?;
             moves::merge(&client, *shard, *right).await?;
         }
         let after = moves::arcs(&client).await?;
         if after != before {
-            return Err(format!("the shards were {before:?}, are {after:?}"));
+            return Err(format!("shards changed from {before:?} to {after:?}"));
         }
         self.hold(from, self.plan.phase_min).await;
         Ok(())
@@ -266,16 +266,16 @@ fn verdict(plan: &Plan, phases: &[Phase], lost: &[String]) -> bool {
     for phase in judged().filter(|phase| phase.took.len() >= PHASE_REQUESTS_MIN) {
         let times = phase.quantiles().p99.as_secs_f64() / base.as_secs_f64().max(1e-6);
         if times > plan.p99_times {
-            slow.push(format!("{}: p99 is {times:.1} times that of the base line", phase.name));
+            slow.push(format!("{}: p99 is {times:.1} times the baseline", phase.name));
         }
         if let Some(count) = plan.slowest.or((times > plan.p99_times).then_some(SLOWEST)) {
             slow.extend(phase.slowest(count).map(|line| format!("  {}: {line}", phase.name)));
         }
     }
     let rate = all.took.len() as f64 / all.lasted.as_secs_f64().max(1e-3);
-    println!("\nattempts that a request took: how many requests");
+    println!("\nrequests by number of attempts:");
     all.attempts.iter().for_each(|(tries, count)| println!("{tries:>8}: {count}"));
-    println!("attempts that met:");
+    println!("failed attempts by cause:");
     all.met.iter().for_each(|(met, count)| println!("{count:>8}: {met}"));
     println!(
         "\n{} requests in {:.1} min ({rate:.0}/s): {failed} failed, {wrong} wrong answers, {} lost",
@@ -284,7 +284,7 @@ fn verdict(plan: &Plan, phases: &[Phase], lost: &[String]) -> bool {
         lost.len()
     );
     println!(
-        "p99 of the base line {:.1} ms, at most {} times that",
+        "baseline p99 {:.1} ms, limit {} times that",
         base.as_secs_f64() * 1e3,
         plan.p99_times
     );
@@ -296,7 +296,7 @@ fn verdict(plan: &Plan, phases: &[Phase], lost: &[String]) -> bool {
     let enough = rate >= f64::from(plan.shape.rate) * RATE_MIN;
     if !enough {
         println!(
-            "  {rate:.0} requests a second are not the {} that were asked for",
+            "  reached {rate:.0} requests per second, below the requested {}",
             plan.shape.rate
         );
     }

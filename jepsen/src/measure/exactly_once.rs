@@ -245,7 +245,7 @@ async fn change_leaders(
             < due
         {
             if Instant::now() > stuck {
-                return Err("the increments do not go on".to_owned());
+                return Err("the increments have stalled".to_owned());
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -268,7 +268,7 @@ async fn kill(
     random: &mut StdRng,
 ) -> Result<u64, String> {
     let all: Vec<&Leads> = before.iter().filter(|(id, _)| id.0 != 0).map(|(_, led)| led).collect();
-    let victim = all.get(random.random_range(0..all.len().max(1))).ok_or("nobody leads")?.at;
+    let victim = all.get(random.random_range(0..all.len().max(1))).ok_or("no leader")?.at;
     let led: BTreeMap<_, _> =
         before.iter().filter(|(_, leads)| leads.at == victim).map(|(id, at)| (*id, *at)).collect();
     cluster.kill(victim)?;
@@ -276,7 +276,7 @@ async fn kill(
     cluster.restart(victim)?;
     cluster.wait_back(victim).await?;
     tokio::time::sleep(EMBARGO).await;
-    println!("n{} killed and started again: {} shards got another leader", victim + 1, led.len());
+    println!("n{} killed and restarted: {} shards changed leader", victim + 1, led.len());
     Ok(led.len() as u64)
 }
 
@@ -288,11 +288,11 @@ async fn transfer(
 ) -> Result<u64, String> {
     let shards: Vec<(&ShardId, &Leads)> = before.iter().filter(|(id, _)| id.0 != 0).collect();
     let at = random.random_range(0..shards.len().max(1));
-    let (shard, leads) = shards.get(at).ok_or("nobody leads")?;
+    let (shard, leads) = shards.get(at).ok_or("no leader")?;
     let to = cluster.client().admin().transfer_leader(**shard, None).await;
     let to = to.map_err(|error| format!("transfer shard {shard}: {error}"))?;
     cluster.wait_succeeded(&BTreeMap::from([(**shard, **leads)])).await?;
-    println!("shard {shard} was handed from n{} to n{to}", leads.at + 1);
+    println!("shard {shard}: leadership transferred from n{} to n{to}", leads.at + 1);
     Ok(1)
 }
 
@@ -320,7 +320,7 @@ fn judge(told: &[Told], found: &[i64]) -> Verdict {
         verdict.expected += acknowledged;
         if acknowledged != *found {
             let key = key(counter);
-            let line = format!("{key}: {acknowledged} acknowledged, and it stands at {found}");
+            let line = format!("{key}: {acknowledged} acknowledged, but the value is {found}");
             verdict.wrong.push(line);
         }
         let mut values = told.values.clone();
@@ -329,7 +329,7 @@ fn judge(told: &[Told], found: &[i64]) -> Verdict {
         if let Some((value, place)) = odd {
             let key = key(counter);
             let line =
-                format!("{key}: the answers are not 1 to {acknowledged}: {value} at {place}");
+                format!("{key}: the results are not 1 to {acknowledged}: {value} at {place}");
             verdict.wrong.push(line);
         }
     }
@@ -354,20 +354,20 @@ fn summary(
         verdict.expected as f64 / took.as_secs_f64()
     );
     println!(
-        "leader changes {} (asked {}): {} kills, {} transfers; {} leaderships moved",
+        "leader changes {} (required {}): {} kills, {} transfers; {} leaderships moved",
         changes.kills + changes.transfers,
         plan.changes,
         changes.kills,
         changes.transfers,
         changes.leaderships
     );
-    println!("answers dropped on the way back: {} (asked {})", counts.dropped, plan.drops);
+    println!("dropped responses: {} (required {})", counts.dropped, plan.drops);
     println!(
-        "requests that came twice: {} (asked {}): {} answered as applied, {} refused",
+        "duplicated requests: {} (required {}): {} answered as applied, {} refused",
         counts.duplicated, plan.duplicates, counts.duplicates_applied, counts.duplicates_refused
     );
     println!(
-        "increments refused and made again: {}; with an unknown outcome: {}",
+        "increments refused and reissued: {}; with an unknown outcome: {}",
         ledger.refused.load(Ordering::Relaxed),
         unknown.len()
     );
@@ -390,8 +390,8 @@ fn summary(
     let verdict = match (plan.fresh_ids, held) {
         (false, true) if did_enough => "PASS: every increment counts once",
         (true, true) if did_enough => "PASS: the control drifts",
-        (_, true) => "FAIL: so few faults prove nothing",
-        (false, false) => "FAIL: some increment does not count once",
+        (_, true) => "FAIL: too few faults were injected",
+        (false, false) => "FAIL: an increment did not count exactly once",
         (true, false) => "FAIL: the control does not drift",
     };
     println!("{verdict}");
@@ -423,6 +423,6 @@ mod tests {
         let verdict = judge(&[told(&[1, 2]), told(&[1, 2])], &[3, 1]);
         assert_eq!((verdict.sum, verdict.expected, verdict.wrong.len()), (4, 4, 2));
         let verdict = judge(&[told(&[1, 1])], &[2]);
-        assert_eq!(verdict.wrong.len(), 1, "two were told the same value");
+        assert_eq!(verdict.wrong.len(), 1, "two increments returned the same value");
     }
 }

@@ -95,8 +95,8 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     let lost = ledger.lost(&client).await?;
     let (gaps, others) = (Quantiles::of(&gaps), Quantiles::of(&others));
     println!("{:?}, {} rounds, {} nodes", plan.how, plan.rounds, plan.nodes);
-    println!("the longest write gap of the shard: {gaps}");
-    println!("of shards led by other nodes:       {others}");
+    println!("longest write gap, affected shard: {gaps}");
+    println!("on shards led by other nodes:      {others}");
     println!(
         "{acknowledged} writes acknowledged, {} failed, {} lost",
         ledger.failed().len(),
@@ -125,7 +125,7 @@ async fn leader(
         }
         if Instant::now() >= deadline {
             let map = client.admin().cached_map();
-            return Err(format!("nobody leads shard {shard}: {map:?}"));
+            return Err(format!("shard {shard} has no leader: {map:?}"));
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -158,7 +158,9 @@ async fn recovered(ledger: &Ledger, shard: ShardId, began: Instant) -> Result<In
             return Ok(now);
         }
         if now - began >= RECOVERY_DEADLINE {
-            return Err(format!("no writes of shard {shard} flow after {RECOVERY_DEADLINE:?}"));
+            return Err(format!(
+                "writes to shard {shard} did not resume within {RECOVERY_DEADLINE:?}"
+            ));
         }
     }
 }

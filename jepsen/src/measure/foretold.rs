@@ -67,19 +67,19 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     tell(&foretold);
     let sent = sent_by(&cluster, &foretold).await?;
     held &= compare("the plan", foretold.bytes, sent, plan.off_max);
-    held &= refused(&client, &foretold, "the plan that was carried out").await?;
+    held &= refused(&client, &foretold, "an already executed plan").await?;
     let map = moves::settle(&client).await?;
     let went = moves::placement(&map) != before;
-    held &= told(went, "replicas are elsewhere than before");
+    held &= told(went, "the placement changed");
     let sent_before = moves::counted(&cluster, SENT).await?;
     let undone = client.admin().control(None, Control::Undo).await;
     let undone = undone.map_err(|error| format!("undo: {error}"))?;
     let ended = moves::follow(&client, undone.id).await?;
     let (_, back) = ended.bytes();
     let sent = moves::counted(&cluster, SENT).await?.saturating_sub(sent_before);
-    held &= told(ended.state == OperationState::Done, "undo comes to its end");
+    held &= told(ended.state == OperationState::Done, "undo completes");
     let map = moves::settle(&client).await?;
-    held &= told(moves::placement(&map) == before, "undo leads back to the placement of before");
+    held &= told(moves::placement(&map) == before, "undo restores the placement");
     held &= compare("the undo", back, sent, plan.off_max);
     let left = moves::left_over(&cluster, PATIENCE / 5).await?;
     left.iter().for_each(|line| println!("  {line}"));
@@ -127,14 +127,14 @@ async fn purged(cluster: &Cluster, client: &Client, seed: u64) -> Result<(), Str
             return Ok(());
         }
         if began.elapsed() >= PATIENCE {
-            return Err(format!("the logs of {whole} replicas reach back to their beginning"));
+            return Err(format!("the logs of {whole} replicas were not purged"));
         }
         let puts = (0..64).map(|number| {
             let value = noise(seed ^ round << 8 ^ number, 8 << 10);
             client.put(format!("f{number}"), value).timeout(WRITE_TIMEOUT).into_future()
         });
         let done = stream::iter(puts).buffer_unordered(IN_FLIGHT).try_collect::<Vec<_>>().await;
-        done.map_err(|error| format!("push the log: {error}"))?;
+        done.map_err(|error| format!("fill the log: {error}"))?;
         round += 1;
         tokio::time::sleep(POLL).await;
     }
@@ -166,7 +166,7 @@ async fn sent_by(cluster: &Cluster, plan: &Moves) -> Result<u64, String> {
 fn compare(what: &str, foretold: u64, sent: u64, off_max: f64) -> bool {
     let off = (sent as f64 / foretold.max(1) as f64 - 1.0) * 100.0;
     let line = format!(
-        "{what} foretold {:.2} MiB, and {:.2} MiB were sent: {off:+.1} %, at most {off_max} %",
+        "{what} estimated {:.2} MiB and sent {:.2} MiB: {off:+.1} %, limit {off_max} %",
         mib(foretold),
         mib(sent)
     );
@@ -178,7 +178,7 @@ async fn stale(client: &Client) -> Result<bool, String> {
     let plan = moves::planned(client).await?;
     let made = client.admin().create_keyspace(NewKeyspace::new("later")).await;
     made.map_err(|error| format!("a keyspace: {error}"))?;
-    refused(client, &plan, "a plan of an older map").await
+    refused(client, &plan, "a plan for an older map").await
 }
 
 async fn refused(client: &Client, plan: &Moves, what: &str) -> Result<bool, String> {
@@ -190,7 +190,7 @@ async fn refused(client: &Client, plan: &Moves, what: &str) -> Result<bool, Stri
         Err(error) if error.kind() == ErrorKind::Conflict && nothing => {
             told(true, &format!("{what} is refused: {error}"))
         }
-        Err(error) => told(false, &format!("{what} is refused otherwise than it should: {error}")),
-        Ok(begun) => told(false, &format!("{what} is carried out: operation {}", begun.id)),
+        Err(error) => told(false, &format!("{what} is refused incorrectly: {error}")),
+        Ok(begun) => told(false, &format!("{what} is accepted: operation {}", begun.id)),
     })
 }

@@ -70,7 +70,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     let first: BTreeSet<ShardId> = map.shards.iter().map(|shard| shard.id).collect();
     let keys = load.keys_of(hot.0).await?;
     println!(
-        "shard {hot} gets the heat: {} of {} keys; split by itself from {} keys a second on",
+        "shard {hot} is hot: {} of {} keys; automatic split at {} keys per second",
         keys.len(),
         plan.shape.keys,
         plan.split_load
@@ -94,7 +94,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     lost.iter().for_each(|line| println!("  {line}"));
     let (_, share) = most(&after.nodes);
     match took {
-        Some(took) => println!("split and spread in {:.0} s by itself", took.as_secs_f64()),
+        Some(took) => println!("split and spread automatically in {:.0} s", took.as_secs_f64()),
         None => println!("WRONG: not split and spread within {:?}", plan.within),
     }
     let held = took.is_some() && share <= plan.share_max && failed == 0 && lost.is_empty() && well;
@@ -146,7 +146,7 @@ fn tell(when: &str, phase: &Phase) {
         };
         counts.iter().map(share).collect::<Vec<_>>().join(", ")
     };
-    println!("{when}: of the load, by node: {}", shares('n', &phase.nodes));
+    println!("{when}: load by node: {}", shares('n', &phase.nodes));
     println!("{:>w$}  by shard: {}", "", shares('s', &phase.shards), w = when.len());
 }
 

@@ -74,7 +74,7 @@ impl Ledger {
             let found = found.map_err(|error| format!("read {key} back: {error}"))?;
             let found = found.map_or(0, |entry| entry.version.0);
             if found < version {
-                lost.push(format!("{key} was acknowledged at {version}, and is at {found}"));
+                lost.push(format!("{key} was acknowledged at {version} but is at {found}"));
             }
         }
         Ok(lost)
@@ -133,7 +133,7 @@ async fn keys_of_shards(
             keys.push(key);
         }
     }
-    Err(format!("{PROBES_MAX} keys do not reach every shard"))
+    Err(format!("{PROBES_MAX} keys do not cover every shard"))
 }
 
 async fn write(

@@ -60,7 +60,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     tokio::time::sleep(WARM_UP).await;
     // Lose the most important node: the meta group's leader.
     let leaders = cluster.leaders().await;
-    let victim = leaders.iter().find(|(shard, _)| shard.0 == 0).ok_or("nobody leads")?.1.at;
+    let victim = leaders.iter().find(|(shard, _)| shard.0 == 0).ok_or("no leader")?.1.at;
     let node = cluster.status(victim).await?.node.id;
     let map = client.admin().map().await.map_err(|error| error.to_string())?;
     let held = voters_on(&map, node);
@@ -73,7 +73,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     if let Ok(took) = took {
         let behind = took.saturating_sub(plan.grace).as_secs_f64();
         println!(
-            "every shard has its {} voters again after {:.1} s, {behind:.1} s behind the grace",
+            "every shard has {} voters again after {:.1} s, {behind:.1} s after the grace period",
             map.voters_wanted,
             took.as_secs_f64()
         );
@@ -138,7 +138,7 @@ async fn restored(
             println!("{at:>5.0} s: {left} shards lack a voter; {repair}");
         }
         if began.elapsed() >= plan.grace + plan.within {
-            return Err(format!("n{node} is not replaced in time"));
+            return Err(format!("n{node} was not replaced in time"));
         }
         tokio::time::sleep(POLL).await;
     }

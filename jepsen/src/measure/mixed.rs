@@ -155,14 +155,14 @@ impl Bounds {
     fn judge(&self, key: u64, shown: Option<(&[u8], Version)>) -> Option<String> {
         let Key { acknowledged, version, .. } = self.oldest;
         let Some((value, at)) = shown else {
-            return Some(format!("key {key}: nothing, write {acknowledged} was acknowledged"));
+            return Some(format!("key {key}: missing, but write {acknowledged} was acknowledged"));
         };
         let Some(turn) = turn(key, value) else {
-            return Some(format!("key {key}: a value that nobody wrote"));
+            return Some(format!("key {key}: the value was never written"));
         };
         if turn < acknowledged || turn > self.newest {
             return Some(format!(
-                "key {key}: write {turn}, it must be one of {acknowledged} to {}",
+                "key {key}: found write {turn}, expected {acknowledged} to {}",
                 self.newest
             ));
         }
@@ -374,7 +374,7 @@ impl Book {
         let before: Vec<Bounds> = (first..last).map(|number| self.bounds(number)).collect();
         let scan = self.client.scan(key(first)..key(last)).timeout(self.shape.deadline).stream();
         let scanned = tokio::time::timeout(self.shape.deadline, scan.try_collect::<Vec<_>>()).await;
-        let scanned = scanned.map_err(|_| "not at its end in time".to_owned())?;
+        let scanned = scanned.map_err(|_| "the scan timed out".to_owned())?;
         let scanned = scanned.map_err(|error| error.to_string())?;
         let mut wrong = Vec::new();
         let mut shown = BTreeMap::new();
@@ -382,8 +382,8 @@ impl Book {
             let at = number(&entry.key).filter(|number| (first..last).contains(number));
             match at {
                 Some(at) if shown.insert(at, entry).is_none() => {}
-                Some(at) => wrong.push(format!("a scan shows key {at} twice")),
-                None => wrong.push(format!("a scan shows {:?}", entry.key)),
+                Some(at) => wrong.push(format!("a scan returned key {at} twice")),
+                None => wrong.push(format!("a scan returned unexpected key {:?}", entry.key)),
             }
         }
         for (number, bounds) in (first..last).zip(before) {
@@ -430,7 +430,7 @@ impl Book {
             Ok(Cas::Mismatch { current, served }) => {
                 let version = current.map_or(0, |current| current.version.0);
                 let wrong = format!(
-                    "key {number}: a write upon version {} met version {version}",
+                    "key {number}: a write conditional on version {} found version {version}",
                     entry.version
                 );
                 Ok((vec![served], vec![wrong]))
@@ -479,8 +479,8 @@ impl Phase {
     pub fn line(&self) -> String {
         let attempts = self.attempts.iter().map(|(tries, count)| format!("{tries}: {count}"));
         format!(
-            "{:<22} {:>5.0} s {:>8} requests, {:>5.0}/s, {} failed, {} wrong; {}; taken by others {:.0} %; \
-             attempts {}",
+            "{:<22} {:>5.0} s {:>8} requests, {:>5.0}/s, {} failed, {} wrong; {}; CPU steal \
+             {:.0} %; attempts {}",
             self.name,
             self.lasted.as_secs_f64(),
             self.took.len(),
@@ -523,7 +523,7 @@ mod tests {
     fn a_value_says_which_write_it_is_of() {
         let text = value(&SHAPE, 7, 31);
         assert_eq!((text.len(), turn(7, text.as_bytes())), (64, Some(31)));
-        assert_eq!(turn(8, text.as_bytes()), None, "of another key");
+        assert_eq!(turn(8, text.as_bytes()), None, "value of another key");
         assert_eq!(number(key(12).as_bytes()), Some(12));
     }
 
@@ -535,8 +535,8 @@ mod tests {
             bounds.judge(7, Some((value(&SHAPE, 7, turn).as_bytes(), Version(version))))
         };
         assert_eq!(judge(3, 30), None);
-        assert_eq!(judge(4, 35), None, "it was under way");
-        assert!(judge(2, 20).is_some(), "older than what was acknowledged");
+        assert_eq!(judge(4, 35), None, "the write was in flight");
+        assert!(judge(2, 20).is_some(), "older than the acknowledged write");
         assert!(judge(5, 50).is_some(), "never sent");
         assert!(judge(3, 31).is_some(), "applied twice");
         assert!(bounds.judge(7, None).is_some(), "lost");

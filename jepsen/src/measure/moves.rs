@@ -63,7 +63,7 @@ pub fn faults(map: &ClusterMap) -> Vec<String> {
             faults.push(format!("shard {} has two replicas on a node", shard.id));
         }
         if shard.replicas.iter().any(|replica| !ids.insert(replica.id)) {
-            faults.push(format!("a replica of shard {} is there twice", shard.id));
+            faults.push(format!("shard {} has a duplicate replica id", shard.id));
         }
     }
     faults
@@ -101,11 +101,7 @@ impl MapWatch {
     pub async fn judge(self, cluster: &Cluster) -> Result<bool, String> {
         let (looks, faults) = self.stop().await?;
         let left = left_over(cluster, PATIENCE / 5).await?;
-        println!(
-            "{looks} maps looked at, {} not as they must be; {} left over",
-            faults.len(),
-            left.len()
-        );
+        println!("{looks} maps checked, {} violations; {} left over", faults.len(), left.len());
         faults.iter().chain(&left).for_each(|line| println!("  {line}"));
         Ok(faults.is_empty() && left.is_empty())
     }
@@ -126,7 +122,7 @@ pub async fn by_hand(client: &Client) -> Result<(), String> {
 /// Changes the balancing settings.
 pub async fn balancing(client: &Client, change: BalancingChange) -> Result<(), String> {
     let set = client.admin().set_balancing(change).await;
-    set.map(drop).map_err(|error| format!("set the balancing: {error}"))
+    set.map(drop).map_err(|error| format!("set balancing: {error}"))
 }
 
 /// Waits for a rebalance plan that has at least one move.
@@ -148,7 +144,7 @@ pub async fn planned(client: &Client) -> Result<Plan, String> {
 
 fn plan_line(plan: &Plan) -> String {
     format!(
-        "plan of epoch {}: {} moves (at least {}), {} leaders, {:.1} MiB, about {:?}",
+        "plan for epoch {}: {} moves (at least {}), {} leaders, {:.1} MiB, about {:?}",
         plan.epoch,
         plan.moves.len(),
         plan.moves_min,
@@ -173,7 +169,7 @@ pub async fn split(client: &Client, shard: ShardId, at: SplitAt) -> Result<(), S
     let admin = client.admin();
     let begun = asked(|| admin.split_shard(shard, at, false)).await;
     let begun = begun.map_err(|error| format!("split shard {shard}: {error}"))?;
-    let operation = begun.operation.ok_or("a split: no operation")?;
+    let operation = begun.operation.ok_or("split returned no operation")?;
     done(client, operation.id).await
 }
 
@@ -195,7 +191,7 @@ pub async fn merge(client: &Client, left: ShardId, right: ShardId) -> Result<(),
     let admin = client.admin();
     let begun = asked(|| admin.merge_shards(left, right, false)).await;
     let begun = begun.map_err(|error| format!("merge shard {right} into shard {left}: {error}"))?;
-    let operation = begun.operation.ok_or("a merge: no operation")?;
+    let operation = begun.operation.ok_or("merge returned no operation")?;
     done(client, operation.id).await
 }
 
@@ -231,7 +227,7 @@ pub async fn follow(client: &Client, id: OperationId) -> Result<ClusterOperation
                 return Ok(operation);
             }
             Ok(Some(operation)) => line(&operation),
-            Ok(None) => return Err(format!("operation {id} is not known")),
+            Ok(None) => return Err(format!("unknown operation {id}")),
             Err(error) => format!("operation {id}: {error}"),
         };
         if told.elapsed() >= PROGRESS {
@@ -239,7 +235,7 @@ pub async fn follow(client: &Client, id: OperationId) -> Result<ClusterOperation
             println!("        {last}");
         }
         if began.elapsed() >= PATIENCE {
-            return Err(format!("operation {id} does not end: {last}"));
+            return Err(format!("operation {id} timed out: {last}"));
         }
         tokio::time::sleep(POLL).await;
     }
@@ -273,12 +269,12 @@ async fn agreed(client: &Client) -> Result<ClusterMap, String> {
         let Ok(map) = client.admin().map_of(&node.address).await else { continue };
         match &newest {
             Some(known) if known.epoch != map.epoch => {
-                return Err(format!("nodes know epochs {} and {}", known.epoch, map.epoch));
+                return Err(format!("nodes have epochs {} and {}", known.epoch, map.epoch));
             }
             _ => newest = Some(map),
         }
     }
-    newest.ok_or_else(|| "no node answers".to_owned())
+    newest.ok_or_else(|| "no node is reachable".to_owned())
 }
 
 /// Waits until no operation is in progress, no replica is joining or leaving, and the shard map is
@@ -304,7 +300,7 @@ pub async fn settle(client: &Client) -> Result<ClusterMap, String> {
                         "the map has just changed".to_owned()
                     }
                     (_, Some(operation)) => line(operation),
-                    (true, None) => "a replica comes or goes".to_owned(),
+                    (true, None) => "a replica is joining or leaving".to_owned(),
                 }
             }
             (Err(why), _) | (_, Err(why)) => why,
@@ -370,7 +366,7 @@ async fn strays(cluster: &Cluster) -> Result<Vec<String>, String> {
         let has: BTreeSet<_> =
             status.groups.iter().map(|group| (group.shard, group.replica)).collect();
         for (shard, replica) in has.difference(&wanted) {
-            found.push(format!("n{own} runs replica {replica} of shard {shard}: an orphan"));
+            found.push(format!("n{own} runs orphaned replica {replica} of shard {shard}"));
         }
         for (shard, replica) in wanted.difference(&has) {
             found.push(format!("n{own} does not run replica {replica} of shard {shard}"));
@@ -383,7 +379,7 @@ async fn strays(cluster: &Cluster) -> Result<Vec<String>, String> {
             let name = entry.map_err(|error| error.to_string())?.file_name();
             let name = name.to_string_lossy();
             if !names.contains(name.as_ref()) {
-                found.push(format!("n{own} has the directory shards/{name}: an orphan"));
+                found.push(format!("n{own} has the orphaned directory shards/{name}"));
             }
         }
     }
@@ -439,8 +435,8 @@ mod tests {
     #[test]
     fn maps_that_cannot_be_are_seen() {
         assert_eq!(faults(&map(&[(0, 7), (7, 9), (9, 0)])), Vec::<String>::new());
-        assert_eq!(faults(&map(&[(5, 9), (9, 5)])), Vec::<String>::new(), "around the end");
-        assert_eq!(faults(&map(&[(0, 0)])), Vec::<String>::new(), "one shard has all");
+        assert_eq!(faults(&map(&[(5, 9), (9, 5)])), Vec::<String>::new(), "wraps around");
+        assert_eq!(faults(&map(&[(0, 0)])), Vec::<String>::new(), "a single shard");
         assert_eq!(faults(&map(&[(0, 7), (8, 0)])).len(), 1, "a gap");
         assert_eq!(faults(&map(&[(0, 8), (7, 0)])).len(), 1, "an overlap");
         let mut twice = map(&[(0, 7), (7, 0)]);

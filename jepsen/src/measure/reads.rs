@@ -84,7 +84,7 @@ async fn behind(plan: &Plan) -> Result<bool, String> {
     // With a lag close to the bound, the follower is only sometimes fresh enough.
     cluster.hold_back(BOUND / 2).await?;
     tokio::time::sleep(2 * plan.delay).await;
-    println!("now n{} hears the others {:?} late", LATE + 1, BOUND / 2);
+    println!("traffic to n{} is now delayed by {:?}", LATE + 1, BOUND / 2);
     held &= reads_bounded::check(plan, &cluster, &proxies, &ticking).await?;
     let elections = cluster.terms().await?.saturating_sub(terms);
     println!("elections meanwhile: {elections}");
@@ -99,14 +99,14 @@ async fn lag(plan: &Plan, cluster: &Cluster, ticking: &Ticking) -> Result<bool, 
     let lag = Quantiles::of(&ages);
     let old = ages.iter().filter(|age| **age > BOUND).count();
     println!(
-        "n{} is behind: {lag}; of {} reads of whatever it has, {old} lack something older than {BOUND:?}",
+        "n{} lags: {lag}; of {} unbounded reads, {old} were staler than {BOUND:?}",
         LATE + 1,
         ages.len()
     );
     // Expect slightly less than the delay, because acknowledging a write also takes time.
     let is_behind = lag.p50 >= plan.delay.mul_f64(0.9);
     if !is_behind {
-        println!("FAIL: it is not held back by {:?}", plan.delay);
+        println!("FAIL: the follower does not lag by {:?}", plan.delay);
     }
     Ok(is_behind)
 }

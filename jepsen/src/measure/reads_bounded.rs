@@ -171,7 +171,7 @@ async fn read_one(
     counts.ages.lock().push(age);
     counts.wrong.lock().extend(too_old.map(|over| {
         let node = read.served.node;
-        format!("{}: n{node} gave {value}, {over:?} older than allowed", tick_key(counter))
+        format!("{}: n{node} returned {value}, {over:?} older than allowed", tick_key(counter))
     }));
     Some(read.served.node)
 }
@@ -181,14 +181,15 @@ fn summary(plan: &Plan, counts: &Counts, took: Duration) -> bool {
     let reads = load(&counts.reads);
     let (wrong, failed) = (counts.wrong.lock(), counts.failed.lock());
     println!(
-        "reads bounded to {BOUND:?}: {reads} judged (asked {}) in {:.0} s, {} by leaders, {} by n{}",
+        "reads bounded to {BOUND:?}: {reads} checked (required {}) in {:.0} s, {} by \
+         leaders, {} by n{}",
         plan.bounded,
         took.as_secs_f64(),
         load(&counts.by_leader),
         load(&counts.by_late),
         LATE + 1
     );
-    println!("  how old they were, by our own ledger: {}", Quantiles::of(&counts.ages.lock()));
+    println!("  staleness according to the ledger: {}", Quantiles::of(&counts.ages.lock()));
     println!("  older than allowed: {}; failed: {}", wrong.len(), failed.len());
     wrong.iter().chain(failed.iter()).take(10).for_each(|line| println!("  {line}"));
     reads >= plan.bounded && wrong.is_empty() && failed.is_empty()

@@ -67,13 +67,13 @@ mod tests {
     #[test]
     fn a_session_reads_its_own_writes_and_never_goes_back() {
         let mut session = Session::default();
-        assert_eq!(session.read("a", 0), None, "nothing is there yet");
+        assert_eq!(session.read("a", 0), None, "not written yet");
         session.wrote("a", 3);
         assert!(session.read("a", 2).is_some_and(|why| why.contains("own write")));
         assert_eq!(session.read("a", 3), None);
         assert_eq!(session.read("b", 7), None, "another's, newer");
         assert!(session.read("b", 6).is_some_and(|why| why.contains("had read 7")));
-        assert!(session.read("b", 6).is_some(), "it does not get used to it");
+        assert!(session.read("b", 6).is_some(), "a repeated regression is reported again");
         assert_eq!(session.read("b", 7), None);
         assert_eq!(Session::default().read("b", 6), None, "another session has not seen it");
     }
@@ -86,9 +86,9 @@ mod tests {
         let too_old = |begun: u32, value| ticks.too_old(start + begun * MS, value, 100 * MS);
         assert_eq!(too_old(130, 4), None, "the newest");
         assert_eq!(too_old(125, 3), None, "the fourth is 95 ms old");
-        assert_eq!(too_old(130, 3), None, "and now just as old as allowed");
+        assert_eq!(too_old(130, 3), None, "exactly at the bound");
         assert_eq!(too_old(131, 3), Some(MS));
-        assert_eq!(too_old(131, 2), Some(11 * MS), "counted from the first that is missing");
+        assert_eq!(too_old(131, 2), Some(11 * MS), "counted from the first missing value");
         assert_eq!(too_old(131, 0), Some(31 * MS), "as if the key were absent");
         assert_eq!(too_old(90, 0), None, "nothing is old enough yet");
         assert_eq!(ticks.age(start + 131 * MS, 3), 101 * MS);

@@ -49,8 +49,8 @@ pub(super) async fn compare(plan: &Plan) -> Result<bool, String> {
         put.await.map_err(|error| format!("rate-{key}: {error}"))?;
     }
     let pids: Option<Vec<u32>> = (0..cluster.len()).map(|at| cluster.pid(at)).collect();
-    let quota = Quota::hold(&pids.ok_or("a server does not run")?, SHARE)?;
-    println!("each server is held to {SHARE} of a core; n{} leads all shards", LEADER + 1);
+    let quota = Quota::hold(&pids.ok_or("a server is not running")?, SHARE)?;
+    println!("each server is limited to {SHARE} of a core; n{} leads all shards", LEADER + 1);
     let (mut leader, mut all) = (Vec::new(), Vec::new());
     for round in 1..=plan.rounds {
         leader.push(rate(&clients, Consistency::Linearizable).await?);
@@ -74,7 +74,7 @@ pub(super) async fn compare(plan: &Plan) -> Result<bool, String> {
     println!(
         "medians: the leader alone {leader:.0}/s, three replicas {all:.0}/s: {ratio:.2} times"
     );
-    println!("beside: linearizable, with leaderships spread over the nodes: {beside:.0}/s");
+    println!("for reference, linearizable with leaderships spread over the nodes: {beside:.0}/s");
     Ok(ratio >= plan.ratio_min)
 }
 

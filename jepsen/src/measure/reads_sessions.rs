@@ -99,7 +99,7 @@ pub(super) async fn check(
         ended.map_err(|error| format!("a session: {error}"))?;
     }
     told.abort();
-    println!("{} ticks were written meanwhile and before", ticking.written());
+    println!("{} counter writes so far", ticking.written());
     Ok(summary(plan, &counts, began.elapsed()))
 }
 
@@ -135,7 +135,7 @@ impl One {
             }
             session.wrote(&own, value);
             let taken = self.reader.take_in(&self.writer.session_mark());
-            taken.expect("a mark that this client has just given");
+            taken.expect("a fresh session mark is valid");
             for _ in 0..READS_AT_ONCE {
                 self.read(&own, &mut session).await;
             }
@@ -178,7 +178,7 @@ fn summary(plan: &Plan, counts: &Counts, took: Duration) -> bool {
     let moved: u64 = served.iter().filter(|((_, leader), _)| *leader).map(|(_, count)| count).sum();
     let share = followers as f64 * 100.0 / checks.max(1) as f64;
     println!(
-        "session reads: {checks} judged (asked {}), {} of keys that the session itself had written, in {:.0} s",
+        "session reads: {checks} checked (required {}), {} of the session's own keys, in {:.0} s",
         plan.checks,
         counts.own.load(Ordering::Relaxed),
         took.as_secs_f64()
@@ -188,22 +188,22 @@ fn summary(plan: &Plan, counts: &Counts, took: Duration) -> bool {
         println!("  served by n{node}, which {role}: {count}");
     }
     println!(
-        "  by nodes that do not lead: {share:.1} % (asked {}); readers reach n{} and n{} only, not n{}",
+        "  by followers: {share:.1} % (required {}); readers reach only n{} and n{}, not n{}",
         plan.followers_min,
         FOLLOWER + 1,
         LATE + 1,
         LEADER + 1
     );
     println!(
-        "  waited at a follower that was still behind then, and were handed on to the leader: {moved} (asked {})",
+        "  forwarded to the leader after waiting at a lagging follower: {moved} (required {})",
         plan.moved_min
     );
     let failed = counts.failed.lock();
-    println!("  went back, or missed an own write: {}; failed: {}", wrong.len(), failed.len());
+    println!("  session guarantee violations: {}; failed: {}", wrong.len(), failed.len());
     wrong.iter().chain(failed.iter()).take(10).for_each(|line| println!("  {line}"));
     let enough = checks >= plan.checks && share >= plan.followers_min && moved >= plan.moved_min;
     if !enough {
-        println!("FAIL: fewer than asked for");
+        println!("FAIL: fewer reads than required");
     }
     enough && wrong.is_empty() && failed.is_empty()
 }

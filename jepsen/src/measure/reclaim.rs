@@ -83,7 +83,7 @@ struct Run {
 
 async fn measure(plan: &Plan) -> Result<bool, String> {
     println!(
-        "seed {}: {} keys with {:?} to live, {} overwritten {} times, history {:?}",
+        "seed {}: {} keys with TTL {:?}, {} overwritten {} times, history {:?}",
         plan.seed,
         plan.keys,
         plan.ttl,
@@ -105,7 +105,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     let after = run.reclaim(empty, before, plan.left_max).await?;
     run.check("compacted", true).await?;
     run.crash_all().await?;
-    run.check("all killed and started again", true).await?;
+    run.check("all nodes killed and restarted", true).await?;
     for at in 0..run.cluster.len() {
         run.fail_over(at).await?;
         run.check(&format!("n{} killed, others lead", at + 1), true).await?;
@@ -216,7 +216,7 @@ impl Run {
         loop {
             self.tick().await?;
             if !compact_all(&self.cluster).await? {
-                println!("WRONG: these servers do not compact on request: nothing is reclaimed");
+                println!("WRONG: the servers do not support manual compaction");
                 self.held = false;
                 return self.disk();
             }
@@ -292,7 +292,7 @@ impl Run {
                 break count;
             }
             if Instant::now() >= deadline {
-                println!("WRONG: the log of {} shards is not purged", had.len() - count);
+                println!("WRONG: the logs of {} shards were not purged", had.len() - count);
                 self.held = false;
                 break count;
             }

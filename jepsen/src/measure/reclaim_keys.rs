@@ -96,10 +96,10 @@ impl Keys {
             let shown = String::from_utf8_lossy(&key).into_owned();
             let wrong = match (lasting.get(&key), &value) {
                 (Some(wanted), Some(value)) if wanted == value => continue,
-                (Some(_), Some(_)) => "holds another value",
-                (Some(_), None) => "is gone, and has no time to live",
-                (None, Some(_)) if expired => "has expired, and is there",
-                (None, None) if !expired => "is gone before its time",
+                (Some(_), Some(_)) => "has the wrong value",
+                (Some(_), None) => "is missing but has no TTL",
+                (None, Some(_)) if expired => "has expired but is present",
+                (None, None) if !expired => "expired early",
                 (None, _) => continue,
             };
             finding.wrong.push(format!("{how}: {shown} {wrong}"));
@@ -162,8 +162,8 @@ mod tests {
         for expired in [false, true] {
             assert!(wrong(&keys, &state(&keys, expired), expired).is_empty());
         }
-        assert_eq!(wrong(&keys, &state(&keys, false), true).len(), 100, "all came back");
-        assert_eq!(wrong(&keys, &state(&keys, true), false).len(), 100, "all went too early");
+        assert_eq!(wrong(&keys, &state(&keys, false), true).len(), 100, "all reappeared");
+        assert_eq!(wrong(&keys, &state(&keys, true), false).len(), 100, "all expired early");
     }
 
     #[test]

@@ -81,8 +81,8 @@ pub fn run(gib: u64, left_max: f64, seed: u64) -> Result<bool, String> {
     let lives = before / LIVES;
     let left = after.saturating_sub(beside + lives) as f64 * 100.0 / (before - lives) as f64;
     println!(
-        "{:.1} GiB after {took:.0?}, of which {:.1} GiB live on and {:.1} GiB were written meanwhile: \
-         {left:.1} % of what was dead is left",
+        "{:.1} GiB after {took:.0?}, including {:.1} GiB live and {:.1} GiB newly written: \
+         {left:.1} % of the garbage remains",
         gibibytes(after),
         gibibytes(lives),
         gibibytes(beside)
@@ -91,10 +91,10 @@ pub fn run(gib: u64, left_max: f64, seed: u64) -> Result<bool, String> {
     let slow = tell("before", quiet) + tell("meanwhile", busy);
     let lost = missing(&store, keys).map_err(text)?;
     if lost > 0 {
-        println!("WRONG: {lost} keys are gone that live, or there that do not");
+        println!("WRONG: {lost} keys are live but missing, or dead but present");
     }
     if slow > 0 {
-        println!("WRONG: in {slow} seconds less than half of the writes were done");
+        println!("WRONG: writes ran below half their rate for {slow} seconds");
     }
     if left > left_max {
         println!("WRONG: more than {left_max} % is left");
@@ -120,7 +120,7 @@ impl Scratch {
         if free < bytes {
             let [wanted, free] = [bytes, free].map(|bytes| bytes / GIB as f64);
             let dir = dir.path().display();
-            return Err(format!("{dir}: it takes {wanted:.0} GiB, and {free:.0} GiB are free"));
+            return Err(format!("{dir}: need {wanted:.0} GiB, but only {free:.0} GiB are free"));
         }
         let mut guard = Command::new("sh");
         guard.args(["-c", "trap '' HUP INT TERM; read -r _; rm -rf \"$0\""]).arg(dir.path());
@@ -207,7 +207,7 @@ fn clear(store: &ReplicaState) -> Result<(), coracle_storage::Error> {
     let began = Instant::now();
     while began.elapsed() < CLEARED_MAX {
         let ranges = store.garbage()?;
-        println!("after {:.0?}: {} ranges to rewrite", began.elapsed(), ranges.len());
+        println!("after {:.0?}: {} ranges to compact", began.elapsed(), ranges.len());
         if ranges.is_empty() {
             break;
         }

@@ -109,7 +109,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
         rig.scan(warm_up, &manners, 0).await?;
     }
     rig.rest(0).await?;
-    rig.scan("stopped reader", &Manners { stop_after, stop_for, ..manners }, 0).await?;
+    rig.scan("stalled reader", &Manners { stop_after, stop_for, ..manners }, 0).await?;
     let (acknowledged, unknown) = rig.book.ledger().counts();
     println!("{acknowledged} writes acknowledged, {unknown} of unknown outcome");
     rig.book.failed().iter().take(10).for_each(|line| println!("  {line}"));
@@ -182,14 +182,15 @@ impl Rig {
         let grown = self.watch.take();
         let (sent, per_second) = writers.stop().await;
         println!(
-            "{name}: {} keys at version {} in {:.1} s, {sent} writes meanwhile ({per_second:.0} a second)",
+            "{name}: {} keys at version {} in {:.1} s, {sent} concurrent writes \
+             ({per_second:.0} per second)",
             told.scan.entries.len(),
             told.scan.version,
             took.as_secs_f64()
         );
         self.judge(name, &told);
         if kills > 0 {
-            let point = format!("{name}: {killed} servers killed while it streamed, of {kills}");
+            let point = format!("{name}: {killed} of {kills} servers killed during the scan");
             self.points.push((killed == kills, point));
         }
         if !self.idle.is_empty() {
@@ -217,9 +218,9 @@ impl Rig {
     fn judge(&mut self, name: &str, told: &Told) {
         let verdict = self.book.ledger().judge(&told.scan);
         verdict.told.iter().for_each(|line| println!("  {line}"));
-        told.foreign.iter().take(10).for_each(|line| println!("  not ours: {line}"));
+        told.foreign.iter().take(10).for_each(|line| println!("  unknown key: {line}"));
         if let Some(why) = &told.error {
-            println!("  it ended early: {why}");
+            println!("  the scan ended early: {why}");
         }
         let holds = verdict.holds() && told.foreign.is_empty() && told.error.is_none();
         let broken: Vec<String> =
@@ -227,7 +228,7 @@ impl Rig {
         let found = match (holds, broken.is_empty()) {
             (true, _) => "exactly the keys of its version, in order".to_owned(),
             (false, false) => broken.join(", "),
-            (false, true) => "it did not come to its end".to_owned(),
+            (false, true) => "the scan did not complete".to_owned(),
         };
         let expected = verdict.expected;
         self.points.push((holds, format!("{name}: {found} ({expected} expected)")));

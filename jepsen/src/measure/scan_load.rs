@@ -93,7 +93,7 @@ impl Book {
         }
         match self.failed().first() {
             None => Ok(()),
-            Some(why) => Err(format!("the keys could not be written: {why}")),
+            Some(why) => Err(format!("preload failed: {why}")),
         }
     }
 

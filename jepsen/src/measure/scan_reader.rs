@@ -110,7 +110,7 @@ pub struct Told {
 impl Reader {
     /// Starts the process; returns when it is connected.
     pub async fn start(manners: &Manners) -> Result<Reader, String> {
-        let failed = |error: std::io::Error| format!("the reader's process: {error}");
+        let failed = |error: std::io::Error| format!("reader process: {error}");
         let program = std::env::current_exe().map_err(failed)?;
         let mut child = Command::new(program)
             .arg("scan-reader")
@@ -128,7 +128,7 @@ impl Reader {
         let mut lines = BufReader::new(output).lines();
         let ready = lines.next_line().await.map_err(failed)?;
         if ready.as_deref() != Some("ready") {
-            return Err(format!("the reader did not begin: {ready:?}"));
+            return Err(format!("the reader failed to start: {ready:?}"));
         }
         let idle_bytes = child.id().and_then(memory::resident).unwrap_or(0);
         Ok(Reader { child, input, lines, idle_bytes })
@@ -136,14 +136,14 @@ impl Reader {
 
     /// Starts the scan and collects its entries, updating the count in `seen`.
     pub async fn read(mut self, began_us: u64, seen: Arc<AtomicUsize>) -> Result<Told, String> {
-        let failed = |error: std::io::Error| format!("the reader's process: {error}");
+        let failed = |error: std::io::Error| format!("reader process: {error}");
         let mut input = self.input.take().ok_or("the reader has no input")?;
         input.write_all(b"go\n").await.map_err(failed)?;
         let mut scan = Scanned { began_us, ..Scanned::default() };
         let mut told = (Vec::new(), None);
         loop {
             let line = self.lines.next_line().await.map_err(failed)?;
-            let line = line.ok_or("the reader ended without a word")?;
+            let line = line.ok_or("the reader exited unexpectedly")?;
             if line == "end" {
                 break;
             }
@@ -153,7 +153,7 @@ impl Reader {
             }
             match line.strip_prefix("version ") {
                 Some(version) => {
-                    let version = version.parse().map_err(|_| format!("the reader said {line}"))?;
+                    let version = version.parse().map_err(|_| format!("invalid line: {line}"))?;
                     if scan.version != 0 && scan.version != version {
                         told.1 = Some(format!("versions {} and {version}", scan.version));
                     }
@@ -189,6 +189,6 @@ mod tests {
     fn entries_are_read_as_they_are_written() {
         let line = format!("{} 17 18446744073709551615", key(42));
         assert_eq!(shown(&line), Some(Shown { key: 42, version: 17, value: u64::MAX }));
-        assert_eq!(shown("somebody else's 1 2"), None);
+        assert_eq!(shown("unknown key 1 2"), None);
     }
 }

@@ -74,7 +74,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     let points: Vec<Point> = points.filter(asked).collect();
     if points.is_empty() {
         let names = Point::WORK.map(Point::name).join(", ");
-        return Err(format!("no such point; there are {names}"));
+        return Err(format!("unknown failpoint; available: {names}"));
     }
     let mut reached = BTreeMap::new();
     let mut held = true;
@@ -85,7 +85,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
             held &= rounds(plan, nodes, replicas, &acts, &mut reached).await?;
         }
     }
-    println!("\npoints, and how often work came by:");
+    println!("\nhits per failpoint:");
     for point in points {
         let times = reached.get(&point.name()).copied().unwrap_or(0);
         let verdict = if times > 0 { "" } else { "  NEVER REACHED" };
@@ -149,11 +149,7 @@ async fn rounds(
     let ledger = load.stop().await;
     let lost = ledger.lost(&client).await?;
     let (looks, faults) = watch.stop().await?;
-    println!(
-        "{looks} maps looked at, {} not as they must be; {} writes lost",
-        faults.len(),
-        lost.len()
-    );
+    println!("{looks} maps checked, {} violations; {} writes lost", faults.len(), lost.len());
     faults.iter().chain(&lost).take(20).for_each(|line| println!("  {line}"));
     for (point, times) in rig.reached {
         *reached.entry(point).or_default() += times;
@@ -182,7 +178,7 @@ impl Rig {
         }
         let (ended, mut wrong) = self.aftermath(work, cast, &before, id).await?;
         if !hit {
-            wrong.push("the point was not reached".to_owned());
+            wrong.push("the failpoint was not reached".to_owned());
         }
         println!(
             "{:>5}: {:<20} {:<12} n{} killed, {}: {ended}; {:.1} s",
@@ -211,7 +207,7 @@ impl Rig {
                 return Ok(false);
             }
             let leaders = self.cluster.leaders().await;
-            let leader = leaders.get(&cast.shard).ok_or("nobody leads")?.at;
+            let leader = leaders.get(&cast.shard).ok_or("no leader")?.at;
             tokio::time::sleep(HOLD.saturating_sub(LISTEN * 3) + HALVES_APART * turn).await;
             self.strike(leader).await?;
             let (ended, wrong) = self.aftermath(Work::Half, cast, &before, id).await?;
@@ -221,7 +217,7 @@ impl Rig {
             let found = self.reached.contains_key(&point.name());
             if found || turn % 10 == 9 || !wrong.is_empty() {
                 println!(
-                    "{:>5}: {:<20} the leader of shard {} killed, for the {}. time: {ended}",
+                    "{:>5}: {:<20} leader of shard {} killed, attempt {}: {ended}",
                     if wrong.is_empty() { "ok" } else { "WRONG" },
                     point.name(),
                     cast.shard,
@@ -252,7 +248,7 @@ impl Rig {
         };
         let map = moves::settle(&client).await?;
         let leaders = self.cluster.leaders().await;
-        let controller = leaders.get(&ShardId(0)).ok_or("nobody leads the meta group")?.at;
+        let controller = leaders.get(&ShardId(0)).ok_or("the meta group has no leader")?.at;
         let crew = Crew { ids: &ids, leaders: &leaders, controller, round: self.round };
         match pair {
             Some((left, right)) => crew.of_merge(left, right),
@@ -271,12 +267,12 @@ impl Rig {
             moves::halve(client, shards[self.round % shards.len()]).await?;
             pair = pair_on_the_same_nodes(&moves::settle(client).await?, self.round);
         }
-        let (left, right) = pair.ok_or("a split leaves no two shards on the same nodes")?;
+        let (left, right) = pair.ok_or("no colocated shards after a split")?;
         if work == Work::Gather {
             let map = moves::settle(client).await?;
             let holds = moves::placement(&map).remove(&right).unwrap_or_default();
             let to = map.nodes.iter().map(|node| node.id).find(|node| !holds.contains(node));
-            let (from, to) = holds.first().copied().zip(to).ok_or("nobody to move to")?;
+            let (from, to) = holds.first().copied().zip(to).ok_or("no target node")?;
             let begun = client.admin().move_replica(right, from, to).await;
             let begun = begun.map_err(|error| format!("move a replica away: {error}"))?;
             moves::done(client, begun.id).await?;
@@ -386,7 +382,7 @@ impl Rig {
         let client = self.cluster.client().clone();
         if work == Work::ReadReplicas {
             let set = client.admin().set_read_replicas("", 0, false).await;
-            set.map_err(|error| format!("no read replicas: {error}"))?;
+            set.map_err(|error| format!("remove read replicas: {error}"))?;
             self.no_learners().await?;
         }
         let mut wrong = Vec::new();
@@ -401,12 +397,12 @@ impl Rig {
         };
         let state = operation.as_ref().map(|operation| operation.state);
         let ended = ending(work, cast, state, &then, &now).unwrap_or_else(|| {
-            wrong.push(format!("{state:?}, and the voters were {then:?}, are {now:?}"));
+            wrong.push(format!("{state:?}, voters before: {then:?}, after: {now:?}"));
             "neither done nor undone"
         });
         let short = now.values().filter(|voters| voters.len() != self.replicas).count();
         if short > 0 {
-            wrong.push(format!("{short} shards have not {} voters", self.replicas));
+            wrong.push(format!("{short} shards do not have {} voters", self.replicas));
         }
         wrong.extend(learners(&map));
         wrong.extend(moves::left_over(&self.cluster, LEFT_OVER).await?);
@@ -457,7 +453,7 @@ impl Rig {
 fn learners(map: &ClusterMap) -> Option<String> {
     let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
     let count = replicas.filter(|replica| !replica.voter).count();
-    (count > 0).then(|| format!("{count} replicas that do not vote are left"))
+    (count > 0).then(|| format!("{count} non-voting replicas remain"))
 }
 
 /// Parses the failpoint name and shard from a log line.

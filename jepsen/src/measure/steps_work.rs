@@ -158,7 +158,7 @@ impl Crew<'_> {
         let holds = |node: &NodeId| shard.replicas.iter().any(|replica| replica.node == *node);
         let pick = |wanted: bool| {
             let fit = (0..self.ids.len()).filter(|at| holds(&self.ids[*at]) == wanted).collect();
-            self.rank(fit, turn).ok_or("nobody to move from or to")
+            self.rank(fit, turn).ok_or("no source or target node")
         };
         let (source, target) = (pick(true)?, pick(false)?);
         let (from, to) = (self.ids[source], self.ids[target]);
@@ -194,7 +194,7 @@ impl Crew<'_> {
 
     fn leader(&self, shard: ShardId) -> Result<usize, String> {
         let leads = self.leaders.get(&shard);
-        leads.map(|leads| leads.at).ok_or_else(|| format!("nobody leads shard {shard}"))
+        leads.map(|leads| leads.at).ok_or_else(|| format!("shard {shard} has no leader"))
     }
 
     /// Chooses a candidate by rotation, with the controller as the last resort.
@@ -244,7 +244,7 @@ pub(super) fn ending(
         Some(OperationState::Cancelled | OperationState::Failed) if is_undone => Some("undone"),
         // The cancellation came too late to roll back.
         Some(OperationState::Cancelled) if is_done => Some("done after all"),
-        None if work == Work::ReadReplicas && is_undone => Some("taken back"),
+        None if work == Work::ReadReplicas && is_undone => Some("rolled back"),
         _ => None,
     }
 }
@@ -312,15 +312,15 @@ mod tests {
         assert_eq!(ending(Work::Cancel, alone, off, &then, &then), Some("undone"));
         assert_eq!(ending(Work::Cancel, alone, off, &then, &moved), Some("done after all"));
         assert_eq!(ending(Work::Split, alone, done, &then, &split), Some("done"));
-        assert_eq!(ending(Work::Split, alone, done, &then, &strays), None, "it is elsewhere");
+        assert_eq!(ending(Work::Split, alone, done, &then, &strays), None, "wrong nodes");
         assert_eq!(ending(Work::Split, alone, done, &then, &then), None);
         assert_eq!(ending(Work::CancelSplit, alone, off, &then, &then), Some("undone"));
         assert_eq!(ending(Work::Merge, pair, done, &then, &merged), Some("done"));
         assert_eq!(ending(Work::Merge, pair, done, &then, &then), None);
         assert_eq!(ending(Work::CancelMerge, pair, off, &then, &then), Some("undone"));
         let apart = placement(&[(1, [1, 2, 3]), (2, [1, 2, 4])]);
-        assert_eq!(ending(Work::Gather, pair, off, &apart, &then), Some("undone"), "it came");
+        assert_eq!(ending(Work::Gather, pair, off, &apart, &then), Some("undone"), "moved");
         assert_eq!(ending(Work::Gather, pair, done, &apart, &merged), Some("done"));
-        assert_eq!(ending(Work::Move, alone, None, &then, &then), None, "of nothing recorded");
+        assert_eq!(ending(Work::Move, alone, None, &then, &then), None, "no operation recorded");
     }
 }

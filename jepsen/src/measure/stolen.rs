@@ -37,7 +37,7 @@ mod tests {
 
     #[test]
     fn what_is_stolen_is_a_part_of_all_that_passed() {
-        let at = |text| read(text).expect("as Linux writes it");
+        let at = |text| read(text).expect("valid /proc/stat text");
         let before = at("cpu  10 0 10 70 5 0 1 4 9 9\ncpu0 1 2 3");
         assert_eq!(before, Processors { all: 100, stolen: 4 });
         let after = at("cpu  40 0 20 120 5 0 1 14 9 9\n");

@@ -33,9 +33,9 @@ impl Hand<'_> {
         }
         // Earlier completions belong to an earlier command.
         let ordered = Instant::now();
-        self.note("answers lost before a reshape");
+        self.note("responses lost before a reshape");
         let (nodes, clients) = (self.names(), &self.clients);
-        self.trace.event(format_args!("no answer reaches a client"));
+        self.trace.event(format_args!("responses to clients are blocked"));
         for node in &nodes {
             clients.iter().for_each(|client| self.cluster.net.block(node, client));
         }
@@ -50,7 +50,7 @@ impl Hand<'_> {
         self.cluster.net.lift(|from, to| {
             nodes.iter().any(|node| node == from) && clients.iter().any(|client| client == to)
         });
-        self.trace.event(format_args!("answers reach clients again"));
+        self.trace.event(format_args!("responses reach clients again"));
     }
 
     /// Polls the condition every millisecond; returns false on timeout.

@@ -40,7 +40,7 @@ impl Hand<'_> {
         self.begin_calm();
         self.claimed.borrow_mut().insert(at);
         sleep(TOLD_WITHIN).await;
-        self.note("disk went back");
+        self.note("disk rollback");
         self.cluster.points.sightings.saw(Situation::DiskWentBack);
         self.cluster.crash(at, Down::Power, Loss::Nothing);
         copy.set_capacity(self.cluster.files(at).capacity());

@@ -31,7 +31,7 @@ impl Hand<'_> {
             if let [at] = victims[..]
                 && self.one_in(4)
             {
-                self.note("orderly stop");
+                self.note("graceful stop");
                 self.cluster.stop(at, STOP_WITHIN).await;
             }
             if self.mix.has(Fault::CrashPoints) && self.one_in(2) {
@@ -137,7 +137,7 @@ impl Hand<'_> {
             self.cluster.points.sightings.saw(Situation::DiesInRecovery);
             self.kill(at);
             if boots > 2 * BOOTS_MAX {
-                self.unexplained.borrow_mut().push(format!("a node does not come back: {why}"));
+                self.unexplained.borrow_mut().push(format!("a node fails to restart: {why}"));
                 return;
             }
         }

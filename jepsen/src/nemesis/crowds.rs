@@ -27,14 +27,14 @@ impl Hand<'_> {
             let crowd = join_all((0..CONNECTIONS_MAX).map(|_| connect())).await;
             // Connections beyond the limit were closed immediately.
             let standing = crowd.iter().filter(|one| matches!(one, Ok(Ok(_)))).count();
-            self.trace.event(format_args!("{standing} connect to n{} and say nothing", at + 1));
+            self.trace.event(format_args!("{standing} idle clients connect to n{}", at + 1));
             if standing == CONNECTIONS_MAX {
-                self.note("connections run out");
+                self.note("connections exhausted");
                 self.cluster.points.sightings.saw(Situation::ConnectionsRunOut);
             }
             self.pause(1_000, 6_000, end).await;
             drop(crowd);
-            self.trace.event(format_args!("they leave n{}", at + 1));
+            self.trace.event(format_args!("the idle clients leave n{}", at + 1));
         }
     }
 }

@@ -45,7 +45,7 @@ impl Hand<'_> {
 
     /// Restores a machine's free space.
     pub(super) fn make_room(&self, at: usize) {
-        self.trace.event(format_args!("the disk of n{} has room", at + 1));
+        self.trace.event(format_args!("the disk of n{} has free space", at + 1));
         self.cluster.files(at).set_capacity(ROOM_BYTES);
         self.cluster.points.fill(at, false);
     }

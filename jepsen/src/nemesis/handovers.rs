@@ -27,11 +27,11 @@ impl Hand<'_> {
                 continue;
             }
             let group = led[self.below(led.len() as u64) as usize].clone();
-            self.trace.event(format_args!("n{} hands over {}", at + 1, group.shard()));
+            self.trace.event(format_args!("n{} transfers leadership of {}", at + 1, group.shard()));
             let within = Instant::now() + HAND_OVER_WITHIN;
             let handed = tokio::time::timeout_at(within, group.hand_over(None, within)).await;
             if matches!(handed, Ok(Ok(_))) {
-                self.note("leadership handed over");
+                self.note("leadership transfer");
             }
         }
     }

@@ -27,7 +27,7 @@ impl Hand<'_> {
                 6 => {
                     let (deaf, other) = (self.some_leader(), self.any_node());
                     self.note("one-way cut");
-                    self.trace.event(format_args!("n{} hears nothing", deaf + 1));
+                    self.trace.event(format_args!("inbound traffic to n{} is blocked", deaf + 1));
                     for from in nodes.iter().filter(|name| **name != nodes[deaf]) {
                         if other == deaf || *from == nodes[other] {
                             self.cluster.net.block(from, &nodes[deaf]);
@@ -104,7 +104,8 @@ impl Hand<'_> {
             }
             let times = [3, 10, 40][self.below(3) as usize];
             self.note("slow link");
-            self.trace.event(format_args!("from {one} to {other} it takes {times} times as long"));
+            self.trace
+                .event(format_args!("the link from {one} to {other} is {times} times slower"));
             self.cluster.net.slow(&one, &other, times);
             self.pause(200, 3_000, end).await;
             self.cluster.net.slow(&one, &other, 1);

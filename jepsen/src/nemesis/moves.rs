@@ -76,7 +76,7 @@ impl Hand<'_> {
 
     async fn drain(&self, client: &Client, map: &ClusterMap) {
         let node = map.nodes[self.below(map.nodes.len() as u64) as usize].id;
-        self.trace.event(format_args!("n{node} is drained, and is not"));
+        self.trace.event(format_args!("n{node} is drained, then undrained"));
         let admin = client.admin();
         if let Ok(Ok(_)) = tokio::time::timeout(ASK_TIMEOUT, admin.drain(node)).await {
             self.note("node drained");

@@ -62,8 +62,8 @@ impl Hand<'_> {
             self.cluster.points.withdraw();
             if let Some((at, point)) = self.cluster.points.taken() {
                 let name = point.name();
-                self.trace.event(format_args!("n{} is cut short at {name}: {course:?}", at + 1));
-                self.note("cut short at a point");
+                self.trace.event(format_args!("n{} hits failpoint {name}: {course:?}", at + 1));
+                self.note("failpoint triggered");
             }
         }
     }

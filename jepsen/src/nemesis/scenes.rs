@@ -61,7 +61,7 @@ impl Hand<'_> {
         if victims.is_empty() {
             return;
         }
-        self.note("power lost behind an answer");
+        self.note("power lost after an acknowledgement");
         for at in &victims {
             self.cluster.crash(*at, Down::Power, Loss::All);
         }
@@ -89,7 +89,7 @@ impl Hand<'_> {
                 if !self.claim(at) {
                     return;
                 }
-                self.note("change of voters left half done");
+                self.note("leader killed in a joint configuration");
                 self.cluster.crash(at, Down::Process, Loss::Nothing);
                 self.pause(200, 2_000, end).await;
                 self.revive(at, false).await;

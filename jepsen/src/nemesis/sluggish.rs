@@ -16,10 +16,11 @@ impl Hand<'_> {
             let leader = self.some_leader();
             let at = (leader + self.below(self.cluster.len() as u64) as usize) % self.cluster.len();
             let times = [5, 20, 80][self.below(3) as usize];
-            self.note("node slow for long");
+            self.note("slow node");
             let on_disk = self.one_in(2);
             let what = if on_disk { "disk" } else { "links" };
-            self.trace.event(format_args!("the {what} of n{} take {times} times as long", at + 1));
+            self.trace
+                .event(format_args!("slowing the {what} of n{} by a factor of {times}", at + 1));
             let slow = |times| match on_disk {
                 true => self.cluster.disk(at).slow(times),
                 false => {
@@ -33,7 +34,7 @@ impl Hand<'_> {
             slow(times);
             self.pause(2_000, 10_000, end).await;
             slow(1);
-            self.trace.event(format_args!("n{} is as fast as ever", at + 1));
+            self.trace.event(format_args!("n{} is back to normal speed", at + 1));
         }
     }
 }

@@ -26,7 +26,7 @@ impl Hand<'_> {
         }
         let next = voters[self.below(voters.len() as u64) as usize];
         let (from, to) = (self.cluster.name(leader), self.cluster.name(next));
-        self.note("handed over to one that is behind");
+        self.note("transfer to a lagging follower");
         // Leave a clock alone if it is already wrong.
         let is_right = self.cluster.clock(next).error_ms().unsigned_abs() <= BEHIND_MS_MAX / 2;
         if self.mix.has(Fault::Clocks) && is_right {
@@ -43,7 +43,11 @@ impl Hand<'_> {
             let host = self.cluster.node(at).and_then(|node| node.host());
             let Some(group) = host.and_then(|host| host.group(ShardId(shard))) else { return };
             let to = to.and_then(id);
-            self.trace.event(format_args!("n{} hands over {} to {to:?}", at + 1, group.shard()));
+            self.trace.event(format_args!(
+                "n{} transfers leadership of {} to {to:?}",
+                at + 1,
+                group.shard()
+            ));
             let within = Instant::now() + HAND_OVER_WITHIN;
             let handed = tokio::time::timeout_at(within, group.hand_over(to, within)).await;
             if !matches!(handed, Ok(Ok(_))) {

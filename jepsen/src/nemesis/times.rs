@@ -27,7 +27,7 @@ impl Hand<'_> {
         let Some(at) = self.wrong_clock.get() else { return };
         self.note("clock wrong from the start");
         self.pause(0, 15_000, end).await;
-        self.trace.event(format_args!("the clock of n{} is set right", at + 1));
+        self.trace.event(format_args!("the clock of n{} is corrected", at + 1));
         self.cluster.clock(at).set_right();
         self.wrong_clock.set(None);
     }

@@ -37,7 +37,7 @@ pub struct Asked {
 /// Parses a mutant's name.
 pub fn named(name: &str) -> Result<Mutant, String> {
     let names = || Mutant::ALL.iter().map(|mutant| mutant.name()).collect::<Vec<_>>().join(", ");
-    Mutant::named(name).ok_or_else(|| format!("there are {}", names()))
+    Mutant::named(name).ok_or_else(|| format!("expected one of {}", names()))
 }
 
 impl Asked {

@@ -28,7 +28,7 @@ pub(super) async fn check(cluster: &Cluster) -> Vec<String> {
         });
     }
     let leaks = held.into_iter().map(|((at, what), number)| {
-        format!("at rest nothing is held: n{} has {what}: {number}", at + 1)
+        format!("an idle node holds no resources: n{} has {what}: {number}", at + 1)
     });
     leaks.collect()
 }

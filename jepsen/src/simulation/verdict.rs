@@ -95,7 +95,7 @@ fn damaged(cluster: &Cluster) -> Vec<String> {
     for at in 0..cluster.len() {
         let status = cluster.node(at).map(|node| node.status());
         for why in status.into_iter().flat_map(|status| status.recovering) {
-            damaged.push(format!("n{} takes for damage what none was: {why}", at + 1));
+            damaged.push(format!("n{} wrongly reports damage: {why}", at + 1));
         }
     }
     damaged
@@ -123,7 +123,7 @@ async fn settle_operations(client: &Client) -> String {
         Ok(operations.iter().filter(open).map(|open| format!("{open:?}")).collect())
     };
     let open: Result<Vec<String>, Error> = asked.await;
-    open.map_or_else(|error| format!("nobody knows: {error}"), |open| open.join("; "))
+    open.map_or_else(|error| format!("status unknown: {error}"), |open| open.join("; "))
 }
 
 /// Waits until exactly the replicas in the map exist and none is joining.
@@ -147,7 +147,7 @@ async fn settle_replicas(run: &mut Run) {
     let different = loop {
         let different = match client.admin().replicas().await {
             Ok(replicas) => misplaced(&run.cluster, &replicas),
-            Err(error) => format!("nobody knows: {error}"),
+            Err(error) => format!("status unknown: {error}"),
         };
         if different.is_empty() || tokio::time::Instant::now() >= deadline {
             break different;
@@ -155,8 +155,7 @@ async fn settle_replicas(run: &mut Run) {
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
     if !different.is_empty() {
-        run.violations
-            .push(format!("replicas are where the map says, and only there: {different}"));
+        run.violations.push(format!("replicas match the shard map: {different}"));
     }
     client.close().await;
 }
@@ -191,7 +190,7 @@ fn without_leader(cluster: &Cluster) -> Vec<String> {
     let mut lacking = Vec::new();
     for at in 0..cluster.len() {
         let Some(host) = cluster.node(at).and_then(|node| node.host()) else {
-            lacking.push(format!("n{} does not run", at + 1));
+            lacking.push(format!("n{} is not running", at + 1));
             continue;
         };
         for group in host.groups() {
@@ -229,7 +228,8 @@ fn without_voters(cluster: &Cluster) -> Vec<String> {
             let up = others.filter(|(_, member)| matched(member) >= status.last_index).count();
             if up + 1 < cluster.len().min(VOTERS) || status.joint {
                 let joint = status.joint;
-                lacking.push(format!("shard {shard}: {} voters have all, joint {joint}", up + 1));
+                lacking
+                    .push(format!("shard {shard}: {} voters are caught up, joint {joint}", up + 1));
             }
         }
     }
@@ -270,9 +270,9 @@ async fn serve_without_one(run: &mut Run) {
     }
     let broken = [
         "has no power",
-        "has a disk that hangs",
+        "has a stalled disk",
         "is cut off from its peers",
-        "is heard and hears nothing",
+        "can send but not receive",
     ][how as usize];
     run.trace.event(format_args!("{name} {broken}"));
     let when = format!("while {name} {broken}");
@@ -282,7 +282,7 @@ async fn serve_without_one(run: &mut Run) {
     if run.cluster.node(at).is_none()
         && let Err(why) = run.cluster.boot(at).await
     {
-        run.violations.push(format!("a node comes back: {why}"));
+        run.violations.push(format!("a node restarts: {why}"));
     }
     if !until(LEADERS_WITHIN, || without_leader(&run.cluster).is_empty()).await {
         let lacking = without_leader(&run.cluster).join("; ");
@@ -315,7 +315,7 @@ async fn serve(run: &mut Run, within: Duration, when: &str) {
     }
     let closed = worker.client().clone().close();
     if tokio::time::timeout(ANSWERS_WITHIN, closed).await.is_err() {
-        run.violations.push("a client ends when it is closed".to_owned());
+        run.violations.push("closing a client completes".to_owned());
     }
 }
 
@@ -331,7 +331,7 @@ async fn write_to_all(run: &Run, worker: &mut Worker) -> BTreeSet<u64> {
         };
         let shards = map.shards().iter().map(|shard| shard.id.0);
         let missing: BTreeSet<u64> = shards.filter(|shard| !written.contains(shard)).collect();
-        let keyspace = map.keyspace("default").expect("it is made with the cluster");
+        let keyspace = map.keyspace("default").expect("bootstrap creates the default keyspace");
         let key = |probe: u64| format!("probe-{probe}");
         let is_wanted =
             |probe: &u64| missing.contains(&map.locate_key(keyspace, key(*probe).as_bytes()).id.0);
@@ -348,7 +348,7 @@ async fn write_to_all(run: &Run, worker: &mut Worker) -> BTreeSet<u64> {
             _ => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     }
-    unreachable!("attempts have no end")
+    unreachable!("the attempts are unbounded")
 }
 
 /// Returns the key and version of each acknowledged write.

@@ -154,7 +154,7 @@ mod tests {
         let unfinished = trail.die(0);
         assert_eq!(unfinished.situations, [Situation::DiesInAFlush].into());
         assert_eq!(unfinished.unsynced, [7].into());
-        assert_eq!(trail.die(0), Unfinished::default(), "the next life has begun nothing");
+        assert_eq!(trail.die(0), Unfinished::default(), "the next process has no work in progress");
     }
 
     #[test]
@@ -163,7 +163,7 @@ mod tests {
         assert_eq!(trail.pass(0, Point::NeighbourFound, 7), None);
         trail.die(0);
         assert_eq!(trail.pass(0, Point::NeighbourFound, 7), Some(Situation::AbsorbRepeated));
-        assert_eq!(trail.pass(0, Point::SnapshotInstalled, 7), None, "it had no log");
+        assert_eq!(trail.pass(0, Point::SnapshotInstalled, 7), None, "the replica had no log");
         trail.pass(0, Point::Applied, 7);
         let known = trail.pass(0, Point::SnapshotInstalled, 7);
         assert_eq!(known, Some(Situation::SnapshotBehindThePurge));

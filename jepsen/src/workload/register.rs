@@ -160,7 +160,7 @@ impl Worker {
         let first = self.dice.below(keys);
         let mut from_there = (first..first + keys).map(|number| key_name(number % keys));
         let free = from_there.find(|key| !busy.contains(key));
-        free.expect("fewer operations are open than there are keys")
+        free.expect("there are more keys than operations in flight")
     }
 
     fn draw_patience(&mut self) -> Option<Duration> {

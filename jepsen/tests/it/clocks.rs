@@ -73,9 +73,9 @@ async fn a_second_lasts_a_second(client: &Client) -> Result<(), Error> {
         let key = format!("t{n}");
         client.put(key.clone(), "v").ttl(SECOND).await?;
         let born = Instant::now();
-        assert!(client.get(key.clone()).await?.is_some(), "{key} is there");
+        assert!(client.get(key.clone()).await?.is_some(), "{key} exists");
         sleep(Duration::from_millis(800).saturating_sub(born.elapsed())).await;
-        assert!(client.get(key.clone()).await?.is_some(), "{key} is there for a second");
+        assert!(client.get(key.clone()).await?.is_some(), "{key} exists for a second");
         sleep(Duration::from_millis(1_200).saturating_sub(born.elapsed())).await;
         assert!(client.get(key.clone()).await?.is_none(), "{key} is gone after a second");
     }
@@ -115,8 +115,8 @@ fn a_clock_that_is_wrong_from_the_first_start_stops_nobody() {
                 cluster.clock(at).jump(wrong_ms);
                 cluster.form().await.unwrap_or_else(|why| panic!("{wrong_ms} ms: {why}"));
                 writes_are_taken(cluster).await;
-                until("it leads nothing", || led_by(cluster, at) == 0).await;
-                assert!(ahead_ms(cluster, (at + 1) % 3) < 1_000, "no shard was carried away");
+                until("the node leads no group", || led_by(cluster, at) == 0).await;
+                assert!(ahead_ms(cluster, (at + 1) % 3) < 1_000, "no group clock ran ahead");
                 cluster.clock(at).set_right();
                 a_second_lasts_a_second(&a_client(cluster, "after").await).await.expect("served");
             });
@@ -130,7 +130,7 @@ async fn the_first_leads_all(cluster: &Cluster) {
     for group in (1..3).flat_map(|at| host(cluster, at).groups()) {
         if group.leads() {
             let deadline = Instant::now() + 5 * SECOND;
-            group.hand_over(Some(own), deadline).await.expect("handed over");
+            group.hand_over(Some(own), deadline).await.expect("leadership is transferred");
         }
     }
 }
@@ -143,13 +143,13 @@ fn a_leader_of_all_whose_clock_jumps_gives_everything_away() {
             the_first_leads_all(cluster).await;
             // Longer than a silent peer's clock reading is kept.
             sleep(16 * SECOND).await;
-            assert_eq!(led_by(cluster, 0), 9, "it leads all, the meta group too");
+            assert_eq!(led_by(cluster, 0), 9, "the node leads all groups");
             cluster.clock(0).jump(wrong_ms);
             writes_are_taken(cluster).await;
-            until("it leads nothing", || led_by(cluster, 0) == 0).await;
+            until("the node leads no group", || led_by(cluster, 0) == 0).await;
             sleep(10 * SECOND).await;
-            assert_eq!(led_by(cluster, 0), 0, "it gets nothing back");
-            assert!(ahead_ms(cluster, 1) < 1_000, "no shard was carried away");
+            assert_eq!(led_by(cluster, 0), 0, "the node regains no leadership");
+            assert!(ahead_ms(cluster, 1) < 1_000, "no group clock ran ahead");
         });
     }
 }
@@ -169,17 +169,17 @@ fn a_wrong_clock_that_was_cut_off_with_its_leaderships_carries_nobody_away() {
         cluster.clock(0).jump(DAY_MS);
         // Wait until the node's readings of its peers' clocks expire.
         sleep(16 * SECOND).await;
-        assert_eq!(led_by(cluster, 0), 9, "as far as it knows");
+        assert_eq!(led_by(cluster, 0), 9, "the node has not stepped down");
         for group in host(cluster, 0).groups() {
-            group.fix_version(None).await.expect_err("nobody follows it");
+            group.fix_version(None).await.expect_err("the leader has no quorum");
         }
         cluster.net.heal();
-        until("it follows", || led_by(cluster, 0) == 0).await;
+        until("the node steps down", || led_by(cluster, 0) == 0).await;
         sleep(2 * SECOND).await;
         writes_are_taken(cluster).await;
-        assert!(ahead_ms(cluster, 1) < 1_000, "no shard was carried away");
+        assert!(ahead_ms(cluster, 1) < 1_000, "no group clock ran ahead");
         let client = a_client(cluster, "after").await;
-        assert!(client.get("short").await.expect("served").is_some(), "no hour has passed");
+        assert!(client.get("short").await.expect("served").is_some(), "the key has not expired");
         client.close().await;
     });
 }
@@ -198,13 +198,13 @@ fn nobody_stamps_behind_a_restart_of_all_before_it_knows_who_is_wrong() {
             cluster.clock(wrong).jump(HOUR_MS);
             // The wrong node boots first, and may lead before it knows the other clocks.
             for at in [wrong, (wrong + 1) % 3, (wrong + 2) % 3] {
-                cluster.boot(at).await.expect("it starts");
+                cluster.boot(at).await.expect("the node starts");
             }
             writes_are_taken(cluster).await;
-            assert!(ahead_ms(cluster, (wrong + 1) % 3) < 1_000, "no shard was carried away");
+            assert!(ahead_ms(cluster, (wrong + 1) % 3) < 1_000, "no group clock ran ahead");
             let client = a_client(cluster, "after").await;
             let found = client.get("short").await.expect("served");
-            assert!(found.is_some(), "no hour has passed");
+            assert!(found.is_some(), "the key has not expired");
             client.close().await;
             cluster.clock(wrong).set_right();
         }
@@ -218,8 +218,8 @@ fn of_two_nodes_the_one_that_jumps_is_the_wrong_one() {
         sleep(2 * SECOND).await;
         cluster.clock(1).jump(HOUR_MS);
         writes_are_taken(cluster).await;
-        until("it leads nothing", || led_by(cluster, 1) == 0).await;
-        assert!(ahead_ms(cluster, 0) < 1_000, "no shard was carried away");
+        until("the node leads no group", || led_by(cluster, 1) == 0).await;
+        assert!(ahead_ms(cluster, 0) < 1_000, "no group clock ran ahead");
     });
 }
 
@@ -235,7 +235,7 @@ fn time_goes_on_when_the_only_clock_is_set_back() {
             client.close().await;
             cluster.crash(0, Down::Process, Loss::All);
             cluster.clock(0).set_right();
-            cluster.boot(0).await.expect("it starts");
+            cluster.boot(0).await.expect("the node starts");
             is_well_after(cluster, first).await;
             // The same without a restart.
             cluster.clock(0).jump(wrong_ms);
@@ -259,11 +259,11 @@ fn time_that_passed_while_nobody_wrote_is_kept_over_a_restart() {
         client.close().await;
         sleep(Duration::from_secs(540)).await;
         cluster.crash(0, Down::Process, Loss::All);
-        cluster.boot(0).await.expect("it starts");
+        cluster.boot(0).await.expect("the node starts");
         let client = a_client(cluster, "after").await;
         assert!(client.get("k").await.expect("served").is_some(), "a minute is left");
         sleep(Duration::from_secs(180)).await;
-        assert!(client.get("k").await.expect("served").is_none(), "it is over");
+        assert!(client.get("k").await.expect("served").is_none(), "the key has expired");
         client.close().await;
     });
 }
@@ -283,7 +283,7 @@ fn time_goes_on_when_all_clocks_are_set_back_one_by_one() {
         is_well_after(cluster, first).await;
         for at in 0..5 {
             cluster.crash(at, Down::Process, Loss::All);
-            cluster.boot(at).await.expect("it starts");
+            cluster.boot(at).await.expect("the node starts");
         }
         is_well_after(cluster, first).await;
     });
@@ -295,7 +295,7 @@ async fn is_well_after(cluster: &Cluster, version: coracle_client::Version) {
     writes_are_taken(cluster).await;
     let client = a_client(cluster, "after").await;
     let written = client.put("a", "3").await.expect("a put");
-    assert!(written.version > version, "versions never go back");
+    assert!(written.version > version, "versions never decrease");
     a_second_lasts_a_second(&client).await.expect("served");
     for n in 0..30 {
         client.put(format!("{}/{n}", written.version.0), "v").await.expect("a put");
@@ -304,8 +304,8 @@ async fn is_well_after(cluster: &Cluster, version: coracle_client::Version) {
     let found: Vec<_> = scan().stream().try_collect().await.expect("a scan");
     assert_eq!(found.len(), 30);
     let past = scan().at(written.version).stream().try_collect::<Vec<_>>().await;
-    assert_eq!(past.expect("a scan of the past").len(), 0, "they came later");
-    let old = client.get("a").at(written.version).await.expect("kept").expect("it was there");
+    assert_eq!(past.expect("a historical scan").len(), 0, "the keys are newer");
+    let old = client.get("a").at(written.version).await.expect("kept").expect("the key existed");
     assert_eq!(&old.value[..], b"3");
     client.close().await;
 }

@@ -35,7 +35,7 @@ async fn count(group: &Group, keyspace: u32, deleted: bool) -> usize {
         };
         (0..KEYS).filter(has).count()
     };
-    group.read_local(0, deadline, count).await.expect("it is read")
+    group.read_local(0, deadline, count).await.expect("the read succeeds")
 }
 
 async fn is_unknown(client: &Client) -> bool {
@@ -49,19 +49,19 @@ fn a_deleted_keyspace_leaves_nothing_behind_and_its_name_is_free() {
         cluster.form().await.expect("a cluster");
         let client = a_client(cluster, "operator").await;
         let admin = client.admin();
-        let old = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("it is made");
+        let old = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("created");
         for n in 0..KEYS {
             client.keyspace("orders").put(format!("k{n}"), "v").await.expect("a put");
         }
         assert_eq!(held(cluster, 0, old.id).await, KEYS);
 
-        admin.delete_keyspace(&old, true).await.expect("it could be deleted");
+        admin.delete_keyspace(&old, true).await.expect("the dry run succeeds");
         assert!(client.keyspace("orders").get("k1").await.expect("a read").is_some());
-        admin.delete_keyspace(&old, false).await.expect("it is deleted");
+        admin.delete_keyspace(&old, false).await.expect("deleted");
         assert!(is_unknown(&a_client(cluster, "reader").await).await);
-        let new = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("another one");
+        let new = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("recreated");
         assert!(new.id > old.id, "{new:?}, {old:?}");
-        admin.delete_keyspace(&old, false).await.expect("it is gone: no error");
+        admin.delete_keyspace(&old, false).await.expect("deletion is idempotent");
         assert_eq!(client.keyspace("orders").get("k1").await.expect("a read"), None);
         client.keyspace("orders").put("k1", "new").await.expect("a put");
         assert!(admin.keyspaces().await.expect("a list").iter().all(|there| there.id != old.id));
@@ -70,13 +70,13 @@ fn a_deleted_keyspace_leaves_nothing_behind_and_its_name_is_free() {
         let busiest = (0..3).max_by_key(|at| led_by(cluster, *at)).expect("three nodes");
         sleep(Duration::from_secs(61)).await;
         cluster.crash(busiest, Down::Power, Loss::All);
-        cluster.boot(busiest).await.expect("it starts");
+        cluster.boot(busiest).await.expect("the node starts");
         sleep(Duration::from_secs(150)).await;
         for at in 0..3 {
             assert_eq!(held(cluster, at, old.id).await, 0, "n{}", at + 1);
         }
         let read = client.keyspace("orders").get("k1").await.expect("a read");
-        assert_eq!(read.expect("the new one stays").value, "new");
+        assert_eq!(read.expect("the new keyspace is intact").value, "new");
         let map = admin.cached_map();
         assert!(map.keyspaces.iter().any(|there| there.id == new.id));
     });
@@ -84,9 +84,10 @@ fn a_deleted_keyspace_leaves_nothing_behind_and_its_name_is_free() {
 
 /// Waits for an operation to end and returns it.
 async fn ended(client: &Client, begun: Option<ClusterOperation>) -> ClusterOperation {
-    let (id, deadline) = (begun.expect("it begins").id, Instant::now() + Duration::from_secs(120));
+    let (id, deadline) = (begun.expect("started").id, Instant::now() + Duration::from_secs(120));
     loop {
-        let known = client.admin().operation(id).await.expect("a list").expect("it is known");
+        let known =
+            client.admin().operation(id).await.expect("a list").expect("the operation exists");
         if known.ended_ms.is_some() {
             return known;
         }
@@ -102,26 +103,26 @@ fn shards_merge_though_they_still_store_what_a_deleted_keyspace_held() {
         let client = a_client(cluster, "operator").await;
         let admin = client.admin();
         let map = admin.map().await.expect("a map");
-        let whole = map.shard(ShardId(1)).expect("it is there");
+        let whole = map.shard(ShardId(1)).expect("the shard exists");
         let at = whole.start + (whole.end.wrapping_sub(whole.start)) / 2;
         let split = admin.split_shard(ShardId(1), SplitAt::Position(at), false).await;
-        let split = ended(&client, split.expect("it is split").operation).await;
-        let child = split.split.and_then(|split| split.child).expect("it has come");
+        let split = ended(&client, split.expect("the split starts").operation).await;
+        let child = split.split.and_then(|split| split.child).expect("the child exists");
         // Let both halves drop their out-of-range keys, so that the merge does not compact them
         // again.
         sleep(Duration::from_secs(60)).await;
 
-        let old = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("it is made");
+        let old = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("created");
         for n in 0..KEYS {
             client.keyspace("orders").put(format!("k{n}"), "v").await.expect("a put");
         }
-        admin.delete_keyspace(&old, false).await.expect("it is deleted");
+        admin.delete_keyspace(&old, false).await.expect("deleted");
         sleep(Duration::from_secs(90)).await;
         assert_eq!(held(cluster, 0, old.id).await, 0);
-        let right = host(cluster, 0).group(child).expect("it is there");
-        assert!(count(&right, old.id, true).await > 0, "else the merge has nothing to tell apart");
+        let right = host(cluster, 0).group(child).expect("the replica exists");
+        assert!(count(&right, old.id, true).await > 0, "the merge must encounter tombstones");
 
-        let merge = admin.merge_shards(ShardId(1), child, false).await.expect("it begins");
+        let merge = admin.merge_shards(ShardId(1), child, false).await.expect("the merge starts");
         let merge = ended(&client, merge.operation).await;
         assert_eq!(merge.state, OperationState::Done, "{merge:?}");
         writes_are_taken(cluster).await;

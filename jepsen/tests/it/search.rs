@@ -192,7 +192,7 @@ fn made(seed: u64, count: u64, clients: usize) -> Vec<Operation> {
                     _ if holds => written(one.call),
                     _ => refused(value),
                 };
-                value = perform(&one, value).expect("told as it was");
+                value = perform(&one, value).expect("the response matches the model");
                 open[client] = Some((one, true));
             }
             Some((mut one, true)) => {
@@ -234,18 +234,18 @@ fn what_a_register_did_is_explained_and_one_wrong_answer_is_found_and_made_small
             }
             _ => None,
         });
-        wrong[at].outcome = read(old.expect("somebody wrote"));
+        wrong[at].outcome = read(old.expect("an early write exists"));
         let Some(unexplained) = search::check_key(KEY.to_owned(), &wrong) else { continue };
         found += 1;
         let small = shrink::shrink(&wrong);
-        let again = search::check_key(KEY.to_owned(), &small).expect("it is still wrong");
+        let again = search::check_key(KEY.to_owned(), &small).expect("still a counterexample");
         assert!(small.len() <= 4, "seed {seed}: {} of {}", small.len(), wrong.len());
         assert!(unexplained.call.is_some() && again.call.is_some());
         let page = timeline::page("k", "why", &small, again.call);
         assert_eq!(page.matches("class=culprit").count(), 1, "{page}");
         assert_eq!(page.matches("<rect").count(), small.len());
     }
-    assert_eq!(found, 40, "a value that was overwritten long before is never right");
+    assert_eq!(found, 40, "every stale read is detected");
 }
 
 /// Checks a history the size of a long run. The time depends on the machine, so it is only printed.
@@ -258,10 +258,7 @@ fn a_long_history_is_walked_once() {
         assert_eq!(search::check_key(KEY.to_owned(), &all), None, "seed {keys}");
         (operations, keys) = (operations + all.len(), keys + 1);
     }
-    println!(
-        "{operations} operations on {keys} keys: {:?}, drawing them included",
-        began.elapsed()
-    );
+    println!("{operations} operations on {keys} keys: {:?}, including generation", began.elapsed());
 }
 
 #[test]
@@ -277,7 +274,7 @@ fn too_many_open_operations_are_no_pass() {
         })
         .collect();
     all.push(operation(99, Action::Get, (2_000, 2_001), read(5)));
-    let found = search::check_key(KEY.to_owned(), &all).expect("no pass");
+    let found = search::check_key(KEY.to_owned(), &all).expect("the check fails");
     assert_eq!(found.call, None);
     assert_eq!(search::check(&History::default()), []);
 }

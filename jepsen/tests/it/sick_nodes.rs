@@ -42,20 +42,20 @@ fn held_by(cluster: &Cluster, at: usize) -> usize {
 fn a_new_node_under_its_reserve_gets_no_replica_before_it_has_room() {
     run(4, async |cluster| {
         for at in 0..3 {
-            cluster.boot(at).await.expect("it starts");
+            cluster.boot(at).await.expect("the node starts");
         }
         let client = cluster.client("operator").connect_lazy().expect("a client");
         let made = client.admin().init(Init { shards: 8, replicas: 3, nodes: 3 }).await;
         made.expect("a cluster of three");
         cluster.files(3).set_capacity(LITTLE);
-        cluster.boot(3).await.expect("it starts");
-        until("it joins", || cluster.node(3).is_some_and(|node| node.host().is_some())).await;
+        cluster.boot(3).await.expect("the node starts");
+        until("the node joins", || cluster.node(3).is_some_and(|node| node.host().is_some())).await;
         sleep(60 * SECOND).await;
-        assert_eq!(held_by(cluster, 3), 0, "it has no room");
+        assert_eq!(held_by(cluster, 3), 0, "the node has no free space");
         writes_are_taken(cluster).await;
         cluster.files(3).set_capacity(MUCH);
         // It shares its zone with one node; together they hold one replica of each of nine shards.
-        until("with room it gets its part", || held_by(cluster, 3) >= 4).await;
+        until("the node gets its share", || held_by(cluster, 3) >= 4).await;
         writes_are_taken(cluster).await;
     });
 }
@@ -64,15 +64,15 @@ fn a_new_node_under_its_reserve_gets_no_replica_before_it_has_room() {
 fn a_node_whose_disk_fills_up_leads_nothing_and_gives_replicas_away() {
     run(4, async |cluster| {
         cluster.form().await.expect("a cluster");
-        until("it leads some", || led_by(cluster, 0) > 0).await;
+        until("the node leads a group", || led_by(cluster, 0) > 0).await;
         let files = cluster.files(0);
         files.set_capacity(files.used_bytes() + LITTLE);
         let before = held_by(cluster, 0);
         writes_are_taken(cluster).await;
-        until("it leads nothing", || led_by(cluster, 0) == 0).await;
-        until("others have room for its replicas", || held_by(cluster, 0) < before).await;
+        until("the node leads no group", || led_by(cluster, 0) == 0).await;
+        until("replicas move to other nodes", || held_by(cluster, 0) < before).await;
         writes_are_taken(cluster).await;
-        assert_eq!(led_by(cluster, 0), 0, "it gets nothing back");
+        assert_eq!(led_by(cluster, 0), 0, "the node regains no leadership");
     });
 }
 
@@ -80,7 +80,7 @@ fn a_node_whose_disk_fills_up_leads_nothing_and_gives_replicas_away() {
 fn a_node_that_dies_during_init_holds_up_no_shard() {
     run(3, async |cluster| {
         for at in 0..3 {
-            cluster.boot(at).await.expect("it starts");
+            cluster.boot(at).await.expect("the node starts");
         }
         let client = cluster.client("operator").seeds([cluster.client_address(0)]);
         let admin = client.connect_lazy().expect("a client").admin();
@@ -104,18 +104,18 @@ fn a_replica_that_is_lost_beside_a_nearly_full_disk_is_made_anew() {
         cluster.form().await.expect("a cluster");
         let files = cluster.files(0);
         files.set_capacity(files.used_bytes() + HARDLY_ANY);
-        until("it leads nothing", || led_by(cluster, 0) == 0).await;
+        until("the node leads no group", || led_by(cluster, 0) == 0).await;
         // The node refuses entries for one second in ten, and lags from then on.
         for _ in 0..12 {
             writes_are_taken(cluster).await;
             sleep(SECOND).await;
         }
         let lost: Vec<_> = host(cluster, 2).groups().iter().map(|it| it.replica()).collect();
-        host(cluster, 2).lose(&lost, "a test has taken it").await;
+        host(cluster, 2).lose(&lost, "dropped by a test").await;
         // Writes need free space on a majority of the voters.
         let votes = |group: &&Arc<Group>| group.status().state != Standing::Learner;
         let voting = || host(cluster, 2).groups().iter().filter(votes).count();
-        until("they are made anew", || voting() == lost.len()).await;
+        until("the replicas are rebuilt", || voting() == lost.len()).await;
         sleep(5 * SECOND).await;
         writes_are_taken(cluster).await;
     });
@@ -137,7 +137,7 @@ fn a_split_that_is_asked_for_again_because_the_answer_was_lost_happens_once() {
                 course: Course::End,
             });
             let map = client.admin().map().await.expect("a map");
-            let whole = map.shard(ShardId(shard)).expect("it is there");
+            let whole = map.shard(ShardId(shard)).expect("the shard exists");
             let at = whole.start + (whole.end.wrapping_sub(whole.start)) / 2;
             let asked =
                 client.admin().split_shard(ShardId(shard), SplitAt::Position(at), false).await;
@@ -149,13 +149,13 @@ fn a_split_that_is_asked_for_again_because_the_answer_was_lost_happens_once() {
                 // The client was connected to the killed node.
                 Err(error) => assert_eq!(error.outcome(), Outcome::Unknown, "{error}"),
             }
-            let (dead, _) = cluster.points.taken().expect("it was recorded");
+            let (dead, _) = cluster.points.taken().expect("the failpoint fired");
             cluster.crash(dead, Down::Power, Loss::All);
-            cluster.boot(dead).await.expect("it comes back");
+            cluster.boot(dead).await.expect("the node restarts");
         }
         assert!(told >= 2, "{told} of 6 were answered by another node");
         let known = client.admin().operations().await.expect("a list").operations;
         let splits = known.iter().filter(|known| known.kind == OperationKind::Split);
-        assert_eq!(splits.count(), 6, "each once: {known:?}");
+        assert_eq!(splits.count(), 6, "each split runs once: {known:?}");
     });
 }

@@ -26,7 +26,7 @@ fn all_holds_on_fifty_seeds() {
     // Seeds without faults would pass trivially.
     let summary = text(&output);
     for happened in ["crash of", "crash point", "isolated", "clock jump", "disk stall", "reset"] {
-        assert!(summary.contains(happened), "no seed came to {happened:?}:\n{summary}");
+        assert!(summary.contains(happened), "no seed injected {happened:?}:\n{summary}");
     }
 }
 
@@ -37,11 +37,11 @@ fn two_processes_with_one_seed_leave_one_trace() {
         let (one, other) = (text(&sim(&args)), text(&sim(&args)));
         let parted = one.lines().zip(other.lines()).find(|(one, other)| one != other);
         assert_eq!(parted, None, "seed {seed}: the first line that differs");
-        assert_eq!(one, other, "seed {seed}: one has more lines");
+        assert_eq!(one, other, "seed {seed}: one trace is longer");
         let logged = text(&sim(&["--seed", seed, "--seconds", "10", "--log", "error"]));
         let hash = |text: &str| text.rsplit_once(", trace ").map(|(_, hash)| hash[..16].to_owned());
         assert_eq!(hash(&logged), hash(&one), "seed {seed}: logs change nothing");
-        assert!(one.lines().count() > 100, "seed {seed} did something:\n{one}");
+        assert!(one.lines().count() > 100, "seed {seed}: the trace is too short:\n{one}");
     }
 }
 
@@ -54,7 +54,7 @@ fn an_old_answer_confirms_no_leader_whose_link_comes_back() {
     let output = sim(&args);
     let text = text(&output);
     assert!(output.status.success(), "{text}");
-    assert!(text.contains("leader isolated"), "the seed has become another one:\n{text}");
+    assert!(text.contains("leader isolated"), "the seed's faults have changed:\n{text}");
 }
 
 #[test]
@@ -62,5 +62,5 @@ fn disks_that_lie_about_syncs_are_found() {
     let output = sim(&["--seeds", "12", "--nodes", "3", "--lying-disks"]);
     let text = text(&output);
     assert_eq!(output.status.code(), Some(1), "{text}");
-    assert!(text.contains("again: coracle-jepsen sim --seed"), "how to see it again:\n{text}");
+    assert!(text.contains("again: coracle-jepsen sim --seed"), "no replay command:\n{text}");
 }

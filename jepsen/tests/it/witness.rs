@@ -60,7 +60,7 @@ impl Script {
     }
 
     fn expect_none(&self) {
-        assert_eq!(witness::check(&self.history()), [], "a good history");
+        assert_eq!(witness::check(&self.history()), [], "a valid history");
     }
 }
 
@@ -103,7 +103,7 @@ fn a_stale_read_is_found() {
     script.put("a", 10, 1);
     script.put("b", 20, 2);
     script.get(Some(("a", 10)), 1);
-    script.expect("no operation stands before one that had completed");
+    script.expect("respects real time");
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn a_read_that_is_older_than_an_earlier_read_is_found() {
     script.get(Some(("b", 20)), 2);
     script.get(Some(("a", 10)), 1);
     script.lose_track(lost);
-    script.expect("no operation stands before one that had completed");
+    script.expect("respects real time");
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn a_stale_read_within_its_own_entry_is_found() {
     script.put("a", 10, 1);
     script.put("b", 20, 2);
     script.end(reading, read(Some(("a", 10)), 2));
-    script.expect("the newest write up to its place");
+    script.expect("the newest write up to its log position");
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn a_lost_update_is_found() {
     let (one, other) = (script.begin(cas("b")), script.begin(cas("c")));
     script.end(one, written(20, 2));
     script.end(other, written(30, 3));
-    script.expect("the version right before");
+    script.expect("the preceding version");
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn a_condition_that_held_and_was_refused_is_found() {
     script.put("a", 10, 1);
     let call = script.begin(Action::PutIfVersion { value: "b".to_owned(), version: 10 });
     script.end(call, Answer::Mismatch { seen: seen(Some(("a", 10))), at: at(2) });
-    script.expect("the version right before");
+    script.expect("the preceding version");
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn two_creators_of_one_key_are_found() {
     let (one, other) = (script.begin(create("a")), script.begin(create("b")));
     script.end(one, written(10, 1));
     script.end(other, written(20, 2));
-    script.expect("the version right before");
+    script.expect("the preceding version");
 }
 
 #[test]
@@ -185,8 +185,8 @@ fn a_resurrected_delete_is_found() {
     script.put("a", 10, 1);
     script.delete(20, 2);
     script.get(Some(("a", 10)), 3);
-    script.expect("the newest write up to its place");
-    script.expect("no operation stands before one that had completed");
+    script.expect("the newest write up to its log position");
+    script.expect("respects real time");
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn a_lost_write_is_found_when_the_log_was_lost_with_it() {
     let script = Script::default();
     script.put("a", 10, 3);
     script.get(None, 1);
-    script.expect("no operation stands before one that had completed");
+    script.expect("respects real time");
 }
 
 #[test]
@@ -261,7 +261,7 @@ fn versions_that_do_not_rise_are_found() {
     script.put("a", 20, 1);
     script.put("b", 10, 2);
     script.expect("versions rise with the log");
-    script.expect("no operation stands before one that had completed");
+    script.expect("respects real time");
 }
 
 #[test]
@@ -346,7 +346,7 @@ fn an_unknown_write_is_not_applied_before_it_began() {
     let reading = script.begin(Action::Get);
     script.lose_track(lost);
     script.end(reading, read(Some(("b", 20)), 2));
-    script.expect("no operation stands before one that had completed");
+    script.expect("respects real time");
 }
 
 #[test]
@@ -368,11 +368,11 @@ fn a_history_is_read_back_as_it_was_written() {
     script.lose_track(lost);
     script.get(None, 2);
     let mut lines = Vec::new();
-    script.history().write(&mut lines).expect("memory takes everything");
+    script.history().write(&mut lines).expect("writing to memory cannot fail");
     let text = String::from_utf8(lines.clone()).expect("JSON is text");
     assert_eq!(text.lines().count(), 6, "{text}");
     assert!(text.contains(r#""kind":"invoke""#) && text.contains(r#""do":"put""#), "{text}");
-    assert_eq!(History::read(&mut &lines[..]).expect("it was just written"), script.history());
+    assert_eq!(History::read(&mut &lines[..]).expect("a valid history"), script.history());
 }
 
 #[test]
@@ -385,7 +385,7 @@ fn a_session_read_may_be_behind_others_but_not_behind_its_own_client() {
     };
     script.put("b", 20, 2);
     other(Some(("a", 10)), 1);
-    assert_eq!(script.rules(), Vec::<&str>::new(), "client 2 has not heard of b");
+    assert_eq!(script.rules(), Vec::<&str>::new(), "client 2 has not seen b");
     other(Some(("b", 20)), 2);
     other(Some(("a", 10)), 1);
     script.expect("not behind what its client has seen");
@@ -398,7 +398,7 @@ fn a_session_read_shows_the_newest_write_up_to_its_place() {
     script.put("b", 20, 2);
     let call = script.begin(Action::SessionGet);
     script.end(call, read(Some(("a", 10)), 2));
-    script.expect("newest write up to its place");
+    script.expect("newest write up to its log position");
 }
 
 #[test]
@@ -416,7 +416,7 @@ fn a_bounded_read_may_be_behind_by_its_bound_and_no_more() {
     at(200, 2, bounded(100), read(Some(("b", 20)), 2));
     let absent = script.rules();
     assert!(
-        absent.iter().any(|rule| rule.contains("lacks nothing")),
+        absent.iter().any(|rule| rule.contains("misses nothing")),
         "a is 180 ms old: {absent:?}"
     );
 
@@ -430,7 +430,7 @@ fn a_bounded_read_may_be_behind_by_its_bound_and_no_more() {
     at(200, bounded(100), read(Some(("a", 10)), 1));
     assert_eq!(script.rules(), Vec::<&str>::new(), "b was acknowledged 99.5 ms before");
     at(201, bounded(100), read(Some(("a", 10)), 1));
-    script.expect("lacks nothing older than its bound");
+    script.expect("misses nothing older than its bound");
 }
 
 #[test]
@@ -448,13 +448,13 @@ fn a_read_that_is_older_than_it_tells_is_found() {
         script.recorder.ok(300_000, call, answer);
         script.rules()
     };
-    let told = "a read lacks nothing older than the age that it tells";
-    let bound = "a bounded read lacks nothing older than its bound";
+    let told = "a read misses nothing older than its reported staleness";
+    let bound = "a bounded read misses nothing older than its bound";
     for action in [Action::SessionGet, Action::BoundedGet { ms: 150 }] {
         assert_eq!(rules(action.clone(), 100), [""; 0]);
         assert_eq!(rules(action, 99), [told]);
     }
-    assert_eq!(rules(Action::BoundedGet { ms: 150 }, 151), [bound], "it was not to be so old");
+    assert_eq!(rules(Action::BoundedGet { ms: 150 }, 151), [bound], "staler than the bound");
 }
 
 #[test]
@@ -486,7 +486,7 @@ fn a_replicas_linearizable_read_is_judged_as_one() {
     script.put("b", 20, 2);
     let call = script.begin(Action::ReplicaGet);
     script.end(call, read(Some(("a", 10)), 1));
-    script.expect("had completed when it began");
+    script.expect("respects real time");
 }
 
 #[test]
@@ -600,7 +600,7 @@ fn a_condition_beside_a_delete_in_a_young_log_is_good() {
         script
     };
     judged(true).expect_none();
-    judged(false).expect("no operation stands before one that had completed");
+    judged(false).expect("respects real time");
 }
 
 #[test]
@@ -609,11 +609,11 @@ fn a_write_that_is_lost_in_a_split_is_found() {
     script.put("a", 10, 50);
     script.put("b", 20, 51);
     script.of_shard(2, Action::Get, read(Some(("a", 10)), 1));
-    script.expect("no operation stands before one that had completed");
+    script.expect("respects real time");
     let script = Script::default();
     script.put("a", 10, 50);
     script.of_shard(2, Action::Get, read(None, 1));
-    script.expect("no operation stands before one that had completed");
+    script.expect("respects real time");
 }
 
 #[test]
@@ -623,7 +623,7 @@ fn a_delete_that_is_lost_in_a_merge_is_found() {
     script.of_shard(2, Action::Get, read(Some(("a", 10)), 1));
     script.of_shard(2, Action::Delete, written(30, 3));
     script.get(Some(("a", 10)), 60);
-    script.expect("no operation stands before one that had completed");
+    script.expect("respects real time");
 }
 
 #[test]
@@ -634,7 +634,7 @@ fn what_was_seen_in_a_young_log_is_not_forgotten_there() {
     let late = script.begin(Action::Get);
     script.of_shard(2, Action::Get, read(Some(("b", 20)), 1));
     script.end(late, by(2, read(Some(("a", 10)), 2)));
-    script.expect("the newest write up to its place");
+    script.expect("the newest write up to its log position");
 }
 
 #[test]

@@ -196,7 +196,7 @@ pub enum ShardMapError {
         why: &'static str,
     },
     /// The cluster id is wrong or missing.
-    #[error("shard map: of cluster {got:?}, not of {wanted:?}")]
+    #[error("shard map: cluster id is {got:?}, expected {wanted:?}")]
     Cluster {
         /// The expected cluster; empty if any is accepted.
         wanted: String,
@@ -367,7 +367,7 @@ impl Keyspace {
         if reserved.unwrap_or(id) != id
             || (reserved.is_none() && (id == SYSTEM_KEYSPACE || id == DEFAULT_KEYSPACE))
         {
-            let why = "ids 0 and 1 belong to the names system and default, and only they";
+            let why = "system and default must have the reserved ids 0 and 1";
             return Err(ShardMapError::Keyspace { id, why });
         }
         let rule = keyspace.entity_rule.as_ref().ok_or(EntityRuleError::Unknown)?;
@@ -398,7 +398,7 @@ impl Node {
     pub fn from_proto(node: &v1::Node) -> Result<Node, ShardMapError> {
         let id = NodeId(node.id);
         if id.0 == 0 {
-            return Err(ShardMapError::Node { id, why: "ids count from 1" });
+            return Err(ShardMapError::Node { id, why: "ids start at 1" });
         }
         Ok(Node {
             id,

@@ -65,7 +65,7 @@ impl DeleteToken {
         let Some(rest) = self.rest else { return };
         let end = holding.end();
         self.rest = (end != 0).then_some(end);
-        let arc = Arc::new(rest, end).expect("an arc that holds a position ends behind it");
+        let arc = Arc::new(rest, end).expect("the arc contains the lane's start");
         self.lanes.push(Lane { arc, from: Bytes::new() });
     }
 
@@ -136,7 +136,7 @@ impl DeleteToken {
     /// # Panics
     /// If a resume key is more than one byte over the key size limit, or no version is fixed.
     pub fn encode(&self) -> Bytes {
-        assert!(self.version > 0, "a delete-range goes on under the version that was fixed for it");
+        assert!(self.version > 0, "a delete token needs a fixed version");
         let keys: usize = self.lanes.iter().map(|lane| 20 + lane.from.len()).sum();
         let mut out = begin(KIND_DELETE, 29 + keys);
         out.put_u32(self.keyspace.0);
@@ -145,7 +145,7 @@ impl DeleteToken {
         out.put_u8(self.rest.is_some().into());
         out.put_u64(self.rest.unwrap_or(0));
         for lane in &self.lanes {
-            assert!(lane.from.len() <= FROM_BYTES_MAX, "a lane goes on behind a key at most");
+            assert!(lane.from.len() <= FROM_BYTES_MAX, "a lane's resume key is too long");
             out.put_u64(lane.arc.start().0);
             out.put_u64(lane.arc.end());
             out.put_u32(lane.from.len() as u32);
@@ -165,7 +165,7 @@ impl DeleteToken {
         }
         let (has_rest, rest) = (body.flag()?, body.u64()?);
         if !has_rest && rest != 0 {
-            return Err(TokenError::Damaged("a rest that is none"));
+            return Err(TokenError::Damaged("rest position without its flag"));
         }
         let mut lanes: Vec<Lane> = Vec::new();
         // Lowest allowed start of the next lane; `None` past the end of the ring.
@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn a_step_on_part_of_a_lane_leaves_the_rest_as_it_was() {
         let mut split = token(vec![lane(0, 10, "c"), lane(10, 0, "")], None);
-        assert!(!split.settle(0, arc(1, 10), None), "the arc does not hold the lane's beginning");
+        assert!(!split.settle(0, arc(1, 10), None), "the arc misses the lane's start");
         assert!(!split.settle(1, arc(0, 10), None), "no lane begins there");
         assert!(split.settle(0, arc(0, 4), Some("m".into())));
         assert_eq!(split.lanes, [lane(0, 4, "m"), lane(4, 10, "c"), lane(10, 0, "")]);

@@ -28,7 +28,7 @@ fn generated_code_is_what_the_proto_files_say() {
         }
     }
     let names: BTreeSet<String> = fs::read_dir(&dir)
-        .expect("src/generated is there")
+        .expect("src/generated exists")
         .map(|entry| entry.expect("readable").file_name().to_string_lossy().into_owned())
         .collect();
     assert_eq!(names, wanted.keys().cloned().collect(), "files of src/generated");
@@ -81,7 +81,7 @@ fn the_gate_sees_each_kind_of_break() {
         "value coracle.v1.Consistency 2",
         "field coracle.v1.PipelineError.MetadataEntry 1",
     ] {
-        assert!(now.contains_key(expected), "{expected} is not watched");
+        assert!(now.contains_key(expected), "{expected} is not in the listing");
     }
 }
 
@@ -91,19 +91,19 @@ fn a_proto_file_that_takes_something_back_does_not_pass() {
     let kv = PUBLIC[0];
     for (what, file, from, to) in [
         ("a changed number", kv, "RequestId request_id = 6;", "RequestId request_id = 60;"),
-        ("two that change places", kv, "bytes key = 1;\n  // Its", "bytes key = 7;\n  // Its"),
+        ("a moved field", kv, "bytes key = 1;\n  // Its", "bytes key = 7;\n  // Its"),
         ("a changed type", kv, "uint64 ttl_ms = 4;", "uint32 ttl_ms = 4;"),
-        ("a zigzag that is lost", kv, "sint64 by = 1;", "int64 by = 1;"),
+        ("lost zigzag encoding", kv, "sint64 by = 1;", "int64 by = 1;"),
         ("a changed name", kv, "uint64 at_version = 4;", "uint64 version = 4;"),
-        ("a field that is gone", kv, "uint64 staleness_ms = 6;", ""),
-        ("one of many", kv, "repeated bytes keys = 2;", "bytes keys = 2;"),
-        ("a number that is told from 0", kv, "uint64 limit = 5;", "optional uint64 limit = 5;"),
+        ("a removed field", kv, "uint64 staleness_ms = 6;", ""),
+        ("repeated to singular", kv, "repeated bytes keys = 2;", "bytes keys = 2;"),
+        ("added field presence", kv, "uint64 limit = 5;", "optional uint64 limit = 5;"),
         ("a renumbered value", kv, "CONSISTENCY_ANY = 4;", "CONSISTENCY_ANY = 5;"),
         ("a renamed value", kv, "CONSISTENCY_ANY = 4;", "CONSISTENCY_NONE = 4;"),
-        ("a method that is gone", kv, "rpc Get(GetRequest) returns (GetResponse);", ""),
-        ("another answer", kv, "returns (GetResponse)", "returns (PutResponse)"),
-        ("no stream back", kv, "returns (stream ScanResponse)", "returns (ScanResponse)"),
-        ("no stream there", kv, "Pipeline(stream Pipe", "Pipeline(Pipe"),
+        ("a removed method", kv, "rpc Get(GetRequest) returns (GetResponse);", ""),
+        ("a changed response", kv, "returns (GetResponse)", "returns (PutResponse)"),
+        ("a unary response", kv, "returns (stream ScanResponse)", "returns (ScanResponse)"),
+        ("a unary request", kv, "Pipeline(stream Pipe", "Pipeline(Pipe"),
         ("a renamed service", kv, "service KvService", "service KeyService"),
         ("a renamed package", PEER, "package coracle.peer.v1;", "package coracle.peer.v2;"),
     ] {

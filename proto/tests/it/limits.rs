@@ -31,7 +31,7 @@ fn keys_and_values() {
     assert_eq!(check_key(&[0xff; KEY_BYTES_MAX]), Ok(()));
     let error = check_key(&[0; KEY_BYTES_MAX + 1]).unwrap_err();
     assert_eq!((error.limit, error.max, error.got), ("KEY_BYTES_MAX", 4096, 4097));
-    assert_eq!(error.to_string(), "key has 4097 bytes, allowed are 1 to 4096 (KEY_BYTES_MAX)");
+    assert_eq!(error.to_string(), "key has 4097 bytes, must have 1 to 4096 (KEY_BYTES_MAX)");
     assert_eq!(check_value(b""), Ok(()));
     assert_eq!(check_value(&vec![0; VALUE_BYTES_MAX]), Ok(()));
     assert_eq!(limit(check_value(&vec![0; VALUE_BYTES_MAX + 1])), "VALUE_BYTES_MAX");
@@ -244,7 +244,7 @@ fn the_largest_read_fits_into_a_message() {
     };
     let got = v1::BatchGetResponse { items: vec![item; BATCH_GET_KEYS_MAX] };
     assert_ask_fits("batch get", v1::pipeline_request::Operation::BatchGet(get));
-    assert_answer_fits("batch got", v1::pipeline_response::Result::BatchGet(got));
+    assert_answer_fits("batch get response", v1::pipeline_response::Result::BatchGet(got));
 
     let page = |entries: usize, key: usize, value: usize| v1::ScanResponse {
         entries: vec![v1::KeyValue { key: vec![0; key].into(), entry: entry(value) }; entries],

@@ -17,7 +17,7 @@ fn every_reason_survives_status_and_pipeline() {
     for &reason in Reason::ALL {
         assert_eq!(Reason::parse(reason.as_str()), Some(reason));
         for outcome in outcomes() {
-            let fault = Fault::new(reason, "why, and the mend")
+            let fault = Fault::new(reason, "cause and remedy")
                 .with_outcome(outcome)
                 .with(metadata::SHARD, 7)
                 .with(metadata::LEADER_ADDR, "127.0.0.1:7401")
@@ -73,7 +73,7 @@ fn what_is_repeated_by_others_was_not_applied() {
                 "{reason} {outcome}: {codes:?}"
             );
             if outcome == Outcome::NotApplied {
-                assert_eq!(fault.sent_as(), reason, "it is told as it is");
+                assert_eq!(fault.sent_as(), reason, "the reason is sent unchanged");
             }
         }
     }

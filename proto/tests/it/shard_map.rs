@@ -59,7 +59,7 @@ fn map(shards: u32) -> v1::ShardMap {
 }
 
 fn checked(map: &v1::ShardMap) -> ShardMap {
-    ShardMap::from_proto(map).expect("a good map")
+    ShardMap::from_proto(map).expect("a valid map")
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn keys_are_located() {
     assert_eq!(map.locate(Position(0x0fff_ffff_ffff_ffff)).id, ShardId(1));
 
     // The README's vector for this seed, keyspace and entity: af5a….
-    let default = map.keyspace("").expect("always there");
+    let default = map.keyspace("").expect("the default keyspace");
     assert_eq!(map.locate_key(default, b"user:42/").id, ShardId(0xa + 1));
     let users = map.keyspace("users").expect("in the map");
     assert_eq!(map.position_of(users, b"u/1"), map.position_of(users, b"u/2"));
@@ -102,8 +102,8 @@ fn a_map_tells_shards_that_are_gone_from_those_that_are_newer() {
     let at = map.shard(ShardId(4)).expect("last").epoch.0;
     let covers = |shard, epoch| map.covers(ShardId(shard), epoch);
     assert!(covers(4, at) && covers(4, at - 1) && !covers(4, at + 1));
-    assert!(covers(8, at + 1), "gone, whatever had become of it");
-    assert!(!covers(9, 1), "it may have come since");
+    assert!(covers(8, at + 1), "a merged shard is covered at any epoch");
+    assert!(!covers(9, 1), "the shard may be newer than the map");
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn order_on_the_wire_does_not_matter() {
 fn bad_maps_are_refused_by_name() {
     type Change = fn(&mut v1::ShardMap);
     let cases: [(&str, Change); 21] = [
-        ("of cluster", |map| map.cluster_id.clear()),
+        ("cluster id is", |map| map.cluster_id.clear()),
         ("no arc covers position 4000000000000000", |map| drop(map.shards.remove(2))),
         ("no arc covers position c000000000000000", |map| drop(map.shards.pop())),
         ("two arcs cover", |map| map.shards[2].start -= 1),
@@ -129,19 +129,17 @@ fn bad_maps_are_refused_by_name() {
         ("arc is empty or wraps", |map| map.shards[2].end = 5),
         ("meta group is missing", |map| drop(map.shards.remove(0))),
         ("meta group has no arc", |map| map.shards[0].end = 9),
-        ("it stands in the map twice", |map| map.shards[2].id = 1),
-        ("replica ids stands", |map| map.shards[2].replicas[0].id = 4),
+        ("duplicate shard id", |map| map.shards[2].id = 1),
+        ("duplicate replica id", |map| map.shards[2].replicas[0].id = 4),
         ("two of its replicas", |map| map.shards[2].replicas[0].node = 2),
         ("no id or no node", |map| map.shards[2].replicas[0].id = 0),
         ("no id or no node", |map| map.shards[2].replicas[0].node = 0),
         ("no known role", |map| map.shards[2].replicas[0].role = 9),
         ("no voter", |map| map.shards[2].replicas.clear()),
-        ("node 2: it stands", |map| map.nodes[0].id = 2),
-        ("node 0: ids count", |map| map.nodes[0].id = 0),
-        ("id or name stands twice", |map| {
-            map.keyspaces.push(keyspace(3, "users", EntityRule::Whole))
-        }),
-        ("belong to the names", |map| map.keyspaces[1].name = "system".into()),
+        ("node 2: duplicate", |map| map.nodes[0].id = 2),
+        ("node 0: ids start", |map| map.nodes[0].id = 0),
+        ("duplicate id or name", |map| map.keyspaces.push(keyspace(3, "users", EntityRule::Whole))),
+        ("reserved ids", |map| map.keyspaces[1].name = "system".into()),
         ("keyspace name has 0x55", |map| map.keyspaces[2].name = "Users".into()),
         ("entity rule is missing", |map| map.keyspaces[2].entity_rule = None),
     ];
@@ -152,7 +150,7 @@ fn bad_maps_are_refused_by_name() {
             Err(error) => error.to_string(),
             Ok(_) => panic!("accepted: {expected}"),
         };
-        assert!(error.contains(expected), "{error:?} does not say {expected:?}");
+        assert!(error.contains(expected), "{error:?} does not contain {expected:?}");
     }
 }
 
@@ -201,13 +199,13 @@ fn an_old_client_does_without_what_it_does_not_understand() {
         replica.role = 9;
     }
     (newer.shards[2].leader_node, newer.shards[2].leader_term) = (1, 3);
-    ShardMap::from_proto(&newer).expect_err("nodes refuse it: they would drop it when they write");
+    ShardMap::from_proto(&newer).expect_err("nodes would drop the unknown parts on write");
     let read = ShardMap::for_client(&newer).expect("a map");
     assert!(read.keyspace("users").is_none() && read.is_newer("users") && read.is_newer("Über"));
     assert!(read.keyspace("orders").is_some() && !read.is_newer("orders"));
     let [first, second] = &read.shards()[..2] else { panic!("four shards") };
     assert_eq!((first.replicas.len(), first.voters().count()), (3, 2));
-    assert_eq!((second.voters().count(), second.leader), (0, Some(NodeId(1))), "it may lead");
+    assert_eq!((second.voters().count(), second.leader), (0, Some(NodeId(1))), "hint is kept");
     // A map that is invalid in every version is still rejected.
     newer.shards.pop();
     ShardMap::for_client(&newer).expect_err("a gap");
@@ -241,7 +239,7 @@ fn the_higher_term_leads() {
     let leader = |map: &ShardMap| map.shard(id).map(|shard| (shard.leader, shard.leader_term));
     assert_eq!(leader(&map), Some((None, 0)));
     assert!(map.learn_leader(id, NodeId(1), 4));
-    assert!(!map.learn_leader(id, NodeId(2), 4), "one leader a term");
+    assert!(!map.learn_leader(id, NodeId(2), 4), "one leader per term");
     assert!(!map.learn_leader(id, NodeId(2), 3), "older");
     assert!(!map.learn_leader(id, NodeId(9), 8), "no replica there");
     assert!(!map.learn_leader(ShardId(9), NodeId(1), 8), "no such shard");

@@ -152,7 +152,7 @@ fn what_is_wrong_is_said() {
     assert_eq!(ScanToken::decode(&token[..token.len() - 1]), damaged("checksum does not match"));
     assert_eq!(ScanToken::decode(b""), damaged("too short"));
     let other_kind = SessionToken::default().encode();
-    assert_eq!(ScanToken::decode(&other_kind), damaged("of another kind"));
+    assert_eq!(ScanToken::decode(&other_kind), damaged("wrong kind"));
 }
 
 /// Wraps an arbitrary body in a valid frame.

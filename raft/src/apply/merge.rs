@@ -73,7 +73,7 @@ impl MergeState {
 
     pub(super) fn get(reader: &mut Reader) -> Result<MergeState, Malformed> {
         if reader.u8()? != FORMAT_VERSION {
-            return Err(Malformed("a merge of an unknown format version"));
+            return Err(Malformed("unknown merge record format version"));
         }
         let merging = reader.option(|reader| Ok((reader.u64()?, reader.bool()?)))?;
         let frozen = reader.option(|reader| Ok((reader.u64()?, reader.u64()?)))?;
@@ -87,7 +87,7 @@ impl MergeState {
 }
 
 fn done(state: &GroupState) -> Reshaped {
-    let descriptor = state.descriptor.clone().expect("only a described group is reshaped");
+    let descriptor = state.descriptor.clone().expect("a reshaped group has a descriptor");
     Reshaped { descriptor, child: None, version: state.clock, place: 0 }
 }
 
@@ -193,7 +193,7 @@ pub(super) fn absorb(
     assert_eq!(
         (other.merge.frozen, other.descriptor.as_ref()),
         (Some((plan.merge, plan.frozen_at)), Some(&plan.other)),
-        "a neighbour is taken in as it was frozen"
+        "the neighbour must be unchanged since its freeze"
     );
     let now_ms = physical_ms(at.stamp.max(state.clock).max(other.clock));
     state.dedup.unite(overlay, &other.dedup, neighbour.view, now_ms)?;
@@ -224,7 +224,7 @@ mod tests {
             absorbed: Some(4),
             changed: true,
         };
-        let bytes = state.take_changed().expect("it has changed").freeze();
+        let bytes = state.take_changed().expect("the record changed").freeze();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         let wanted = "01".to_owned()
             + "01000000000000000101"

@@ -33,8 +33,8 @@ use super::result::Verdict;
 use crate::command::{Change, DeleteRange, NO_FENCE, Request};
 use crate::descriptor::Descriptor;
 
-const NOT_ALONE: &str = "a delete-range is a request of its own, without a condition";
-const NO_LIMIT: &str = "a delete-range of no keys at most";
+const NOT_ALONE: &str = "a delete-range must be the only operation and have no condition";
+const NO_LIMIT: &str = "a delete-range's key limit must be at least 1";
 
 /// Returns the delete-range of a valid write, if it has one.
 pub(super) fn of(request: &Request) -> Option<&DeleteRange> {

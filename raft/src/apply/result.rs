@@ -67,7 +67,7 @@ impl Invalid {
     pub(super) fn why(self) -> &'static str {
         match self {
             Invalid::CounterNotANumber => "the value to increment is not a 64-bit decimal number",
-            Invalid::CounterOverflow => "the increment leaves the range of 64-bit numbers",
+            Invalid::CounterOverflow => "the increment overflows a 64-bit integer",
         }
     }
 }
@@ -131,7 +131,7 @@ impl StoredResult {
     pub(super) fn decode(bytes: Bytes) -> Result<StoredResult, Malformed> {
         let mut reader = Reader::new(bytes);
         if reader.u8()? != FORMAT_VERSION {
-            return Err(Malformed("a result of an unknown format version"));
+            return Err(Malformed("unknown result format version"));
         }
         let (term, index, version) = (reader.u64()?, reader.u64()?, reader.u64()?);
         let verdict = match reader.u8()? {
@@ -148,7 +148,7 @@ impl StoredResult {
             VERDICT_INVALID => Verdict::Invalid(match reader.u8()? {
                 1 => Invalid::CounterNotANumber,
                 2 => Invalid::CounterOverflow,
-                _ => return Err(Malformed("an unknown reason")),
+                _ => return Err(Malformed("unknown reason")),
             }),
             VERDICT_RANGE_DELETED => Verdict::RangeDeleted {
                 deleted: reader.u32()?,
@@ -156,7 +156,7 @@ impl StoredResult {
                 arc: reader.option(|reader| Ok((reader.u64()?, reader.u64()?)))?,
             },
             VERDICT_RANGE_TOO_LARGE => Verdict::RangeTooLarge { limit: reader.u32()? },
-            _ => return Err(Malformed("an unknown verdict")),
+            _ => return Err(Malformed("unknown verdict")),
         };
         reader.end()?;
         Ok(StoredResult { term, index, version, verdict })
@@ -183,7 +183,7 @@ fn get_details<T>(
     for _ in 0..count {
         let at = reader.u32()?;
         if at >= operations {
-            return Err(Malformed("an operation beyond the last"));
+            return Err(Malformed("operation index out of range"));
         }
         details.push((at, get(reader)?));
     }

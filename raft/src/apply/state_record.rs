@@ -87,7 +87,7 @@ impl GroupState {
     /// Writes the state into the batch. Once per batch, after its last entry and before it is
     /// written.
     pub fn store(&mut self, overlay: &mut Overlay) {
-        assert!(self.clock <= self.ceiling, "every version that is used is at most the ceiling");
+        assert!(self.clock <= self.ceiling, "the group clock must not exceed the version ceiling");
         let numbers = [(MetaName::CLOCK, self.clock), (MetaName::CEILING, self.ceiling)];
         for (name, number) in numbers {
             let mut out = BytesMut::with_capacity(9);
@@ -220,7 +220,7 @@ fn record_of<T>(
 
 fn format(reader: &mut Reader) -> Result<(), Malformed> {
     if reader.u8()? != FORMAT_VERSION {
-        return Err(Malformed("a record of an unknown format version"));
+        return Err(Malformed("unknown record format version"));
     }
     Ok(())
 }

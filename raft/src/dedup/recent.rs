@@ -207,15 +207,16 @@ impl Clients {
     fn trim(&mut self) {
         while self.clients.len() > CLIENTS_MAX {
             let next = self.clients.range(self.next_out..).next().or(self.clients.iter().next());
-            let id = *next.expect("there are many").0;
+            let id = *next.expect("the cache is not empty").0;
             self.next_out = id.wrapping_add(1);
-            let Client { mark, results, .. } = self.clients.remove(&id).expect("just seen");
+            let Client { mark, results, .. } =
+                self.clients.remove(&id).expect("the client was just found");
             self.results -= results.len();
             self.put_off(id, mark, results.len());
         }
         while self.results > RESULTS_MAX {
             let most = self.clients.values_mut().max_by_key(|client| client.results.len());
-            self.results -= most.expect("some have results").halve();
+            self.results -= most.expect("some client has results").halve();
         }
     }
 
@@ -251,7 +252,7 @@ mod tests {
     fn results_are_read_again_after_as_many_writes() {
         let (mut recent, max) = (Recent::default(), LEARNT_MAX as u64);
         recent.learn(1, mark(0), results(0..max + 1));
-        assert!(!recent.lacks(1, 0), "nothing is at hand of a client with so many");
+        assert!(!recent.lacks(1, 0), "a client above the load limit is not cached");
         assert!(!recent.may_learn(1, mark(max)));
         assert!(recent.may_learn(1, mark(max + 1)));
         assert!(recent.may_learn(2, mark(0)));
@@ -289,7 +290,7 @@ mod tests {
             let asked = random.random_range(0..at + 100);
             let is_stored = |sequence| all.range((sequence, 0)..(sequence + 1, 0)).next().is_some();
             assert!(!recent.lacks(1, asked) || !is_stored(asked), "{asked} is stored");
-            assert!(recent.lacks(1, at + 50), "{at}: a newer one is known to be new");
+            assert!(recent.lacks(1, at + 50), "{at}: a higher sequence is known to be new");
             if let Some(found) = recent.results(1, asked..asked + 64, 8) {
                 let found: Vec<_> = found.iter().map(|it| (it.sequence, it.birth_ms)).collect();
                 let stored = all.range((asked, 0)..(asked + 64, 0)).take(8).copied();
@@ -297,7 +298,7 @@ mod tests {
             }
         }
         assert!(all.len() > RESULTS_MAX && recent.results(1, 0..64, 8).is_none());
-        assert!(!recent.may_learn(1, mark(count)), "its mark will pass what is not at hand");
-        assert_eq!(recent.results(2, 0..200, 200).unwrap().len(), 100, "others keep theirs");
+        assert!(!recent.may_learn(1, mark(count)), "the watermark will pass the uncached results");
+        assert_eq!(recent.results(2, 0..200, 200).unwrap().len(), 100, "other clients stay cached");
     }
 }

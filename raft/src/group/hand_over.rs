@@ -90,7 +90,7 @@ impl Group {
             if leadership.leads() != Ok(term) {
                 return;
             }
-            tracing::warn!(term, target, "nobody has taken over: stepping down");
+            tracing::warn!(term, target, "leadership transfer timed out: stepping down");
             let last = raft.with_raft_state(|state| state.log_ids.last().copied()).await;
             // Cast the vote that the target would have requested. A late request from it is still
             // granted.

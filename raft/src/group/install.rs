@@ -35,7 +35,7 @@ impl Group {
             match latest.as_ref().filter(is_this) {
                 Some(known) => known.ended.clone(),
                 None if !self.snapshots.receives(transfer) => {
-                    return Answer::SnapshotRefused("this transfer is not known here".to_owned());
+                    return Answer::SnapshotRefused("unknown snapshot transfer".to_owned());
                 }
                 None => {
                     let ended = self.begin_to_install(vote, transfer);

@@ -179,7 +179,8 @@ impl Group {
                     comes.filter(|at| !self.environment.clock.may_vote(at.node))
                 {
                     return Err(ChangeError::Refused(format!(
-                        "the clock of n{node} contradicts those that the cluster goes by: check that NTP runs there"
+                        "the clock of n{node} disagrees with the cluster's clocks: check \
+                         that NTP runs there"
                     )));
                 }
                 ChangeMembers::ReplaceAllVoters(voters)
@@ -229,7 +230,9 @@ impl Group {
             // The entry has been applied locally.
             Ok(Ok(_)) => Ok(self.descriptor().map_or(known, |descriptor| descriptor.epoch)),
             Ok(Err(error)) => Err(refusal(error)),
-            Err(_) => Err(ChangeError::Unknown("it was proposed, and is not applied yet".into())),
+            Err(_) => {
+                Err(ChangeError::Unknown("the change was proposed but is not applied yet".into()))
+            }
         }
     }
 }
@@ -251,16 +254,20 @@ fn is_done(stored: &StoredMembership, change: Change) -> Result<bool, ChangeErro
             let removed = remove.is_none_or(|replica| !is_member(replica));
             match (add, remove) {
                 _ if added && removed => Ok(true),
-                (Some(add), _) if !is_member(add) => refused(format!("replica {add} is no member")),
-                (Some(add), Some(_)) if added => refused(format!("replica {add} votes already")),
+                (Some(add), _) if !is_member(add) => {
+                    refused(format!("replica {add} is not a member"))
+                }
+                (Some(add), Some(_)) if added => {
+                    refused(format!("replica {add} is already a voter"))
+                }
                 (_, Some(remove)) if !votes(remove) => {
-                    refused(format!("replica {remove} does not vote"))
+                    refused(format!("replica {remove} is not a voter"))
                 }
                 _ => Ok(false),
             }
         }
         Change::Remove { replica } if votes(replica) => {
-            refused(format!("replica {replica} votes: it is no read replica"))
+            refused(format!("replica {replica} is a voter, not a read replica"))
         }
         Change::Remove { replica } => Ok(membership.get_node(&replica).is_none()),
         Change::Add { replica, node } => {
@@ -268,13 +275,13 @@ fn is_done(stored: &StoredMembership, change: Change) -> Result<bool, ChangeErro
                 membership.nodes().find(|(id, place)| **id != replica && place.node == node);
             match (membership.get_node(&replica), other) {
                 (Some(place), _) if place.node != node => {
-                    refused(format!("replica {replica} is on n{} already", place.node))
+                    refused(format!("replica {replica} is already on n{}", place.node))
                 }
                 (Some(_), _) if votes(replica) => {
-                    refused(format!("replica {replica} votes already"))
+                    refused(format!("replica {replica} is already a voter"))
                 }
                 (Some(_), _) => Ok(true),
-                (None, Some((id, _))) => refused(format!("replica {id} is on n{node} already")),
+                (None, Some((id, _))) => refused(format!("replica {id} is already on n{node}")),
                 (None, None) => Ok(false),
             }
         }
@@ -291,7 +298,7 @@ fn check_voters(
 ) -> Result<(), ChangeError> {
     let refused = |why: String| Err(ChangeError::Refused(why));
     if !voters.contains(&own.0) {
-        return refused("the leader is to go: it hands over first".to_owned());
+        return refused("cannot remove the leader: transfer leadership first".to_owned());
     }
     if let Some(add) = add {
         let matched = status.members.get(&add).and_then(|member| member.matched);
@@ -308,11 +315,11 @@ fn check_voters(
     };
     if let Some(add) = add.filter(|add| !heard(&add)) {
         // In an idle group a dead replica shows no lag.
-        return refused(format!("replica {add} is not heard: it is not ready to vote"));
+        return refused(format!("replica {add} is unreachable: it is not ready to vote"));
     }
     let (heard, all) = (voters.iter().filter(heard).count(), voters.len());
     if heard * 2 <= all {
-        return refused(format!("of the {all} voters to be only {heard} are heard"));
+        return refused(format!("only {heard} of the {all} new voters are reachable"));
     }
     Ok(())
 }

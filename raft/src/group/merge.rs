@@ -194,7 +194,7 @@ impl Group {
     ) -> Result<u64, ChangeError> {
         let refused = |why: &str| Err(ChangeError::Refused(why.to_owned()));
         let Some(replica) = plan.replicas.get(&self.replica()) else {
-            return refused("the plan names no replica of the neighbour for this one");
+            return refused("the plan has no neighbour replica for this replica");
         };
         let shard = ShardId(plan.other.shard);
         let sealed = self.environment.births.sealed(shard, *replica, plan.merge);
@@ -207,7 +207,7 @@ impl Group {
         if sealed.state.merge.frozen != Some(frozen)
             || sealed.state.descriptor.as_ref() != Some(&plan.other)
         {
-            return refused("the neighbour is not what the plan says");
+            return refused("the neighbour does not match the plan");
         }
         Ok(sealed.state.ceiling.max(sealed.state.clock))
     }
@@ -239,14 +239,15 @@ impl Size {
         let shard = self.shard;
         if !self.is_foreign_free {
             return Err(format!(
-                "shard {shard} still holds keys that earlier splits have left behind: they are dropped first"
+                "shard {shard} still has out-of-range keys left behind by earlier splits: \
+                 they must be dropped first"
             ));
         }
         if self.bytes > MERGE_BYTES_MAX {
             let (mib, most) = (self.bytes >> 20, MERGE_BYTES_MAX >> 20);
             return Err(format!(
-                "shard {shard} takes {mib} MiB, and at most {most} MiB are taken in by a merge: neither shard would serve \
-                 anything while they are copied"
+                "shard {shard} has {mib} MiB, but a merge absorbs at most {most} MiB: both \
+                 shards are unavailable during the copy"
             ));
         }
         if !self.remembered.may_come_along() {
@@ -258,7 +259,8 @@ impl Size {
     fn remembers_too_much(&self) -> String {
         let (shard, Remembered { results, marks, .. }) = (self.shard, self.remembered);
         format!(
-            "shard {shard} remembers {results} requests of {marks} clients, too many for a merge: try again in some minutes"
+            "shard {shard} stores {results} request results of {marks} clients, too many for \
+             a merge: try again in a few minutes"
         )
     }
 }
@@ -289,12 +291,12 @@ mod tests {
         let clients = Remembered { marks: MERGE_MEMORY_MAX.marks + 1, ..MERGE_MEMORY_MAX };
         refused(Size { remembered: clients, ..small() }, "too many for a merge");
         let fat = || Size { bytes: MERGE_BYTES_MAX + 1, ..small() };
-        assert!(fat().may_be_announced(false).is_err(), "as soon as it is known");
+        assert!(fat().may_be_announced(false).is_err(), "refused once the size is known");
         let untidy = Size { is_foreign_free: false, ..fat() };
-        assert_eq!(untidy.may_be_announced(false), Ok(()), "its own keys may be few");
-        assert_eq!(fat().may_be_announced(true), Ok(()), "only what is taken in is copied");
+        assert_eq!(untidy.may_be_announced(false), Ok(()), "most keys may be out of range");
+        assert_eq!(fat().may_be_announced(true), Ok(()), "only the absorbed side is copied");
         let full = Remembered { results: crate::dedup::RESULTS_MAX, ..Remembered::default() };
         let full = Size { remembered: full, ..small() };
-        assert!(full.may_be_announced(true).is_err(), "there is no room for the other's");
+        assert!(full.may_be_announced(true).is_err(), "no space for the neighbour's results");
     }
 }

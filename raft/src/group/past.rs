@@ -55,7 +55,7 @@ impl Group {
             Some(Outcome::Pinned(pinned)) => Ok(pinned),
             // The group is frozen; it will soon be absorbed or thawed.
             Some(Outcome::StaleRoute { .. }) => Err(GroupError::TooStale),
-            other => panic!("apply answers a pin with what became of it, not {other:?}"),
+            other => panic!("unexpected reply to a pin: {other:?}"),
         }
     }
 

@@ -144,11 +144,13 @@ impl Group {
             match tokio::time::timeout(FLUSH_RETRY, built).await {
                 Ok(built) => break built?,
                 Err(_) if self.state.lacks_room() => {
-                    return Err(GroupError::Storage("the disk has no room for a flush".to_owned()));
+                    return Err(GroupError::Storage(
+                        "not enough disk space for a flush".to_owned(),
+                    ));
                 }
                 Err(_) if Instant::now() < until => {}
                 Err(_) => {
-                    let why = format!("a flush has not ended within {FLUSH_MAX:?}");
+                    let why = format!("flush did not complete within {FLUSH_MAX:?}");
                     return Err(GroupError::Storage(why));
                 }
             }
@@ -208,7 +210,7 @@ impl Group {
                 // Every further call would fail immediately, and the loop would spin.
                 Err(GroupError::Stopped) => return,
                 Err(error) => {
-                    tracing::warn!(shard = %self.shard, %error, "the log is not purged of what was taken in");
+                    tracing::warn!(shard = %self.shard, %error, "failed to purge the log after a merge");
                 }
             }
             let mut seen = self.leadership.clone();

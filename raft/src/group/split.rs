@@ -113,7 +113,8 @@ impl Group {
         command: Command,
         deadline: Instant,
     ) -> Result<Reshaped, ChangeError> {
-        let unknown = || ChangeError::Unknown("it was proposed, and is not applied yet".to_owned());
+        let unknown =
+            || ChangeError::Unknown("the change was proposed but is not applied yet".to_owned());
         let proposed = self.proposer.own_above(version, command);
         let replies = match tokio::time::timeout_at(deadline, proposed).await {
             Ok(Ok(replies)) => replies,
@@ -124,7 +125,7 @@ impl Group {
         match replies.0.into_iter().next().map(|reply| reply.outcome) {
             Some(Outcome::Reshaped(Ok(reshaped))) => Ok(reshaped),
             Some(Outcome::Reshaped(Err(refused))) => Err(refusal(refused)),
-            other => panic!("apply answers such a command with what became of it, not {other:?}"),
+            other => panic!("unexpected reply to a reshape command: {other:?}"),
         }
     }
 
@@ -184,11 +185,9 @@ fn refusal(refused: NotReshaped) -> ChangeError {
     let why = match refused {
         NotReshaped::Epoch { epoch } => return ChangeError::EpochPassed { epoch },
         NotReshaped::Members | NotReshaped::Merging => return ChangeError::UnderWay,
-        NotReshaped::Replicas => {
-            "the plan does not name each of the group's replicas, and nothing else"
-        }
-        NotReshaped::Position => "the position is not inside the group's arc, or is its first",
-        NotReshaped::Child => "the child's shard is the group's own, or the meta group's",
+        NotReshaped::Replicas => "the plan does not list exactly the group's replicas",
+        NotReshaped::Position => "the position is outside the group's arc or at its start",
+        NotReshaped::Child => "the child's shard id is that of the parent or the meta group",
     };
     ChangeError::Refused(why.to_owned())
 }

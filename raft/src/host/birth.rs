@@ -42,7 +42,7 @@ const CAMPAIGN_PAUSE_MAX: Duration = Duration::from_millis(200);
 /// After a data directory rollback, the child may have existed here under the same id and
 /// acknowledged entries that it would now lack. The caller that quarantines the parent (`lost`) may
 /// not know of the child yet.
-const PARENT_LOST: &str = "its parent was lost while it was made";
+const PARENT_LOST: &str = "its parent was lost while it was being created";
 
 /// A created child that is not running yet. Holds its locks, so it cannot be created, opened or
 /// destroyed concurrently.
@@ -96,7 +96,10 @@ impl Host {
             // A neighbour that is opening or catching up will freeze soon. If it is absent or
             // damaged, this replica cannot continue and is replaced.
             if self.condition(replica) != Condition::Runs {
-                let why = format!("replica {} of {shard}, to be taken in, is not here", replica.0);
+                let why = format!(
+                    "replica {} of {shard}, to be absorbed, is not on this node",
+                    replica.0
+                );
                 return Err(Error::invalid(why));
             }
             tokio::select! {
@@ -120,12 +123,12 @@ impl Host {
             let start = |held: &Descriptor| held.arc.map(|(start, _)| start);
             let held = running.descriptor();
             if held.as_ref().is_some_and(|held| start(held) != start(descriptor)) {
-                let why = format!("{shard}, which a split is to make, is here with {held:?}");
+                let why = format!("split child {shard} already exists on this node with {held:?}");
                 return Err(Error::invalid(why));
             }
         }
         if self.group(shard).is_some() || self.is_or_was_here(replica)? {
-            tracing::info!(%shard, replica = replica.0, "a split finds its child, or the trace of it");
+            tracing::info!(%shard, replica = replica.0, "split child already exists or was destroyed");
             self.environment.exec.reach(Point::SplitRepeated, of.0).await;
             return Ok(None);
         }

@@ -94,7 +94,7 @@ impl Host {
                 None => {}
             }
             let Some(group) = groups.iter().find(|group| group.replica() == oldest) else {
-                tracing::error!(replica = oldest.0, "a replica that does not run holds the log");
+                tracing::error!(replica = oldest.0, "a stopped replica prevents log cleaning");
                 flushed.insert(oldest, (Instant::now(), pin.oldest_segment, false));
                 continue;
             };
@@ -137,7 +137,7 @@ impl Host {
         let replicas = groups.iter().filter(may_flush).map(|group| group.replica());
         for replica in due(replicas, flushed, Instant::now(), at_once(groups.len())) {
             let group = groups.iter().find(|group| group.replica() == replica);
-            let group = group.expect("it is one of them");
+            let group = group.expect("the replica is in the list");
             flushed.insert(replica, (Instant::now(), 0, true));
             let (keep, waits_for) = (Keep::Last(kept), WaitsFor::All);
             free_log(group, Purge { keep, flushes: true, waits_for }).await;
@@ -182,9 +182,9 @@ fn due(
 }
 
 async fn free_log(group: &Group, purge: Purge) {
-    tracing::debug!(shard = %group.shard(), ?purge, "freeing the log");
+    tracing::debug!(shard = %group.shard(), ?purge, "purging the log");
     if let Err(error) = group.compact(purge).await {
-        tracing::warn!(shard = %group.shard(), %error, "the log was not freed");
+        tracing::warn!(shard = %group.shard(), %error, "failed to purge the log");
     }
 }
 

@@ -56,7 +56,7 @@ impl Host {
             return Ok(());
         }
         let group = self.group(shard);
-        let group = group.ok_or_else(|| Error::invalid(format!("{shard} is not here")))?;
+        let group = group.ok_or_else(|| Error::invalid(format!("{shard} is not on this node")))?;
         let (parent, dir) = (group.state().clone(), store_dir(&self.shards, child.0));
         let engines = self.environment.engines.clone();
         let make = move || {
@@ -108,7 +108,7 @@ impl Host {
     async fn expect_no_more(&self, child: ReplicaId) {
         let _turn = self.turns.take(Key::Replica(child)).await;
         if let Err(error) = self.remove_expected(child).await {
-            tracing::warn!(replica = child.0, %error, "what was made for a split that did not come stays here");
+            tracing::warn!(replica = child.0, %error, "failed to remove an unused prepared child store");
         }
     }
 

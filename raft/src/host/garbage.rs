@@ -78,7 +78,7 @@ impl Host {
         let ranges = match group.garbage().await {
             Ok(ranges) => ranges,
             Err(error) => {
-                tracing::debug!(shard = %group.shard(), %error, "not looked through for garbage");
+                tracing::debug!(shard = %group.shard(), %error, "garbage scan failed");
                 return;
             }
         };
@@ -88,13 +88,13 @@ impl Host {
             let Ok(_turn) = self.reclaiming.clone().try_lock_owned() else { return };
             if let Err(error) = group.rewrite_range(range).await {
                 // The disk may be full or the replica stopping. The next scan finds the rest.
-                tracing::info!(shard = %group.shard(), %error, "garbage stays for now");
+                tracing::info!(shard = %group.shard(), %error, "garbage collection postponed");
                 return;
             }
         }
         if count > 0 {
             let after = group.state_bytes();
-            tracing::info!(shard = %group.shard(), before, after, "garbage was cleared away");
+            tracing::info!(shard = %group.shard(), before, after, "garbage collected");
         }
     }
 }

@@ -103,7 +103,11 @@ mod tests {
             assert_eq!(budget.fill(&log(disk, index), false), fill, "{disk} and {index}");
         }
         assert_eq!(budget.fill(&log(4_000, 0), true), Fill::FarOver);
-        assert_eq!(budget.fill(&log(0, 21), true), Fill::Brimful, "memory is what it is");
+        assert_eq!(
+            budget.fill(&log(0, 21), true),
+            Fill::Brimful,
+            "disk space does not raise the memory limit"
+        );
         assert_eq!(budget.fill(&LogStats { full: true, ..log(201, 0) }, true), Fill::Brimful);
         let full = |segments, waits_for_room| {
             budget.fill(&LogStats { full: true, segments, waits_for_room, ..log(10, 0) }, false)

@@ -34,7 +34,7 @@ impl Host {
         let end = ended.iter().map(|group| async move {
             group.shutdown().await;
             if let Err(error) = group.close().await {
-                tracing::warn!(shard = %group.shard(), %error, "a replica's store stays open");
+                tracing::warn!(shard = %group.shard(), %error, "failed to close a replica's store");
             }
         });
         join_all(end).await;

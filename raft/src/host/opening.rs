@@ -48,7 +48,7 @@ impl Host {
         for name in names {
             let id = u64::from_str_radix(&name, 16).map(ReplicaId);
             let Ok(replica) = id else {
-                tracing::warn!(name, "not a replica's directory: left alone");
+                tracing::warn!(name, "ignoring a directory that is not a replica's");
                 continue;
             };
             if damaged.contains(&replica) || self.is_kept(replica) {
@@ -63,14 +63,14 @@ impl Host {
                 let removed = blocking(&*self.environment.exec, move || engines.destroy(&dir));
                 removed.await.map_err(Error::invalid)??;
             } else if may_have_lost {
-                self.does_not_run(replica, "its state is here, and the log has lost some replicas");
+                self.does_not_run(replica, "its state exists, but the log has lost some replicas");
             } else {
                 self.remove_unknown(replica, self.shards.join(&name)).await?;
             }
         }
         // Mark these first: an opening replica may look one of them up.
         for replica in missing {
-            self.does_not_run(replica, "its log is here, its state is not");
+            self.does_not_run(replica, "its log exists, but its state is missing");
         }
         // Open only after the cleanup, because a parent recreates its child as soon as it runs.
         let opened = whole.into_iter().map(|replica| async move {
@@ -87,7 +87,7 @@ impl Host {
     /// is free.
     fn did_not_open(&self, replica: ReplicaId, error: &Error) {
         if matches!(error, Error::Full { .. }) || !self.has_room(0) {
-            tracing::error!(replica = replica.0, %error, "a replica waits for room on the disk");
+            tracing::error!(replica = replica.0, %error, "replica needs free disk space to open");
             self.without_room.lock().insert(replica);
         } else {
             self.does_not_run(replica, &error.to_string());
@@ -105,7 +105,7 @@ impl Host {
             }
             match self.open(replica).await {
                 Ok(()) => {
-                    tracing::info!(replica = replica.0, "a replica runs, now that there is room")
+                    tracing::info!(replica = replica.0, "replica opened after disk space was freed")
                 }
                 Err(error) => self.did_not_open(replica, &error),
             }
@@ -116,7 +116,7 @@ impl Host {
         if self.is_kept(replica) {
             return;
         }
-        tracing::error!(replica = replica.0, why, "a replica does not run");
+        tracing::error!(replica = replica.0, why, "replica is not running");
         self.failed.lock().push((replica, format!("replica {}: {why}", replica.0)));
     }
 
@@ -129,13 +129,13 @@ impl Host {
         let removed = blocking(&*self.environment.exec, move || {
             let never_took_part = never_took_part(&*engines, &dir);
             if never_took_part {
-                tracing::info!(dir = %dir.display(), "removing a replica whose creation was cut short");
+                tracing::info!(dir = %dir.display(), "removing a replica whose creation was interrupted");
                 engines.destroy(&dir)?;
             }
             Ok::<bool, Error>(never_took_part)
         });
         if !removed.await.map_err(Error::invalid)?? {
-            self.does_not_run(replica, "its state is here, the log has lost it");
+            self.does_not_run(replica, "its state exists, but the log has lost it");
         }
         Ok(())
     }
@@ -154,7 +154,7 @@ impl Host {
         let applied = state.applied().index;
         if purged.is_some_and(|purged| purged > applied) {
             return Err(Error::invalid(format!(
-                "its state stands at {applied}, its log begins behind {purged:?}"
+                "its state is at index {applied}, but its log is purged up to {purged:?}"
             )));
         }
         self.start(replica, live, state, initial, true).await.map(drop)
@@ -205,9 +205,9 @@ pub(super) fn home_bytes(descriptor: &Descriptor) -> Bytes {
 fn read_home(store: &ReplicaState, dir: &Path) -> Result<Descriptor, Error> {
     let damaged = |why: &str| Error::corruption(dir, 0, why.to_owned());
     let bytes = store.meta(HOME)?;
-    let mut bytes = bytes.ok_or_else(|| damaged("the store does not say what it belongs to"))?;
+    let mut bytes = bytes.ok_or_else(|| damaged("the store has no initial descriptor"))?;
     if bytes.try_get_u8() != Ok(1) {
-        return Err(damaged("the record of what the store belongs to has an unknown format"));
+        return Err(damaged("the store's initial descriptor has an unknown format"));
     }
     let mut reader = Reader::new(bytes);
     Descriptor::get(&mut reader).map_err(|error| damaged(&error.to_string()))

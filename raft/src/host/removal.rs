@@ -100,7 +100,7 @@ impl Host {
         if let Some(group) = running {
             let its = group.shard();
             if its != shard {
-                let why = format!("replica {} is one of {its}, not of {shard}", replica.0);
+                let why = format!("replica {} belongs to {its}, not to {shard}", replica.0);
                 return Err(Error::invalid(why));
             }
             self.groups.write().remove(&shard);

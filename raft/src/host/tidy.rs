@@ -73,11 +73,11 @@ impl Host {
                     if !all {
                         tried.insert(named);
                     }
-                    tracing::info!(shard = %group.shard(), all, "keys of other shards are dropped")
+                    tracing::info!(shard = %group.shard(), all, "dropped out-of-range keys")
                 }
                 Err(error) => {
                     failed.insert(group.replica(), Instant::now());
-                    tracing::warn!(shard = %group.shard(), %error, "keys of other shards stay for now");
+                    tracing::warn!(shard = %group.shard(), %error, "failed to drop out-of-range keys");
                 }
             }
         }

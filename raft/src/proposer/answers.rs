@@ -74,7 +74,7 @@ pub(super) fn answer_all(
 }
 
 pub(super) fn refuse(item: Item, error: &GroupError) {
-    assert!(error.outcome() == Outcome::NotApplied, "what was never proposed was not applied");
+    assert!(error.outcome() == Outcome::NotApplied, "an unproposed write must fail as not applied");
     match item {
         Item::Write(waiting) => drop(waiting.answer.send(Err(error.clone()))),
         Item::Own(_, _, answer) => drop(answer.send(Err(error.clone()))),

@@ -391,7 +391,7 @@ impl SharedState {
     /// Writes a batch and makes it visible.
     pub(super) fn commit(&self, prepared: Prepared) -> io::Result<Vec<Replies>> {
         let Prepared { store, group, membership, last, batch, replies, splits, wait } = prepared;
-        assert!(wait.is_none(), "what a batch waits for is there before it is written");
+        assert!(wait.is_none(), "a batch's prerequisite must be met before it is written");
         {
             // Write under the lock, so that a read sees both the batch and its descriptor, or
             // neither.
@@ -466,7 +466,7 @@ fn members(stored: &StoredMembership) -> Membership {
 
 impl Current {
     fn seen(&self) -> Seen {
-        let store = self.store.as_ref().expect("looked at only while a store is there");
+        let store = self.store.as_ref().expect("the store is open");
         Seen {
             clock: self.group.clock,
             ceiling: self.group.ceiling,
@@ -532,7 +532,7 @@ impl Current {
 }
 
 fn no_store() -> io::Error {
-    io::Error::other("the store is being replaced by a snapshot, or was closed for good")
+    io::Error::other("the store is closed or being replaced by a snapshot")
 }
 
 pub(crate) fn applied_bytes(id: &LogId) -> Bytes {

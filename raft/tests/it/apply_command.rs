@@ -272,12 +272,12 @@ fn unknown_version_and_unknown_kinds_are_errors() {
 #[test]
 fn decoded_keys_and_values_share_the_entrys_memory() {
     let entry = sample().encode();
-    let Command::Requests(requests) = Stamped::decode(&entry).expect("own bytes").command else {
-        panic!("requests came back as something else");
+    let Command::Requests(requests) = Stamped::decode(&entry).expect("valid bytes").command else {
+        panic!("requests decoded as another command");
     };
     let span = entry.as_ptr_range();
     let operation = &requests[0].operations[0];
-    let Change::Put { value, .. } = &operation.change else { panic!("the put has changed") };
+    let Change::Put { value, .. } = &operation.change else { panic!("expected a put") };
     assert!(span.contains(&operation.key.as_ptr()) && span.contains(&value.as_ptr()));
 }
 

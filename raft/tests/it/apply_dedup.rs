@@ -53,7 +53,7 @@ fn a_retry_of_a_failed_condition_gets_the_value_that_it_met_then() {
     group.now_ms += 61_000;
     group.write(request(group.id(1, 4), vec![put("k", "newest")]));
     let Outcome::ConditionFailed { results } = group.write(late).outcome else {
-        panic!("the failure is forgotten")
+        panic!("the stored result is lost")
     };
     assert_eq!(results[0].current, Some(Current { version, expires_at: 0, value: None }));
 }
@@ -95,7 +95,7 @@ fn below_the_mark_everything_is_refused_and_the_mark_only_rises() {
         count(&mut group, RequestId { sequence: 6, ..id }).outcome,
         Outcome::RetryWindowPassed
     );
-    assert_eq!(group.store.state().dedup.floor_ms, 0, "no mark raises the floor");
+    assert_eq!(group.store.state().dedup.floor_ms, 0, "the eviction watermark is unchanged");
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn full_of_young_results_it_refuses_new_writes_until_they_have_aged() {
     }
     let late = RequestId { sequence: 11, ..first };
     assert!(matches!(count(&mut group, late).outcome, Outcome::Overloaded { .. }));
-    assert!(count(&mut group, first).duplicate, "a retry needs no room");
+    assert!(count(&mut group, first).duplicate, "a retry needs no capacity");
     group.now_ms += AGE_MS_MIN;
     assert!(matches!(count(&mut group, late).outcome, Outcome::Overloaded { .. }), "60 s: young");
     // One more millisecond.
@@ -167,7 +167,7 @@ fn bytes_are_bounded_like_numbers() {
         sequence += 1;
         let id = group.id(1, sequence);
         match count(&mut group, id).outcome {
-            Outcome::Applied { .. } => assert!(sequence < 30, "no bound is met"),
+            Outcome::Applied { .. } => assert!(sequence < 30, "the limit is never reached"),
             other => break other,
         }
     };
@@ -227,8 +227,8 @@ fn a_mark_that_goes_hands_over_to_the_floor() {
     let other = group.id(2, 1);
     applied_version(&count(&mut group, other));
     let state = group.store.state();
-    assert!(state.dedup.floor_ms >= id.birth_ms, "the mark's births are below the floor");
-    assert!(state.dedup.floor_ms < group.now_ms - AGE_MS_MIN, "young ids are not");
+    assert!(state.dedup.floor_ms >= id.birth_ms, "the eviction watermark covers the client's ids");
+    assert!(state.dedup.floor_ms < group.now_ms - AGE_MS_MIN, "recent ids are not covered");
     assert_eq!(count(&mut group, id).outcome, Outcome::RetryWindowPassed);
 }
 
@@ -266,7 +266,7 @@ fn no_request_drops_or_evicts_more_than_a_bounded_number_and_still_it_catches_up
         count(&mut group, id);
         let left = group.store.count(Kind::Result);
         assert!(left + 64 >= before, "one request dropped {} results", before - left);
-        assert!(sequence < many + 200, "it never catches up: {left} are left");
+        assert!(sequence < many + 200, "cleanup never catches up: {left} are left");
         (before, sequence) = (left, sequence + 1);
     }
 
@@ -282,7 +282,7 @@ fn no_request_drops_or_evicts_more_than_a_bounded_number_and_still_it_catches_up
         count(&mut group, id);
         let left = group.store.count(Kind::Result);
         assert!(left + 64 >= before, "one request evicted {} results", before - left);
-        assert!(sequence < 300, "it never catches up: {left} are left");
+        assert!(sequence < 300, "eviction never catches up: {left} are left");
         (before, sequence) = (left, sequence + 1);
     }
 }

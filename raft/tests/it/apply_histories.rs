@@ -22,9 +22,9 @@ fn check_records(store: &Store, model: &Model, floor_before: u64) -> u64 {
     assert_eq!((state.clock, state.ceiling), (model.clock, model.ceiling));
     for (keyspace, threshold) in &model.thresholds {
         let found = state.history.threshold(*keyspace);
-        assert_eq!(found, *threshold, "the threshold of keyspace {keyspace}");
+        assert_eq!(found, *threshold, "the GC threshold of keyspace {keyspace}");
     }
-    assert!(dedup.floor_ms >= floor_before, "the floor never falls");
+    assert!(dedup.floor_ms >= floor_before, "the eviction watermark never decreases");
 
     // The exactly-once property: an evaluated id never counts as new again.
     for (client, sequence, birth) in model.judged.keys().copied() {
@@ -32,7 +32,7 @@ fn check_records(store: &Store, model: &Model, floor_before: u64) -> u64 {
         let below = mark(&raw, client).is_some_and(|mark| sequence < mark.lowest);
         assert!(
             stored || below || birth <= dedup.floor_ms,
-            "client {client} sequence {sequence} born {birth} was judged and is new again"
+            "client {client} sequence {sequence} created {birth} was evaluated and is new again"
         );
     }
     check_counts(&raw, dedup);
@@ -50,13 +50,13 @@ fn check_counts(raw: &Raw, dedup: &Dedup) {
                 results += 1;
                 let age = &raw[&Key::ResultAge { birth, client, sequence }.encode()[..]];
                 bytes += number(age, 1);
-                assert!(birth >= oldest_ms, "the search for the oldest has passed it");
+                assert!(birth >= oldest_ms, "the eviction cursor skipped a result");
                 assert!(value.len() as u64 <= number(age, 1));
             }
             Key::Mark { client } => {
                 marks += 1;
                 let birth = number(value, 17);
-                assert!(birth >= oldest_ms, "the search for the oldest has passed it");
+                assert!(birth >= oldest_ms, "the eviction cursor skipped a client watermark");
                 assert!(raw.contains_key(
                     &Key::ResultAge { birth, client, sequence: u64::MAX }.encode()[..]
                 ));
@@ -66,7 +66,7 @@ fn check_counts(raw: &Raw, dedup: &Dedup) {
         }
     }
     assert_eq!((dedup.results, dedup.result_bytes, dedup.marks), (results, bytes, marks));
-    assert_eq!(ages, results + marks, "every age is that of a result or mark");
+    assert_eq!(ages, results + marks, "every age entry has its record");
     assert!(results <= BOUNDS.results && marks <= BOUNDS.marks, "the bounds hold");
 }
 
@@ -78,7 +78,7 @@ fn check_reads(store: &Store, model: &Model) {
             let found = store.read(1, key, version);
             let wanted = model
                 .at(key, version)
-                .map(|cell| (cell.version, cell.value.expect("what is found is not deleted")));
+                .map(|cell| (cell.version, cell.value.expect("a live cell has a value")));
             assert_eq!(found, wanted, "key {key:?} at version {version}");
         }
     }
@@ -94,7 +94,7 @@ proptest! {
         let mut floor_ms = 0;
         for entry in Writer::log(&steps) {
             let before = store.raw();
-            let replies = store.apply(std::slice::from_ref(&entry)).expect("a sound entry");
+            let replies = store.apply(std::slice::from_ref(&entry)).expect("a valid entry");
             model.follow(&entry, &replies, &before);
             floor_ms = check_records(&store, &model, floor_ms);
         }
@@ -107,8 +107,8 @@ proptest! {
         let (mut starts, mut runs) = (Store::new(BOUNDS), Store::new(BOUNDS));
         runs.runs_on = true;
         for entry in Writer::log(&steps) {
-            let wanted = starts.apply(std::slice::from_ref(&entry)).expect("a sound entry");
-            let replies = runs.apply(std::slice::from_ref(&entry)).expect("a sound entry");
+            let wanted = starts.apply(std::slice::from_ref(&entry)).expect("a valid entry");
+            let replies = runs.apply(std::slice::from_ref(&entry)).expect("a valid entry");
             prop_assert_eq!(replies, wanted);
         }
         prop_assert_eq!(runs.raw(), starts.raw());
@@ -124,8 +124,8 @@ proptest! {
         let compactions: Vec<_> = compactions.iter().map(|at| at.index(log.len())).collect();
         let (mut keeps, mut compacts) = (Store::new(BOUNDS), Store::new(BOUNDS));
         for (at, entry) in log.iter().enumerate() {
-            let wanted = keeps.apply(std::slice::from_ref(entry)).expect("a sound entry");
-            let replies = compacts.apply(std::slice::from_ref(entry)).expect("a sound entry");
+            let wanted = keeps.apply(std::slice::from_ref(entry)).expect("a valid entry");
+            let replies = compacts.apply(std::slice::from_ref(entry)).expect("a valid entry");
             prop_assert_eq!(replies, wanted);
             if compactions.contains(&at) {
                 compacts.compact();
@@ -147,7 +147,7 @@ proptest! {
         let (snapshot, flushed) = (snapshot.index(log.len()), flushed.index(log.len()));
         let crash = flushed + crash.index(log.len() - flushed);
         let one_by_one = |store: &mut Store, log: &[Entry]| -> Vec<Vec<Reply>> {
-            let apply = |entry| store.apply(std::slice::from_ref(entry)).expect("a sound entry");
+            let apply = |entry| store.apply(std::slice::from_ref(entry)).expect("a valid entry");
             log.iter().map(apply).collect()
         };
         let mut first = Store::new(BOUNDS);
@@ -161,7 +161,7 @@ proptest! {
         let mut rest = &log[..];
         for size in cuts.iter().cycle() {
             let (batch, tail) = rest.split_at(rest.len().min(*size));
-            batched_replies.extend(batched.apply(batch).expect("sound entries"));
+            batched_replies.extend(batched.apply(batch).expect("valid entries"));
             rest = tail;
             if rest.is_empty() {
                 break;
@@ -198,7 +198,7 @@ proptest! {
         let flushed = flushed.index(log.len());
         let crash = flushed + crash.index(log.len() - flushed);
         let apply = |store: &mut Store, entry: &Entry| {
-            store.apply(std::slice::from_ref(entry)).expect("a sound entry")
+            store.apply(std::slice::from_ref(entry)).expect("a valid entry")
         };
         let mut plain = Store::new(BOUNDS);
         let mut model = Model::default();
@@ -252,7 +252,7 @@ fn histories_meet_every_outcome() {
         let steps = prop::collection::vec(steps(), 120).new_tree(&mut runner).expect("no filters");
         let mut store = Store::new(BOUNDS);
         for entry in Writer::log(&steps.current()) {
-            for reply in store.apply(&[entry]).expect("a sound entry") {
+            for reply in store.apply(&[entry]).expect("a valid entry") {
                 let name = match (&reply.outcome, reply.duplicate) {
                     (_, true) => "duplicate",
                     (Outcome::Applied { .. }, _) => "applied",
@@ -270,7 +270,7 @@ fn histories_meet_every_outcome() {
                     (Outcome::Pinned(Pinned::Gone { .. }), _) => "pinned too late",
                     (Outcome::Pinned(Pinned::OutOfRange), _) => "pinned out of range",
                     (Outcome::Pinned(Pinned::Full), _) => "pinned beyond the bound",
-                    (Outcome::Reshaped(_), _) => unreachable!("the writer splits nothing"),
+                    (Outcome::Reshaped(_), _) => unreachable!("the generator creates no splits"),
                 };
                 *met.entry(name).or_default() += 1;
             }
@@ -280,5 +280,5 @@ fn histories_meet_every_outcome() {
     // All but "pinned beyond the bound", which `apply_past` covers.
     assert_eq!(met.len(), 15, "{met:?}");
     assert!(met.values().all(|count| *count >= 10), "{met:?}");
-    assert!(evicted >= 50, "the floor rose in {evicted} of 100 histories");
+    assert!(evicted >= 50, "results were evicted in {evicted} of 100 histories");
 }

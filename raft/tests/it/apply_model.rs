@@ -74,7 +74,7 @@ impl Model {
             assert!(replies.is_empty());
             return;
         };
-        let stamped = Stamped::decode(bytes).expect("the writer's own bytes");
+        let stamped = Stamped::decode(bytes).expect("valid bytes");
         match stamped.command {
             Command::Requests(requests) => {
                 assert_eq!(replies.len(), requests.len(), "one reply per request");
@@ -112,7 +112,7 @@ impl Model {
                 };
                 assert_eq!(*reply, wanted, "{pin:?}");
             }
-            _ => unreachable!("the writer reshapes nothing: `apply_reshape` does"),
+            _ => unreachable!("reshapes are tested in `apply_reshape`"),
         }
         self.ceiling = self.ceiling.max(stamped.ceiling).max(self.clock);
         self.end_entry();
@@ -143,7 +143,7 @@ impl Model {
         }
         self.pins.push((pin.keyspace, pin.version, pin.until_ms));
         let same = self.pins.iter().filter(|held| (held.0, held.1) == (pin.keyspace, pin.version));
-        Pinned::Held { until_ms: same.map(|held| held.2).max().expect("this one") }
+        Pinned::Held { until_ms: same.map(|held| held.2).max().expect("just added") }
     }
 
     fn follow_request(
@@ -180,22 +180,22 @@ impl Model {
         match &reply.outcome {
             Outcome::RetryWindowPassed => assert!(
                 id.sequence < lowest || !young,
-                "a young id above its mark is never past its window: {request:?}"
+                "a recent id above its client watermark has not expired: {request:?}"
             ),
             _ if reply.duplicate => {
-                let judged = judged.expect("a duplicate of what never was");
+                let judged = judged.expect("a duplicate has an original");
                 assert_eq!(
                     nameless(reply),
                     self.reply(&judged, request, true),
-                    "not the first answer"
+                    "differs from the first reply"
                 );
             }
             _ => {
-                assert!(judged.is_none(), "judged a second time: {request:?} {reply:?}");
+                assert!(judged.is_none(), "evaluated twice: {request:?} {reply:?}");
                 let beyond = id.birth_ms > now_ms + 500;
                 assert_eq!(reply.outcome == Outcome::BirthBeyondClock, beyond, "{request:?}");
                 if let Outcome::Overloaded { .. } = reply.outcome {
-                    assert!(self.may_be_full(now_ms), "overloaded with room left");
+                    assert!(self.may_be_full(now_ms), "overloaded below the limits");
                 } else if !beyond {
                     let judged = self.judge(stamp, at, request);
                     assert_eq!(nameless(reply), self.reply(&judged, request, false));
@@ -296,7 +296,7 @@ impl Model {
                 }
                 Change::Put { value, ttl_ms } => (Some(value.clone()), *ttl_ms),
                 Change::Delete => (None, 0),
-                Change::DeleteRange(_) => unreachable!("alone in its request"),
+                Change::DeleteRange(_) => unreachable!("a delete-range is handled above"),
                 Change::Increment { by } => {
                     let live = cells.last().filter(|cell| {
                         cell.expires_ms.is_none_or(|expires_ms| version >> 16 < expires_ms)
@@ -372,7 +372,7 @@ fn check_mark(before: &Raw, request: &Request, reply: &Reply, now_ms: u64) {
     let below = request.id.sequence < mark.lowest && mark.newest_ms + 60_000 >= now_ms;
     assert!(
         !below || reply.outcome == Outcome::RetryWindowPassed,
-        "let in below its client's mark: {request:?}"
+        "accepted below its client watermark: {request:?}"
     );
 }
 

@@ -174,7 +174,7 @@ fn keyspaces_are_bounded() {
     let last = KEYSPACES_MAX as u32;
     assert_eq!((history.revision(last - 1), history.revision(last)), (1, 0));
     group.entry(Command::Settings(vec![Settings { revision: 2, ..settings(0) }]));
-    assert_eq!(group.store.state().history.revision(0), 2, "one that is there still changes");
+    assert_eq!(group.store.state().history.revision(0), 2, "a known keyspace can still change");
 }
 
 /// With a short retention, the value that failed a condition is dropped before the result. A retry
@@ -187,8 +187,8 @@ fn retry_is_told_no_value_from_beyond_the_history() {
     let id = group.id(1, 2);
     let failing = request(id, vec![when(Condition::IfAbsent, put("k", "second"))]);
     let current = |reply: &Reply| match &reply.outcome {
-        Outcome::ConditionFailed { results } => results[0].current.clone().expect("it is there"),
-        other => panic!("the condition fails: {other:?}"),
+        Outcome::ConditionFailed { results } => results[0].current.clone().expect("the key exists"),
+        other => panic!("expected a failed condition: {other:?}"),
     };
     let first = current(&group.write(failing.clone()));
     assert_eq!(first.value.as_deref(), Some(b"first".as_slice()));

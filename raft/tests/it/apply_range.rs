@@ -147,7 +147,7 @@ fn step_under_a_fence_that_the_clock_has_not_passed_does_nothing() {
     assert_eq!(
         (deleted(&reply), reply.duplicate),
         ((1, &b""[..]), false),
-        "the id counted for nothing"
+        "no result was stored for the id"
     );
 }
 
@@ -254,7 +254,7 @@ fn dead_versions_decide_nothing() {
         (before - group.store.raw().len().min(before), reply)
     };
     let ((kept, first), (gone, second)) = (run(false), run(true));
-    assert!(kept == 0 && gone > 300, "one of them has compacted: {kept}, {gone}");
+    assert!(kept == 0 && gone > 300, "only one replica has compacted: {kept}, {gone}");
     assert_eq!(first, second);
     assert_eq!(deleted(&first), (3, &b"k092\0"[..]));
     let bytes = |reply: &Reply| match &reply.outcome {

@@ -56,7 +56,7 @@ fn split(
     let entry = Stamped { stamp, ceiling: stamp + 5, command: Command::Split(plan) }.encode();
     let at = Position { term: group.term, index: group.index + 1 };
     let applied = apply(&mut overlay, &mut state, at, &entry, None);
-    let Applied { replies, child, .. } = applied.expect("a sound entry");
+    let Applied { replies, child, .. } = applied.expect("a valid entry");
     let [reply] = &replies[..] else { panic!("one reply to a split") };
     let Outcome::Reshaped(reshaped) = reply.outcome.clone() else { panic!("{reply:?}") };
     (state, reshaped, child.map(|child| *child))
@@ -70,8 +70,8 @@ fn a_split_happens_only_on_what_it_was_planned_on() {
         let (after, reshaped, child) = split(&group, members, plan);
         assert!(child.is_none());
         assert_eq!((&after.descriptor, after.clock), (&before.descriptor, before.clock));
-        assert_eq!(after.arc_filter().is_none(), before.arc_filter().is_none(), "nothing learnt");
-        reshaped.expect_err("it does not fit")
+        assert_eq!(after.arc_filter().is_none(), before.arc_filter().is_none(), "no rules stored");
+        reshaped.expect_err("an invalid plan")
     };
     let with = |change: &dyn Fn(&mut SplitShard)| {
         let mut plan = plan();
@@ -109,7 +109,7 @@ fn a_position_outside_the_arc_splits_nothing() {
     let mut meta = Group::fresh(Bounds::DEFAULT);
     meta.entry(Command::Describe(Descriptor { shard: 0, arc: None, epoch: 1 }));
     let (_, reshaped, _) = split(&meta, members(), plan());
-    assert_eq!(reshaped, Err(NotReshaped::Position), "the cluster's records stay together");
+    assert_eq!(reshaped, Err(NotReshaped::Position), "the meta group never splits");
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn the_child_begins_with_all_that_the_parent_had() {
     group.now_ms += 100_000;
     let before = group.store.state();
     let (parent, reshaped, child) = split(&group, members(), plan());
-    let reshaped = reshaped.expect("as it was planned");
+    let reshaped = reshaped.expect("a valid plan");
     let child = child.expect("a child").state;
     assert!(reshaped.version > before.clock.max(written));
     for half in [&parent, &child] {
@@ -149,7 +149,7 @@ fn every_position_is_of_one_half() {
     };
     assert_eq!([0, AT - 1].map(owns), [[true, false]; 2]);
     assert_eq!([AT, u64::MAX].map(owns), [[false, true]; 2]);
-    let filters = [0, 1].map(|half: usize| halves[half].arc_filter().expect("they know the rules"));
+    let filters = [0, 1].map(|half: usize| halves[half].arc_filter().expect("rules are known"));
     for n in 0..100 {
         let key = format!("k{n}");
         let position = rules().position(KEYSPACE, key.as_bytes()).expect("known");
@@ -180,7 +180,7 @@ fn results_that_came_along_are_told_with_a_place_in_the_childs_log() {
         let command = Command::Requests(vec![request]);
         let entry = Stamped { stamp, ceiling: stamp, command }.encode();
         let at = Position { term: 1, index };
-        let applied = apply(&mut overlay, &mut child, at, &entry, None).expect("a sound entry");
+        let applied = apply(&mut overlay, &mut child, at, &entry, None).expect("a valid entry");
         applied.replies.into_iter().next().expect("one reply")
     };
     let again = write(old, 2);
@@ -190,7 +190,7 @@ fn results_that_came_along_are_told_with_a_place_in_the_childs_log() {
     assert_eq!((other.duplicate, other.index), (false, 3));
     let again = write(new, 4);
     let exact = (again.duplicate, again.index, again.or_earlier);
-    assert_eq!(exact, (true, 3, false), "its own are where they are");
+    assert_eq!(exact, (true, 3, false), "the child's own results have exact positions");
 }
 
 const PLANNED: Planned = Planned { epoch: 1, membership: Position { term: 0, index: 0 } };
@@ -217,17 +217,17 @@ fn absorb(left: &mut Group, right: &Group, plan: &AbsorbShard) -> (GroupState, O
     let (stamp, at) = (left.now_ms << 16, Position { term: left.term, index: left.index + 1 });
     let command = Command::Absorb(plan.clone());
     let entry = Stamped { stamp, ceiling: stamp, command }.encode();
-    let first = apply(&mut overlay, &mut state, at, &entry, None).expect("a sound entry");
+    let first = apply(&mut overlay, &mut state, at, &entry, None).expect("a valid entry");
     if let [refused] = &first.replies[..] {
         return (state, refused.outcome.clone());
     }
-    assert_eq!(first.wants.as_deref(), Some(plan), "the keys first");
+    assert_eq!(first.wants.as_deref(), Some(plan), "apply first requests the keys");
     assert_eq!(state, left.store.state(), "nothing was done yet");
     let (theirs, mut below) = (right.store.state(), right.store.overlay());
     let reader = below.reader().expect("a healthy disk");
     let neighbour = Neighbour { state: &theirs, view: reader.view() };
     let done = apply(&mut overlay, &mut state, at, &entry, Some(&neighbour));
-    let outcome = done.expect("a sound entry").replies.remove(0).outcome;
+    let outcome = done.expect("a valid entry").replies.remove(0).outcome;
     left.store.write(&mut state, overlay);
     left.index += 1;
     (state, outcome)
@@ -297,11 +297,11 @@ fn who_takes_a_neighbour_in_is_what_both_were() {
     assert_eq!((again.duplicate, &again.outcome), (true, &theirs.outcome));
     assert_eq!((again.index, again.or_earlier), (reshaped.place, true));
     let answered = left.write(request(left.id(1, 5), vec![put("l", "w")]));
-    assert_eq!(answered.outcome, Outcome::RetryWindowPassed, "below the mark of the right one");
+    assert_eq!(answered.outcome, Outcome::RetryWindowPassed, "below the right group's watermark");
     left.now_ms += 60_000;
     left.entry(Command::Settings(Vec::new()));
     let held = left.store.state().history.threshold(KEYSPACE);
-    assert_eq!(held, high << 16, "the pin of both holds, that of one alone is gone");
+    assert_eq!(held, high << 16, "only the pin that both groups had survives");
 }
 
 #[test]
@@ -315,7 +315,7 @@ fn only_a_neighbour_on_the_right_is_taken_in_for_the_merge_that_was_announced() 
         let Outcome::Reshaped(Err(refused)) = outcome else { panic!("{outcome:?}") };
         refused
     };
-    assert_eq!(refused(&mut left, &plan), NotReshaped::Merging, "it was not announced");
+    assert_eq!(refused(&mut left, &plan), NotReshaped::Merging, "not announced");
     announce(&mut left, true);
     let with = |change: &dyn Fn(&mut AbsorbShard)| {
         let mut plan = plan.clone();
@@ -346,7 +346,7 @@ fn a_merge_is_announced_only_with_exactly_the_members() {
         let stamp = left.now_ms << 16;
         let entry = Stamped { stamp, ceiling: stamp, command: Command::Announce(plan) }.encode();
         let at = Position { term: left.term, index: left.index + 1 };
-        let done = apply(&mut overlay, &mut state, at, &entry, None).expect("a sound entry");
+        let done = apply(&mut overlay, &mut state, at, &entry, None).expect("a valid entry");
         let Outcome::Reshaped(reshaped) = done.replies[0].outcome.clone() else {
             panic!("{:?}", done.replies)
         };
@@ -474,6 +474,6 @@ fn what_both_remember_is_cut_to_the_bounds_when_they_become_one() {
         let refused = matches!(reply.outcome, Outcome::Overloaded { .. });
         assert_eq!(refused, left_over >= bounds.results, "{reply:?}");
         let retry = request(left.id(1_049, 1), vec![put("k", "v")]);
-        assert!(left.write(retry).duplicate, "a young one is known for its time");
+        assert!(left.write(retry).duplicate, "a recent result is retained");
     }
 }

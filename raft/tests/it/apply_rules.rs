@@ -80,8 +80,8 @@ fn versions_rise_with_the_log_whatever_the_stamps_say() {
         versions.extend(replies.iter().map(applied_version));
     }
     assert!(versions.is_sorted_by(|a, b| a < b), "{versions:?}");
-    assert_eq!(versions[0], (group.now_ms + 394) << 16, "a stamp above the clock is the version");
-    assert_eq!(versions[4], versions[3] + 1, "a stamp below the clock gives the next version");
+    assert_eq!(versions[0], (group.now_ms + 394) << 16, "a higher timestamp becomes the version");
+    assert_eq!(versions[4], versions[3] + 1, "a lower timestamp gives the next version");
     let state = group.store.state();
     assert_eq!(state.clock, versions[9]);
     assert!(state.ceiling >= state.clock);
@@ -114,7 +114,7 @@ fn no_version_that_is_used_lies_above_the_ceiling() {
     let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
     let describe = Stamped { stamp, ceiling: 0, command: Command::Describe(descriptor) };
     let log = [describe, entry].map(|entry| (1, 1, Logged::Command(entry.encode())));
-    group.store.apply(&log).expect("sound entries");
+    group.store.apply(&log).expect("valid entries");
     let state = group.store.state();
     assert_eq!((state.clock, state.ceiling), (stamp + 1, stamp + 1));
 }
@@ -268,11 +268,11 @@ fn values_in_failed_conditions_stop_where_the_reply_is_full() {
     let absent = |key| when(Condition::IfAbsent, operation(key, Change::Check));
     let write = request(group.id(1, 2), vec![absent("a"), absent("b"), absent("c")]);
     let reply = group.write(write);
-    let Outcome::ConditionFailed { results } = reply.outcome else { panic!("no failure") };
+    let Outcome::ConditionFailed { results } = reply.outcome else { panic!("expected a failure") };
     let told = |at: usize| results[at].current.as_ref().and_then(|current| current.value.as_ref());
     assert!(told(0).is_some() && told(1).is_some(), "two halves fit exactly");
     assert_eq!(told(2), None);
-    assert!(results[2].current.is_some(), "the version is told all the same");
+    assert!(results[2].current.is_some(), "the version is still returned");
 }
 
 #[test]

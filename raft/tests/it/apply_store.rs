@@ -60,7 +60,7 @@ impl Store {
     pub(crate) fn hash(&self) -> u64 {
         let mut overlay = self.overlay();
         let reader = overlay.reader().expect("a healthy disk");
-        state_hash(&reader, &self.state(), None).expect("own records")
+        state_hash(&reader, &self.state(), None).expect("valid records")
     }
 
     /// Flushes, then compacts with the GC thresholds of these keyspaces.
@@ -118,14 +118,14 @@ impl Store {
     }
 
     pub(crate) fn state(&self) -> GroupState {
-        let mut state = GroupState::load(&mut self.overlay()).expect("own records");
+        let mut state = GroupState::load(&mut self.overlay()).expect("valid records");
         state.dedup.set_bounds(self.bounds);
         state
     }
 
     /// Reads a key at a version.
     pub(crate) fn read(&self, keyspace: u32, key: &[u8], version: u64) -> Option<(u64, Bytes)> {
-        let found = self.overlay().get_at(keyspace, key, version).expect("own records")?;
+        let found = self.overlay().get_at(keyspace, key, version).expect("valid records")?;
         (!found.is_absent_at(version)).then_some((found.version, found.value))
     }
 

@@ -39,7 +39,7 @@ impl Group {
         self.index += 1;
         let entry = Stamped { stamp, ceiling: stamp + (250 << 16), command }.encode();
         let log = [(self.term, self.index, Logged::Command(entry))];
-        self.store.apply(&log).expect("a sound entry")
+        self.store.apply(&log).expect("a valid entry")
     }
 
     pub(crate) fn write(&mut self, request: Request) -> Reply {

@@ -1,6 +1,6 @@
 //! Tests that a leader assigns timestamps only when it knows the clocks of a majority.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
 
 use std::time::Duration;
 
@@ -27,14 +27,14 @@ async fn behind_a_restart_of_all_the_first_leader_stamps_nothing_before_it_knows
     let until = Instant::now() + Duration::from_secs(20);
     // Until then the leader refuses writes anyway.
     while group.status().applied.map(|at| at.term) != Some(group.status().term) {
-        assert!(Instant::now() < until, "its first entry is not applied");
+        assert!(Instant::now() < until, "the leader's first entry is not applied");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let before = group.clock();
     let request = cluster.request("k", "too early");
-    let refused = group.write(request, until).await.expect_err("nobody's clock is known");
+    let refused = group.write(request, until).await.expect_err("no peer clock is known");
     assert_eq!(refused, GroupError::NotLeader { leader: None });
-    group.fix_version(None).await.expect_err("nor is a version fixed");
+    group.fix_version(None).await.expect_err("no version can be fixed");
     assert_eq!(group.clock(), before);
     // One peer's clock is enough.
     cluster.wires.unheard.lock().retain(|id| id.0 == 1 + led.0 % 3);
@@ -50,7 +50,7 @@ async fn a_leader_that_hears_no_other_clock_any_more_stamps_nothing() {
     cluster.wires.unheard.lock().extend((1..=3).map(NodeId));
     let request = cluster.request("k", "alone");
     let until = Instant::now() + Duration::from_secs(20);
-    let refused = group.write(request, until).await.expect_err("nobody's clock is known");
+    let refused = group.write(request, until).await.expect_err("no peer clock is known");
     assert_eq!(refused, GroupError::NotLeader { leader: None });
     cluster.wires.unheard.lock().clear();
     cluster.put("k", "after").await;

@@ -2,7 +2,7 @@
 //! snapshots. Covers the integration of openraft, the log and apply; the server tests the real
 //! network.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -309,7 +309,7 @@ impl Cluster {
 
     /// Stops a node and discards its unsynced writes.
     pub(crate) async fn stop(&mut self, id: NodeId) {
-        let node = self.nodes.remove(&id).expect("it runs");
+        let node = self.nodes.remove(&id).expect("the node is running");
         node.stop(id, &self.wires).await;
         let after = self.disks[&id].crash(Loss::All);
         self.disks.insert(id, after);
@@ -413,7 +413,7 @@ impl Cluster {
     pub(crate) async fn follower(&self) -> (NodeId, Arc<Group>) {
         let until = Instant::now() + Duration::from_secs(20);
         loop {
-            assert!(Instant::now() < until, "nobody follows");
+            assert!(Instant::now() < until, "no follower knows the leader");
             let (led, _) = self.leader().expect("a leader");
             let groups = self.nodes.iter().filter_map(|(id, n)| Some((*id, n.host.group(SHARD)?)));
             let follows = |(id, group): &(NodeId, Arc<Group>)| {
@@ -429,7 +429,7 @@ impl Cluster {
     pub(crate) async fn another_leads(&self, than: NodeId) {
         let until = Instant::now() + Duration::from_secs(20);
         loop {
-            assert!(Instant::now() < until, "nobody else was elected");
+            assert!(Instant::now() < until, "no other node was elected");
             let others = self.nodes.iter().filter(|(node, _)| **node != than);
             let mut groups = others.filter_map(|(_, node)| node.host.group(SHARD));
             if groups.any(|group| group.status().state == Standing::Leader) {
@@ -505,7 +505,7 @@ async fn a_leader_that_is_cut_off_gives_up_what_it_has_under_way() {
     assert!(written.is_err() && began.elapsed() < patience, "{written:?}");
     assert!(old.leads_in_vain());
     let again = old.write(request, Instant::now() + patience).await;
-    assert_eq!(again.err(), Some(GroupError::NotLeader { leader: None }), "nothing piles up");
+    assert_eq!(again.err(), Some(GroupError::NotLeader { leader: None }), "writes do not queue");
     cluster.wires.cut.lock().clear();
     cluster.put("k0", "newer").await;
     assert_eq!(cluster.get("k0").await.as_deref(), Some(&b"newer"[..]));
@@ -538,7 +538,7 @@ async fn a_leader_whose_disk_stalls_serves_nothing_and_gives_its_leadership_up()
     assert_eq!(cluster.get("k0").await.as_deref(), Some(&b"new"[..]));
     let until = Instant::now() + Duration::from_secs(20);
     while !cluster.nodes[&id].host.healthy() || old.status().applied != old.status().committed {
-        assert!(Instant::now() < until, "it does not recover: {:?}", old.status());
+        assert!(Instant::now() < until, "the node does not recover: {:?}", old.status());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -552,7 +552,7 @@ async fn a_leader_whose_clock_strays_hands_over_to_one_whose_clock_is_right() {
     cluster.wires.astray.lock().extend([id, follower]);
     cluster.another_leads(id).await;
     let (now, _) = cluster.leader().expect("a leader");
-    assert!(now != follower, "its clock strays as well");
+    assert!(now != follower, "that node's clock is wrong too");
     cluster.put("k0", "new").await;
     // With no correct clock left, the leader stays and serves reads.
     cluster.wires.astray.lock().insert(now);
@@ -580,7 +580,7 @@ async fn a_follower_behind_the_purged_log_takes_a_snapshot() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     cluster.restart(id, 2).await;
-    let follower = cluster.nodes[&id].host.group(SHARD).expect("it is there");
+    let follower = cluster.nodes[&id].host.group(SHARD).expect("the replica exists");
     let target = group.status().applied.expect("applied").index;
     let until = Instant::now() + Duration::from_secs(30);
     while follower.status().applied.is_none_or(|applied| applied.index < target) {

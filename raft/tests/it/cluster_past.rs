@@ -1,7 +1,7 @@
 //! Tests that retention settings and pins survive failover, a full restart and a snapshot.
 //! `apply_past` tests their meaning.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ impl Cluster {
             group.settings_revision(KEYSPACE) == revision && group.threshold(KEYSPACE) == threshold
         };
         for (id, node) in &self.nodes {
-            let group = node.host.group(SHARD).expect("it is there");
+            let group = node.host.group(SHARD).expect("the replica exists");
             while !has(&group) {
                 assert!(Instant::now() < until, "node {id} lacks the settings or the pin");
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -74,7 +74,7 @@ async fn settings_and_pins_survive_failover_restart_and_snapshot() {
     // The pin keeps the version beyond the six-second retention.
     let until = Instant::now() + Duration::from_secs(30);
     while WallClock.now_ms() < now_ms + 6_500 {
-        assert!(Instant::now() < until, "the clock stands still");
+        assert!(Instant::now() < until, "the clock does not advance");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     cluster.put("k", "w").await;
@@ -97,7 +97,7 @@ async fn settings_and_pins_survive_failover_restart_and_snapshot() {
         let (_, group) = cluster.leader()?;
         group.status().applied.map(|at| at.index)
     };
-    let before = applied(&cluster).expect("it has applied a few");
+    let before = applied(&cluster).expect("entries were applied");
     while cluster
         .leader()
         .is_none_or(|(_, group)| group.status().purged.is_none_or(|purged| purged.index <= before))

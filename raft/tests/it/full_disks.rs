@@ -1,7 +1,7 @@
 //! Tests replicas with full disks and slow followers: the others continue, and recovery is
 //! automatic. `storage` tests the log itself on a full disk.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -35,7 +35,7 @@ async fn until(what: &str, within: Duration, holds: impl Fn() -> bool) {
 }
 
 fn applied(cluster: &Cluster, node: NodeId) -> u64 {
-    let group = cluster.nodes[&node].host.group(SHARD).expect("it is there");
+    let group = cluster.nodes[&node].host.group(SHARD).expect("the replica exists");
     group.status().applied.map_or(0, |position| position.index)
 }
 
@@ -49,17 +49,17 @@ async fn a_follower_without_room_holds_nobody_up_and_comes_back_by_itself() {
     // Several times the space left in its segments.
     let began = Instant::now();
     write(&mut cluster, 20..420, 50_000).await;
-    assert!(began.elapsed() < Duration::from_secs(20), "the others go on as before");
+    assert!(began.elapsed() < Duration::from_secs(20), "the majority is not slowed");
     let (leader, _) = cluster.leader().expect("a leader");
     assert_ne!(leader, full);
-    assert!(applied(&cluster, full) < applied(&cluster, leader), "it lacks some");
+    assert!(applied(&cluster, full) < applied(&cluster, leader), "the follower lags");
     let host = cluster.nodes[&full].host.clone();
     assert!(host.log_stats().full);
     assert_eq!(host.failed(), [] as [String; 0]);
     // With free space again, the follower completes the majority while another node is down.
     disk.set_capacity(1 << 40);
     let all = applied(&cluster, leader);
-    until("it has caught up", Duration::from_secs(20), || applied(&cluster, full) >= all).await;
+    until("the node catches up", Duration::from_secs(20), || applied(&cluster, full) >= all).await;
     let third = cluster.nodes.keys().find(|id| **id != full && **id != leader);
     let third = *third.expect("three nodes");
     cluster.stop(third).await;
@@ -90,7 +90,7 @@ async fn a_leader_without_room_leaves_it_to_others_to_write() {
     disk.set_capacity(disk.used_bytes());
     let began = Instant::now();
     write(&mut cluster, 20..220, 50_000).await;
-    assert!(began.elapsed() < Duration::from_secs(20), "the others go on as before");
+    assert!(began.elapsed() < Duration::from_secs(20), "the majority is not slowed");
     assert_ne!(cluster.leader().expect("a leader").0, full);
     let host = cluster.nodes[&full].host.clone();
     assert!(host.log_stats().full);
@@ -113,7 +113,7 @@ async fn a_write_that_found_no_room_in_time_was_not_applied() {
             return;
         }
     }
-    panic!("a full disk takes no writes");
+    panic!("a full disk accepted all writes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -131,7 +131,8 @@ async fn a_slow_follower_does_not_keep_the_log_of_its_leader() {
     other.allocate(1 << 30).expect("a healthy disk");
     disk.set_capacity(disk.used_bytes() + (256 << 20));
     // At 1 MiB per second, the follower would need these entries for a minute.
-    let (group, end) = (host.group(SHARD).expect("it is there"), Instant::now() + PURGED_MAX);
+    let (group, end) =
+        (host.group(SHARD).expect("the replica exists"), Instant::now() + PURGED_MAX);
     while host.log_stats().bytes_on_disk > 2 * LOG_BYTES {
         let (log, status, lags) = (host.log_stats(), group.status(), group.lags());
         assert!(Instant::now() < end, "the log is not purged: {log:?}, {status:?}, {lags:?}");
@@ -139,7 +140,7 @@ async fn a_slow_follower_does_not_keep_the_log_of_its_leader() {
     }
     disk.set_capacity(1 << 40);
     let all = applied(&cluster, leader);
-    until("a snapshot brings it up to date", Duration::from_secs(30), || {
+    until("the follower catches up by snapshot", Duration::from_secs(30), || {
         applied(&cluster, slow) >= all
     })
     .await;

@@ -1,7 +1,7 @@
 //! Tests a split and a merge while one node's disk is full. Catches a replica that stops, misses
 //! data, or fills its memory instead.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ async fn a_split_waits_for_room() {
     ring.split().await;
     let child = child_of(ring.cluster.nodes[&node].host.group(SHARD).expect("here").replica().0);
     let begun = PathBuf::from(format!("/shards/{child:016x}.making"));
-    until("the child is begun", || is_full(&disk) && disk.exists(&begun)).await;
+    until("the child is being created", || is_full(&disk) && disk.exists(&begun)).await;
     ring.fill(20..30).await;
     assert_eq!(ring.cluster.nodes[&node].host.failed(), Vec::<String>::new());
     disk.set_capacity(1 << 40);
@@ -62,8 +62,8 @@ async fn a_merge_takes_in_what_there_is_room_for() {
         group.and_then(|group| group.descriptor()).and_then(|descriptor| descriptor.arc)
     };
     let room = async {
-        until("its disk is full", || is_full(&disk)).await;
-        until("the others have taken it in", || arc_of(ring.leader(SHARD)) == Some((0, 0))).await;
+        until("the disk is full", || is_full(&disk)).await;
+        until("the others have merged", || arc_of(ring.leader(SHARD)) == Some((0, 0))).await;
         tokio::time::sleep(Duration::from_millis(200)).await;
         assert_eq!(arc_of(host.group(SHARD)), Some((0, AT)));
         assert_eq!(host.failed(), Vec::<String>::new());

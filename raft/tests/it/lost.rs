@@ -1,7 +1,7 @@
 //! Tests replicas of a rolled-back data directory. Catches one that keeps running or is recreated
 //! under its id, and an overlooked child of a split in progress.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,11 +31,11 @@ async fn a_lost_replica_ends_and_is_not_made_anew_under_its_id() {
     let (node, replica) = follower(&ring).await;
     let host = &ring.cluster.nodes[&node].host;
     let initial = host.group(SHARD).and_then(|group| group.descriptor()).expect("described");
-    host.lose(&[replica, ReplicaId(999)], "it went back").await;
+    host.lose(&[replica, ReplicaId(999)], "rolled back").await;
     assert!(host.group(SHARD).is_none());
     assert_eq!(host.condition(replica), Condition::Damaged);
-    assert_eq!(host.condition(ReplicaId(999)), Condition::Absent, "it never was here");
-    host.create(replica, initial).await.err().expect("it has forgotten what it promised");
+    assert_eq!(host.condition(ReplicaId(999)), Condition::Absent, "an unknown replica");
+    host.create(replica, initial).await.err().expect("the replica has lost its vote and log");
     ring.fill(10..20).await;
     ring.check(0..20).await;
 }
@@ -50,11 +50,10 @@ async fn a_child_that_a_split_is_just_making_has_a_store() {
     let (failpoint, reached) = stop_at(Point::SplitMade);
     ring.cluster.nodes[&node].exec.set_failpoint(failpoint);
     ring.split().await;
-    until("its child is being made", || reached.load(Ordering::SeqCst)).await;
+    until("the child is being created", || reached.load(Ordering::SeqCst)).await;
     assert!(host.stores().await.contains(&ReplicaId(child_of(parent.0))));
     // The parent stops even while it is blocked.
-    let _ =
-        tokio::time::timeout(Duration::from_secs(1), host.lose(&[parent], "it went back")).await;
+    let _ = tokio::time::timeout(Duration::from_secs(1), host.lose(&[parent], "rolled back")).await;
     assert!(host.group(SHARD).is_none());
 }
 
@@ -83,11 +82,11 @@ async fn a_child_whose_parent_is_lost_while_it_is_made_never_runs() {
             true
         }));
         ring.split().await;
-        until("its child is being made", || reached.load(Ordering::SeqCst)).await;
-        host.lose(&[parent], "it went back").await;
-        until("the child is left as it is", || host.condition(child) == left).await;
+        until("the child is being created", || reached.load(Ordering::SeqCst)).await;
+        host.lose(&[parent], "rolled back").await;
+        until("the child has the expected condition", || host.condition(child) == left).await;
         tokio::time::sleep(Duration::from_millis(200)).await;
-        assert!(host.group(CHILD).is_none(), "it runs, from {step:?} on");
+        assert!(host.group(CHILD).is_none(), "the child runs after {step:?}");
         ring.fill(10..20).await;
         ring.check(0..20).await;
     }

@@ -1,7 +1,7 @@
 //! Tests adding and removing read replicas. Catches a learner that counts for a quorum, leads, or
 //! is stranded by a purged log; a change planned on a stale epoch; and a reused id.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,15 +29,15 @@ pub(crate) fn soon() -> Instant {
 pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !holds() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
+        assert!(Instant::now() < deadline, "timed out: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 impl Cluster {
     pub(crate) async fn leading(&self) -> Arc<Group> {
-        until("somebody leads", || self.leader().is_some()).await;
-        self.leader().expect("just seen").1
+        until("a leader is elected", || self.leader().is_some()).await;
+        self.leader().expect("just checked").1
     }
 
     pub(crate) async fn make_learner(&mut self) -> Arc<Group> {
@@ -49,7 +49,7 @@ impl Cluster {
     pub(crate) async fn add_learner(&self) -> u64 {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
-            assert!(Instant::now() < deadline, "the learner is not taken in");
+            assert!(Instant::now() < deadline, "the learner was not added");
             let group = self.leading().await;
             let epoch = group.descriptor().map_or(0, |descriptor| descriptor.epoch);
             match group.add_learner(LEARNER, FOURTH, epoch, soon()).await {
@@ -93,7 +93,7 @@ async fn a_learner_takes_a_snapshot_of_a_purged_log_and_follows_over_a_restart()
     until("the log is purged", || leader.status().purged.is_some_and(|at| at.index >= 20)).await;
     let learner = cluster.make_learner().await;
     let epoch = leader.descriptor().expect("described").epoch;
-    assert_eq!(cluster.add_learner().await, epoch + 1, "a change of the members raises the epoch");
+    assert_eq!(cluster.add_learner().await, epoch + 1, "a membership change raises the epoch");
     cluster.caught_up().await;
     let at = leader.status().applied.expect("applied").index;
     assert_eq!(value(&learner, at, "k119").await.as_deref(), Some("v119"));
@@ -106,14 +106,14 @@ async fn a_learner_takes_a_snapshot_of_a_purged_log_and_follows_over_a_restart()
     drop(learner);
     cluster.stop(FOURTH).await;
     cluster.put("k0", "meanwhile").await;
-    until("its lag is seen", || {
+    until("the leader reports the lag", || {
         cluster
             .learner_lag()
             .is_some_and(|lag| lag.entries > 0 && lag.age > Duration::from_millis(300))
     })
     .await;
     cluster.restart(FOURTH, 2).await;
-    let learner = cluster.nodes[&FOURTH].host.group(SHARD).expect("it is there");
+    let learner = cluster.nodes[&FOURTH].host.group(SHARD).expect("the replica exists");
     cluster.caught_up().await;
     let at = cluster.leading().await.status().applied.expect("applied").index;
     assert_eq!(value(&learner, at, "k0").await.as_deref(), Some("meanwhile"));
@@ -137,7 +137,7 @@ async fn a_learner_counts_for_no_quorum_and_never_campaigns() {
     let far = Instant::now() + Duration::from_secs(3);
     let refused = group.add_learner(ReplicaId(99), NodeId(9), 2, far).await;
     assert!(refused.is_err(), "a change without a majority: {refused:?}");
-    group.hand_over(None, Instant::now() + Duration::from_secs(1)).await.expect_err("to nobody");
+    group.hand_over(None, Instant::now() + Duration::from_secs(1)).await.expect_err("no target");
     cluster.stop(leader).await;
     let host = cluster.nodes[&FOURTH].host.clone();
     host.peer_lost(leader);
@@ -193,7 +193,7 @@ async fn a_change_planned_on_another_epoch_or_against_what_is_changes_nothing() 
     let asked = follower.members(soon()).await;
     assert!(
         matches!(asked, Err(ChangeError::NotLeader { .. })),
-        "it reads, but leads not: {asked:?}"
+        "a follower must refuse: {asked:?}"
     );
     let elsewhere = follower.remove_learner(LEARNER, epoch + 1, soon()).await;
     assert!(matches!(elsewhere, Err(ChangeError::NotLeader { .. })), "{elsewhere:?}");
@@ -209,7 +209,7 @@ async fn a_removed_learner_is_destroyed_and_its_id_never_comes_back() {
     let leader = cluster.leading().await;
     let removed = leader.remove_learner(LEARNER, epoch, soon()).await;
     assert_eq!(removed, Ok(epoch + 1));
-    until("it is a member no more", || !leader.status().members.contains_key(&LEARNER.0)).await;
+    until("the learner is removed", || !leader.status().members.contains_key(&LEARNER.0)).await;
     drop(learner);
     let dir = PathBuf::from("/shards/000000000000000e");
     let never_made = ReplicaId(15);
@@ -230,7 +230,7 @@ async fn a_removed_learner_is_destroyed_and_its_id_never_comes_back() {
             let again = host.create(replica, initial()).await;
             assert!(again.is_err(), "replica {} was destroyed", replica.0);
         }
-        assert!(!cluster.disks[&FOURTH].exists(&dir), "and stays gone");
+        assert!(!cluster.disks[&FOURTH].exists(&dir), "the directory is not recreated");
     }
     let host = cluster.nodes[&FOURTH].host.clone();
     host.create(ReplicaId(16), initial()).await.expect("a fresh id");

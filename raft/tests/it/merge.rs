@@ -2,7 +2,7 @@
 //! resurrected out-of-range keys, and a crash or cancellation that leaves a key in no group or in
 //! two.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,22 +46,22 @@ impl Ring {
     async fn forget_the_past(&self, shard: ShardId) {
         let group = self.leading(shard).await;
         let short = Settings { keyspace: KEYSPACE, history_ms: 0, revision: 1 };
-        group.adopt(vec![short]).await.expect("it leads");
-        let now = group.fix_version(None).await.expect("it leads").version;
+        group.adopt(vec![short]).await.expect("the replica leads");
+        let now = group.fix_version(None).await.expect("the replica leads").version;
         let until = Instant::now() + Duration::from_secs(30);
         while nodes().any(|node| {
             let group = self.cluster.nodes[&node].host.group(shard);
             group.is_none_or(|group| group.threshold(KEYSPACE) <= now)
         }) {
-            assert!(Instant::now() < until, "the history does not pass");
+            assert!(Instant::now() < until, "the GC threshold does not advance");
             let _ = self.leading(shard).await.adopt(Vec::new()).await;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         for node in nodes() {
             let host = &self.cluster.nodes[&node].host;
-            let group = host.group(shard).expect("it is here");
+            let group = host.group(shard).expect("the replica exists");
             while host.reclaim(group.clone()).await.is_err() {
-                assert!(Instant::now() < until, "it is not reclaimed");
+                assert!(Instant::now() < until, "reclaim keeps failing");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
@@ -72,7 +72,7 @@ impl Ring {
         let engines = MapEngines::new(Arc::new(self.cluster.disks[&node].clone()));
         let dir = format!("/shards/{replica:016x}");
         let store = ReplicaState::open(&engines, dir.as_ref(), OpenState { create: false });
-        store.expect("it is there").overlay()
+        store.expect("the store exists").overlay()
     }
 
     /// Runs a merge and crashes a follower of the lower half once it has found its neighbour. Its
@@ -84,10 +84,10 @@ impl Ring {
         self.cluster.nodes[&node].exec.set_failpoint(failpoint);
         tokio::select! {
             () = self.merge() => {}
-            () = until("it is found", || reached.load(Ordering::SeqCst)) => {}
+            () = until("the neighbour is found", || reached.load(Ordering::SeqCst)) => {}
         }
         let whole = |known: Descriptor| known.arc == Some((0, 0));
-        until("the others have taken it in", || {
+        until("the others have merged", || {
             self.leader(SHARD).and_then(|group| group.descriptor()).is_some_and(whole)
         })
         .await;
@@ -125,7 +125,7 @@ impl Ring {
     async fn freeze(&self) {
         let until = Instant::now() + Duration::from_secs(30);
         while !self.all(CHILD, |status| status.frozen.is_some()) {
-            assert!(Instant::now() < until, "it does not freeze everywhere");
+            assert!(Instant::now() < until, "not all replicas froze");
             for shard in [SHARD, CHILD] {
                 if let Some(group) = self.leader(shard) {
                     let plan = self.prepare(shard, self.epoch_of(shard));
@@ -160,7 +160,7 @@ impl Ring {
             group.is_some_and(|known| known.arc == Some((0, 0)))
         };
         while !whole(self) {
-            assert!(Instant::now() < until, "it is not taken in");
+            assert!(Instant::now() < until, "the neighbour was not absorbed");
             self.freeze().await;
             if let (Some(group), Some(plan)) = (self.leader(SHARD), self.plan_to_absorb()) {
                 let _ = group.absorb(plan, Instant::now() + Duration::from_secs(2)).await;
@@ -171,13 +171,13 @@ impl Ring {
             status.absorbed.is_some_and(|absorbed| absorbed.merge == MERGE && absorbed.flushed)
         };
         while !self.all(SHARD, durable) {
-            assert!(Instant::now() < until, "not every replica has taken it in");
+            assert!(Instant::now() < until, "not all replicas absorbed the neighbour");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         for node in nodes() {
             let host = self.cluster.nodes[&node].host.clone();
             let replica = ReplicaId(20 + node.0);
-            host.destroy(CHILD, replica).await.expect("it is needed no more");
+            host.destroy(CHILD, replica).await.expect("the absorbed replica is destroyed");
         }
         let end = Instant::now() + Duration::from_secs(20);
         loop {
@@ -185,7 +185,7 @@ impl Ring {
             if group.end_merge(MERGE, self.epoch_of(SHARD), soon()).await.is_ok() {
                 break;
             }
-            assert!(Instant::now() < end, "it does not end");
+            assert!(Instant::now() < end, "the merge does not end");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -233,21 +233,21 @@ async fn a_frozen_group_serves_nothing_also_after_a_crash_and_serves_again_when_
     ring.freeze().await;
     for round in 0..2 {
         for node in nodes() {
-            let group = ring.cluster.nodes[&node].host.group(CHILD).expect("it is here");
+            let group = ring.cluster.nodes[&node].host.group(CHILD).expect("the replica exists");
             let look = |state: &ReadState| state.descriptor.clone();
-            let held = group.read_local(0, soon(), look).await.expect("it runs");
+            let held = group.read_local(0, soon(), look).await.expect("the replica runs");
             assert_eq!(held, None, "round {round}: n{} serves", node.0);
         }
         let group = ring.leading(CHILD).await;
         let look = |state: &ReadState| (state.descriptor.clone(), state.reader.may_lack());
-        let at_hand = group.read_keys(soon(), look).await.expect("it leads");
-        assert_eq!(at_hand, (None, true), "round {round}: what memory has is as frozen");
+        let at_hand = group.read_keys(soon(), look).await.expect("the replica leads");
+        assert_eq!(at_hand, (None, true), "round {round}: cached reads see the freeze");
         let request = ring.request(&key, Change::Increment { by: 1 });
-        let written = group.write(request, soon()).await.expect("it answers");
+        let written = group.write(request, soon()).await.expect("a reply");
         assert!(matches!(written.reply.outcome, Outcome::StaleRoute { .. }), "{written:?}");
         let ahead = (WallClock.now_ms() + 450) << 16;
         let fixed = group.fix_version(Some(ahead)).await;
-        assert!(fixed.is_err(), "{fixed:?}, which the next leader knows nothing of");
+        assert!(fixed.is_err(), "{fixed:?} would be unknown to the next leader");
         if round == 0 {
             for node in nodes() {
                 ring.cluster.stop(node).await;
@@ -262,7 +262,7 @@ async fn a_frozen_group_serves_nothing_also_after_a_crash_and_serves_again_when_
     }
     let before = ring.epoch_of(CHILD);
     let child = ring.leading(CHILD).await;
-    let after = child.thaw(MERGE, before, soon()).await.expect("it is cancelled");
+    let after = child.thaw(MERGE, before, soon()).await.expect("thawed");
     assert_eq!(after, before + 1);
     ring.check(0..10).await;
     let late = child.freeze(MERGE, before, soon()).await;
@@ -276,8 +276,8 @@ async fn whatever_comes_after_a_cancel_fails() {
     let (into, from) = (ring.leading(SHARD).await, ring.leading(CHILD).await);
     let (left, right) = (ring.epoch_of(SHARD), ring.epoch_of(CHILD));
     // Cancel before the first step, so that all commands arrive late.
-    from.thaw(MERGE, right, soon()).await.expect("not frozen, and thawed");
-    into.end_merge(MERGE, left, soon()).await.expect("not announced, and ended");
+    from.thaw(MERGE, right, soon()).await.expect("a thaw needs no freeze");
+    into.end_merge(MERGE, left, soon()).await.expect("an end needs no announcement");
     let passed = |error: ChangeError| matches!(error, ChangeError::EpochPassed { .. });
     assert!(passed(into.prepare_merge(ring.prepare(SHARD, left), soon()).await.expect_err("late")));
     assert!(passed(
@@ -286,14 +286,14 @@ async fn whatever_comes_after_a_cancel_fails() {
     assert!(passed(from.freeze(MERGE, right, soon()).await.expect_err("late")));
     // Cancel after the freeze.
     ring.freeze().await;
-    let plan = ring.plan_to_absorb().expect("both lead");
+    let plan = ring.plan_to_absorb().expect("both groups have leaders");
     from.thaw(MERGE, ring.epoch_of(CHILD), soon()).await.expect("thawed");
     let epoch = ring.epoch_of(SHARD);
     into.end_merge(MERGE, epoch, soon()).await.expect("ended");
     assert!(passed(into.absorb(plan.clone(), soon()).await.expect_err("late")));
     let newer = MergePlan { epoch: ring.epoch_of(SHARD), ..plan };
     let refused = into.absorb(newer, soon()).await;
-    assert_eq!(refused, Err(ChangeError::UnderWay), "no such merge is under way");
+    assert_eq!(refused, Err(ChangeError::UnderWay), "no such merge is in progress");
     ring.fill(5..10).await;
     ring.check(0..10).await;
     // A new merge can start.
@@ -308,16 +308,16 @@ async fn members_and_arcs_stay_as_they_are_while_a_merge_is_under_way() {
     let into = ring.leading(SHARD).await;
     let epoch = ring.epoch_of(SHARD);
     into.prepare_merge(ring.prepare(SHARD, epoch), soon()).await.expect("announced");
-    into.prepare_merge(ring.prepare(SHARD, epoch), soon()).await.expect("the same again");
+    into.prepare_merge(ring.prepare(SHARD, epoch), soon()).await.expect("idempotent");
     let refused = into.add_learner(LEARNER, FOURTH, epoch, soon()).await;
     assert_eq!(refused, Err(ChangeError::UnderWay));
     let plan = SplitPlan { at: 1 << 62, child: ShardId(3), ..Ring::plan(&into) };
     assert_eq!(into.split(plan, soon()).await, Err(ChangeError::UnderWay));
     let other = PrepareMerge { merge: MERGE + 1, ..ring.prepare(SHARD, epoch) };
     assert_eq!(into.prepare_merge(other, soon()).await, Err(ChangeError::UnderWay));
-    assert!(into.end_merge(MERGE + 1, epoch, soon()).await.is_err(), "it is another's");
+    assert!(into.end_merge(MERGE + 1, epoch, soon()).await.is_err(), "another merge's id");
     let now = into.end_merge(MERGE, epoch, soon()).await.expect("ended");
-    into.add_learner(LEARNER, FOURTH, now, soon()).await.expect("nothing is under way");
+    into.add_learner(LEARNER, FOURTH, now, soon()).await.expect("no merge is in progress");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -330,7 +330,7 @@ async fn a_key_that_was_deleted_in_the_neighbour_does_not_come_back() {
     assert_eq!(ring.write(&request).await.0, CHILD);
     ring.forget_the_past(CHILD).await;
     ring.merge().await;
-    assert_eq!(ring.get(&key).await, None, "the lower half had it from before the split");
+    assert_eq!(ring.get(&key).await, None, "an out-of-range key was resurrected");
     // A retry of the delete finds the merged result, with a position in this log.
     let (shard, again) = ring.write(&request).await;
     assert_eq!((shard, again.duplicate), (SHARD, true));
@@ -356,8 +356,8 @@ async fn whoever_joins_after_a_merge_holds_what_all_hold() {
             After::Nothing => {}
             After::AnotherLeads => {
                 let before = ring.leading(SHARD).await;
-                before.hand_over(None, soon()).await.expect("the others are well");
-                until("another leads", || {
+                before.hand_over(None, soon()).await.expect("the followers are healthy");
+                until("the leader changes", || {
                     ring.leader(SHARD).is_some_and(|now| now.replica() != before.replica())
                 })
                 .await;
@@ -385,7 +385,7 @@ async fn whoever_joins_after_a_merge_holds_what_all_hold() {
 async fn no_version_is_fixed_below_what_the_neighbour_has_acknowledged() {
     let ring = halves(10).await;
     let tidy = || ring.all(CHILD, |it| it.foreign_free.is_some());
-    until("no foreign key is left", tidy).await;
+    until("out-of-range keys are dropped", tidy).await;
     let (into, from) = (ring.leading(SHARD).await, ring.leading(CHILD).await);
     // Advance the neighbour's clock, as a leader or reader with a fast clock could.
     let ahead = (WallClock.now_ms() + 450) << 16;
@@ -396,20 +396,20 @@ async fn no_version_is_fixed_below_what_the_neighbour_has_acknowledged() {
     assert!(version > ahead);
     ring.freeze().await;
     // The followers absorb the neighbour, but the leader does not.
-    let led = into.status().leader.expect("it leads");
+    let led = into.status().leader.expect("the replica leads");
     let (failpoint, reached) = stop_at(Point::NeighbourFound);
     ring.cluster.nodes[&led].exec.set_failpoint(failpoint);
     ring.put(&lower, "v").await;
-    let plan = ring.plan_to_absorb().expect("both lead");
+    let plan = ring.plan_to_absorb().expect("both groups have leaders");
     tokio::select! {
         done = into.absorb(plan, soon()) => panic!("{done:?}"),
-        () = until("it is found", || reached.load(Ordering::SeqCst)) => {}
+        () = until("the neighbour is found", || reached.load(Ordering::SeqCst)) => {}
     }
     // The call may wait for the absorb to apply; a version fixed earlier must still cover the
     // write.
     let fixed = timeout(Duration::from_millis(300), into.fix_version(None)).await;
     if let Ok(fixed) = fixed {
-        let fixed = fixed.expect("it leads").version;
+        let fixed = fixed.expect("the replica leads").version;
         assert!(fixed >= version, "{fixed} is below {version}, which was acknowledged");
     }
 }
@@ -473,7 +473,8 @@ async fn a_merge_that_is_cancelled_at_any_step_before_it_is_decided_leaves_both_
         ring.fill(10..20).await;
         ring.check(0..20).await;
         ring.agree(nodes()).await;
-        let status = ring.cluster.nodes[&node].host.group(CHILD).expect("it runs").merge_status();
+        let status =
+            ring.cluster.nodes[&node].host.group(CHILD).expect("the replica runs").merge_status();
         assert_eq!(status.frozen, None, "{step:?}");
     }
 }
@@ -496,12 +497,12 @@ async fn a_node_starts_while_one_of_its_replicas_takes_its_neighbour_in() {
     let node = ring.dies_taking_in().await;
     let (failpoint, again) = stop_at(Point::NeighbourFound);
     let started = ring.cluster.restart_with(node, 2, failpoint);
-    timeout(Duration::from_secs(20), started).await.expect("it waits for none of its replicas");
-    until("it is found again", || again.load(Ordering::SeqCst)).await;
+    timeout(Duration::from_secs(20), started).await.expect("the start waits for no replica");
+    until("the neighbour is found again", || again.load(Ordering::SeqCst)).await;
     let host = ring.cluster.nodes[&node].host.clone();
-    let waiting = host.group(SHARD).expect("it is here").merge_status();
+    let waiting = host.group(SHARD).expect("the replica exists").merge_status();
     assert_eq!(waiting.absorbed, None);
-    assert!(host.group(CHILD).expect("it is here").merge_status().frozen.is_some());
+    assert!(host.group(CHILD).expect("the replica exists").merge_status().frozen.is_some());
     drop(host);
     ring.cluster.stop(node).await;
     ring.cluster.restart(node, 3).await;
@@ -516,28 +517,28 @@ async fn a_replica_whose_neighbour_is_lost_says_that_it_has_stopped_and_its_node
     let node = ring.dies_taking_in().await;
     let (own, other) = (ReplicaId(10 + node.0), ReplicaId(20 + node.0));
     let lost = format!("/shards/{:016x}", other.0);
-    ring.cluster.disks[&node].remove_dir_all(lost.as_ref()).expect("it is there");
+    ring.cluster.disks[&node].remove_dir_all(lost.as_ref()).expect("the store exists");
     let started = ring.cluster.restart(node, 2);
-    timeout(Duration::from_secs(20), started).await.expect("it waits for none of its replicas");
+    timeout(Duration::from_secs(20), started).await.expect("the start waits for no replica");
     let host = ring.cluster.nodes[&node].host.clone();
     assert_eq!(host.condition(other), Condition::Damaged);
-    until("it stops", || host.condition(own) == Condition::Damaged).await;
-    let group = host.group(SHARD).expect("it is here");
+    until("the replica stops", || host.condition(own) == Condition::Damaged).await;
+    let group = host.group(SHARD).expect("the replica exists");
     let status = group.status();
     assert_eq!(status.state, Standing::Stopped);
-    assert!(status.failed.is_some_and(|why| why.contains("to be taken in")));
+    assert!(status.failed.is_some_and(|why| why.contains("to be absorbed")));
     assert_eq!(group.merge_status().absorbed, None);
     drop(group);
     // Offer a snapshot with an arbitrary vote and size: the stopped replica cannot install it.
     let mut offer = vec![1, 11];
     offer.extend([0; 25]);
-    let answer = host.answer(NodeId(1), SHARD, own, offer.into()).await.expect("an answer");
-    assert!(String::from_utf8_lossy(&answer).contains("has stopped by itself"));
+    let answer = host.answer(NodeId(1), SHARD, own, offer.into()).await.expect("a response");
+    assert!(String::from_utf8_lossy(&answer).contains("has failed"));
     // The other nodes continue, and the replica can be removed for a rebuild.
     ring.fill(30..40).await;
     for (shard, replica) in [(SHARD, own), (CHILD, other)] {
         let removed = timeout(Duration::from_secs(20), host.destroy(shard, replica)).await;
-        removed.expect("it waits for nobody").expect("destroyed");
+        removed.expect("does not block").expect("destroyed");
         assert_eq!(host.condition(replica), Condition::Absent);
     }
 }

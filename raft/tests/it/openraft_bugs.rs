@@ -18,7 +18,7 @@
 //! | #2080 | a leader that receives nothing blocks a healthy majority | in simulation: `serve_without_one`, with a node that can send but not receive |
 //! | #1810 | an unresponsive follower freezes its leader | in simulation: disk stalls |
 
-#![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
 
 use std::path::Path;
 use std::time::Duration;
@@ -70,8 +70,8 @@ async fn entries_that_two_of_five_have_are_not_committed() {
     let mut refused = 0;
     for round in 1..=60 {
         let (led, leader) = {
-            until("somebody leads", || cluster.leader().is_some()).await;
-            cluster.leader().expect("just seen")
+            until("a leader is elected", || cluster.leader().is_some()).await;
+            cluster.leader().expect("just checked")
         };
         // Vary which followers get entries, so that they progress in every order.
         let followers = (1..=5).map(NodeId).filter(|node| *node != led);
@@ -82,7 +82,7 @@ async fn entries_that_two_of_five_have_are_not_committed() {
         let committed = leader.status().committed.map_or(0, |at| at.index);
         // Reading the logs after the commit index is safe: they only grow.
         let has = |node: &NodeId| {
-            let group = cluster.nodes[node].host.group(SHARD).expect("it runs");
+            let group = cluster.nodes[node].host.group(SHARD).expect("the replica runs");
             group.status().last_index >= Some(committed)
         };
         let holders: Vec<NodeId> = (1..=5).map(NodeId).filter(has).collect();
@@ -90,7 +90,7 @@ async fn entries_that_two_of_five_have_are_not_committed() {
         cluster.wires.held.lock().clear();
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
-    assert!(refused > 5, "a minority was never alone with an entry");
+    assert!(refused > 5, "too few entries reached only a minority");
     cluster.put("k1", "v1").await;
 }
 
@@ -111,7 +111,7 @@ async fn a_leader_that_cannot_read_its_log_spoils_nobodys() {
     }
     // The follower needs entries that the leader has only on disk.
     cluster.restart(away, 2).await;
-    until("the leader has met the error", || leader.status().state != Standing::Leader).await;
+    until("the leader hits the read error", || leader.status().state != Standing::Leader).await;
     drop(leader);
     cluster.put("k60", "v60").await;
     disk.heal_reads();
@@ -123,8 +123,8 @@ async fn a_leader_that_cannot_read_its_log_spoils_nobodys() {
     }
     let last = cluster.leading().await.status().applied;
     for node in (1..=3).map(NodeId) {
-        let group = cluster.nodes[&node].host.group(SHARD).expect("it runs");
-        until(&format!("{node} has all"), || group.status().applied >= last).await;
+        let group = cluster.nodes[&node].host.group(SHARD).expect("the replica runs");
+        until(&format!("{node} catches up"), || group.status().applied >= last).await;
     }
 }
 
@@ -141,7 +141,7 @@ async fn reads_and_writes_go_on_while_leadership_changes_hands() {
             }
         };
         let (handed, ()) = tokio::join!(leader.hand_over(None, soon()), reads);
-        handed.expect("two others are well");
+        handed.expect("both followers are healthy");
         let began = Instant::now();
         cluster.put("k0", &format!("v{round}")).await;
         assert!(began.elapsed() < Duration::from_secs(5), "round {round}: {:?}", began.elapsed());
@@ -162,11 +162,11 @@ async fn leadership_is_not_handed_to_the_dead_or_to_learners() {
     let term = leader.status().term;
     for to in [dead, FOURTH] {
         let within = Instant::now() + Duration::from_millis(500);
-        leader.hand_over(Some(to), within).await.expect_err("it can't lead");
+        leader.hand_over(Some(to), within).await.expect_err("the target cannot lead");
     }
     cluster.put("k1", "v1").await;
     let status = leader.status();
-    assert_eq!((status.state, status.term), (Standing::Leader, term), "nobody noticed anything");
+    assert_eq!((status.state, status.term), (Standing::Leader, term), "the leader is unchanged");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -204,7 +204,7 @@ async fn a_voter_that_restarts_keeps_the_lease_that_it_gave() {
         elected += u32::from(sequence > 0);
         cluster.wires.apart.lock().clear();
     }
-    assert!(elected > 0, "nobody was elected");
+    assert!(elected > 0, "no new leader was elected");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -230,13 +230,13 @@ async fn a_follower_whose_disk_went_back_in_time_ends_no_leader() {
     }
     all_have_all(&cluster).await;
     let status = leader.status();
-    assert_eq!((status.state, status.term), (Standing::Leader, term), "{led} has noticed nothing");
+    assert_eq!((status.state, status.term), (Standing::Leader, term), "{led} still leads");
 }
 
 async fn all_have_all(cluster: &Cluster) {
     let last = cluster.leading().await.status().applied;
     for (node, has) in &cluster.nodes {
-        let group = has.host.group(SHARD).expect("it runs");
-        until(&format!("{node} has all"), || group.status().applied >= last).await;
+        let group = has.host.group(SHARD).expect("the replica runs");
+        until(&format!("{node} catches up"), || group.status().applied >= last).await;
     }
 }

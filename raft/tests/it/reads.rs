@@ -1,7 +1,7 @@
 //! Tests follower reads. Catches a read index older than its request, a read served before its
 //! index is applied, and a violated staleness bound. The server tests arcs and expiry.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -65,10 +65,10 @@ async fn a_followers_read_waits_for_what_was_acknowledged_before_it() {
         cluster.put("k0", &value).await;
         let held = follower.clone();
         let local = held.read_local(0, soon(1_000), newest("k0")).await.expect("readable");
-        assert_ne!(local.as_deref(), Some(value.as_bytes()), "it is held back");
+        assert_ne!(local.as_deref(), Some(value.as_bytes()), "the follower lags");
         let asked = tokio::spawn(async move { held.read(soon(5_000), newest("k0")).await });
         tokio::time::sleep(Duration::from_millis(20)).await;
-        assert!(!asked.is_finished(), "what it has is too old");
+        assert!(!asked.is_finished(), "the read must wait for the entry");
         cluster.wires.held.lock().clear();
         match asked.await.expect("no panic") {
             Ok(found) => assert_eq!(found.as_deref(), Some(value.as_bytes())),
@@ -98,21 +98,21 @@ async fn a_deposed_leader_gives_no_point_after_another_was_elected() {
             old.replica(),
             Bytes::from_static(READ_POINT),
         );
-        async move { answer.await.expect("it is there") }
+        async move { answer.await.expect("the replica exists") }
     };
-    assert_eq!(asked(with).await[..2], [1, 9], "while it leads it gives points");
+    assert_eq!(asked(with).await[..2], [1, 9], "the leader returns a read index");
     // Partition the leader with one follower; the majority elects a new leader.
     cluster.wires.apart.lock().extend([led, with]);
     cluster.another_leads(led).await;
-    assert_eq!(old.status().state, Standing::Leader, "it has not heard of it");
-    assert_eq!(asked(with).await[..3], [1, 11, 1], "its lease has passed");
+    assert_eq!(old.status().state, Standing::Leader, "the old leader has not stepped down");
+    assert_eq!(asked(with).await[..3], [1, 11, 1], "the lease has expired");
     let stale = follower.read(soon(2_000), newest("k0")).await;
     assert!(matches!(stale, Err(GroupError::NotLeader { .. })), "{stale:?}");
     let stale = follower.fix_version(None).await;
     assert!(matches!(stale, Err(GroupError::NotLeader { .. })), "{stale:?}");
     let bound = Duration::from_millis(300);
     let stale = follower.read_bounded(bound, soon(2_000), newest("k0")).await;
-    assert_eq!(stale.expect_err("nobody can vouch"), GroupError::TooStale);
+    assert_eq!(stale.expect_err("no leader confirms freshness"), GroupError::TooStale);
     cluster.wires.apart.lock().clear();
     cluster.put("k0", "new").await;
     assert_eq!(read(&follower, "k0").await.as_deref(), Some(&b"new"[..]));
@@ -135,14 +135,14 @@ async fn a_read_of_keys_finds_in_memory_what_was_acknowledged_before_it() {
         let until = soon(20_000);
         let (found, at_hand) = loop {
             match follower.read_keys(soon(2_000), look).await {
-                Ok(found) => break found.expect("what memory lacks is read through a view"),
+                Ok(found) => break found.expect("a cache miss falls back to a view"),
                 Err(error) => assert!(Instant::now() < until, "{error}"),
             }
         };
         assert_eq!(found.as_deref(), Some(value.as_bytes()));
         from_memory += u32::from(at_hand);
     }
-    assert!(from_memory > 0, "none came from memory");
+    assert!(from_memory > 0, "no read was cached");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -156,7 +156,7 @@ async fn a_bounded_read_needs_no_question_while_an_earlier_answer_is_young_enoug
     let before = questions();
     for _ in 0..100 {
         let found = follower.read_bounded(minute, soon(2_000), newest("k0")).await;
-        let (found, age) = found.expect("served here");
+        let (found, age) = found.expect("served locally");
         assert_eq!(found.as_deref(), Some(&b"old"[..]));
         assert!(age < minute, "{age:?}");
     }
@@ -168,10 +168,10 @@ async fn a_bounded_read_needs_no_question_while_an_earlier_answer_is_young_enoug
     tokio::time::sleep(bound * 6 / 10).await;
     let before = questions();
     let found = follower.read_bounded(bound, soon(2_000), newest("k0")).await;
-    assert!(found.expect("the leader is there").1 <= bound);
+    assert!(found.expect("the leader is reachable").1 <= bound);
     let until = soon(20_000);
     while questions() == before {
-        assert!(Instant::now() < until, "nothing is refreshed");
+        assert!(Instant::now() < until, "the read index is not refreshed");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     // An isolated follower serves within the bound and reports its staleness.
@@ -180,18 +180,18 @@ async fn a_bounded_read_needs_no_question_while_an_earlier_answer_is_young_enoug
     cluster.wires.cut.lock().insert(id);
     cluster.put("k0", "new").await;
     let found = follower.read_bounded(minute, soon(2_000), newest("k0")).await;
-    assert_eq!(found.expect("young enough").0.as_deref(), Some(&b"old"[..]));
+    assert_eq!(found.expect("within the bound").0.as_deref(), Some(&b"old"[..]));
     let bound = Duration::from_millis(200);
     tokio::time::sleep_until(known + bound).await;
     let found = follower.read_bounded(bound, soon(5_000), newest("k0")).await;
     assert_eq!(found.expect_err("too old"), GroupError::TooStale);
     let found = follower.read_bounded(minute, soon(2_000), newest("k0")).await;
-    let (_, age) = found.expect("young enough");
+    let (_, age) = found.expect("within the bound");
     assert!(age >= bound, "{age:?}");
     cluster.wires.cut.lock().clear();
     let until = soon(20_000);
     loop {
-        assert!(Instant::now() < until, "it does not come back");
+        assert!(Instant::now() < until, "the follower does not recover");
         let found = follower.read_bounded(bound, soon(1_000), newest("k0")).await;
         if let Ok((found, age)) = found {
             assert_eq!(found.as_deref(), Some(&b"new"[..]));
@@ -208,16 +208,16 @@ async fn a_version_that_a_follower_has_fixed_holds_for_every_later_write() {
     for n in 0..20 {
         let written = cluster.put("k0", &format!("v{n}")).await;
         let (_, follower) = cluster.follower().await;
-        let fixed = follower.fix_version(None).await.expect("the leader is there");
-        assert!(fixed.version >= version(&written), "it holds what was acknowledged");
+        let fixed = follower.fix_version(None).await.expect("the leader is reachable");
+        assert!(fixed.version >= version(&written), "covers acknowledged writes");
         // Some versions exceed the version ceiling, so an entry must commit first.
         let ahead = HybridTime::at_ms(WallClock.now_ms() + (n % 4) * 100).0;
         let ahead = follower.fix_version(Some(fixed.version.max(ahead))).await;
         let fixed = ahead.expect("within the clock's bound");
         let later = cluster.put("k0", "later").await;
-        assert!(version(&later) > fixed.version, "stamped above what was promised");
+        assert!(version(&later) > fixed.version, "above the fixed version");
         let found = follower.read_at(fixed, soon(5_000), look("k0", fixed.version)).await;
-        assert_eq!(found.expect("served here").as_deref(), Some(format!("v{n}").as_bytes()));
+        assert_eq!(found.expect("served locally").as_deref(), Some(format!("v{n}").as_bytes()));
     }
     let (_, follower) = cluster.follower().await;
     let far = follower.fix_version(Some(u64::MAX / 2)).await;
@@ -229,19 +229,19 @@ async fn a_leader_fixes_the_version_that_is_proposed_unless_it_lacks_what_was_re
     let mut cluster = Cluster::new().await;
     let written = cluster.put("k0", "old").await;
     let (_, leader) = cluster.leader().expect("a leader");
-    let too_low = leader.fix_version_from(1).await.expect("it leads");
-    assert!(too_low.version >= version(&written), "it holds what was acknowledged");
+    let too_low = leader.fix_version_from(1).await.expect("the replica leads");
+    assert!(too_low.version >= version(&written), "covers acknowledged writes");
     let proposed = HybridTime::last_of_ms(WallClock.now_ms() + 5).0;
-    let fixed = leader.fix_version_from(proposed).await.expect("it leads");
+    let fixed = leader.fix_version_from(proposed).await.expect("the replica leads");
     assert_eq!(fixed.version, proposed);
-    let again = leader.fix_version_from(proposed - 1).await.expect("it leads");
-    assert_eq!(again.version, proposed, "what has expired by then stays gone");
+    let again = leader.fix_version_from(proposed - 1).await.expect("the replica leads");
+    assert_eq!(again.version, proposed, "expired keys must stay expired");
     let later = cluster.put("k0", "later").await;
-    assert!(version(&later) > proposed, "stamped above what was promised");
+    assert!(version(&later) > proposed, "above the fixed version");
     let found = leader.read_at(fixed, soon(5_000), look("k0", fixed.version)).await;
-    assert_eq!(found.expect("served here").as_deref(), Some(&b"old"[..]));
-    let above = leader.fix_version_from(proposed).await.expect("it leads");
-    assert!(above.version >= version(&later), "it holds what was acknowledged");
+    assert_eq!(found.expect("served locally").as_deref(), Some(&b"old"[..]));
+    let above = leader.fix_version_from(proposed).await.expect("the replica leads");
+    assert!(above.version >= version(&later), "covers acknowledged writes");
     let (_, follower) = cluster.follower().await;
     let elsewhere = follower.fix_version_from(proposed).await;
     assert!(matches!(elsewhere, Err(GroupError::NotLeader { .. })), "{elsewhere:?}");

@@ -1,7 +1,7 @@
 //! Tests that unreadable versions leave the disk, with a group on RocksDB and a manual clock.
 //! Covers the integration of `history`, flush and compaction.
 
-#![allow(clippy::disallowed_methods, reason = "this host runs on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "this host uses the real env")]
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -72,8 +72,9 @@ async fn start(dir: &Path) -> Rig {
     let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
     let (log, recovery) =
         Log::open(Arc::new(RealFs), exec.clone(), &dir.join("log"), options).expect("a new log");
-    let on_fatal = Arc::new(|error: &coracle_storage::Error| panic!("in the background: {error}"));
-    let engines = RocksEngines::on_disk(&StateOptions::test_min(), on_fatal).expect("they fit");
+    let on_fatal = Arc::new(|error: &coracle_storage::Error| panic!("background error: {error}"));
+    let engines =
+        RocksEngines::on_disk(&StateOptions::test_min(), on_fatal).expect("valid options");
     let (clock, stop) = (Arc::new(MovedClock::default()), CancellationToken::new());
     let host = Host::new(Options {
         shards: dir.join("shards"),
@@ -89,13 +90,13 @@ async fn start(dir: &Path) -> Rig {
         stop: stop.clone(),
         on_hang: Arc::new(|| panic!("the disk hangs")),
     });
-    host.open_all(&recovery).await.expect("there is nothing yet");
+    host.open_all(&recovery).await.expect("the host opens");
     let initial = Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };
     let group = host.create(ReplicaId(1), initial).await.expect("a new replica");
     group.initialize(BTreeMap::from([(1, NodeId(1))])).await.expect("the only replica");
     let until = Instant::now() + Duration::from_secs(20);
     while group.status().state != Standing::Leader || group.descriptor().is_none() {
-        assert!(Instant::now() < until, "it does not lead itself");
+        assert!(Instant::now() < until, "the only replica is not elected");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     Rig { host, group, clock, log, stop, sequence: 0 }
@@ -175,7 +176,7 @@ async fn what_nobody_can_read_any_more_leaves_the_disk() {
     rig.advance(Duration::from_secs(120));
     let second = rig.host.reclaim(rig.group.clone()).await.expect("a healthy group");
     assert_eq!((rig.versions(1).await, rig.versions(2).await), ((KEYS / 3) as usize, all));
-    println!("one keyspace's history has passed: {second:?}");
+    println!("after one keyspace's retention: {second:?}");
     let value = VALUE_BYTES as u64;
     assert!(second.before >= 2 * ROUNDS * KEYS * value, "{second:?}");
     let gone = (ROUNDS * KEYS - KEYS / 3) * value;
@@ -185,7 +186,7 @@ async fn what_nobody_can_read_any_more_leaves_the_disk() {
     let third = rig.host.reclaim(rig.group.clone()).await.expect("a healthy group");
     let left = (KEYS / 3) as usize;
     assert_eq!((rig.versions(1).await, rig.versions(2).await), (left, left));
-    println!("the other's as well: {third:?}");
+    println!("after both retentions: {third:?}");
     assert!(third.after < second.after / 3, "{third:?}");
     assert!(third.after < 3 * left as u64 * value, "{third:?}");
     rig.stop.cancel();
@@ -200,9 +201,9 @@ async fn one_replica_of_a_node_is_rewritten_at_a_time() {
     rig.fill(1).await;
     let reclaim = || rig.host.reclaim(rig.group.clone());
     let (first, second) = tokio::join!(reclaim(), reclaim());
-    first.expect("the first one's turn");
+    first.expect("the first reclaim runs");
     assert!(matches!(second, Err(GroupError::Overloaded { .. })), "{second:?}");
-    reclaim().await.expect("the turn was given back");
+    reclaim().await.expect("the permit was released");
     rig.stop.cancel();
     rig.host.shutdown().await;
     rig.log.close();

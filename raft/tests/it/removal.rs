@@ -1,7 +1,7 @@
 //! Tests removing replicas that are in use. Catches a removal that waits for a full compaction or
 //! blocks other removals, and a snapshot that resurrects a removed replica.
 
-#![allow(clippy::disallowed_methods, reason = "this host runs on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "this host uses the real env")]
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -190,14 +190,14 @@ impl Rig {
             stop: stop.clone(),
             on_hang: Arc::new(|| panic!("the disk hangs")),
         });
-        host.open_all(&recovery).await.expect("there is nothing yet");
+        host.open_all(&recovery).await.expect("the host opens");
         Rig { host, disk, compacting, held, log, stop }
     }
 
     async fn create(&self, shard: u64, replica: u64) -> Arc<Group> {
         let initial = Descriptor { shard, arc: Some((0, 0)), epoch: 1 };
         let created = timeout(SOON, self.host.create(ReplicaId(replica), initial)).await;
-        created.expect("it waits for nobody").expect("a new replica")
+        created.expect("does not block").expect("a new replica")
     }
 
     /// Like [`Rig::create`], without holding a reference to the store.
@@ -210,7 +210,7 @@ impl Rig {
 
     async fn destroy(&self, shard: u64, replica: u64) {
         let destroyed = timeout(SOON, self.host.destroy(ShardId(shard), ReplicaId(replica))).await;
-        destroyed.expect("it waits for nobody").expect("destroyed");
+        destroyed.expect("does not block").expect("destroyed");
         assert!(self.host.group(ShardId(shard)).is_none());
         assert!(!self.disk.exists(&dir(replica)), "its directory is gone");
     }
@@ -229,7 +229,7 @@ fn dir(replica: u64) -> PathBuf {
 async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + SOON;
     while !holds() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
+        assert!(Instant::now() < deadline, "timed out: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -240,9 +240,9 @@ async fn a_store_that_is_being_rewritten_is_removed_at_once() {
     let group = rig.create_free(1, 11).await;
     let (host, compacting) = (rig.host.clone(), rig.compacting.clone());
     let reclaim = tokio::spawn(async move { host.reclaim(group).await });
-    until("it is being rewritten", || compacting.load(Ordering::SeqCst)).await;
+    until("the compaction starts", || compacting.load(Ordering::SeqCst)).await;
     rig.destroy(1, 11).await;
-    let reclaimed = timeout(SOON, reclaim).await.expect("it was ended").expect("no panic");
+    let reclaimed = timeout(SOON, reclaim).await.expect("cancelled").expect("no panic");
     assert!(reclaimed.is_err(), "{reclaimed:?}");
 
     // Shutdown does not wait for the compaction either.
@@ -250,9 +250,9 @@ async fn a_store_that_is_being_rewritten_is_removed_at_once() {
     rig.compacting.store(false, Ordering::SeqCst);
     let (host, compacting) = (rig.host.clone(), rig.compacting.clone());
     let reclaim = tokio::spawn(async move { host.reclaim(group).await });
-    until("it is being rewritten", || compacting.load(Ordering::SeqCst)).await;
-    timeout(SOON, rig.end()).await.expect("it waits for nobody");
-    let _ = timeout(SOON, reclaim).await.expect("it was ended");
+    until("the compaction starts", || compacting.load(Ordering::SeqCst)).await;
+    timeout(SOON, rig.end()).await.expect("does not block");
+    let _ = timeout(SOON, reclaim).await.expect("cancelled");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -263,7 +263,7 @@ async fn a_removal_that_waits_holds_up_no_other_and_is_joined() {
         tokio::spawn(async move { host.destroy(ShardId(1), ReplicaId(11)).await })
     };
     let first = removal(rig.host.clone());
-    until("it stops", || rig.host.group(SHARD).is_none()).await;
+    until("the replica stops", || rig.host.group(SHARD).is_none()).await;
     let rest: Vec<_> = (0..50).map(|_| removal(rig.host.clone())).collect();
 
     // Other replicas are created and destroyed meanwhile.
@@ -272,13 +272,14 @@ async fn a_removal_that_waits_holds_up_no_other_and_is_joined() {
         rig.destroy(2, replica).await;
     }
     assert!(!first.is_finished() && rest.iter().all(|removal| !removal.is_finished()));
-    assert!(rig.disk.exists(&dir(11)), "somebody holds it");
+    assert!(rig.disk.exists(&dir(11)), "the store is still referenced");
     let wrong = timeout(SOON, rig.host.destroy(ShardId(2), ReplicaId(31))).await;
-    wrong.expect("it waits for nobody").expect("never made, and remembered");
+    wrong.expect("does not block").expect("an unused id can be destroyed");
 
     rig.held.lock().clear();
     for removal in std::iter::once(first).chain(rest) {
-        let removed = timeout(SOON, removal).await.expect("nobody holds it").expect("no panic");
+        let removed =
+            timeout(SOON, removal).await.expect("the store is released").expect("no panic");
         removed.expect("destroyed");
     }
     assert!(!rig.disk.exists(&dir(11)));
@@ -292,9 +293,9 @@ async fn a_replica_is_not_removed_under_the_name_of_another_shard() {
     let rig = Rig::start().await;
     let group = rig.create_free(1, 11).await;
     let refused = rig.host.destroy(ShardId(2), ReplicaId(11)).await;
-    assert!(refused.is_err(), "it runs, for another shard");
+    assert!(refused.is_err(), "the replica belongs to another shard");
     assert!(rig.disk.exists(&dir(11)));
-    group.read_local(0, Instant::now() + SOON, |_| ()).await.expect("it still serves");
+    group.read_local(0, Instant::now() + SOON, |_| ()).await.expect("the replica still serves");
     drop(group);
     rig.destroy(1, 11).await;
     rig.end().await;
@@ -333,7 +334,7 @@ async fn a_snapshot_that_is_being_installed_is_waited_for_and_brings_nothing_bac
     })));
     let deadline = Instant::now() + SOON;
     loop {
-        assert!(Instant::now() < deadline, "the learner is not taken in");
+        assert!(Instant::now() < deadline, "the learner was not added");
         let soon = Instant::now() + Duration::from_secs(5);
         if let Some((_, group)) = cluster.leader() {
             let epoch = group.descriptor().map_or(0, |descriptor| descriptor.epoch);
@@ -346,19 +347,19 @@ async fn a_snapshot_that_is_being_installed_is_waited_for_and_brings_nothing_bac
     until("a snapshot is being installed", || swaps.try_recv().is_ok()).await;
     let removing = host.clone();
     let removal = tokio::spawn(async move { removing.destroy(SHARD, learner).await });
-    until("it stops", || host.group(SHARD).is_none()).await;
+    until("the replica stops", || host.group(SHARD).is_none()).await;
     // Long enough for a removal that does not wait.
     let early = Instant::now() + Duration::from_millis(500);
     while Instant::now() < early && !removal.is_finished() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert!(!removal.is_finished(), "it was removed under a snapshot");
+    assert!(!removal.is_finished(), "removed during a snapshot installation");
     *gate.0.lock() = true;
     gate.1.notify_all();
-    timeout(SOON, removal).await.expect("it ends").expect("no panic").expect("destroyed");
+    timeout(SOON, removal).await.expect("finished").expect("no panic").expect("destroyed");
     let gone = Instant::now() + Duration::from_millis(300);
     while Instant::now() < gone {
-        assert!(!disk.exists(&dir(learner.0)), "it came back");
+        assert!(!disk.exists(&dir(learner.0)), "the directory reappeared");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -371,11 +372,11 @@ async fn a_state_that_the_log_does_not_know_is_kept_where_the_log_has_lost_somet
     rig.end().await;
     // The replica applied nothing, but may have voted.
     let rig = Rig::on(disk.clone(), "/log2", true).await;
-    assert!(rig.disk.exists(&dir(11)), "it was taken for one that never took part");
+    assert!(rig.disk.exists(&dir(11)), "the replica was deleted as never used");
     assert_eq!(rig.host.condition(ReplicaId(11)), Condition::Damaged);
     let initial = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
     let again = timeout(SOON, rig.host.create(ReplicaId(11), initial)).await;
-    assert!(again.expect("it waits for nobody").is_err(), "it would begin without its vote");
+    assert!(again.expect("does not block").is_err(), "the replica would lose its vote");
     rig.create_free(1, 12).await;
     rig.destroy(1, 12).await;
     rig.end().await;

@@ -1,7 +1,7 @@
 //! Provides a test cluster whose group can split. Routes each key to its group, as clients do, and
 //! checks that acknowledged writes are applied exactly once.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(crate) fn rules() -> Rules {
 }
 
 pub(crate) fn position(key: &str) -> u64 {
-    rules().position(KEYSPACE, key.as_bytes()).expect("its rule is known")
+    rules().position(KEYSPACE, key.as_bytes()).expect("a known keyspace")
 }
 
 /// Returns the child's replica id for a parent's.
@@ -62,7 +62,7 @@ impl Ring {
                 lowest_unanswered: 1,
             },
             keyspace: KEYSPACE,
-            position: rules().position(KEYSPACE, &key).expect("its rule is known"),
+            position: rules().position(KEYSPACE, &key).expect("a known keyspace"),
             epoch: 0,
             operations: vec![Operation { key, condition: None, change }],
         }
@@ -96,7 +96,7 @@ impl Ring {
             if let Some(group) = self.leader(shard) {
                 return group;
             }
-            assert!(Instant::now() < until, "nobody leads {shard}");
+            assert!(Instant::now() < until, "{shard} has no leader");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -191,7 +191,7 @@ impl Ring {
     pub(crate) async fn split(&self) -> Option<Split> {
         let until = Instant::now() + Duration::from_secs(30);
         loop {
-            assert!(Instant::now() < until, "it was not split");
+            assert!(Instant::now() < until, "the split timed out");
             let group = self.leading(SHARD).await;
             let arc = group.descriptor().and_then(|descriptor| descriptor.arc);
             if arc == Some((0, AT)) {
@@ -216,7 +216,7 @@ impl Ring {
             if let Some(group) = group.filter(|group| group.status().applied >= target) {
                 return group;
             }
-            assert!(Instant::now() < until, "{shard} on {node} is not there, or behind {target:?}");
+            assert!(Instant::now() < until, "{shard} on {node} is missing or behind {target:?}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -247,7 +247,8 @@ impl Ring {
                     let hash = state.reader.state_hash(Some(&mine), u64::MAX).expect("readable");
                     (state.position, hash)
                 };
-                let (position, hash) = group.read_local(0, deadline, look).await.expect("it runs");
+                let (position, hash) =
+                    group.read_local(0, deadline, look).await.expect("the replica runs");
                 hashes.entry(position).or_insert_with(Vec::new).push((hash, *node));
             }
             for (position, found) in hashes {

@@ -2,7 +2,7 @@
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "these hosts run on the real seams, and a slow disk blocks"
+    reason = "these hosts use the real env, and a slow disk blocks"
 )]
 
 use std::sync::Arc;
@@ -47,7 +47,7 @@ async fn a_snapshot_that_a_slow_disk_takes_long_to_install_is_sent_once() {
         }
     })));
     cluster.restart(id, 2).await;
-    let follower = cluster.nodes[&id].host.group(SHARD).expect("it is there");
+    let follower = cluster.nodes[&id].host.group(SHARD).expect("the replica exists");
     let target = group.status().applied.expect("applied").index;
     let until = Instant::now() + SOON;
     while follower.status().applied.is_none_or(|applied| applied.index < target) {
@@ -71,7 +71,7 @@ async fn who_catches_up_by_the_log_needs_no_snapshot_when_its_connection_breaks(
     tokio::time::sleep(Duration::from_secs(3)).await;
     let (_, group) = cluster.leader().expect("a leader");
     let target = group.status().applied.expect("applied").index;
-    assert!(follower.status().last_index < Some(target), "it has caught up already");
+    assert!(follower.status().last_index < Some(target), "the follower caught up too early");
     // The follower receives one message per second; make a few fail.
     cluster.wires.cut.lock().insert(slow);
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -79,7 +79,7 @@ async fn who_catches_up_by_the_log_needs_no_snapshot_when_its_connection_breaks(
     cluster.wires.slow.lock().clear();
     let until = Instant::now() + SOON;
     while follower.status().applied.is_none_or(|applied| applied.index < target) {
-        assert!(Instant::now() < until, "it does not catch up: {:?}", follower.status());
+        assert!(Instant::now() < until, "the follower does not catch up: {:?}", follower.status());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(cluster.wires.snapshots.load(Ordering::SeqCst), 0);

@@ -2,7 +2,7 @@
 //! half; a missing or duplicate child after a crash; a resurrected child; and a replica that never
 //! gets its child.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ async fn writes_go_on_over_a_split_and_each_is_applied_once() {
         split
     };
     let (count, split) = tokio::join!(counting, splitting);
-    let split = split.expect("nobody died");
+    let split = split.expect("no node crashed");
     assert_eq!(split.parent, Descriptor { shard: 1, arc: Some((0, AT)), epoch: split.child.epoch });
     assert_eq!(split.child.arc, Some((AT, 0)));
     ring.check(0..40).await;
@@ -158,7 +158,7 @@ async fn all_nodes_that_die_at_any_step_come_to_the_same_end() {
             all.push(reached);
         }
         let reached = || all.iter().all(|reached| reached.load(Ordering::SeqCst));
-        split_until(&ring, round % 2 == 0, "all are there", reached).await;
+        split_until(&ring, round % 2 == 0, "all nodes reach the failpoint", reached).await;
         for node in (1..=3).map(NodeId) {
             ring.cluster.stop(node).await;
         }
@@ -178,12 +178,12 @@ async fn what_is_made_ahead_goes_where_no_split_comes_and_is_no_replica() {
     ring.fill(0..10).await;
     ring.expect().await;
     let node = NodeId(1);
-    let parent = ring.cluster.nodes[&node].host.group(SHARD).expect("it runs").replica();
+    let parent = ring.cluster.nodes[&node].host.group(SHARD).expect("the replica runs").replica();
     let child = ReplicaId(child_of(parent.0));
     let host = ring.cluster.nodes[&node].host.clone();
     assert_eq!(host.condition(child), Condition::Absent);
     assert!(ring.cluster.disks[&node].exists_under_shards(child.0));
-    host.destroy(CHILD, child).await.expect("it is in nobody's way");
+    host.destroy(CHILD, child).await.expect("a prepared child can be destroyed");
     assert!(!ring.cluster.disks[&node].exists_under_shards(child.0));
     drop(host);
     for node in [NodeId(1), NodeId(2)] {
@@ -204,7 +204,7 @@ async fn what_was_planned_on_another_group_changes_nothing() {
     let plan = Ring::plan(&group);
     let before = group.descriptor();
     let refused = async |plan: SplitPlan| {
-        let refused = group.split(plan, soon()).await.expect_err("it does not fit");
+        let refused = group.split(plan, soon()).await.expect_err("an invalid plan");
         assert_eq!(group.descriptor(), before);
         refused
     };
@@ -228,9 +228,9 @@ async fn what_was_planned_on_another_group_changes_nothing() {
         assert!(matches!(why, ChangeError::Refused(_)), "{why:?}");
     }
     let follower = ring.groups().map(|(_, group)| group).find(|group| !group.leads());
-    let elsewhere = follower.expect("two follow").split(plan.clone(), soon()).await;
+    let elsewhere = follower.expect("a follower").split(plan.clone(), soon()).await;
     assert!(matches!(elsewhere, Err(ChangeError::NotLeader { .. })), "{elsewhere:?}");
-    group.split(plan.clone(), soon()).await.expect("as it was planned");
+    group.split(plan.clone(), soon()).await.expect("a valid plan");
     let again = group.split(plan, soon()).await;
     assert!(matches!(again, Err(ChangeError::EpochPassed { .. })), "{again:?}");
 }
@@ -246,14 +246,14 @@ async fn a_retry_of_what_was_written_before_a_split_finds_its_result_in_the_chil
     let (shard, again) = ring.write(&request).await;
     assert_eq!((shard, again.duplicate), (CHILD, true));
     assert_eq!(again.outcome, first.outcome);
-    assert_eq!((again.term, again.index), (BIRTH.term, BIRTH.index), "a place in the child's log");
+    assert_eq!((again.term, again.index), (BIRTH.term, BIRTH.index), "the child's position");
     assert_eq!(ring.get(&upper).await, Some("5".to_owned()));
     let next = ring.count(&upper).await;
     assert_eq!(next, 6);
     // A write that the parent refused after the split is new to the child.
     let parent = ring.leading(SHARD).await;
     let request = ring.request(&upper, Change::Increment { by: 1 });
-    let sent = parent.write(request.clone(), soon()).await.expect("it answers");
+    let sent = parent.write(request.clone(), soon()).await.expect("a reply");
     assert!(matches!(sent.reply.outcome, Outcome::StaleRoute { .. }), "{sent:?}");
     let (shard, applied) = ring.write(&request).await;
     assert_eq!((shard, applied.duplicate), (CHILD, false));
@@ -264,15 +264,15 @@ async fn versions_of_the_child_lie_above_all_that_was_served_before() {
     let ring = Ring::new().await;
     ring.fill(0..5).await;
     let parent = ring.leading(SHARD).await;
-    let fixed = parent.fix_version(None).await.expect("it leads");
-    let split = ring.split().await.expect("nobody died");
-    assert!(split.version > fixed.version, "a version that was served is not given again");
+    let fixed = parent.fix_version(None).await.expect("the replica leads");
+    let split = ring.split().await.expect("no node crashed");
+    assert!(split.version > fixed.version, "a served version is not reused");
     let upper = (0..).map(|n| format!("k{n}")).find(|key| position(key) >= AT).expect("half");
     let (_, reply) = ring.put(&upper, "new").await;
     let Outcome::Applied { version, .. } = reply.outcome else { unreachable!() };
     assert!(version > split.version);
     let child = ring.leading(CHILD).await;
-    let old = child.fix_version(Some(fixed.version)).await.expect("it leads");
+    let old = child.fix_version(Some(fixed.version)).await.expect("the replica leads");
     let name = upper.clone();
     let look = move |state: &coracle_raft::state_machine::ReadState| {
         let found = state.reader.get_at(1, name.as_bytes(), fixed.version).expect("readable");
@@ -327,7 +327,7 @@ async fn a_replica_that_takes_the_split_by_snapshot_gets_its_child_by_snapshot()
     let parent = ring.caught_up(node, SHARD).await;
     assert_eq!(parent.descriptor().and_then(|known| known.arc), Some((0, AT)));
     let host = ring.cluster.nodes[&node].host.clone();
-    assert!(host.group(CHILD).is_none(), "the snapshot was of behind the split");
+    assert!(host.group(CHILD).is_none(), "the snapshot skipped the split");
     // Act as the controller, which creates replicas that are in the map but missing on their node.
     let replica = ReplicaId(child_of(parent.replica().0));
     assert_eq!(host.condition(replica), Condition::Absent);
@@ -349,12 +349,12 @@ async fn a_late_split_brings_its_child_along_unless_it_was_destroyed() {
         let (failpoint, reached) = stop_at(Point::SplitJudged);
         ring.cluster.nodes[&node].exec.set_failpoint(failpoint);
         ring.split().await;
-        until("it has come to the split", || reached.load(Ordering::SeqCst)).await;
-        let parent = host.group(SHARD).expect("it runs").replica();
+        until("the node reaches the split", || reached.load(Ordering::SeqCst)).await;
+        let parent = host.group(SHARD).expect("the replica runs").replica();
         let replica = ReplicaId(child_of(parent.0));
         let initial = ring.leading(CHILD).await.descriptor().expect("described");
         if destroyed {
-            host.destroy(CHILD, replica).await.expect("never made, and remembered");
+            host.destroy(CHILD, replica).await.expect("an unused id can be destroyed");
         } else {
             // An empty child would stop the parent from creating the real one, and the parent would
             // still drop the keys.
@@ -369,7 +369,7 @@ async fn a_late_split_brings_its_child_along_unless_it_was_destroyed() {
         assert_eq!(parent.descriptor().and_then(|known| known.arc), Some((0, AT)));
         let host = ring.cluster.nodes[&node].host.clone();
         if destroyed {
-            assert!(host.group(CHILD).is_none(), "it was revived");
+            assert!(host.group(CHILD).is_none(), "the child was resurrected");
             assert_eq!(host.failed(), Vec::<String>::new());
             assert!(!ring.cluster.disks[&node].exists_under_shards(replica.0));
         } else {
@@ -383,7 +383,7 @@ async fn a_late_split_brings_its_child_along_unless_it_was_destroyed() {
 async fn views_are_whole_at_once_after_a_second_split() {
     let ring = Ring::new().await;
     ring.fill(0..20).await;
-    ring.split().await.expect("nobody died");
+    ring.split().await.expect("no node crashed");
     let tidied = |group: &Group| group.merge_status().foreign_free.is_some();
     let group = ring.leading(SHARD).await;
     until("the first split is flushed", || tidied(&group)).await;
@@ -395,9 +395,9 @@ async fn views_are_whole_at_once_after_a_second_split() {
         replicas: plan.replicas.keys().map(|replica| (*replica, third(*replica))).collect(),
         ..plan
     };
-    group.split(plan, soon()).await.expect("nobody died");
-    let whole = group.read(soon(), |state| state.is_whole(1)).await.expect("it leads");
-    assert!(whole, "what was kept at the first split is more than what is left now");
+    group.split(plan, soon()).await.expect("no node crashed");
+    let whole = group.read(soon(), |state| state.is_whole(1)).await.expect("the replica leads");
+    assert!(whole, "the arc kept at the first split covers the current arc");
 }
 
 trait Looks {
@@ -420,7 +420,7 @@ async fn a_child_begins_without_a_vote_and_its_log_behind_its_birth() {
     let status = child.status();
     assert_eq!(status.purged, Some(BIRTH));
     assert_eq!(status.members.keys().copied().collect::<Vec<_>>(), [21, 22, 23]);
-    until("it has applied its leader's first entry", || {
+    until("the child applies its leader's first entry", || {
         child.status().applied.is_some_and(|at| at > Position { term: 0, index: 1 })
     })
     .await;

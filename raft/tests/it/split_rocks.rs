@@ -1,7 +1,7 @@
 //! Tests a single-replica split on RocksDB and real files. Catches a child store that does not open
 //! or lacks the write buffer's data, out-of-range keys that are never dropped, and a wrong median.
 
-#![allow(clippy::disallowed_methods, reason = "this host runs on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "this host uses the real env")]
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -34,7 +34,7 @@ struct Nobody;
 
 impl Transport for Nobody {
     fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> Answering {
-        let error = TransportError::Unreachable("there is nobody else".to_owned());
+        let error = TransportError::Unreachable("there are no peers".to_owned());
         Box::pin(std::future::ready(Err(error)))
     }
 }
@@ -81,8 +81,9 @@ impl Node {
     }
 
     async fn leading(&self, shard: ShardId) -> Arc<Group> {
-        until("it leads", || self.host.group(shard).is_some_and(|group| group.leads())).await;
-        self.host.group(shard).expect("just seen")
+        until("the replica leads", || self.host.group(shard).is_some_and(|group| group.leads()))
+            .await;
+        self.host.group(shard).expect("just checked")
     }
 }
 
@@ -102,7 +103,7 @@ async fn put(group: &Group, n: u32) {
         epoch: 0,
         operations: vec![operation],
     };
-    let written = group.write(request, soon()).await.expect("it leads");
+    let written = group.write(request, soon()).await.expect("the replica leads");
     assert!(matches!(written.reply.outcome, Outcome::Applied { .. }), "{written:?}");
 }
 
@@ -115,11 +116,11 @@ async fn stored(group: &Group) -> Vec<String> {
         while let Some((physical, _)) = cursor.next().expect("readable") {
             let found = coracle_storage::state::Key::decode(&physical);
             let Some(coracle_storage::state::Key::Data { key, .. }) = found else { panic!("data") };
-            keys.push(String::from_utf8(key).expect("our own"));
+            keys.push(String::from_utf8(key).expect("UTF-8 keys"));
         }
         keys
     };
-    group.read_local(0, soon(), look).await.expect("it runs")
+    group.read_local(0, soon(), look).await.expect("the replica runs")
 }
 
 /// Runs a split. `ahead` prepares the child's store first; `survives` adds a restart from disk.
@@ -135,11 +136,11 @@ async fn splits_and_comes_back(
     group.initialize(BTreeMap::from([(11, NodeId(1))])).await.expect("a new group");
     drop(group);
     let group = node.leading(ShardId(1)).await;
-    until("it is described", || group.descriptor().is_some()).await;
+    until("the group has a descriptor", || group.descriptor().is_some()).await;
     for n in 0..300 {
         put(&group, n).await;
     }
-    let points = group.split_points(rules()).await.expect("it can be looked at");
+    let points = group.split_points(rules()).await.expect("the store is readable");
     let by_size = points.by_size.expect("many entities");
     let below = (0..300).filter(|n| position(&key(*n)) < by_size).count();
     assert!((100..200).contains(&below), "{below} of 300 below the median");
@@ -157,7 +158,7 @@ async fn splits_and_comes_back(
         replicas: BTreeMap::from([(ReplicaId(11), ReplicaId(21))]),
         rules: rules(),
     };
-    group.split(plan, soon()).await.expect("as it was planned");
+    group.split(plan, soon()).await.expect("a valid plan");
     drop(group);
     let all: Vec<String> = (0..320).map(key).collect();
     let (lower, upper): (Vec<_>, Vec<_>) = all.into_iter().partition(|key| position(key) < AT);
@@ -170,7 +171,7 @@ async fn splits_and_comes_back(
         for replica in [11, 21] {
             let store = dir.path().join(format!("shards/{replica:016x}"));
             let free = || again.open(&store, OpenState { create: false }).is_ok();
-            until("nobody holds the store", free).await;
+            until("the store is released", free).await;
         }
         node = start(dir.path(), again, 2).await;
     }
@@ -197,7 +198,7 @@ async fn splits_and_comes_back(
 async fn on_disk() {
     let engines = || -> Arc<dyn Engines> {
         let engines = RocksEngines::on_disk(&StateOptions::test_min(), Arc::new(|_| {}));
-        Arc::new(engines.expect("options that fit"))
+        Arc::new(engines.expect("valid options"))
     };
     for ahead in [true, false] {
         splits_and_comes_back(engines, ahead, true).await;
@@ -209,7 +210,7 @@ async fn in_memory() {
     let engines = || -> Arc<dyn Engines> {
         let options = StateOptions::test_min();
         let engines = RocksEngines::in_memory(&options, Arc::new(RealFs), Arc::new(|_| {}));
-        Arc::new(engines.expect("options that fit"))
+        Arc::new(engines.expect("valid options"))
     };
     for ahead in [true, false] {
         splits_and_comes_back(engines, ahead, false).await;

@@ -1,7 +1,7 @@
 //! Tests leadership transfers. Catches a leader that stops serving for a successor that cannot be
 //! elected yet.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
 
 use std::sync::atomic::Ordering;
 
@@ -31,10 +31,10 @@ async fn nobody_hands_over_to_a_node_under_the_embargo() {
         let to = (1..=3).map(NodeId).find(|node| *node != led).expect("another");
         cluster.stop(to).await;
         cluster.restart(to, start).await;
-        let target = cluster.nodes[&to].host.group(SHARD).expect("it is there");
+        let target = cluster.nodes[&to].host.group(SHARD).expect("the replica exists");
         let last = leader.status().last_index;
         until("the restarted replica has the log", || target.status().last_index >= last).await;
-        until("its leader has heard it", || {
+        until("the leader has contact with the replica", || {
             let heard = leader.status().members.get(&target.replica().0).and_then(|m| m.heard);
             heard.is_some_and(|heard| heard < std::time::Duration::from_millis(100))
                 || !target.is_under_embargo()
@@ -42,8 +42,8 @@ async fn nobody_hands_over_to_a_node_under_the_embargo() {
         .await;
         caught += u32::from(target.is_under_embargo());
         let handed = leader.hand_over(Some(to), soon()).await;
-        assert_eq!(handed, Ok(to), "it waits for the one that was named");
-        assert!(!target.is_under_embargo(), "and that may lead by then");
+        assert_eq!(handed, Ok(to), "the transfer waits for its target");
+        assert!(!target.is_under_embargo(), "the embargo has ended");
         if leader.status().term == term + 1 && caught >= 3 {
             break;
         }
@@ -51,7 +51,7 @@ async fn nobody_hands_over_to_a_node_under_the_embargo() {
     }
     assert!(caught > 0, "no restart was quick enough to be caught in the embargo");
     let sent = cluster.wires.to_embargoed.load(Ordering::SeqCst);
-    assert_eq!(sent, 0, "leaderships went to nodes that could not take them");
+    assert_eq!(sent, 0, "transfers were sent to nodes under the embargo");
 }
 
 /// A successor starts above the version ceiling. A group whose versions run far ahead of the clocks
@@ -62,7 +62,7 @@ async fn quick_changes_of_the_leader_do_not_carry_the_clock_away() {
     let (mut changes, mut turns) = (0, 0);
     while changes < QUICK_CHANGES {
         turns += 1;
-        assert!(turns <= 10 * QUICK_CHANGES, "{changes} changes in {turns} turns");
+        assert!(turns <= 10 * QUICK_CHANGES, "{changes} transfers in {turns} attempts");
         cluster.put("k0", "v0").await;
         // Fails if an election intervenes.
         changes += u32::from(cluster.leading().await.hand_over(None, soon()).await.is_ok());
@@ -81,10 +81,10 @@ async fn nobody_hands_over_to_a_node_that_is_about_to_stop() {
     let leader = cluster.leading().await;
     let (led, _) = cluster.leader().expect("a leader");
     let mut others = (1..=3).map(NodeId).filter(|node| *node != led);
-    let (goes, stays) = (others.next().expect("another"), others.next().expect("and another"));
+    let (goes, stays) = (others.next().expect("another"), others.next().expect("a third"));
     cluster.nodes[&goes].host.take_no_leads();
     let short = tokio::time::Instant::now() + std::time::Duration::from_secs(1);
-    leader.hand_over(Some(goes), short).await.expect_err("it says that it takes none");
+    leader.hand_over(Some(goes), short).await.expect_err("the target declines");
     assert_eq!(leader.hand_over(None, soon()).await, Ok(stays));
 }
 
@@ -94,9 +94,9 @@ async fn a_leader_whom_nobody_follows_does_not_wait_for_ever() {
     cluster.put("k0", "v0").await;
     let leader = cluster.leading().await;
     cluster.wires.lose_transfers.store(true, Ordering::SeqCst);
-    leader.hand_over(None, soon()).await.expect_err("nobody has heard of it");
+    leader.hand_over(None, soon()).await.expect_err("the request was lost");
     // Otherwise it would accept no writes in this term, and could not be elected for another.
-    until("it steps down", || leader.status().state != Standing::Leader).await;
+    until("the leader steps down", || leader.status().state != Standing::Leader).await;
     cluster.wires.lose_transfers.store(false, Ordering::SeqCst);
     cluster.wires.cut.lock().clear();
     cluster.put("k0", "v1").await;

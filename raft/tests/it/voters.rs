@@ -1,7 +1,7 @@
 //! Tests replacing voters. Catches an acknowledged write lost with the removed voter, a change that
 //! stalls the group, and a joint configuration that never ends.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts run on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
 
 use std::time::Duration;
 
@@ -50,16 +50,16 @@ async fn a_voter_takes_the_place_of_another_and_no_write_is_lost() {
     cluster.with_learner().await;
     let (leader, epoch) = (cluster.leading().await, cluster.epoch().await);
     let (led, _) = cluster.leader().expect("a leader");
-    let old = (1..=3).map(NodeId).find(|node| *node != led).expect("three of them");
+    let old = (1..=3).map(NodeId).find(|node| *node != led).expect("three nodes");
     let behind = leader
         .change_voters(Some(LEARNER), Some(on(old)), epoch, soon())
         .await
-        .expect("all are well");
-    assert!(behind > epoch, "a change of the members raises the epoch");
-    let told = leader.members(soon()).await.expect("it leads");
+        .expect("all nodes are healthy");
+    assert!(behind > epoch, "a membership change raises the epoch");
+    let told = leader.members(soon()).await.expect("the replica leads");
     assert!(!told.joint);
     assert_eq!(told.members.get(&LEARNER.0), Some(&(FOURTH, Role::Voter)));
-    assert!(!told.members.contains_key(&on(old).0), "nor does it stay as a read replica");
+    assert!(!told.members.contains_key(&on(old).0), "the old voter does not become a learner");
     assert_eq!(told.members.len(), 3);
     let again = leader.change_voters(Some(LEARNER), Some(on(old)), epoch, soon()).await;
     assert_eq!(again, Ok(behind), "done already");
@@ -77,10 +77,10 @@ async fn a_voter_takes_the_place_of_another_and_no_write_is_lost() {
         assert_eq!(value.as_deref(), Some(format!("v{n}").as_bytes()), "k{n}");
     }
     // The old voter does not know of its removal. It may campaign, but is never elected.
-    let removed = cluster.nodes[&old].host.group(SHARD).expect("nobody removed it");
+    let removed = cluster.nodes[&old].host.group(SHARD).expect("not yet destroyed");
     assert_ne!(removed.status().state, Standing::Leader);
     drop(removed);
-    cluster.nodes[&old].host.destroy(SHARD, on(old)).await.expect("a member no more");
+    cluster.nodes[&old].host.destroy(SHARD, on(old)).await.expect("no longer a member");
     cluster.put("k23", "v23").await;
 }
 
@@ -91,8 +91,8 @@ async fn a_group_gains_a_voter() {
     cluster.with_learner().await;
     let epoch = cluster.epoch().await;
     let behind = cluster.leading().await.change_voters(Some(LEARNER), None, epoch, soon()).await;
-    assert!(behind.expect("all are well") > epoch);
-    let told = cluster.leading().await.members(soon()).await.expect("it leads");
+    assert!(behind.expect("all nodes are healthy") > epoch);
+    let told = cluster.leading().await.members(soon()).await.expect("the replica leads");
     assert!(told.members.values().all(|(_, role)| *role == Role::Voter));
     assert_eq!(told.members.len(), 4);
     cluster.put("k1", "v1").await;
@@ -100,8 +100,8 @@ async fn a_group_gains_a_voter() {
     // Remove a voter again: two of three are a quorum, two of four were not.
     let (old, epoch) = (cluster.other_voter().await, cluster.epoch().await);
     let behind = cluster.leading().await.change_voters(None, Some(on(old)), epoch, soon()).await;
-    assert!(behind.expect("all are well") > epoch);
-    let told = cluster.leading().await.members(soon()).await.expect("it leads");
+    assert!(behind.expect("all nodes are healthy") > epoch);
+    let told = cluster.leading().await.members(soon()).await.expect("the replica leads");
     assert!(told.members.len() == 3 && !told.members.contains_key(&on(old).0));
     cluster.stop(old).await;
     let third = cluster.other_voter().await;
@@ -119,7 +119,7 @@ async fn nobody_gets_a_vote_whose_clock_could_stop_the_cluster() {
     let refused = leader.change_voters(Some(LEARNER), None, epoch, soon()).await;
     assert!(is_refused(&refused), "{refused:?}");
     cluster.wires.astray.lock().clear();
-    leader.change_voters(Some(LEARNER), None, epoch, soon()).await.expect("it was set right");
+    leader.change_voters(Some(LEARNER), None, epoch, soon()).await.expect("the clock is correct");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -129,14 +129,14 @@ async fn a_change_that_the_group_could_not_stand_is_refused_and_changes_nothing(
     cluster.with_learner().await;
     let (leader, epoch) = (cluster.leading().await, cluster.epoch().await);
     let (led, other) = (cluster.leader().expect("a leader").0, cluster.other_voter().await);
-    let before = leader.members(soon()).await.expect("it leads");
+    let before = leader.members(soon()).await.expect("the replica leads");
 
     let passed = leader.change_voters(Some(LEARNER), Some(on(other)), epoch - 1, soon()).await;
     assert_eq!(passed, Err(ChangeError::EpochPassed { epoch }));
     for (replica, instead_of, why) in [
         (LEARNER, Some(on(led)), "the leader itself"),
         (LEARNER, Some(ReplicaId(99)), "nobody"),
-        (ReplicaId(99), Some(on(other)), "no member"),
+        (ReplicaId(99), Some(on(other)), "not a member"),
         (on(other), Some(on(led)), "a voter already"),
     ] {
         let refused = leader.change_voters(Some(replica), instead_of, epoch, soon()).await;
@@ -149,7 +149,7 @@ async fn a_change_that_the_group_could_not_stand_is_refused_and_changes_nothing(
         cluster.put("k0", &format!("v{n}")).await;
     }
     let refused = leader.change_voters(Some(LEARNER), Some(on(other)), epoch, soon()).await;
-    assert!(is_refused(&refused), "it lacks too much: {refused:?}");
+    assert!(is_refused(&refused), "the learner lags too far: {refused:?}");
     cluster.restart(FOURTH, 2).await;
     cluster.caught_up().await;
 
@@ -157,7 +157,7 @@ async fn a_change_that_the_group_could_not_stand_is_refused_and_changes_nothing(
     let third = (1..=3).map(NodeId).find(|node| *node != led && *node != other).expect("a third");
     cluster.stop(FOURTH).await;
     cluster.stop(third).await;
-    until("both are silent", || {
+    until("both nodes are unreachable", || {
         let status = leader.status();
         let silent = |id: u64| {
             status.members.get(&id).and_then(|member| member.heard) > Some(Duration::from_secs(1))
@@ -166,8 +166,8 @@ async fn a_change_that_the_group_could_not_stand_is_refused_and_changes_nothing(
     })
     .await;
     let refused = leader.change_voters(Some(LEARNER), Some(on(other)), epoch, soon()).await;
-    assert!(is_refused(&refused), "no majority of those to be: {refused:?}");
-    assert_eq!(leader.members(soon()).await.expect("it leads"), before);
+    assert!(is_refused(&refused), "the new voters have no quorum: {refused:?}");
+    assert_eq!(leader.members(soon()).await.expect("the replica leads"), before);
     cluster.put("k1", "v1").await;
 }
 
@@ -185,7 +185,7 @@ async fn a_change_of_voters_that_was_left_half_done_is_ended_by_whoever_leads() 
     let gone = leader.change_voters(Some(LEARNER), Some(on(old)), epoch, brief).await;
     assert!(matches!(gone, Err(ChangeError::Unknown(_))), "{gone:?}");
     cluster.wires.held.lock().clear();
-    until("half of the change is committed", || {
+    until("the joint configuration is committed", || {
         cluster.leader().is_some_and(|(_, group)| {
             let status = group.status();
             status.joint && status.committed.map(|at| at.index) == status.last_index
@@ -195,17 +195,17 @@ async fn a_change_of_voters_that_was_left_half_done_is_ended_by_whoever_leads() 
     cluster.put("k1", "v1").await;
 
     let leader = cluster.leading().await;
-    let told = leader.members(soon()).await.expect("it leads");
+    let told = leader.members(soon()).await.expect("the replica leads");
     assert!(told.joint);
     let other = leader.change_voters(Some(LEARNER), Some(on(old)), told.epoch, soon()).await;
-    assert_eq!(other, Err(ChangeError::UnderWay), "nothing is built upon it");
-    let ended = leader.finish_change(soon()).await.expect("all are well");
+    assert_eq!(other, Err(ChangeError::UnderWay), "no change starts in a joint configuration");
+    let ended = leader.finish_change(soon()).await.expect("all nodes are healthy");
     assert!(ended > told.epoch);
-    let told = leader.members(soon()).await.expect("it leads");
+    let told = leader.members(soon()).await.expect("the replica leads");
     assert!(!told.joint);
     assert_eq!(told.members.get(&LEARNER.0), Some(&(FOURTH, Role::Voter)));
     assert!(!told.members.contains_key(&on(old).0));
-    assert_eq!(leader.finish_change(soon()).await, Ok(ended), "nothing is left to end");
+    assert_eq!(leader.finish_change(soon()).await, Ok(ended), "finishing is idempotent");
     for (key, value) in [("k0", "v0"), ("k1", "v1")] {
         assert_eq!(cluster.get(key).await.as_deref(), Some(value.as_bytes()));
     }

@@ -63,8 +63,8 @@ fn the_wrong_one_finds_itself_wrong_also_after_a_jump_of_its_own() {
     let error = within(clocks.offset_ms_at(now), BOUND).expect_err("three seconds ahead");
     assert_eq!(
         error.to_string(),
-        "this node's clock is 2979 ms ahead of the median of the cluster's clocks, allowed are \
-         500 ms: check that NTP runs on this machine"
+        "this node's clock is 2979 ms ahead of the median of the cluster's clocks, the limit \
+         is 500 ms: check that NTP runs on this machine"
     );
     hand.0.fetch_sub(6_000, Ordering::SeqCst);
     let error = within(clocks.offset_ms_at(now), BOUND).expect_err("three seconds behind");
@@ -87,9 +87,9 @@ fn samples_age_by_the_runtimes_clock_and_then_end() {
     hand.0.fetch_add(4_000, Ordering::SeqCst);
     let later = start + Duration::from_secs(4);
     assert_eq!(clocks.offsets_at(later), [(NodeId(2), 2_000)]);
-    assert_eq!(clocks.offset_ms_at(later), -1_000, "half way between two");
+    assert_eq!(clocks.offset_ms_at(later), -1_000, "midpoint of two clocks");
     let late = start + SAMPLE_AGE_MAX + Duration::from_millis(1);
-    assert!(clocks.offsets_at(late).is_empty(), "older than it counts");
+    assert!(clocks.offsets_at(late).is_empty(), "the sample has expired");
     assert_eq!(clocks.offset_ms_at(late), 0);
 }
 
@@ -139,7 +139,7 @@ fn of_two_that_agreed_the_one_that_jumps_is_wrong() {
     hand.0.fetch_add(60_000, Ordering::SeqCst);
     let later = now + Duration::from_secs(1);
     clocks.record_at(later, NodeId(2), START + 1_030);
-    assert_eq!(clocks.offset_ms_at(later), 58_970, "this one has jumped");
+    assert_eq!(clocks.offset_ms_at(later), 58_970, "the local clock has jumped");
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn the_one_of_two_that_has_jumped_is_wrong_for_as_long_as_it_takes() {
 fn of_two_that_never_agreed_or_drift_apart_nobody_knows() {
     let (_, clocks, now) = pair(2_000);
     assert_eq!(clocks.offset_ms_at(now), -1_000);
-    assert_eq!(clocks.shards_ms_at(now), START, "half way is surely wrong");
+    assert_eq!(clocks.shards_ms_at(now), START, "the midpoint is not adopted");
 
     let (hand, clocks, start) = pair(0);
     for minute in 1..=400 {
@@ -202,7 +202,7 @@ fn new_nodes_have_no_say_before_they_vote_and_no_vote_while_they_are_too_many() 
         clocks.set_judges(1, NodeId(1), || nodes(&[1]));
         for peer in [2, 3] {
             clocks.record_at(now, NodeId(peer), wrong);
-            assert!(!clocks.may_judge_at(now, NodeId(peer)), "it would be half of them");
+            assert!(!clocks.may_judge_at(now, NodeId(peer)), "half of the clocks would be wrong");
         }
         assert_eq!(clocks.stamp_ms_at(now, BOUND), Ok(START), "{wrong_ms} ms");
 
@@ -213,7 +213,7 @@ fn new_nodes_have_no_say_before_they_vote_and_no_vote_while_they_are_too_many() 
         clocks.record_at(now, NodeId(1), START);
         clocks.record_at(now, NodeId(3), wrong);
         assert_eq!(clocks.offset_ms_at(now), wrong_ms);
-        clocks.stamp_ms_at(now, BOUND).expect_err("the others go by another time");
+        clocks.stamp_ms_at(now, BOUND).expect_err("the voters disagree");
 
         // One wrong clock in four is allowed, three in six are not.
         let (_, clocks) = self::clocks();
@@ -238,7 +238,7 @@ fn new_nodes_with_wrong_clocks_take_no_shard_along() {
         for peer in [2, 3] {
             clocks.record_at(start, NodeId(peer), WRONG_MS);
         }
-        clocks.stamp_ms_at(start, BOUND).expect_err("most clocks say so");
+        clocks.stamp_ms_at(start, BOUND).expect_err("outvoted by the majority");
         assert_eq!(clocks.shards_ms_at(start), WRONG_MS);
         (hand, clocks, start)
     };
@@ -289,7 +289,7 @@ fn who_has_run_for_long_still_waits_for_the_others_before_its_first_stamp() {
     let (_, clocks) = clocks();
     let first = Instant::now() + Duration::from_secs(3_600);
     assert!(clocks.is_new_and_alone_at(first));
-    assert!(!clocks.is_new_and_alone_at(first + SAMPLE_AGE_MAX), "it cannot wait for ever");
+    assert!(!clocks.is_new_and_alone_at(first + SAMPLE_AGE_MAX), "the wait is bounded");
     let (_, clocks, now) = pair(0);
     assert!(!clocks.is_new_and_alone_at(now));
 }
@@ -303,7 +303,7 @@ fn one_that_is_wrong_is_told_the_time_by_the_others_and_stamps_nothing() {
     clocks.stamp_ms_at(now, BOUND).expect_err("a day ahead");
     assert!(clocks.shards_ms_at(now).abs_diff(START) <= 10);
     hand.0.store(START, Ordering::SeqCst);
-    assert_eq!(clocks.stamp_ms_at(now, BOUND), Ok(START), "nothing was carried away");
+    assert_eq!(clocks.stamp_ms_at(now, BOUND), Ok(START), "cluster time is unaffected");
 }
 
 #[test]

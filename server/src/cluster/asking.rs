@@ -94,7 +94,8 @@ impl Open {
             return refused;
         }
         let error = format!(
-            "it may have been done, or may still be: look before you ask again. The last answer: {}",
+            "the change may have been applied, or may still be: check before you retry. Last \
+             error: {}",
             refused.error
         );
         let reason = Reason::OutcomeUnknown.as_str().to_owned();
@@ -119,7 +120,7 @@ mod tests {
     #[test]
     fn a_change_that_may_have_been_made_is_never_told_as_refused() {
         let conflict = || peer::CommandDone {
-            error: "operation 3 is under way".to_owned(),
+            error: "operation 3 is in progress".to_owned(),
             reason: Reason::Conflict.as_str().to_owned(),
             ..Default::default()
         };
@@ -128,17 +129,17 @@ mod tests {
             ..Default::default()
         });
         let mut open = Open { changes: changes(&start), unknown: false };
-        assert_eq!(open.settle(lost(false)).reason, "", "nobody has heard it");
+        assert_eq!(open.settle(lost(false)).reason, "", "the command was never sent");
         assert_eq!(open.settle(conflict()), conflict());
         assert_eq!(open.settle(lost(true)).reason, "OUTCOME_UNKNOWN");
         let told = open.settle(conflict());
-        assert_eq!(told.reason, "OUTCOME_UNKNOWN", "the conflict may be with itself");
-        assert!(told.error.contains("operation 3 is under way"), "{}", told.error);
+        assert_eq!(told.reason, "OUTCOME_UNKNOWN", "a retry may conflict with itself");
+        assert!(told.error.contains("operation 3 is in progress"), "{}", told.error);
         let list = Kind::Elastic(peer::Elastic {
             kind: Some(Elastic::Operations(Bytes::new())),
             ..Default::default()
         });
         let mut open = Open { changes: changes(&list), unknown: false };
-        assert_eq!(open.settle(lost(true)).reason, "", "a question changes nothing");
+        assert_eq!(open.settle(lost(true)).reason, "", "a query changes nothing");
     }
 }

@@ -302,7 +302,7 @@ fn end_needless(snapshot: &mut Snapshot, known: &Knowledge) -> bool {
         if !empties || operation.cancelling || !known.is_there(node) || is_gone(node) {
             continue;
         }
-        let why = format!("n{node} is there again: it keeps what it has room for");
+        let why = format!("n{node} is available again: it keeps the replicas that fit");
         let lacking = known.disks.get(&node).map_or(0, |disk| disk.lacking());
         if lacking == 0 {
             (operation.cancelling, operation.message) = (true, why);
@@ -517,7 +517,7 @@ fn begin(snapshot: &mut Snapshot, work: Work, now_ms: u64) -> bool {
             true
         }
         Err(why) => {
-            tracing::debug!(?kind, node, why, "nothing begins by itself");
+            tracing::debug!(?kind, node, why, "automatic operation not started");
             has_way
         }
     }
@@ -608,7 +608,7 @@ pub(super) fn balancing(snapshot: &Snapshot, known: &Knowledge, now: Instant) ->
     } else if operations.manual {
         v1::BalancerState::Off
     } else if !known.has_settled(snapshot, now) {
-        reasons.extend(known.missed(snapshot, now).map(|node| format!("n{node} is not heard")));
+        reasons.extend(known.missed(snapshot, now).map(|node| format!("n{node} is unreachable")));
         let lost = known.damaged.len();
         if lost > 0 {
             reasons.push(format!("{lost} replicas are damaged: they are replaced first"));

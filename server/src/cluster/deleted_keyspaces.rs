@@ -64,7 +64,7 @@ impl Cluster {
         match self.behind(&map).into_iter().find(|(node, _)| is_heard(*node)) {
             None => Ok(()),
             Some((node, _)) => {
-                Err(refused(format!("n{node} has yet to hear that a keyspace was deleted")))
+                Err(refused(format!("n{node} has not yet acknowledged a keyspace deletion")))
             }
         }
     }
@@ -131,15 +131,15 @@ mod tests {
         };
         let unknown = Err(Reason::UnknownKeyspace.as_str().to_owned());
         assert_eq!(delete(&mut map, 9, &request(0, "nothing")), unknown);
-        assert_eq!(delete(&mut map, 9, &request(8, "orders")), unknown, "the id is of another one");
-        assert_eq!(delete(&mut map, 9, &request(9, "orders")), unknown, "the id was never given");
+        assert_eq!(delete(&mut map, 9, &request(8, "orders")), unknown, "another keyspace's id");
+        assert_eq!(delete(&mut map, 9, &request(9, "orders")), unknown, "unassigned id");
         assert_eq!(delete(&mut map, 9, &request(7, "orders")), Ok(Some(keyspace(7, "orders"))));
         assert_eq!(map.keyspaces[0].name, "_deleted-7");
         assert_eq!(map.keyspaces[1], keyspace(8, "users"));
 
         map.keyspaces.push(keyspace(9, "orders"));
         let before = map.clone();
-        assert_eq!(delete(&mut map, 10, &request(7, "orders")), Ok(None), "it is asked again");
+        assert_eq!(delete(&mut map, 10, &request(7, "orders")), Ok(None), "a retry");
         map.keyspaces.remove(0);
         assert_eq!(delete(&mut map, 10, &request(7, "orders")), Ok(None), "its keys are gone");
         assert_eq!(map.keyspaces, before.keyspaces[1..]);

@@ -43,7 +43,7 @@ impl Cluster {
 
     pub(super) async fn answer_elastic(&self, asked: peer::Elastic) -> peer::CommandDone {
         let Some(kind) = asked.kind else {
-            return refused("a question of no kind".to_owned());
+            return refused("request has no kind".to_owned());
         };
         let request = asked.request;
         let answered = match kind {
@@ -104,11 +104,11 @@ impl Cluster {
         let begun = self.change_elastic(id, |snapshot| {
             let map = &snapshot.map;
             if plan.cluster_id != map.cluster_id {
-                return Err(conflict("the plan is of another cluster"));
+                return Err(conflict("plan is for another cluster"));
             }
             if plan.epoch != map.epoch {
                 return Err(conflict(format!(
-                    "the plan is for the map of epoch {}, and it is at {} by now: plan again",
+                    "plan is for shard map epoch {}, current epoch is {}: plan again",
                     plan.epoch, map.epoch
                 )));
             }
@@ -151,7 +151,7 @@ impl Cluster {
             }
             if shard.replicas.iter().any(|replica| replica.node == request.to_node) {
                 return Err(conflict(format!(
-                    "n{} holds a replica of s{} already",
+                    "n{} already holds a replica of s{}",
                     request.to_node, request.shard
                 )));
             }
@@ -217,19 +217,19 @@ impl Cluster {
         let request: v1::SetBalancingRequest = decode(bytes)?;
         if request.moves_at_a_time == Some(0) || request.down_after_ms.is_some_and(|ms| ms < 10_000)
         {
-            let why = "at least one move at a time, and 10 s before a node counts as lost";
+            let why = "allow at least one move at a time, and 10 s before a node counts as lost";
             return Err(refused_for(Reason::InvalidArgument, why));
         }
         if request.split_bytes == Some(0) || request.split_load == Some(0) {
-            let why = "what is split by itself has some size, and something to do";
+            let why = "size and load thresholds of automatic splits must be above 0";
             return Err(refused_for(Reason::InvalidArgument, why));
         }
         if request.split_pause_ms.is_some_and(|ms| ms > reshape::PAUSE_MAX_MS) {
-            let why = "at most 10 s between two splits or merges on a node";
+            let why = "the pause between splits or merges on a node must be at most 10 s";
             return Err(refused_for(Reason::InvalidArgument, why));
         }
         if request.disk_fill_max.is_some_and(|fill| !(1..=1_000).contains(&fill)) {
-            let why = "a disk may get full up to something between 0 and 100 %";
+            let why = "the disk fill limit must be above 0 and at most 100 %";
             return Err(refused_for(Reason::InvalidArgument, why));
         }
         let changed = self.records.change_all(|snapshot| {
@@ -324,7 +324,7 @@ fn unknown_node(id: u64) -> peer::CommandDone {
 fn check_weight(asked: &v1::NodeWeight) -> Result<(), peer::CommandDone> {
     match asked.weight {
         1..=0xffff => Ok(()),
-        _ => Err(refused_for(Reason::InvalidArgument, "a weight is between 0.001 and 65.535")),
+        _ => Err(refused_for(Reason::InvalidArgument, "weight must be between 0.001 and 65.535")),
     }
 }
 
@@ -354,16 +354,18 @@ fn set_node_state(
     };
     match (node.state(), request.state()) {
         (Gone, wanted) if wanted != Gone => {
-            return Err(conflict(format!("n{id} is gone for good: start it anew, empty")));
+            return Err(conflict(format!(
+                "n{id} is gone for good: restart it with an empty data directory"
+            )));
         }
         (_, Active | Draining | Decommissioning) => {}
         (Decommissioned, Gone) => {}
         (_, Gone) if is_heard => {
-            return Err(conflict(format!("n{id} answers: decommission it instead")));
+            return Err(conflict(format!("n{id} is reachable: decommission it instead")));
         }
         (_, Gone) => {}
         (_, other) => {
-            let why = format!("a node can't be made {}", other.as_str_name());
+            let why = format!("node state cannot be set to {}", other.as_str_name());
             return Err((Reason::InvalidArgument, why));
         }
     }
@@ -389,7 +391,7 @@ fn begin_undo(
     now_ms: u64,
 ) -> Result<u64, Refusal> {
     if is_active(found) {
-        let why = format!("operation {} is under way: cancel it first", found.id);
+        let why = format!("operation {} is in progress: cancel it first", found.id);
         return Err(conflict(why));
     }
     if found.split.is_some() || found.merge.is_some() {
@@ -426,8 +428,8 @@ pub(super) fn control(
     };
     let Some(found) = found.cloned() else {
         return Err(conflict(match request.id {
-            0 => "no operation that this could be done to".to_owned(),
-            id => format!("there is no operation {id}, or it is forgotten"),
+            0 => "no operation that this applies to".to_owned(),
+            id => format!("there is no operation {id}, or it has left the history"),
         }));
     };
     let ended = || conflict(format!("operation {} has ended", found.id));
@@ -437,7 +439,7 @@ pub(super) fn control(
         OperationControl::Pause => OperationState::Paused,
         OperationControl::Resume | OperationControl::Cancel => OperationState::Running,
         OperationControl::Unspecified => {
-            return Err((Reason::InvalidArgument, "what shall become of it?".to_owned()));
+            return Err((Reason::InvalidArgument, "no control action given".to_owned()));
         }
     };
     if found.kind() == OperationKind::Decommission && request.control() == OperationControl::Cancel
@@ -454,7 +456,7 @@ pub(super) fn control(
         snapshot.operations.manual = true;
     }
     if request.control() == OperationControl::Cancel && reshape::is_decided(&found) {
-        let why = format!("operation {} is past the point where it could be taken back", found.id);
+        let why = format!("operation {} can no longer be cancelled", found.id);
         return Err(conflict(why));
     }
     let list = &mut snapshot.operations.list;

@@ -61,7 +61,7 @@ pub async fn gather(
     let plan = match (membership.plan(), membership.identity()) {
         (Some(plan), identity) => {
             let plan = v1::ShardMap::decode(plan).map_err(|error| {
-                InitError::Failed(format!("the plan of an earlier init: {error}"))
+                InitError::Failed(format!("cannot decode the plan of an earlier init: {error}"))
             })?;
             if identity.is_some_and(|(cluster, _)| cluster != plan.cluster_id) {
                 // This node has since joined another cluster.
@@ -135,7 +135,9 @@ fn cut_short(cluster: &str, silent: &[String]) -> InitError {
         silent => format!(" (no answer from {})", silent.join(", ")),
     };
     InitError::Failed(format!(
-        "this node was taken into cluster {cluster}, whose init has not finished, and no node that answers has its plan{silent}. Start the node at which init was asked first, and run init again"
+        "this node belongs to cluster {cluster}, whose init has not finished, and no \
+         reachable node has its plan{silent}. Start the node on which init first ran, and \
+         run init again"
     ))
 }
 
@@ -234,7 +236,7 @@ impl Cluster {
                 self.membership.drop_plan();
                 return Ok((map.to_proto(), warnings(plan, &options)));
             }
-            pause(deadline, "for the shards to be made").await?;
+            pause(deadline, "for the shards to be created").await?;
         }
     }
 
@@ -314,7 +316,7 @@ impl Cluster {
             if Instant::now() >= until {
                 let why = match met {
                     Err(why) => format!("no node without a cluster answers at {address}: {why}"),
-                    Ok(_) => format!("the node at {address} does not ask to be let in"),
+                    Ok(_) => format!("the node at {address} did not ask to join"),
                 };
                 return Err(refused_for(Reason::Conflict, &why));
             }
@@ -360,7 +362,7 @@ pub enum InitError {
     #[error("this node belongs to a cluster already")]
     Already,
     /// The deadline passed. Running init again resumes it.
-    #[error("time ran out while waiting {0}; run init again on this node, it goes on from there")]
+    #[error("timed out waiting {0}; run init again on this node to resume")]
     TimedOut(String),
     /// A step was refused.
     #[error("{0}")]
@@ -460,7 +462,7 @@ fn warnings(plan: &v1::ShardMap, options: &InitOptions) -> Vec<String> {
     let (wanted, have) = (replicas(options), plan.nodes.len() as u32);
     let mut warnings = Vec::new();
     if options.replicas > wanted {
-        warnings.push(format!("{wanted} replicas per shard are the most there can be"));
+        warnings.push(format!("limited to the maximum of {wanted} replicas per shard"));
     }
     if have < wanted {
         let survives = (have - 1) / 2;

@@ -145,7 +145,7 @@ fn by_load(shard: &v1::Shard, buckets: &[peer::LoadBucket]) -> Result<u64, Strin
     let load = |bucket: &peer::LoadBucket| u128::from(bucket.reads) + u128::from(bucket.writes);
     let all: u128 = buckets.iter().map(load).sum();
     if all == 0 {
-        return Err(format!("s{} has had nothing to do lately", shard.id));
+        return Err(format!("s{} has had no recent load", shard.id));
     }
     let mut before = 0;
     let mut best: Option<(u128, u64)> = None;
@@ -161,7 +161,8 @@ fn by_load(shard: &v1::Shard, buckets: &[peer::LoadBucket]) -> Result<u64, Strin
     match best {
         Some((larger, at)) if larger * 100 <= all * PART_MAX_PERCENT => Ok(at),
         _ => Err(format!(
-            "{most} % of what s{} has to do is on one narrow part of its arc: one key or entity, that no split divides",
+            "{most} % of the load of s{} is on one narrow part of its arc: a split cannot \
+             divide one key or entity",
             shard.id
         )),
     }

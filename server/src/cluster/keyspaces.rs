@@ -132,7 +132,7 @@ impl Cluster {
                 if !validate_only {
                     self.publish(&map).await;
                 }
-                let body = keyspace.expect("set by the change that was taken").encode_to_vec();
+                let body = keyspace.expect("set by the accepted change").encode_to_vec();
                 peer::CommandDone { body: body.into(), ..Default::default() }
             }
             Err(RecordsError::Refused(reason)) => {

@@ -380,10 +380,10 @@ mod tests {
         let (mut known, began) = (Knowledge::default(), BTreeMap::from([(4, now)]));
         known.learn(1, &heard(&[(2, SECOND), (4, 70 * SECOND)]), now);
         known.learn(3, &heard(&[(1, SECOND), (4, 60 * SECOND)]), now);
-        assert_eq!(known.silent_since(&map, &began)[&4], now, "n2 has not said whom it has heard");
+        assert_eq!(known.silent_since(&map, &began)[&4], now, "n2 has not reported");
         known.learn(2, &heard(&[(4, 50 * SECOND)]), now);
         known.silent = known.silent_since(&map, &began);
-        assert_eq!(known.silent[&4], now - 50 * SECOND, "since anybody heard it, never longer");
+        assert_eq!(known.silent[&4], now - 50 * SECOND, "the last contact of any node");
         let (operations, later) = (Operations::default(), now + 250 * SECOND);
         assert!(known.lost(&map.nodes[3], &operations, later), "the five minutes are over");
         assert!(!known.lost(&map.nodes[3], &operations, later - SECOND), "and not sooner");
@@ -395,7 +395,7 @@ mod tests {
         assert!(known.hears(3, Some(SECOND), now));
         assert!(!known.hears(3, Some(SILENT), now) && !known.hears(3, None, now));
         known.starting.insert(3, now);
-        assert!(known.hears(3, Some(SECOND), now + 4 * SECOND), "it is as good as there");
+        assert!(known.hears(3, Some(SECOND), now + 4 * SECOND), "still starting normally");
         assert!(!known.hears(3, Some(SECOND), now + 5 * SECOND));
         known.learn(3, &heard(&[]), now + 9 * SECOND);
         assert!(known.hears(3, Some(SECOND), now + 9 * SECOND));
@@ -441,13 +441,13 @@ mod tests {
         assert_eq!(known.tight(&map, &[1].into()), [(5, 1), (5, 2)].into());
         assert_eq!(known.tight(&map, &BTreeSet::new()), BTreeSet::new());
         known.disks.insert(4, Disk { capacity: 100, used: 0, reserve: 0 });
-        assert!(known.tight(&map, &[1].into()).contains(&(5, 4)), "it is of the first release");
+        assert!(known.tight(&map, &[1].into()).contains(&(5, 4)), "a node of the first release");
         known.disks.remove(&4);
         known.bytes.remove(&5);
         assert_eq!(
             known.tight(&map, &[1].into()),
             [(5, 1), (5, 2), (5, 3)].into(),
-            "not known yet"
+            "unknown shard size"
         );
     }
 
@@ -467,7 +467,7 @@ mod tests {
         known.learn(1, &heard(&[(3, 400 * SECOND)]), now);
         known.learn(2, &heard(&[(3, Duration::ZERO)]), now);
         let began = BTreeMap::from([(3, since)]);
-        assert_eq!(known.silent_since(&map, &began)[&3], since, "n2 hears it all the time");
+        assert_eq!(known.silent_since(&map, &began)[&3], since, "n2 still reaches n3");
     }
 
     #[test]
@@ -479,7 +479,7 @@ mod tests {
         known.learn(1, &heard(&[(2, 5 * SECOND), (3, 400 * SECOND)]), now);
         known.learn(4, &heard(&[(2, 6 * SECOND), (3, 400 * SECOND)]), now);
         known.silent = known.silent_since(&map, &began);
-        assert_eq!(known.silent[&3], now - 5 * SECOND, "n2 may have heard it until then");
+        assert_eq!(known.silent[&3], now - 5 * SECOND, "n2 may have reached n3 until then");
         assert_eq!(known.silent[&2], now - 5 * SECOND);
         assert!(!known.lost(&map.nodes[2], &operations, now));
         // Both stay unreachable, and n3's grace period keeps running.
@@ -491,7 +491,11 @@ mod tests {
         // n2 was only partitioned, and reached n3 all along.
         began.remove(&2);
         known.learn(2, &heard(&[(1, SECOND), (3, SECOND)]), later);
-        assert_eq!(known.silent_since(&map, &began)[&3], now, "as this one began to look");
+        assert_eq!(
+            known.silent_since(&map, &began)[&3],
+            now,
+            "this controller's first observation"
+        );
     }
 
     #[test]
@@ -503,6 +507,6 @@ mod tests {
         known.learn(4, &heard(&[(2, SECOND), (3, 400 * SECOND)]), now);
         known.learn(2, &heard(&[(1, SECOND), (3, last_heard(None, SECOND))]), now);
         assert_eq!(known.silent_since(&map, &began)[&3], now - SECOND);
-        assert_eq!(last_heard(Some(9 * SECOND), 70 * SECOND), 9 * SECOND, "it knows");
+        assert_eq!(last_heard(Some(9 * SECOND), 70 * SECOND), 9 * SECOND, "known contact");
     }
 }

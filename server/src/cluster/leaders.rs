@@ -101,7 +101,7 @@ impl Cluster {
             let told = self.tell_hand_over(NodeId(*from), hand_over);
             async move {
                 let why = told.await.err()?;
-                tracing::info!(shard, from, why, "a leader stays for now");
+                tracing::info!(shard, from, why, "leadership transfer failed");
                 Some((*shard, *to_node))
             }
         });
@@ -219,7 +219,7 @@ mod tests {
         assert_eq!(
             first_attempts(&snapshot, &known),
             [(1, 1, 3), (2, 1, 2)],
-            "n2 is to get the meta group"
+            "n2 is reserved for the meta group"
         );
         known.leaders.extend([(1, 2), (2, 3)]);
         assert_eq!(first_attempts(&snapshot, &known), [(0, 1, 2)]);
@@ -231,7 +231,7 @@ mod tests {
         known.full.extend([1, 2]);
         assert_eq!(first_attempts(&snapshot, &known), [(1, 1, 3), (2, 1, 3)]);
         known.full.insert(3);
-        assert_eq!(first_attempts(&snapshot, &known), [], "nobody could do more than it");
+        assert_eq!(first_attempts(&snapshot, &known), [], "all nodes are full");
     }
 
     #[test]
@@ -276,6 +276,6 @@ mod tests {
         known.silent.insert(2, Instant::now());
         assert_eq!(first_attempts(&snapshot, &known), [(1, 1, 3), (2, 1, 3)]);
         snapshot.map.nodes[2].state = NodeState::Decommissioning.into();
-        assert_eq!(first_attempts(&snapshot, &known), [], "it stays where it is");
+        assert_eq!(first_attempts(&snapshot, &known), [], "no fitter voter");
     }
 }

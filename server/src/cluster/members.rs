@@ -91,7 +91,7 @@ impl Cluster {
                 let (comes, goes) = (some(asked.replica), some(asked.remove));
                 if comes.is_none() && group.is_damaged() {
                     // A damaged leader could not send the replacement a snapshot.
-                    return refused(format!("the leader of {shard} is damaged itself"));
+                    return refused(format!("the leader of {shard} is itself damaged"));
                 }
                 group.change_voters(comes, goes, asked.epoch, deadline).await
             }
@@ -145,7 +145,9 @@ impl Cluster {
         }
         let to = (asked.to_node != 0).then_some(NodeId(asked.to_node));
         let handed = group.hand_over(to, Instant::now() + COMMAND_TIMEOUT * 3 / 4).await;
-        handed.map(drop).map_err(|error| format!("shard {shard} was not handed over: {error}"))
+        handed
+            .map(drop)
+            .map_err(|error| format!("leadership transfer of shard {shard} failed: {error}"))
     }
 
     pub(super) async fn tell_hand_over(

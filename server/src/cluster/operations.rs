@@ -34,7 +34,7 @@ const MOVES_TO_A_NODE: usize = 2;
 /// [`REPLICAS_MAX`] is rejected entirely.
 pub(super) const STANDING_MAX: usize = REPLICAS_MAX - 1;
 /// Message of work that a repair preempted.
-const MENDED_FIRST: &str = "its shard is mended first";
+const MENDED_FIRST: &str = "preempted by a repair of its shard";
 
 /// Observed node state that decides whether a move can proceed.
 #[derive(Debug, Clone, Default)]
@@ -105,7 +105,7 @@ pub(super) fn check_room(operations: &Operations, kind: OperationKind) -> Result
     };
     match operations.active().filter(counts).count() < limit {
         true => Ok(()),
-        false => Err(format!("{limit} operations are under way already")),
+        false => Err(format!("{limit} operations are already in progress")),
     }
 }
 
@@ -121,7 +121,7 @@ pub(super) fn begin(snapshot: &mut Snapshot, work: Work, now_ms: u64) -> Result<
         active.iter().find(|other| has_the_cluster(work.kind) || has_the_cluster(other.kind()));
     let mends = mends(work.kind);
     if let Some(other) = other.filter(|_| !mends) {
-        return Err(format!("operation {} is under way: wait for it, or cancel it", other.id));
+        return Err(format!("operation {} is in progress: wait for it, or cancel it", other.id));
     }
     check_room(operations, work.kind)?;
     if mends {
@@ -134,7 +134,7 @@ pub(super) fn begin(snapshot: &mut Snapshot, work: Work, now_ms: u64) -> Result<
             continue;
         }
         if !mends && operations.is_busy(planned.shard) {
-            return Err(format!("another operation moves s{} already", planned.shard));
+            return Err(format!("another operation is already moving s{}", planned.shard));
         }
         moves.push(entered(&snapshot.map, planned)?);
         if moves.len() == MOVES_MAX {
@@ -143,7 +143,7 @@ pub(super) fn begin(snapshot: &mut Snapshot, work: Work, now_ms: u64) -> Result<
     }
     if work.kind == OperationKind::Repair && moves.is_empty() {
         // An empty repair would end and restart endlessly, publishing a new map each time.
-        return Err("nothing of it can be moved yet".to_owned());
+        return Err("none of its replicas can be moved yet".to_owned());
     }
     let id = operations.last_id + 1;
     let operations = &mut snapshot.operations;
@@ -245,7 +245,7 @@ pub(super) fn entered(
         }
     };
     if planned.from_node == 0 && planned.to_node == 0 {
-        return Err(format!("a move of s{} has neither end", shard.id));
+        return Err(format!("a move of s{} has neither source nor target", shard.id));
     }
     Ok(v1::OperationMove {
         shard: shard.id,
@@ -349,17 +349,18 @@ fn follow_one(snapshot: &mut Snapshot, step: &mut v1::OperationMove, cancelling:
             return true;
         }
         _ if lost && step.attempts >= ATTEMPTS_MAX => {
-            let why = format!("n{} did not take it in {ATTEMPTS_MAX} tries", step.to_node);
+            let why =
+                format!("n{} did not accept the replica in {ATTEMPTS_MAX} attempts", step.to_node);
             (OperationState::Failed, why)
         }
         _ if lost => {
             step.to_replica = 0;
-            let why = format!("n{} did not take it: it is tried again", step.to_node);
+            let why = format!("n{} did not accept the replica: retrying", step.to_node);
             (OperationState::Pending, why)
         }
         (false, None) if step.from_replica != 0 => {
             take_back(snapshot, step);
-            let why = format!("the voter on n{} went by itself", step.from_node);
+            let why = format!("the voter on n{} was removed outside this move", step.from_node);
             (OperationState::Failed, why)
         }
         _ => return false,
@@ -464,7 +465,7 @@ fn start_one(
     let shard = snapshot.map.shards.iter_mut().find(|shard| shard.id == step.shard);
     let shard = shard.ok_or_else(|| format!("there is no shard s{} any more", step.shard))?;
     if step.from_replica != 0 && shard.replicas.iter().all(|r| r.id != step.from_replica) {
-        return Err(format!("the replica on n{} is gone already", step.from_node));
+        return Err(format!("the replica on n{} is already gone", step.from_node));
     }
     let changes = |replica: &v1::Replica| replica.becomes_voter || replica.goes;
     if shard.forming || shard.replicas.iter().any(changes) || leaves_there {
@@ -472,7 +473,7 @@ fn start_one(
     }
     if step.to_node == 0 {
         let goes = shard.replicas.iter_mut().find(|replica| replica.id == step.from_replica);
-        goes.ok_or("the replica is gone already")?.goes = true;
+        goes.ok_or("the replica is already gone")?.goes = true;
     } else {
         if !node_is_there {
             return Err(format!("n{} takes no replicas", step.to_node));
@@ -497,11 +498,11 @@ fn start_one(
             }
             Some(_) => {
                 let (node, shard) = (step.to_node, step.shard);
-                return Err(format!("n{node} holds a replica of s{shard} already"));
+                return Err(format!("n{node} already holds a replica of s{shard}"));
             }
             None if is_full => {
                 return Err(format!(
-                    "s{} has {REPLICAS_MAX} replicas, the most there can be",
+                    "s{} already has the maximum of {REPLICAS_MAX} replicas",
                     shard.id
                 ));
             }

@@ -262,7 +262,7 @@ impl Cluster {
         let mut group = match self.ask_leader(ask, look).await {
             Ok(group) => group,
             Err((why, leader)) => {
-                tracing::debug!(shard = shard.id, node = ask.0, why, "a group was not asked");
+                tracing::debug!(shard = shard.id, node = ask.0, why, "membership read failed");
                 outcome.leader = leader;
                 given_up(&job, &mut outcome);
                 return outcome;
@@ -273,7 +273,7 @@ impl Cluster {
             match self.finish_held(ask, shard.id).await {
                 Ok(told) => group = told,
                 Err((why, leader)) => {
-                    tracing::info!(shard = shard.id, why, "a change of voters is half done still");
+                    tracing::info!(shard = shard.id, why, "failed to leave joint configuration");
                     outcome.leader = leader;
                     return outcome;
                 }
@@ -305,7 +305,7 @@ impl Cluster {
                 self.take_held(step, (&job, ask), (replica, node), &mut group, &mut outcome);
             let taken = taken.await;
             if let Err(why) = &taken {
-                tracing::info!(shard = shard.id, replica, node, ?step, why, "not done yet");
+                tracing::info!(shard = shard.id, replica, node, ?step, why, "step failed");
             }
             match step {
                 // The map must get the group's new epoch before any other step.
@@ -619,7 +619,7 @@ mod tests {
         known.learn(1, &peer::NodeReport::default(), now);
         assert!(tending.acts(&known, now));
         tending.acted = Some((now, Duration::ZERO));
-        assert!(!tending.acts(&known, now), "a moment ago");
+        assert!(!tending.acts(&known, now), "it has just run");
         assert!(tending.acts(&known, now + ACT_INTERVAL));
         // Otherwise planning a large cluster would occupy a whole core.
         tending.acted = Some((now, ACT_INTERVAL));

@@ -51,7 +51,7 @@ const LAG_MAX: u64 = 1_000;
 pub(super) const PAUSE_MAX_MS: u64 = 10_000;
 const PAUSE_WAIT_MAX_MS: u64 = 5 * 60_000;
 /// Status message during that wait.
-const PAUSES: &str = "splits and merges on a node come one by one, some seconds apart";
+const PAUSES: &str = "splits and merges on a node run one by one, some seconds apart";
 /// Bits of a merge id that hold the attempt number.
 const ATTEMPT_BITS: u32 = 8;
 const _: () = assert!(ATTEMPTS_MAX < 1 << ATTEMPT_BITS);
@@ -301,12 +301,12 @@ fn split_next(
         return match () {
             () if operation.cancelling => cancelled(),
             () if is_paused(operation) => wait("paused"),
-            () if !is_inside(shard, split.at) => failed("the position is not in its arc any more"),
+            () if !is_inside(shard, split.at) => failed("the split point is no longer in the arc"),
             // Repairs go first, even pending ones.
             () if moves(snapshot, shard, &seen.left_behind)
                 || snapshot.operations.will_move(shard.id) =>
             {
-                wait("it waits until nothing of the shard moves")
+                wait("waiting for the shard's replica moves to finish")
             }
             () if pauses(snapshot, operation, seen.now_ms) => wait(PAUSES),
             () => {

@@ -160,7 +160,7 @@ impl Cluster {
             Ok(snapshot.leaving.len() < before)
         });
         if let Err(error) = forgotten.await {
-            tracing::info!(%error, "replicas that are gone could not be forgotten");
+            tracing::info!(%error, "failed to record destroyed replicas");
             return;
         }
         for replica in over {
@@ -208,7 +208,7 @@ impl Cluster {
                 }
                 Next::Look => tokio::time::sleep(SOON).await,
                 Next::Enter(entry) => {
-                    tracing::info!(operation = id, ?entry, "a shard is reshaped");
+                    tracing::info!(operation = id, ?entry, "recording reshape step");
                     (orders.refusals, orders.refused_by) = (0, None);
                     // Replan only after the map has the new membership.
                     let again = matches!(entry, Entry::SplitAgain { .. });
@@ -217,7 +217,7 @@ impl Cluster {
                     }
                 }
                 Next::HandOver { shard, from, to } => {
-                    tracing::info!(operation = id, shard, from, to, "another is to lead");
+                    tracing::info!(operation = id, shard, from, to, "transferring leadership");
                     let hand_over = peer::HandOver { shard, to_node: to };
                     if let Err(why) = self.tell_hand_over(NodeId(from), hand_over).await {
                         self.say(id, &why).await;
@@ -237,7 +237,7 @@ impl Cluster {
                     if let Err(NotDone { why, refused_by }) =
                         self.give(operation, to, with_rules(*order, &snapshot)).await
                     {
-                        tracing::info!(operation = id, why, "an order was not heeded");
+                        tracing::info!(operation = id, why, "reshape command failed");
                         orders.refusals += u32::from(refused_by.is_some());
                         orders.refused_by = refused_by;
                         self.say(id, &why).await;
@@ -268,7 +268,7 @@ impl Cluster {
         for node in nodes.filter(|node| !silent.contains_key(node)) {
             let told = self.tell_reshape(NodeId(node), expect.clone());
             if let Ok(Err(NotDone { why, .. })) = tokio::time::timeout(EXPECT_MAX, told).await {
-                tracing::info!(shard = split.shard, node, why, "a child is not made ahead");
+                tracing::info!(shard = split.shard, node, why, "failed to prepare child store");
             }
         }
     }
@@ -281,7 +281,7 @@ impl Cluster {
         order: peer::Reshape,
     ) -> Result<(), NotDone> {
         let (shard, step) = (order.shard, order.step());
-        tracing::info!(operation = operation.id, ?step, shard, "an order");
+        tracing::info!(operation = operation.id, ?step, shard, "sending reshape command");
         let (before, after) = reshape::around(operation, step);
         self.holding.at(before, shard, 0).await;
         self.tell_reshape(to, order).await?;
@@ -297,7 +297,7 @@ impl Cluster {
             Ok(operation.map(|known| known.message = why.to_owned()).is_some())
         });
         if let Err(error) = said.await {
-            tracing::debug!(%error, "a reason could not be recorded");
+            tracing::debug!(%error, "failed to record operation message");
         }
     }
 
@@ -410,7 +410,7 @@ impl Cluster {
             }
             to = NodeId(answer.ask_node);
         }
-        Err(not_done("nobody leads the group for long".to_owned()))
+        Err(not_done("the group has no stable leader".to_owned()))
     }
 
     /// Fetches candidate split points from a shard's leader.
@@ -420,7 +420,7 @@ impl Cluster {
         shard: u64,
     ) -> Result<peer::SplitPoints, String> {
         let step = ReshapeStep::Points.into();
-        let mut why = format!("nobody leads s{shard}");
+        let mut why = format!("s{shard} has no leader");
         for orders in 0..HOPS_MAX {
             let Some(to) = self.whom(snapshot, shard, orders) else { break };
             let order = peer::Reshape { shard, step, ..Default::default() };

@@ -105,7 +105,7 @@ pub(super) fn may_begin(operations: &Operations, pair: Pair, now_ms: u64) -> Opt
 /// Records an automatic merge, or returns why it cannot start.
 pub(super) fn begin(snapshot: &mut Snapshot, pair: Pair, now_ms: u64) -> Result<u64, String> {
     let failures = may_begin(&snapshot.operations, pair, now_ms);
-    let failures = failures.ok_or("a merge of the two was given up not long ago")?;
+    let failures = failures.ok_or("a merge of this pair recently failed or was cancelled")?;
     let id = begin_merge(snapshot, pair, 0, now_ms)?;
     by_itself(snapshot, id, true);
     let begun = snapshot.operations.list.iter_mut().find(|known| known.id == id);

@@ -1,6 +1,6 @@
 //! Runs a real controller against fake peers, to find work that a hung node blocks.
 
-#![allow(clippy::disallowed_methods, reason = "its host runs on the real seams")]
+#![allow(clippy::disallowed_methods, reason = "the host runs on the real env")]
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -47,7 +47,7 @@ struct Alone;
 
 impl Transport for Alone {
     fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> Answering {
-        let error = TransportError::Unreachable("there is nobody".to_owned());
+        let error = TransportError::Unreachable("no peers".to_owned());
         Box::pin(std::future::ready(Err(error)))
     }
 }
@@ -223,7 +223,7 @@ async fn start(map: v1::ShardMap) -> (Cluster, Arc<Others>) {
         stop: CancellationToken::new(),
         on_hang: Arc::new(|| panic!("the disk hangs")),
     });
-    host.open_all(&recovery).await.expect("there is nothing yet");
+    host.open_all(&recovery).await.expect("nothing to open");
     let members = vec![member(21, 3, ReplicaRole::Voter)];
     let group = v1::GroupStatus { shard: 2, epoch: 1, members, ..Default::default() };
     let (group, split) = (Mutex::new(group), Mutex::new(None));
@@ -250,7 +250,7 @@ async fn start(map: v1::ShardMap) -> (Cluster, Arc<Others>) {
             sleep(RECONCILE_INTERVAL).await
         }
     };
-    timeout(Duration::from_secs(20), led).await.expect("it is alone");
+    timeout(Duration::from_secs(20), led).await.expect("a sole voter elects itself");
     cluster.take_first_map(map.encode_to_vec().into()).await.expect("the first map");
     (cluster, others)
 }
@@ -259,7 +259,7 @@ async fn start(map: v1::ShardMap) -> (Cluster, Arc<Others>) {
 async fn a_map_that_is_on_its_way_is_not_sent_again() {
     let (cluster, others) = start(first_map()).await;
     let reconcile = cluster.reconcile(CancellationToken::new());
-    timeout(Duration::from_millis(1_500), reconcile).await.expect_err("it goes on");
+    timeout(Duration::from_millis(1_500), reconcile).await.expect_err("the loop never ends");
     assert_eq!(others.maps.load(Ordering::SeqCst), 1);
 }
 
@@ -267,7 +267,7 @@ async fn a_map_that_is_on_its_way_is_not_sent_again() {
 async fn a_node_that_hangs_holds_up_only_its_own_shards() {
     let (cluster, _) = start(first_map()).await;
     let joins = async |shard: usize| {
-        let snapshot = cluster.records.load().await.expect("it leads");
+        let snapshot = cluster.records.load().await.expect("meta leader");
         snapshot.map.shards[shard].replicas.iter().any(|replica| replica.joining)
     };
     let settled = async {
@@ -278,10 +278,10 @@ async fn a_node_that_hangs_holds_up_only_its_own_shards() {
     // Each command to the hung node takes five seconds, and a replica needs several turns.
     let settled = timeout(Duration::from_secs(8), settled);
     tokio::select! {
-        () = cluster.tend_replicas(CancellationToken::new()) => panic!("nobody stops it"),
-        settled = settled => settled.expect("its own nodes answer at once"),
+        () = cluster.tend_replicas(CancellationToken::new()) => panic!("the loop never ends"),
+        settled = settled => settled.expect("s2 does not wait for the hung node"),
     }
-    assert!(joins(1).await, "that one waits");
+    assert!(joins(1).await, "s1 still waits");
 }
 
 #[tokio::test]
@@ -295,9 +295,9 @@ async fn a_split_that_hangs_holds_up_no_other() {
         let begun = cluster
             .records
             .change_all(|snapshot| reshape::begin_split(snapshot, work, 1).map(|_| true));
-        begun.await.expect("nothing is against it");
+        begun.await.expect("no conflict");
     };
-    let shards = async || cluster.records.load().await.expect("it leads").map.shards.len();
+    let shards = async || cluster.records.load().await.expect("meta leader").map.shards.len();
     let split = async {
         begin(1, HALF / 2).await;
         sleep(Duration::from_secs(1)).await;
@@ -312,8 +312,8 @@ async fn a_split_that_hangs_holds_up_no_other() {
     };
     let stop = CancellationToken::new();
     tokio::select! {
-        () = cluster.reshape_all(&stop) => panic!("nobody stops it"),
-        split = split => split.expect("its own nodes answer at once"),
+        () = cluster.reshape_all(&stop) => panic!("the loop never ends"),
+        split = split => split.expect("s2 does not wait for the hung node"),
     }
 }
 
@@ -336,12 +336,12 @@ async fn what_a_split_is_still_to_bring_is_not_lost() {
     let create = create_command(&whole, &whole.replicas[0], true);
     cluster.create(create).await.expect("a new replica");
     let described = async {
-        let group = cluster.host.group(ShardId(1)).expect("just made");
+        let group = cluster.host.group(ShardId(1)).expect("just created");
         while group.descriptor().is_none() {
             sleep(RECONCILE_INTERVAL).await
         }
     };
-    timeout(Duration::from_secs(20), described).await.expect("it leads itself");
+    timeout(Duration::from_secs(20), described).await.expect("a sole voter elects itself");
     assert_eq!(absent(), [0; 0]);
 }
 
@@ -353,7 +353,7 @@ async fn a_name_is_free_again_when_all_nodes_know_that_its_keyspace_was_deleted(
         let request = v1::CreateKeyspaceRequest { name: name(), ..Default::default() };
         cluster.create_keyspace_here(request.encode_to_vec().into()).await
     };
-    assert_eq!(create().await.error, "", "nobody can take it for another one");
+    assert_eq!(create().await.error, "", "the name was never used");
     let delete = v1::DeleteKeyspaceRequest { name: name(), ..Default::default() };
     let deleted = cluster.delete_keyspace_here(delete.encode_to_vec().into()).await;
     assert_eq!(deleted.error, "");

@@ -196,7 +196,7 @@ fn advertise(layers: &Layers, name: &str, listener: &str) -> Option<Problem> {
     let example = format!("\"n1.example.org:{}\"", address.port().max(1));
     let (what, origin) = match &advertised.value {
         Value::Address(told) if told.ip().is_some_and(|ip| ip.is_unspecified()) => {
-            (format!("{name} ({told}) is no address that anybody can dial"), advertised)
+            (format!("{name} ({told}) is not an address that other machines can dial"), advertised)
         }
         Value::Address(_) => return None,
         _ if address.ip().is_unspecified() => (

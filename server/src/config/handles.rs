@@ -49,11 +49,11 @@ mod tests {
     #[test]
     fn what_is_opened_is_counted() {
         let fs = coracle_storage::RealFs;
-        let before = handles(&fs).expect("Linux tells");
+        let before = handles(&fs).expect("available on Linux");
         assert!(before.open >= 3 && before.open < before.max, "{before:?}");
         // Far more than other tests of this process close meanwhile.
         let opened: Vec<_> = (0..200).map(|_| tempfile::tempfile().unwrap()).collect();
-        let after = handles(&fs).expect("Linux tells");
+        let after = handles(&fs).expect("available on Linux");
         assert!(after.open >= before.open + 100, "{before:?}, {after:?}, {}", opened.len());
     }
 }

@@ -80,11 +80,11 @@ pub(super) fn find(name: &str) -> Option<&'static Key> {
 /// Section names and descriptions, in file order.
 pub(super) const SECTIONS: &[(&str, &str)] = &[
     ("node", "This node."),
-    ("listen", "Where it listens, and what it tells others to dial."),
-    ("cluster", "How it finds its cluster."),
-    ("raft", "Raft's times. The same on all nodes of a cluster."),
+    ("listen", "Listen addresses and advertised addresses."),
+    ("cluster", "Cluster discovery."),
+    ("raft", "Raft timing. Use the same values on all nodes of a cluster."),
     ("storage", "Memory and disk."),
-    ("limits", "What it holds at a time. Beyond a limit callers are refused with OVERLOADED."),
+    ("limits", "Limits on concurrent work. Requests over a limit are rejected with OVERLOADED."),
     ("observability", "Logs."),
     ("test", "For tests and demos only."),
 ];
@@ -103,23 +103,24 @@ pub(super) const KEYS: &[Key] = &[
         name: "node.data_dir",
         kind: Kind::Directory,
         preset: Preset::Fixed("coracle-data"),
-        doc: "Identity, log and shards of this node. It belongs to one node for ever: never copy it, \
-              never give it to another node.",
+        doc: "Directory for this node's identity, log and shards. It belongs to this node \
+             permanently: never copy it or use it for another node.",
     },
     Key {
         name: "node.zone",
         kind: Kind::Name,
         preset: Preset::Fixed("default"),
-        doc: "The failure domain: what fails together, such as a rack or an availability zone. \
-              Replicas of a shard are spread over zones first.",
+        doc: "The node's failure domain, such as a rack or an availability zone. Replicas of \
+             a shard are spread over zones first.",
     },
     Key {
         name: "node.stop_delay",
         kind: Kind::Span(ms(0), ms(600_000)),
         preset: Preset::Fixed("0ms"),
-        doc: "How long a node that is told to stop (SIGTERM) serves on: it says at once that it is not \
-              ready, and hands its leaderships over. As long as load balancers need to notice. Then it \
-              closes its listener and ends when nothing is under way, 10 s later at the latest.",
+        doc: "How long the node keeps serving after SIGTERM. It immediately reports not ready \
+             and transfers its leaderships. Set this to the time that load balancers need to \
+             notice. The node then closes its listener and exits when no request is in \
+             flight, at most 10 s later.",
     },
     Key {
         name: "listen.client",
@@ -131,7 +132,7 @@ pub(super) const KEYS: &[Key] = &[
         name: "listen.peer",
         kind: Kind::Listen,
         preset: Preset::Fixed("127.0.0.1:7500"),
-        doc: "The other nodes of the cluster. Reachable for nodes only, never for clients.",
+        doc: "Traffic between nodes. Make it reachable for nodes only, never for clients.",
     },
     Key {
         name: "listen.http",
@@ -143,49 +144,52 @@ pub(super) const KEYS: &[Key] = &[
         name: "listen.advertise_client",
         kind: Kind::Address,
         preset: Preset::Unset("the address of listen.client"),
-        doc: "What clients are told to dial. Needed behind port forwarding and when listening on all \
-              interfaces.",
+        doc: "Address advertised to clients. Required behind port forwarding and when \
+             listening on all interfaces.",
     },
     Key {
         name: "listen.advertise_peer",
         kind: Kind::Address,
         preset: Preset::Unset("the address of listen.peer"),
-        doc: "What other nodes are told to dial. A name is looked up again for every connection.",
+        doc: "Address advertised to other nodes. A host name is resolved again for every \
+             connection.",
     },
     Key {
         name: "listen.insecure",
         kind: Kind::Bool,
         preset: Preset::Fixed("false"),
-        doc: "Allows to listen beyond this machine although nothing is encrypted and nobody has to say \
-              who they are. Only for networks that are trusted as a whole.",
+        doc: "Allows listening on non-loopback addresses, although there is no encryption or \
+             authentication. Use only on fully trusted networks.",
     },
     Key {
         name: "cluster.join",
         kind: Kind::Addresses,
         preset: Preset::Fixed(""),
-        doc: "Peer addresses of some nodes of the cluster, the same list on every node (its own may be \
-              in it). Asked until one answers; later starts also try every node known from before.",
+        doc: "Peer addresses of some nodes of the cluster. Use the same list on every node; \
+             it may include the node itself. They are tried until one answers. After a \
+             restart, all previously known nodes are tried as well.",
     },
     Key {
         name: "raft.heartbeat_interval",
         kind: Kind::Span(ms(10), ms(10_000)),
         preset: Preset::Fixed("100ms"),
-        doc: "How often a leader shows that it lives. Raise it, and the election timeouts with it, \
-              where messages between nodes take longer than 20 ms.",
+        doc: "Interval between a leader's heartbeats. Raise it, together with the election \
+             timeouts, if messages between nodes take longer than 20 ms.",
     },
     Key {
         name: "raft.election_timeout_min",
         kind: Kind::Span(ms(20), ms(60_000)),
         preset: Preset::Fixed("250ms"),
-        doc: "The least that a follower waits, after the leader's lease has ended, before it campaigns. \
-              At least twice the heartbeat interval.",
+        doc: "Minimum time that a follower waits before it campaigns, after the leader's \
+             lease has ended. At least twice the heartbeat interval.",
     },
     Key {
         name: "raft.election_timeout_max",
         kind: Kind::Span(ms(50), ms(120_000)),
         preset: Preset::Fixed("500ms"),
-        doc: "The most that it waits, and the length of the leader's lease. At least five times the \
-              heartbeat interval. After a restart a node gives no votes for as long.",
+        doc: "Maximum time that a follower waits before it campaigns, and the duration of the \
+             leader's lease. At least five times the heartbeat interval. A restarted node \
+             grants no votes for this long.",
     },
     Key {
         name: "storage.memory_budget",
@@ -196,50 +200,52 @@ pub(super) const KEYS: &[Key] = &[
             max: 16 * TIB,
             unknown: 512 * MIB,
         },
-        doc: "Memory for caches and write buffers of all shards together, and for the newest entries of \
-              the Raft log (an eighth) and its index (an eighth). Requests under way come on top \
-              (limits.request_bytes_in_flight), and some 100 MiB for the process itself.",
+        doc: "Memory for the caches and write buffers of all shards, the newest Raft log \
+             entries (an eighth) and the log index (an eighth). Does not include requests in \
+             flight (limits.request_bytes_in_flight) or about 100 MiB for the process itself.",
     },
     Key {
         name: "storage.log_segment_bytes",
         kind: Kind::Bytes(MIB, GIB),
         preset: Preset::Fixed("64MiB"),
-        doc: "Length of one segment of the Raft log, reserved when it is begun.",
+        doc: "Size of one Raft log segment. Segments are preallocated.",
     },
     Key {
         name: "storage.log_bytes_target",
         kind: Kind::Bytes(4 * MIB, TIB),
         preset: Preset::Fixed("1GiB"),
-        doc: "What the Raft log may take before shards are flushed and old segments rewritten to \
-              shorten it. At least four segments.",
+        doc: "Raft log size above which shards are flushed and old segments rewritten to \
+             shrink the log. At least four segments.",
     },
     Key {
         name: "storage.disk_reserve_bytes",
         kind: Kind::Bytes(64 * MIB, 16 * TIB),
         preset: Preset::Fixed("1GiB"),
-        doc: "Free space below which the node takes no more writes (DISK_FULL). Reads and deletes go \
-              on, and writes again as soon as there is room. Never less than one segment of the log.",
+        doc: "Free disk space below which the node refuses writes (DISK_FULL). Reads and \
+             deletes continue, and writes resume once space is free. Never less than one log \
+             segment.",
     },
     Key {
         name: "limits.connections",
         kind: Kind::Count(16, 1_000_000),
         preset: Preset::Fixed("4096"),
-        doc: "Connections on the client listener. Further ones are closed at once; so are new ones when \
-              three quarters of the file handles that the process may have are in use.",
+        doc: "Maximum number of client connections. Further connections are closed \
+             immediately, as are new ones while three quarters of the process's file \
+             descriptors are in use.",
     },
     Key {
         name: "limits.connection_age",
         kind: Kind::Span(ms(0), ms(86_400_000)),
         preset: Preset::Fixed("0ms"),
-        doc: "Connections of clients that are older, by up to a tenth more or less, are ended in good \
-              order (GOAWAY): their clients connect again, and balancers that choose a node for each \
-              connection spread them anew. \"0ms\" ends none.",
+        doc: "Age at which a client connection is closed gracefully (GOAWAY), with up to 10 % \
+             jitter. Clients reconnect, which lets connection-level load balancers \
+             redistribute them. \"0ms\" disables this.",
     },
     Key {
         name: "limits.requests_in_flight",
         kind: Kind::Count(16, 10_000_000),
         preset: Preset::Fixed("16384"),
-        doc: "Requests that are being worked on.",
+        doc: "Maximum number of requests in flight.",
     },
     Key {
         name: "limits.request_bytes_in_flight",
@@ -250,7 +256,7 @@ pub(super) const KEYS: &[Key] = &[
             max: 4 * GIB,
             unknown: 128 * MIB,
         },
-        doc: "Keys and values of the requests that are being worked on.",
+        doc: "Maximum total size of the keys and values of requests in flight.",
     },
     Key {
         name: "observability.log_format",
@@ -262,48 +268,49 @@ pub(super) const KEYS: &[Key] = &[
         name: "observability.log_filter",
         kind: Kind::LogFilter,
         preset: Preset::Fixed("info,openraft=warn"),
-        doc: "What is logged, for example \"info,coracle_raft=debug\".",
+        doc: "Log levels by target, for example \"info,coracle_raft=debug\".",
     },
     Key {
         name: "observability.slow_request",
         kind: Kind::Span(ms(0), ms(3_600_000)),
         preset: Preset::Fixed("250ms"),
-        doc: "Requests that take longer are logged with the time of each stage, ten a second at most. \
-              \"0ms\" logs none.",
+        doc: "Requests that take longer are logged with the duration of each stage, at most \
+             ten per second. \"0ms\" disables this.",
     },
     Key {
         name: "test.fault_injection",
         kind: Kind::Bool,
         preset: Preset::Fixed("false"),
-        doc: "Lets anybody who reaches the client listener break this node on purpose: cut links, \
-              stall the disk, jump the clock.",
+        doc: "Lets any caller of the client listener inject faults into this node: cut links, \
+             stall the disk, jump the clock.",
     },
     Key {
         name: "test.in_memory",
         kind: Kind::Bool,
         preset: Preset::Fixed("false"),
-        doc: "Keeps everything in memory: gone when the process ends. The node returns only as a new \
-              one.",
+        doc: "Keeps all data in memory. It is lost when the process exits, and the node can \
+             only rejoin as a new node.",
     },
     Key {
         name: "test.hold_steps",
         kind: Kind::Span(ms(0), ms(60_000)),
         preset: Preset::Fixed("0ms"),
-        doc: "Work on the cluster waits so long between any two of its steps, and logs which: for \
-              those who want to end a process right there. Nodes that are silent are given up sooner.",
+        doc: "Pauses control-plane work for this long at each failpoint and logs its name, so \
+             that a test can kill a process there. Unreachable nodes are also given up \
+             sooner.",
     },
     Key {
         name: "test.skip_drain",
         kind: Kind::Bool,
         preset: Preset::Fixed("false"),
-        doc: "A node that is told to stop keeps its leaderships and lets requests go unanswered: \
-              what restarts would do without draining.",
+        doc: "Stops without transferring leaderships or finishing requests, to show the \
+             effect of restarts without draining.",
     },
     Key {
         name: "test.mutant",
         kind: Kind::Name,
         preset: Preset::Fixed("none"),
-        doc: "A defect that is put in on purpose, for the fault harness to find. Release builds have \
-              none.",
+        doc: "Injects the named defect for the fault harness to find. Not available in \
+             release builds.",
     },
 ];

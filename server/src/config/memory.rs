@@ -106,9 +106,9 @@ mod tests {
 
     #[test]
     fn this_machine_has_memory() {
-        let bytes = memory_bytes(&coracle_storage::RealFs).expect("Linux tells its memory");
+        let bytes = memory_bytes(&coracle_storage::RealFs).expect("available on Linux");
         assert!(bytes > 16 << 20, "{bytes}");
-        let resident = resident_bytes(&coracle_storage::RealFs).expect("Linux tells it too");
+        let resident = resident_bytes(&coracle_storage::RealFs).expect("available on Linux");
         assert!((1 << 20..bytes).contains(&resident), "{resident}");
     }
 }

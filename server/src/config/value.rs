@@ -32,7 +32,7 @@ impl Address {
             Some(inside) if inside.parse::<std::net::Ipv6Addr>().is_ok() => inside,
             None if named(host) => host,
             None if host.contains(':') => {
-                return Err("an IPv6 address stands in brackets: [::1]:7400".to_owned());
+                return Err("an IPv6 address must be in brackets: [::1]:7400".to_owned());
             }
             _ => return Err(format!("{host:?} is neither a host name nor an IP address")),
         };
@@ -217,7 +217,7 @@ impl Kind {
             Kind::Bytes(..) => SIZE_EXAMPLE,
             Kind::Span(..) => TIME_EXAMPLE,
             Kind::Addresses => "write a list of \"host:port\", for example [\"n1:7500\"]",
-            _ => "write a text in quotes",
+            _ => "write a quoted string",
         };
         Fault::new(Code::Type, format!("{raw} is not {}", self.noun()), form)
     }
@@ -228,7 +228,7 @@ impl Kind {
             Kind::Directory => "a directory",
             Kind::Name => "a name",
             Kind::LogFilter => "a log filter",
-            Kind::Choice(_) => "one of its words",
+            Kind::Choice(_) => "one of the listed values",
             Kind::Bool => "true or false",
             Kind::Count(..) => "a number",
             Kind::Bytes(..) => "a size",
@@ -243,7 +243,7 @@ impl Kind {
     pub(super) fn allowed(&self) -> String {
         match self {
             Kind::Directory => {
-                "a directory, relative ones from where the node is started".to_owned()
+                "a directory, absolute or relative to the working directory".to_owned()
             }
             Kind::Name => {
                 format!("1 to {NAME_BYTES_MAX} bytes of letters, digits, '.', '_' and '-'")

@@ -41,7 +41,7 @@ pub(super) async fn fix(
             result => return result,
         }
     }
-    unreachable!("the last question returns")
+    unreachable!("the last attempt returns")
 }
 
 async fn fixed(router: &Arc<Router>, token: &DeleteToken, call: &Call) -> Result<u64, Fault> {

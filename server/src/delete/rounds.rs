@@ -49,7 +49,8 @@ impl Rounds {
             }),
             // The task ended between rounds, so the caller has the last round's result.
             Err(_) => {
-                let message = "nobody has asked for the next progress for long: its token goes on";
+                let message =
+                    "the delete-range stream was idle for too long: resume with its token";
                 let fault = Fault::new(Reason::Overloaded, message);
                 let known = if self.may_have_deleted { Outcome::Unknown } else { fault.outcome };
                 Err(fault.with_outcome(known))

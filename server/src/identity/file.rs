@@ -62,7 +62,7 @@ impl<'a> Reader<'a> {
         for line in body.lines().filter(|line| !line.starts_with('#')) {
             match line.split_once(" = ") {
                 Some(field) => fields.push(field),
-                None => return damaged(&format!("{line:?} is no \"key = value\"")),
+                None => return damaged(&format!("{line:?} is not \"key = value\"")),
             }
         }
         let mut reader = Reader { path: path.to_owned(), fields: fields.into_iter().peekable() };

@@ -46,8 +46,8 @@ impl Peers {
         let mut reader = Reader::new(&path, &bytes)?;
         let mut known = BTreeMap::new();
         while let Some(line) = reader.next_if("peer") {
-            let (node, peer) =
-                parse(line).ok_or_else(|| reader.damaged(format!("{line:?} is no peer")))?;
+            let (node, peer) = parse(line)
+                .ok_or_else(|| reader.damaged(format!("{line:?} is not a valid peer")))?;
             known.insert(node, peer);
         }
         reader.end()?;

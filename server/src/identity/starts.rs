@@ -107,7 +107,7 @@ impl Starts {
         let mut reader = Reader::new(&path, &bytes)?;
         let mut starts = Starts::default();
         let damaged =
-            |reader: &Reader<'_>, line: &str| reader.damaged(format!("{line:?} is wrong"));
+            |reader: &Reader<'_>, line: &str| reader.damaged(format!("{line:?} is invalid"));
         let line = reader.take("own")?;
         starts.own = parse(line).ok_or_else(|| damaged(&reader, line))?;
         while let Some(line) = reader.next_if("ended") {
@@ -219,7 +219,9 @@ impl Starts {
         }
         (here.log_end < remembered.log_end).then(|| {
             let (has, had) = (here.log_end, remembered.log_end);
-            format!("its log ended at batch {has} after start {number}, and had {had} before")
+            format!(
+                "its log ended at batch {has} after start {number}, but had reached batch {had}"
+            )
         })
     }
 }
@@ -239,7 +241,7 @@ impl Identity {
             // A node must start even on a full disk. The next start treats this one like a run of
             // an older release: only peers can detect a copy made meanwhile.
             Err(Error::Full { path }) => {
-                tracing::warn!(path = %path.display(), "no room to write down that this start has begun");
+                tracing::warn!(path = %path.display(), "disk full: failed to record this start");
                 Ok(())
             }
             saved => saved,
@@ -307,10 +309,7 @@ impl Home {
     }
 
     /// Returns the fingerprint of IDENTITY; `None` in simulation, where files are never copied.
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "only the system knows how a file came into being"
-    )]
+    #[allow(clippy::disallowed_methods, reason = "only the OS knows a file's creation time")]
     pub(super) fn origin(&self) -> Option<Origin> {
         self.lock.as_ref()?;
         let file = std::fs::metadata(self.dir.join(super::IDENTITY)).ok()?;
@@ -350,7 +349,7 @@ impl Seen {
             let mut seen = Vec::new();
             while let Some(line) = reader.next_if("start") {
                 let [node, start_count, incarnation, log_end] =
-                    numbers(line).ok_or_else(|| reader.damaged(format!("{line:?} is wrong")))?;
+                    numbers(line).ok_or_else(|| reader.damaged(format!("{line:?} is invalid")))?;
                 seen.push((NodeId(node), Start { start_count, incarnation, log_end }));
             }
             reader.end().map(|()| Seen(seen))
@@ -359,7 +358,7 @@ impl Seen {
             return Seen::default();
         }
         read().unwrap_or_else(|error| {
-            tracing::warn!(%error, "what was remembered of other nodes is lost");
+            tracing::warn!(%error, "failed to load the peers' start histories");
             Seen::default()
         })
     }
@@ -427,7 +426,7 @@ mod tests {
                         note(&mut memory, node.told());
                     }
                 }
-                assert_eq!(node.starts.judge(&memory), None, "seed {seed}: it is the only one");
+                assert_eq!(node.starts.judge(&memory), None, "seed {seed}: no rollback yet");
             }
             let Some(mut copy) = copy else { continue };
             let more =

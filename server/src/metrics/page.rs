@@ -7,9 +7,10 @@ use super::{Kind, LABELS, TABLE};
 /// Renders the page.
 pub fn page() -> String {
     let mut out = String::from(
-        "# Metrics\n\n\
-         Every node serves them on `GET /metrics` of its HTTP listener (`listen.http`), in OpenMetrics' text form. Base units;\n\
-         durations are histograms in seconds. Generated from `server/src/metrics.rs`: `./x fix` writes it anew.\n",
+        "# Metrics\n\nEvery node serves these metrics at `GET /metrics` on its HTTP listener \
+         (`listen.http`), in the OpenMetrics text format. Values use base units;\ndurations \
+         are histograms in seconds. `./x fix` generates this page from \
+         `server/src/metrics.rs`.\n",
     );
     for (area, specs) in TABLE {
         let _ =
@@ -49,7 +50,7 @@ mod tests {
         let mut names = BTreeSet::new();
         for spec in TABLE.iter().flat_map(|(_, specs)| *specs) {
             let name = spec.name;
-            assert!(names.insert(name), "{name} stands twice");
+            assert!(names.insert(name), "{name} is declared twice");
             // Process metrics use the standard Prometheus names.
             assert!(name.starts_with("coracle_") || name.starts_with("process_"), "{name}");
             assert_eq!(name.ends_with("_total"), spec.kind == Kind::Counter, "{name}");

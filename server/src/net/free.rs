@@ -48,12 +48,14 @@ pub fn free_addresses(
     free.sort();
     match free.len() == count {
         true => Ok(free),
-        false => Err(io::Error::other(format!("no {count} free ports in {ports:?} on {host}"))),
+        false => {
+            Err(io::Error::other(format!("cannot find {count} free ports in {ports:?} on {host}")))
+        }
     }
 }
 
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, reason = "what others do with the addresses")]
+#[allow(clippy::disallowed_methods, reason = "the tests bind real sockets")]
 mod tests {
     use std::net::{Ipv4Addr, TcpListener};
 

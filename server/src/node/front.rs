@@ -122,7 +122,7 @@ async fn accept(
                 exec.spawn("client connection", Box::pin(connection));
             }
             Err(error) => {
-                room.tell(&format!("none could be accepted: {error}"));
+                room.tell(&format!("accept failed: {error}"));
                 ending.run_until_cancelled(tokio::time::sleep(ACCEPT_PAUSE)).await;
             }
         }
@@ -157,7 +157,7 @@ async fn serve(
         .serve_with_incoming_shutdown(incoming, told)
         .await;
     if let Err(error) = ended {
-        tracing::error!(%error, "the server of a connection ended");
+        tracing::error!(%error, "client connection failed");
     }
 }
 

@@ -75,11 +75,11 @@ impl NodeHealth {
         let detail = match way {
             Way::In | Way::Opens => cluster.unwrap_or_default(),
             Way::Copied => {
-                "its data directory is a copy: it waits for the word of others".to_owned()
+                "its data directory is a copy: waiting for other nodes to verify it".to_owned()
             }
-            Way::Found => "it has found a cluster, and waits to be let in".to_owned(),
+            Way::Found => "found a cluster, waiting to join".to_owned(),
             Way::Alone { .. } if ok => "there is no cluster yet: coracle init".to_owned(),
-            Way::Alone { .. } => "it looks for a cluster".to_owned(),
+            Way::Alone { .. } => "searching for a cluster".to_owned(),
         };
         Check { name: "joined", ok, detail }
     }
@@ -142,7 +142,7 @@ impl Probe for NodeHealth {
                 ok: left == 0,
                 detail: match left {
                     0 => "yes".to_owned(),
-                    left => format!("{left} replicas have not, or may not be elected yet"),
+                    left => format!("{left} replicas are catching up or cannot be elected yet"),
                 },
             },
             // A full disk never fails readiness: reads and the deletes that free space must
@@ -151,15 +151,15 @@ impl Probe for NodeHealth {
                 name: "disk",
                 ok: true,
                 detail: match self.0.neighbours.disk_full() {
-                    true => "under its reserve: it takes reads and deletes only",
-                    false => "has room",
+                    true => "under its reserve: serving only reads and deletes",
+                    false => "enough free space",
                 }
                 .to_owned(),
             },
             Check {
                 name: "serving",
                 ok: !stopping,
-                detail: if stopping { "it stops" } else { "yes" }.to_owned(),
+                detail: if stopping { "stopping" } else { "yes" }.to_owned(),
             },
         ];
         checks.into_iter().chain(given_up).collect()
@@ -189,7 +189,7 @@ mod tests {
         // it.
         assert_eq!(ready(Way::Copied), [false, false, true]);
         assert_eq!(ready(Way::Found), [false, false, true]);
-        assert_eq!(ready(Way::Opens), [false; 3], "it waits for nobody");
+        assert_eq!(ready(Way::Opens), [false; 3], "needs no other node");
         assert_eq!(ready(Way::Alone { has_seeds: true }), [false, true, true]);
         assert_eq!(ready(Way::Alone { has_seeds: false }), [true; 3]);
         assert_eq!(ready(Way::In), [true; 3]);

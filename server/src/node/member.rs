@@ -75,7 +75,7 @@ impl Member {
         let log = match opened {
             Some(log) => log,
             None => {
-                tracing::info!(node = %own.node, cluster = own.cluster_id, "taken into a cluster");
+                tracing::info!(node = %own.node, cluster = own.cluster_id, "joined a cluster");
                 open_log(own.start_count, shared)?
             }
         };
@@ -295,7 +295,9 @@ fn check_log_is_there(fs: &dyn Fs, data_dir: &Path, start_count: u64) -> Result<
     let replicas = files_in(fs, &data_dir.join("shards"))?;
     if start_count > 1 && replicas > 0 && files_in(fs, &log)? == 0 {
         return Err(format!(
-            "{}: the log is gone, but {replicas} replicas are there: their votes and entries are lost. Put the directory back, or remove the whole data directory and start it as a new node",
+            "{}: the log is gone, but {replicas} replicas exist: their votes and entries are \
+             lost. Restore the directory, or remove the whole data directory and start it as \
+             a new node",
             log.display()
         ));
     }
@@ -326,7 +328,8 @@ impl Inbound for Answers {
         };
         let (shard, replica) = (ShardId(question.shard), ReplicaId(question.to_replica));
         if !self.0.neighbours.takes(shard, &question.body) {
-            let why = "the disk here is nearly full, and the other voters have room".to_owned();
+            let why =
+                "this node's disk is nearly full and the other voters have free space".to_owned();
             return std::future::ready(Err(why)).boxed();
         }
         let answer = member.host.answer(from, shard, replica, question.body);
@@ -437,7 +440,7 @@ impl crate::map::MapSource for MapFromPeers {
             if let Some(snapshot) = cluster.records.local().await
                 && let Err(error) = cluster.map.update_from_proto(&snapshot.map)
             {
-                tracing::error!(%error, "the cluster's map is not one");
+                tracing::error!(%error, "the stored shard map is invalid");
             }
         }
         .boxed()
@@ -462,7 +465,7 @@ impl Commands for CommandsOverTransport {
         let done = |kind| match kind {
             Ok(Kind::Done(done)) => Ok(done),
             Ok(_) => {
-                let why = "a question came back as the answer".to_owned();
+                let why = "received a command instead of a response".to_owned();
                 Err(NotAnswered { why, was_sent: true })
             }
             Err(error) => {
@@ -563,7 +566,7 @@ mod tests {
         let check = |dir: &Path, start| check_log_is_there(&RealFs, dir, start);
         assert_eq!(check(dir.path(), 9), Ok(()), "it was never in a cluster");
         RealFs.create_dir_all(&dir.path().join("shards/7")).expect("a replica");
-        assert_eq!(check(dir.path(), 1), Ok(()), "it is just being made");
+        assert_eq!(check(dir.path(), 1), Ok(()), "first start");
         assert!(check(dir.path(), 2).is_err_and(|why| why.contains("the log is gone")));
         RealFs.create_dir_all(&dir.path().join("log/1")).expect("a log");
         assert_eq!(check(dir.path(), 2), Ok(()));
@@ -573,9 +576,9 @@ mod tests {
 
     #[test]
     fn a_write_that_meets_a_starting_node_was_not_applied() {
-        let response = v1::PipelineResponse::decode(not_serving_yet()).expect("an answer");
+        let response = v1::PipelineResponse::decode(not_serving_yet()).expect("a response");
         let Some(v1::pipeline_response::Result::Error(error)) = response.result else {
-            panic!("a refusal, not {response:?}")
+            panic!("expected an error, got {response:?}")
         };
         let fault = Fault::from_pipeline(&error);
         assert_eq!((fault.reason, fault.outcome), (Reason::NotLeader, Outcome::NotApplied));

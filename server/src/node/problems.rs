@@ -65,7 +65,7 @@ fn problems(reading: &Reading) -> Vec<NodeProblem> {
         // An isolated node knows nothing about the other nodes' clocks and disks.
         let detail = format!("hears {} of {} nodes", reading.nodes_heard, reading.nodes);
         let next =
-            format!("start nodes that are down, or mend the network between n{node} and them");
+            format!("start nodes that are down, or repair the network between n{node} and them");
         found.push(problem("isolated", detail, next));
     }
     if let Some(space) = reading.space.filter(|space| space.free_bytes < reading.reserve_bytes) {
@@ -73,8 +73,8 @@ fn problems(reading: &Reading) -> Vec<NodeProblem> {
         let (free, reserve) = (mib(space.free_bytes), mib(reading.reserve_bytes));
         let detail = format!("{free} MiB of disk free, under the reserve of {reserve} MiB");
         let next = match reading.has_no_spare {
-            true => format!("make room on n{node}, or add a node: replicas then move there"),
-            false => format!("make room on n{node}, or: coracle node decommission n{node}"),
+            true => format!("free disk space on n{node}, or add a node: replicas then move there"),
+            false => format!("free disk space on n{node}, or: coracle node decommission n{node}"),
         };
         found.push(problem("disk_full", detail, next));
     } else if reading.disk_stalled {
@@ -87,20 +87,20 @@ fn problems(reading: &Reading) -> Vec<NodeProblem> {
     if skew >= CLOCK_SKEW_MS {
         let side = if reading.clock_offset_ms < 0 { "behind" } else { "ahead of" };
         let beyond = u128::from(skew) > CLOCK_BOUND.as_millis();
-        let outcome = if beyond { "; it leads no writes" } else { "" };
+        let outcome = if beyond { "; it refuses writes as leader" } else { "" };
         let detail = format!("its clock is {skew} ms {side} the others{outcome}");
-        let next = format!("set the clock of n{node} right, and check that NTP runs there");
+        let next = format!("correct the clock of n{node}, and check that NTP runs there");
         found.push(problem("clock_skew", detail, next));
     }
     if let Some(handles) = reading.handles.filter(|handles| front::spare(*handles) == 0) {
         let Handles { open, max } = handles;
         let detail = format!("{open} of {max} file handles are in use: new clients are refused");
-        let next = format!("raise the limit (ulimit -Hn), and start n{node} again");
+        let next = format!("raise the limit (ulimit -Hn) and restart n{node}");
         found.push(problem("file_handles_low", detail, next));
     }
     if let Some((_, why)) = reading.refusing.first() {
         let shards: Vec<u64> = reading.refusing.iter().map(|(shard, _)| *shard).collect();
-        let next = "mend what is named; then writes are taken by themselves".to_owned();
+        let next = "fix the reported cause; writes then resume automatically".to_owned();
         found.push(NodeProblem { shards, ..problem("writes_refused", why.clone(), next) });
     }
     found
@@ -244,7 +244,7 @@ mod tests {
         assert_eq!(of_nodes, [true, true, false], "three hold each shard, and n4 is down");
         let map = map(9);
         assert_eq!(holders(&map, 2), [1, 2, 3].map(NodeId).into());
-        assert_eq!(holders(&map, 9), [1, 2, 3, 9].map(NodeId).into(), "it has just come");
+        assert_eq!(holders(&map, 9), [1, 2, 3, 9].map(NodeId).into(), "n9 has just joined");
     }
 
     #[test]
@@ -253,7 +253,9 @@ mod tests {
         let found = problems(&Reading { refusing, clock_offset_ms: 600, ..well() });
         let names: Vec<&str> = found.iter().map(|problem| problem.name.as_str()).collect();
         assert_eq!(names, ["clock_skew", "writes_refused"]);
-        assert!(found[0].detail.ends_with("600 ms ahead of the others; it leads no writes"));
+        assert!(
+            found[0].detail.ends_with("600 ms ahead of the others; it refuses writes as leader")
+        );
         assert_eq!(
             (found[1].shards.as_slice(), found[1].detail.as_str()),
             (&[3, 5][..], "the disk of n2 is full")

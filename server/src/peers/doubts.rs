@@ -47,7 +47,7 @@ const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why a lost replica does not run.
 pub(crate) const LOST: &str =
-    "the data directory was rolled back: what this replica has acknowledged may be missing";
+    "the data directory was rolled back: entries that this replica acknowledged may be missing";
 
 /// Detector of a rolled-back or duplicated data directory.
 pub(crate) struct Doubts {
@@ -160,13 +160,13 @@ fn verdict(
     }
     let give_up = |why: String| Some(Err(RolledBack { why, newest: 0 }));
     if spoken < others.len() {
-        let why = || "not all nodes have said that it lacks nothing".to_owned();
+        let why = || "not all nodes have confirmed that it is complete".to_owned();
         return is_late.then(why).and_then(give_up);
     }
     let forgot = alone.iter().find(|(_, it)| it.speaker == Speaker::StartedAgain);
     match forgot.filter(|_| can_do_without) {
         Some((node, _)) => give_up(format!(
-            "n{node} was started again since the copy was made, and may have forgotten what is missing"
+            "n{node} has restarted since the copy was made and cannot confirm that it is complete"
         )),
         None => Some(Ok(())),
     }
@@ -285,10 +285,11 @@ impl Doubts {
     fn end(&self, by: NodeId) {
         let node = self.home.own().map_or(0, |own| own.node.0);
         let why = format!(
-            "another process runs as n{node}, and n{by} is connected with it: this data directory is a copy, or was copied"
+            "another process runs as n{node}, and n{by} is connected to it: this data \
+             directory is a copy, or was copied"
         );
         if let Err(error) = self.home.refuse(&why) {
-            tracing::error!(%error, "this was not written down: the next start finds it out again");
+            tracing::error!(%error, "failed to mark the directory as a duplicate; the next start detects it again");
         }
         (self.on_fatal)(why);
     }
@@ -319,10 +320,10 @@ impl Doubts {
 
     async fn give_up(&self, lacks: RolledBack, lost: Vec<ReplicaId>) {
         let why = format!("this node's data directory was rolled back: {}", lacks.why);
-        tracing::error!(why, "its replicas are lost, and are made anew by the others");
+        tracing::error!(why, "its replicas are lost and will be rebuilt from other nodes");
         let home = self.home.clone();
         if let Err(error) = self.on_disk(move || home.lose(lacks.newest, &lost)).await {
-            (self.on_fatal)(format!("{why}; and that could not be kept: {error}"));
+            (self.on_fatal)(format!("{why}; recording the rollback failed: {error}"));
         }
     }
 
@@ -378,7 +379,9 @@ impl Doubts {
         let lacks = heard.alone.values().find_map(|it| it.lacks.as_ref());
         let lacks = lacks.map_or_else(String::new, |lacks| format!("; {}", lacks.why));
         Some(format!(
-            "this data directory is a copy that was made while its node ran, or after it was killed: its replicas wait until all other nodes have said whether it lacks anything ({spoken} of {} have{lacks})",
+            "this data directory is a copy that was made while its node ran, or after it was \
+             killed: its replicas wait until all other nodes have reported whether it is \
+             complete ({spoken} of {} have{lacks})",
             others.len()
         ))
     }
@@ -398,7 +401,7 @@ impl Doubts {
                     && host.condition(replica) == Condition::Damaged
                     && let Err(error) = host.destroy(META_SHARD, replica).await
                 {
-                    tracing::warn!(replica = replica.0, %error, "a lost replica is not removed yet");
+                    tracing::warn!(replica = replica.0, %error, "failed to remove a lost replica");
                 }
             }
         }
@@ -433,7 +436,7 @@ mod tests {
         let mut first_end = |by, other, begins: u64| {
             let times = (begins..).step_by(500);
             let said = { times }.find(|ms| word(by, beside(other), *ms) == Word::Beside);
-            said.expect("it ends at last") - begins
+            said.expect("eventually detected") - begins
         };
         assert_eq!(first_end(N1, 5, 0), 5_000);
         // The later start must exit first.
@@ -506,7 +509,7 @@ mod tests {
             let alone = |speaker| Alone { speaker, lacks: None };
             let alone = [N1, N2].into_iter().zip(speakers.map(alone)).collect();
             let said = verdict(&others, &groups, &alone, Duration::ZERO);
-            assert_eq!(said.expect("all have spoken").is_ok(), is_whole, "{speakers:?}");
+            assert_eq!(said.expect("all have reported").is_ok(), is_whole, "{speakers:?}");
         }
     }
 

@@ -66,9 +66,9 @@ mod tests {
     fn writes_go_on_where_a_majority_has_room() {
         assert!(takes_all(&[HasRoom, HasRoom, Full]));
         assert!(takes_all(&[Full, HasRoom, HasRoom, HasRoom, Full]));
-        assert!(takes_all(&[HasRoom, Unknown, Unknown]), "a node that is down has no full disk");
+        assert!(takes_all(&[HasRoom, Unknown, Unknown]), "an unreachable node is not full");
         assert!(!takes_all(&[HasRoom, Full, Full]));
-        assert!(!takes_all(&[HasRoom, Full, Unknown]), "both would have to write it");
+        assert!(!takes_all(&[HasRoom, Full, Unknown]), "the quorum needs the full disk");
         assert!(!takes_all(&[HasRoom, HasRoom, Full, Full]));
         assert!(!takes_all(&[Full]));
     }
@@ -82,7 +82,7 @@ mod tests {
         };
         let [second, third] = [Some(NodeId(2)), Some(NodeId(3))];
         assert_eq!(heirs([Full, HasRoom, HasRoom]), [second, third, second]);
-        assert_eq!(heirs([Full, HasRoom, Unknown]), [None; 3], "it would need this one's disk");
+        assert_eq!(heirs([Full, HasRoom, Unknown]), [None; 3], "the quorum needs the full disk");
     }
 
     /// Simulates three voters, one nearly full, for a minute at ten entries per second. Returns the
@@ -106,8 +106,8 @@ mod tests {
 
     #[test]
     fn a_nearly_full_disk_takes_entries_only_where_they_are_needed() {
-        assert_eq!(taken(true), 0, "the others go on");
-        assert!(taken(false) > 500, "without it nobody would: {}", taken(false));
+        assert_eq!(taken(true), 0, "the others commit without it");
+        assert!(taken(false) > 500, "needed for the quorum: {}", taken(false));
         // The replica keeps up until the next pause shows that it is not needed.
         assert!(takes_entries(70, 70, Duration::from_secs(5)));
         assert!(!takes_entries(70, 70, Duration::from_secs(10)));

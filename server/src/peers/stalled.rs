@@ -70,7 +70,7 @@ mod tests {
             stalled.led(began + Duration::from_millis(ms), || waiting.collect())
         };
         assert_eq!(led(0, &[(1, 7), (2, 7), (3, 7)]), [0; 0]);
-        assert_eq!(led(999, &[(1, 7), (2, 7), (3, 7)]), [0; 0], "looked at a moment ago");
+        assert_eq!(led(999, &[(1, 7), (2, 7), (3, 7)]), [0; 0], "the result is cached");
         // s2 makes progress and s3 is idle.
         assert_eq!(led(1_000, &[(1, 7), (2, 8)]), [1]);
         assert_eq!(led(2_000, &[(2, 9)]), [0; 0]);

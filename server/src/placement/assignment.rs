@@ -133,7 +133,7 @@ impl Assignment {
             while made.items[item].on.len() > made.items[item].want {
                 let on = made.items[item].on.clone();
                 let least = on.into_iter().min_by_key(|node| (made.seat_cost(item, *node), *node));
-                made.remove(item, least.expect("it has more seats than it wants"));
+                made.remove(item, least.expect("the item has surplus slots"));
             }
         }
         made

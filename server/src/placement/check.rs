@@ -20,7 +20,7 @@ use super::model::{
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Wrong {
     /// The plan is for another shard map.
-    #[error("the plan is of another epoch")]
+    #[error("the plan is for another epoch")]
     Epoch,
     /// A step cannot be executed at its position.
     #[error("step {at} (shard {shard}): {why}")]
@@ -53,7 +53,7 @@ pub enum Wrong {
         what: &'static str,
     },
     /// A stall is missing or spurious.
-    #[error("what is stalled is told wrong: {what}")]
+    #[error("wrongly reported stalls: {what}")]
     Stalls {
         /// Kind of stall.
         what: &'static str,
@@ -123,7 +123,7 @@ impl<'a> Checker<'a> {
             let voters: BTreeMap<NodeId, Option<Seat>> =
                 shard.voters.iter().map(|seat| (seat.node, Some(*seat))).collect();
             if voters.len() != shard.voters.len() {
-                return Err(Wrong::Shard { shard: shard.id, why: "it begins twice on a node" });
+                return Err(Wrong::Shard { shard: shard.id, why: "two voters on one node" });
             }
             states.insert(shard.id, State { shard, voters, leader: self.leader(shard) });
         }
@@ -137,7 +137,7 @@ impl<'a> Checker<'a> {
             let wrong = |why| Wrong::Step { at, shard, why };
             let state = states.get_mut(&shard).ok_or(wrong("there is no such shard"))?;
             if self.quorum_lost(state.shard) {
-                return Err(wrong("it has lost its quorum"));
+                return Err(wrong("the shard has lost its quorum"));
             }
             match step {
                 Step::Move(change) => self.change(state, change, &mut used),
@@ -157,63 +157,61 @@ impl<'a> Checker<'a> {
         let before = state.voters.len();
         if let Some(to) = change.to {
             if self.duty(to) != Duty::Serves {
-                return Err("its target takes nothing");
+                return Err("target accepts no replicas");
             }
             if state.shard.learners.contains(&to) {
-                return Err("its target holds a read replica");
+                return Err("target holds a read replica");
             }
             if state.voters.insert(to, None).is_some() {
-                return Err("its target votes already");
+                return Err("target is already a voter");
             }
             if let (Some(disk), Some(used)) = (self.nodes[&to].disk, used.get_mut(&to)) {
                 *used = used.saturating_add(state.shard.bytes);
                 if *used > self.settings.limit(disk) {
-                    return Err("its target's disk is too full");
+                    return Err("target disk is too full");
                 }
             }
         }
         if change.bytes != change.to.map_or(0, |_| state.shard.bytes) {
-            return Err("its bytes are not the shard's");
+            return Err("move size differs from shard size");
         }
         let Some(from) = change.from else {
             let nothing = change.to.is_none() || change.hand_over.is_some();
-            return if nothing { Err("it does nothing") } else { Ok(()) };
+            return if nothing { Err("empty move") } else { Ok(()) };
         };
         if state.voters.remove(&from.node) != Some(Some(from)) {
-            return Err("who goes does not vote");
+            return Err("source is not a voter");
         }
         if state.voters.len() < before.min(self.settings.voters()) {
-            return Err("it leaves the shard with fewer replicas");
+            return Err("move leaves too few replicas");
         }
         if let Some(used) = used.get_mut(&from.node) {
             *used = used.saturating_sub(state.shard.bytes);
         }
         match (state.leader == Some(from.node), change.hand_over) {
-            (true, Some(to)) if !state.voters.contains_key(&to) => {
-                Err("its new leader has no vote")
-            }
-            (true, Some(to)) if self.duty(to) != Duty::Serves => Err("its new leader may not lead"),
+            (true, Some(to)) if !state.voters.contains_key(&to) => Err("new leader is not a voter"),
+            (true, Some(to)) if self.duty(to) != Duty::Serves => Err("new leader may not lead"),
             (true, None) if state.voters.keys().any(|node| self.duty(*node) == Duty::Serves) => {
-                Err("its leader goes without a next one")
+                Err("leader is removed without a successor")
             }
             (true, to) => {
                 state.leader = to;
                 Ok(())
             }
-            (false, Some(_)) => Err("who goes does not lead"),
+            (false, Some(_)) => Err("removed voter is not the leader"),
             (false, None) => Ok(()),
         }
     }
 
     fn transfer(&self, state: &mut State, transfer: Transfer) -> Result<(), &'static str> {
         if state.leader != Some(transfer.from) || transfer.from == transfer.to {
-            return Err("who gives does not lead");
+            return Err("source is not the leader");
         }
         if !state.voters.contains_key(&transfer.to) {
-            return Err("who takes does not vote");
+            return Err("target is not a voter");
         }
         if self.duty(transfer.to) != Duty::Serves {
-            return Err("who takes may not lead");
+            return Err("target may not lead");
         }
         state.leader = Some(transfer.to);
         Ok(())
@@ -228,11 +226,11 @@ impl<'a> Checker<'a> {
             let wrong = |why| Wrong::Shard { shard: *id, why };
             let Placed { voters, leader } = &self.plan.wanted[id];
             if !voters.iter().eq(state.voters.keys()) {
-                return Err(wrong("its voters are not those that the steps lead to"));
+                return Err(wrong("stated voters differ from the result of the steps"));
             }
             let led = state.leader.is_none() || *leader == state.leader;
             if !led || leader.is_some_and(|leader| !state.voters.contains_key(&leader)) {
-                return Err(wrong("its leader is not the one that the steps lead to"));
+                return Err(wrong("stated leader differs from the result of the steps"));
             }
         }
         Ok(())
@@ -255,7 +253,7 @@ impl<'a> Checker<'a> {
         let hands = settings.moves_at_a_time.max(1) as u32;
         let tolerance = Duration::from_millis(10);
         if plan.estimate + tolerance < busy / hands || plan.estimate > busy + tolerance {
-            return Err(Wrong::Sum { what: "estimate of time" });
+            return Err(Wrong::Sum { what: "time estimate" });
         }
         if plan.lower_bound + plan.for_bytes > copies {
             return Err(Wrong::Sum { what: "lower bound" });
@@ -320,13 +318,13 @@ impl<'a> Checker<'a> {
             let (good, bad) = (count(true), count(false));
             let (wanted, _) = self.possible(state.shard);
             if good > self.settings.voters() {
-                return wrong("it has more replicas than it should");
+                return wrong("too many replicas");
             }
             if good < wanted && !full {
-                return wrong("it has fewer replicas than it could");
+                return wrong("fewer replicas than possible");
             }
             if bad > 0 && good + bad > self.settings.voters().min(before) {
-                return wrong("it stands on a node that is to be empty");
+                return wrong("replica remains on a node that must be emptied");
             }
         }
         Ok(())
@@ -381,7 +379,7 @@ impl<'a> Checker<'a> {
         let leads =
             |state: &&State| state.voters.keys().any(|node| self.duty(*node) == Duty::Serves);
         if !holding.is_empty() || nobody != alive().filter(|state| !leads(state)).count() {
-            return wrong("shards that nobody can lead");
+            return wrong("shards without an eligible leader");
         }
         Ok(())
     }

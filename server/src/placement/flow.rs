@@ -258,7 +258,7 @@ impl<'a> Search<'a> {
                 (ring, items) = (inner, inner_items);
             }
         }
-        assert!(self.price(&ring, &items) < 0, "a ring that is carried out makes things better");
+        assert!(self.price(&ring, &items) < 0, "an applied cycle must have negative cost");
         for (at, item) in items.iter().enumerate() {
             if *item != usize::MAX {
                 self.exchange(*item, ring[at], ring[(at + 1) % ring.len()]);

@@ -434,7 +434,7 @@ impl fmt::Display for Stall {
                 "{shards} shards get fewer than {wanted} replicas: only {possible} nodes may hold them. Add nodes"
             ),
             Stall::DisksFull { shards, fill_max, nodes } => {
-                write!(f, "{shards} shards wait for room:")?;
+                write!(f, "{shards} shards wait for disk space:")?;
                 for (at, (node, fill)) in nodes.iter().enumerate() {
                     let comma = if at == 0 { "" } else { "," };
                     write!(f, "{comma} the disk of n{node} is {} full", Percent(*fill))?;

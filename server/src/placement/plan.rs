@@ -163,7 +163,7 @@ fn estimate(moves: &[Move], settings: &Settings) -> Duration {
         let rate = u128::from(settings.bytes_per_second.max(1));
         let nanos = u128::from(change.bytes) * 1_000_000_000 / rate;
         let copying = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-        let first = free.iter_mut().min().expect("one works at least");
+        let first = free.iter_mut().min().expect("at least one worker");
         *first = first.saturating_add(copying).saturating_add(settings.move_overhead);
     }
     free.into_iter().max().unwrap_or_default()

@@ -74,7 +74,7 @@ pub(crate) fn range_deleted(
         apply::Outcome::RangeDeleted { version, deleted, next, arc } => {
             let left = spec.left(next, arc);
             let left = left.ok_or_else(|| {
-                Fault::new(Reason::Internal, "a step has covered another arc than it was of")
+                Fault::new(Reason::Internal, "a step covered a different arc than requested")
             })?;
             Ok(Answer::DeleteRange(v1::DeleteRangeResponse {
                 deleted: deleted.into(),
@@ -104,7 +104,7 @@ pub(crate) fn range_too_large(limit: &str, max: u64, message: String) -> Fault {
 }
 
 fn another_writes_id() -> Fault {
-    Fault::invalid("request_id", "the request id is that of another write, which was judged before")
+    Fault::invalid("request_id", "the request id was already used for another write")
 }
 
 /// Adds the log position to an error that reveals state.
@@ -129,19 +129,19 @@ fn refusal(outcome: apply::Outcome, map: &ShardMap, served: v1::Served) -> Fault
                 .with(metadata::SERVER_TIME_MS, now_ms)
         }
         apply::Outcome::BirthBeyondClock => {
-            let message = "the request id's birth lies ahead of the shard's clock";
+            let message = "the request id's creation time is ahead of the shard's clock";
             Fault::new(Reason::ClockOutOfBound, message)
                 .with(metadata::SHARD, shard)
                 .with(metadata::SERVER_TIME_MS, now_ms)
         }
         apply::Outcome::FenceBeyondClock => {
-            let message = "the token's version lies ahead of the shard's clock";
+            let message = "the token's version is ahead of the shard's clock";
             Fault::new(Reason::ClockOutOfBound, message)
                 .with(metadata::SHARD, shard)
                 .with(metadata::SERVER_TIME_MS, now_ms)
         }
         apply::Outcome::Overloaded { retry_after_ms } => {
-            let message = "the shard's memory of request ids is full of young ones";
+            let message = "the shard's table of recent request ids is full";
             Fault::new(Reason::Overloaded, message)
                 .with(metadata::SHARD, shard)
                 .with_retry_after(Duration::from_millis(retry_after_ms))
@@ -151,10 +151,10 @@ fn refusal(outcome: apply::Outcome, map: &ShardMap, served: v1::Served) -> Fault
             another_writes_id()
         }
         apply::Outcome::Applied { .. } | apply::Outcome::ConditionFailed { .. } => {
-            unreachable!("the caller has taken the answers")
+            unreachable!("handled by the caller")
         }
         apply::Outcome::Pinned(_) | apply::Outcome::Reshaped(_) => {
-            unreachable!("said of the group's own commands, and never of writes")
+            unreachable!("only internal commands have this outcome")
         }
     }
 }
@@ -167,8 +167,8 @@ fn first_current(results: Vec<apply::OperationResult>) -> Result<Option<v1::Entr
     };
     let expires_at_ms = HybridTime(current.expires_at).ms();
     let value = current.value.ok_or_else(|| {
-        let message = "the condition did not hold, and what it met is older than the keyspace's \
-                       history: read the key, and decide anew";
+        let message = "the condition failed, and the value it saw is older than the keyspace's \
+             history: read the key and decide again";
         Fault::new(Reason::VersionGone, message)
     })?;
     Ok(Some(v1::Entry { value, version: current.version, expires_at_ms }))
@@ -210,7 +210,7 @@ pub(crate) fn unpipelined(response: v1::PipelineResponse) -> Result<Answer, Faul
         Some(Answer::Error(error)) => Err(Fault::from_pipeline(&error)),
         Some(answer) => Ok(answer),
         None => {
-            let message = "the other node's answer is of a kind that this version does not know";
+            let message = "the peer's response kind is unknown to this version";
             Err(Fault::new(Reason::Internal, message).with_outcome(Outcome::Unknown))
         }
     }
@@ -271,15 +271,15 @@ mod tests {
         assert_eq!(lengths[4], (None, false));
         let current = results[..4].iter().map(|result| result.current.as_ref().expect("told"));
         let told: Vec<_> = current.map(|told| (told.version, told.expires_at_ms)).collect();
-        assert_eq!(told, [(7, 9); 4], "version and expiry are always there");
+        assert_eq!(told, [(7, 9); 4], "version and expiry are always present");
     }
 
     #[test]
     fn a_value_that_is_gone_is_not_told_as_an_empty_one() {
         assert_eq!(first_current(vec![apply::OperationResult::default()]), Ok(None));
-        let empty = first_current(vec![failed(Some(0))]).expect("an answer").expect("an entry");
-        assert_eq!((empty.version, empty.value.len()), (7, 0), "that one is the key's own");
-        let gone = first_current(vec![failed(None)]).expect_err("nobody knows it");
+        let empty = first_current(vec![failed(Some(0))]).expect("a response").expect("an entry");
+        assert_eq!((empty.version, empty.value.len()), (7, 0), "the value really is empty");
+        let gone = first_current(vec![failed(None)]).expect_err("the value is gone");
         assert_eq!((gone.reason, gone.outcome), (Reason::VersionGone, Outcome::NotApplied));
     }
 

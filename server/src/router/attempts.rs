@@ -194,16 +194,16 @@ mod tests {
         let (passed_by, unknown) = (Reason::RetryWindowPassed, Reason::OutcomeUnknown);
         assert_eq!(passed(true, false), (passed_by, Outcome::NotApplied));
         assert_eq!(passed(true, true), (unknown, Outcome::Unknown));
-        let by_client = "it knows what it has sent before";
+        let by_client = "only the client knows its earlier attempts";
         assert_eq!(passed(false, false), (passed_by, Outcome::Unknown), "{by_client}");
-        assert_eq!(passed(false, true), (unknown, Outcome::Unknown), "no refusal of all");
+        assert_eq!(passed(false, true), (unknown, Outcome::Unknown), "one attempt is open");
     }
 
     #[test]
     fn a_read_that_failed_has_changed_nothing() {
         let mut attempts = Attempts::new(false, false, false, false);
         let Next::Fail(told) = attempts.failed(fault(Reason::Unreachable), false, LONG) else {
-            panic!("it may not look further")
+            panic!("retries are disabled")
         };
         assert_eq!((told.sent_as(), told.outcome), (Reason::Unreachable, Outcome::NotApplied));
     }

@@ -48,7 +48,7 @@ impl Router {
             biased;
             answered = forwarded => answered,
             () = self.another_leads(shard, to) => {
-                Err(ForwardError::Lost("another node leads the shard by now".to_owned()))
+                Err(ForwardError::Lost("the shard has a new leader".to_owned()))
             }
         };
         let silent = |message: String| {
@@ -58,13 +58,13 @@ impl Router {
         };
         let body = answered.map_err(|error| match error {
             ForwardError::NotSent(why) => {
-                silent(format!("node {to} is not reached: {why}")).with_outcome(Outcome::NotApplied)
+                silent(format!("node {to} is unreachable: {why}")).with_outcome(Outcome::NotApplied)
             }
-            ForwardError::Lost(why) => silent(format!("node {to} gave no answer: {why}")),
+            ForwardError::Lost(why) => silent(format!("no response from node {to}: {why}")),
         })?;
         let response = v1::PipelineResponse::decode(body);
-        let response =
-            response.map_err(|error| silent(format!("node {to} gave no answer: {error}")))?;
+        let response = response
+            .map_err(|error| silent(format!("invalid response from node {to}: {error}")))?;
         answer::unpipelined(response).map_err(|fault| {
             if fault.reason == Reason::DeadlineNotApplied && left == FORWARD_MAX {
                 // Only this attempt's time is up, not the caller's.

@@ -446,7 +446,7 @@ fn damaged(physical: &[u8]) -> StorageError {
     StorageError::Corruption {
         file: "state".into(),
         offset: 0,
-        why: format!("a stored version of {} key bytes makes no sense", physical.len()),
+        why: format!("cannot decode a stored version with a key of {} bytes", physical.len()),
     }
 }
 

@@ -30,13 +30,14 @@ pub(crate) async fn pin_version(
         Ok(Pinned::Held { until_ms }) => Ok(until_ms),
         Ok(Pinned::Gone { oldest }) => Err(Refusal::Gone { oldest }),
         Ok(Pinned::Full) => {
-            let message = format!("the shard holds {PINS_MAX} pinned versions, as many as it may");
+            let message = format!("the shard is at its limit of {PINS_MAX} pinned versions");
             let fault = Fault::new(Reason::Overloaded, message);
             Err(fault.with_retry_after(FULL_RETRY).into())
         }
         Ok(Pinned::OutOfRange) => {
             let message = format!(
-                "a pin ends in the future, at most {PIN_MS_MAX} ms from now and from its version"
+                "a pin must end in the future, at most {PIN_MS_MAX} ms from now and from its \
+                 version"
             );
             Err(Fault::invalid("until_ms", message).into())
         }

@@ -135,7 +135,7 @@ pub(crate) fn keyspace<'a>(
         return Err(fault.with(metadata::KEYSPACE, known));
     };
     if keyspace.id == SYSTEM_KEYSPACE && origin == Origin::Client {
-        let message = "the keyspace system is the cluster's own";
+        let message = "the keyspace system is reserved for the cluster";
         return Err(Fault::new(Reason::NotAllowed, message));
     }
     Ok(keyspace)
@@ -204,13 +204,12 @@ fn pin_version(
     origin: Origin,
 ) -> Result<Plan, Fault> {
     if origin == Origin::Client {
-        let message = "nodes alone pin versions, for the scans that they serve: a scan's own is pinned \
-                       when it takes long";
+        let message = "clients cannot pin versions: a long scan's version is pinned automatically";
         return Err(Fault::new(Reason::NotAllowed, message));
     }
     let route = request.route.unwrap_or_default();
     if route.shard == 0 {
-        return Err(Fault::invalid("route.shard", "a version is pinned on a named shard"));
+        return Err(Fault::invalid("route.shard", "pinning a version requires a shard id"));
     }
     let keyspace = keyspace(map, &request.keyspace, origin)?.id;
     let (shard, epoch) = (ShardId(route.shard), route.shard_epoch);
@@ -240,7 +239,7 @@ fn fix_version(
 ) -> Result<Plan, Fault> {
     let route = request.route.unwrap_or_default();
     if route.shard == 0 {
-        return Err(Fault::invalid("route.shard", "a version is fixed on a named shard"));
+        return Err(Fault::invalid("route.shard", "fixing a version requires a shard id"));
     }
     let (shard, epoch) = (ShardId(route.shard), route.shard_epoch);
     let page = |page: &v1::ScanRequest| {
@@ -268,7 +267,7 @@ pub(crate) fn freshness(
     let Ok(consistency) = v1::Consistency::try_from(read.consistency) else {
         return Err(Fault::new(
             Reason::Unsupported,
-            "a consistency that this version cannot serve",
+            "this version does not support the requested consistency",
         ));
     };
     if read.at_version > 0 {
@@ -418,7 +417,7 @@ fn batch_get(map: &ShardMap, request: &v1::BatchGetRequest, origin: Origin) -> R
     limits::check_batch_get(&request.keys)?;
     let keyspace = keyspace(map, &request.keyspace, origin)?;
     let first = request.keys.first();
-    let first = first.ok_or_else(|| Fault::invalid("keys", "a batch of no keys has no shard"))?;
+    let first = first.ok_or_else(|| Fault::invalid("keys", "the batch has no keys"))?;
     let at = locate(map, keyspace, first, None);
     let freshness = freshness(request.read.as_ref(), (at.shard, at.epoch), Some(map))?;
     let keys = request.keys.iter().map(|key| (map.position_of(keyspace, key).0, key.clone()));
@@ -439,7 +438,8 @@ fn page(map: &ShardMap, request: &v1::ScanRequest, origin: Origin) -> Result<Pla
             At { shard, epoch, position: None, keyspace: keyspace.id }
         }
         (None, None) => {
-            let message = "a page is of one shard: name it, or a range within one entity";
+            let message =
+                "a page covers one shard: specify the shard, or a range within one entity";
             return Err(Fault::invalid("only_shard", message));
         }
     };
@@ -499,7 +499,7 @@ fn operation_of(operation: &v1::Operation) -> Result<command::Operation, Fault> 
         Some(Kind::Increment(increment)) => Change::Increment { by: increment.by },
         Some(Kind::Check(_)) => Change::Check,
         None => {
-            let message = "an operation of no kind, or of one that this version does not know";
+            let message = "the operation kind is missing or unknown to this version";
             return Err(Fault::invalid("operations.kind", message));
         }
     };
@@ -516,10 +516,10 @@ fn condition_of(condition: &v1::Condition) -> Result<Condition, Fault> {
         Some(Kind::IfVersion(version)) => Ok(Condition::IfVersion(*version)),
         Some(Kind::IfValue(value)) => Ok(Condition::IfValue(value.clone())),
         Some(Kind::IfAbsent(false)) => {
-            Err(Fault::invalid("condition.if_absent", "if_absent is true or not there at all"))
+            Err(Fault::invalid("condition.if_absent", "if_absent must be true or unset"))
         }
         None => {
-            let message = "a condition of no kind, or of one that this version does not know";
+            let message = "the condition kind is missing or unknown to this version";
             Err(Fault::invalid("condition.kind", message))
         }
     }
@@ -539,7 +539,7 @@ fn one_entity(keyspace: &Keyspace, operations: &[v1::Operation]) -> Result<(), F
         format!("\"{}{more}\"", cut.escape_ascii())
     };
     let message = format!(
-        "the keys {} and {} are of different entities of keyspace {}",
+        "the keys {} and {} belong to different entities of keyspace {}",
         shown(&first.key),
         shown(&other.key),
         keyspace.name

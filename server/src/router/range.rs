@@ -74,7 +74,7 @@ impl RangeSpec {
         let shape = match (asked.lane(request)?, asked.position) {
             (Some(lane), _) => Shape::Lane(lane),
             (None, Some(position)) => Shape::Entity(position),
-            (None, None) => unreachable!("an atomic one is of one entity"),
+            (None, None) => unreachable!("an atomic delete-range has one entity"),
         };
         let start = match &shape {
             Shape::Lane(token) => token.lanes[0].from.clone().max(asked.start),
@@ -192,7 +192,7 @@ async fn decided(group: &Group, spec: &RangeSpec, deadline: Instant) -> Result<S
         Ok(Some(reply)) => Ok(Step::Decided(reply)),
         Ok(None) => Err(too_much_to_pass().into()),
         Err(error) => {
-            let message = format!("the memory of request ids cannot be read: {error}");
+            let message = format!("failed to read the stored result: {error}");
             Err(Fault::new(Reason::Internal, message).into())
         }
     }
@@ -273,6 +273,6 @@ fn damaged(physical: &[u8]) -> StorageError {
     StorageError::Corruption {
         file: "state".into(),
         offset: 0,
-        why: format!("a stored version of {} key bytes makes no sense", physical.len()),
+        why: format!("cannot decode a stored version with a key of {} bytes", physical.len()),
     }
 }

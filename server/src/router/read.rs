@@ -164,8 +164,8 @@ fn check_seen(seen: u64, newest: u64) -> Result<(), Fault> {
         return Ok(());
     }
     let message = format!(
-        "the session has seen entry {seen} of a shard that has {newest}: it is of another cluster, or of a time \
-         before this one was restored; begin a new session"
+        "the session has seen entry {seen} of a shard whose latest entry is {newest}: it \
+         belongs to another cluster, or predates a restore of this one; begin a new session"
     );
     Err(Fault::invalid("read.session", message))
 }
@@ -363,17 +363,17 @@ mod tests {
             let surely = found.judge_surely(judged_from, now_ms);
             surely.then(|| found.entries[0].is_some())
         };
-        assert_eq!(judged(at(5_000), at(5_000), 0, 4_000), Some(false), "the group has passed it");
+        assert_eq!(judged(at(5_000), at(5_000), 0, 4_000), Some(false), "past on the group clock");
         assert_eq!(
             judged(at(5_000), at(1_000), at(6_000), 4_000),
             None,
             "a renewal may be missing"
         );
         assert_eq!(judged(at(5_000), at(1_000), at(6_000), 1_000), None, "the session is ahead");
-        assert_eq!(judged(at(5_000), at(1_000), 0, 3_499), Some(true), "no clock can have");
+        assert_eq!(judged(at(5_000), at(1_000), 0, 3_499), Some(true), "beyond every clock");
         assert_eq!(judged(at(5_000), at(1_000), 0, 3_500), None);
         assert_eq!(judged(at(5_000), at(1_000), 0, 9_000), None);
-        assert_eq!(judged(at(5_000), at(1_000), 0, 0), None, "this clock strays");
+        assert_eq!(judged(at(5_000), at(1_000), 0, 0), None, "the clock is out of bounds");
         assert_eq!(judged(0, at(1_000), 0, 0), Some(true), "it never expires");
     }
 

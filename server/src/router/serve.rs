@@ -78,7 +78,7 @@ impl Router {
         let told = |refusal: Refusal| self.refused(map, plan.shard, group, refusal);
         match plan.task {
             Task::Get(_) | Task::BatchGet(_) | Task::Write { .. } => {
-                unreachable!("they are served by the caller")
+                unreachable!("handled by the caller")
             }
             Task::DeleteRange(spec) => {
                 self.parts.gate.check(plan.shard, true)?;

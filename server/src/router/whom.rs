@@ -153,7 +153,7 @@ mod tests {
     fn a_replica_reads_here_unless_it_is_behind_or_has_just_started() {
         let (fresh, trail) = (replica(Standing::Follower, 5, Some(3)), Trail::default());
         assert!(reads_here(Some(&fresh), &trail, false));
-        assert!(!reads_here(Some(&fresh), &trail, true), "its leader is asked at once");
+        assert!(!reads_here(Some(&fresh), &trail, true), "goes directly to the leader");
         assert_eq!(asked(&shard(3, 5), Some(fresh.clone()), &trail), Whom::Node(NodeId(3)));
         assert!(!reads_here(Some(&fresh), &Trail { behind: true, ..Trail::default() }, false));
         assert!(!reads_here(Some(&replica(Standing::Stopped, 5, None)), &trail, false));

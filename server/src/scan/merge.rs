@@ -67,7 +67,7 @@ impl Merge {
         looked: Bytes,
     ) -> Result<(), OutOfOrder> {
         let into = &self.lanes[lane];
-        assert!(into.more, "a lane that has ended brings nothing");
+        assert!(into.more, "a finished lane gets no more pages");
         let goes_on = into.looked.is_empty()
             || entries.first().is_none_or(|first| self.is_behind(&first.key, &into.looked));
         if !goes_on || !entries.is_sorted_by(|one, next| self.is_behind(&next.key, &one.key)) {
@@ -113,7 +113,7 @@ impl Merge {
         }
         self.order.pop();
         let from = &mut self.lanes[lane];
-        let entry = from.entries.pop_front().expect("a lane in order holds something");
+        let entry = from.entries.pop_front().expect("lanes in `order` are not empty");
         from.bytes -= entry_bytes(&entry);
         self.place(lane)?;
         Ok(Some(entry))
@@ -155,7 +155,7 @@ impl Merge {
     }
 
     fn head(&self, lane: usize) -> &Bytes {
-        &self.lanes[lane].entries.front().expect("a lane in order holds something").key
+        &self.lanes[lane].entries.front().expect("lanes in `order` are not empty").key
     }
 
     /// Inserts a lane into `order` by its first key, or into `starved` if it is empty.
@@ -210,10 +210,10 @@ mod tests {
         let mut merge = Merge::new(3, false);
         bring(&mut merge, 0, &["b", "d"], true);
         bring(&mut merge, 1, &["a", "c", "e"], false);
-        assert!(merge.starved() && out(&mut merge).is_empty(), "the third may bring anything");
+        assert!(merge.starved() && out(&mut merge).is_empty(), "lane 2 has no page yet");
         bring(&mut merge, 2, &[], false);
         assert_eq!(out(&mut merge), ["a", "b", "c", "d"]);
-        assert!(merge.starved(), "the first may bring something before e");
+        assert!(merge.starved(), "lane 0 may have a key before e");
         assert_eq!(merge.hungry(usize::MAX), [0]);
         bring(&mut merge, 0, &["f"], false);
         assert_eq!(out(&mut merge), ["e", "f"]);
@@ -250,7 +250,7 @@ mod tests {
         let mut merge = Merge::new(1, false);
         merge.bring(0, page(&["a"]), true, "c".into()).unwrap();
         let behind = merge.bring(0, page(&["c"]), false, Bytes::new());
-        assert_eq!(behind, Err(OutOfOrder), "it had looked there");
+        assert_eq!(behind, Err(OutOfOrder), "c was already examined");
     }
 
     #[test]
@@ -270,8 +270,8 @@ mod tests {
             merge.bring(1, page(&[]), true, c.into()).unwrap();
             assert!(merge.frontier().is_none() && out(&mut merge).is_empty());
             merge.bring(2, page(&[b]), true, d.into()).unwrap();
-            assert_eq!(out(&mut merge), [a, b, c], "all of them have looked so far");
-            assert_eq!(merge.frontier(), Some(&Bytes::from(c)), "the least of what two have seen");
+            assert_eq!(out(&mut merge), [a, b, c], "all lanes examined these");
+            assert_eq!(merge.frontier(), Some(&Bytes::from(c)), "the minimum of both lanes");
             merge.bring(1, page(&[]), true, e.into()).unwrap();
             assert!(out(&mut merge).is_empty());
             assert_eq!(merge.frontier(), Some(&Bytes::from(d)));
@@ -348,7 +348,7 @@ mod tests {
                     let feeds = 1 + random(3);
                     let page = one_page(&mut merge, &mut rest, feeds, &mut random);
                     found.extend(page.0);
-                    assert!(page.2 || page.1.is_some(), "every page goes further");
+                    assert!(page.2 || page.1.is_some(), "every page makes progress");
                     (stands, over) = (page.1.or(stands), page.2);
                     if over {
                         break;

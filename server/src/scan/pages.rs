@@ -152,8 +152,8 @@ async fn serve(mut scan: Scan, Reader { mut asked, mut end }: Reader) {
 /// Builds the error for a reader that returns too late. Clients resume automatically.
 fn left_alone() -> Fault {
     let message = format!(
-        "nobody read this scan for {} s, and its place is free for others: go on with the resume token \
-         of the last page",
+        "the scan was closed after {} s without a read: continue with the resume token of \
+         the last page",
         IDLE_MAX.as_secs()
     );
     Fault::new(Reason::Overloaded, message)

@@ -93,7 +93,7 @@ impl Hold {
                 return Err(fault);
             }
             Err(fault) => {
-                tracing::debug!(%fault, "a version that a scan reads at could not be pinned");
+                tracing::debug!(%fault, "failed to pin a scan's version");
                 self.not_before_ms = now_ms + AGAIN_MS;
             }
         }

@@ -101,13 +101,14 @@ impl AdminService for Admin {
         let host = self.0.host().ok_or_else(not_initialized)?;
         let group = host.group(shard).ok_or_else(|| not_here(shard))?;
         if group.status().state != Standing::Leader {
-            let message = format!("shard {shard} is not led here: ask its leader's node");
+            let message =
+                format!("this node does not lead shard {shard}: send the request to its leader");
             return Err(Fault::new(Reason::NotLeader, message).into());
         }
         let to = (asked.to_node != 0).then_some(NodeId(asked.to_node));
         let handed = group.hand_over(to, Instant::now() + TRANSFER_TIMEOUT).await;
         let leader = handed.map_err(|error| {
-            let message = format!("shard {shard} was not handed over: {error}");
+            let message = format!("leadership transfer of shard {shard} failed: {error}");
             Fault::new(Reason::Conflict, message)
         })?;
         Ok(Response::new(v1::TransferLeaderResponse { leader_node: leader.0 }))
@@ -245,7 +246,7 @@ impl Admin {
         let asked = kind(request.into_inner().encode_to_vec().into());
         let body = self.0.elastic(asked, Instant::now() + SET_TIMEOUT).await?;
         let answer = A::decode(body).map_err(|error| {
-            Fault::new(Reason::Internal, format!("an answer between nodes: {error}"))
+            Fault::new(Reason::Internal, format!("invalid response from the controller: {error}"))
         })?;
         Ok(Response::new(answer))
     }

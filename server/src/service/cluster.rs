@@ -182,8 +182,10 @@ fn timed(router: &Router, map: &ShardMap) -> v1::ShardMap {
 fn check(request: &v1::CreateKeyspaceRequest) -> Result<(), Fault> {
     limits::check_keyspace_name(&request.name)?;
     if request.name.starts_with(DELETED_KEYSPACE_PREFIX) {
-        let message =
-            format!("names that begin with {DELETED_KEYSPACE_PREFIX} are of deleted keyspaces");
+        let message = format!(
+            "names that begin with {DELETED_KEYSPACE_PREFIX} are reserved for deleted \
+                 keyspaces"
+        );
         return Err(Fault::invalid("keyspace", message));
     }
     limits::check_history(request.history_ms)?;
@@ -196,7 +198,7 @@ fn check_update(request: &v1::UpdateKeyspaceRequest) -> Result<(), Fault> {
     limits::check_keyspace_name(&request.name)?;
     limits::check_history(request.history_ms)?;
     if request.name == SYSTEM_KEYSPACE_NAME {
-        let message = "the keyspace system is the cluster's own";
+        let message = "the keyspace system is reserved for the cluster";
         return Err(Fault::new(Reason::NotAllowed, message));
     }
     if !request.has_history && request.history_ms == 0 {
@@ -209,8 +211,10 @@ fn check_update(request: &v1::UpdateKeyspaceRequest) -> Result<(), Fault> {
 fn check_delete(request: &v1::DeleteKeyspaceRequest) -> Result<(), Fault> {
     limits::check_keyspace_name(&request.name)?;
     let stays = match request.name.as_str() {
-        SYSTEM_KEYSPACE_NAME => "the keyspace system is the cluster's own",
-        DEFAULT_KEYSPACE_NAME => "the keyspace default stays: delete its keys with delete-range",
+        SYSTEM_KEYSPACE_NAME => "the keyspace system is reserved for the cluster",
+        DEFAULT_KEYSPACE_NAME => {
+            "the keyspace default cannot be deleted: delete its keys with delete-range"
+        }
         _ => return Ok(()),
     };
     Err(Fault::new(Reason::NotAllowed, stays))

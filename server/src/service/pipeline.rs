@@ -119,7 +119,7 @@ async fn carry(
     tokio::select! {
         () = served => {}
         () = nobody_takes(&into) => {
-            let message = format!("nobody took the answers of this pipeline for {STOPPED_MAX:?}");
+            let message = format!("the pipeline's responses were not read for {STOPPED_MAX:?}");
             into.lock().give_up(Fault::new(Reason::OutcomeUnknown, message));
         }
     }
@@ -140,7 +140,7 @@ fn is_allowed(together: &v1::PipelineRequests, into: &Mutex<Unread>) -> bool {
     let allowed = got <= PIPELINE_IN_FLIGHT_MAX;
     if !allowed {
         let message =
-            format!("{got} operations in one message, of at most {PIPELINE_IN_FLIGHT_MAX}");
+            format!("{got} operations in one message, the limit is {PIPELINE_IN_FLIGHT_MAX}");
         into.lock().refused = Some(Fault::invalid("requests", message));
     }
     allowed
@@ -219,7 +219,7 @@ async fn take_turn(
         }
         Turn::Gets(gets, requests, waited) => (gets, requests, waited),
     };
-    let mut slot = || slots.split(1).expect("there is one for each");
+    let mut slot = || slots.split(1).expect("one slot per operation");
     let began = Instant::now();
     let Some(answers) = get_together(&kv, &gets, &requests, waited, call).await else {
         let spent_ms = began.elapsed().as_millis() as u64;
@@ -462,19 +462,19 @@ mod tests {
             unread.lock().push([finished()]);
             unread.lock().push([finished()]);
             tokio::time::advance(STOPPED_MAX).await;
-            assert!((&mut nobody).now_or_never().is_none(), "it takes some");
+            assert!((&mut nobody).now_or_never().is_none(), "the caller is reading");
             let taken = caller.next().await.expect("not the end").expect("answers");
-            assert_eq!(taken.responses.len(), 2, "what is there travels together");
+            assert_eq!(taken.responses.len(), 2, "ready responses share a message");
         }
         unread.lock().push([finished()]);
         let gave_up = tokio::time::timeout(3 * STOPPED_MAX, &mut nobody).await;
-        gave_up.expect("nothing was taken any more");
-        unread.lock().give_up(Fault::new(Reason::OutcomeUnknown, "nobody took them"));
-        assert_eq!(slots.available_permits(), PIPELINE_IN_FLIGHT_MAX, "what waited is dropped");
+        gave_up.expect("the caller stopped reading");
+        unread.lock().give_up(Fault::new(Reason::OutcomeUnknown, "not read"));
+        assert_eq!(slots.available_permits(), PIPELINE_IN_FLIGHT_MAX, "all slots are released");
         assert!(caller.next().await.is_some_and(|answer| answer.is_err()));
         drop(Ending(unread.clone()));
         assert!(caller.next().await.is_none());
         drop(caller);
-        assert!(stop.is_cancelled(), "a caller that goes ends the task");
+        assert!(stop.is_cancelled(), "dropping the stream ends the task");
     }
 }

@@ -43,13 +43,13 @@ pub(crate) async fn run(hub: Arc<Hub>, mut listener: Box<dyn Listener>) {
         let (stream, address) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "a connection of a peer was not accepted");
+                tracing::warn!(%error, "failed to accept a peer connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
         let Some(guest) = Guest::enter(&guests) else {
-            tracing::warn!(address, "{GUESTS_MAX} unknown connections: one more is closed");
+            tracing::warn!(address, "closing a connection: {GUESTS_MAX} are already unidentified");
             continue;
         };
         let task_hub = hub.clone();
@@ -82,7 +82,7 @@ async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, guest: Gu
             // Omit the port, which changes with every attempt.
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
             hub.note_refusal(&format!("from {host}"), &why);
-            tracing::debug!(address, %why, "a greeting failed");
+            tracing::debug!(address, %why, "handshake failed");
             return;
         }
     };
@@ -92,7 +92,7 @@ async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, guest: Gu
                 Ok(()) => converse(hub, None, &mut greeted).await,
                 Err(why) => why,
             };
-            tracing::debug!(address, %why, "a guest left");
+            tracing::debug!(address, %why, "guest disconnected");
         }
         Standing::Member(node) => {
             drop(guest);
@@ -222,7 +222,7 @@ impl Asker<'_> {
     fn take(&self, mut envelope: Envelope, answers: &mut Answers) -> Result<(), Broken> {
         let Some((peer, gate)) = self.member else {
             if !envelope.messages.is_empty() || !envelope.forwards.is_empty() {
-                return Err(Broken::Refused("a guest asks more than a guest may".into()));
+                return Err(Broken::Refused("a guest may send only cluster commands".into()));
             }
             self.take_command(envelope.cluster, answers);
             return Ok(());
@@ -256,7 +256,7 @@ impl Asker<'_> {
             return;
         };
         let Some(kind) = kind else {
-            self.outbox.push(command_answer(call, failed("this command is not known here".into())));
+            self.outbox.push(command_answer(call, failed("unknown cluster command".into())));
             return;
         };
         if !self.busy(answers, || command_answer(call, failed(busy()))) {
@@ -280,18 +280,19 @@ fn failed(error: String) -> Kind {
 }
 
 fn busy() -> String {
-    format!("{ANSWERING_MAX} questions of this connection are being answered")
+    format!("{ANSWERING_MAX} requests of this connection are being answered")
 }
 
 /// Splits a result into body and error text. An error's text is never empty, and a body always fits
 /// a frame.
 fn parts(answer: Result<Bytes, String>) -> (Bytes, String) {
     match answer {
-        Ok(body) if body.len() > MESSAGE_BYTES_MAX => {
-            (Bytes::new(), format!("an answer of {} bytes is over {MESSAGE_BYTES_MAX}", body.len()))
-        }
+        Ok(body) if body.len() > MESSAGE_BYTES_MAX => (
+            Bytes::new(),
+            format!("a response of {} bytes is over {MESSAGE_BYTES_MAX}", body.len()),
+        ),
         Ok(body) => (body, String::new()),
-        Err(why) if why.is_empty() => (Bytes::new(), "not taken".into()),
+        Err(why) if why.is_empty() => (Bytes::new(), "request rejected".into()),
         Err(why) => (Bytes::new(), why),
     }
 }

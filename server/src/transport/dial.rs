@@ -83,7 +83,7 @@ async fn keep(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
             }
             Err(why) => {
                 hub.note_refusal(&format!("by node {}", peer.node), &why);
-                lane.down(&format!("node {} is not reached: {why}", peer.node));
+                lane.down(&format!("node {} is unreachable: {why}", peer.node));
             }
         }
         // Contact from the peer shortens the backoff, but never to zero: a connection that breaks

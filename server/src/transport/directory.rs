@@ -83,7 +83,7 @@ pub(crate) struct Directory {
 
 impl Directory {
     pub(crate) fn new(cluster_id: String, own: KnownNode) -> Self {
-        assert!(own.incarnation != 0, "0 stands for an incarnation that is not known");
+        assert!(own.incarnation != 0, "incarnation 0 means unknown");
         Self {
             cluster_id,
             own,
@@ -189,7 +189,7 @@ impl Directory {
     pub(crate) fn judge(&self, hello: &Hello, expected: u64) -> Result<Standing, Broken> {
         let refuse = |why: String| Err(Broken::Refused(why));
         let Some(from) = &hello.from else {
-            return refuse("a Hello that does not say from whom".into());
+            return refuse("a Hello without a sender".into());
         };
         if from.incarnation == self.own.incarnation {
             return Err(Broken::Myself);
@@ -227,13 +227,13 @@ impl Directory {
             return Err(format!("this is node {}, not {to_node}", self.own.node));
         }
         if expected != 0 && from.node != expected {
-            return Err(format!("node {} answered in the place of {expected}", from.node));
+            return Err(format!("node {} answered instead of {expected}", from.node));
         }
         if from.node == 0 {
             return Err("a node of this cluster without an id".into());
         }
         if from.node == self.own.node {
-            return Err(format!("this is node {}: another process goes by its id", from.node));
+            return Err(format!("this is node {}: another process uses its id", from.node));
         }
         if self.forgotten.contains(&from.node) {
             return Err(format!("node {} was removed from the cluster", from.node));
@@ -242,8 +242,8 @@ impl Directory {
             let (node, said) = (from.node, from.start_count);
             if said < known.start_count {
                 return Err(format!(
-                    "node {node} says start {said}, but start {} was seen: its directory was \
-                     copied or rolled back",
+                    "node {node} reports start {said}, but start {} was seen: its directory \
+                     was copied or rolled back",
                     known.start_count
                 ));
             }
@@ -422,12 +422,12 @@ mod tests {
         assert!(refusal(directory.judge(&newer, 0)).contains("protocol"));
         let astray = hello(node(2, 1, 7), 3);
         assert!(refusal(directory.judge(&astray, 0)).contains("this is node 1, not 3"));
-        assert!(refusal(directory.judge(&from_2, 3)).contains("in the place of 3"));
+        assert!(refusal(directory.judge(&from_2, 3)).contains("instead of 3"));
         let twin = hello(node(1, 9, 7), 0);
-        assert!(refusal(directory.judge(&twin, 0)).contains("goes by its id"));
+        assert!(refusal(directory.judge(&twin, 0)).contains("uses its id"));
         let own = hello(directory.own().clone(), 0);
         assert!(matches!(directory.judge(&own, 0), Err(Broken::Myself)));
-        assert!(refusal(directory.judge(&Hello::default(), 0)).contains("from whom"));
+        assert!(refusal(directory.judge(&Hello::default(), 0)).contains("without a sender"));
     }
 
     #[test]
@@ -509,7 +509,7 @@ mod tests {
         let known: Vec<_> = directory.strangers(met).into_iter().map(|s| s.peer_address).collect();
         assert_eq!(known, ["direct:1", "told:1"]);
         let said = directory.hello(0, 1, met, String::new()).known;
-        assert_eq!(said.len(), 1, "only the one that was met");
+        assert_eq!(said.len(), 1, "only the direct contact");
         assert!(directory.strangers(met + STRANGER_MAX_AGE).is_empty());
     }
 
@@ -534,7 +534,7 @@ mod tests {
         directory.learn_hello(&of_another, true, met);
         let news = directory.set_identity("c", NodeId(9));
         assert_eq!(news.changed.iter().map(|known| known.node).collect::<Vec<_>>(), [2, 3]);
-        assert_eq!(hosts(&directory, met), [], "it is in");
+        assert_eq!(hosts(&directory, met), [], "it has joined");
         directory.learn_hello(&from, true, met);
         assert_eq!(directory.nodes().count(), 2);
         assert_eq!(hosts(&directory, met), []);

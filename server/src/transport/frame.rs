@@ -38,11 +38,11 @@ pub(crate) enum Broken {
     Io(#[from] io::Error),
     #[error("a frame of {bytes} bytes, over the limit of {max}")]
     TooLarge { bytes: usize, max: usize },
-    #[error("a frame's checksum is wrong")]
+    #[error("frame checksum mismatch")]
     Damaged,
-    #[error("a frame does not decode: {0}")]
+    #[error("cannot decode a frame: {0}")]
     Malformed(String),
-    #[error("nothing was heard for {:?}", KEEPALIVE * SILENT_TURNS_MAX)]
+    #[error("nothing was received for {:?}", KEEPALIVE * SILENT_TURNS_MAX)]
     Silent,
     /// Name resolution, connecting or the handshake timed out.
     #[error("no {0} in time")]
@@ -283,7 +283,7 @@ mod tests {
         for _ in 0..1_000 {
             let kept = reader.next::<Envelope>(&pulse).await.expect("whole");
             let kept = kept.messages[0].body.as_ptr() as usize;
-            assert!(!buffer.contains(&kept), "a slice of the buffer that frames are read into");
+            assert!(!buffer.contains(&kept), "the body points into the read buffer");
         }
     }
 

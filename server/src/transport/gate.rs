@@ -117,14 +117,14 @@ mod tests {
         let other_lane = enter(Connection::Control, 5);
         assert!(older.gate.pass(|| {}).is_ok());
         let newer = enter(Connection::Appends, 5);
-        let late = older.gate.pass(|| panic!("a late question came through"));
+        let late = older.gate.pass(|| panic!("a late request was dispatched"));
         assert!(matches!(late, Err(Broken::Replaced)) && older.gate.closed.is_cancelled());
         assert!(newer.gate.pass(|| {}).is_ok() && other_lane.gate.pass(|| {}).is_ok());
 
         drop(older);
         assert_eq!(gates.of(NodeId(2)), [Connection::Control, Connection::Appends]);
         gates.close(NodeId(2), 5);
-        assert!(newer.gate.pass(|| {}).is_ok(), "this start stays");
+        assert!(newer.gate.pass(|| {}).is_ok(), "the current start stays open");
         gates.close(NodeId(2), 6);
         assert!(newer.gate.closed.is_cancelled() && other_lane.gate.closed.is_cancelled());
         drop((newer, other_lane));

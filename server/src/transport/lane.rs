@@ -271,7 +271,7 @@ fn answer(body: Bytes, unreachable: String) -> Answer {
 fn command_answer(kind: Option<Kind>) -> Answer {
     match kind {
         Some(kind) => Ok(Reply::Command(kind)),
-        None => Err(TransportError::Unreachable("a cluster command's answer is unknown".into())),
+        None => Err(TransportError::Unreachable("unknown response to a cluster command".into())),
     }
 }
 
@@ -288,10 +288,10 @@ impl State {
         }
         // An empty lane accepts one message over its byte limit.
         if self.bytes > 0 && self.bytes + bytes > connection.bytes_max() {
-            return refuse(format!("{connection:?} has {} bytes under way", self.bytes));
+            return refuse(format!("{connection:?} has {} bytes in flight", self.bytes));
         }
         if self.waiting.len() >= IN_FLIGHT_MAX || self.queue.len() >= IN_FLIGHT_MAX {
-            return refuse(format!("{connection:?} has {IN_FLIGHT_MAX} questions under way"));
+            return refuse(format!("{connection:?} has {IN_FLIGHT_MAX} requests in flight"));
         }
         Ok(())
     }
@@ -387,7 +387,7 @@ impl Asked {
                 self.open = false;
                 Err(match self.lane.state.lock().withdraw(self.call) {
                     true => {
-                        TransportError::NotSent(format!("it had not left after {:?}", self.timeout))
+                        TransportError::NotSent(format!("still queued after {:?}", self.timeout))
                     }
                     false => TransportError::Timeout(self.timeout),
                 })

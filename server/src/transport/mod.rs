@@ -346,5 +346,5 @@ async fn bytes_of(asked: Asked) -> Result<Bytes, TransportError> {
 }
 
 fn mismatched() -> TransportError {
-    TransportError::Unreachable("the answer is not of the question's kind".into())
+    TransportError::Unreachable("the response kind does not match the request".into())
 }

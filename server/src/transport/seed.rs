@@ -109,7 +109,7 @@ async fn ask(hub: &Arc<Hub>, address: &str, kind: Kind) -> Result<Kind, Broken> 
             let Some(answer) = answer?.cluster else {
                 continue;
             };
-            return answer.kind.ok_or_else(|| Broken::Malformed("an unknown answer".into()));
+            return answer.kind.ok_or_else(|| Broken::Malformed("unknown response kind".into()));
         }
     }
 }

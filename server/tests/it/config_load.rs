@@ -29,7 +29,7 @@ fn load(sources: &Sources) -> Config {
 }
 
 fn problems(sources: &Sources) -> Vec<Problem> {
-    let problems = Config::load(sources).expect_err("the settings are wrong");
+    let problems = Config::load(sources).expect_err("the settings are invalid");
     assert!(!problems.is_empty());
     problems
 }
@@ -72,7 +72,7 @@ fn budgets_follow_the_memory_of_the_machine() {
     assert_eq!(with(Some(10 * GIB)).storage.memory_budget, 4 * GIB);
     assert_eq!(with(Some(10 * GIB)).limits.request_bytes_in_flight, GIB);
     assert_eq!(with(None).storage.memory_budget, GIB / 2);
-    assert_eq!(with(Some(128 << 20)).storage.memory_budget, 64 << 20, "never less");
+    assert_eq!(with(Some(128 << 20)).storage.memory_budget, 64 << 20, "the minimum");
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn a_file_that_is_not_toml_is_reported_by_place() {
     assert_eq!(found[0].code, Code::Syntax);
     assert!(found[0].to_string().contains("coracle.toml:2:"), "{}", found[0]);
     assert_eq!(codes(&file("[node]\nzone = \"a\"\nzone = \"b\"\n")), [Code::Syntax], "twice");
-    assert_eq!(codes(&file("raft = 3\n")), [Code::Type], "a section is no value");
+    assert_eq!(codes(&file("raft = 3\n")), [Code::Type], "a section is not a value");
 }
 
 /// An operator should not need one restart per mistake.

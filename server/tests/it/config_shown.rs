@@ -9,7 +9,7 @@ use crate::generated::expect_generated;
 fn load(text: &str) -> Config {
     let file = SourceFile { path: "a.toml".to_owned(), text: text.to_owned() };
     let sources = Sources { file: Some(file), ..Sources::default() };
-    Config::load(&sources).expect("the file is right")
+    Config::load(&sources).expect("a valid file")
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn explain_tells_all_about_a_key() {
         Config::explain("raft.heartbeat_interval").expect("a key"),
         "raft.heartbeat_interval\n\
          \n\
-        \x20 How often a leader shows that it lives. Raise it, and the election timeouts with it, where\n\
+        \x20 Interval between a leader's heartbeats. Raise it, and the election timeouts with it, where\n\
         \x20 messages between nodes take longer than 20 ms.\n\
          \n\
         \x20 is       a duration\n\
@@ -95,7 +95,7 @@ fn explain_tells_all_about_a_key() {
     for key in Config::keys() {
         assert!(Config::explain(key).expect("a key").contains(key));
     }
-    let problem = Config::explain("raft.hartbeat_interval").expect_err("no key");
+    let problem = Config::explain("raft.hartbeat_interval").expect_err("an unknown key");
     assert_eq!(problem.mend, "did you mean raft.heartbeat_interval?");
 }
 
@@ -104,5 +104,5 @@ fn set_is_taken_apart_at_the_first_sign() {
     let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
     assert_eq!(split_set("a.b=c=d"), Ok(pair("a.b", "c=d")));
     assert_eq!(split_set("a.b = c"), Ok(pair("a.b", "c")));
-    assert!(split_set("a.b").expect_err("no sign").mend.contains("--set"));
+    assert!(split_set("a.b").expect_err("no equals sign").mend.contains("--set"));
 }

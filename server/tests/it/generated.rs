@@ -7,12 +7,12 @@ use std::{env, fs};
 /// Asserts a file's content. `path` is relative to the repository root.
 #[track_caller]
 pub(crate) fn expect_generated(path: &Path, wanted: &str) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a folder of the workspace");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace root");
     let full = root.join(path);
     let found = fs::read_to_string(&full).unwrap_or_default();
     if found != wanted && env::var("CORACLE_REGENERATE").is_ok_and(|value| value == "1") {
         fs::write(&full, wanted).expect("the checkout is writable");
         return;
     }
-    assert!(found == wanted, "{} is not what the code says: run ./x fix", path.display());
+    assert!(found == wanted, "{} is out of date: run ./x fix", path.display());
 }

@@ -61,14 +61,14 @@ async fn server() -> Server {
 
 impl Server {
     async fn connect(&self) -> TcpStream {
-        TcpStream::connect(&self.address).await.expect("it listens")
+        TcpStream::connect(&self.address).await.expect("the server listens")
     }
 
     /// Sends a request on a new connection and returns the whole response.
     async fn ask(&self, method: &str, path: &str) -> String {
         let mut stream = self.connect().await;
         let request = format!("{method} {path} HTTP/1.1\r\nHost: n1\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await.expect("it reads");
+        stream.write_all(request.as_bytes()).await.expect("the server reads");
         let mut answer = String::new();
         timeout(SOON, stream.read_to_string(&mut answer)).await.expect("in time").expect("text");
         answer
@@ -100,7 +100,7 @@ async fn health_and_metrics_are_answered() {
         ("/livez", "HTTP/1.1 200 OK", "live\n"),
         ("/readyz", "HTTP/1.1 200 OK", "ready\n"),
         ("/readyz?verbose", "HTTP/1.1 200 OK", "[+] joined: as n1\n[+] disk: 12 GiB free\nready\n"),
-        ("/", "HTTP/1.1 404 Not Found", "here are /metrics, /livez and /readyz?verbose\n"),
+        ("/", "HTTP/1.1 404 Not Found", "available paths: /metrics, /livez and /readyz?verbose\n"),
     ] {
         assert_eq!(parts(&server.ask("GET", path).await), (status, body), "{path}");
     }
@@ -132,11 +132,11 @@ async fn odd_connections_hold_up_nobody() {
     let server = server().await;
     let mut idle = server.connect().await;
     let mut half = server.connect().await;
-    half.write_all(b"GET /livez HT").await.expect("it reads");
+    half.write_all(b"GET /livez HT").await.expect("the server reads");
     let mut garbage = server.connect().await;
-    garbage.write_all(&[0xff; 64]).await.expect("it reads");
+    garbage.write_all(&[0xff; 64]).await.expect("the server reads");
     let mut rest = Vec::new();
-    timeout(SOON, garbage.read_to_end(&mut rest)).await.expect("closed").expect("an end");
+    timeout(SOON, garbage.read_to_end(&mut rest)).await.expect("closed").expect("EOF");
     assert_eq!(parts(&server.ask("GET", "/livez").await).1, "live\n");
     let address = server.address.clone();
     server.end().await;
@@ -145,5 +145,5 @@ async fn odd_connections_hold_up_nobody() {
         // Both EOF and a reset count as closed.
         let _ = timeout(SOON, stream.read_to_end(&mut rest)).await.expect("closed with the node");
     }
-    assert!(TcpStream::connect(address).await.is_err(), "nobody listens any more");
+    assert!(TcpStream::connect(address).await.is_err(), "the listener is closed");
 }

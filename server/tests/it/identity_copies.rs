@@ -25,21 +25,21 @@ fn open(dir: &Path) -> Result<Identity, Error> {
 
 /// Records a start that is announced to peers.
 fn start(dir: &Path) -> Identity {
-    let mut identity = open(dir).expect("it opens");
-    identity.begin(7, 100).expect("the disk is well");
+    let mut identity = open(dir).expect("opens");
+    identity.begin(7, 100).expect("a healthy disk");
     identity
 }
 
 fn copy(from: &Path, to: &Path) {
-    fs::create_dir(to).expect("it is new");
+    fs::create_dir(to).expect("a new directory");
     for file in fs::read_dir(from).expect("a directory") {
         let file = file.expect("a file");
-        fs::copy(file.path(), to.join(file.file_name())).expect("it is copied");
+        fs::copy(file.path(), to.join(file.file_name())).expect("copied");
     }
 }
 
 fn is_doubtful(dir: &Path) -> bool {
-    open(dir).expect("it opens").starts().is_doubtful
+    open(dir).expect("opens").starts().is_doubtful
 }
 
 #[test]
@@ -50,13 +50,13 @@ fn a_copy_made_while_the_node_ran_is_doubtful_until_it_is_cleared() {
     copy(&dir("n3"), &dir("copy"));
     drop(running);
     assert!(!is_doubtful(&dir("n3")), "killed, and started again");
-    fs::rename(dir("n3"), dir("moved")).expect("it is moved");
+    fs::rename(dir("n3"), dir("moved")).expect("renamed");
     assert!(!is_doubtful(&dir("moved")), "moved on one disk");
 
     assert!(is_doubtful(&dir("copy")));
     let mut again = start(&dir("copy"));
-    assert!(again.starts().is_doubtful, "a restart answers no question");
-    again.clear_doubt().expect("the disk is well");
+    assert!(again.starts().is_doubtful, "a restart does not clear the suspicion");
+    again.clear_doubt().expect("a healthy disk");
     drop(again);
     assert!(!is_doubtful(&dir("copy")));
 }
@@ -65,7 +65,7 @@ fn a_copy_made_while_the_node_ran_is_doubtful_until_it_is_cleared() {
 fn a_copy_of_a_node_that_had_stopped_is_as_good_as_itself() {
     let scratch = tempfile::tempdir().expect("a scratch directory");
     let dir = |name: &str| scratch.path().join(name);
-    start(&dir("n3")).note_stop().expect("the disk is well");
+    start(&dir("n3")).note_stop().expect("a healthy disk");
     copy(&dir("n3"), &dir("copy"));
     assert!(!is_doubtful(&dir("copy")));
     // The copy runs and is killed, so a copy of it is suspect again.
@@ -78,9 +78,9 @@ fn a_copy_of_a_node_that_had_stopped_is_as_good_as_itself() {
 fn what_is_lost_stays_lost_and_the_node_counts_on_from_the_newest_start() {
     let scratch = tempfile::tempdir().expect("a scratch directory");
     let mut identity = start(scratch.path());
-    identity.lose(8, &[ReplicaId(4), ReplicaId(5)], 20).expect("the disk is well");
+    identity.lose(8, &[ReplicaId(4), ReplicaId(5)], 20).expect("a healthy disk");
     assert_eq!(identity.start_count(), 9);
-    identity.lose(0, &[ReplicaId(5), ReplicaId(6)], 21).expect("the disk is well");
+    identity.lose(0, &[ReplicaId(5), ReplicaId(6)], 21).expect("a healthy disk");
     drop(identity);
     let identity = start(scratch.path());
     assert_eq!(identity.start_count(), 10);
@@ -92,22 +92,22 @@ fn what_is_lost_stays_lost_and_the_node_counts_on_from_the_newest_start() {
 #[test]
 fn a_directory_whose_node_runs_elsewhere_stays_refused_until_somebody_removes_the_mark() {
     let scratch = tempfile::tempdir().expect("a scratch directory");
-    start(scratch.path()).refuse("another process runs as n3").expect("the disk is well");
+    start(scratch.path()).refuse("another process runs as n3").expect("a healthy disk");
     for _ in 0..2 {
-        let refused = open(scratch.path()).expect_err("its node runs elsewhere").to_string();
+        let refused = open(scratch.path()).expect_err("the node runs elsewhere").to_string();
         assert!(refused.contains("another process runs as n3"), "{refused}");
-        assert!(refused.contains("REFUSED"), "says what to do: {refused}");
+        assert!(refused.contains("REFUSED"), "names the remedy: {refused}");
     }
-    fs::remove_file(scratch.path().join("REFUSED")).expect("it is there");
-    assert_eq!(open(scratch.path()).expect("it opens").start_count(), 2);
+    fs::remove_file(scratch.path().join("REFUSED")).expect("the file exists");
+    assert_eq!(open(scratch.path()).expect("opens").start_count(), 2);
 }
 
 #[test]
 fn a_copy_that_is_started_again_still_knows_the_starts_of_when_it_was_made() {
     let scratch = tempfile::tempdir().expect("a scratch directory");
     let dir = |name: &str| scratch.path().join(name);
-    let open = |dir: &Path| Home::open(Arc::new(RealFs), dir, Locking::Process).expect("it opens");
-    let begin = |home: &Home| home.begin(7, 100, &[]).expect("the disk is well");
+    let open = |dir: &Path| Home::open(Arc::new(RealFs), dir, Locking::Process).expect("opens");
+    let begin = |home: &Home| home.begin(7, 100, &[]).expect("a healthy disk");
     let hear_of_start = |home: &Home, start_count| {
         home.remember(&KnownNode { node: 1, start_count, ..Default::default() });
     };
@@ -116,20 +116,20 @@ fn a_copy_that_is_started_again_still_knows_the_starts_of_when_it_was_made() {
     let running = open(&dir("n3"));
     let cluster_id = "00000000-0000-4000-8000-000000000000".to_owned();
     let adopt = Adopt { cluster_id, node: 3, ..Default::default() };
-    running.adopt(&adopt).expect("it is taken in");
+    running.adopt(&adopt).expect("adopted");
     begin(&running);
     hear_of_start(&running, 4);
     copy(&dir("n3"), &dir("copy"));
     for _ in 0..3 {
         let home = open(&dir("copy"));
         assert!(home.is_doubtful());
-        assert_eq!(known_start(&home), 4, "n1 would pass for one that has forgotten nothing");
+        assert_eq!(known_start(&home), 4, "n1 would appear to have lost nothing");
         begin(&home);
         hear_of_start(&home, 5);
     }
     let home = open(&dir("copy"));
     hear_of_start(&home, 5);
-    home.clear_doubt().expect("the disk is well");
+    home.clear_doubt().expect("a healthy disk");
     drop(home);
-    assert_eq!(known_start(&open(&dir("copy"))), 5, "it is a directory like any other");
+    assert_eq!(known_start(&open(&dir("copy"))), 5, "the directory is no longer suspect");
 }

@@ -122,7 +122,7 @@ async fn a_cluster_that_was_killed_and_copied_goes_on_elsewhere() {
     let mut kv = KvServiceClient::connect(elsewhere[0].url()).await.unwrap();
     while kv.get(get("k")).await.is_err() {
         let said = nodes.iter().map(|node| node.status().recovering).collect::<Vec<_>>();
-        assert!(Instant::now() < deadline, "it does not serve: {said:?}");
+        assert!(Instant::now() < deadline, "the cluster does not serve: {said:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let found = kv.get(get("k")).await.unwrap().into_inner();

@@ -47,7 +47,7 @@ fn adopted() -> FaultyFs {
 }
 
 fn refused(fs: &FaultyFs) -> Error {
-    open(fs).expect_err("the directory is not to be used")
+    open(fs).expect_err("the directory is refused")
 }
 
 fn put(fs: &FaultyFs, path: &str) {
@@ -98,7 +98,7 @@ fn no_crash_takes_an_identity_back_or_a_count_twice() {
             fs.crash_at(op);
             let shown = life(&fs);
             if !fs.crashed() {
-                assert_eq!(shown, Some(2), "both starts went well");
+                assert_eq!(shown, Some(2), "both starts succeeded");
                 break;
             }
             crashes += 1;
@@ -109,7 +109,7 @@ fn no_crash_takes_an_identity_back_or_a_count_twice() {
                     assert!(Some(identity.start_count()) > shown, "op {op}, {loss:?}");
                 }
                 (Opened::Fresh(_), shown) => {
-                    assert_eq!(shown, None, "op {op}, {loss:?}: an identity was taken back");
+                    assert_eq!(shown, None, "op {op}, {loss:?}: an identity was lost");
                 }
             }
         }
@@ -132,7 +132,7 @@ fn life(fs: &FaultyFs) -> Option<u64> {
 #[test]
 fn somebody_elses_directory_is_left_alone() {
     let fs = FaultyFs::new(1);
-    fs.create_dir_all(Path::new(DIR)).expect("makes it");
+    fs.create_dir_all(Path::new(DIR)).expect("creates");
     for name in ["a.txt", "b.txt", "c.txt", "d.txt"] {
         put(&fs, &format!("{DIR}/{name}"));
     }
@@ -141,13 +141,13 @@ fn somebody_elses_directory_is_left_alone() {
         "/srv/data is not a data directory of Coracle: it holds a.txt, b.txt, c.txt and 1 more, and \
          no IDENTITY; name an empty or new directory with --data-dir"
     );
-    assert_eq!(fs.read_dir(Path::new(DIR)).expect("lists").len(), 4, "nothing was put there");
+    assert_eq!(fs.read_dir(Path::new(DIR)).expect("lists").len(), 4, "no file was created");
 }
 
 #[test]
 fn what_an_interrupted_start_or_mkfs_leaves_does_no_harm() {
     let fs = FaultyFs::new(1);
-    fs.create_dir_all(&Path::new(DIR).join("lost+found")).expect("makes it");
+    fs.create_dir_all(&Path::new(DIR).join("lost+found")).expect("creates");
     for name in ["LOCK", "IDENTITY.new", "PROBE", "PEERS", "INIT"] {
         put(&fs, &format!("{DIR}/{name}"));
     }
@@ -157,7 +157,7 @@ fn what_an_interrupted_start_or_mkfs_leaves_does_no_harm() {
 #[test]
 fn data_without_an_identity_are_not_taken_for_a_new_node() {
     let fs = FaultyFs::new(1);
-    fs.create_dir_all(&Path::new(DIR).join("log")).expect("makes it");
+    fs.create_dir_all(&Path::new(DIR).join("log")).expect("creates");
     let error = refused(&fs);
     assert!(matches!(error, Error::Beheaded { .. }), "{error}");
     assert!(error.to_string().contains("holds log but no IDENTITY"), "{error}");
@@ -219,10 +219,10 @@ fn fields_that_make_no_sense_are_damage() {
     for (from, to, why) in [
         ("node = 3\n", "", "node is missing"),
         ("node = 3\n", "node = x\n", "node is \"x\", not a number"),
-        ("cluster = 0b6", "cluster = 0B6", "is no cluster id"),
+        ("cluster = 0b6", "cluster = 0B6", "is not a valid cluster id"),
         ("hash_seed = 99\n", "hash_seed = 99\nextra = 1\n", "start_count is missing"),
         ("start_count = 1\n", "start_count = 1\nextra = 1\n", "extra does not belong there"),
-        ("node = 3\n", "node 3\n", "is no \"key = value\""),
+        ("node = 3\n", "node 3\n", "is not \"key = value\""),
     ] {
         let fs = adopted();
         rewrite(&fs, from, to);
@@ -234,7 +234,7 @@ fn fields_that_make_no_sense_are_damage() {
 #[test]
 fn another_cluster_or_node_is_refused() {
     let identity = existing(open(&adopted()).expect("opens"));
-    identity.expect(Some(&cluster()), Some(NodeId(3))).expect("it is that node");
+    identity.expect(Some(&cluster()), Some(NodeId(3))).expect("the identity matches");
     identity.expect(None, None).expect("any");
     let other = ClusterId::parse("ffffffff-1c7d-4f00-8a11-5e5e5e5e5e5e").expect("an id");
     let error = identity.expect(Some(&other), None).expect_err("another cluster");
@@ -260,7 +260,7 @@ fn a_full_disk_is_told_before_and_after_the_identity() {
     let fs = adopted();
     fs.set_capacity(fs.used_bytes());
     let error = refused(&fs);
-    assert!(error.to_string().contains("the disk is full: make room"), "{error}");
+    assert!(error.to_string().contains("the disk is full: free some space"), "{error}");
     fs.set_capacity(1 << 20);
     assert_eq!(existing(open(&fs).expect("opens")).start_count(), 2, "nothing was changed");
 }
@@ -270,7 +270,7 @@ fn a_start_that_has_no_room_to_say_so_goes_on() {
     let fs = adopted();
     let mut identity = existing(open(&fs).expect("opens"));
     fs.set_capacity(fs.used_bytes());
-    identity.begin(7, 100).expect("a full disk keeps no node from starting");
+    identity.begin(7, 100).expect("a node starts on a full disk");
     assert_eq!(identity.starts().own.incarnation, 7);
 }
 
@@ -315,7 +315,7 @@ fn one_process_at_a_time_on_a_real_disk() {
     let process = format!("is in use by process {}: stop it first", std::process::id());
     assert!(error.to_string().contains(&process), "{error}");
     let held = held.adopt(cluster(), NodeId(3), 99).expect("adopts");
-    assert!(matches!(open(), Err(Error::InUse { .. })), "the lock goes over to the identity");
+    assert!(matches!(open(), Err(Error::InUse { .. })), "the identity keeps the lock");
     drop(held);
     assert_eq!(existing(open().expect("opens")).start_count(), 2);
 }
@@ -340,7 +340,7 @@ fn a_directory_that_cannot_be_written_is_told() {
 fn a_file_that_the_disk_does_not_tell_of_is_not_taken_for_gone() {
     for name in ["IDENTITY", "REFUSED", "STARTS"] {
         let fs: Arc<dyn Fs> = Arc::new(Sealed(adopted(), name, io::ErrorKind::Other));
-        let error = Identity::open(fs, Path::new(DIR), Locking::None).expect_err("it can't say");
+        let error = Identity::open(fs, Path::new(DIR), Locking::None).expect_err("an I/O error");
         assert!(matches!(&error, Error::Io { path, .. } if path.ends_with(name)), "{error}");
     }
 }

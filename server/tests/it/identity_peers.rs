@@ -22,7 +22,7 @@ fn peer(address: &str, start_count: u64) -> Peer {
 
 fn disk() -> FaultyFs {
     let fs = FaultyFs::new(3);
-    fs.create_dir_all(Path::new(DIR)).expect("makes it");
+    fs.create_dir_all(Path::new(DIR)).expect("creates");
     fs.sync_dir(Path::new("/")).expect("syncs");
     fs
 }
@@ -54,7 +54,7 @@ fn only_a_later_start_is_believed() {
     assert!(peers.hear(NodeId(2), peer("a:1", 4)));
     assert!(!peers.hear(NodeId(2), peer("b:1", 4)));
     assert!(!peers.hear(NodeId(2), peer("b:1", 3)));
-    assert!(peers.hear(NodeId(2), peer("b:1", 5)), "it has moved");
+    assert!(peers.hear(NodeId(2), peer("b:1", 5)), "the peer has moved");
     assert_eq!(peers.get(NodeId(2)), Some(&peer("b:1", 5)));
     assert!(peers.forget(NodeId(2)) && !peers.forget(NodeId(2)));
 }
@@ -67,7 +67,7 @@ fn words_that_would_break_the_file_are_not_kept() {
         assert!(!peers.hear(NodeId(2), peer(wrong, 1)), "{wrong:?}");
         assert_eq!(peers, Peers::default());
     }
-    assert!(!Peers::default().hear(NodeId(0), peer("a:1", 1)), "0 is nobody");
+    assert!(!Peers::default().hear(NodeId(0), peer("a:1", 1)), "0 is not a node id");
 }
 
 #[test]
@@ -79,5 +79,5 @@ fn damage_is_told_with_the_mend() {
     fs.flip_bit(&Path::new(DIR).join("PEERS"), 70, 1);
     let error = Peers::load(&fs, Path::new(DIR)).expect_err("damaged");
     assert!(matches!(error, Error::Damaged { .. }), "{error}");
-    assert!(error.to_string().contains("or remove PEERS, which is learnt anew"), "{error}");
+    assert!(error.to_string().contains("or remove PEERS, which is rebuilt"), "{error}");
 }

@@ -1,8 +1,8 @@
 //! Collects the server's integration tests. Each module's prefix names the part of `src` that it
 //! tests; `generated` compares generated files with the checked-in copies.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-#![allow(clippy::disallowed_methods, reason = "a test is outside of every seam")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
+#![allow(clippy::disallowed_methods, reason = "tests run outside the env")]
 
 mod config_load;
 mod config_shown;

@@ -65,7 +65,7 @@ fn every_metric_of_the_table_is_scraped_as_its_kind() {
         }
         told += 1;
     }
-    assert_eq!(text.matches("# TYPE ").count(), told, "nothing beside the table");
+    assert_eq!(text.matches("# TYPE ").count(), told, "no metric outside the table");
 }
 
 #[test]

@@ -116,7 +116,7 @@ const UNAVAILABLE: &str = "HTTP/1.0 503 Service Unavailable";
 async fn a_full_disk_keeps_nobody_away_and_a_log_that_is_replayed_ends_no_node() {
     let machine = Machine::new();
     let node = machine.start().await;
-    assert_eq!(machine.until("/readyz?verbose", "[+] disk: has room").await, OK);
+    assert_eq!(machine.until("/readyz?verbose", "[+] disk: enough free space").await, OK);
     machine.files.set_capacity(machine.files.used_bytes() + (32 << 20));
     assert_eq!(machine.until("/readyz?verbose", "[+] disk: under its reserve").await, OK);
     assert_eq!(machine.until("/livez", "").await, OK);
@@ -163,7 +163,7 @@ async fn a_log_that_waits_for_room_ends_no_node() {
     let until = async |is_healthy| {
         let deadline = Instant::now() + LONG;
         while host.healthy() != is_healthy {
-            assert!(Instant::now() < deadline, "not in {LONG:?}: healthy {is_healthy}");
+            assert!(Instant::now() < deadline, "timed out after {LONG:?}: healthy {is_healthy}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -193,11 +193,11 @@ async fn a_node_that_stops_refuses_nothing_before_its_clients_are_told_to_go() {
     let stopping = tokio::spawn(async move { stops.drain_and_stop(Instant::now() + LONG).await });
     let deadline = Instant::now() + LONG;
     while TcpStream::connect(machine.client).await.is_ok() {
-        assert!(Instant::now() < deadline, "it still listens");
+        assert!(Instant::now() < deadline, "the node still listens");
     }
-    let mut late = kv.scan(request).await.expect("a late one is served").into_inner();
+    let mut late = kv.scan(request).await.expect("a late scan is served").into_inner();
     for pages in [&mut open, &mut late] {
-        while let Some(page) = pages.message().await.expect("it goes on") {
+        while let Some(page) = pages.message().await.expect("the scan continues") {
             found += page.entries.len();
         }
     }

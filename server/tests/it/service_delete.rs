@@ -40,9 +40,9 @@ async fn begun(
     request: v1::DeleteRangeRequest,
 ) -> Result<v1::DeleteRangeRequest, Fault> {
     let mut call = begin(node, &request).await?;
-    let first = call.next_round().await?.expect("a first answer");
+    let first = call.next_round().await?.expect("a first response");
     assert_eq!((first.deleted, first.done, first.version), (0, false, 0));
-    assert_eq!(call.next_round().await?, None, "it deletes nothing before it was told of");
+    assert_eq!(call.next_round().await?, None, "the first call only returns the token");
     Ok(v1::DeleteRangeRequest { resume_token: first.resume_token, ..request })
 }
 
@@ -66,7 +66,7 @@ async fn last(
     node: &Node,
     request: v1::DeleteRangeRequest,
 ) -> Result<v1::DeleteRangeResponse, Fault> {
-    Ok(rounds(node, request).await?.pop().expect("it says when it is done"))
+    Ok(rounds(node, request).await?.pop().expect("a final response"))
 }
 
 /// Sends one step or an atomic delete-range, as a pipeline does.
@@ -201,7 +201,7 @@ async fn token_goes_on_at_any_node_with_nothing_left_out() {
     // Write a key ahead of the cursor. Like all later writes, it is above the token's version.
     nodes.two.put(put("k0119", "newer")).await.unwrap();
     for turn in 0.. {
-        assert!(turn < 100, "it comes to its end");
+        assert!(turn < 100, "the delete-range terminates");
         let node = if turn % 2 == 0 { &nodes.one } else { &nodes.two };
         let resumed = v1::DeleteRangeRequest { resume_token: token, ..request.clone() };
         let call = Call::client(None);
@@ -259,7 +259,7 @@ async fn one_shard_alone_and_step_by_step() {
     assert_eq!(sizes.iter().sum::<u64>(), on(1));
     assert!(sizes.iter().all(|size| *size <= 5) && sizes.len() as u64 > on(1) / 5, "{sizes:?}");
     let nowhere = step(&nodes.one, range("", "")).await.unwrap_err();
-    assert_eq!(nowhere.text(metadata::FIELD), Some("resume_token"), "a step has a version");
+    assert_eq!(nowhere.text(metadata::FIELD), Some("resume_token"), "a step needs a version");
     let old = Some(v1::Route { shard: 2, shard_epoch: 7 });
     let stale = v1::DeleteRangeRequest { only_shard: old, ..range("", "") };
     assert_eq!(rounds(&nodes.one, stale.clone()).await.unwrap_err().reason, Reason::StaleRoute);
@@ -288,8 +288,8 @@ async fn retried_step_deletes_nothing_that_was_written_since() {
     until(|| nodes.wires.lose.load(Ordering::SeqCst) == 0).await;
     nodes.two.put(put(&key, "newer")).await.unwrap();
     let round = deleting.await.unwrap().unwrap().unwrap();
-    assert_eq!(round.deleted, 1, "the first answer, as the retry gets it");
-    assert!(nodes.wires.forwards.load(Ordering::SeqCst) >= 2, "it was sent again");
+    assert_eq!(round.deleted, 1, "the retry gets the first result");
+    assert!(nodes.wires.forwards.load(Ordering::SeqCst) >= 2, "the step was retried");
 
     // Repeat without depending on timing: the same id twice, with a write in between.
     let id = v1::RequestId {
@@ -326,11 +326,11 @@ async fn shards_out_of_reach_are_left_to_whoever_goes_on() {
     let mut told = Vec::new();
     let fault = loop {
         match delete.next_round().await {
-            Ok(round) => told.push(round.expect("it is not done")),
+            Ok(round) => told.push(round.expect("not done yet")),
             Err(fault) => break fault,
         }
     };
-    assert_eq!(fault.outcome, Outcome::Unknown, "some of it was deleted: {fault}");
+    assert_eq!(fault.outcome, Outcome::Unknown, "the range is partly deleted: {fault}");
     let reached = told.last().unwrap();
     assert_eq!((reached.deleted, reached.done), (here, false));
     let token = DeleteToken::decode(&reached.resume_token).unwrap();
@@ -406,11 +406,11 @@ async fn coordinator_that_comes_late_deletes_nothing_that_was_written_since() {
     while let Some(round) = given_up.next_round().await.unwrap() {
         assert_eq!(round.deleted, 0);
     }
-    assert_eq!(keys(&nodes.two, "").await.len(), 20, "what was acknowledged stays");
+    assert_eq!(keys(&nodes.two, "").await.len(), 20, "acknowledged writes survive");
     let told = never_heard_of.next_round().await.unwrap().unwrap();
     assert_eq!((told.deleted, told.done), (0, false));
     assert_eq!(never_heard_of.next_round().await.unwrap(), None);
-    assert_eq!(keys(&nodes.two, "").await.len(), 20, "it waits for somebody to go on");
+    assert_eq!(keys(&nodes.two, "").await.len(), 20, "nothing is deleted without a resume");
     // A forged token with a future version cannot bypass the fence.
     let mut token = DeleteToken::decode(&request.resume_token).unwrap();
     token.version = u64::MAX - 1;
@@ -500,7 +500,7 @@ async fn stream_that_nobody_reads_holds_nothing() {
     };
     let (held, deadline) = (mark().await, Instant::now() + Duration::from_secs(20));
     while mark().await == held {
-        assert!(Instant::now() < deadline, "the ids of open steps come back");
+        assert!(Instant::now() < deadline, "the ids of pending steps are released");
     }
     let rest = v1::DeleteRangeRequest { resume_token: round.resume_token, ..range("", "") };
     assert_eq!(last(&nodes.two, rest).await.unwrap().deleted, 38);

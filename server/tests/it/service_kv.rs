@@ -149,7 +149,7 @@ async fn a_client_of_another_cluster_is_refused_on_every_way_in() {
         let fault = Fault::from_status(&told.unwrap_err());
         assert_eq!((fault.reason, fault.outcome), (Reason::WrongCluster, Outcome::NotApplied));
     }
-    assert_eq!(nodes.one.value(&key).await, None, "nothing was done");
+    assert_eq!(nodes.one.value(&key).await, None, "nothing was written");
     kv.put(with_header(write(), HEADER, "test")).await.unwrap();
     nodes.stop().await;
 }

@@ -66,7 +66,7 @@ struct Nobody;
 
 impl Transport for Nobody {
     fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> Answering {
-        let error = TransportError::Unreachable("groups of one replica ask nobody".to_owned());
+        let error = TransportError::Unreachable("the group has no peers".to_owned());
         Box::pin(std::future::ready(Err(error)))
     }
 }
@@ -123,7 +123,7 @@ impl Forwarder for Wire {
         let lost = |why: String| ForwardError::Lost(why);
         Box::pin(async move {
             wires.forwards.fetch_add(1, Ordering::SeqCst);
-            let request = v1::PipelineRequest::decode(body.clone()).expect("what nodes send");
+            let request = v1::PipelineRequest::decode(body.clone()).expect("a valid request");
             if let Some(Operation::Put(v1::PutRequest { request_id: Some(id), .. })) =
                 request.operation
             {
@@ -141,7 +141,7 @@ impl Forwarder for Wire {
             let router = wires.routers.lock().get(&to).cloned();
             let cut = wires.cut.load(Ordering::SeqCst);
             let router =
-                router.filter(|_| !cut).ok_or(ForwardError::Lost("no such wire".to_owned()))?;
+                router.filter(|_| !cut).ok_or(ForwardError::Lost("no such link".to_owned()))?;
             let pages = wires.page_delay_ms.load(Ordering::SeqCst);
             let later = pages + wires.later_page_delay_ms.load(Ordering::SeqCst);
             let delay = match v1::PipelineRequest::decode(body.clone()).map(|it| it.operation) {
@@ -165,10 +165,10 @@ impl Forwarder for Wire {
             }
             let answer = tokio::time::timeout(timeout, served)
                 .await
-                .map_err(|_| lost("too late".to_owned()))?
+                .map_err(|_| lost("timed out".to_owned()))?
                 .map_err(lost)?;
             match wires.lose.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less) {
-                Ok(_) => Err(lost("the answer was lost".to_owned())),
+                Ok(_) => Err(lost("the response was lost".to_owned())),
                 Err(_) => Ok(answer),
             }
         })
@@ -312,7 +312,7 @@ async fn start(id: u64, dir: &Path, wires: &Arc<Wires>, clock: &Arc<TestClock>) 
         stop: stop.clone(),
         on_hang: Arc::new(|| panic!("the disk hangs")),
     });
-    host.open_all(&recovery).await.expect("there is nothing yet");
+    host.open_all(&recovery).await.expect("the host opens");
     let node = NodeId(id);
     let map = ShardMap::from_proto(&shard_map(1)).expect("a valid map");
     for shard in map.shards().iter().filter(|shard| shard.replica_on(node).is_some()) {
@@ -350,7 +350,7 @@ async fn start(id: u64, dir: &Path, wires: &Arc<Wires>, clock: &Arc<TestClock>) 
 pub(crate) async fn until(mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(20);
     while !holds() {
-        assert!(Instant::now() < deadline, "it does not come true");
+        assert!(Instant::now() < deadline, "timed out waiting for the condition");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
@@ -383,7 +383,7 @@ impl Node {
 
     /// Adds a nonexistent read replica to a shard's group. Returns the new epoch.
     pub(crate) async fn add_learner(&self, shard: u64) -> u64 {
-        let group = self.host.group(ShardId(shard)).expect("it is here");
+        let group = self.host.group(ShardId(shard)).expect("the replica exists");
         let deadline = Instant::now() + Duration::from_secs(20);
         let added = group.add_learner(ReplicaId(900 + shard), NodeId(9), 1, deadline).await;
         added.expect("a healthy group")
@@ -408,7 +408,7 @@ pub(crate) fn put(key: &str, value: &str) -> v1::PutRequest {
 /// Returns the shard that owns a key.
 pub(crate) fn shard_of(keyspace: &str, key: &str) -> u64 {
     let map = ShardMap::from_proto(&shard_map(1)).expect("a valid map");
-    let keyspace = map.keyspace(keyspace).expect("one of the three");
+    let keyspace = map.keyspace(keyspace).expect("a known keyspace");
     map.locate_key(keyspace, key.as_bytes()).id.0
 }
 

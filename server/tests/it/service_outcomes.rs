@@ -104,7 +104,7 @@ async fn change(
             let Some(answers) = answers.into_inner().message().await.map_err(told)? else {
                 return Ok(());
             };
-            match answers.responses[0].result.as_ref().expect("it is there") {
+            match answers.responses[0].result.as_ref().expect("a result") {
                 Answer::Error(error) => {
                     Err((Code::from_i32(error.code), Fault::from_pipeline(error)))
                 }
@@ -143,8 +143,8 @@ async fn what_others_repeat_by_themselves_was_not_applied() {
         for key in &keys {
             nodes.two.put(put(key, "before")).await.expect("a put");
             let mut first =
-                kv.clone().delete_range(range(key)).await.expect("taken on").into_inner();
-            tokens.push(first.message().await.expect("a token").expect("the first").resume_token);
+                kv.clone().delete_range(range(key)).await.expect("accepted").into_inner();
+            tokens.push(first.message().await.expect("a token").expect("a response").resume_token);
         }
         fail(&nodes, true);
         let changes = WAYS.into_iter().zip(&keys).zip(tokens);
@@ -165,7 +165,7 @@ async fn what_others_repeat_by_themselves_was_not_applied() {
     }
     assert!(
         unknown >= 2 * WAYS.len(),
-        "{unknown} were unknown: silence and lost answers leave no other word"
+        "{unknown} were unknown: a cut link and lost responses must give unknown outcomes"
     );
     nodes.stop().await;
 }

@@ -75,12 +75,12 @@ async fn caller_that_takes_nothing_loses_its_stream_and_what_waits_for_it_is_giv
         let told = loop {
             match answers.message().await {
                 Ok(Some(some)) => taken += some.responses.len(),
-                Ok(None) => panic!("it ended well"),
+                Ok(None) => panic!("the stream ended without an error"),
                 Err(status) => break Fault::from_status(&status),
             }
         };
         assert_eq!(told.reason, Reason::OutcomeUnknown, "{told}");
-        assert!(taken < count, "all {count} were taken");
+        assert!(taken < count, "all {count} responses were received");
         until(|| admission.in_flight() == (0, 0)).await;
         nodes.stop().await;
     }
@@ -127,7 +127,7 @@ async fn operations_beyond_the_nodes_bytes_are_refused_before_their_turn() {
     let admission = nodes.one.router.admission().clone();
     let (go, gone) = tokio::sync::oneshot::channel();
     let then = stream::once(async move {
-        gone.await.expect("it is told");
+        gone.await.expect("the signal is sent");
         second
     });
     let mut answers = kv.pipeline(stream::iter([first]).chain(then)).await.unwrap().into_inner();
@@ -137,7 +137,7 @@ async fn operations_beyond_the_nodes_bytes_are_refused_before_their_turn() {
     };
     until(|| counted("method=\"Get\",code=\"OK\",reason=\"", ALL)).await;
     let full = admission.hold(64 << 20);
-    go.send(()).expect("it waits");
+    go.send(()).expect("the stream is waiting");
     let refused = "method=\"Put\",code=\"RESOURCE_EXHAUSTED\",reason=\"OVERLOADED";
     until(|| counted(refused, ALL)).await;
     drop(full);
@@ -169,7 +169,7 @@ async fn message_of_too_many_operations_ends_the_stream_behind_the_answers_to_ot
     let told = loop {
         match answers.message().await {
             Ok(Some(together)) => taken += together.responses.len(),
-            Ok(None) => panic!("it ended well"),
+            Ok(None) => panic!("the stream ended without an error"),
             Err(status) => break Fault::from_status(&status),
         }
     };
@@ -200,13 +200,13 @@ async fn gets_that_come_together_are_answered_as_each_alone() {
     let mut told = vec![None; gets.len()];
     while let Some(together) = answers.message().await.unwrap() {
         for answer in together.responses {
-            let before = told[answer.id as usize].replace(answer.result.expect("an answer"));
+            let before = told[answer.id as usize].replace(answer.result.expect("a response"));
             assert!(before.is_none(), "{} is answered twice", answer.id);
         }
     }
     let page = nodes.one.metrics.render();
     let counted = "method=\"Get\",code=\"OK\",reason=\"\"} 91";
-    assert!(page.contains(counted), "each counts, whatever its way: {page}");
+    assert!(page.contains(counted), "each get counts, batched or not: {page}");
     // Shard 1's gets ran as one batch. Shard 2's ran singly, because one of them is misrouted.
     let on = |shard| keys.iter().filter(|key| shard_of("", key) == shard).count();
     let looks =

@@ -189,7 +189,7 @@ async fn what_a_request_needs_is_asked_of_every_node_that_it_passes() {
     let write = nodes.one.router.execute(Operation::Put(put(&key, "v")), &newer);
     let fault = write.await.unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::Unsupported, Outcome::NotApplied));
-    assert_eq!(nodes.wires.forwards.load(Ordering::SeqCst), 1, "by the other node");
+    assert_eq!(nodes.wires.forwards.load(Ordering::SeqCst), 1, "the other node refused");
     assert_eq!(nodes.two.value(&key).await, None);
     let entering = nodes.one.router.admitted(1, Some(Operation::Get(get(&key))), &newer).await;
     assert_eq!(entering.err().map(|fault| fault.reason), Some(Reason::Unsupported));
@@ -218,7 +218,10 @@ async fn stale_routes_are_refused_and_true_ones_served() {
         assert_eq!(fault.reason, Reason::StaleRoute, "{shard} {epoch}: {fault}");
         assert_eq!(fault.number(metadata::MAP_EPOCH), Some(1));
     }
-    assert!(nodes.one.source.asked.load(Ordering::SeqCst) > 0, "it looks for a newer map first");
+    assert!(
+        nodes.one.source.asked.load(Ordering::SeqCst) > 0,
+        "the router refreshes the map first"
+    );
 
     let route = Some(v1::Route { shard: 1, shard_epoch: 7 });
     let written = nodes.one.put(v1::PutRequest { route, ..put(&key, "v") }).await.unwrap_err();
@@ -291,7 +294,7 @@ async fn requests_that_make_no_sense_are_told_why() {
     let condition = Some(v1::Condition { kind: None });
     let newer = v1::PutRequest { condition, ..put("k", "v") };
     assert_eq!(refused(Operation::Put(newer)).await.reason, Reason::InvalidArgument);
-    assert_eq!(nodes.one.value("k").await, None, "a condition of a newer version is not none");
+    assert_eq!(nodes.one.value("k").await, None, "an unknown condition is not ignored");
     nodes.stop().await;
 }
 
@@ -373,7 +376,7 @@ async fn entry_is_there_until_its_time_to_live_is_over_and_never_again() {
     assert_eq!(nodes.one.value("k").await, None);
     let read = v1::ReadOptions { at_version: written.version, ..Default::default() };
     let then = nodes.two.get(v1::GetRequest { read: Some(read), ..get("k") }).await;
-    assert!(then.unwrap().entry.is_some(), "it was there then, and no write has moved the clock");
+    assert!(then.unwrap().entry.is_some(), "the key existed, and no write advanced the clock");
     nodes.one.put(put("k", "again")).await.unwrap();
     assert_eq!(nodes.two.value("k").await.as_deref(), Some("again"));
     nodes.stop().await;
@@ -435,7 +438,7 @@ async fn pinned_version_is_read_beyond_the_history_until_its_pin_runs_out() {
     let route = Some(v1::Route { shard: 3, shard_epoch: 1 });
     let asked = v1::PinVersionRequest { route, version: old, until_ms, ..Default::default() };
     let refused = nodes.one.ask(Operation::PinVersion(asked)).await.unwrap_err();
-    assert_eq!(refused.reason, Reason::NotAllowed, "a client's own request");
+    assert_eq!(refused.reason, Reason::NotAllowed, "clients cannot pin");
     let far = pin(3, old, born_ms + 700_000).await.unwrap_err();
     assert_eq!(far.reason, Reason::InvalidArgument);
     nodes.clock.advance(Duration::from_secs(120));
@@ -547,9 +550,9 @@ async fn beyond_the_limits_nothing_is_taken_on_and_late_calls_are_served() {
     nodes.one.draining.cancel();
     ask().await.unwrap();
     let late = nodes.one.put(put(&key_on(4), "v")).await.unwrap();
-    assert_eq!(late.served.map(|served| served.node), Some(2), "it passes on what others lead");
+    assert_eq!(late.served.map(|served| served.node), Some(2), "a draining node forwards");
     let written = nodes.two.put(put(&key_on(1), "v")).await.unwrap();
-    assert_eq!(written.served.map(|served| served.node), Some(1), "it still leads");
+    assert_eq!(written.served.map(|served| served.node), Some(1), "a draining node still leads");
     until(|| nodes.one.router.admission().in_flight() == (0, 0)).await;
     nodes.stop().await;
 }

@@ -63,7 +63,7 @@ async fn keys_of_all_shards_come_in_order_whole_and_within_bounds() {
     assert!(found.iter().all(|page| page.version == found[0].version && page.version > 0));
     let seen: BTreeSet<_> =
         found.iter().flat_map(|page| &page.steps).map(|at| (at.shard, at.index > 0)).collect();
-    assert_eq!(seen.len(), 4, "a session knows what it has seen of each shard: {seen:?}");
+    assert_eq!(seen.len(), 4, "the pages report a position for each shard: {seen:?}");
     let done: Vec<_> = found.iter().map(|page| page.done).collect();
     assert!(done.iter().rev().skip(1).all(|done| !done) && done.last() == Some(&true));
 
@@ -129,7 +129,7 @@ async fn scan_resumes_anywhere_at_its_version_with_nothing_missing_or_twice() {
         let mut found = Vec::new();
         let mut token = Bytes::new();
         for turn in 0.. {
-            assert!(turn < 1_000, "the scan comes to its end");
+            assert!(turn < 1_000, "the scan terminates");
             let node = if turn % 2 == 0 { &nodes.one } else { &nodes.two };
             let resumed = v1::ScanRequest { resume_token: token, ..request.clone() };
             let call = Call::client(None);
@@ -243,7 +243,7 @@ async fn range_of_one_entity_is_one_shards_and_a_long_deleted_run_is_passed_in_p
 
     let rows = v1::ScanRequest { keyspace: "rows".into(), prefix: "r/".into(), ..scan() };
     let found = pages(&nodes.two, rows.clone()).await.unwrap();
-    assert!(found[0].entries.is_empty() && !found[0].done, "the run of deleted keys ends a page");
+    assert!(found[0].entries.is_empty() && !found[0].done, "the tombstones end a page");
     let expected: Vec<_> = (36_000..37_000).map(row).collect();
     assert_eq!(keys(&found), expected);
     let shard = shard_of("rows", "r/");
@@ -295,7 +295,7 @@ async fn long_deleted_run_is_passed_in_pages_of_bounded_time_each_resumed_elsewh
             let call = Call::client(None);
             let mut scan = Scan::begin(away.router.clone(), resumed, call).await.unwrap();
             let page = scan.next_page().await.unwrap().unwrap();
-            assert_ne!(page.resume_token, token, "every page goes further");
+            assert_ne!(page.resume_token, token, "every page makes progress");
             token = page.resume_token.clone();
             let done = page.done;
             found.push(page);

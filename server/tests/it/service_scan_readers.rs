@@ -80,7 +80,7 @@ async fn scan_that_nobody_reads_gives_its_place_up_and_goes_on_by_its_token() {
     for away in [Duration::from_secs(90), IDLE_MAX - Duration::from_secs(5)] {
         pass(away).await;
         found.push(reader.next().await.unwrap().unwrap());
-        assert_eq!(admission.scans_open(), 1, "a reader may be away for {away:?}");
+        assert_eq!(admission.scans_open(), 1, "a reader may be idle for {away:?}");
     }
     pass(IDLE_MAX).await;
     until(|| admission.scans_open() == 0).await;
@@ -88,7 +88,7 @@ async fn scan_that_nobody_reads_gives_its_place_up_and_goes_on_by_its_token() {
     let left_alone = reader.next().await.unwrap_err();
     assert_eq!((left_alone.reason, left_alone.outcome), (Reason::Overloaded, Outcome::NotApplied));
     assert!(left_alone.message.contains("resume token"), "{left_alone}");
-    assert!(reader.next().await.unwrap().is_none(), "it has ended");
+    assert!(reader.next().await.unwrap().is_none(), "the stream has ended");
     let resume_token = found.last().unwrap().resume_token.clone();
     let rest = pages(&nodes.one, v1::ScanRequest { resume_token, ..scan() }).await.unwrap();
     found.extend(rest);
@@ -142,7 +142,7 @@ impl Nodes {
         reader.next().await.unwrap().unwrap();
         self.one.draining.cancel();
         assert_eq!(reader.next().await.unwrap_err().reason, Reason::Draining);
-        assert!(reader.next().await.unwrap().is_none(), "it has ended");
+        assert!(reader.next().await.unwrap().is_none(), "the stream has ended");
         self.stop().await;
     }
 }
@@ -189,8 +189,8 @@ async fn version_is_kept_on_all_shards_though_nobody_reads_until_the_reader_goes
     until(|| noted.lock().kept.len() == 3).await;
     let kept = (vec![1, 2, 3, 4], String::new(), first.version);
     assert!(noted.lock().kept.iter().all(|it| *it == kept), "{:?}", noted.lock().kept);
-    assert_eq!(noted.lock().made, 2, "begun anew when the shards have changed");
-    assert!(nodes.one.source.asked.load(Ordering::SeqCst) > asked, "by a newer map");
+    assert_eq!(noted.lock().made, 2, "pinning restarts when the shards change");
+    assert!(nodes.one.source.asked.load(Ordering::SeqCst) > asked, "the map is refreshed");
     let mine = Arc::strong_count(&new);
     drop(reader);
     until(|| Arc::strong_count(&new) < mine).await;
@@ -222,7 +222,7 @@ async fn leaders_read_again_where_one_shard_has_raised_the_version() {
     assert_eq!((keys(&found).len(), found.len()), (40, 1));
     assert!(found[0].version >= ahead);
     let asked = nodes.wires.forwards.load(Ordering::SeqCst) - before;
-    assert_eq!(asked, 4, "twice each of the two shards of node two");
+    assert_eq!(asked, 4, "two requests for each of node two's shards");
     assert_eq!(nodes.wires.pages_behind.load(Ordering::SeqCst), 0, "a follower would have to wait");
     nodes.stop().await;
 }
@@ -239,7 +239,7 @@ async fn version_is_kept_while_the_first_page_is_on_its_way() {
     let mut reader = open(&nodes.one, &exec, scan(), Some(new)).await.unwrap();
     let mut first = Box::pin(reader.next());
     tokio::select! {
-        page = &mut first => panic!("no page is made: {page:?}"),
+        page = &mut first => panic!("unexpected page: {page:?}"),
         () = until(|| noted.lock().kept.len() > 1) => {}
     }
     nodes.wires.later_page_delay_ms.store(0, Ordering::SeqCst);
@@ -324,7 +324,7 @@ async fn scan_over_several_shards_outlives_the_history() {
     let gone = loop {
         match loose.next().await {
             Ok(Some(_)) => {}
-            Ok(None) => panic!("it was read to its end"),
+            Ok(None) => panic!("the scan completed"),
             Err(fault) => break fault,
         }
     };

@@ -24,8 +24,8 @@ const CHILD: u64 = 5;
 /// Splits the shard on node 1 without updating any map.
 async fn split(nodes: &Nodes) -> Split {
     let map = ShardMap::from_proto(&shard_map(1)).expect("a valid map");
-    let arc = map.shard(ShardId(PARENT)).and_then(|shard| shard.arc).expect("of the ring");
-    let group = nodes.one.host.group(ShardId(PARENT)).expect("it is here");
+    let arc = map.shard(ShardId(PARENT)).and_then(|shard| shard.arc).expect("an arc");
+    let group = nodes.one.host.group(ShardId(PARENT)).expect("the replica exists");
     let plan = SplitPlan {
         epoch: group.descriptor().expect("described").epoch,
         at: arc.middle().expect("long enough").0,
@@ -42,9 +42,9 @@ async fn split(nodes: &Nodes) -> Split {
 /// Returns the map after the split.
 fn newer(split: &Split) -> v1::ShardMap {
     let mut map = shard_map(2);
-    let parent = map.shards.iter_mut().find(|shard| shard.id == PARENT).expect("it is there");
-    let (_, middle) = split.parent.arc.expect("of the ring");
-    let (_, end) = split.child.arc.expect("of the ring");
+    let parent = map.shards.iter_mut().find(|shard| shard.id == PARENT).expect("the parent");
+    let (_, middle) = split.parent.arc.expect("an arc");
+    let (_, end) = split.child.arc.expect("an arc");
     (parent.end, parent.epoch) = (middle, split.parent.epoch);
     let replica = v1::Replica { id: 100 + CHILD, node: 1, role: 1, ..Default::default() };
     map.shards.push(v1::Shard {
@@ -70,7 +70,7 @@ fn keys_of_child(split: &Split) -> impl Iterator<Item = String> {
     let map = ShardMap::from_proto(&newer(split)).expect("a valid map");
     let keys = (0..).map(|n| format!("k{n:04}"));
     keys.filter(move |key| {
-        let keyspace = map.keyspace("").expect("the default");
+        let keyspace = map.keyspace("").expect("the default keyspace");
         map.locate_key(keyspace, key.as_bytes()).id.0 == CHILD
     })
 }
@@ -83,29 +83,29 @@ async fn requests_find_the_child_as_soon_as_the_map_knows_it() {
         nodes.two.put(put(&key, &key)).await.expect("a write");
     }
     let split = split(&nodes).await;
-    let key = keys_of_child(&split).next().expect("one of many");
-    assert_eq!(shard_of("", &key), PARENT, "as the maps have it");
+    let key = keys_of_child(&split).next().expect("a key of the child");
+    assert_eq!(shard_of("", &key), PARENT, "according to the old map");
     // The group knows of the split before any map does.
     let route = Some(v1::Route { shard: PARENT, shard_epoch: 1 });
     let early = nodes.one.put(v1::PutRequest { route, ..put(&key, "early") }).await;
-    let served = early.expect("its node holds the child").served;
+    let served = early.expect("the node holds the child").served;
     assert_eq!(served.map(|served| served.shard), Some(CHILD));
     for node in [&nodes.one, &nodes.two] {
-        assert_eq!(node.map.current().map(|map| map.epoch().0), Some(1), "as before");
+        assert_eq!(node.map.current().map(|map| map.epoch().0), Some(1), "the old map");
         assert_eq!(node.value(&key).await.as_deref(), Some("early"));
     }
     nodes.one.put(put(&key, &key)).await.expect("a write");
     tell(&nodes, &split);
     for node in [&nodes.one, &nodes.two] {
         assert_eq!(node.value(&key).await, Some(key.clone()));
-        assert_eq!(node.map.current().map(|map| map.epoch().0), Some(2), "it looked again");
+        assert_eq!(node.map.current().map(|map| map.epoch().0), Some(2), "the map is refreshed");
     }
     let answer = nodes.two.put(put(&key, "new")).await.expect("a write");
     assert_eq!(answer.served.map(|served| served.shard), Some(CHILD));
     // A request with the old route is now refused.
     let route = Some(v1::Route { shard: PARENT, shard_epoch: 1 });
     let stale = nodes.one.put(v1::PutRequest { route, ..put(&key, "x") }).await;
-    assert_eq!(stale.expect_err("another shard's").reason, Reason::StaleRoute);
+    assert_eq!(stale.expect_err("a stale route").reason, Reason::StaleRoute);
     for n in 0..200 {
         let other = format!("k{n:04}");
         let wanted = if other == key { "new".to_owned() } else { other.clone() };
@@ -131,15 +131,15 @@ async fn a_scan_goes_on_over_a_split_with_nothing_missing_or_twice() {
         let request = v1::ScanRequest { page_bytes: 16 << 10, reverse, ..Default::default() };
         let call = Call::client(None);
         let scan = Scan::begin(nodes.two.router.clone(), request, call).await;
-        let (mut scan, mut found, mut pages) = (scan.expect("taken on"), Vec::new(), 0);
-        while let Some(page) = scan.next_page().await.expect("it goes on") {
+        let (mut scan, mut found, mut pages) = (scan.expect("accepted"), Vec::new(), 0);
+        while let Some(page) = scan.next_page().await.expect("the scan continues") {
             found.extend(page.entries.into_iter().map(|entry| entry.key));
             pages += 1;
             if pages == 1 {
                 let split = split(&nodes).await;
                 tell(&nodes, &split);
                 // Later writes are invisible to the scan.
-                let key = keys_of_child(&split).nth(3).expect("one of many");
+                let key = keys_of_child(&split).nth(3).expect("a key of the child");
                 nodes.one.put(put(&format!("{key}-late"), &value)).await.expect("a write");
                 scan.rest();
             }
@@ -156,7 +156,7 @@ async fn a_session_is_served_by_who_has_gone_through_what_it_has_seen() {
     let first = key_on(PARENT);
     nodes.one.put(put(&first, "x")).await.expect("a write");
     let split = split(&nodes).await;
-    let key = keys_of_child(&split).next().expect("one of many");
+    let key = keys_of_child(&split).next().expect("a key of the child");
     tell(&nodes, &split);
     nodes.one.put(put(&key, "new")).await.expect("a write");
     // Returns whether a session with this mark is served from local state, without a read index.
@@ -175,11 +175,11 @@ async fn a_session_is_served_by_who_has_gone_through_what_it_has_seen() {
         assert_eq!(answer.entry.map(|entry| entry.value), Some("new".into()));
         answer.served.expect("told").staleness_ms > 0
     };
-    assert!(at_hand(PARENT, epoch, epoch).await, "that came along, or is of no concern");
-    assert!(at_hand(1, 1, epoch).await, "the map has it so, with other keys");
-    assert!(!at_hand(1, epoch + 1, epoch).await, "by then it may have had these");
-    assert!(at_hand(77, epoch, epoch).await, "it had them before, if at all");
-    assert!(!at_hand(77, epoch + 1, epoch).await, "it may have them by now");
+    assert!(at_hand(PARENT, epoch, epoch).await, "the parent's writes are inherited or irrelevant");
+    assert!(at_hand(1, 1, epoch).await, "the map shows other keys for that epoch");
+    assert!(!at_hand(1, epoch + 1, epoch).await, "a later epoch may have owned the key");
+    assert!(at_hand(77, epoch, epoch).await, "that shard owned the key earlier, if at all");
+    assert!(!at_hand(77, epoch + 1, epoch).await, "that shard may own the key now");
     assert!(!at_hand(1, 1, epoch + 1).await, "the caller's map is newer than this replica");
     nodes.stop().await;
 }

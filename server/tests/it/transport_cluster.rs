@@ -30,7 +30,7 @@ async fn one_seed_is_enough_for_all_to_know_all() {
         node.transport.dial_seed("n1:1");
         nodes.push(node);
     }
-    until("everybody knows everybody", || {
+    until("all nodes know each other", || {
         nodes.iter().all(|node| node.transport.peers().len() == 3)
     })
     .await;
@@ -39,7 +39,7 @@ async fn one_seed_is_enough_for_all_to_know_all() {
         assert_eq!(ids(&node.transport.peers()), others);
         let mut told = ids(&node.notes.known.lock());
         told.sort();
-        assert_eq!(told, others, "each is told once, to be remembered");
+        assert_eq!(told, others, "each peer is reported once");
         for other in others {
             node.reach(other).await;
         }
@@ -107,7 +107,7 @@ async fn nodes_without_a_cluster_meet_and_are_let_in() {
     }
     for (node, own) in nodes.iter().zip(1..) {
         let others: Vec<_> = (1..=3).filter(|id| *id != own).map(unborn).collect();
-        until("the others are met", || node.transport.strangers() == others).await;
+        until("the others are discovered", || node.transport.strangers() == others).await;
         assert!(node.transport.peers().is_empty());
     }
 
@@ -130,7 +130,7 @@ async fn nodes_without_a_cluster_meet_and_are_let_in() {
         }
     }
     assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
-    until("nobody is a stranger any more", || {
+    until("all nodes are members", || {
         nodes.iter().all(|node| node.transport.strangers().is_empty())
     })
     .await;
@@ -206,10 +206,11 @@ async fn a_dead_stranger_fades_although_the_others_talk() {
         }
         nodes.push(node);
     }
-    until("all meet", || nodes.iter().all(|node| node.transport.strangers().len() == 2)).await;
+    until("all are discovered", || nodes.iter().all(|node| node.transport.strangers().len() == 2))
+        .await;
     nodes[2].stop().await;
     for node in &nodes[..2] {
-        until("the dead one is gone", || node.transport.strangers().len() == 1).await;
+        until("the dead node expires", || node.transport.strangers().len() == 1).await;
     }
     tokio::time::sleep(Duration::from_secs(30)).await;
     assert_eq!(nodes[0].transport.strangers(), [unborn(2)]);
@@ -239,7 +240,10 @@ async fn commands_reach_nodes_and_addresses() {
     let itself = Target::Address("n1:1".into());
     let answer = nodes[0].transport.command(itself, join(), LONG).await;
     assert!(answer.expect_err("no answer").to_string().contains("the node itself"));
-    assert!(nodes.iter().all(|node| node.notes.lost.lock().is_empty()), "guests are not missed");
+    assert!(
+        nodes.iter().all(|node| node.notes.lost.lock().is_empty()),
+        "guests are not reported lost"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -247,7 +251,7 @@ async fn a_cut_is_a_cut_until_it_is_healed() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 3).await;
     let waits = nodes[1].ask(1, Lane::Appends, "never", LONG);
-    until("it was heard", || nodes[0].notes.asked().contains(&"never".into())).await;
+    until("the request arrives", || nodes[0].notes.asked().contains(&"never".into())).await;
     assert!(nodes[0].transport.cut(BTreeSet::from([NodeId(2)])));
     unreachable(waits.await);
     tokio::time::sleep(Duration::from_secs(5)).await;

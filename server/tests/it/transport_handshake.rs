@@ -42,7 +42,7 @@ async fn connect(net: &MemoryNet) -> Box<dyn Stream> {
 }
 
 async fn read_hello(stream: &mut Box<dyn Stream>) -> Hello {
-    let length = stream.read_u32().await.expect("an answer");
+    let length = stream.read_u32().await.expect("a response");
     stream.read_u32().await.expect("its checksum");
     let mut body = vec![0; length as usize];
     stream.read_exact(&mut body).await.expect("its body");
@@ -69,7 +69,7 @@ async fn a_node_of_another_cluster_is_refused_with_the_reason() {
     other.cluster_id = "d".into();
     let other = Node::start(&net, other).await;
     let mut why = String::new();
-    until("n2 hears why", || {
+    until("n2 receives the reason", || {
         let mut answer = other.ask(1, Lane::Control, "hello", LONG);
         if let std::task::Poll::Ready(Err(error)) = poll(&mut answer) {
             why = error.to_string();
@@ -103,13 +103,13 @@ async fn a_rolled_back_or_copied_directory_is_refused() {
         assert!(answer.refused.contains(refused), "{}", answer.refused);
         assert_eq!(answer.refused.is_empty(), refused.is_empty());
         drop(stream);
-        until("it is gone", || here.transport.status()[0].accepted.is_empty()).await;
+        until("the connection closes", || here.transport.status()[0].accepted.is_empty()).await;
     }
     assert_eq!(here.transport.peers()[0].start_count, 6);
 
     // The refused node learns which start superseded it.
     let copy = Node::start(&net, settings(known(2, 5), &[known(1, 1)])).await;
-    until("the copy hears of the other", || !copy.notes.superseded.lock().is_empty()).await;
+    until("the copy is superseded", || !copy.notes.superseded.lock().is_empty()).await;
     assert_eq!(copy.notes.superseded.lock()[0].start_count, 6);
 }
 
@@ -129,13 +129,13 @@ async fn a_later_start_waits_until_the_one_that_is_connected_is_gone() {
                 "{}",
                 answer.refused
             );
-            let memory = answer.memory.expect("of this cluster");
+            let memory = answer.memory.expect("a start history");
             assert!(memory.connected && memory.starts[0].start_count == 5, "{memory:?}");
         }
         assert!(here.transport.peers().contains(&known(2, 5)), "nothing has changed");
     }
     drop(original);
-    until("the later one is let in", || {
+    until("the earlier start disconnects", || {
         let status = here.transport.status();
         status.iter().any(|peer| peer.known.node == 2 && peer.accepted.is_empty())
     })
@@ -150,19 +150,19 @@ async fn a_copy_is_a_guest_and_takes_no_place_until_it_is_whole() {
     let here = Node::start(&net, settings(known(1, 1), &[])).await;
     let (mut original, _) = greet(&net, &hello(known(2, 5), 1)).await;
     original.write_all(&frame(&Envelope::default())).await.expect("open");
-    until("it is heard", || here.transport.silence(NodeId(2)).is_some()).await;
+    until("the frame arrives", || here.transport.silence(NodeId(2)).is_some()).await;
     let copy = Hello { copied: true, ..hello(known(2, 6), 1) };
     let ask = async || {
         let (_stream, answer) = greet(&net, &copy).await;
         assert_eq!((answer.refused.as_str(), answer.to_node), ("", 0), "as a guest");
         assert!(here.transport.peers().contains(&known(2, 5)), "nothing has changed");
-        let memory = answer.memory.expect("of this cluster");
+        let memory = answer.memory.expect("a start history");
         (memory.connected, memory.gone)
     };
     // The original may still be reachable from another node, or paused.
     assert_eq!(ask().await, (true, false));
     drop(original);
-    until("it is gone", || here.transport.status()[0].accepted.is_empty()).await;
+    until("the connection closes", || here.transport.status()[0].accepted.is_empty()).await;
     assert_eq!(ask().await, (false, false));
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(ask().await, (false, true));
@@ -203,7 +203,7 @@ async fn a_copy_at_a_new_address_is_greeted_until_it_is_known_there() {
         node.transport.dial_seed(seed);
     }
     let is_alone = |node: &Node| node.notes.reminded.lock().iter().any(|(_, memory)| memory.gone);
-    until("each hears that it is the only one", || nodes.iter().all(is_alone)).await;
+    until("each learns that its original is gone", || nodes.iter().all(is_alone)).await;
     for node in &nodes {
         node.notes.copied.store(false, Ordering::SeqCst);
     }
@@ -224,10 +224,10 @@ async fn a_clone_that_greets_its_original_ends_it_not() {
         let clone = KnownNode { incarnation: 1, ..known(1, start_count) };
         let (_stream, answer) =
             greet(&net, &Hello { memory: memory.clone(), ..hello(clone, 0) }).await;
-        assert!(answer.refused.contains("another process goes by its id"), "{}", answer.refused);
+        assert!(answer.refused.contains("another process uses its id"), "{}", answer.refused);
     }
     assert_eq!(*here.notes.superseded.lock(), []);
-    assert_eq!(*here.notes.reminded.lock(), [], "it tells what it has heard of itself");
+    assert_eq!(*here.notes.reminded.lock(), [], "a clone's start history is ignored");
     // A peer that has accepted the clone reports it.
     let clone = KnownNode { incarnation: 1, ..known(1, 6) };
     let _stream = greet(&net, &Hello { known: vec![clone.clone()], ..hello(known(2, 2), 1) }).await;
@@ -241,7 +241,7 @@ async fn a_node_whose_address_was_forgotten_is_reminded_all_the_same() {
     let start = Start { start_count: 5, incarnation: 7, log_end: 80 };
     here.transport.remember(vec![(NodeId(2), start)]);
     let (_stream, answer) = greet(&net, &Hello { copied: true, ..hello(known(2, 6), 1) }).await;
-    assert_eq!(answer.memory.expect("of this cluster").starts, [start]);
+    assert_eq!(answer.memory.expect("a start history").starts, [start]);
 }
 
 /// Addresses get reassigned, so a peer with a stale address sends its handshake to the wrong node.
@@ -255,7 +255,7 @@ async fn what_is_remembered_of_another_node_is_nobodys_own() {
         let said = Hello { memory: memory.clone(), ..hello(known(2, 5), to_node) };
         let _stream = greet(&net, &said).await;
         let reminded = here.notes.reminded.lock().len();
-        assert_eq!(reminded, usize::from(to_node == 1), "greeted as n{to_node}");
+        assert_eq!(reminded, usize::from(to_node == 1), "addressed as n{to_node}");
     }
 }
 
@@ -268,11 +268,11 @@ async fn a_process_that_counts_on_from_a_later_start_stays_connected() {
         let peers = nodes[at].transport.peers();
         peers.iter().any(|peer| (peer.node, peer.start_count) == (2, 9))
     };
-    until("the others have heard", || is_known(0) && is_known(2)).await;
+    until("the peers know the new start count", || is_known(0) && is_known(2)).await;
     for (from, to) in [(0, 2), (1, 1), (1, 3), (2, 2)] {
         nodes[from].reach(to).await;
         // The bulk lane needs a new connection.
-        until("a new connection stands", || {
+        until("a new connection is established", || {
             let mut answer = nodes[from].ask(to, Lane::Bulk, "hello", LONG);
             let _ = poll(&mut answer);
             let status = nodes[from].transport.status();
@@ -302,7 +302,7 @@ async fn whoever_heard_a_node_reminds_it_of_how_far_its_log_was() {
     }
     tokio::time::sleep(Duration::from_millis(50)).await;
     let (_stream, answer) = greet(&net, &hello(known(2, 5), 1)).await;
-    let starts = answer.memory.expect("of this cluster").starts;
+    let starts = answer.memory.expect("a start history").starts;
     let incarnation = known(2, 5).incarnation;
     assert_eq!(starts, [Start { start_count: 5, incarnation, log_end: 80 }]);
 }
@@ -329,13 +329,13 @@ async fn a_newer_connection_takes_the_place_of_the_older_one() {
         frame(&Envelope { messages: vec![message], ..Default::default() })
     };
     older.write_all(&question("older")).await.expect("open");
-    until("the older one is heard", || here.notes.asked() == ["older"]).await;
+    until("the older request arrives", || here.notes.asked() == ["older"]).await;
     let (mut newer, answer) = greet(&net, &hello(known(2, 1), 1)).await;
     assert!(answer.refused.is_empty());
     // This write may or may not fail, but it must not be delivered.
     let _ = older.write_all(&question("too late")).await;
     newer.write_all(&question("newer")).await.expect("open");
-    until("the newer one is heard", || here.notes.asked().contains(&"newer".into())).await;
+    until("the newer request arrives", || here.notes.asked().contains(&"newer".into())).await;
     assert!(is_closed(older).await);
     assert_eq!(here.notes.asked(), ["older", "newer"]);
 }
@@ -385,7 +385,7 @@ async fn who_takes_no_answers_is_not_read() {
         }
     };
     let sent = tokio::time::timeout(Duration::from_secs(1), send).await;
-    assert!(sent.is_err(), "all were taken");
+    assert!(sent.is_err(), "all requests were read");
     assert!((32..40).contains(&here.notes.asked().len()), "{}", here.notes.asked().len());
 }
 

@@ -72,7 +72,7 @@ async fn a_break_fails_everything_at_once_and_is_told_once() {
         .map(|lane| nodes[0].ask(2, lane, "never", LONG))
         .into_iter()
         .collect();
-    until("all three were heard", || nodes[1].notes.asked().ends_with(&["never".into()])).await;
+    until("the requests arrive", || nodes[1].notes.asked().ends_with(&["never".into()])).await;
     let begun = Instant::now();
     net.break_connections("n2:1");
     for answer in join_all(answers).await {
@@ -82,7 +82,7 @@ async fn a_break_fails_everything_at_once_and_is_told_once() {
     assert_eq!(*nodes[0].notes.lost.lock(), [NodeId(2)]);
     assert_eq!(*nodes[1].notes.lost.lock(), [NodeId(1)]);
     nodes[0].reach(2).await;
-    assert!(begun.elapsed() < Duration::from_secs(1), "redialled at once");
+    assert!(begun.elapsed() < Duration::from_secs(1), "redialled immediately");
 }
 
 #[tokio::test(start_paused = true)]
@@ -90,10 +90,10 @@ async fn a_node_that_died_is_unreachable_at_once_and_found_when_it_is_back() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
     nodes[1].stop().await;
-    until("the loss is told", || *nodes[0].notes.lost.lock() == [NodeId(2)]).await;
+    until("the loss is reported", || *nodes[0].notes.lost.lock() == [NodeId(2)]).await;
     let begun = Instant::now();
     let why = unreachable(nodes[0].ask(2, Lane::Appends, "hello", LONG).await);
-    assert!(begun.elapsed().is_zero(), "waited to hear: {why}");
+    assert!(begun.elapsed().is_zero(), "the error was not immediate: {why}");
     // The redial backoff is long by now; the node's handshake resets it.
     tokio::time::sleep(Duration::from_secs(10)).await;
     let begun = Instant::now();
@@ -131,7 +131,7 @@ async fn a_silent_peer_times_out_and_its_connections_are_given_up() {
     assert_eq!(answer, Err(TransportError::Timeout(timeout)));
     let waits = nodes[0].ask(2, Lane::Appends, "still?", LONG);
     let begun = Instant::now();
-    assert!(unreachable(waits.await).contains("nothing was heard"));
+    assert!(unreachable(waits.await).contains("nothing was received"));
     assert!(begun.elapsed() < Duration::from_secs(4));
     assert_eq!(*nodes[0].notes.lost.lock(), [NodeId(2)]);
 
@@ -184,10 +184,10 @@ async fn what_is_under_way_is_bounded_in_bytes_for_each_lane() {
             std::task::Poll::Ready(answer) => break unreachable(answer),
         }
         asked += 1;
-        assert!(asked < 100, "no bound");
+        assert!(asked < 100, "the limit is never reached");
     };
-    assert!(why.contains("under way"), "{why}");
-    assert_eq!(waiting.len(), 7, "of a MiB and a little each, under 8 MiB");
+    assert!(why.contains("in flight"), "{why}");
+    assert_eq!(waiting.len(), 7, "each is slightly over 1 MiB, and the limit is 8 MiB");
     assert_eq!(
         nodes[0].ask(2, Lane::Appends, "other lane", LONG).await.expect("room"),
         "other lane"
@@ -210,9 +210,9 @@ async fn what_is_under_way_is_bounded_in_number() {
     let nodes = cluster(&net, 2).await;
     let waiting: Vec<_> =
         (0..4096).map(|_| nodes[0].ask(2, Lane::Control, "never", LONG)).collect();
-    until("all were heard", || nodes[1].notes.questions.lock().len() >= 4096).await;
+    until("all requests arrive", || nodes[1].notes.questions.lock().len() >= 4096).await;
     let why = unreachable(nodes[0].ask(2, Lane::Control, "one more", LONG).await);
-    assert!(why.contains("4096 questions"), "{why}");
+    assert!(why.contains("4096 requests"), "{why}");
     drop(waiting);
     // The sender has cancelled the requests, but the receiver still handles them and refuses more.
     let why = unreachable(nodes[0].ask(2, Lane::Control, "one more", LONG).await);
@@ -258,7 +258,7 @@ async fn heartbeats_of_many_groups_leave_in_one_envelope_with_facts() {
         assert!(envelope.messages.iter().all(|message| message.answer != forth));
     }
     assert_eq!(*nodes[1].notes.facts.lock(), [(NodeId(1), 1)], "with the heartbeats");
-    assert_eq!(*nodes[0].notes.facts.lock(), [(NodeId(2), 2)], "with their answers");
+    assert_eq!(*nodes[0].notes.facts.lock(), [(NodeId(2), 2)], "with the responses");
 }
 
 #[tokio::test(start_paused = true)]
@@ -298,7 +298,7 @@ async fn forwards_have_a_connection_of_their_own() {
         nodes[0].transport.forward(NodeId(2), Bytes::from_static(body.as_bytes()), LONG)
     };
     assert_eq!(forward("get x").await.expect("answered"), "1:get x");
-    assert_eq!(unreachable(forward("refuse").await), "not taken");
+    assert_eq!(unreachable(forward("refuse").await), "request rejected");
     assert!(nodes[0].transport.status()[0].dialled.contains(&Connection::Forward));
 }
 
@@ -307,9 +307,9 @@ async fn the_end_of_a_transport_fails_what_waits_and_joins_its_tasks() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
     let waits = nodes[0].ask(2, Lane::Appends, "never", LONG);
-    until("it was heard", || nodes[1].notes.asked().contains(&"never".into())).await;
+    until("the request arrives", || nodes[1].notes.asked().contains(&"never".into())).await;
     nodes[0].stop().await;
     assert!(unreachable(waits.await).contains("has ended"));
     assert!(unreachable(nodes[0].ask(2, Lane::Appends, "more", LONG).await).contains("has ended"));
-    assert!(nodes[0].notes.lost.lock().is_empty(), "it left by itself");
+    assert!(nodes[0].notes.lost.lock().is_empty(), "a local shutdown reports no lost peer");
 }

@@ -57,7 +57,7 @@ impl Inbound for Notes {
             let (release, released) = oneshot::channel();
             self.held.lock().push(release);
             return Box::pin(async move {
-                released.await.map_err(|_| "the node ended".to_owned())?;
+                released.await.map_err(|_| "the node stopped".to_owned())?;
                 Ok(body)
             });
         }
@@ -89,8 +89,8 @@ impl Inbound for Notes {
 impl Notes {
     /// Releases the most recently held request.
     pub(crate) fn release_last(&self) {
-        let last = self.held.lock().pop().expect("a question is held");
-        last.send(()).expect("its answer is awaited");
+        let last = self.held.lock().pop().expect("a request is held");
+        last.send(()).expect("the response is awaited");
     }
 
     pub(crate) fn held(&self) -> usize {
@@ -172,7 +172,7 @@ impl Node {
     pub(crate) async fn start(net: &MemoryNet, settings: Settings) -> Self {
         let address = settings.own.peer_address.clone();
         let host = net.host(address.split(':').next().expect("the part before the port"));
-        let listener = host.listen(&address).await.expect("memory listens everywhere");
+        let listener = host.listen(&address).await.expect("an in-memory listener");
         Self::start_on(host, listener, settings)
     }
 
@@ -203,7 +203,7 @@ impl Node {
     pub(crate) async fn reach(&self, to: u64) {
         let deadline = Instant::now() + LONG;
         while let Err(error) = self.ask(to, Lane::Appends, "reach", LONG).await {
-            assert!(Instant::now() < deadline, "n{to} is not reached: {error}");
+            assert!(Instant::now() < deadline, "n{to} is unreachable: {error}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -228,7 +228,7 @@ pub(crate) async fn cluster(net: &MemoryNet, count: u64) -> Vec<Node> {
 pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + LONG;
     while !holds() {
-        assert!(Instant::now() < deadline, "not in {LONG:?}: {what}");
+        assert!(Instant::now() < deadline, "timed out after {LONG:?}: {what}");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -236,6 +236,6 @@ pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
 pub(crate) fn unreachable(answer: Result<Bytes, TransportError>) -> String {
     match answer {
         Err(TransportError::Unreachable(why) | TransportError::NotSent(why)) => why,
-        other => panic!("not unreachable: {other:?}"),
+        other => panic!("expected an unreachable error: {other:?}"),
     }
 }

@@ -39,7 +39,7 @@ async fn two_nodes_over_tcp() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     });
-    waited.await.expect("the loss is told");
+    waited.await.expect("the loss is reported");
     let forward = nodes[0].transport.forward(
         coracle_raft::types::NodeId(2),
         Bytes::from_static(b"get"),

@@ -237,7 +237,7 @@ impl FaultyFs {
 
     /// Flips one bit in both the visible and the durable content.
     pub fn flip_bit(&self, path: &Path, offset: u64, bit: u8) {
-        let inode = self.0.lock().inode(path).expect("a test flips bits in files that exist");
+        let inode = self.0.lock().inode(path).expect("the file to corrupt exists");
         inode.lock().flip_bit(offset, bit);
     }
 
@@ -302,7 +302,7 @@ impl Disk {
 }
 
 fn gone() -> io::Error {
-    io::Error::other("the machine is gone (injected crash)")
+    io::Error::other("the machine is down (injected crash)")
 }
 
 fn not_found(path: &Path) -> io::Error {

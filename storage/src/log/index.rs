@@ -132,10 +132,10 @@ impl Live {
 
     pub(crate) fn remove(&mut self, place: Option<Place>) {
         let Some(place) = place else { return };
-        let bytes =
-            self.0.get_mut(&place.segment).expect("what stands in a segment was added to it");
-        *bytes =
-            bytes.checked_sub(place.record_len()).expect("never less live than what stands there");
+        let bytes = self.0.get_mut(&place.segment).expect("the record was counted in its segment");
+        *bytes = bytes
+            .checked_sub(place.record_len())
+            .expect("a segment's live bytes include this record");
         if *bytes == 0 {
             self.0.remove(&place.segment);
         }
@@ -261,7 +261,7 @@ impl Index {
         }
         for slot in &replica.entries {
             // Replay has already filled the replica's own `entries_live`.
-            self.live.add(slot.place.expect("read from the disk, so it stands there"));
+            self.live.add(slot.place.expect("a recovered entry has a location"));
         }
         self.replicas.insert(id, replica);
     }
@@ -340,7 +340,7 @@ impl Index {
     }
 
     fn dropped(&mut self, id: ReplicaId, slot: Option<Slot>) {
-        let slot = slot.expect("the caller has seen that there is one");
+        let slot = slot.expect("the caller has checked that an entry exists");
         self.live.remove(slot.place);
         if slot.payload.is_some() {
             self.cache.removed(u64::from(slot.payload_len));

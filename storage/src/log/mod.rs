@@ -234,7 +234,7 @@ impl Log {
             if bytes > options.queue_bytes {
                 let max = options.queue_bytes;
                 return Err(Error::invalid(format!(
-                    "an append of {bytes} bytes is more than the queue of {max} bytes can hold"
+                    "an append of {bytes} bytes exceeds the queue limit of {max} bytes"
                 )));
             }
             follows(state.known(replica)?, replica, &entries)?;
@@ -278,7 +278,7 @@ impl Log {
         self.submit(replica, bytes, done, Urgency::Control, |state, ticket| {
             state.known(replica)?;
             if vote.len() as u64 > max {
-                return Err(Error::invalid(format!("a vote of more than {max} bytes")));
+                return Err(Error::invalid(format!("the vote exceeds {max} bytes")));
             }
             state.index.set_vote(replica, vote.clone(), ticket);
             Ok(Change::Vote(vote))
@@ -392,7 +392,7 @@ impl Log {
             let known = state.known(replica)?;
             let mut bytes = 0;
             for index in range.start.max(known.first)..range.end.min(known.end()) {
-                let slot = known.slot(index).expect("clipped to what exists");
+                let slot = known.slot(index).expect("the range is clipped to existing entries");
                 bytes += slot.payload_len as usize;
                 if bytes > bytes_max && !pieces.is_empty() {
                     break;
@@ -402,7 +402,7 @@ impl Log {
                         Piece::Held(LogEntry { index, id: slot.id, payload: payload.clone() })
                     }
                     (None, place) => {
-                        let place = place.expect("what is not written is held in memory");
+                        let place = place.expect("an unwritten entry is cached");
                         let filled = state.segments.get(&place.segment);
                         let filled = filled.expect("a segment with live records is kept");
                         Piece::OnDisk(index, filled.segment.clone(), place)
@@ -538,14 +538,14 @@ impl State {
         if self.full {
             return Err(Error::Full { path: dir.to_path_buf() });
         }
-        let why = format!("{} bytes wait for the log's writer", self.queue_bytes);
+        let why = format!("{} bytes are queued for the log writer", self.queue_bytes);
         Err(Error::Overloaded { why })
     }
 
     fn check_open(&self) -> Result<(), Error> {
         match &self.stopped {
             Some(why) => Err(Error::Stopped { why: why.clone() }),
-            None if self.closing => Err(Error::Stopped { why: "it was closed".to_owned() }),
+            None if self.closing => Err(Error::Stopped { why: "the log was closed".to_owned() }),
             None => Ok(()),
         }
     }
@@ -577,9 +577,10 @@ fn follows(known: &Replica, replica: ReplicaId, entries: &[LogEntry]) -> Result<
     for entry in entries {
         let index = entry.index;
         if expected.is_some_and(|expected| expected != index) || index == u64::MAX {
-            let wanted = expected.map_or("an index".to_owned(), |expected| expected.to_string());
+            let wanted =
+                expected.map_or("a valid index".to_owned(), |expected| expected.to_string());
             return Err(Error::invalid(format!(
-                "entry {index} of replica {replica} does not follow: {wanted} comes next"
+                "entry {index} of replica {replica} is out of sequence: expected {wanted}"
             )));
         }
         expected = Some(index + 1);

@@ -252,7 +252,7 @@ fn find_tail(content: &Content, scan: &Scan<'_>) -> Result<Tail, Error> {
 
 /// Makes the recovered data durable and erases the torn tail.
 fn harden(fs: &dyn Fs, dir: &Path, found: &Found) -> Result<(), Error> {
-    let last = &found.segments.last().expect("the caller has looked").segment;
+    let last = &found.segments.last().expect("the caller has checked for a segment").segment;
     let tail = found.tail.as_ref().expect("a last segment has a tail");
     let rewrite = || {
         for (offset, bytes) in &tail.again {

@@ -142,7 +142,7 @@ impl Life {
         let broken = if rewritten {
             let other = self.entries.get(&index).and_then(|(known, _)| *known);
             let differs = other.is_some_and(|other| id.is_some_and(|id| id != other));
-            (purged || differs).then_some("a copy forward is not of the entry that was live")
+            (purged || differs).then_some("a copied record does not match the live entry")
         } else {
             let gap = self.next.is_some_and(|next| index != next);
             let known = last.is_some_and(|last| index <= last);
@@ -194,7 +194,7 @@ impl Life {
             expected = Some(index + 1);
         }
         if self.created.is_none() {
-            let why = "the record of its creation is missing".to_owned();
+            let why = "the replica's create record is missing".to_owned();
             return Some(Damage { replica: id, file: dir.to_path_buf(), offset: 0, why });
         }
         None

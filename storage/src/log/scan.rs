@@ -284,7 +284,7 @@ impl<'a> Scan<'a> {
             if let Some((head, header)) = content.batch_at(offset)? {
                 offset = self.batch(content, offset, head, &header)?;
             } else if let Some(next) = content.next_batch(offset)? {
-                self.lose(path, offset, "the head of a batch does not match its checksum");
+                self.lose(path, offset, "the header of a batch does not match its checksum");
                 offset = next;
             } else {
                 break;

@@ -79,7 +79,7 @@ impl SegmentHeader {
             });
         }
         if u64_of(16) != number {
-            return Ok(HeaderRead::Bad("the segment carries another number than its name"));
+            return Ok(HeaderRead::Bad("the segment number does not match the file name"));
         }
         Ok(HeaderRead::Good(SegmentHeader {
             number,
@@ -209,7 +209,8 @@ mod tests {
         for bit in 0..HEADER_LEN * 8 {
             let mut bad = block.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            let read = SegmentHeader::decode(path, 3, &bad).expect("damage is not a version");
+            let read = SegmentHeader::decode(path, 3, &bad)
+                .expect("damage is not reported as a version mismatch");
             assert!(matches!(read, HeaderRead::Bad(_)), "bit {bit}");
         }
     }

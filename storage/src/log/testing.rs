@@ -262,7 +262,7 @@ impl History {
         exec.run();
         let stats = log.stats();
         if !self.fs.crashed() && (stats.full || stats.waits_for_room || stats.queue_bytes > 0) {
-            return Err(format!("there is room, and the log does not go on: {stats:?}"));
+            return Err(format!("the log is still blocked although the disk has space: {stats:?}"));
         }
         Ok(())
     }
@@ -273,13 +273,13 @@ impl History {
         let (log, recovery) = opened.map_err(|error| error.to_string())?;
         if recovery.last_batch < self.told {
             let (has, told) = (recovery.last_batch, self.told);
-            return Err(format!("the log ends at batch {has}, and {told} was called durable"));
+            return Err(format!("the log ends at batch {has}, but reported {told} as durable"));
         }
         self.told = log.durable_batch();
         self.report.opened_full += u64::from(log.stats().full);
         self.report.torn_bytes += recovery.torn_bytes;
         if !recovery.recovering.is_empty() {
-            return Err(format!("taken for damage: {:?}", recovery.recovering));
+            return Err(format!("wrongly reported as damage: {:?}", recovery.recovering));
         }
         let observed = Model::observe(&log, &recovery, &mut self.dice)?;
         self.settle(observed)?;
@@ -307,7 +307,7 @@ impl History {
         let Some(kept) = kept else {
             let (why, all) = (why.unwrap_or_default(), self.submitted.len());
             return Err(format!(
-                "no part from {acknowledged} to {all} of the submitted operations explains: {why}"
+                "no prefix of {acknowledged} to {all} submitted operations matches: {why}"
             ));
         };
         observed.check_hints(&self.base, &self.hints, kept)?;
@@ -344,7 +344,7 @@ impl History {
             }
         }
         if self.out_of_order.load(Ordering::SeqCst) {
-            return Err("operations were answered out of order".to_owned());
+            return Err("operations completed out of order".to_owned());
         }
         let fatal = self.fatal.load(Ordering::SeqCst);
         if fatal > usize::from(self.fs.crashed()) {
@@ -352,7 +352,7 @@ impl History {
         }
         let told = std::mem::replace(&mut self.told, log.durable_batch());
         if self.told < told {
-            return Err(format!("batch {told} was durable, and now it is {}", self.told));
+            return Err(format!("the durable batch went back from {told} to {}", self.told));
         }
         let stats = log.stats();
         self.report.full += u64::from(stats.full && !self.was_full);
@@ -373,7 +373,7 @@ impl History {
                     out_of_order.store(true, Ordering::SeqCst);
                 }
             }
-            Err(error) => assert!(crashed.crashed(), "refused without a reason: {error}"),
+            Err(error) => assert!(crashed.crashed(), "unexpected error: {error}"),
         });
         self.report.submitted += 1;
         change.submit(log, done);
@@ -414,7 +414,7 @@ impl History {
         log.save_vote(ReplicaId(u64::MAX), Bytes::new(), done());
         match refused.load(Ordering::SeqCst) {
             3 => Ok(()),
-            refused => Err(format!("{refused} of 3 wrong calls were refused")),
+            refused => Err(format!("{refused} of 3 invalid calls were rejected")),
         }
     }
 
@@ -425,7 +425,7 @@ impl History {
             Ok(mut seen) => {
                 seen.destroyed = self.current.destroyed.clone();
                 match self.current.difference_with_hints(&seen) {
-                    Some(why) => Err(format!("readers see something else: {why}")),
+                    Some(why) => Err(format!("reads differ from the model: {why}")),
                     None => Ok(()),
                 }
             }
@@ -439,7 +439,7 @@ impl History {
         exec.run();
         let acknowledged = self.acknowledged.load(Ordering::SeqCst);
         if !self.fs.crashed() && acknowledged != self.submitted.len() {
-            return Err("closing did not finish what was queued".to_owned());
+            return Err("close did not drain the queue".to_owned());
         }
         Ok(())
     }

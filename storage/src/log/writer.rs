@@ -148,7 +148,7 @@ impl Writer {
             match state.take(self.shared.options.batch_bytes) {
                 Some(taken) => taken,
                 None if state.closing => {
-                    state.stopped = Some("it was closed".to_owned());
+                    state.stopped = Some("the log was closed".to_owned());
                     return Turn::Ended;
                 }
                 None => return Turn::Idle,
@@ -185,7 +185,7 @@ impl Writer {
             return Turn::Ended;
         }
         if !state.waits_for_room {
-            tracing::error!(%error, "the disk has no room for the log: it waits");
+            tracing::error!(%error, "the disk is full: the log is waiting for free space");
         }
         (state.full, state.waits_for_room, state.tries_since) = (true, true, None);
         state.put_back(taken);
@@ -335,14 +335,14 @@ impl Writer {
                 place: Place::new(origin.segment, origin.offset, &header),
             });
         }
-        assert_eq!(bytes.len(), head.len as usize, "a batch is as long as its head says");
+        assert_eq!(bytes.len(), head.len as usize, "the batch length matches its header");
         (bytes, written, chain)
     }
 
     /// Probes an idle log by rewriting its empty last batch in place, so that the log does not
     /// grow.
     fn write_last_again(&mut self) -> Result<(), Error> {
-        let (offset, bytes) = self.last_empty.as_ref().expect("the caller has looked");
+        let (offset, bytes) = self.last_empty.as_ref().expect("the last batch is empty");
         self.write_at(bytes, *offset)
     }
 
@@ -426,12 +426,12 @@ impl Writer {
             Err(error) if !was_full => {
                 // This failpoint only records coverage; there is nothing to fail.
                 let _ = self.reach(Point::LogFull);
-                tracing::error!(%error, "no room for another log segment: the last one is for what frees the log");
+                tracing::error!(%error, "no disk space for another log segment: the last one is reserved for purges");
             }
             Err(_) => {}
         }
         if was_full && !is_full {
-            tracing::info!("the disk has room for the log again");
+            tracing::info!("the disk has space for the log again");
         }
     }
 
@@ -539,10 +539,10 @@ impl Drop for StopOnPanic {
         if !std::thread::panicking() {
             return;
         }
-        let error = Error::Stopped { why: "the log's writer has panicked".to_owned() };
+        let error = Error::Stopped { why: "the log writer panicked".to_owned() };
         let waiting = {
             let mut state = self.0.state.lock();
-            state.stopped = Some("the log's writer has panicked".to_owned());
+            state.stopped = Some("the log writer panicked".to_owned());
             std::mem::take(&mut state.queue)
         };
         (self.0.options.on_fatal)(&error);

@@ -51,7 +51,7 @@ struct AsOf {
 impl AsOf {
     fn lack<T>(&self) -> Result<T, Error> {
         self.lacks.store(true, Ordering::Relaxed);
-        Err(Error::invalid("it is not in memory: read it through a view"))
+        Err(Error::invalid("cache miss: read through a view"))
     }
 }
 

@@ -54,7 +54,7 @@ impl Changes {
             BatchOp::Put(key, value) => self.put(key, value),
             BatchOp::PutNew(key, value) => self.put_new(key, value),
             BatchOp::Delete(key) => self.delete(key),
-            BatchOp::DeleteRange(..) => unreachable!("changes are of single keys"),
+            BatchOp::DeleteRange(..) => unreachable!("range deletes are not buffered"),
         }
     }
 

@@ -139,7 +139,7 @@ impl Manifest {
     /// Errors name `origin`.
     pub fn decode(origin: &Path, bytes: &[u8]) -> Result<Manifest, Error> {
         let mut reader = Reader { origin, bytes, at: 0 };
-        let crc_at = bytes.len().checked_sub(4).ok_or_else(|| reader.damaged("it is too short"))?;
+        let crc_at = bytes.len().checked_sub(4).ok_or_else(|| reader.damaged("truncated"))?;
         if bytes[crc_at..] != crc32fast::hash(&bytes[..crc_at]).to_le_bytes() {
             return Err(Error::corruption(
                 origin,
@@ -149,7 +149,7 @@ impl Manifest {
         }
         reader.bytes = &bytes[..crc_at];
         if reader.array::<8>()? != *MAGIC {
-            return Err(reader.damaged("it is not a manifest"));
+            return Err(reader.damaged("wrong magic number"));
         }
         let format = u32::from_le_bytes(reader.array()?);
         if format != FORMAT {
@@ -157,18 +157,18 @@ impl Manifest {
         }
         let count = u32::from_le_bytes(reader.array()?);
         if count > FILES_MAX {
-            return Err(reader.damaged("it lists too many files"));
+            return Err(reader.damaged("too many files"));
         }
         let mut manifest = Manifest::default();
         for _ in 0..count {
             let file = reader.file()?;
             if manifest.files.last().is_some_and(|last| last.name >= file.name) {
-                return Err(reader.damaged("its files are not in order"));
+                return Err(reader.damaged("files are not sorted"));
             }
             manifest.files.push(file);
         }
         if reader.at != crc_at {
-            return Err(reader.damaged("bytes follow the last file"));
+            return Err(reader.damaged("trailing bytes after the last file"));
         }
         Ok(manifest)
     }
@@ -187,7 +187,7 @@ impl Reader<'_> {
 
     fn slice(&mut self, len: usize) -> Result<&[u8], Error> {
         let end = self.at.checked_add(len).filter(|end| *end <= self.bytes.len());
-        let end = end.ok_or_else(|| self.damaged("it is too short"))?;
+        let end = end.ok_or_else(|| self.damaged("truncated"))?;
         let slice = &self.bytes[self.at..end];
         self.at = end;
         Ok(slice)
@@ -201,11 +201,11 @@ impl Reader<'_> {
         let name_len = usize::from(u16::from_le_bytes(self.array()?));
         let name = String::from_utf8(self.slice(name_len)?.to_vec());
         let name = name.ok().filter(|name| is_plain_name(name));
-        let name = name.ok_or_else(|| self.damaged("a file has an impossible name"))?;
+        let name = name.ok_or_else(|| self.damaged("invalid file name"))?;
         let bytes = u64::from_le_bytes(self.array()?);
         let chunks = bytes.div_ceil(CHUNK_BYTES);
         if chunks > (self.bytes.len() - self.at) as u64 / 4 {
-            return Err(self.damaged("it is too short for the checksums of a file"));
+            return Err(self.damaged("truncated checksums"));
         }
         let crcs = (0..chunks).map(|_| Ok(u32::from_le_bytes(self.array()?)));
         Ok(FileEntry { name, bytes, chunk_crcs: crcs.collect::<Result<_, Error>>()? })
@@ -323,7 +323,7 @@ pub fn swap_in(fs: &dyn Fs, incoming: &Path, live: &Path) -> Result<(), Error> {
     let (parent, name) = split(live)?;
     if incoming.parent() != Some(parent) || !exists(fs, incoming)? {
         return Err(Error::invalid(format!(
-            "{}: not a directory beside the live one",
+            "{}: not a sibling directory of the live store",
             incoming.display()
         )));
     }
@@ -412,7 +412,7 @@ pub(crate) fn remove_dir(fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
     if !exists(fs, dir)? {
         return Ok(());
     }
-    let parent = dir.parent().ok_or_else(|| Error::invalid("a store has a parent directory"))?;
+    let parent = dir.parent().ok_or_else(|| Error::invalid("a store needs a parent directory"))?;
     let mut removed = dir.as_os_str().to_os_string();
     removed.push(".removed");
     let removed = PathBuf::from(removed);
@@ -460,7 +460,7 @@ mod tests {
             .to_vec();
         golden.extend_from_slice(&crc32fast::hash(&golden).to_le_bytes());
         assert_eq!(sample().encode(), golden);
-        assert_eq!(Manifest::decode(Path::new("m"), &golden).expect("our own bytes"), sample());
+        assert_eq!(Manifest::decode(Path::new("m"), &golden).expect("a valid manifest"), sample());
     }
 
     #[test]

@@ -74,7 +74,7 @@ impl Deferred {
             match op {
                 BatchOp::Put(key, value) | BatchOp::PutNew(key, value) => steps.put(key, value),
                 BatchOp::Delete(key) => steps.delete(key),
-                BatchOp::DeleteRange(..) => unreachable!("changes are of single keys"),
+                BatchOp::DeleteRange(..) => unreachable!("range deletes are not buffered"),
             }
         }
     }

@@ -223,7 +223,8 @@ mod tests {
         let mut parts = parts(&files);
         assert_eq!(parts.len(), 100);
         (0..).zip(&mut parts).for_each(|(n, part)| part.garbage = garbage(n));
-        let number = |key: &[u8]| u32::from_be_bytes(key[1..5].try_into().expect("made here")) / 10;
+        let number =
+            |key: &[u8]| u32::from_be_bytes(key[1..5].try_into().expect("a test key")) / 10;
         let ranges = worthy(&parts, &files);
         ranges.iter().map(|range| (number(&range.start), number(&range.end))).collect()
     }
@@ -253,7 +254,7 @@ mod tests {
         ];
         let mut parts = parts(&files);
         add_gaps(&mut parts, &files, |_, _| Ok(7)).expect("nothing fails here");
-        let number = |key: &[u8]| u32::from_be_bytes(key[1..5].try_into().expect("made here"));
+        let number = |key: &[u8]| u32::from_be_bytes(key[1..5].try_into().expect("a test key"));
         let found: Vec<_> = parts
             .iter()
             .map(|part| (number(&part.first), number(&part.last), part.bytes))

@@ -107,7 +107,8 @@ fn decode(file: &Path, image: Bytes) -> Result<Entries, Error> {
     if image[body.len()..] != crc32fast::hash(&body).to_le_bytes() {
         return Err(damaged(body.len(), "the image's checksum does not match"));
     }
-    let (format, rest) = take_u32(&body, 8).ok_or_else(|| damaged(8, "no format"))?;
+    let (format, rest) =
+        take_u32(&body, 8).ok_or_else(|| damaged(8, "the format version is missing"))?;
     if format != FORMAT {
         return Err(Error::Format { file: file.to_path_buf(), found: format, known: FORMAT });
     }
@@ -118,9 +119,10 @@ fn decode(file: &Path, image: Bytes) -> Result<Entries, Error> {
     let mut entries = Entries::new();
     let mut at = HEADER_BYTES;
     while at < body.len() {
-        let (key, key_end) = take_part(&body, at).ok_or_else(|| damaged(at, "an entry is cut"))?;
+        let (key, key_end) =
+            take_part(&body, at).ok_or_else(|| damaged(at, "an entry is truncated"))?;
         let (value, end) =
-            take_part(&body, key_end).ok_or_else(|| damaged(at, "an entry is cut"))?;
+            take_part(&body, key_end).ok_or_else(|| damaged(at, "an entry is truncated"))?;
         if entries.last_key_value().is_some_and(|(last, _)| *last >= key) {
             return Err(damaged(at, "the entries are not in order"));
         }
@@ -159,7 +161,7 @@ mod tests {
     fn golden_bytes() {
         let (entries, image) = golden();
         assert_eq!(encode(&entries), image);
-        assert_eq!(decode(Path::new("i"), image.into()).expect("our own image"), entries);
+        assert_eq!(decode(Path::new("i"), image.into()).expect("a valid image"), entries);
     }
 
     #[test]

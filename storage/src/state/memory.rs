@@ -52,7 +52,7 @@ impl Engines for MapEngines {
         open.retain(|_, engine| engine.strong_count() > 0);
         if open.contains_key(dir) {
             return Err(Error::invalid(format!(
-                "{}: the state store is open already",
+                "{}: the state store is already open",
                 dir.display()
             )));
         }
@@ -172,7 +172,7 @@ impl Engine for MapEngine {
                     // Otherwise a later delete would cancel the put and leave the old value.
                     assert!(
                         before.is_none() || Mutant::repeats_requests(),
-                        "a record that is new is set once"
+                        "a record put as new does not exist yet"
                     );
                 }
                 BatchOp::Delete(key) => {
@@ -227,7 +227,7 @@ impl Engine for MapEngine {
         self.flush()?;
         let mut inner = self.inner.lock();
         if inner.closing {
-            let why = format!("{}: the store is about to be closed", self.dir.display());
+            let why = format!("{}: the store is closing", self.dir.display());
             return Err(Error::Stopped { why });
         }
         // Only a full pass may drop dead versions: a range may start between two versions of a key.
@@ -366,21 +366,21 @@ mod tests {
     #[test]
     fn a_flush_without_room_changes_nothing_and_is_made_later() {
         let disk = FaultyFs::new(0);
-        let on_fatal = Arc::new(|error: &Error| panic!("a full disk is not a broken one: {error}"));
+        let on_fatal = Arc::new(|error: &Error| panic!("a full disk must not be fatal: {error}"));
         let engines = MapEngines::new(Arc::new(disk.clone())).with_on_fatal(on_fatal);
         let open = |create| engines.open(Path::new("/1"), OpenState { create });
         let engine = open(true).expect("a healthy disk");
         let at = key::data(1, b"k", 1);
         let mut batch = Batch::new();
         batch.put(at.clone(), vec![7; 1_000]);
-        engine.write(batch).expect("it is in memory");
+        engine.write(batch).expect("a write needs no disk space");
         disk.set_capacity(disk.used_bytes());
         assert!(matches!(engine.check_room_for(1), Err(Error::Full { .. })));
         assert!(matches!(engine.flush(), Err(Error::Full { .. })));
         disk.set_capacity(1 << 30);
-        engine.flush().expect("there is room");
+        engine.flush().expect("the disk has space");
         drop(engine);
-        let found = open(false).expect("it is there").get(&at).expect("readable");
+        let found = open(false).expect("the store exists").get(&at).expect("readable");
         assert_eq!(found.map(|stored| stored.len()), Some(1_000));
     }
 }

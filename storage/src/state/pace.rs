@@ -34,7 +34,7 @@ impl Pace {
     }
 
     /// Sleeps as needed for a write of `bytes`.
-    #[allow(clippy::disallowed_methods, reason = "who writes blocks anyway")]
+    #[allow(clippy::disallowed_methods, reason = "writes run on blocking threads")]
     pub(crate) fn keep(&self, bytes: u64) {
         let pause = self.pause(bytes);
         if !pause.is_zero() {

@@ -179,7 +179,7 @@ impl<'a> Reader<'a> {
         let mut scan = Scan::new(&*self.view, Kind::Data.range(), false, version)?;
         while let Some((prefix, found)) = scan.step()? {
             let (keyspace, user_key) =
-                key::decode_prefix(&prefix).expect("a scan returns what it decoded");
+                key::decode_prefix(&prefix).expect("a scan returns valid prefixes");
             if arc.is_some_and(|inside| !inside(keyspace, &user_key)) {
                 continue;
             }
@@ -335,7 +335,7 @@ impl Iterator for Scan<'_> {
             Ok(step) => step?,
             Err(error) => return Some(Err(error)),
         };
-        let (_, user_key) = key::decode_prefix(&prefix).expect("the step decoded it");
+        let (_, user_key) = key::decode_prefix(&prefix).expect("a scan returns valid prefixes");
         Some(Ok(Found {
             key: user_key.into(),
             version: found.version,

@@ -131,7 +131,7 @@ impl RocksEngines {
         }
         opened.get_or_init(|| Arc::downgrade(&db));
         if db.newest(&key::meta(MetaName::LATE))?.is_some() {
-            let why = "RocksDB has flushed by itself, without records that came before others";
+            let why = "RocksDB flushed on its own while records were deferred";
             return Err(Error::corruption(dir, 0, why));
         }
         let mut write_options = WriteOptions::default();
@@ -260,7 +260,7 @@ impl RocksEngine {
     /// Fails after any earlier failure.
     fn check_not_failed(&self) -> Result<(), Error> {
         if self.failed.load(Ordering::Acquire) {
-            let why = "a write, flush or compaction failed before";
+            let why = "an earlier write, flush or compaction failed";
             return Err(Error::Stopped { why: format!("{}: {why}", self.dir.display()) });
         }
         Ok(())
@@ -288,7 +288,7 @@ impl RocksEngine {
     /// Fails once the store is closing.
     fn check_not_closing(&self) -> Result<(), Error> {
         if self.closing.load(Ordering::Acquire) {
-            let why = format!("{}: the store is about to be closed", self.dir.display());
+            let why = format!("{}: the store is closing", self.dir.display());
             return Err(Error::Stopped { why });
         }
         Ok(())
@@ -591,7 +591,7 @@ mod tests {
     fn a_part_of_a_write_buffer_ends_only_behind_a_batch_of_which_nothing_waits() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let engines = RocksEngines::on_disk(&StateOptions::test_min(), Arc::new(|_| {}));
-        let engines = engines.expect("options that fit");
+        let engines = engines.expect("valid options");
         let engine = engines.open_on_disk(&temporary.path().join("1"), OpenState { create: true });
         let engine = engine.expect("new");
         let mut random = SmallRng::seed_from_u64(1);
@@ -616,7 +616,7 @@ mod tests {
             }
             waited += u64::from(waits);
         }
-        assert!(ended > 20 && waited > 500, "{ended} parts ended, {waited} batches left something");
+        assert!(ended > 20 && waited > 500, "{ended} memtables sealed, {waited} deferrals");
     }
 
     /// Tests the safety net for a case that `deferred` should prevent.
@@ -624,7 +624,7 @@ mod tests {
     fn a_store_that_rocksdb_has_flushed_by_itself_is_damaged() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let engines = RocksEngines::on_disk(&StateOptions::test_min(), Arc::new(|_| {}));
-        let engines = engines.expect("options that fit");
+        let engines = engines.expect("valid options");
         let survives = |by_itself: bool, name: &str| {
             let dir = temporary.path().join(name);
             let engine = engines.open_on_disk(&dir, OpenState { create: true }).expect("new");

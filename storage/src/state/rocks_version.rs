@@ -12,16 +12,16 @@ mod tests {
     use crate::state::{Engines, OpenState, RocksEngines, StateOptions};
 
     #[test]
-    #[allow(clippy::disallowed_methods, reason = "the file is RocksDB's own")]
+    #[allow(clippy::disallowed_methods, reason = "the test reads a RocksDB file")]
     fn the_version_is_that_of_the_library() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let store = temporary.path().join("1");
         let engines = RocksEngines::on_disk(&StateOptions::test_min(), Arc::new(|_| {}));
-        let engines = engines.expect("options that fit");
+        let engines = engines.expect("valid options");
         let _open = engines.open(&store, OpenState { create: true }).expect("new");
         let files = fs::read_dir(&store).expect("a store").map(|file| file.expect("a file").path());
         let options = { files }.find(|file| file.to_string_lossy().contains("OPTIONS-"));
-        let options = fs::read_to_string(options.expect("its options")).expect("readable");
+        let options = fs::read_to_string(options.expect("an OPTIONS file")).expect("readable");
         let line = format!("rocksdb_version={ROCKSDB_VERSION}");
         assert!(options.lines().any(|written| written.trim() == line), "{options:.400}");
     }

@@ -48,8 +48,8 @@ fn seek_first(
     from: &[u8],
     prefix: &[u8],
 ) -> Result<Option<(Bytes, Bytes)>, rocksdb::Error> {
-    assert!(from.starts_with(prefix), "the bloom filter of `prefix` says nothing about other keys");
-    assert!(!is_late(prefix), "of data alone RocksDB has all");
+    assert!(from.starts_with(prefix), "a prefix seek must start within its prefix");
+    assert!(!is_late(prefix), "prefix seeks support only data keys");
     options.set_prefix_same_as_start(true);
     let mut iterator = db.raw_iterator_opt(options);
     iterator.seek(from);
@@ -232,7 +232,7 @@ impl View for RocksView {
     }
 
     fn first(&self, from: &[u8], prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
-        assert!(from.starts_with(prefix), "the bloom filter of `prefix` knows no other keys");
+        assert!(from.starts_with(prefix), "a prefix seek must start within its prefix");
         let mut holder = self.holder.lock();
         {
             let mut desk = self.desk.lock();
@@ -275,7 +275,7 @@ impl View for DataView {
     }
 
     fn seek(&self, range: Range<Vec<u8>>, reverse: bool) -> Result<Box<dyn Cursor + '_>, Error> {
-        assert!(!is_late(&range.start), "a view of data alone knows no other ranges");
+        assert!(!is_late(&range.start), "a data view can scan only data keys");
         self.0.seek(range, reverse)
     }
 }

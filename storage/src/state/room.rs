@@ -184,7 +184,7 @@ impl EventListener for Listener {
             _ => why.contains("Space limit reached"),
         };
         if passes {
-            tracing::warn!(dir = %self.dir.display(), %error, "compactions wait for room on the disk");
+            tracing::warn!(dir = %self.dir.display(), %error, "compactions are waiting for disk space");
             status.reset();
         } else {
             self.failure.0.lock().get_or_insert_with(|| error.clone());
@@ -217,9 +217,9 @@ mod tests {
 
     /// Creates stores that take their free space from a mock disk.
     fn engines_on(disk: &FaultyFs) -> RocksEngines {
-        let on_fatal = Arc::new(|error: &Error| panic!("nothing has failed: {error}"));
+        let on_fatal = Arc::new(|error: &Error| panic!("unexpected fatal error: {error}"));
         let engines = RocksEngines::on_disk(&StateOptions::test_min(), on_fatal);
-        let mut engines = engines.expect("options that fit");
+        let mut engines = engines.expect("valid options");
         engines.room = Some(Room::new(Arc::new(disk.clone())));
         engines
     }
@@ -236,12 +236,12 @@ mod tests {
     /// Writes `mib` keys of 1 MiB each and compacts them to the bottom level.
     fn fill(engine: &dyn Engine, mib: u8) {
         (0..mib).for_each(|user_key| put_mib(engine, user_key, 1));
-        engine.compact(None).expect("there is room");
+        engine.compact(None).expect("enough space");
     }
 
     /// Level 0 grows while compactions wait.
     #[test]
-    #[allow(clippy::disallowed_methods, reason = "a thread of the test's own")]
+    #[allow(clippy::disallowed_methods, reason = "the test uses a real thread")]
     fn writes_never_stop_for_compactions_that_wait_for_room() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let disk = FaultyFs::new(0);
@@ -252,10 +252,10 @@ mod tests {
         // Overlap other keys to prevent a trivial move. A smaller file would allow an intra-L0
         // compaction.
         put_mib(&*engine, 3, 2);
-        engine.flush().expect("there is room");
+        engine.flush().expect("enough space");
         // Enough for a flush, too little for a compaction with the bottom level.
         disk.set_capacity(SPARE_BYTES + (2 << 20));
-        engine.health().expect("it waits");
+        engine.health().expect("waiting is not a failure");
         let (ended, end) = mpsc::channel();
         std::thread::spawn(move || {
             for version in 3..63 {
@@ -263,17 +263,17 @@ mod tests {
                 batch.put(key::data(1, &[0], version), vec![7; 10]);
                 batch.put(key::data(1, &[7], version), vec![7; 10]);
                 engine.write(batch).expect("a write");
-                engine.flush().expect("there is room for it");
+                engine.flush().expect("enough space");
             }
             // RocksDB's throttle would be down to 16 KiB/s by now.
-            engine.health().expect("it waits");
+            engine.health().expect("waiting is not a failure");
             let began = Instant::now();
             (0..4).for_each(|user_key| put_mib(&*engine, user_key, 63));
-            assert!(began.elapsed() >= Duration::from_millis(200), "they slow down, though");
+            assert!(began.elapsed() >= Duration::from_millis(200), "writes are throttled");
             let _ = ended.send(engine.strata().expect("readable").len());
         });
-        let files = end.recv_timeout(Duration::from_secs(60)).expect("writes go on");
-        assert!(files >= 60, "{files} files: there was room for compactions");
+        let files = end.recv_timeout(Duration::from_secs(60)).expect("writes continue");
+        assert!(files >= 60, "{files} files: compactions were not postponed");
     }
 
     #[test]
@@ -284,9 +284,9 @@ mod tests {
         let open = |create| engines.open(&temporary.path().join("1"), OpenState { create });
         fill(&*open(true).expect("a new store"), 2);
         disk.set_capacity(1 << 20);
-        let _engine = open(false).expect("it is there");
+        let _engine = open(false).expect("the store exists");
         let room = engines.room.as_ref().expect("set above");
-        assert!(!room.files.is_max_allowed_space_reached(), "no compaction would be let end");
+        assert!(!room.files.is_max_allowed_space_reached(), "no compaction could finish");
     }
 
     /// Only the mock disk is full.
@@ -303,7 +303,7 @@ mod tests {
             engine.write(batch).expect("a write");
         };
         write(1);
-        engine.flush().expect("there is room");
+        engine.flush().expect("enough space");
         disk.set_capacity(100);
         write(2);
         assert!(matches!(engine.flush(), Err(Error::Full { .. })));
@@ -311,11 +311,11 @@ mod tests {
         // Exceed the normal write buffer limit: RocksDB must not start a flush either.
         (3..8_000).for_each(write);
         assert_eq!(engine.strata().expect("readable").len(), 1);
-        engine.health().expect("it waits");
+        engine.health().expect("waiting is not a failure");
         disk.set_capacity(1 << 30);
-        engine.health().expect("it goes on");
-        engine.flush().expect("there is room again");
-        engine.compact(None).expect("also for this");
+        engine.health().expect("the store is healthy");
+        engine.flush().expect("enough space");
+        engine.compact(None).expect("enough space");
         let found = engine.get(&key::data(1, b"k", 3)).expect("readable");
         assert_eq!(found.map(|stored| stored.len()), Some(1_000));
     }
@@ -329,18 +329,18 @@ mod tests {
         let engine = engine.expect("a new store");
         fill(&*engine, 2);
         disk.set_capacity(64 << 20);
-        engine.health().expect("there is room");
+        engine.health().expect("enough space");
         let room = engines.room.as_ref().expect("set above");
         assert!(!room.files.is_max_allowed_space_reached());
-        let flush = room.begin_flush(Path::new("other"), 1, 60 << 20).expect("there is room");
-        assert!(room.files.is_max_allowed_space_reached(), "a flush that fails ends the node");
+        let flush = room.begin_flush(Path::new("other"), 1, 60 << 20).expect("enough space");
+        assert!(room.files.is_max_allowed_space_reached(), "a failed flush would stop the node");
         drop(flush);
-        engine.health().expect("there is room");
+        engine.health().expect("enough space");
         assert!(!room.files.is_max_allowed_space_reached());
     }
 
     #[test]
-    #[allow(clippy::disallowed_methods, reason = "RocksDB's threads take their time")]
+    #[allow(clippy::disallowed_methods, reason = "the test waits for RocksDB's threads")]
     fn flushes_in_the_background_give_their_room_back() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let engines = engines_on(&FaultyFs::new(0));
@@ -354,7 +354,7 @@ mod tests {
         while is_taken() && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(5));
         }
-        assert!(!is_taken(), "nobody would flush on a disk that is nearly full");
+        assert!(!is_taken(), "leaked reservations would block flushes on a nearly full disk");
     }
 
     #[test]
@@ -363,12 +363,12 @@ mod tests {
         disk.set_capacity(SPARE_BYTES + 100);
         let room = Room::new(Arc::new(disk));
         let [one, two] = ["1", "2"].map(Path::new);
-        let first = room.begin_flush(one, 1, 60).expect("all is free");
+        let first = room.begin_flush(one, 1, 60).expect("nothing is reserved");
         let is_full = |found| matches!(found, Err(Error::Full { .. }));
         assert!(is_full(room.begin_flush(two, 1, 60)));
-        let second = room.begin_flush(one, 2, 70).expect("its own does not count");
+        let second = room.begin_flush(one, 2, 70).expect("one store's reservations overlap");
         drop((first, second));
-        let _flush = room.begin_flush(two, 1, 60).expect("all is free again");
+        let _flush = room.begin_flush(two, 1, 60).expect("the reservations are released");
     }
 
     #[test]
@@ -378,16 +378,16 @@ mod tests {
         let room = Room::new(Arc::new(disk));
         let [one, two] = ["1", "2"].map(Path::new);
         let has_room = || room.begin_flush(two, 1, 60).is_ok();
-        room.begin_flush(one, 10, 60).expect("all is free").go_on();
-        assert!(room.begin_flush(one, 20, 101).is_err(), "more than there is");
-        assert!(!has_room(), "the first one goes on beside one that was refused");
-        room.begin_flush(one, 20, 80).expect("its own does not count").go_on();
+        room.begin_flush(one, 10, 60).expect("nothing is reserved").go_on();
+        assert!(room.begin_flush(one, 20, 101).is_err(), "exceeds the free space");
+        assert!(!has_room(), "a refused flush does not release the first reservation");
+        room.begin_flush(one, 20, 80).expect("one store's reservations overlap").go_on();
         room.end_flushes(one, 10);
-        assert!(!has_room(), "the second one goes on");
-        drop(room.begin_flush(one, 20, 80).expect("its own does not count"));
-        assert!(!has_room(), "also beside one that has found nothing to do");
+        assert!(!has_room(), "the second flush is still running");
+        drop(room.begin_flush(one, 20, 80).expect("one store's reservations overlap"));
+        assert!(!has_room(), "an empty flush does not release it");
         room.end_flushes(two, 99);
-        assert!(!has_room(), "of another store");
+        assert!(!has_room(), "another store's flush does not release it");
         room.end_flushes(one, 21);
         assert!(has_room());
     }

@@ -59,7 +59,7 @@ impl RowCache {
             .estimated_items_capacity((bytes / typical) as usize)
             .weight_capacity(bytes)
             .build();
-        let options = options.expect("all that it needs is set");
+        let options = options.expect("all required options are set");
         let rows =
             Cache::with_options(options, Weigh, Hashed::default(), DefaultLifecycle::default());
         Arc::new(RowCache { rows, seed, stores: AtomicU64::new(0) })
@@ -144,7 +144,7 @@ impl Rows {
                 (physical, Some(stored))
             }
             BatchOp::Delete(physical) => (physical, None),
-            BatchOp::DeleteRange(..) => unreachable!("a range ends all rows"),
+            BatchOp::DeleteRange(..) => unreachable!("a range delete invalidates all rows"),
         };
         let Some((prefix, _)) = key::split_data(physical) else { return };
         if Mutant::KeepsOldRows.is_in() {
@@ -284,7 +284,7 @@ impl Hasher for Hashed {
     }
 
     fn write(&mut self, _: &[u8]) {
-        unreachable!("keys bring their hash along");
+        unreachable!("keys have a precomputed hash");
     }
 }
 
@@ -333,7 +333,7 @@ mod tests {
         let before = rows.for_next_view();
         assert_eq!((version(&before, &prefix), before.get(&prefix, 4)), (Some(5), None));
         rows.write(put(7), |_| {
-            assert_eq!(version(&before, &prefix), None, "who reads now may be the first to see 7");
+            assert_eq!(version(&before, &prefix), None, "a concurrent read may already see 7");
             assert_eq!(version(&rows.for_next_view(), &prefix), None);
             Ok(())
         })
@@ -341,9 +341,13 @@ mod tests {
         assert_eq!(version(&before, &prefix), None);
         before.keep(&prefix, &found(5));
         let after = rows.for_next_view();
-        assert_eq!(version(&after, &prefix), Some(7), "an old view makes no row of what it shows");
+        assert_eq!(version(&after, &prefix), Some(7), "a stale view does not fill the cache");
         rows.write(put(6), |_| Ok(())).expect("a write");
-        assert_eq!(version(&rows.for_next_view(), &prefix), Some(7), "6 comes late, and is old");
+        assert_eq!(
+            version(&rows.for_next_view(), &prefix),
+            Some(7),
+            "6 is written later but is older"
+        );
     }
 
     #[test]
@@ -369,7 +373,7 @@ mod tests {
             assert_eq!(version(&rows.for_next_view(), &prefix), None);
             rows.write(put(7), |_| Ok(())).expect("a write");
             let after = rows.for_next_view();
-            assert_eq!(version(&after, &prefix), None, "10 may be there, and is newer");
+            assert_eq!(version(&after, &prefix), None, "the store may hold the newer 10");
             after.keep(&prefix, &found(10));
             assert_eq!(version(&after, &prefix), Some(10));
         }

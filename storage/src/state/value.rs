@@ -47,7 +47,10 @@ pub fn is_absent_at(tombstone: bool, expires_at: u64, version: u64) -> bool {
 }
 
 pub(crate) fn encode(tombstone: bool, expires_at: u64, bytes: &[u8]) -> Bytes {
-    assert!(!tombstone || (bytes.is_empty() && expires_at == 0), "a delete marker carries nothing");
+    assert!(
+        !tombstone || (bytes.is_empty() && expires_at == 0),
+        "a tombstone has no value or expiry"
+    );
     let mut stored = BytesMut::with_capacity(HEADER_BYTES + bytes.len());
     stored.put_u8(FORMAT);
     stored.put_u8(if tombstone { FLAG_TOMBSTONE } else { 0 });
@@ -71,7 +74,7 @@ pub fn decode_header(stored: &[u8]) -> Result<(bool, u64), &'static str> {
     }
     let (tombstone, expires_at) = (flags & FLAG_TOMBSTONE != 0, u64::from_be_bytes(expiry));
     if tombstone && (expires_at != 0 || !rest.is_empty()) {
-        return Err("a delete marker carries a value");
+        return Err("a tombstone has a value or expiry");
     }
     Ok((tombstone, expires_at))
 }

@@ -37,8 +37,8 @@ fn only_what_was_synced_survives_a_crash() {
     let killed = fs.crash(Loss::Nothing);
     assert_eq!(content(&killed, "f"), b"abcd", "a killed process leaves the page cache");
     let lost = killed.crash(Loss::All);
-    assert_eq!(content(&lost, "f"), b"ab\0\0", "which was never durable");
-    assert_eq!(f.sync().expect_err("the old machine is gone").kind(), ErrorKind::Other);
+    assert_eq!(content(&lost, "f"), b"ab\0\0", "the page cache was never durable");
+    assert_eq!(f.sync().expect_err("the old disk has crashed").kind(), ErrorKind::Other);
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn names_need_the_sync_of_their_directory() {
     assert!(fs.exists(path("a/b/new")));
     let lost = fs.crash(Loss::All);
     assert!(lost.exists(path("a/b")), "a durable directory");
-    assert!(!lost.exists(path("a/b/new")), "its bytes were synced, its name was not");
+    assert!(!lost.exists(path("a/b/new")), "its directory entry was not synced");
 
     write_file_atomic(&lost, path("a/b/file"), b"one").expect("written");
     let f = lost.open(path("a/b/other"), OpenMode::CreateNew).expect("created");
@@ -133,7 +133,7 @@ fn a_crash_at_any_operation_leaves_an_atomic_write_old_or_new() {
             assert!(new || written.is_err(), "durable when it returns");
             seen[usize::from(new)] += 1;
             write_file_atomic(&after, path("f"), b"again")
-                .expect("what a crash left is no hindrance");
+                .expect("leftovers of a crash do not block a write");
         }
     }
     assert!(seen[0] > 0 && seen[1] > 0, "{seen:?}");
@@ -155,7 +155,7 @@ fn links_and_renames_keep_to_the_rules() {
     assert_eq!(content(&fs, "h/g"), b"x");
     fs.remove_file(path("f")).expect("removed");
     assert_eq!(content(&fs, "h/g"), b"x");
-    f.write_at(b"y", 0).expect("a handle outlives the name");
+    f.write_at(b"y", 0).expect("a handle outlives the unlink");
     assert_eq!(content(&fs, "h/g"), b"y");
     for (name, kind) in [("f", ErrorKind::NotFound), ("h", ErrorKind::IsADirectory)] {
         assert_eq!(fs.open(path(name), OpenMode::Read).map(|_| ()).expect_err(name).kind(), kind);
@@ -176,12 +176,12 @@ fn a_full_disk_refuses_growth_and_reserved_room_is_kept() {
     let f = file(&fs, "f", 4096);
     let g = file(&fs, "g", 0);
     assert_eq!(fs.space(path("")).expect("known").free_bytes, 4096);
-    g.write_at(&[1; 4096], 0).expect("the rest of the room");
+    g.write_at(&[1; 4096], 0).expect("the remaining space");
     assert_eq!(g.write_at(&[1], 4096).expect_err("full").kind(), ErrorKind::StorageFull);
     assert_eq!(f.allocate(4097).expect_err("full").kind(), ErrorKind::StorageFull);
-    f.write_at(&[2; 4096], 0).expect("its room was reserved");
+    f.write_at(&[2; 4096], 0).expect("the space was preallocated");
     fs.remove_file(path("g")).expect("removed");
-    f.allocate(8192).expect("room again");
+    f.allocate(8192).expect("space was freed");
 }
 
 #[test]
@@ -195,8 +195,8 @@ fn failures_on_order_come_when_ordered() {
     assert_eq!(content(&fs, "f"), b"1\x003\0\0\0\0\0");
     fs.fail_sync(1);
     f.sync().expect_err("ordered");
-    f.sync().expect("looks well again");
-    assert_eq!(content(&fs.crash(Loss::All), "f"), [0; 8], "but the bytes never got there");
+    f.sync().expect("the next sync succeeds");
+    assert_eq!(content(&fs.crash(Loss::All), "f"), [0; 8], "the data never became durable");
 
     let fs = FaultyFs::new(1);
     let f = file(&fs, "f", 8);
@@ -211,7 +211,7 @@ fn failures_on_order_come_when_ordered() {
     let mut buf = [0; 2];
     f.read_at(&mut buf, 0).expect("before the range");
     f.read_at(&mut buf, 3).expect_err("in the range");
-    f.read_at(&mut buf, 4).expect("behind the range");
+    f.read_at(&mut buf, 4).expect("after the range");
     fs.heal_reads();
     fs.flip_bit(path("f"), 3, 1);
     assert_eq!(content(&fs.crash(Loss::All), "f"), [0, 0, 0, 2, 0, 0, 0, 0]);

@@ -11,7 +11,7 @@ use coracle_storage::{Fs, OpenMode, RealFs};
 fn conforms(fs: &dyn Fs, root: &Path) {
     let dir = root.join("a").join("b");
     create_dir_durable(fs, &dir).expect("created");
-    create_dir_durable(fs, &dir).expect("there already");
+    create_dir_durable(fs, &dir).expect("it already exists");
     let name = dir.join("f");
     let kind = |outcome: std::io::Result<()>| outcome.expect_err("refused").kind();
     assert_eq!(kind(fs.open(&name, OpenMode::Read).map(|_| ())), ErrorKind::NotFound);
@@ -62,6 +62,6 @@ fn both_sides_answer_alike() {
 #[test]
 fn what_cannot_be_looked_up_is_not_taken_for_absent() {
     let dir = tempfile::tempdir().expect("a directory");
-    assert!(!RealFs.try_exists(&dir.path().join("f")).expect("it can be seen"));
-    RealFs.try_exists(&dir.path().join("f".repeat(300))).expect_err("no system has such names");
+    assert!(!RealFs.try_exists(&dir.path().join("f")).expect("the lookup succeeds"));
+    RealFs.try_exists(&dir.path().join("f".repeat(300))).expect_err("the name is too long");
 }

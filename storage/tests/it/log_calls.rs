@@ -19,7 +19,7 @@ fn entries_are_readable_at_once_and_answered_in_order_after_one_sync() {
     rig.log.truncate_after(A, Some(2), outcomes.done(3));
     assert_eq!(rig.read(A).expect("readable"), entries(1..3, 10));
     assert_eq!(rig.vote_of(B).as_deref(), Some(b"vote".as_slice()));
-    assert_eq!(outcomes.take().len(), 0, "nothing is answered before it is durable");
+    assert_eq!(outcomes.take().len(), 0, "nothing completes before it is durable");
     let before = rig.fs.ops();
     rig.exec.run();
     assert_eq!(rig.fs.ops() - before, 2, "one write, one sync");
@@ -75,28 +75,28 @@ fn wrong_calls_are_refused_and_change_nothing() {
         assert!(matches!(*error, Error::Invalid { .. }), "{what}: {error}");
     };
     rig.log.create(A, outcomes.done(0));
-    invalid("create of one that exists");
+    invalid("create of an existing replica");
     rig.log.create(B, outcomes.done(0));
-    invalid("create of one that was destroyed");
+    invalid("create of a destroyed replica");
     rig.log.forget(A, outcomes.done(0));
-    invalid("forget of one that lives");
+    invalid("forget of a live replica");
     rig.log.append(A, entries(4..5, 1), outcomes.done(0));
     invalid("a gap");
     rig.log.append(A, vec![entry(3, 1), entry(3, 1)], outcomes.done(0));
-    invalid("an index twice");
+    invalid("a duplicate index");
     rig.log.append(A, entries(2..3, 1), outcomes.done(0));
-    invalid("over an entry that exists");
+    invalid("an overwrite");
     rig.log.append(A, entries(3..4, 17 << 10), outcomes.done(0));
     invalid("an entry that is too large");
     rig.log.append(A, entries(u64::MAX - 1..u64::MAX, 1), outcomes.done(0));
-    invalid("far away");
+    invalid("a huge gap");
     for (what, call) in [
         ("destroy", Box::new(|done| rig.log.destroy(C, done)) as Box<dyn Fn(_)>),
         ("append", Box::new(|done| rig.log.append(C, entries(1..2, 1), done))),
         ("vote", Box::new(|done| rig.log.save_vote(C, Bytes::new(), done))),
         ("truncate", Box::new(|done| rig.log.truncate_after(C, None, done))),
         ("purge", Box::new(|done| rig.log.purge(C, 1, [0; 16], done))),
-        ("append to a destroyed one", Box::new(|done| rig.log.append(B, vec![], done))),
+        ("append after destroy", Box::new(|done| rig.log.append(B, vec![], done))),
     ] {
         call(outcomes.done(0));
         assert!(matches!(*outcomes.error(), Error::UnknownReplica(_)), "{what}");
@@ -159,7 +159,7 @@ fn beyond_the_queue_there_is_no_room_then_appends_are_refused_and_control_later(
     assert!((280..=330).contains(&refused), "{refused}");
     assert_eq!(rig.log.state(A).expect("known").last.map(|(last, _)| last), Some(refused - 1));
     rig.log.save_vote(A, Bytes::from_static(b"vote"), outcomes.done(0));
-    assert!(outcomes.is_empty(), "a vote still finds room");
+    assert!(outcomes.is_empty(), "a vote is still accepted");
     let mut votes = 1;
     while outcomes.is_empty() {
         rig.log.save_vote(A, Bytes::from(vec![0; 1000]), outcomes.done(0));
@@ -169,7 +169,7 @@ fn beyond_the_queue_there_is_no_room_then_appends_are_refused_and_control_later(
     assert!(matches!(*outcomes.error(), Error::Overloaded { .. }));
     rig.exec.run();
     assert_eq!(outcomes.names().len() as u64, refused - 1 + votes - 1);
-    assert!(rig.log.has_room(), "once it is written");
+    assert!(rig.log.has_room(), "the queue is drained");
     rig.append(A, refused..refused + 1, 1000);
 }
 
@@ -262,7 +262,10 @@ fn an_older_copy_of_the_log_ends_before_what_was_told_with_each_acknowledgement(
         for (at, change) in changes.iter().enumerate() {
             (0..probes).for_each(|_| rig.probe());
             let copy = rig.fs.fork();
-            assert!(rig.log.durable_batch() <= last_batch(&rig, rig.fs.fork()), "it lacks nothing");
+            assert!(
+                rig.log.durable_batch() <= last_batch(&rig, rig.fs.fork()),
+                "the copy is current"
+            );
             change(&rig);
             assert!(
                 last_batch(&rig, copy) < rig.log.durable_batch(),
@@ -274,7 +277,7 @@ fn an_older_copy_of_the_log_ends_before_what_was_told_with_each_acknowledgement(
 
 /// Returns the number of the last batch on a disk.
 fn last_batch(rig: &Rig, disk: FaultyFs) -> u64 {
-    Rig::on(disk, rig.options.clone()).expect("it opens").recovery.last_batch
+    Rig::on(disk, rig.options.clone()).expect("the log opens").recovery.last_batch
 }
 
 #[test]
@@ -324,7 +327,7 @@ fn work(log: &Log, replica: ReplicaId) {
         }
     }
     for _ in 0..1 + APPENDS + APPENDS / 10 {
-        receiver.recv().expect("every operation is answered").expect("and went well");
+        receiver.recv().expect("every operation completes").expect("the operation succeeds");
     }
     check_work(log, replica);
 }
@@ -383,6 +386,6 @@ fn a_dropped_log_lets_go_of_its_worker() {
     assert_eq!(
         rig.read(A).expect("readable"),
         entries(1..2, 10),
-        "what was queued was still written"
+        "queued entries were still written"
     );
 }

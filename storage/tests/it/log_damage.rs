@@ -20,7 +20,7 @@ const RECORD_HEADER: u64 = 32;
 type Shown = BTreeMap<ReplicaId, (Option<Bytes>, Vec<LogEntry>)>;
 
 fn shown(rig: &Rig, replicas: &[ReplicaId]) -> Shown {
-    let read = |id| rig.read(id).expect("a whole replica reads");
+    let read = |id| rig.read(id).expect("an intact replica is readable");
     replicas.iter().map(|&id| (id, (rig.vote_of(id), read(id)))).collect()
 }
 
@@ -69,7 +69,7 @@ fn a_flipped_bit_anywhere_is_never_shown_and_is_named() {
             Err(error) => panic!("byte {offset}: {error}"),
         };
         for (id, state) in shown(&after, &after.recovery.replicas) {
-            assert_eq!(state, whole[&id], "byte {offset}: replica {id} shows something else");
+            assert_eq!(state, whole[&id], "byte {offset}: replica {id} has wrong data");
         }
         let mut all = recovering(&after);
         hurt += usize::from(!all.is_empty());
@@ -82,9 +82,9 @@ fn a_flipped_bit_anywhere_is_never_shown_and_is_named() {
         }
         all.extend(&after.recovery.replicas);
         all.sort_unstable();
-        assert_eq!(all, [A, B, C], "byte {offset}: every replica is whole or recovering");
+        assert_eq!(all, [A, B, C], "byte {offset}: every replica is intact or recovering");
     }
-    assert!(hurt > 500, "only {hurt} flips hurt anybody");
+    assert!(hurt > 500, "only {hurt} flips damaged a replica");
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn damage_in_a_body_costs_only_its_replica() {
     rig.fs.flip_bit(&segment(1), record + RECORD_HEADER + 16 + 69 + RECORD_HEADER + 16, 3);
     let rig = rig.restart(Loss::All);
     assert_eq!(recovering(&rig), [B]);
-    assert!(!rig.recovery.lossy, "it can be told whose it was");
+    assert!(!rig.recovery.lossy, "the damage is attributed to one replica");
     assert_eq!(rig.recovery.replicas, [A, C]);
     let damage = &rig.recovery.recovering[0];
     let second = record + RECORD_HEADER + 16 + 70;
@@ -129,7 +129,7 @@ fn damage_in_a_records_header_costs_the_replicas_that_the_batch_lists() {
     rig.fs.flip_bit(&segment(1), FIRST + batch_head(1) + 8, 0);
     let rig = rig.restart(Loss::All);
     assert_eq!(recovering(&rig), [A], "only A had records in that batch");
-    assert!(rig.recovery.lossy, "others may have been named there");
+    assert!(rig.recovery.lossy, "part of the log is unreadable");
     assert_eq!(rig.recovery.replicas, [B, C]);
 }
 
@@ -178,13 +178,13 @@ fn the_unmarked_last_batch_is_the_limit() {
     let fs = rig.fs.fork();
     fs.flip_bit(&segment(1), flip, 0);
     let after = Rig::on(fs, rig.options.clone()).expect("opens");
-    assert_eq!(recovering(&after), [], "it cannot be told from a torn write");
+    assert_eq!(recovering(&after), [], "indistinguishable from a torn write");
     assert!(after.recovery.torn_bytes > 0);
     assert_eq!(after.read(A).expect("whole"), entries(1..2, 100));
     rig.probe();
     rig.fs.flip_bit(&segment(1), flip, 0);
     let after = rig.restart(Loss::All);
-    assert_eq!(recovering(&after), [A], "once marked, it is loss");
+    assert_eq!(recovering(&after), [A], "after the marker it is data loss");
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn a_disk_that_lied_about_a_sync_is_found_out() {
     rig.append(B, 1..2, 100);
     let fs = rig.fs.fork();
     let lost = Rig::on(fs.crash(Loss::All), rig.options.clone()).expect("opens");
-    assert_eq!(recovering(&lost), [], "a lie about the last batch cannot be known");
+    assert_eq!(recovering(&lost), [], "a lost last batch is undetectable");
     // Only the last write reaches the disk; the one before it is lost.
     let fs = rig.fs.fork();
     let before = fs.crash(Loss::All);
@@ -247,7 +247,7 @@ fn a_damaged_segment_header_costs_all_unless_the_batches_go_on() {
         assert_eq!(recovering(&rig), [], "segment {damaged}: every batch is there");
         assert_eq!(rig.read(A).expect("whole"), entries(1..40, 2000));
         let rig = rig.restart(Loss::All);
-        assert_eq!(recovering(&rig), [], "segment {damaged}: nor is anything lost later");
+        assert_eq!(recovering(&rig), [], "segment {damaged}: nothing is lost later either");
 
         fs.flip_bit(&segment(damaged), BLOCK + 40, 1);
         let rig = Rig::on(fs, rig.options.clone()).expect("opens");
@@ -329,5 +329,5 @@ fn a_log_of_a_newer_program_is_refused_untouched() {
     let refused = Rig::on(fs.clone(), rig.options.clone()).map(|_| ()).expect_err("too new");
     assert!(matches!(refused, Error::Format { found: 9, known: 1, .. }), "{refused}");
     assert!(refused.to_string().contains("newer release"), "{refused}");
-    assert!(fs.ops() <= ops + 1, "nothing is written but the sync of the directory's name");
+    assert!(fs.ops() <= ops + 1, "only the directory sync is allowed");
 }

@@ -27,7 +27,7 @@ fn a_failed_write_or_sync_stops_the_log_for_good_and_says_so_once() {
         rig.exec.run();
         let taken = outcomes.take();
         let names: Vec<usize> = taken.iter().map(|(name, _)| *name).collect();
-        assert_eq!(names, [1, 2], "the batch and what waited behind it, in order");
+        assert_eq!(names, [1, 2], "the batch and the queue fail in order");
         for (_, outcome) in taken {
             assert!(matches!(*outcome.expect_err("failed"), Error::Io { .. }));
         }
@@ -40,7 +40,7 @@ fn a_failed_write_or_sync_stops_the_log_for_good_and_says_so_once() {
         assert!(matches!(rig.log.state(A), Err(Error::Stopped { .. })));
         assert!(matches!(rig.read(A), Err(Error::Stopped { .. })));
         rig.exec.run();
-        assert_eq!(rig.fs.ops(), ops, "nothing is tried again after a failed {fails}");
+        assert_eq!(rig.fs.ops(), ops, "nothing is retried after a failed {fails}");
         assert_eq!(rig.fatal.load(Ordering::SeqCst), 1);
         let rig = rig.restart(Loss::All);
         assert_eq!(rig.read(A).expect("whole"), entries(1..2, 10));
@@ -82,13 +82,13 @@ fn without_room_for_a_segment_the_log_waits_and_goes_on_by_itself() {
         rig.log.append(A, entries(index..index + 1, 3000), outcomes.done(index as usize));
         rig.exec.run();
         index += 1;
-        assert!(index < 40, "the segment and the one behind it must fill up");
+        assert!(index < 40, "the segment and the spare must fill up");
     }
     assert!(rig.log.stats().full && !rig.log.takes_entries());
     let waiting = index - 1;
     assert_eq!(outcomes.names(), (1..waiting as usize).collect::<Vec<_>>(), "the last one waits");
-    assert_eq!(rig.fatal.load(Ordering::SeqCst), 0, "a full disk is not a broken disk");
-    assert_eq!(rig.read(A).expect("reads go on").len() as u64, waiting);
+    assert_eq!(rig.fatal.load(Ordering::SeqCst), 0, "a full disk is not fatal");
+    assert_eq!(rig.read(A).expect("reads continue").len() as u64, waiting);
     // Appends queue up to the limit, then fail with the cause.
     while outcomes.is_empty() {
         rig.log.append(A, entries(index..index + 1, 3000), outcomes.done(index as usize));
@@ -100,7 +100,7 @@ fn without_room_for_a_segment_the_log_waits_and_goes_on_by_itself() {
     let refused = index - 1;
     rig.log.probe(outcomes.done(0));
     rig.exec.run();
-    assert!(outcomes.is_empty(), "a probe does not pass what waits");
+    assert!(outcomes.is_empty(), "a probe does not overtake the queue");
     rig.fs.set_capacity(1 << 30);
     rig.log.probe(well());
     rig.exec.run();
@@ -155,7 +155,10 @@ fn a_log_on_a_full_disk_frees_what_is_purged() {
 fn on_a_full_disk_the_first_entries_of_a_leader_stay_in_the_last_segment() {
     let (rig, _) = on_a_full_disk();
     assert!(rig.log.takes_first_entries(100));
-    assert!(!rig.log.takes_first_entries(rig.options.segment_bytes / 2), "more than is left there");
+    assert!(
+        !rig.log.takes_first_entries(rig.options.segment_bytes / 2),
+        "exceeds the remaining space"
+    );
 }
 
 /// Fills `blocks` of the first segment's 256, fills the disk and restarts, which releases the spare.
@@ -285,7 +288,7 @@ fn a_start_on_a_full_disk_gets_the_room_that_the_log_has_reserved() {
     let rig = Rig::new(options).with(&[A]);
     rig.append(A, 1..3, 100);
     rig.fs.set_capacity(rig.fs.used_bytes());
-    assert!(!rig.log.stats().full, "the next segment is there");
+    assert!(!rig.log.stats().full, "the spare segment exists");
     let rig = rig.restart(Loss::Nothing);
     let free = rig.fs.space(Path::new(DIR)).expect("readable").free_bytes;
     assert!(free >= rig.options.segment_bytes / 2, "{free} bytes for the node's other files");
@@ -307,7 +310,7 @@ fn a_write_that_finds_no_room_in_a_segment_is_made_again() {
         for _ in 0..refused {
             rig.exec.run();
             if rig.log.stats().waits_for_room {
-                assert!(!rig.log.takes_entries(), "others would wait behind it");
+                assert!(!rig.log.takes_entries(), "new entries would block too");
                 waited += 1;
             }
             rig.log.try_again();
@@ -315,7 +318,7 @@ fn a_write_that_finds_no_room_in_a_segment_is_made_again() {
         rig.exec.run();
         assert!(rig.log.takes_entries());
         assert_eq!(outcomes.names(), [1], "{refused} writes refused");
-        assert_eq!(rig.fatal.load(Ordering::SeqCst), 0, "a full disk is not a broken disk");
+        assert_eq!(rig.fatal.load(Ordering::SeqCst), 0, "a full disk is not fatal");
         let rig = rig.restart(Loss::All);
         assert_eq!(rig.recovery.recovering, []);
         assert_eq!(rig.log.state(A).expect("whole").last.map(|(last, _)| last), Some(4));
@@ -344,7 +347,7 @@ fn a_disk_that_hangs_while_the_log_waits_for_room_is_not_taken_for_a_full_one() 
     rig.log.try_again();
     rig.exec.run();
     assert_eq!(*seen.lock(), [(true, false)]);
-    assert!(rig.log.stats().waits_for_room, "it has said that there is none");
+    assert!(rig.log.stats().waits_for_room, "the disk has reported that it is full");
     rig.fs.refuse_room(0);
     rig.log.try_again();
     rig.exec.run();
@@ -393,8 +396,8 @@ fn a_writer_that_panics_leaves_nobody_waiting() {
     rig.log.append(A, entries(3..4, 6000), outcomes.done(2));
     rig.fs.set_hook(Some(Arc::new(|op, _| assert_ne!(op, Op::Write, "a broken invariant"))));
     let run = std::panic::AssertUnwindSafe(|| rig.exec.run());
-    std::panic::catch_unwind(run).expect_err("the panic goes on");
+    std::panic::catch_unwind(run).expect_err("the panic propagates");
     assert_eq!(rig.fatal.load(Ordering::SeqCst), 1);
-    assert!(matches!(*outcomes.error(), Error::Stopped { .. }), "what waited behind the batch");
+    assert!(matches!(*outcomes.error(), Error::Stopped { .. }), "queued operations fail");
     assert!(matches!(rig.log.state(A), Err(Error::Stopped { .. })));
 }

@@ -23,7 +23,7 @@ fn pinned() -> Vec<(u64, Vec<u8>)> {
             parts.push((offset.parse().expect("a number"), Vec::new()));
             continue;
         }
-        let (_, bytes) = parts.last_mut().expect("a place comes first");
+        let (_, bytes) = parts.last_mut().expect("an offset comes first");
         for pair in line.as_bytes().chunks(2) {
             let digits = std::str::from_utf8(pair).expect("ASCII");
             bytes.push(u8::from_str_radix(digits, 16).expect("hexadecimal"));
@@ -86,5 +86,5 @@ fn the_pinned_bytes_open_for_ever() {
     let mut mark = [0; 1];
     read_exact_at(&*rig.fs.open(&segment(1), OpenMode::Read).expect("there"), &mut mark, 20480)
         .expect("readable");
-    assert_ne!(mark, [0], "batch 4 marked the end at 16384, batch 5 stands behind it");
+    assert_ne!(mark, [0], "batch 5 follows the marker batch 4 at 16384");
 }

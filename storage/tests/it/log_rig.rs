@@ -150,6 +150,6 @@ impl Rig {
     }
 
     pub(crate) fn vote_of(&self, replica: ReplicaId) -> Option<Bytes> {
-        self.log.state(replica).expect("the replica is well").vote
+        self.log.state(replica).expect("the replica is healthy").vote
     }
 }

@@ -60,10 +60,10 @@ fn a_checkpoint_is_independent_of_its_origin() {
 }
 
 fn replace(fs: &dyn Fs, path: &Path, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
-    let before = read_file(fs, path).expect("a file that reads");
+    let before = read_file(fs, path).expect("a readable file");
     let mut content = before.clone();
     change(&mut content);
-    write_file_atomic(fs, path, &content).expect("a file that writes");
+    write_file_atomic(fs, path, &content).expect("a writable file");
     before
 }
 
@@ -79,10 +79,10 @@ fn a_manifest_notices_every_kind_of_damage() {
         let manifest = Manifest::of(&*fs, &dir).expect("a manifest");
         assert!(manifest.bytes() > CHUNK_BYTES, "{kind:?}: more than one chunk");
         assert_eq!(
-            Manifest::decode(Path::new("m"), &manifest.encode()).expect("our own bytes"),
+            Manifest::decode(Path::new("m"), &manifest.encode()).expect("a valid manifest"),
             manifest
         );
-        manifest.verify(&*fs, &dir).expect("the directory as it was listed");
+        manifest.verify(&*fs, &dir).expect("the directory is unchanged");
 
         let damaged = |at: &Path| match manifest.verify(&*fs, &dir) {
             Err(Error::Corruption { file, offset, .. }) => {
@@ -108,13 +108,13 @@ fn a_manifest_notices_every_kind_of_damage() {
             damaged(&path);
             fs.remove_file(&path).expect("a removal");
             damaged(&path);
-            write_file_atomic(&*fs, &path, &before).expect("a file that writes");
+            write_file_atomic(&*fs, &path, &before).expect("a writable file");
         }
         let extra = dir.join("extra");
-        write_file_atomic(&*fs, &extra, b"").expect("a file that writes");
+        write_file_atomic(&*fs, &extra, b"").expect("a writable file");
         damaged(&extra);
         fs.remove_file(&extra).expect("a removal");
-        manifest.verify(&*fs, &dir).expect("the directory, mended");
+        manifest.verify(&*fs, &dir).expect("the directory is repaired");
     }
 }
 
@@ -138,7 +138,7 @@ fn a_checkpoint_travels_and_replaces_a_store() {
         let incoming = Incoming::begin(to.fs(), &dir, manifest.clone()).expect("a beginning");
         for (index, file) in manifest.files.iter().enumerate().rev() {
             let content = read_file(&*from.fs(), &from.dir("1.sent").join(&file.name))
-                .expect("a file that reads");
+                .expect("a readable file");
             for chunk in (0..file.chunk_crcs.len()).rev() {
                 let (offset, len) = file.chunk(chunk).expect("a chunk of the manifest");
                 let mut data = content[offset as usize..][..len].to_vec();
@@ -156,7 +156,7 @@ fn a_checkpoint_travels_and_replaces_a_store() {
             }
             assert!(incoming.write(index, file.chunk_crcs.len(), b"").is_err());
         }
-        assert_eq!(incoming.finish().expect("a whole checkpoint"), manifest);
+        assert_eq!(incoming.finish().expect("a complete checkpoint"), manifest);
         checkpoint::swap_in(&*to.fs(), &dir, &to.dir("9")).expect("a swap");
         assert_eq!(dump(&*to.reopen("9")), wanted, "{kind:?}");
         assert_eq!(
@@ -207,7 +207,7 @@ fn a_checkpoint_that_has_no_room_takes_none() {
         assert_eq!(disk.used_bytes(), 0, "{files} files");
         assert_eq!(disk.read_dir(Path::new("/shards")).expect("a listing"), [] as [String; 0]);
     }
-    begin(6, 10).expect("there is room");
+    begin(6, 10).expect("enough space");
 }
 
 const LIVE: &str = "/shards/7";
@@ -339,7 +339,7 @@ fn what_is_being_made_is_there_whole_or_not_at_all() {
             assert_eq!(names, live, "crash at {crash_at}, {loss:?}: nothing is left over");
             assert!(
                 made.is_err() || !live.is_empty(),
-                "crash at {crash_at}, {loss:?}: it was made"
+                "crash at {crash_at}, {loss:?}: a completed store survives"
             );
             if !live.is_empty() {
                 let content = content(&disk, Path::new(LIVE));
@@ -351,7 +351,7 @@ fn what_is_being_made_is_there_whole_or_not_at_all() {
             }
             crashes += 1;
         }
-        assert!(crashes >= 8 && whole >= 1, "{crashes} crashes, {whole} times whole");
+        assert!(crashes >= 8 && whole >= 1, "{crashes} crashes, {whole} complete stores");
     }
 }
 
@@ -374,8 +374,8 @@ fn a_swap_needs_its_names() {
         matches!(checkpoint::swap_in(&disk, incoming, Path::new(live)), Err(Error::Invalid { .. }))
     };
     assert!(refused(&incoming, "/shards/7.x"), "a live name has no dot");
-    assert!(refused(&incoming, "/elsewhere/7"), "beside the live one");
-    assert!(refused(Path::new("/shards/8.incoming"), LIVE), "not there");
+    assert!(refused(&incoming, "/elsewhere/7"), "not a sibling of the live store");
+    assert!(refused(Path::new("/shards/8.incoming"), LIVE), "the directory is missing");
 }
 
 #[test]

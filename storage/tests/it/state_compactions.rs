@@ -18,9 +18,9 @@ fn a_compaction_of_a_range_without_keys_is_no_error() {
         let engine = rig.open("1");
         put(&*engine, "a", "1");
         put(&*engine, "z", "1");
-        engine.compact(None).expect("a compaction of everything");
-        engine.compact(Some(b"b".to_vec()..b"c".to_vec())).expect("a compaction of nothing");
-        engine.compact(Some(b"c".to_vec()..b"b".to_vec())).expect("a compaction of no range");
+        engine.compact(None).expect("a full compaction");
+        engine.compact(Some(b"b".to_vec()..b"c".to_vec())).expect("a range without keys");
+        engine.compact(Some(b"c".to_vec()..b"b".to_vec())).expect("an inverted range");
         assert_eq!(dump(&*engine).len(), 2, "{kind:?}");
     }
 }
@@ -33,7 +33,8 @@ fn stores_begin_to_compact_at_different_times() {
         let name = name.to_string();
         let _engine = rig.open(&name);
         let names = rig.fs().read_dir(&rig.dir(&name)).expect("a listing");
-        let options = names.iter().find(|name| name.starts_with("OPTIONS")).expect("its options");
+        let options =
+            names.iter().find(|name| name.starts_with("OPTIONS")).expect("an OPTIONS file");
         let options = read_file(&*rig.fs(), &rig.dir(&name).join(options)).expect("a file");
         let options = String::from_utf8(options).expect("text");
         let line = options
@@ -51,15 +52,15 @@ fn stores_begin_to_compact_at_different_times() {
 
 /// At 64 KiB/s the compaction takes a minute; closing must not wait for it.
 #[test]
-#[allow(clippy::disallowed_methods, reason = "a thread of the test's own")]
+#[allow(clippy::disallowed_methods, reason = "the test uses a real thread")]
 fn a_compaction_under_way_is_ended() {
     let temporary = tempfile::tempdir().expect("a temporary directory");
     let on_fatal = Arc::new(|error: &Error| panic!("background error: {error}"));
     let options = StateOptions { write_bytes_per_second: 64 << 10, ..StateOptions::test_min() };
     let quick = RocksEngines::on_disk(&StateOptions::test_min(), on_fatal.clone());
-    let slow = RocksEngines::on_disk(&options, on_fatal).expect("options that fit");
+    let slow = RocksEngines::on_disk(&options, on_fatal).expect("valid options");
     let dir = temporary.path().join("1");
-    let engine = quick.expect("options that fit").open(&dir, OpenState { create: true });
+    let engine = quick.expect("valid options").open(&dir, OpenState { create: true });
     let engine = engine.expect("a new store");
     let mut batch = Batch::new();
     for number in 0..1_024_u32 {
@@ -75,7 +76,7 @@ fn a_compaction_under_way_is_ended() {
     engine.write(batch).expect("a write");
     engine.flush().expect("a flush");
     drop(engine);
-    let engine = slow.open(&dir, OpenState { create: false }).expect("it is there");
+    let engine = slow.open(&dir, OpenState { create: false }).expect("the store exists");
     let before = dump(&*engine);
     let (ended, end) = std::sync::mpsc::channel();
     let compacted = engine.clone();
@@ -83,9 +84,10 @@ fn a_compaction_under_way_is_ended() {
         let _ = ended.send(compacted.compact(None));
     });
     let early = end.recv_timeout(std::time::Duration::from_millis(500));
-    assert!(early.is_err(), "4 MiB at 64 KiB a second were rewritten at once: {early:?}");
+    assert!(early.is_err(), "4 MiB at 64 KiB/s finished too early: {early:?}");
     engine.end_compactions();
-    let result = end.recv_timeout(std::time::Duration::from_secs(20)).expect("it ends");
+    let result =
+        end.recv_timeout(std::time::Duration::from_secs(20)).expect("the compaction stops");
     assert!(matches!(result, Err(Error::Stopped { .. })), "{result:?}");
     worker.join().expect("no panic");
     engine.health().expect("nothing has failed");
@@ -104,7 +106,7 @@ fn a_store_about_to_be_closed_is_not_compacted() {
         let refused = engine.compact(None);
         assert!(matches!(refused, Err(Error::Stopped { .. })), "{kind:?}: {refused:?}");
         put(&*engine, "b", "1");
-        engine.flush().expect("only compactions end");
+        engine.flush().expect("flushes still work");
         engine.health().expect("nothing has failed");
     }
 }

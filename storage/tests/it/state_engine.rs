@@ -130,16 +130,16 @@ fn check_scan(
     }
     let mut cursor = view.seek(range.clone(), reverse).expect("a cursor");
     for (key, value) in &wanted {
-        let (got_key, got_value) = cursor.next().expect("a read").expect("an entry more");
+        let (got_key, got_value) = cursor.next().expect("a read").expect("another entry");
         assert_eq!((&got_key[..], &got_value[..]), (&key[..], &value[..]));
     }
     assert_eq!(cursor.next().expect("a read"), None);
-    assert_eq!(cursor.next().expect("a read"), None, "the end stays the end");
+    assert_eq!(cursor.next().expect("a read"), None, "the cursor stays at the end");
     for seek in seeks {
         cursor.seek_to(seek).expect("a seek");
         let behind = |key: &Vec<u8>| if reverse { key <= seek } else { key >= seek };
         for (key, _) in wanted.iter().filter(|(key, _)| behind(key)).take(2) {
-            let (got, _) = cursor.next().expect("a read").expect("an entry behind the seek");
+            let (got, _) = cursor.next().expect("a read").expect("an entry after the seek");
             assert_eq!(&got[..], &key[..], "after a seek to {seek:?}");
         }
     }
@@ -291,7 +291,7 @@ fn a_missing_store_never_comes_up_empty() {
         drop(engine);
         drop(open(true).expect("an existing store"));
         rig.engines.destroy(&dir).expect("a removal");
-        rig.engines.destroy(&dir).expect("a removal of nothing");
+        rig.engines.destroy(&dir).expect("removing a missing store succeeds");
         assert!(is_missing(open(false)), "{kind:?}: destroyed");
         assert!(!rig.fs().exists(&dir), "{kind:?}");
         let engine = open(true).expect("a new store");
@@ -405,7 +405,7 @@ fn a_failed_flush_stops_the_store_and_is_told_once() {
         count.fetch_add(1, Ordering::SeqCst);
     });
     let engines =
-        RocksEngines::on_disk(&StateOptions::test_min(), on_fatal).expect("options that fit");
+        RocksEngines::on_disk(&StateOptions::test_min(), on_fatal).expect("valid options");
     let dir = temporary.path().join("1");
     let engine = engines.open(&dir, OpenState { create: true }).expect("a new store");
     put(&*engine, "k", "v");
@@ -424,22 +424,22 @@ fn a_failed_flush_stops_the_store_and_is_told_once() {
 #[test]
 fn damage_that_a_compaction_meets_stops_the_store_and_not_the_node() {
     let temporary = tempfile::tempdir().expect("a temporary directory");
-    let on_fatal = Arc::new(|error: &Error| panic!("the node goes on: {error}"));
+    let on_fatal = Arc::new(|error: &Error| panic!("unexpected fatal error: {error}"));
     let engines =
-        RocksEngines::on_disk(&StateOptions::test_min(), on_fatal).expect("options that fit");
+        RocksEngines::on_disk(&StateOptions::test_min(), on_fatal).expect("valid options");
     let dir = temporary.path().join("1");
     let engine = engines.open(&dir, OpenState { create: true }).expect("a new store");
     put(&*engine, "key", &"value".repeat(100));
     engine.flush().expect("a flush");
     let names = RealFs.read_dir(&dir).expect("a listing");
-    let table = names.iter().find(|name| name.ends_with(".sst")).expect("what was flushed");
+    let table = names.iter().find(|name| name.ends_with(".sst")).expect("an SST file");
     flip_byte_in_place(&RealFs, &dir.join(table), 10);
     let compacted = engine.compact(None);
     assert!(matches!(compacted, Err(Error::Corruption { .. })), "{compacted:?}");
-    assert!(matches!(engine.health(), Err(Error::Corruption { .. })), "also later");
+    assert!(matches!(engine.health(), Err(Error::Corruption { .. })), "the error persists");
     let mut batch = Batch::new();
     batch.put(&b"k"[..], &b"v"[..]);
-    assert!(engine.write(batch).is_err(), "nothing is written any more");
+    assert!(engine.write(batch).is_err(), "writes are rejected");
 }
 
 #[test]
@@ -449,9 +449,9 @@ fn damage_that_a_read_meets_is_told_by_the_stores_health() {
     put(&*engine, "key", &"value".repeat(100));
     engine.flush().expect("a flush");
     let names = rig.fs().read_dir(&rig.dir("1")).expect("a listing");
-    let table = names.iter().find(|name| name.ends_with(".sst")).expect("what was flushed");
+    let table = names.iter().find(|name| name.ends_with(".sst")).expect("an SST file");
     flip_byte_in_place(&*rig.fs(), &rig.dir("1").join(table), 10);
-    engine.health().expect("nobody has met it");
+    engine.health().expect("no read has hit the damage");
     assert!(engine.get(b"key").is_err());
     assert!(matches!(engine.health(), Err(Error::Corruption { .. })));
 }
@@ -462,12 +462,12 @@ fn a_store_that_is_verified_finds_damage_that_nobody_has_met() {
     let engine = rig.open("1");
     put(&*engine, "key", &"value".repeat(100));
     engine.flush().expect("a flush");
-    engine.verify().expect("all is as it was written");
+    engine.verify().expect("the store is intact");
     let names = rig.fs().read_dir(&rig.dir("1")).expect("a listing");
-    let table = names.iter().find(|name| name.ends_with(".sst")).expect("what was flushed");
+    let table = names.iter().find(|name| name.ends_with(".sst")).expect("an SST file");
     flip_byte_in_place(&*rig.fs(), &rig.dir("1").join(table), 10);
     assert!(matches!(engine.verify(), Err(Error::Corruption { .. })));
-    assert!(matches!(engine.health(), Err(Error::Corruption { .. })), "its owner is told, too");
+    assert!(matches!(engine.health(), Err(Error::Corruption { .. })), "health reports it too");
 }
 
 /// Compaction reads cached blocks, so it replaces the damaged file without noticing.
@@ -489,13 +489,13 @@ fn damage_in_a_checkpoint_is_found_there_after_the_store_has_replaced_the_file()
         let checkpoint = rig.dir("1.checkpoint");
         engine.checkpoint(&checkpoint).expect("a checkpoint");
         let before = rig.fs().read_dir(&checkpoint).expect("a listing");
-        engine.verify_checkpoint(&checkpoint).expect("all is as it was written");
+        engine.verify_checkpoint(&checkpoint).expect("the checkpoint is intact");
         assert_eq!(rig.fs().read_dir(&checkpoint).expect("a listing"), before, "nothing is added");
         let is_data = |name: &&String| name.ends_with(".sst") || name.ends_with(".image");
-        let data = before.iter().find(is_data).expect("what was flushed");
+        let data = before.iter().find(is_data).expect("a data file");
         flip_byte_in_place(&*rig.fs(), &checkpoint.join(data), 5_000);
-        engine.compact(None).expect("a compaction that reads what is in memory");
-        engine.verify().expect("the store itself is whole");
+        engine.compact(None).expect("a compaction from cached blocks");
+        engine.verify().expect("the store itself is intact");
         let found = engine.verify_checkpoint(&checkpoint);
         assert!(matches!(found, Err(Error::Corruption { .. })), "{kind:?}: {found:?}");
     }
@@ -526,7 +526,7 @@ fn crash_map_at(crash_at: u64, loss: Loss) -> bool {
                     matches!(engine.flush(), Err(Error::Stopped { .. })),
                     "a failed flush is not retried"
                 );
-                assert_eq!(told.load(Ordering::SeqCst), 1, "its node hears of it, once");
+                assert_eq!(told.load(Ordering::SeqCst), 1, "the node is notified once");
                 break;
             }
             acknowledged = Some(round);

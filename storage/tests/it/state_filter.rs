@@ -186,7 +186,7 @@ fn compaction_reclaims_and_a_partial_one_resurrects_nothing() {
         assert_eq!(
             data_entries(&state),
             [(b"live".to_vec(), 4)],
-            "{kind:?}: all that is dead is reclaimed"
+            "{kind:?}: all dead versions are reclaimed"
         );
         assert!(state.filter().dropped() >= 3, "{kind:?}");
     }
@@ -288,7 +288,7 @@ fn foreign_keys_are_gone_after_a_compaction_and_never_counted() {
         });
         state.compact(None).expect("a compaction");
         assert_eq!(data_entries(&state).len(), 100, "{kind:?}");
-        assert_eq!(hash(None), without, "{kind:?}: the hash does not see what was compacted");
+        assert_eq!(hash(None), without, "{kind:?}: compaction does not change the hash");
         assert_eq!(hash(Some(&inside)), without, "{kind:?}");
     }
 }

@@ -111,7 +111,7 @@ pub(crate) fn scan(
     version: u64,
 ) -> Vec<Found> {
     let scan = reader.scan(keyspace, range.clone(), reverse, version).expect("a scan");
-    scan.collect::<Result<_, _>>().expect("entries that read")
+    scan.collect::<Result<_, _>>().expect("readable entries")
 }
 
 pub(crate) fn puts(state: &ReplicaState, puts: &[(&str, u64, Option<&str>)]) {

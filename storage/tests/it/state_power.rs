@@ -41,7 +41,7 @@ impl Power {
         // SAFETY: a fresh environment, whose ownership goes to the binding.
         let env = unsafe { rocksdb::Env::from_raw(shim::coracle_power_env(self.0).cast()) };
         let quiet = Arc::new(|_: &coracle_storage::Error| {});
-        RocksEngines::on_env(&StateOptions::test_min(), env, quiet).expect("options that fit")
+        RocksEngines::on_env(&StateOptions::test_min(), env, quiet).expect("valid options")
     }
 
     fn done(&self) -> u64 {
@@ -57,7 +57,7 @@ impl Power {
     /// Drops unsynced data: all of it for seed 0, otherwise a random part.
     fn lose(&self, seed: u32) {
         // SAFETY: alive as long as self; the callers have closed their stores.
-        assert!(unsafe { shim::coracle_power_lose(self.0, seed) }, "the files after the power cut");
+        assert!(unsafe { shim::coracle_power_lose(self.0, seed) }, "dropping unsynced data failed");
     }
 }
 
@@ -153,7 +153,7 @@ fn found(engine: &dyn Engine, possible: &[State], seed: u64) -> State {
     let state = state(engine);
     assert!(
         possible.contains(&state),
-        "seed {seed}: a restart found the state at {}, of {:?}, and not as it was",
+        "seed {seed}: the recovered state at {} matches none of {:?}",
         applied(&state),
         possible.iter().map(applied).collect::<Vec<_>>()
     );

@@ -33,7 +33,7 @@ impl Rig {
         let on_fatal = || Arc::new(|error: &Error| panic!("background error: {error}"));
         if kind == Kind::RocksOnDisk {
             let temporary = tempfile::tempdir().expect("a temporary directory");
-            let engines = RocksEngines::on_disk(&options, on_fatal()).expect("options that fit");
+            let engines = RocksEngines::on_disk(&options, on_fatal()).expect("valid options");
             let root = temporary.path().to_path_buf();
             return Rig { engines: Arc::new(engines), root, _temporary: Some(temporary) };
         }
@@ -42,9 +42,9 @@ impl Rig {
         fs.create_dir_all(&root).expect("a directory in memory");
         let engines: Arc<dyn Engines> = match kind {
             Kind::Map => Arc::new(MapEngines::new(fs)),
-            _ => Arc::new(
-                RocksEngines::in_memory(&options, fs, on_fatal()).expect("options that fit"),
-            ),
+            _ => {
+                Arc::new(RocksEngines::in_memory(&options, fs, on_fatal()).expect("valid options"))
+            }
         };
         Rig { engines, root, _temporary: None }
     }
@@ -58,18 +58,16 @@ impl Rig {
     }
 
     pub(crate) fn open(&self, name: &str) -> Arc<dyn Engine> {
-        self.engines.open(&self.dir(name), OpenState { create: true }).expect("a store that opens")
+        self.engines.open(&self.dir(name), OpenState { create: true }).expect("the store opens")
     }
 
     pub(crate) fn reopen(&self, name: &str) -> Arc<dyn Engine> {
-        self.engines
-            .open(&self.dir(name), OpenState { create: false })
-            .expect("a store that opens again")
+        self.engines.open(&self.dir(name), OpenState { create: false }).expect("the store reopens")
     }
 
     pub(crate) fn state(&self, name: &str) -> ReplicaState {
         ReplicaState::open(&*self.engines, &self.dir(name), OpenState { create: true })
-            .expect("a state that opens")
+            .expect("the state opens")
     }
 }
 
@@ -78,7 +76,7 @@ pub(crate) fn dump(engine: &dyn Engine) -> Vec<(Vec<u8>, Vec<u8>)> {
     let view = engine.view().expect("a view");
     let mut cursor = view.seek(vec![]..vec![0xff; 4], false).expect("a cursor");
     let mut entries = Vec::new();
-    while let Some((key, value)) = cursor.next().expect("an entry that reads") {
+    while let Some((key, value)) = cursor.next().expect("a readable entry") {
         entries.push((key.to_vec(), value.to_vec()));
     }
     entries
@@ -86,14 +84,14 @@ pub(crate) fn dump(engine: &dyn Engine) -> Vec<(Vec<u8>, Vec<u8>)> {
 
 /// Corrupts one byte in place, so that open handles see it.
 pub(crate) fn flip_byte_in_place(fs: &dyn Fs, path: &Path, at: usize) {
-    let flipped = read_file(fs, path).expect("a file that reads")[at] ^ 0x40;
-    let file = fs.open(path, OpenMode::ReadWrite).expect("a file that opens");
-    file.write_at(&[flipped], at as u64).expect("a file that writes");
+    let flipped = read_file(fs, path).expect("a readable file")[at] ^ 0x40;
+    let file = fs.open(path, OpenMode::ReadWrite).expect("the file opens");
+    file.write_at(&[flipped], at as u64).expect("a writable file");
 }
 
 /// Replaces a file with a copy that has one corrupt byte.
 pub(crate) fn flip_byte(fs: &dyn Fs, path: &Path, at: usize) {
-    let mut content = read_file(fs, path).expect("a file that reads");
+    let mut content = read_file(fs, path).expect("a readable file");
     content[at] ^= 0x40;
-    write_file_atomic(fs, path, &content).expect("a file that writes");
+    write_file_atomic(fs, path, &content).expect("a writable file");
 }

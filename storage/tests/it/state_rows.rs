@@ -149,7 +149,7 @@ fn rows_outlive_the_compaction_of_a_part() {
     state.compact(Some(key::Kind::Data.range())).expect("a compaction");
     assert!(is_at_hand());
     state.compact(None).expect("a compaction");
-    assert!(!is_at_hand(), "a merge may bring another one");
+    assert!(!is_at_hand(), "a merge may bring another value");
 }
 
 fn put(state: &ReplicaState, user_key: u8, version: u64) {
@@ -165,14 +165,14 @@ fn check_at_hand(state: &ReplicaState, clock: u64) {
         let found = reader.get_at(1, &[user_key], u64::MAX);
         if !reader.lacked() {
             let since = (clock + u64::from(KEYS - user_key)) % u64::from(KEYS);
-            let version = found.expect("memory has it").map_or(0, |found| found.version);
+            let version = found.expect("a cache hit").map_or(0, |found| found.version);
             assert_eq!(version, clock.saturating_sub(since), "{user_key} at {clock}");
         }
     }
 }
 
 /// Reader threads hold views that a write may overtake at any time.
-#[allow(clippy::disallowed_methods, reason = "readers run beside the writer")]
+#[allow(clippy::disallowed_methods, reason = "readers run concurrently with the writer")]
 #[test]
 fn rows_are_what_views_show_beside_a_writer() {
     let rig = Rig::new(Kind::RocksOnDisk);
@@ -189,7 +189,7 @@ fn rows_are_what_views_show_beside_a_writer() {
                     let newest = (0..KEYS).filter_map(|user_key| {
                         Some(reader.get_at(1, &[user_key], u64::MAX).expect("a read")?.version)
                     });
-                    assert!(newest.max().unwrap_or(0) >= least, "what was written is read");
+                    assert!(newest.max().unwrap_or(0) >= least, "completed writes are visible");
                     check_at_hand(&state, done.load(Ordering::Acquire));
                 }
             });
@@ -222,9 +222,9 @@ fn what_is_read_again_comes_from_a_row() {
         let kept = rows();
         assert!(kept > 0, "{kind:?}");
         let at_hand = state.at_hand().reader(7, 0).get_at(1, &[1], u64::MAX);
-        assert_eq!(at_hand.expect("it was read").map(|found| found.version), Some(7));
+        assert_eq!(at_hand.expect("the row is cached").map(|found| found.version), Some(7));
         assert_eq!((read(&state, 1), read(&other, 1)), (Some(7), Some(9)));
-        assert_eq!(rows(), kept, "one for each key and store");
+        assert_eq!(rows(), kept, "one row per key and store");
     }
 }
 
@@ -244,5 +244,5 @@ fn what_stands_in_a_file_alone_is_not_at_hand() {
     assert_eq!(at_hand(7), (None, true));
     assert_eq!(read(&state.data_reader().expect("a view")), (Some(7), false));
     assert_eq!(at_hand(7), (Some(7), false));
-    assert_eq!(at_hand(6), (None, true), "7 came later");
+    assert_eq!(at_hand(6), (None, true), "7 is above the clock");
 }

@@ -160,12 +160,12 @@ fn equal_state_hashes_equal_on_every_engine() {
         state.write(batch).expect("a write");
         let hash =
             |version| state.reader().expect("a reader").state_hash(None, version).expect("a hash");
-        assert_ne!(hash(2), hash(3), "{kind:?}: the delete is seen");
+        assert_ne!(hash(2), hash(3), "{kind:?}: the delete changes the hash");
         let before = hash(3);
         state.filter().set(FilterState { clock: 3, threshold: 3, ..FilterState::default() });
         state.flush().expect("a flush");
         state.compact(None).expect("a compaction");
-        assert_eq!(hash(3), before, "{kind:?}: compaction is not seen");
+        assert_eq!(hash(3), before, "{kind:?}: compaction does not change the hash");
         before
     });
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
@@ -221,7 +221,7 @@ fn an_unknown_format_is_refused() {
         write(Some(b"x"));
         assert!(matches!(open(), Err(Error::Corruption { .. })), "{kind:?}");
         write(None);
-        assert!(matches!(open(), Err(Error::Corruption { .. })), "{kind:?}: records of no format");
+        assert!(matches!(open(), Err(Error::Corruption { .. })), "{kind:?}: no format record");
         write(Some(&[0, 0, 0, 1]));
         assert!(open().is_ok(), "{kind:?}");
     }

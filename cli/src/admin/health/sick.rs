@@ -100,8 +100,8 @@ fn unheard(picture: &Picture) -> Vec<SickNode> {
     };
     let cut = |node: &NodeId| {
         let deaf = silent_to(*node);
-        let next = format!("mend the network between n{node} and the others");
-        let detail = format!("answers here, but is not heard by {}", deaf.join(", "));
+        let next = format!("fix the network between n{node} and its peers");
+        let detail = format!("responds to the CLI, but cannot be reached by {}", deaf.join(", "));
         (deaf.len() * 2 > others)
             .then(|| SickNode::new(*node, &NodeProblem::new("isolated", detail, next)))
     };
@@ -120,7 +120,7 @@ fn lagging(picture: &Picture) -> Vec<SickNode> {
     }
     let sick = |(node, (shards, lag)): (NodeId, (usize, Duration))| {
         let detail = format!("{shards} of its replicas are up to {} s behind", lag.as_secs());
-        let next = format!("look at the load and the disk of n{node}; coracle replica ls");
+        let next = format!("check the load and disk of n{node}; see coracle replica ls");
         SickNode::new(node, &NodeProblem::new("replica_lagging", detail, next))
     };
     behind.into_iter().map(sick).collect()
@@ -152,15 +152,15 @@ mod tests {
         assert!(health.is_available() && !health.is_well());
         assert_eq!(health.problems(), [format!("n2: 3 MiB of disk free. next: {next}")]);
         assert_eq!(health.nodes_to_lose, 0, "{}", health.sentence());
-        let (what, first) = health.verdict().expect("something is wrong");
-        assert!(what.starts_with("every key is served") && first == next, "{what} {first}");
+        let (what, first) = health.verdict().expect("the cluster is degraded");
+        assert!(what.starts_with("all keys are available") && first == next, "{what} {first}");
     }
 
     #[test]
     fn an_old_copy_is_named_once_with_what_helps_and_is_no_voter() {
         let mut picture = picture();
         let (why, next) = ("this data directory is a copy", "start n4");
-        picture.nodes.get_mut(&NodeId(2)).expect("it answers").recovering = vec![why.to_owned()];
+        picture.nodes.get_mut(&NodeId(2)).expect("node responds").recovering = vec![why.to_owned()];
         picture.problems.push((NodeId(2), NodeProblem::new("old_copy", why, next)));
         let health = Health::of(&picture);
         assert_eq!(health.problems(), [format!("n2: {why}. next: {next}")]);
@@ -175,8 +175,8 @@ mod tests {
         picture.problems.push((NodeId(1), problem));
         let health = Health::of(&picture);
         assert_eq!(health.refusing_writes, [1]);
-        assert!(health.sentence().contains("1 shard takes no writes"), "{}", health.sentence());
-        assert_eq!(health.verdict().expect("wrong").0, "some shards take no writes");
+        assert!(health.sentence().contains("1 shard rejects writes"), "{}", health.sentence());
+        assert_eq!(health.verdict().expect("wrong").0, "some shards reject writes");
     }
 
     #[test]
@@ -189,7 +189,7 @@ mod tests {
             silent: Duration::from_secs(seconds),
         };
         for node in [1, 2, 4] {
-            let status = picture.nodes.get_mut(&NodeId(node)).expect("it answers");
+            let status = picture.nodes.get_mut(&NodeId(node)).expect("node responds");
             status.peers = vec![peer(3, 60), peer(5, 1)];
         }
         let health = Health::of(&picture);
@@ -212,7 +212,7 @@ mod tests {
             lag: Duration::from_secs(90),
             heard: Some(Duration::ZERO),
         };
-        let leader = picture.nodes.get_mut(&NodeId(1)).expect("it answers");
+        let leader = picture.nodes.get_mut(&NodeId(1)).expect("node responds");
         leader.groups[0].members = vec![member(3, true), member(5, false)];
         let health = Health::of(&picture);
         assert_eq!(health.problems().len(), 1, "{health:?}");

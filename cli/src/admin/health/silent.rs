@@ -22,23 +22,27 @@ pub fn outlook(picture: &Picture, down_after: Duration) -> Vec<String> {
         let id = node.id;
         let silence = silence(picture, id);
         let since = silence.map_or_else(
-            || "is silent".to_owned(),
-            |silence| format!("has been silent for {}", span(silence)),
+            || "is unreachable".to_owned(),
+            |silence| format!("has been unreachable for {}", span(silence)),
         );
         let holds = map.shards.iter().any(|shard| shard.replicas.iter().any(|it| it.node == id));
         let left = down_after.saturating_sub(silence.unwrap_or_default());
         match () {
             () if !holds => {
-                format!("n{id} {since}; it holds no replicas. For good: coracle node gone n{id}")
+                format!(
+                    "n{id} {since}; it holds no replicas. To remove it: coracle node gone n{id}"
+                )
             }
             () if !is_replaceable => format!(
-                "n{id} {since}; no other node can take its replicas. Start it again, or another node with --join"
+                "n{id} {since}; no other node can take its replicas. Restart it, or start \
+                 another node with --join"
             ),
             () if left.is_zero() => {
-                format!("n{id} {since}; other nodes take its replicas over: coracle operation ls")
+                format!("n{id} {since}; its replicas are being replaced: coracle operation ls")
             }
             () => format!(
-                "n{id} {since}; other nodes take its replicas over in {}. Sooner: coracle node gone n{id}",
+                "n{id} {since}; its replicas will be replaced in {}. To replace them now: \
+                 coracle node gone n{id}",
                 span(left)
             ),
         }
@@ -59,12 +63,14 @@ pub fn returned(picture: &Picture) -> Vec<String> {
         // Stopping it earlier could cost shards their quorum.
         let first = match votes(id) {
             true => {
-                "It votes until other nodes have its replicas: where there are too few, start another with --join. Then stop it"
+                "It votes until its replicas are replaced: if there are too few nodes, start \
+                 another with --join. Then stop it"
             }
             false => "Stop it",
         };
         format!(
-            "n{id} was given up as gone, and runs again: it is never let in. {first}, and start it with an empty data directory"
+            "n{id} was marked as gone but is running: it cannot rejoin. {first}, and start \
+             it with an empty data directory"
         )
     })
     .collect()
@@ -114,12 +120,13 @@ mod tests {
     #[test]
     fn a_silent_node_is_replaced_by_itself_and_one_can_have_it_sooner() {
         let soon = said(&[1, 3, 4, 5], Duration::from_secs(40));
-        let expected = "n2 has been silent for 40 s; other nodes take its replicas over in 4 min 20 s. Sooner: coracle node gone n2";
+        let expected = "n2 has been unreachable for 40 s; its replicas will be replaced in 4 min 20 s. \
+             To replace them now: coracle node gone n2";
         assert_eq!(soon, [expected]);
         let now = said(&[1, 3, 4, 5], Duration::from_secs(301));
-        assert!(now[0].contains("take its replicas over: coracle operation ls"), "{now:?}");
+        assert!(now[0].contains("are being replaced: coracle operation ls"), "{now:?}");
         let unheard = said(&[1, 3, 4, 5], Duration::from_millis(u64::MAX));
-        assert!(unheard[0].starts_with("n2 is silent; other nodes"), "{unheard:?}");
+        assert!(unheard[0].starts_with("n2 is unreachable; its replicas"), "{unheard:?}");
     }
 
     #[test]
@@ -128,7 +135,7 @@ mod tests {
         assert!(both[0].contains("no other node can take its replicas"), "{both:?}");
         let idle = said(&[1, 2, 3, 4], Duration::ZERO);
         assert_eq!(idle.len(), 1);
-        assert!(idle[0].starts_with("n5 is silent; it holds no replicas"), "{idle:?}");
+        assert!(idle[0].starts_with("n5 is unreachable; it holds no replicas"), "{idle:?}");
     }
 
     #[test]
@@ -147,12 +154,12 @@ mod tests {
         map.nodes[4].state = NodeState::Gone;
         let nodes = statuses(&map, &[1, 2, 3, 4, 5], 1);
         let said = returned(&Picture { map: map.clone(), nodes, problems: Vec::new() });
-        assert!(said[0].starts_with("n5 was given up as gone, and runs again"), "{said:?}");
-        assert!(said[0].contains("let in. Stop it"), "{said:?}");
+        assert!(said[0].starts_with("n5 was marked as gone but is running"), "{said:?}");
+        assert!(said[0].contains("cannot rejoin. Stop it"), "{said:?}");
         assert_eq!(said.len(), 1);
         map.nodes[2].state = NodeState::Gone;
         let nodes = statuses(&map, &[1, 2, 3, 4], 1);
         let said = returned(&Picture { map, nodes, problems: Vec::new() });
-        assert!(said[0].contains("It votes until other nodes have its replicas"), "{said:?}");
+        assert!(said[0].contains("It votes until its replicas are replaced"), "{said:?}");
     }
 }

@@ -19,7 +19,7 @@ fn read(name: &str, text: &[u8], table: &Table) -> Result<Vec<String>, String> {
     let layout = recognise(text, Path::new(name), None, table)?;
     let records = Records::new(BufReader::with_capacity(3, text), layout, Position::default());
     let said = records.map(|step| {
-        let step = step.expect("memory can be read");
+        let step = step.expect("in-memory reads succeed");
         match step.record {
             Ok(record) => format!("{}={}", escape(&record.key), escape(&record.value)),
             Err(_) => format!("{}", step.line),
@@ -41,7 +41,7 @@ fn a_table_gives_the_same_in_every_form() {
         ("excel", format!("sep=;\r\n{semicolons}")),
         ("title", format!("People,,\n,,\n{clean}")),
         ("empty rows", clean.replace("Ada\n", "Ada\n\n,,\n")),
-        ("no last end", clean.trim_end().to_owned()),
+        ("no final newline", clean.trim_end().to_owned()),
         ("all quoted", "\"id\",\"name\"\n\"1\",\"Ada\"\n\"2\",\"C:\\temp\"".to_owned()),
         ("spaces in the header", clean.replace("id,city", " id ,city")),
         ("capitals in the header", clean.replace("id,city,name", "ID,City,Name")),
@@ -180,7 +180,7 @@ fn a_spreadsheets_tsv_has_quotes_where_columns_are_chosen() {
     let skips = Table { skip_header: true, ..Table::default() };
     assert_eq!(read("a.tsv", text, &skips), Ok(expected));
     let named = read("a.tsv", b"id;name\n1;a\n", &table("id", "name"));
-    assert_eq!(named, Ok(vec!["1=a".to_owned()]), "a wrong name, and a header that is found");
+    assert_eq!(named, Ok(vec!["1=a".to_owned()]), "the header overrides a wrong extension");
 }
 
 #[test]

@@ -135,7 +135,7 @@ async fn a_node_of_another_cluster_is_kept_out_and_told_so() {
     let mut stray = NodeProcess::new(stray);
     stray.start().unwrap_or_else(|failure| panic!("{failure:?}"));
     let told = format!("this is a node of cluster {}", here.cluster_id);
-    until("the stray node says whom it met", REFUSAL, async || stray.log_tail().contains(&told))
+    until("the stray node logs the cluster", REFUSAL, async || stray.log_tail().contains(&told))
         .await;
     until("the stray node serves its own cluster", REFUSAL, async || {
         bench.cluster.client().admin().map_of(&address).await.is_ok()

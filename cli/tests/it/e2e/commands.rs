@@ -46,7 +46,7 @@ async fn keys_go_in_and_come_out() {
     assert_eq!(found, "5");
     std::fs::write(&session, "{\"utf8\":\"x\"}").unwrap();
     let (_, err) = bench.expect(&["get", "seen", "--session-file", &session], 1).await;
-    assert!(err.contains("no session's") && err.contains("begin anew"), "{err}");
+    assert!(err.contains("not a session file") && err.contains("start over"), "{err}");
 
     let piped = bench.run_with(&["put", "bin/\\x00", "-", "--encoding", "escape"], b"\xff\n").await;
     assert!(piped.status.success(), "{piped:?}");
@@ -147,7 +147,7 @@ async fn the_cluster_shows_itself() {
     bench.cluster.kill(2);
     bench.cluster.reap(2).await;
     let status = bench.expect(&["status"], 4).await;
-    let settled = status.0.contains("none. One more node lost");
+    let settled = status.0.contains("none. Another node failure");
     assert!(settled, "{status:?}");
     bench.stop().await;
 }
@@ -238,7 +238,7 @@ async fn a_sheet_is_imported_as_it_was_saved() {
     assert_eq!(bench.expect(&["get", "2"], 0).await.0, "Kiel");
     std::fs::write(&sheet, "id,city\n1,Trier\n").unwrap();
     let (_, err) = bench.expect(&import, 0).await;
-    assert!(err.contains("imported anew"), "{err}");
+    assert!(err.contains("starting over"), "{err}");
     assert_eq!(bench.expect(&["get", "1"], 0).await.0, "Trier");
 
     // A third column is an expiry time only on request, and a time in 1970 is rejected.

@@ -6,16 +6,16 @@ use coracle_client::testing::conformance;
 
 use super::Bench;
 
-#[allow(dead_code, reason = "its main is for people")]
+#[allow(dead_code, reason = "the example's main is unused here")]
 #[path = "../../../../client/examples/counter.rs"]
 mod counter;
-#[allow(dead_code, reason = "its main is for people")]
+#[allow(dead_code, reason = "the example's main is unused here")]
 #[path = "../../../../client/examples/lock.rs"]
 mod lock;
-#[allow(dead_code, reason = "its main is for people")]
+#[allow(dead_code, reason = "the example's main is unused here")]
 #[path = "../../../../client/examples/paging.rs"]
 mod paging;
-#[allow(dead_code, reason = "its main is for people")]
+#[allow(dead_code, reason = "the example's main is unused here")]
 #[path = "../../../../client/examples/session.rs"]
 mod session;
 
@@ -25,9 +25,9 @@ async fn real_processes_keep_what_the_fake_cluster_keeps() {
     conformance::run(bench.cluster.client(), |check| println!("{check}")).await;
     let other = Client::connect(&bench.endpoints()).await.expect("a healthy cluster");
     let kv = bench.cluster.client();
-    counter::run(kv).await.expect("it runs");
-    lock::run(kv, async |pause| tokio::time::sleep(pause).await).await.expect("it runs");
-    session::run(kv, &other).await.expect("it runs");
-    paging::run(kv, &other).await.expect("it runs");
+    counter::run(kv).await.expect("the example runs");
+    lock::run(kv, async |pause| tokio::time::sleep(pause).await).await.expect("the example runs");
+    session::run(kv, &other).await.expect("the example runs");
+    paging::run(kv, &other).await.expect("the example runs");
     bench.stop().await;
 }

@@ -43,7 +43,7 @@ impl Demo {
         };
         let found = tokio::time::timeout(Duration::from_secs(90), read).await;
         let found = found.ok().flatten();
-        found.unwrap_or_else(|| panic!("{wanted:?} was not said:\n{}", self.said))
+        found.unwrap_or_else(|| panic!("{wanted:?} was not printed:\n{}", self.said))
     }
 
     async fn type_line(&mut self, line: &str) {
@@ -58,7 +58,7 @@ impl Demo {
 
     async fn ends(&mut self) -> Option<i32> {
         let ended = tokio::time::timeout(Duration::from_secs(10), self.child.wait()).await;
-        ended.expect("a demo ends within seconds").unwrap().code()
+        ended.expect("the demo exits within seconds").unwrap().code()
     }
 
     /// Waits for startup and returns the first node's address.
@@ -77,7 +77,7 @@ fn contexts(home: &Path) -> String {
 
 async fn silent(address: &str) {
     let nobody = async || TcpStream::connect(address).is_err();
-    until("nobody listens any more", Duration::from_secs(10), nobody).await;
+    until("the port is closed", Duration::from_secs(10), nobody).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -96,9 +96,9 @@ async fn a_second_terminal_needs_no_flags_and_nothing_stays() {
     demo.type_line("r").await;
     demo.says("n2 is back").await;
     demo.type_line("x").await;
-    demo.says("Known are").await;
+    demo.says("unknown command").await;
     demo.signal(Signal::INT);
-    demo.says("the data are gone").await;
+    demo.says("data deleted").await;
     assert_eq!(demo.ends().await, Some(130));
     assert!(!contexts(home.path()).contains("demo"), "{}", contexts(home.path()));
     silent(&address).await;

@@ -36,7 +36,7 @@ async fn goes_on(fault: Fault) {
     let ledger = Arc::new(Ledger::new("fault"));
     let keyspace = bench.cluster.client().keyspace("default");
     let load = Load::start(vec![keyspace; 16], ledger.clone(), 400);
-    until("every shard has taken a write", FAILOVER, async || ledger.shards().len() == 16).await;
+    until("every shard accepted a write", FAILOVER, async || ledger.shards().len() == 16).await;
 
     let (node, led): (_, BTreeSet<_>) = busiest(&ledger).expect("writes were acknowledged");
     let at = bench.cluster.find(node).unwrap_or_else(|failure| panic!("{failure:?}"));
@@ -53,7 +53,7 @@ async fn goes_on(fault: Fault) {
         }
     }
     let whole = |failover: Failover| failover.first_writes.len() == failover.led.len();
-    until("every shard that it led takes writes again", FAILOVER, async || {
+    until("the node's shards accept writes again", FAILOVER, async || {
         ledger.failover().is_some_and(whole)
     })
     .await;
@@ -65,7 +65,7 @@ async fn goes_on(fault: Fault) {
     .unwrap_or_else(|failure| panic!("{failure:?}"));
     let caught_up = bench.cluster.wait_caught_up(at, Instant::now() + FAILOVER).await;
     caught_up.unwrap_or_else(|failure| panic!("{failure:?}"));
-    assert_eq!(load.take_window().lost, 0, "a writer did not find what was acknowledged to it");
+    assert_eq!(load.take_window().lost, 0, "a read missed an acknowledged write");
     load.finish().await;
     let verified = verify(bench.cluster.client(), "default", &ledger).await;
     let verified = verified.unwrap_or_else(|failure| panic!("{failure:?}"));

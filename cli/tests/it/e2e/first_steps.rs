@@ -19,7 +19,7 @@ async fn what_comes_next_is_said_before_there_is_a_cluster() {
     let first = bench.cluster.process(0);
     first.start().unwrap_or_else(|failure| panic!("{failure:?}"));
     let next = format!("coracle init --nodes 2 --endpoints {endpoint}");
-    until("the node names the command", SAYS, async || first.log_tail().contains(&next)).await;
+    until("the node logs the command", SAYS, async || first.log_tail().contains(&next)).await;
 
     let (_, early) = bench.expect(&["put", "a", "b"], 5).await;
     let next = format!("coracle init --nodes N --endpoints {endpoint}");
@@ -33,19 +33,16 @@ async fn what_comes_next_is_said_before_there_is_a_cluster() {
     let mut init = init.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let mut lines = BufReader::new(init.stderr.take().unwrap()).lines();
     let said = tokio::time::timeout(SAYS, lines.next_line()).await;
-    let said = said.expect("it says what it waits for").unwrap().unwrap_or_default();
+    let said = said.expect("init reports what it waits for").unwrap().unwrap_or_default();
     let peer = bench.cluster.process(0).plan().ports.peer.to_string();
     assert!(said.contains("2 nodes") && said.ends_with(&format!("--join {peer}")), "{said}");
 
     let second = bench.cluster.process(1);
     second.start().unwrap_or_else(|failure| panic!("{failure:?}"));
-    assert!(
-        init.wait().await.unwrap().success(),
-        "the same init goes on when the other node comes"
-    );
+    assert!(init.wait().await.unwrap().success(), "init continues once the second node starts");
     bench.expect(&["put", "a", "b"], 0).await;
     // Users are likely to pass the client address by mistake.
     let (_, err) = bench.expect(&["node", "add", &endpoint], 8).await;
-    assert!(err.contains("listens to clients") && err.contains(&peer), "{err}");
+    assert!(err.contains("client address") && err.contains(&peer), "{err}");
     bench.stop().await;
 }

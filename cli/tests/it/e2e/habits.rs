@@ -37,7 +37,7 @@ async fn counters_and_several_keys() {
     let (again, _) = bench.expect(&["delete", "name"], 0).await;
     assert_eq!(again, "no key \"name\" in keyspace default: nothing to delete\n");
     let written = json(&bench.expect(&["delete", "name", "-o", "json"], 0).await.0);
-    assert_eq!(written["kind"], "Written", "scripts get what they always got");
+    assert_eq!(written["kind"], "Written", "JSON output stays compatible");
     bench.stop().await;
 }
 
@@ -45,9 +45,9 @@ async fn counters_and_several_keys() {
 async fn a_key_shows_its_shard() {
     let bench = Bench::start(3).await;
     let create = ["keyspace", "create", "orders", "--entity", "delimiter:/"];
-    assert!(bench.expect(&create, 0).await.0.contains("made"));
+    assert!(bench.expect(&create, 0).await.0.contains("created"));
     let (again, _) = bench.expect(&create, 0).await;
-    assert_eq!(again, "keyspace orders exists already (entity delimiter:/)\n");
+    assert_eq!(again, "keyspace orders already exists (entity delimiter:/)\n");
 
     for key in ["7/state", "8/state", "9/state"] {
         let put = json(&bench.expect(&["put", key, "x", "-k", "orders", "-o", "json"], 0).await.0);

@@ -45,14 +45,14 @@ async fn more_clients_than_file_handles_do_not_end_a_node() {
     let mut bench = Bench { cluster, home, _alone: alone };
     bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     let ports = bench.cluster.process(0).plan().ports;
-    assert_eq!(gauge(ports.http, "process_max_fds").await, HARD, "it takes all that it may");
+    assert_eq!(gauge(ports.http, "process_max_fds").await, HARD, "the soft limit is raised");
 
     let known = bench.cluster.client().keyspace("default");
     known.put("before", "1").await.unwrap();
     let flood: Vec<TcpStream> =
         (0..HARD + 100).map(|_| TcpStream::connect(ports.client).unwrap()).collect();
     let is_full = async || gauge(ports.http, "process_open_fds").await > HARD / 2;
-    until("the handles are in use", PATIENCE, is_full).await;
+    until("the descriptors are in use", PATIENCE, is_full).await;
     for at in 0..200 {
         known.put(format!("during/{at}"), vec![0; 1 << 10]).await.unwrap();
     }
@@ -67,7 +67,7 @@ async fn more_clients_than_file_handles_do_not_end_a_node() {
     assert!(open < HARD * 9 / 10, "{open} of {HARD}");
     drop(flood);
     let free = async || bench.run_with(&["get", "before"], b"").await.stdout == b"1";
-    until("others are served again", PATIENCE, free).await;
+    until("new clients are served again", PATIENCE, free).await;
     assert!(bench.cluster.process(0).ended().is_none());
     bench.stop().await;
 }

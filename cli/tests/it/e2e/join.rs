@@ -37,7 +37,7 @@ async fn a_node_that_knows_nobody_is_added() {
     node.start().unwrap_or_else(|failure| panic!("{failure:?}"));
     // The second add finds the node already in the cluster.
     for _ in 0..2 {
-        until("it is in", JOINS, async || {
+        until("the node is added", JOINS, async || {
             bench.run_with(&["node", "add", &address], b"").await.status.success()
         })
         .await;
@@ -45,7 +45,7 @@ async fn a_node_that_knows_nobody_is_added() {
         let (nodes, _) = bench.expect(&["node", "ls"], 0).await;
         assert!(nodes.contains("n4 ") && !nodes.contains("n5 "), "{nodes}");
     }
-    until("it gets replicas", JOINS, async || {
+    until("the node gets replicas", JOINS, async || {
         let nodes = bench.expect(&["node", "ls", "-o", "json"], 0).await.0;
         let nodes: serde_json::Value = serde_json::from_str(&nodes).expect("JSON");
         nodes["items"][3]["replicas"].as_u64().is_some_and(|replicas| replicas > 0)
@@ -64,8 +64,8 @@ async fn the_address_of_clients_in_join_is_named() {
     let ports = bench.cluster.process(1).plan().ports;
     let mut node = NodeProcess::new(NodePlan { join: vec![ports.client.to_string()], ..plan });
     node.start().unwrap_or_else(|failure| panic!("{failure:?}"));
-    let meant = format!("start this node again with --join {}", ports.peer);
-    until("it says where nodes are joined", JOINS, async || node.log_tail().contains(&meant)).await;
+    let meant = format!("restart this node with --join {}", ports.peer);
+    until("the peer address is logged", JOINS, async || node.log_tail().contains(&meant)).await;
     node.stop(JOINS).await;
     bench.stop().await;
 }
@@ -79,7 +79,7 @@ async fn a_node_joins_a_running_cluster() {
     let endpoint = node.plan().ports.client.to_string();
     for round in 0..2 {
         node.start().unwrap_or_else(|failure| panic!("{failure:?}"));
-        until("it is listed, once", JOINS, async || {
+        until("the node is listed once", JOINS, async || {
             let (nodes, _) = bench.expect(&["node", "ls"], 0).await;
             let listed = nodes.lines().filter(|line| line.starts_with("n4 ")).count();
             assert!(!nodes.contains("n5"), "{nodes}");
@@ -96,7 +96,7 @@ async fn a_node_joins_a_running_cluster() {
                 run(&home, &all, b"").await
             }
         };
-        until("it serves", JOINS, async || at_it(&["put", &key, "x"]).await.status.success()).await;
+        until("n4 serves", JOINS, async || at_it(&["put", &key, "x"]).await.status.success()).await;
         assert_eq!(at_it(&["get", "early"]).await.stdout, b"1");
         assert_eq!(bench.expect(&["get", &key], 0).await.0, "x");
         let init = at_it(&["init"]).await;

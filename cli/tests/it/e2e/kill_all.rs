@@ -58,7 +58,7 @@ async fn what_was_acknowledged_survives_the_kill_of_all_nodes() {
             "round {round}: {acknowledged} acknowledged, {} ms, lost so far {lost}",
             started.elapsed().as_millis()
         );
-        assert_eq!(lost, 0, "round {round}: a writer did not find what was acknowledged to it");
+        assert_eq!(lost, 0, "round {round}: a read missed an acknowledged write");
     }
     load.finish().await;
     let reader = Client::builder()

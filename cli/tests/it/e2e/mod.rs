@@ -163,14 +163,14 @@ async fn run(home: &Path, args: &[&str], input: &[u8]) -> Output {
     let ended = tokio::time::timeout(Duration::from_secs(60), async {
         tokio::join!(write, child.wait_with_output()).1
     });
-    ended.await.unwrap_or_else(|_| panic!("{args:?} has not ended within a minute")).unwrap()
+    ended.await.unwrap_or_else(|_| panic!("{args:?} did not exit within a minute")).unwrap()
 }
 
 /// Polls until `done`. Panics after `limit`.
 async fn until(what: &str, limit: Duration, mut done: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + limit;
     while !done().await {
-        assert!(Instant::now() < deadline, "not within {limit:?}: {what}");
+        assert!(Instant::now() < deadline, "timed out after {limit:?}: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

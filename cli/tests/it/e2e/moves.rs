@@ -18,7 +18,7 @@ const SHARDS: usize = 16;
 
 /// Returns each shard's voter nodes, starting with the meta group.
 async fn voters(client: &Client) -> Vec<BTreeSet<u64>> {
-    let map = client.admin().map().await.expect("somebody knows it");
+    let map = client.admin().map().await.expect("the shard map");
     let voters = |shard: &Shard| {
         let voters = shard.replicas.iter().filter(|replica| replica.voter);
         voters.map(|replica| replica.node.0).collect()
@@ -33,7 +33,7 @@ async fn holds(client: &Client, node: u64) -> usize {
 impl Bench {
     fn directories_of(&mut self, at: usize) -> usize {
         let dir = self.cluster.process(at).plan().data_dir.join("shards");
-        std::fs::read_dir(dir).expect("it is there").count()
+        std::fs::read_dir(dir).expect("the directory exists").count()
     }
 
     async fn restart_controller(&mut self) {
@@ -56,30 +56,30 @@ async fn voters_move_and_nodes_leave_without_a_loss() {
 
     let before = voters(&client).await;
     assert!(before.len() == SHARDS + 1 && before.iter().all(|voters| voters.len() == 3));
-    let from = *before[3].first().expect("three of them");
-    let to = (1..=5).find(|node| !before[3].contains(node)).expect("two others");
+    let from = *before[3].first().expect("three voters");
+    let to = (1..=5).find(|node| !before[3].contains(node)).expect("two other nodes");
     let (from_name, to_name) = (format!("n{from}"), format!("n{to}"));
-    let shard = client.admin().map().await.expect("somebody knows it").shards[3].id.0.to_string();
+    let shard = client.admin().map().await.expect("the shard map").shards[3].id.0.to_string();
     let one = ["shard", "move", &shard, "--from", &from_name, "--to", &to_name, "--wait"];
     bench.expect(&one, 0).await;
     let moved = &voters(&client).await[3];
     assert!(moved.contains(&to) && !moved.contains(&from) && moved.len() == 3, "{moved:?}");
     let (_, said) = bench.expect(&["rebalance", "undo"], 0).await;
     assert!(said.contains("coracle rebalance auto on"), "{said}");
-    until("it is undone", COMES_TRUE, async || voters(&client).await == before).await;
+    until("the move is undone", COMES_TRUE, async || voters(&client).await == before).await;
 
     // Decommission n5 and kill the controller midway.
     let held = holds(&client, 5).await;
     assert!(held > 0);
     bench.expect(&["node", "decommission", "n5"], 0).await;
-    until("some have gone", COMES_TRUE, async || holds(&client, 5).await < held).await;
+    until("some replicas moved", COMES_TRUE, async || holds(&client, 5).await < held).await;
     bench.restart_controller().await;
     let wait = ["node", "decommission", "n5", "--wait", "--timeout", "50s"];
     let (out, err) = bench.expect(&wait, 0).await;
     assert!(format!("{out}{err}").contains("holds no data"), "{out}{err}");
     assert_eq!(holds(&client, 5).await, 0);
     assert!(voters(&client).await.iter().all(|voters| voters.len() == 3));
-    until("nothing is left there", COMES_TRUE, async || bench.directories_of(4) == 0).await;
+    until("n5 has no replica files", COMES_TRUE, async || bench.directories_of(4) == 0).await;
 
     // Return n5 to service. A plan gives it its share.
     bench.expect(&["node", "undrain", "n5"], 0).await;
@@ -93,14 +93,14 @@ async fn voters_move_and_nodes_leave_without_a_loss() {
     bench.cluster.kill(3);
     bench.cluster.reap(3).await;
     bench.expect(&["rebalance", "set", "--down-after", "10s"], 0).await;
-    until("all of it is elsewhere", COMES_TRUE, async || {
+    until("all replicas of n4 are replaced", COMES_TRUE, async || {
         let voters = voters(&client).await;
         voters.iter().all(|voters| voters.len() == 3 && !voters.contains(&4))
     })
     .await;
     // When n4 returns, it deletes its obsolete replicas.
     bench.cluster.restart(&[3]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
-    until("it has removed what it held", COMES_TRUE, async || bench.directories_of(3) == 0).await;
+    until("n4 deleted its replicas", COMES_TRUE, async || bench.directories_of(3) == 0).await;
     assert!(client.admin().map().await.expect("known").node(NodeId(4)).is_some());
 
     nothing_is_lost(load, &client, &ledger).await;
@@ -119,9 +119,9 @@ async fn a_node_that_is_added_fills_by_itself() {
     let mut node = bench.newcomer(&dir.path().join("n4"));
     node.start().unwrap_or_else(|failure| panic!("{failure:?}"));
     // The new node automatically shares its zone's 17 voters with one other node.
-    until("it has its share", COMES_TRUE, async || holds(&client, 4).await >= 8).await;
-    until("all is done", COMES_TRUE, async || {
-        let list = client.admin().operations().await.expect("somebody knows them");
+    until("n4 has its share", COMES_TRUE, async || holds(&client, 4).await >= 8).await;
+    until("all operations ended", COMES_TRUE, async || {
+        let list = client.admin().operations().await.expect("the operation list");
         list.operations.iter().all(|operation| operation.has_ended())
     })
     .await;
@@ -132,7 +132,7 @@ async fn a_node_that_is_added_fills_by_itself() {
     assert!(plan.contains("Nothing to move") || plan.contains(": 0 replica moves"), "{plan}");
     // Halving the weight moves some replicas away.
     bench.expect(&["node", "weight", "n4", "0.5"], 0).await;
-    until("it has less", COMES_TRUE, async || holds(&client, 4).await < 8).await;
+    until("n4 has fewer replicas", COMES_TRUE, async || holds(&client, 4).await < 8).await;
     nothing_is_lost(load, &client, &ledger).await;
     client.close().await;
     let ended = node.stop(COMES_TRUE).await;

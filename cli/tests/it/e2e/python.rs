@@ -73,12 +73,12 @@ pub(super) fn python() -> PathBuf {
         }
         let mut venv = clean(Path::new("python3"));
         venv.args(["-m", "venv"]).arg(&dir);
-        succeeded("make a virtual environment (Debian: apt install python3-venv)", run(venv));
+        succeeded("create a virtual environment (Debian: apt install python3-venv)", run(venv));
         let mut pip = clean(&python);
         // Wheels only: building gRPC takes longer than all other tests together.
         pip.args(["-m", "pip", "install", "--quiet", "--no-input", "--only-binary=:all:", "-r"]);
         pip.arg(&requirements);
-        succeeded("install packages from PyPI (is it within reach?)", run(pip));
+        succeeded("install packages from PyPI (is it reachable?)", run(pip));
         File::create(complete).unwrap();
     }
     python
@@ -93,8 +93,7 @@ const HASH: &str = "import hashlib, sys; \
 fn cache() -> PathBuf {
     let dir = |name: &str| std::env::var_os(name).filter(|dir| !dir.is_empty()).map(PathBuf::from);
     let user = || {
-        dir("XDG_CACHE_HOME")
-            .unwrap_or_else(|| dir("HOME").expect("a user has a home").join(".cache"))
+        dir("XDG_CACHE_HOME").unwrap_or_else(|| dir("HOME").expect("HOME is set").join(".cache"))
     };
     dir("CORACLE_CACHE").unwrap_or_else(|| user().join("coracle"))
 }

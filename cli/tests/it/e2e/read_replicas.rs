@@ -39,7 +39,7 @@ impl Bench {
         let mut count = 0;
         for at in 0..self.cluster.nodes().len() {
             let dir = self.cluster.process(at).plan().data_dir.join("shards");
-            count += std::fs::read_dir(dir).expect("it is there").count();
+            count += std::fs::read_dir(dir).expect("the directory exists").count();
         }
         count
     }
@@ -58,7 +58,7 @@ async fn read_replicas_come_and_go_while_their_controller_is_killed() {
 
     let set = ["replica", "set", "--learners", "1", "--zone", "a"];
     let (planned, _) = bench.expect(&[&set[..], &["--dry-run"]].concat(), 0).await;
-    assert!(planned.contains("16 would be made"), "{planned}");
+    assert!(planned.contains("16 would be created"), "{planned}");
     assert_eq!(bench.learners().await, []);
     let (_, warned) = bench.expect(&["replica", "set", "--learners", "1", "--zone", "c"], 0).await;
     assert!(warned.contains("zone c: 16 shards get fewer than 1 read replicas"), "{warned}");
@@ -66,7 +66,7 @@ async fn read_replicas_come_and_go_while_their_controller_is_killed() {
     bench.expect(&["replica", "set", "--learners", "0", "--zone", "c"], 0).await;
 
     bench.expect(&set, 0).await;
-    until("some are made", COMES_TRUE, async || !bench.learners().await.is_empty()).await;
+    until("a learner exists", COMES_TRUE, async || !bench.learners().await.is_empty()).await;
     let controller = bench.meta_leader().await;
     bench.cluster.kill(controller);
     bench.cluster.reap(controller).await;
@@ -87,13 +87,13 @@ async fn read_replicas_come_and_go_while_their_controller_is_killed() {
         client.put(key.clone(), "x").await.expect("a healthy cluster");
         reader.take_in(&client.session_mark()).expect("a mark");
         let read = reader.get(key).read().await.expect("a healthy cluster");
-        assert_eq!(read.entry.expect("its own write is there").value, "x");
+        assert_eq!(read.entry.expect("the write is visible").value, "x");
         by_learners += u32::from(learners.contains(&(read.served.shard.0, read.served.node.0)));
     }
-    assert!(by_learners > 0, "no learner has served");
+    assert!(by_learners > 0, "no learner served a read");
     let mut status = String::new();
     // During an election some keys are unavailable and `status` exits with an error.
-    until("all keys are served", COMES_TRUE, async || {
+    until("all keys are available", COMES_TRUE, async || {
         let run = bench.run_with(&["status"], b"").await;
         status = text(&run.stdout);
         run.status.success()
@@ -109,7 +109,7 @@ async fn read_replicas_come_and_go_while_their_controller_is_killed() {
     bench.cluster.restart(&[controller]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     bench.expect(&[&none[..], &["--wait", "--timeout", "50s"]].concat(), 0).await;
     assert_eq!(bench.learners().await, []);
-    until("nothing is left of them", COMES_TRUE, async || bench.directories() == before).await;
+    until("their files are deleted", COMES_TRUE, async || bench.directories() == before).await;
 
     nothing_is_lost(load, &client, &ledger).await;
     client.close().await;
@@ -124,7 +124,7 @@ async fn settings_are_shown(bench: &Bench) {
     assert!(kept.contains("zone c keeps 1: coracle replica set --learners 0 --zone c"), "{kept}");
     let mistyped = ["replica", "set", "--learners", "1", "--zone", "cc"];
     let (_, err) = bench.expect(&mistyped, 2).await;
-    assert!(err.contains("no node is in zone cc; there are a, b, c"), "{err}");
+    assert!(err.contains("no node is in zone cc; known zones: a, b, c"), "{err}");
     bench.expect(&["replica", "set", "--zone", "c"], 2).await;
 }
 
@@ -144,15 +144,15 @@ async fn a_damaged_read_replica_comes_anew() {
     bench.expect(&set, 0).await;
     let replicas = bench.replicas().await;
     let (at, node) = (3, 4);
-    let (shard, damaged) = learner_on(&replicas, node).expect("it reads along for some shard");
+    let (shard, damaged) = learner_on(&replicas, node).expect("n4 has a learner");
     bench.cluster.kill(at);
     bench.cluster.reap(at).await;
     let shards = bench.cluster.process(at).plan().data_dir.join("shards");
     let store = shards.join(format!("{damaged:016x}"));
-    std::fs::remove_dir_all(&store).expect("it was there");
+    std::fs::remove_dir_all(&store).expect("the directory exists");
     bench.cluster.restart(&[at]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     let mut said = false;
-    until("another one is made", COMES_TRUE, async || {
+    until("the replica is replaced", COMES_TRUE, async || {
         let replicas = bench.replicas().await;
         let its = |replica: &&Value| replica["shard"] == shard && replica["node"] == node;
         let found: Vec<&Value> = replicas.iter().filter(its).collect();
@@ -166,9 +166,9 @@ async fn a_damaged_read_replica_comes_anew() {
         is("following", false)
     })
     .await;
-    assert!(said, "replica ls did not say that it was damaged");
-    assert!(!store.exists(), "the old one left nothing");
-    until("all is well", COMES_TRUE, async || {
+    assert!(said, "replica ls never reported the damage");
+    assert!(!store.exists(), "the old replica left no files");
+    until("the cluster is healthy", COMES_TRUE, async || {
         let run = bench.run_with(&["status"], b"").await;
         run.status.success()
     })

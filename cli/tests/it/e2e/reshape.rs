@@ -18,13 +18,13 @@ const COMES_TRUE: Duration = Duration::from_secs(120);
 const KEYS: usize = 400;
 
 async fn shards(client: &Client) -> BTreeSet<ShardId> {
-    let map = client.admin().map().await.expect("somebody knows it");
+    let map = client.admin().map().await.expect("the shard map");
     map.shards.iter().map(|shard| shard.id).collect()
 }
 
 async fn has_all(client: &Client) {
     let found: Vec<_> = client.scan(..).prefix("fixed/").stream().collect().await;
-    let keys: Vec<_> = found.into_iter().map(|entry| entry.expect("a scan goes on").key).collect();
+    let keys: Vec<_> = found.into_iter().map(|entry| entry.expect("scan succeeds").key).collect();
     let unique: BTreeSet<_> = keys.iter().cloned().collect();
     assert_eq!((keys.len(), unique.len()), (KEYS, KEYS));
 }
@@ -49,12 +49,12 @@ async fn median_key(client: &Client) -> (ShardId, u64, String) {
 
 /// Counts the replica directories on all nodes and the replicas in the shard map.
 async fn leftovers(bench: &mut Bench, client: &Client) -> (usize, usize) {
-    let map = client.admin().map().await.expect("somebody knows it");
+    let map = client.admin().map().await.expect("the shard map");
     let wanted = map.shards.iter().map(|shard| shard.replicas.len()).sum();
     let nodes = bench.cluster.nodes().len();
     let dirs = (0..nodes).map(|at| {
         let dir = bench.cluster.process(at).plan().data_dir.join("shards");
-        std::fs::read_dir(dir).expect("it is there").count()
+        std::fs::read_dir(dir).expect("the directory exists").count()
     });
     (dirs.sum(), wanted)
 }
@@ -90,7 +90,7 @@ async fn shards_are_split_under_a_load_whoever_sees_to_it() {
     bench.expect(&["shard", "merge", "1", "1"], 2).await;
     let (holder, position, key) = median_key(&client).await;
     bench.expect(&["shard", "split", &holder.to_string(), "--key", &key, "--wait"], 0).await;
-    let map = client.admin().map().await.expect("somebody knows it");
+    let map = client.admin().map().await.expect("the shard map");
     assert!(map.shards.iter().any(|shard| shard.start == position));
 
     // Start several splits and kill the controller.
@@ -102,12 +102,12 @@ async fn shards_are_split_under_a_load_whoever_sees_to_it() {
     bench.cluster.kill(controller);
     bench.cluster.reap(controller).await;
     bench.cluster.restart(&[controller]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
-    until("all are split", COMES_TRUE, async || {
+    until("all splits ended", COMES_TRUE, async || {
         let Ok(list) = client.admin().operations().await else { return false };
         list.operations.iter().all(|operation| operation.has_ended())
     })
     .await;
-    let list = client.admin().operations().await.expect("somebody knows them");
+    let list = client.admin().operations().await.expect("the operation list");
     let splits = list.operations.iter().filter(|it| it.kind == OperationKind::Split);
     assert!(splits.clone().all(|it| it.state == OperationState::Done), "{list:?}");
     assert_eq!(shards(&client).await.len(), before.len() + 2 + some.len());
@@ -126,10 +126,10 @@ async fn shards_are_split_under_a_load_whoever_sees_to_it() {
 
 /// Merges each of `lefts` with its right neighbour while the controller is killed.
 async fn merged_again(bench: &mut Bench, client: &Client, lefts: &[String]) {
-    let before = client.admin().map().await.expect("somebody knows it");
+    let before = client.admin().map().await.expect("the shard map");
     let find = |id: &str| before.shards.iter().find(|shard| shard.id.0.to_string() == id);
     let right = |left: &String| {
-        let end = find(left).expect("it is there").end;
+        let end = find(left).expect("the shard exists").end;
         let mut rights = before.shards.iter().filter(|it| it.id.0 != 0 && it.start == end);
         rights.next().expect("it has a neighbour").id
     };
@@ -161,7 +161,7 @@ async fn merged_again(bench: &mut Bench, client: &Client, lefts: &[String]) {
     })
     .await;
     has_all(client).await;
-    until("nothing is left of what went", COMES_TRUE, async || {
+    until("the merged replicas left no files", COMES_TRUE, async || {
         let (found, wanted) = leftovers(bench, client).await;
         found == wanted
     })

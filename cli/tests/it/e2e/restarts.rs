@@ -44,7 +44,7 @@ impl Balancer {
                 loop {
                     seen.push_back((Instant::now(), is_ready(http).await));
                     while seen.front().is_some_and(|(at, _)| at.elapsed() >= LATE) {
-                        ready.lock().unwrap()[at] = seen.pop_front().expect("looked at").1;
+                        ready.lock().unwrap()[at] = seen.pop_front().expect("not empty").1;
                     }
                     tokio::time::sleep(LOOK).await;
                 }
@@ -111,12 +111,12 @@ async fn restarts_and_old_connections_fail_no_call() {
         let took = began.elapsed();
         let tail = bench.cluster.process(at).log_tail();
         assert!(status.is_some_and(|status| status.success()), "{status:?}: {tail}");
-        assert!(took >= Duration::from_millis(1_500), "it did not wait: {took:?}");
-        assert!(took < Duration::from_secs(8), "it waited for somebody: {took:?}");
+        assert!(took >= Duration::from_millis(1_500), "stop delay was skipped: {took:?}");
+        assert!(took < Duration::from_secs(8), "the stop took too long: {took:?}");
         let restarted = bench.cluster.restart(&[at]).await;
         restarted.unwrap_or_else(|failure| panic!("{failure:?}"));
         let all = async || balancer.ready.lock().unwrap().iter().all(|ready| *ready);
-        super::until("the balancer sees it", PATIENCE, all).await;
+        super::until("the balancer sees the node", PATIENCE, all).await;
     }
     drop(plain.stdin.take());
     let mut rest = Vec::new();
@@ -129,7 +129,7 @@ async fn restarts_and_old_connections_fail_no_call() {
     println!("p99 {:?}, longest {:?}", window.quantile(0.99), window.quantile(1.0));
     assert_eq!((window.failed, window.last_failure), (0, None));
     // Expect thousands of calls, or a few hundred on a busy machine.
-    assert!(window.ok > 100, "{} calls are no load", window.ok);
+    assert!(window.ok > 100, "only {} calls succeeded", window.ok);
     nothing_is_lost(load, &client, &ledger).await;
     drop(balancer.tasks);
     bench.stop().await;

@@ -18,7 +18,7 @@ async fn replicas_serve_a_session_and_it_never_goes_back() {
             let (key, value) = (format!("k{number}"), format!("{round}"));
             writer.put(key.clone(), value.clone()).await.expect("a healthy cluster");
             let read = reads.get(key).read().await.expect("a healthy cluster");
-            let entry = read.entry.expect("its own write is there");
+            let entry = read.entry.expect("the session sees its write");
             assert_eq!(entry.value, value, "served by {:?}", read.served);
             by_followers += u32::from(!read.served.leader);
         }
@@ -32,7 +32,7 @@ async fn replicas_serve_a_session_and_it_never_goes_back() {
         let key = format!("k{number}");
         writer.put(key.clone(), "handed over").await.expect("a healthy cluster");
         other.take_in(&writer.session_mark()).expect("a mark");
-        let entry = other.get(key).await.expect("a healthy cluster").expect("it is there");
+        let entry = other.get(key).await.expect("a healthy cluster").expect("the key exists");
         assert_eq!(entry.value, "handed over");
     }
     bench.stop().await;

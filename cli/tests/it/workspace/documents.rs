@@ -25,12 +25,12 @@ fn paths_and_items_in_documents_exist() {
         .map(|path| format!("{path} is missing"))
         .collect();
     problems.extend(stale(&files));
-    expect_none("what README, ARCHITECTURE and CONTRIBUTING name in back-ticks exists", &problems);
+    expect_none("paths and items in README, ARCHITECTURE and CONTRIBUTING must exist", &problems);
 }
 
 #[test]
 fn links_between_documents_lead_somewhere() {
-    expect_none("a relative link names a file of the checkout", &dead_links(&tree::files()));
+    expect_none("a relative link must point to an existing file", &dead_links(&tree::files()));
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn wordy(files: &[File]) -> Vec<String> {
     for (path, most) in WORDS_MAX {
         let words = tree::find(files, path).map_or(0, |file| file.text.split_whitespace().count());
         if words > *most {
-            problems.push(format!("{path} has {words} words, at most {most}"));
+            problems.push(format!("{path} has {words} words, the limit is {most}"));
         }
     }
     problems

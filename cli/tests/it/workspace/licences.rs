@@ -24,7 +24,7 @@ const BANNED: &[(&str, &str)] = &[
     ("openssl", "a system library; TLS is rustls"),
     ("openssl-sys", "a system library; TLS is rustls"),
     ("native-tls", "picks the system's TLS; ours is rustls"),
-    ("ring", "one provider of cryptography: aws-lc-rs; two panic at the first handshake"),
+    ("ring", "aws-lc-rs is the crypto provider; a second one panics at the first handshake"),
     ("rocksdb", "the old binding; ours is the maintained fork, rust-rocksdb"),
     ("librocksdb-sys", "a second RocksDB in one program"),
     ("async-std", "a second async runtime"),
@@ -49,22 +49,22 @@ const NATIVE: &[(&str, &str)] = &[
     ("rocksdb", "a replica's state"),
     ("lz4", "RocksDB's compression"),
     ("clang", "reads RocksDB's header while its binding is built"),
-    ("bzip2", "off; named by RocksDB's binding"),
-    ("z", "off; named by RocksDB's binding"),
-    ("prettyplease02", "no library; keeps the formatter of generated code single"),
+    ("bzip2", "disabled; declared by RocksDB's binding"),
+    ("z", "disabled; declared by RocksDB's binding"),
+    ("prettyplease02", "not a library; enforces a single version of the code formatter"),
 ];
 
 #[test]
 fn every_licence_is_allowed() {
     expect_none(
-        "every package is under a licence that we allow; one more is a decision for its owner",
+        "every package must have an allowed licence; only the project owner can allow another",
         &not_allowed(&graph::packages()),
     );
 }
 
 #[test]
 fn nothing_banned_comes_in() {
-    expect_none("these packages must stay out", &banned(&graph::packages()));
+    expect_none("these packages are banned", &banned(&graph::packages()));
 }
 
 #[test]
@@ -75,8 +75,8 @@ fn some_packages_are_there_only_once() {
 #[test]
 fn native_code_is_listed() {
     expect_none(
-        "a native library costs every builder a compiler and every user an update: list it with \
-         its reason, and in THIRD-PARTY-LICENSES.md",
+        "a native library adds build and update costs: list it here with its reason, and in \
+         THIRD-PARTY-LICENSES.md",
         &unlisted_native(&graph::packages()),
     );
 }

@@ -9,7 +9,7 @@ const LIMITS: &str = "proto/src/limits.rs";
 #[test]
 fn every_limit_gives_its_reason() {
     expect_none(
-        "every limit has a doc comment: value, why this value, what happens beyond it",
+        "every limit needs a doc comment: value, why this value, what happens beyond it",
         &bare_limits(&tree::files()),
     );
 }

@@ -42,8 +42,8 @@ fn crates_repeat_the_bans_of_the_root() {
 #[test]
 fn every_seam_is_guarded() {
     expect_none(
-        "in raft, storage and server, clocks, randomness, sockets, files and spawning go through \
-         the seams, and clippy.toml bans the direct calls",
+        "in raft, storage and server, clocks, randomness, sockets, files and spawning must \
+         go through the env, and clippy.toml must ban the direct calls",
         &unguarded(&tree::files()),
     );
 }
@@ -51,7 +51,7 @@ fn every_seam_is_guarded() {
 #[test]
 fn every_ban_gives_its_reason() {
     expect_none(
-        "a ban without a reason tells nobody what to do instead",
+        "every ban needs a reason that says what to use instead",
         &without_reason(&tree::files()),
     );
 }

@@ -9,7 +9,7 @@ use super::{expect_none, expect_one};
 #[test]
 fn every_dependency_gives_its_reason() {
     expect_none(
-        "every dependency of the workspace has a line of its own above it that says why we have it",
+        "every workspace dependency needs a comment above it that gives the reason",
         &without_reason(&tree::files()),
     );
 }
@@ -17,7 +17,7 @@ fn every_dependency_gives_its_reason() {
 #[test]
 fn crates_take_dependencies_and_lints_from_the_root() {
     expect_none(
-        "a crate writes `name.workspace = true` for dependencies and `[lints] workspace = true`",
+        "a crate must use `name.workspace = true` for dependencies and `[lints] workspace = true`",
         &own_choices(&tree::files()),
     );
 }
@@ -67,13 +67,13 @@ fn own_choices(files: &[File]) -> Vec<String> {
     let mut problems = Vec::new();
     for folder in tree::crates(files) {
         let path = format!("{folder}/Cargo.toml");
-        let manifest = tree::find(files, &path).expect("a crate's folder is known by its manifest");
+        let manifest = tree::find(files, &path).expect("every crate has a manifest");
         let Ok(manifest) = manifest.text.parse::<Table>() else {
             problems.push(format!("{path} is not TOML"));
             continue;
         };
         if !from_workspace(manifest.get("lints")) {
-            problems.push(format!("{path} does not take the lints of the workspace"));
+            problems.push(format!("{path} does not inherit the workspace lints"));
         }
         let targets = manifest.get("target").and_then(Value::as_table);
         let tables = targets.into_iter().flat_map(Table::values);

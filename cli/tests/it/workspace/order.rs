@@ -10,8 +10,8 @@ use super::tree::{self, File};
 #[test]
 fn modules_use_only_what_is_listed_above_them() {
     expect_none(
-        "lib.rs lists modules from the top down, and a module uses only those above it: move the \
-         item to where it is needed first, or hand it in",
+        "a module may use only modules listed above it in lib.rs: move the item to its first \
+         user, or pass it in",
         &upward_uses(&tree::files()),
     );
 }

@@ -177,7 +177,7 @@ fn comments_and_literals_are_blanked() {
         "a // b\n/* c /* d */ e */ f \"g \\\" h\" 'i' '\\'' &'j k r#\"l\"m\"# br\"n\" r#type";
     let names: Vec<String> = code(text).split_whitespace().map(str::to_owned).collect();
     assert_eq!(names, ["a", "f", "&'j", "k", "r#type"]);
-    assert_eq!(code(text).lines().count(), 2, "lines stay where they are");
+    assert_eq!(code(text).lines().count(), 2, "line numbers are preserved");
 }
 
 #[test]

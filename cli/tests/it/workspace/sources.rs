@@ -19,7 +19,7 @@ const VAGUE: &[&str] = &["util.rs", "utils.rs", "common.rs", "helper.rs", "helpe
 #[test]
 fn every_file_says_what_it_owns() {
     expect_none(
-        "a .rs file begins with a `//!` header: what it owns, what it does not do",
+        "a .rs file must start with a `//!` header that says what it does",
         &headless(&tree::files()),
     );
 }
@@ -27,14 +27,14 @@ fn every_file_says_what_it_owns() {
 #[test]
 fn files_stay_short() {
     expect_none(
-        "a file owns one thing: cut it by role or mechanism, or give it a reasoned entry in LONG",
+        "split the file by responsibility, or add it to LONG with a reason",
         &long(&tree::files(), LONG),
     );
 }
 
 #[test]
 fn no_file_is_bulk() {
-    expect_none("no file is larger than 1 MiB", &bulk(&tree::files()));
+    expect_none("no file may exceed 1 MiB", &bulk(&tree::files()));
 }
 
 #[test]
@@ -47,13 +47,14 @@ fn nothing_is_left_over() {
 
 #[test]
 fn names_say_what_is_inside() {
-    expect_none("a file is named after what it owns", &vague(&tree::files()));
+    expect_none("name a file after what it does", &vague(&tree::files()));
 }
 
 #[test]
 fn one_integration_binary_per_crate() {
     expect_none(
-        "integration tests are modules of tests/it/main.rs: each further binary links RocksDB again",
+        "integration tests must be modules of tests/it/main.rs: each extra binary links \
+         RocksDB again",
         &extra_binaries(&tree::files()),
     );
 }
@@ -116,7 +117,7 @@ fn long(files: &[File], allowed: &[(&str, usize, &str)]) -> Vec<String> {
             .find(|(path, ..)| *path == file.path)
             .map_or(LINES_MAX, |(_, most, _)| *most);
         if lines > most {
-            problems.push(format!("{} has {lines} lines, at most {most}", file.path));
+            problems.push(format!("{} has {lines} lines, the limit is {most}", file.path));
         }
     }
     for (path, _, reason) in allowed {
@@ -176,7 +177,7 @@ fn vague(files: &[File]) -> Vec<String> {
             let name = file.path.rsplit('/').next().unwrap_or(&file.path);
             VAGUE.contains(&name)
         })
-        .map(|file| format!("{} says nothing about what it owns", file.path))
+        .map(|file| format!("{} has a vague name", file.path))
         .collect()
 }
 
@@ -191,7 +192,7 @@ fn extra_binaries(files: &[File]) -> Vec<String> {
             let binary = !inside.contains('/')
                 || inside.matches('/').count() == 1 && inside.ends_with("/main.rs");
             if binary && inside != "it/main.rs" {
-                problems.push(format!("{} is a test binary of its own", file.path));
+                problems.push(format!("{} is a separate test binary", file.path));
             }
         }
     }

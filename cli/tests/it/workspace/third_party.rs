@@ -33,12 +33,12 @@ fn third_party_licences_are_current() {
     let wanted = page(&program, &all);
     let path = tree::root().join(PATH);
     if std::env::var_os("CORACLE_REGENERATE").is_some_and(|value| value == "1") {
-        fs::write(&path, &wanted).expect("the checkout can be written to");
+        fs::write(&path, &wanted).expect("the checkout is writable");
         return;
     }
     let found = fs::read_to_string(&path).unwrap_or_default();
     if let Some(difference) = difference(&wanted, &found) {
-        panic!("{PATH} is not what Cargo.lock gives; `./x fix` writes it anew\n\n{difference}");
+        panic!("{PATH} does not match Cargo.lock; `./x fix` regenerates it\n\n{difference}");
     }
 }
 
@@ -50,7 +50,7 @@ fn the_rule_can_fail() {
     let two = page(&[line("a")].into(), &[line("a"), line("c")].into());
     assert_eq!(
         difference(&two, &one).as_deref(),
-        Some("  missing: | c | 1.0.0 | MIT |\n  too much: | b | 1.0.0 | MIT |\n")
+        Some("  missing: | c | 1.0.0 | MIT |\n  extra: | b | 1.0.0 | MIT |\n")
     );
     assert!(difference(&one, &one.replace("Coracle itself", "Coracle")).is_some());
     assert_eq!(
@@ -106,7 +106,7 @@ fn page(program: &Lines, all: &Lines) -> String {
 }
 
 fn table(page: &mut String, title: &str, lines: &Lines) {
-    let mut write = |text: String| page.write_str(&text).expect("a string takes any text");
+    let mut write = |text: String| page.write_str(&text).expect("infallible on a String");
     write(format!("\n## {title}\n\n| package | version | licence |\n|---|---|---|\n"));
     for (name, version, licence) in lines {
         write(format!("| {name} | {version} | {licence} |\n"));
@@ -120,9 +120,9 @@ fn difference(wanted: &str, found: &str) -> Option<String> {
     let wanted: BTreeSet<&str> = wanted.lines().collect();
     let found: BTreeSet<&str> = found.lines().collect();
     let mut shown = String::new();
-    for (what, lines) in [("missing", &wanted - &found), ("too much", &found - &wanted)] {
+    for (what, lines) in [("missing", &wanted - &found), ("extra", &found - &wanted)] {
         for line in lines.iter().take(20) {
-            writeln!(shown, "  {what}: {line}").expect("a string takes any text");
+            writeln!(shown, "  {what}: {line}").expect("infallible on a String");
         }
     }
     if shown.is_empty() {

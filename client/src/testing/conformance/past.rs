@@ -44,24 +44,24 @@ pub(super) async fn ranges_go_in_steps(kv: &Client) {
     let mut steps = range().stream();
     let (mut told, mut rounds) = (0, 0);
     loop {
-        let progress = ok(steps.try_next().await).expect("the end is told");
+        let progress = ok(steps.try_next().await).expect("a final progress report");
         assert!(progress.deleted >= told, "{} after {told}", progress.deleted);
         (told, rounds) = (progress.deleted, rounds + 1);
         if progress.done {
             break;
         }
-        assert!(!progress.resume_token.is_empty(), "it could be gone on with");
+        assert!(!progress.resume_token.is_empty(), "every report has a resume token");
     }
-    assert!(ok(steps.try_next().await).is_none(), "nothing comes behind the end");
+    assert!(ok(steps.try_next().await).is_none(), "the stream ends after done");
     assert!(rounds > 1, "30 keys in steps of one");
     assert_eq!(told, 30, "each key once");
     assert_eq!(found(&kv, "d", None).await, left, "nothing beyond the range");
-    assert_eq!(ok(range().await).deleted, 0, "what is gone is not deleted again");
+    assert_eq!(ok(range().await).deleted, 0, "deleted keys are not counted again");
 
     fill().await;
     let mut steps = range().stream();
     let first = ok(steps.try_next().await).expect("a progress");
-    assert!(first.deleted == 0 && !first.done, "nothing goes before it was told: {first:?}");
+    assert!(first.deleted == 0 && !first.done, "the first report deletes nothing: {first:?}");
     let early = first.resume_token;
     ok(kv.put("d34/k", "newer").await);
     let second = ok(steps.try_next().await).expect("a progress");
@@ -71,9 +71,9 @@ pub(super) async fn ranges_go_in_steps(kv: &Client) {
     let rest = ok(range().resume(token.clone()).await);
     assert!(second.deleted + rest.deleted <= 29, "{} and {}", second.deleted, rest.deleted);
     let and_newer: Vec<String> = all[..5].iter().chain(&all[34..]).cloned().collect();
-    assert_eq!(found(&kv, "d", None).await, and_newer, "the rest, and nothing newer or beyond");
+    assert_eq!(found(&kv, "d", None).await, and_newer, "newer and outside keys survive");
     ok(kv.put("d20/k", "newer").await);
-    assert_eq!(ok(range().resume(early).await).deleted, 0, "late as it is");
+    assert_eq!(ok(range().resume(early).await).deleted, 0, "an old token spares new keys");
     ok(kv.delete("d20/k").await);
     ok(kv.delete("d34/k").await);
     let other = kv.delete_range("d05/k".."d36").resume(token).await;
@@ -99,7 +99,7 @@ pub(super) async fn ranges_go_at_once(kv: &Client) {
 
     let done = ok(kv.delete_range("x/1".."x/4").atomic().await);
     assert_eq!(done.deleted, 3);
-    assert!(done.version > before, "it is a write");
+    assert!(done.version > before, "the delete gets a new version");
     assert_eq!(found(&kv, "x/", None).await, ["x/0", "x/4", "x/5"]);
     let just_before = Version(done.version.0 - 1);
     assert_eq!(found(&kv, "x/", Some(just_before)).await.len(), 6, "all at one version");
@@ -126,7 +126,7 @@ pub(super) async fn too_much_at_once_is_refused(kv: &Client) {
     assert_eq!(error.limit(), Some("DELETE_RANGE_KEYS_MAX"), "{error}");
     assert_eq!(found(&kv, &entity, None).await.len(), 10_001, "all or nothing");
     ok(kv.delete(format!("{entity}00000")).await);
-    assert_eq!(ok(all().await).deleted, 10_000, "so many are not too many");
+    assert_eq!(ok(all().await).deleted, 10_000, "exactly the limit is allowed");
     assert!(found(&kv, &entity, None).await.is_empty());
 }
 
@@ -182,7 +182,7 @@ pub(super) async fn the_past_is_scanned(kv: &Client) {
         assert_eq!(shown.collect::<Vec<_>>(), expected, "at {version}");
         let mut pages = kv.scan(..).prefix("p/").at(version).pages();
         let page = ok(pages.try_next().await).expect("a page");
-        assert_eq!(page.version, version, "it says so");
+        assert_eq!(page.version, version, "the page reports the requested version");
     }
     ok(kv.delete_range(..).prefix("p/").atomic().await);
 }
@@ -192,11 +192,11 @@ pub(super) async fn history_is_set(kv: &Client) {
     let made = ok(admin.create_keyspace(NewKeyspace::new(HISTORY_KEYSPACE)).await);
     let shown = async || {
         let keyspaces = ok(admin.keyspaces().await);
-        keyspaces.into_iter().find(|known| known.name == HISTORY_KEYSPACE).expect("it was made")
+        keyspaces.into_iter().find(|known| known.name == HISTORY_KEYSPACE).expect("created above")
     };
     let none = Duration::ZERO;
     let tried = ok(admin.set_history(HISTORY_KEYSPACE, none, true).await);
-    assert_eq!((tried.history, shown().await.history), (none, made.history), "only tried");
+    assert_eq!((tried.history, shown().await.history), (none, made.history), "only validated");
     let past = kv.keyspace(HISTORY_KEYSPACE);
     let old = ok(past.put("k", "old").await).version;
     ok(past.put("k", "new").await);
@@ -206,20 +206,20 @@ pub(super) async fn history_is_set(kv: &Client) {
     let set = ok(admin.set_history(HISTORY_KEYSPACE, none, false).await);
     assert_eq!((set.id, set.history, shown().await.history), (made.id, none, none));
     let again = ok(admin.set_history(HISTORY_KEYSPACE, none, false).await);
-    assert_eq!(again.history, none, "what is so already is no error");
+    assert_eq!(again.history, none, "the call is idempotent");
     let deadline = Instant::now() + FOLLOWED_WITHIN;
     let gone = |read: Result<_, Error>| match read {
         Ok(_) => false,
         Err(error) if error.kind() == ErrorKind::VersionGone => true,
-        Err(error) => panic!("neither there nor gone: {error}"),
+        Err(error) => panic!("unexpected error: {error}"),
     };
     while !gone(past.get("k").at(old).await) {
-        assert!(Instant::now() < deadline, "the old version stays for ever");
+        assert!(Instant::now() < deadline, "the old version was never dropped");
         sleep(Duration::from_millis(100)).await;
         // Writes advance the shard's clock.
         ok(past.put("k", "new").await);
     }
-    assert_eq!(value(&past, "k").await.as_deref(), Some(&b"new"[..]), "the newest is always there");
+    assert_eq!(value(&past, "k").await.as_deref(), Some(&b"new"[..]), "the latest value is kept");
 
     let back = ok(admin.set_history(HISTORY_KEYSPACE, made.history, false).await);
     assert_eq!((back.history, shown().await.history), (made.history, made.history));

@@ -33,25 +33,26 @@ const POLL: Duration = Duration::from_millis(100);
 pub(super) const CASES: &[Case] = &[
     Case {
         name: "init-ahead",
-        what: "a cluster is made while one clock of three is 2 s ahead",
+        what: "bootstrap with one clock of three 2 s ahead",
         is_quick: true,
         play: |room| Box::pin(init(room, [0, 0, 2])),
     },
     Case {
         name: "init-behind",
-        what: "a cluster is made while one clock of three is a day behind",
+        what: "bootstrap with one clock of three a day behind",
         is_quick: false,
         play: |room| Box::pin(init(room, [-DAY, 0, 0])),
     },
     Case {
         name: "leads",
-        what: "the clock of who has led everything for a while jumps a day ahead, and later behind",
+        what: "the clock of an established leader of all shards jumps a day ahead; later one \
+             jumps back",
         is_quick: false,
         play: |room| Box::pin(leads(room)),
     },
     Case {
         name: "jumps",
-        what: "all clocks jump while the nodes run, and then most of them, and are set right",
+        what: "all clocks jump at run time, then a majority of them; each time they are corrected",
         is_quick: false,
         play: |room| Box::pin(jumps(room)),
     },
@@ -63,20 +64,20 @@ pub(super) const CASES: &[Case] = &[
     },
     Case {
         name: "all-ahead",
-        what: "all clocks were two hours ahead, and are right after a restart",
+        what: "all clocks are two hours ahead and are corrected during a restart",
         is_quick: true,
         play: |room| Box::pin(all_wrong(room, vec![2 * HOUR; 3])),
     },
     // The handling of backward jumps must not break forward jumps.
     Case {
         name: "all-behind",
-        what: "all clocks were a day behind, and are right after a restart",
+        what: "all clocks are a day behind and are corrected during a restart",
         is_quick: false,
         play: |room| Box::pin(all_wrong(room, vec![-DAY; 3])),
     },
     Case {
         name: "alone",
-        what: "the clock of a single node was three days ahead, and is right after a restart",
+        what: "a single node's clock is three days ahead and is corrected during a restart",
         is_quick: false,
         play: |room| Box::pin(all_wrong(room, vec![3 * DAY])),
     },
@@ -218,7 +219,7 @@ async fn restarts(room: Room) -> Result<Shown, Broke> {
         }
         let at = scene.join(&room, &opening(vec![0, 0, 0, 7 * DAY]))?;
         scene.start(at)?;
-        let when = "beside a new node that is a week ahead";
+        let when = "with a new node a week ahead";
         // Clock injection has worked for the other nodes, so a miss here is a violation.
         let noticed = clock::is_noticed(scene.cluster.http(at), 7 * DAY, NOTICED_MAX).await;
         noticed.unwrap_or_else(|why| scene.wrong(format!("{when}: {why}")));
@@ -239,7 +240,7 @@ async fn all_wrong(room: Room, clocks: Vec<i64>) -> Result<Shown, Broke> {
         scene.go_on("with all clocks wrong", LASTS).await?;
         let off = stamps_off_ms(&scene).await?;
         if off.iter().any(|ms| (ms - off_ms).abs() > STAMPS_OFF_MS) {
-            let why = format!("the clocks are {off_ms} ms off, and versions {off:?}");
+            let why = format!("clocks are off by {off_ms} ms, but versions by {off:?}");
             return Err(Broke::Untried(why));
         }
         for at in 0..nodes {
@@ -257,7 +258,7 @@ async fn all_wrong(room: Room, clocks: Vec<i64>) -> Result<Shown, Broke> {
 
 /// Checks that, with correct clocks, writes succeed, keys expire and the cluster is healthy.
 async fn is_right(scene: &mut Scene) -> Result<(), Broke> {
-    let when = "with right clocks";
+    let when = "with correct clocks";
     scene.flows(when, BACK_MAX).await?;
     scene.go_on(when, LASTS / 2).await?;
     expires(scene).await?;
@@ -270,14 +271,14 @@ async fn expires(scene: &mut Scene) -> Result<(), Broke> {
     let keys: Vec<String> = (0..KEYS).map(|number| format!("expires-{number}")).collect();
     for key in &keys {
         let put = client.put(key.clone(), "x").ttl(TTL).timeout(BACK_MAX).await;
-        put.map_err(|error| format!("with right clocks: {key} can't be written: {error}"))?;
+        put.map_err(|error| format!("with correct clocks: cannot write {key}: {error}"))?;
     }
     let began = Instant::now();
     loop {
         let mut left = Vec::new();
         for key in &keys {
             let read = client.get(key.clone()).timeout(BACK_MAX).await;
-            let read = read.map_err(|error| format!("{key} can't be read: {error}"))?;
+            let read = read.map_err(|error| format!("cannot read {key}: {error}"))?;
             left.extend(read.map(|_| key));
         }
         if left.is_empty() {
@@ -286,7 +287,7 @@ async fn expires(scene: &mut Scene) -> Result<(), Broke> {
         if began.elapsed() >= TTL + GONE_MAX {
             let count = left.len();
             scene.wrong(format!(
-                "with right clocks: {count} of {} keys with {TTL:?} to live are there after {:.0} s",
+                "with correct clocks: {count} of {} keys with TTL {TTL:?} remain after {:.0} s",
                 keys.len(),
                 began.elapsed().as_secs_f64()
             ));

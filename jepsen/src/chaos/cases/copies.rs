@@ -33,31 +33,31 @@ const KEYS: usize = 300;
 pub(super) const CASES: &[Case] = &[
     Case {
         name: "restored",
-        what: "a node comes back from a copy that was made while it ran",
+        what: "a node is restored from a copy taken while it ran",
         is_quick: true,
         play: |room| Box::pin(play(room, restored)),
     },
     Case {
         name: "forgotten",
-        what: "the same, and of the two others one was away before, and one is away now",
+        what: "the same, with one peer down before the restore and the other down after it",
         is_quick: true,
         play: |room| Box::pin(play(room, forgotten)),
     },
     Case {
         name: "reminded",
-        what: "the same, and the one that was away ends again as soon as it was heard",
+        what: "the same, and the returning peer is killed again as soon as it makes contact",
         is_quick: false,
         play: |room| Box::pin(play(room, reminded)),
     },
     Case {
         name: "older",
-        what: "a node comes back from copies of earlier starts, the newest first",
+        what: "a node is restored from copies of earlier starts, newest first",
         is_quick: false,
         play: |room| Box::pin(play(room, older)),
     },
     Case {
         name: "reverted",
-        what: "a node's disk is put back to a snapshot of its volume",
+        what: "a node's disk is reverted to a volume snapshot",
         is_quick: false,
         play: |room| {
             let disk_bytes = Some(DISK_BYTES);
@@ -66,13 +66,13 @@ pub(super) const CASES: &[Case] = &[
     },
     Case {
         name: "killed",
-        what: "a node's directory moves to another place after it was killed",
+        what: "a node is killed and its directory is moved",
         is_quick: false,
         play: |room| Box::pin(play(room, killed)),
     },
     Case {
         name: "cloned",
-        what: "clones are started beside their original, again and again",
+        what: "clones are started repeatedly alongside their original",
         is_quick: false,
         play: |room| Box::pin(play(room, cloned)),
     },
@@ -90,7 +90,7 @@ pub(super) const CASES: &[Case] = &[
     },
     Case {
         name: "moved-killed",
-        what: "the same, of a cluster whose nodes were all killed",
+        what: "the same, after all nodes were killed",
         is_quick: false,
         play: |room| Box::pin(moved(room, false)),
     },
@@ -157,7 +157,7 @@ async fn restored(scene: &mut Scene) -> Result<(), Broke> {
     comes_back(scene, 2, "with n3 from a copy").await?;
     // Make the restored node necessary for a majority.
     scene.kill(0)?;
-    scene.flows("with n3 from a copy, and n1 away", BACK_MAX).await?;
+    scene.flows("with n3 from a copy and n1 down", BACK_MAX).await?;
     scene.pass(LASTS).await?;
     scene.start(0)?;
     scene.well("with n1 back").await
@@ -186,7 +186,7 @@ async fn reminded(scene: &mut Scene) -> Result<(), Broke> {
     scene.kill(0)?;
     scene.cluster.pause(1, false).map_err(Broke::Untried)?;
     let took = began.elapsed().as_secs_f64();
-    scene.tell(format!("n1 was there for {took:.1} s"));
+    scene.tell(format!("n1 was up for {took:.1} s"));
     scene.pass(2 * LASTS).await?;
     remember(scene).await
 }
@@ -208,7 +208,7 @@ async fn forget(scene: &mut Scene) -> Result<(), Broke> {
 
 async fn remember(scene: &mut Scene) -> Result<(), Broke> {
     scene.start(0)?;
-    let when = "with all back who remember";
+    let when = "with all nodes back";
     scene.flows(when, 2 * BACK_MAX).await?;
     scene.well(when).await
 }
@@ -223,7 +223,7 @@ async fn older(scene: &mut Scene) -> Result<(), Broke> {
     }
     for (number, taken) in copies.iter().enumerate().rev() {
         restore(scene, 1, taken)?;
-        comes_back(scene, 1, &format!("with n2 as in start {}", number + 1)).await?;
+        comes_back(scene, 1, &format!("with n2 restored to start {}", number + 1)).await?;
     }
     Ok(())
 }
@@ -238,7 +238,7 @@ async fn reverted(scene: &mut Scene) -> Result<(), Broke> {
     scene.pass(LASTS).await?;
     scene.kill(2)?;
     scene.disks[2].revert(&taken).map_err(Broke::Untried)?;
-    comes_back(scene, 2, "with n3's disk as it was").await
+    comes_back(scene, 2, "with n3's disk reverted").await
 }
 
 /// A moved directory lacks nothing, so rollback detection must not trigger and no replica may be
@@ -253,7 +253,7 @@ async fn killed(scene: &mut Scene) -> Result<(), Broke> {
     comes_back(scene, 2, when).await?;
     let after = replicas(scene, 2).await?;
     if before != after {
-        scene.wrong(format!("{when}: its replicas were {before:?}, and are {after:?}"));
+        scene.wrong(format!("{when}: its replicas changed from {before:?} to {after:?}"));
     }
     Ok(())
 }
@@ -270,20 +270,20 @@ async fn cloned(scene: &mut Scene) -> Result<(), Broke> {
         let taken = snapshot(scene, 2, &format!("clone-{number}"))?;
         let clone = scene.add_clone(taken.clone());
         scene.start(clone)?;
-        let when = format!("beside clone {number} of n3");
+        let when = format!("with clone {number} of n3");
         scene.go_on(&when, CLONED).await?;
         scene.flows(&when, BACK_MAX).await?;
         if !taken.join(REFUSED).exists() {
-            scene.wrong(format!("{when}: it has not ended for good after {CLONED:?}"));
+            scene.wrong(format!("{when}: the clone is not refused after {CLONED:?}"));
         }
         scene.kill(clone)?;
     }
     if scene.ends(2) > 0 {
-        scene.wrong("the original has ended beside its clones");
+        scene.wrong("the original exited while a clone ran");
     }
     scene.kill(2)?;
     scene.start(2)?;
-    scene.well("with the original started again").await
+    scene.well("with the original restarted").await
 }
 
 /// Either duplicate may survive. The other must exit permanently, without affecting the cluster.
@@ -297,13 +297,13 @@ async fn replaced(scene: &mut Scene) -> Result<(), Broke> {
     scene.flows("with a clone in place of n3", BACK_MAX).await?;
     scene.well("with a clone in place of n3").await?;
     scene.start(2)?;
-    let when = "with n3 back beside its clone";
+    let when = "with both n3 and its clone";
     scene.go_on(when, ONE_LEFT).await?;
     let both = [2, clone].into_iter();
     let ended: Vec<usize> =
         both.filter(|at| scene.cluster.dir(*at).join(REFUSED).exists()).collect();
     let [ended] = ended[..] else {
-        return Err(Broke::Finding(format!("{when}: {} of the two have ended", ended.len())));
+        return Err(Broke::Finding(format!("{when}: {} of the two were refused", ended.len())));
     };
     scene.kill(ended)?;
     scene.well("with one of them left").await
@@ -344,9 +344,9 @@ async fn moved(room: Room, in_order: bool) -> Result<Shown, Broke> {
         let (client, when) = (scene.cluster.client().clone(), "elsewhere");
         for (key, version) in written {
             let read = client.get(key.clone()).timeout(BACK_MAX).await;
-            let read = read.map_err(|error| format!("{when}: {key} can't be read: {error}"))?;
+            let read = read.map_err(|error| format!("{when}: cannot read {key}: {error}"))?;
             if read.is_none_or(|entry| entry.version != version || entry.value != key) {
-                scene.wrong(format!("{when}: {key} is not what was acknowledged"));
+                scene.wrong(format!("{when}: {key} differs from the acknowledged write"));
             }
         }
         scene.go_on(when, LASTS).await?;

@@ -40,13 +40,13 @@ const POUR_MAX: Duration = Duration::from_secs(40);
 pub(super) const CASES: &[Case] = &[
     Case {
         name: "one-full",
-        what: "somebody else fills the disk of a leader's node: first its reserve, then the last byte",
+        what: "another program fills a leader's disk: first into the reserve, then completely",
         is_quick: true,
         play: |room| Box::pin(play(room, one_full)),
     },
     Case {
         name: "joins",
-        what: "a node joins whose disk is under its reserve",
+        what: "a node joins with less free space than its reserve",
         is_quick: true,
         play: |room| Box::pin(play(room, joins)),
     },
@@ -58,7 +58,7 @@ pub(super) const CASES: &[Case] = &[
     },
     Case {
         name: "all-full",
-        what: "all nodes are killed and start on full disks; one gets room later than the others",
+        what: "all nodes are killed and start on full disks; one gets free space after the others",
         is_quick: false,
         play: |room| Box::pin(play(room, all_full)),
     },
@@ -70,13 +70,13 @@ pub(super) const CASES: &[Case] = &[
     },
     Case {
         name: "compaction",
-        what: "all disks are nearly full, and compactions need more",
+        what: "all disks are nearly full, and compactions need more space",
         is_quick: false,
         play: |room| Box::pin(play(room, compaction)),
     },
     Case {
         name: "snapshot",
-        what: "a node that was away needs snapshots for which it has no room",
+        what: "a returning node lacks the space for the snapshots it needs",
         is_quick: false,
         play: |room| Box::pin(play(room, snapshot)),
     },
@@ -108,7 +108,7 @@ async fn play(
 /// Returns the index of the meta group's leader.
 async fn leader(scene: &Scene) -> Result<usize, Broke> {
     let leaders = scene.cluster.leaders().await;
-    let meta = leaders.get(&ShardId(0)).ok_or("nobody leads the meta group".to_owned())?;
+    let meta = leaders.get(&ShardId(0)).ok_or("the meta group has no leader".to_owned())?;
     Ok(meta.at)
 }
 
@@ -125,8 +125,8 @@ async fn give_room(scene: &mut Scene, full: &[usize]) -> Result<(), Broke> {
     for at in full {
         scene.disks[*at].empty().map_err(Broke::Untried)?;
     }
-    scene.flows("with room again", BACK_MAX).await?;
-    scene.well("with room again").await
+    scene.flows("with space freed", BACK_MAX).await?;
+    scene.well("with space freed").await
 }
 
 /// Checks that the other nodes serve once they have noticed the full disk.
@@ -153,9 +153,9 @@ async fn joins(scene: &mut Scene, room: &Room) -> Result<(), Broke> {
     let id = scene.cluster.status(at).await?.node.id;
     let map = scene.cluster.client().admin().map().await.map_err(|error| error.to_string())?;
     if !map.node(id).is_some_and(|node| node.state == NodeState::Active) {
-        return Err(Broke::Untried(format!("n{} is no member after {SPREAD:?}", at + 1)));
+        return Err(Broke::Untried(format!("n{} has not joined after {SPREAD:?}", at + 1)));
     }
-    others_serve(scene, "beside a new node under its reserve").await?;
+    others_serve(scene, "with a new node under its reserve").await?;
     // Nothing may depend on the new node.
     scene.kill(at)?;
     others_serve(scene, "with that node gone").await?;
@@ -188,7 +188,7 @@ async fn all_full(scene: &mut Scene, _: &Room) -> Result<(), Broke> {
     for at in [0, 2] {
         scene.disks[at].empty().map_err(Broke::Untried)?;
     }
-    let when = "with room again on two of three";
+    let when = "with space freed on two of three";
     scene.flows(when, BACK_MAX).await?;
     scene.go_on(when, LASTS).await?;
     give_room(scene, &[1]).await
@@ -200,10 +200,10 @@ async fn load(scene: &mut Scene, room: &Room) -> Result<(), Broke> {
     }
     let mut filler = Filler::new(scene.cluster.client(), room);
     let poured = filler.pour(u64::MAX).await;
-    scene.tell(format!("{} MiB fill the disks", poured.bytes >> 20));
+    scene.tell(format!("{} MiB filled the disks", poured.bytes >> 20));
     let when = "with all disks full";
     if !poured.is_full {
-        return Err(Broke::Finding(format!("{when}: no write says so, after {POUR_MAX:?}")));
+        return Err(Broke::Finding(format!("{when}: no write reported it within {POUR_MAX:?}")));
     }
     scene.flow(when, (true, false), BACK_MAX).await?;
     for at in 0..3 {
@@ -212,7 +212,7 @@ async fn load(scene: &mut Scene, room: &Room) -> Result<(), Broke> {
     scene.pass(LASTS).await?;
     scene.flow(when, (true, false), BACK_MAX).await?;
     if let Err(error) = filler.delete().await {
-        scene.wrong(format!("{when}: a delete is refused: {error}"));
+        scene.wrong(format!("{when}: a delete was refused: {error}"));
     }
     give_room(scene, &[0, 1, 2]).await
 }
@@ -222,7 +222,7 @@ async fn load(scene: &mut Scene, room: &Room) -> Result<(), Broke> {
 async fn compaction(scene: &mut Scene, room: &Room) -> Result<(), Broke> {
     let mut filler = Filler::new(scene.cluster.client(), room);
     let poured = filler.pour(96 << 20).await;
-    scene.tell(format!("{} MiB are written", poured.bytes >> 20));
+    scene.tell(format!("{} MiB written", poured.bytes >> 20));
     for at in 0..3 {
         leave(scene, at, 8 << 20)?;
     }
@@ -235,16 +235,16 @@ async fn compaction(scene: &mut Scene, room: &Room) -> Result<(), Broke> {
             refused += usize::from(!matches!(compacted.await, Ok(Ok(_))));
         }
     }
-    scene.tell(format!("{refused} of {} compactions did not end well", 3 * leaders.len()));
+    scene.tell(format!("{refused} of {} compactions did not succeed", 3 * leaders.len()));
     if refused == 0 {
-        return Err(Broke::Untried("all compactions found room".to_owned()));
+        return Err(Broke::Untried("all compactions had enough space".to_owned()));
     }
-    let when = "with no room to compact";
+    let when = "with no space to compact";
     scene.pass(LASTS).await?;
     scene.flow(when, (true, false), BACK_MAX).await?;
     give_room(scene, &[0, 1, 2]).await?;
     for at in (0..3).filter(|at| scene.ends(*at) > 0).collect::<Vec<_>>() {
-        scene.wrong(format!("{when}: n{} has ended", at + 1));
+        scene.wrong(format!("{when}: n{} exited", at + 1));
     }
     Ok(())
 }
@@ -252,19 +252,19 @@ async fn compaction(scene: &mut Scene, room: &Room) -> Result<(), Broke> {
 async fn snapshot(scene: &mut Scene, room: &Room) -> Result<(), Broke> {
     let at = leader(scene).await?;
     scene.kill(at)?;
-    scene.flows("with one node away", BACK_MAX).await?;
+    scene.flows("with one node down", BACK_MAX).await?;
     let poured = Filler::new(scene.cluster.client(), room).pour(96 << 20).await;
-    scene.tell(format!("{} MiB are written meanwhile", poured.bytes >> 20));
+    scene.tell(format!("{} MiB written meanwhile", poured.bytes >> 20));
     leave(scene, at, 16 << 20)?;
     scene.start(at)?;
-    others_serve(scene, &format!("with n{} back, without room for snapshots", at + 1)).await?;
+    others_serve(scene, &format!("with n{} back, without space for snapshots", at + 1)).await?;
     let free = scene.disks[at].free().map_err(Broke::Untried)?;
-    scene.tell(format!("{} KiB are left there", free >> 10));
+    scene.tell(format!("{} KiB free on that node", free >> 10));
     give_room(scene, &[at]).await?;
     let sent = moves::counted(&scene.cluster, SENT).await.map_err(Broke::Untried)?;
     scene.tell(format!("{} MiB of snapshots were sent", sent >> 20));
     match sent {
-        0 => Err(Broke::Untried("the logs reached back: nobody needed a snapshot".to_owned())),
+        0 => Err(Broke::Untried("the node caught up without a snapshot".to_owned())),
         _ => Ok(()),
     }
 }

@@ -105,7 +105,8 @@ impl Scene {
             exists: !opening.copies.is_empty(),
             ..Setup::default()
         };
-        let cluster = Cluster::start_as(setup).await.map_err(|why| format!("no cluster: {why}"))?;
+        let cluster =
+            Cluster::start_as(setup).await.map_err(|why| format!("startup failed: {why}"))?;
         Ok(Scene {
             began: Instant::now(),
             cluster,
@@ -128,8 +129,8 @@ impl Scene {
         let mut desks = desk::all(Instant::now());
         desks.retain(|desk| WORKLOADS.contains(&desk.name()));
         let load = Load::start(&self.cluster, desks, room.seed).await;
-        self.load = Some(load.map_err(|why| format!("the load can't begin: {why}"))?);
-        self.flows("at first", BACK_MAX).await
+        self.load = Some(load.map_err(|why| format!("cannot start the load: {why}"))?);
+        self.flows("initially", BACK_MAX).await
     }
 
     /// Adds a node with a disk and a clock like the others; [`Scene::start`] starts it.
@@ -228,7 +229,7 @@ impl Scene {
         within: Duration,
     ) -> Result<(), Broke> {
         let took = self.wait_flow(when, (reads, writes), within).await?.as_secs_f64();
-        self.tell(format!("{when}: they flow after {took:.1} s"));
+        self.tell(format!("{when}: available after {took:.1} s"));
         Ok(())
     }
 
@@ -248,7 +249,8 @@ impl Scene {
             }
             if began.elapsed() >= within {
                 let (reads, writes) = flows;
-                let why = format!("{when}: after {within:?} reads flow: {reads}, writes: {writes}");
+                let why =
+                    format!("{when}: after {within:?}, readable: {reads}, writable: {writes}");
                 return Err(Broke::Finding(why));
             }
             tokio::time::sleep(POLL).await;
@@ -278,11 +280,11 @@ impl Scene {
             self.tend()?;
             let Some(why) = self.ill().await else {
                 let took = began.elapsed().as_secs_f64();
-                self.tell(format!("{when}: all is well after {took:.1} s"));
+                self.tell(format!("{when}: healthy after {took:.1} s"));
                 return Ok(());
             };
             if began.elapsed() >= WELL_MAX {
-                let why = format!("{when}: after {WELL_MAX:?} a person is needed: {why}");
+                let why = format!("{when}: still unhealthy after {WELL_MAX:?}: {why}");
                 return Err(Broke::Finding(why));
             }
             tokio::time::sleep(POLL).await;
@@ -322,7 +324,9 @@ impl Scene {
             }
             if began.elapsed() >= BACK_MAX {
                 let node = format!("n{}", at + 1);
-                self.wrong(format!("`coracle status` does not say {problem} of {node}: {status}"));
+                self.wrong(format!(
+                    "`coracle status` does not report {problem} for {node}: {status}"
+                ));
                 return Ok(());
             }
             tokio::time::sleep(POLL).await;
@@ -341,7 +345,7 @@ impl Scene {
                     break;
                 }
                 if began.elapsed() >= BACK_MAX {
-                    self.wrong(format!("n{} holds at rest: {}", at + 1, held.join(", ")));
+                    self.wrong(format!("n{} holds while idle: {}", at + 1, held.join(", ")));
                     break;
                 }
                 tokio::time::sleep(POLL).await;
@@ -367,7 +371,7 @@ impl Scene {
         self.at_rest().await;
         for (at, ends) in &self.ends {
             let (count, last) = (ends.len(), ends.last().map_or("", String::as_str));
-            let line = format!("n{} ended {count} times by itself: {last}", at + 1);
+            let line = format!("n{} exited on its own {count} times: {last}", at + 1);
             match count > ENDS_MAX && !self.doubles.contains(at) {
                 true => self.wrong.push(line),
                 false => self.told.push(line),
@@ -419,7 +423,7 @@ fn held(metrics: &str) -> Vec<String> {
         metrics.lines().filter_map(|line| line.rsplit_once(' ')).collect();
     let of = |name: &&str| match told.get(name) {
         Some(&"0") => None,
-        value => Some(format!("{name} {}", value.unwrap_or(&"is not told"))),
+        value => Some(format!("{name} {}", value.unwrap_or(&"is missing"))),
     };
     HELD.iter().filter_map(of).collect()
 }
@@ -448,7 +452,7 @@ mod tests {
         let metrics = "# HELP coracle_requests_in_flight Requests being worked on.\n\
             coracle_requests_in_flight 0\ncoracle_memory_bytes{part=\"rows\"} 7\n\
             coracle_memory_bytes{part=\"requests\"} 31\n";
-        let queue = "coracle_memory_bytes{part=\"log_queue\"} is not told";
+        let queue = "coracle_memory_bytes{part=\"log_queue\"} is missing";
         assert_eq!(held(metrics), ["coracle_memory_bytes{part=\"requests\"} 31", queue]);
     }
 

@@ -35,7 +35,7 @@ pub(super) fn ask(program: &Path, addresses: &[&str]) -> Result<Status, String> 
 impl Status {
     /// Describes the reported problems; `None` if the cluster is healthy.
     pub(super) fn wrong(&self) -> Option<String> {
-        (self.code != Some(0)).then(|| format!("`coracle status` says: {self}"))
+        (self.code != Some(0)).then(|| format!("`coracle status` reports: {self}"))
     }
 
     /// Returns whether `problem` is reported for `node`, with the matching exit code.
@@ -50,7 +50,7 @@ impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let code = self.code.map_or("a signal".to_owned(), |code| code.to_string());
         let why = self.why.replace('\n', " ");
-        write!(f, "{why} (it ended with {code}; sick nodes: {})", self.told["sickNodes"])
+        write!(f, "{why} (exited with {code}; sick nodes: {})", self.told["sickNodes"])
     }
 }
 
@@ -65,6 +65,6 @@ mod tests {
         assert!(status.names(2, "disk_full"));
         assert!(!status.names(1, "disk_full") && !status.names(2, "clock_skew"));
         let green = Status { code: Some(0), ..status };
-        assert!(!green.names(2, "disk_full"), "a script would not notice");
+        assert!(!green.names(2, "disk_full"), "exit code 0 hides it from scripts");
     }
 }

@@ -55,18 +55,18 @@ impl Fault for Bits {
                 site.cluster.kill(at)?;
             }
             let mut files = files(&folder, ending);
-            let mut why = format!("there is no .{ending} file");
+            let mut why = format!("no .{ending} file found");
             while !files.is_empty() {
                 let file = files.swap_remove(dice.below(files.len() as u64) as usize);
                 match flip(&file, BITS, spared, &mut dice) {
                     Err(small) => why = small,
                     Ok(place) => {
                         let found = match runs {
-                            true => format!("; read at once: {:?}", compact(site, target).await),
+                            true => format!("; immediate read: {:?}", compact(site, target).await),
                             false => String::new(),
                         };
                         let file = file.strip_prefix(&data).unwrap_or(&file).display();
-                        return Installed::by(format!("{file}, from byte {place} on{found}"));
+                        return Installed::by(format!("{file}, first at byte {place}{found}"));
                     }
                 }
             }
@@ -84,7 +84,7 @@ impl Fault for Bits {
 async fn replica(site: &Site, target: &Target) -> Result<PathBuf, String> {
     let groups = site.cluster.status(target.at).await?.groups;
     let group = groups.iter().find(|group| group.shard == target.shard);
-    let group = group.ok_or_else(|| format!("shard {} has gone from there", target.shard))?;
+    let group = group.ok_or_else(|| format!("shard {} has left the node", target.shard))?;
     Ok(Path::new("shards").join(format!("{:016x}", group.replica.0)))
 }
 

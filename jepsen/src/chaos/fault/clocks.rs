@@ -31,7 +31,7 @@ impl Fault for Jump {
             self.0 = Some(target.at);
             site.clocks[target.at].set(seconds)?;
             clock::is_noticed(site.cluster.http(target.at), seconds, BITE_MAX).await?;
-            Installed::by(format!("it finds itself wrong by {seconds} s"))
+            Installed::by(format!("the node detected an offset of {seconds} s"))
         })
     }
 

@@ -33,7 +33,7 @@ impl Fault for Crash {
             for at in &struck {
                 site.cluster.kill(*at)?;
             }
-            Installed::by(format!("{} processes are gone", struck.len()))
+            Installed::by(format!("{} processes killed", struck.len()))
         })
     }
 
@@ -61,7 +61,7 @@ impl Fault for Roll {
                 site.cluster.restart(at)?;
                 site.cluster.wait_ready(at).await?;
             }
-            Installed::by("each has ended well and was started again")
+            Installed::by("every node exited cleanly and restarted")
         })
     }
 

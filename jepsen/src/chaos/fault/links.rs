@@ -54,14 +54,14 @@ impl Fault for Links {
                     match net.waited(at)? {
                         0 => tokio::time::sleep(Duration::from_millis(10)).await,
                         waited => {
-                            let evidence = format!("packets waited {waited} times at once");
+                            let evidence = format!("packets were throttled {waited} times");
                             return Installed::by(format!("{evidence}, at {kilobits} kbit/s"));
                         }
                     }
                 }
                 kilobits /= 2;
             }
-            Err("no packet had to wait".to_owned().into())
+            Err("no packet was throttled".to_owned().into())
         })
     }
 

@@ -70,7 +70,7 @@ pub(super) async fn bites(net: Net, at: usize) -> Result<Installed, Missed> {
                 return Err("no packet was dropped".to_owned().into());
             }
             0 => tokio::time::sleep(Duration::from_millis(10)).await,
-            dropped => return Installed::by(format!("{dropped} packets dropped at once")),
+            dropped => return Installed::by(format!("{dropped} packets dropped so far")),
         }
     }
 }

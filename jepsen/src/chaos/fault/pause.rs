@@ -33,9 +33,9 @@ impl Fault for Pause {
                 let stat = stat.map_err(|error| error.to_string())?;
                 // The state follows the process name, which is in parentheses.
                 match stat.rsplit(") ").next().and_then(|rest| rest.chars().next()) {
-                    Some('T') => return Installed::by("the kernel says that it is stopped"),
+                    Some('T') => return Installed::by("the kernel reports it as stopped"),
                     state if began.elapsed() >= BITE_MAX => {
-                        return Err(format!("its state is {state:?}").into());
+                        return Err(format!("process state is {state:?}").into());
                     }
                     // The signal has not reached all threads yet.
                     _ => tokio::time::sleep(Duration::from_millis(5)).await,

@@ -35,7 +35,7 @@ impl Fault for Power {
             for at in &struck {
                 site.cluster.kill(*at)?;
             }
-            Installed::by("a file that was not synced is gone afterwards")
+            Installed::by("an unsynced file was lost")
         })
     }
 

@@ -53,7 +53,7 @@ impl Fault for Reshape {
                         tokio::time::sleep(Duration::from_millis(100)).await;
                     }
                     Err(Begin::Conflict) => {
-                        return Err("the map changes all the time".to_owned().into());
+                        return Err("the shard map keeps changing".to_owned().into());
                     }
                     Err(Begin::Failed(why)) => return Err(why.into()),
                 }
@@ -107,7 +107,7 @@ impl Reshape {
                 .filter(|(from, to)| is_apart(*from, *to))
                 .collect();
             let Some((from, to)) = moves.get(dice.below(moves.len().max(1) as u64) as usize) else {
-                return Err(Begin::Failed("no move keeps the zones apart".to_owned()));
+                return Err(Begin::Failed("no move preserves zone diversity".to_owned()));
             };
             let (from, to) = (NodeId(*from as u64 + 1), NodeId(*to as u64 + 1));
             admin.move_replica(target.shard, from, to).await?;
@@ -122,7 +122,7 @@ impl Reshape {
             .ok_or_else(|| Begin::Failed("there are no shards".to_owned()))?;
         if let What::Split = self.0 {
             admin.split_shard(shard, SplitAt::Position(middle(start, end)), false).await?;
-            return Ok((shard, format!("shard {shard} is split")));
+            return Ok((shard, format!("split of shard {shard}")));
         }
         let right = behind(&arcs, end).filter(|right| *right != shard);
         let right = right.ok_or_else(|| Begin::Failed("there is only one shard".to_owned()))?;
@@ -131,7 +131,7 @@ impl Reshape {
             ErrorKind::InvalidArgument => Begin::Conflict,
             _ => error.into(),
         })?;
-        Ok((shard, format!("shards {shard} and {right} are merged")))
+        Ok((shard, format!("merge of shards {shard} and {right}")))
     }
 }
 

@@ -51,12 +51,12 @@ impl Fault for Stall {
             };
             installed.led_on = Some(took);
             if took > LEADS_ON_MAX {
-                installed.broken.push(format!("a leader whose disk hangs led on for {took:.1?}"));
+                installed.broken.push(format!("a node with a stalled disk led for {took:.1?}"));
             }
             while began.elapsed() < HANGS {
                 let leaders = site.cluster.leaders().await;
                 if let Some((shard, _)) = leaders.iter().find(|(_, leads)| leads.at == at) {
-                    let why = format!("shard {shard} is led by a node whose disk hangs, again");
+                    let why = format!("a node with a stalled disk leads shard {shard} again");
                     installed.broken.push(why);
                     break;
                 }

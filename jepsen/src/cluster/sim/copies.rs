@@ -29,14 +29,14 @@ pub(super) fn run(seed: u64, nodes: usize, test: impl AsyncFnOnce(&Cluster, Clie
 
 pub(super) async fn put(client: &Client, numbers: std::ops::Range<u64>) {
     for n in numbers {
-        client.put(format!("k{n}"), "v").await.expect("a majority is there");
+        client.put(format!("k{n}"), "v").await.expect("a majority is up");
     }
 }
 
 pub(super) async fn missing(client: &Client, numbers: std::ops::Range<u64>) -> Vec<u64> {
     let mut missing = Vec::new();
     for n in numbers {
-        if client.get(format!("k{n}")).await.expect("a majority is there").is_none() {
+        if client.get(format!("k{n}")).await.expect("a majority is up").is_none() {
             missing.push(n);
         }
     }
@@ -62,7 +62,7 @@ fn votes(cluster: &Cluster, at: usize) -> bool {
 async fn is_made_anew(cluster: &Cluster, at: usize, before: &BTreeSet<u64>) {
     for _ in 0..1_200 {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        let node = cluster.node(at).expect("it runs");
+        let node = cluster.node(at).expect("the node is running");
         let now = replicas(cluster, at);
         if now.len() == before.len()
             && now.is_disjoint(before)
@@ -72,7 +72,7 @@ async fn is_made_anew(cluster: &Cluster, at: usize, before: &BTreeSet<u64>) {
             return;
         }
     }
-    let node = cluster.node(at).expect("it runs");
+    let node = cluster.node(at).expect("the node is running");
     panic!("{before:?} became {:?}: {:?}", replicas(cluster, at), node.status().recovering);
 }
 
@@ -88,7 +88,7 @@ fn a_node_whose_disk_went_back_forgets_no_write_and_harms_nobody() {
             for _ in 0..restarts {
                 cluster.crash(2, Down::Process, Loss::All);
                 cluster.boot(2).await.expect("an ordinary restart");
-                cluster.node(2).expect("it runs").ready().await;
+                cluster.node(2).expect("the node is running").ready().await;
                 put(&client, 30..40).await;
             }
             let before = replicas(cluster, 2);
@@ -99,12 +99,12 @@ fn a_node_whose_disk_went_back_forgets_no_write_and_harms_nobody() {
                     cluster.net.block(&cluster.name(2), &other);
                     cluster.net.block(&other, &cluster.name(2));
                 }
-                cluster.boot(2).await.expect("it starts");
+                cluster.boot(2).await.expect("the node starts");
                 tokio::time::sleep(Duration::from_secs(3)).await;
                 cluster.crash(2, Down::Process, Loss::All);
             }
             cluster.net.heal();
-            cluster.boot(2).await.expect("it starts");
+            cluster.boot(2).await.expect("the node starts");
             is_made_anew(cluster, 2, &before).await;
             for at in 0..3 {
                 assert_eq!(cluster.why_stopped(at), None, "n{}", at + 1);
@@ -115,8 +115,8 @@ fn a_node_whose_disk_went_back_forgets_no_write_and_harms_nobody() {
             for at in 0..2 {
                 cluster.crash(at, Down::Process, Loss::All);
                 assert_eq!(missing(&client, 0..30).await, [0; 0], "seed {seed}");
-                cluster.boot(at).await.expect("it starts");
-                cluster.node(at).expect("it runs").ready().await;
+                cluster.boot(at).await.expect("the node starts");
+                cluster.node(at).expect("the node is running").ready().await;
             }
         });
     }
@@ -132,7 +132,7 @@ fn a_clone_ends_and_its_original_goes_on() {
         put(&client, 10..20).await;
         cluster.crash(machine, Down::Process, Loss::All);
         cluster.replace_files(machine, snapshot);
-        cluster.boot(machine).await.expect("nobody has told it anything yet");
+        cluster.boot(machine).await.expect("the clone has not contacted a peer yet");
         let mut why = None;
         for _ in 0..200 {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -144,7 +144,7 @@ fn a_clone_ends_and_its_original_goes_on() {
         assert!(why.as_deref().is_some_and(|why| why.contains("another process runs")), "{why:?}");
         for _ in 0..3 {
             cluster.crash(machine, Down::Process, Loss::All);
-            let refused = cluster.boot(machine).await.expect_err("it stays refused");
+            let refused = cluster.boot(machine).await.expect_err("the clone stays refused");
             assert!(refused.contains("must not be started"), "{refused}");
         }
         put(&client, 20..30).await;

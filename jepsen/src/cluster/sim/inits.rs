@@ -16,14 +16,14 @@ use crate::trace::{Detail, Trace};
 
 async fn boot_all(cluster: &Cluster) {
     for at in 0..cluster.len() {
-        cluster.boot(at).await.expect("it starts");
+        cluster.boot(at).await.expect("the node starts");
     }
 }
 
 /// Requests an init at one node; returns `None` on timeout.
 async fn init(cluster: &Cluster, at: usize, within: Duration) -> Option<Result<(), String>> {
     let client = cluster.client("init").seeds([listen(at, 7400)]);
-    let client = client.connect_lazy().expect("settings that go together");
+    let client = client.connect_lazy().expect("valid settings");
     let asked = Init { shards: 4, replicas: 3, nodes: 3 };
     let made = tokio::time::timeout(within, client.admin().init(asked)).await;
     let reason = |error: &coracle_client::Error| error.reason().unwrap_or_default().to_owned();
@@ -53,7 +53,7 @@ fn an_init_that_was_cut_short_is_finished_from_any_node() {
             let made = init(&cluster, second, Duration::from_secs(60)).await;
             assert_eq!(made, Some(Ok(())), "seed {seed}, n{} after n{}", second + 1, first + 1);
             let client = cluster.client("load").connect().await.expect("a client");
-            client.put("k", "v").await.expect("it serves");
+            client.put("k", "v").await.expect("the cluster serves writes");
             // A leftover plan would give a later node an old identity.
             let has_plan = |at| cluster.files(at).exists(Path::new("/data/INIT"));
             for _ in 0..100 {
@@ -62,10 +62,10 @@ fn an_init_that_was_cut_short_is_finished_from_any_node() {
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
-            panic!("a plan is left, seed {seed}");
+            panic!("an init plan is left over, seed {seed}");
         });
     }
-    assert!(cut > 12, "only {cut} were cut short");
+    assert!(cut > 12, "only {cut} inits were interrupted");
 }
 
 /// Waits until a running node's replica of the shard is in `state`, and returns that node.

@@ -96,7 +96,7 @@ mod tests {
             }))
         };
         let mut long = job(steps.clone());
-        assert_eq!(*steps.lock(), [0; 0], "it has not begun");
+        assert_eq!(*steps.lock(), [0; 0], "the job has not started");
         assert!(long.go_on());
         steps.lock().push(2);
         assert!(!long.go_on());
@@ -105,7 +105,7 @@ mod tests {
         assert!(dropped.go_on());
         drop((dropped, job(steps.clone())));
         assert_eq!(*steps.lock(), [1, 2, 3, 1]);
-        assert_eq!(Arc::strong_count(&steps), 1, "what they held is gone");
+        assert_eq!(Arc::strong_count(&steps), 1, "the jobs released their references");
         stand_still();
     }
 }

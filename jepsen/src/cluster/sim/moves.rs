@@ -17,7 +17,7 @@ const LONG: Duration = Duration::from_secs(40);
 
 async fn boot_all(cluster: &Cluster, machines: &[usize]) {
     for at in machines {
-        cluster.boot(*at).await.expect("it starts");
+        cluster.boot(*at).await.expect("the node starts");
     }
 }
 
@@ -30,7 +30,7 @@ fn nodes_at_the_addresses_of_others_stay_who_they_are() {
             // Zones belong to machines, so the balancer would move replicas after the disks are
             // swapped.
             let manual = BalancingChange { automatic: Some(false), ..Default::default() };
-            client.admin().set_balancing(manual).await.expect("a majority is there");
+            client.admin().set_balancing(manual).await.expect("a majority is up");
             put(&client, 0..20).await;
             let before: Vec<_> = (0..4).map(|at| replicas(cluster, at)).collect();
             let mut stays: Vec<usize> = (0..4).collect();
@@ -80,16 +80,16 @@ fn disks_of_different_moments_serve_again_when_their_starts_are_removed() {
         boot_all(cluster, &[0, 1, 2]).await;
         tokio::time::sleep(LONG).await;
         for at in 0..2 {
-            let said = cluster.node(at).expect("it runs").status().recovering;
+            let said = cluster.node(at).expect("the node is running").status().recovering;
             assert!(said.iter().any(|why| why.contains("rolled back")), "n{}: {said:?}", at + 1);
         }
         for at in 0..3 {
             cluster.crash(at, Down::Process, Loss::All);
-            cluster.files(at).remove_file(Path::new("/data/STARTS")).expect("it is there");
+            cluster.files(at).remove_file(Path::new("/data/STARTS")).expect("the file exists");
         }
         boot_all(cluster, &[0, 1, 2]).await;
         for at in 0..3 {
-            cluster.node(at).expect("it runs").ready().await;
+            cluster.node(at).expect("the node is running").ready().await;
         }
         assert_eq!(missing(&client, 0..10).await, [0; 0]);
     });

@@ -359,7 +359,7 @@ impl World {
         self.trace.detail(format_args!("connection {id}: from {from} to {address}"));
         let far = SimStream::new(net.clone(), id, 1);
         let sent = incoming.send((Box::new(far), format!("{from}:1")));
-        assert!(sent.is_ok(), "nobody lets go of a listener within one step of the run");
+        assert!(sent.is_ok(), "a listener cannot close within one simulation step");
         Dialled::Stands(SimStream::new(net.clone(), id, 0))
     }
 
@@ -468,16 +468,16 @@ mod tests {
             let net = SimNet::new(1, speed, Trace::begin(Detail::Silent));
             let (server, client) = (net.host("server"), net.host("client"));
             let mut listener = Net::listen(&*server, "server:1").await.expect("a free port");
-            let mut asks = Net::connect(&*client, "server:1").await.expect("it listens");
-            let (mut answers, _) = listener.accept().await.expect("one has come");
-            answers.write_all(b"answer").await.expect("it is open");
+            let mut asks = Net::connect(&*client, "server:1").await.expect("the server listens");
+            let (mut answers, _) = listener.accept().await.expect("a connection is pending");
+            answers.write_all(b"answer").await.expect("the connection is open");
             drop(answers);
-            asks.write_all(b"ping").await.expect("that it has closed is not known here yet");
+            asks.write_all(b"ping").await.expect("the close has not arrived yet");
             let mut answer = Vec::new();
-            asks.read_to_end(&mut answer).await.expect("all of it, and its end");
+            asks.read_to_end(&mut answer).await.expect("all data, then EOF");
             assert_eq!(answer, b"answer");
             tokio::time::sleep(Duration::from_millis(10)).await;
-            assert!(asks.write_all(b"ping").await.is_err(), "by now it is");
+            assert!(asks.write_all(b"ping").await.is_err(), "the reset has arrived");
         });
     }
 }

@@ -152,7 +152,7 @@ mod tests {
             course: Course::Fail,
         });
         assert_eq!(points.course(0, Point::LogSync, 0), Course::GoOn, "another node");
-        assert_eq!(points.course(1, Point::Apply, 0), Course::GoOn, "another point");
+        assert_eq!(points.course(1, Point::Apply, 0), Course::GoOn, "another failpoint");
         assert_eq!(points.course(1, Point::LogSync, 0), Course::GoOn, "skipped");
         assert_eq!(points.course(1, Point::VoteSave, 0), Course::Fail);
         assert_eq!(points.course(1, Point::VoteSave, 0), Course::GoOn, "once");

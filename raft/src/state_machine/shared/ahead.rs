@@ -108,7 +108,7 @@ mod tests {
         let open = |dir: &str, create| {
             ReplicaState::open(&engines, Path::new(dir), OpenState { create }).expect("healthy")
         };
-        let parent = SharedState::open(open("/parent", true)).expect("a new one");
+        let parent = SharedState::open(open("/parent", true)).expect("a new store");
         apply(&parent, 1);
         let store = parent.keep_for(CHILD).expect("open");
         apply(&parent, 2);
@@ -125,15 +125,15 @@ mod tests {
         assert!(parent.bring_along(CHILD, &child).expect("writable"));
         apply(&parent, 6);
         let late = open("/late", true);
-        assert!(!parent.bring_along(CHILD, &late).expect("writable"), "it lacks what was taken");
-        assert!(parent.bring_along(CHILD, &child).expect("writable"), "and takes nothing away");
+        assert!(!parent.bring_along(CHILD, &late).expect("writable"), "the backlog has a gap");
+        assert!(parent.bring_along(CHILD, &child).expect("writable"), "the backlog is intact");
         assert!(parent.is_as_far(&child).expect("readable"));
         apply(&parent, 7);
         parent.keep_for(ReplicaId(22)).expect("open");
         assert!(!parent.bring_along(CHILD, &child).expect("writable"), "it lacks the last entry");
         parent.keep_no_more(CHILD);
         apply(&parent, 8);
-        assert!(!parent.bring_along(ReplicaId(22), &child).expect("writable"), "7 is lacking");
+        assert!(!parent.bring_along(ReplicaId(22), &child).expect("writable"), "7 is missing");
     }
 
     #[test]

@@ -184,7 +184,7 @@ impl SharedState {
         let (mut batch, mut bytes) = (Batch::new(), 0);
         let (mut prefix, mut own) = (Vec::new(), false);
         while let Some((physical, stored)) = cursor.next().map_err(io::Error::other)? {
-            let not_data = || io::Error::other("a neighbour's record of data has no such key");
+            let not_data = || io::Error::other("the neighbour has an invalid data key");
             let (now, _) = key::split_data(&physical).ok_or_else(not_data)?;
             if prefix != now {
                 prefix = now.to_vec();
@@ -252,7 +252,7 @@ impl SharedState {
         let holds = store.filter().holds();
         if store.filter().state().paused {
             // A paused filter would drop nothing, yet the store would be marked as clean.
-            return Err(io::Error::other("what was taken in is not durable yet"));
+            return Err(io::Error::other("absorbed data is not durable yet"));
         }
         store.compact(None).map_err(io::Error::other)?;
         Ok(Rewritten { store, group, holds })
@@ -311,7 +311,7 @@ pub(super) fn foreign_free_from(bytes: Bytes) -> io::Result<u64> {
     let mut reader = Reader::new(bytes);
     let epoch = match reader.u8() {
         Ok(1) => reader.u64(),
-        _ => Err(Malformed("a foreign-free record of an unknown format version")),
+        _ => Err(Malformed("unknown cleanup record format version")),
     };
     epoch.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
@@ -362,7 +362,7 @@ mod tests {
             let name = (0..).map(|n: u32| n.to_be_bytes()).find(|key| {
                 rules.position(KEYSPACE, key).is_some_and(|position| (position >= AT) == upper)
             });
-            overlay.put(KEYSPACE, &name.expect("half of them"), 5, b"v", 0);
+            overlay.put(KEYSPACE, &name.expect("half of all keys match"), 5, b"v", 0);
         }
         if let Some(epoch) = foreign_free {
             overlay.put_meta(MetaName::FOREIGN_FREE, foreign_free_bytes(epoch));
@@ -370,7 +370,7 @@ mod tests {
         state.store_whole(&mut overlay);
         store.write(overlay.into_batch()).expect("a healthy disk");
         store.flush().expect("a healthy disk");
-        SharedState::open(store).expect("our own records")
+        SharedState::open(store).expect("valid records")
     }
 
     fn keys(state: &SharedState) -> usize {
@@ -400,14 +400,14 @@ mod tests {
     #[test]
     fn no_store_is_said_to_be_free_of_foreign_keys_while_compaction_is_held_back() {
         let state = left_behind(Some((7, true)), None);
-        assert!(state.drop_foreign().is_err(), "they may be a neighbour's, half taken in");
+        assert!(state.drop_foreign().is_err(), "the keys may be from a partial absorb");
         assert_eq!(keys(&state), 2);
         // The merge ended and a split was applied before the absorbed data was flushed.
         {
             let mut current = state.0.current.write();
             (current.group.merge.merging, current.group.merge.absorbed) = (None, Some(7));
             current.foreign_free = None;
-            assert!(!current.owns_all_that_is_durable(), "a crash would take it in again");
+            assert!(!current.owns_all_that_is_durable(), "recovery would absorb again");
         }
         assert!(state.drop_foreign().expect("a healthy disk"));
         assert_eq!(keys(&state), 1);
@@ -450,7 +450,7 @@ mod tests {
         drop(state);
         let engines = MapEngines::new(Arc::new(disk.crash(Loss::All)));
         let store = ReplicaState::open(&engines, Path::new("/state"), OpenState { create: false });
-        let after = SharedState::open(store.expect("it is there")).expect("our own records");
+        let after = SharedState::open(store.expect("the store exists")).expect("valid records");
         assert_eq!(after.merge_status().foreign_free, Some(4));
     }
 
@@ -468,7 +468,7 @@ mod tests {
             replicas: BTreeMap::new(),
             rules: Rules::default(),
         };
-        into.ingest(&Sealed { state, store }, &plan).expect("its rule is nowhere any more");
+        into.ingest(&Sealed { state, store }, &plan).expect("keys without a rule are skipped");
     }
 
     #[test]
@@ -486,17 +486,17 @@ mod tests {
         let state = made((None, None), None, &FaultyFs::new(0));
         let entry =
             Entry { log_id: log_id(Position { term: 1, index: 1 }), payload: EntryPayload::Blank };
-        let prepared = state.prepare(std::slice::from_ref(&entry), None).expect("a sound entry");
+        let prepared = state.prepare(std::slice::from_ref(&entry), None).expect("a valid entry");
         assert!(state.drop_foreign().expect("a healthy disk"), "all rules are known");
         state.commit(prepared).expect("a healthy disk");
         assert_eq!(state.merge_status().foreign_free, Some(4));
-        assert!(!state.is_untidy(), "else all of it is rewritten again");
+        assert!(!state.is_untidy(), "the store would be compacted again");
     }
 
     #[test]
     fn who_is_to_be_taken_in_drops_others_keys_too_until_it_is_frozen() {
         let state = made((Some((7, false)), None), None, &FaultyFs::new(0));
-        assert!(state.is_untidy(), "else they were read for the sake of nobody");
+        assert!(state.is_untidy(), "the merge would read out-of-range keys");
         {
             let mut current = state.0.current.write();
             current.group.merge.frozen = Some((7, 3));

@@ -58,7 +58,7 @@ impl Cluster {
         let nodes: BTreeSet<u64> = map.nodes().map(|node| node.id.0).collect();
         let own = self.commands.own().node;
         for node in taken_out(&nodes, &self.commands.known()).into_iter().filter(|it| *it != own) {
-            tracing::info!(node, "a node that was taken out of the cluster is forgotten");
+            tracing::info!(node, "forgetting a node that was removed from the cluster");
             self.commands.forget(NodeId(node));
         }
     }

@@ -83,6 +83,7 @@ fn enough(disk: Disk, mut can_go: Vec<v1::PlannedMove>) -> Vec<v1::PlannedMove> 
 /// Explains to operators why a full node is skipped.
 pub(super) fn told(node: u64) -> String {
     format!(
-        "the disk of n{node} is under its reserve: it takes no replicas, and gives some away where there is room"
+        "the disk of n{node} is under its reserve: it takes no replicas, and moves some to \
+         nodes with free space"
     )
 }

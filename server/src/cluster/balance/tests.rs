@@ -30,7 +30,7 @@ fn world(more: u64) -> (Snapshot, Knowledge, Instant) {
 
 fn only(snapshot: &Snapshot) -> v1::ClusterOperation {
     let active: Vec<_> = snapshot.operations.active().cloned().collect();
-    let [one] = active.as_slice() else { panic!("one operation, not {active:?}") };
+    let [one] = active.as_slice() else { panic!("expected one operation: {active:?}") };
     one.clone()
 }
 
@@ -49,12 +49,12 @@ fn ways(operation: &v1::ClusterOperation) -> Vec<(u64, u64, u64)> {
 fn a_node_that_is_added_fills_by_itself_once_all_has_settled() {
     let (mut snapshot, mut known, now) = world(1);
     let early = known.nodes.as_ref().expect("set").1 + Duration::from_secs(9);
-    assert!(!act(&mut snapshot, &known, early, NOW_MS), "others may be on their way");
+    assert!(!act(&mut snapshot, &known, early, NOW_MS), "more nodes may be joining");
     let said = known.reported.remove(&4);
-    assert!(!act(&mut snapshot, &known, now, NOW_MS), "nobody knows how it is");
+    assert!(!act(&mut snapshot, &known, now, NOW_MS), "n4 has not reported");
     known.reported.extend(said.map(|at| (4, at)));
     snapshot.operations.manual = true;
-    assert!(!act(&mut snapshot, &known, now, NOW_MS), "it is turned off");
+    assert!(!act(&mut snapshot, &known, now, NOW_MS), "balancing is off");
     snapshot.operations.manual = false;
     assert!(act(&mut snapshot, &known, now, NOW_MS));
     let balance = only(&snapshot);
@@ -72,7 +72,7 @@ fn a_full_disk_takes_nothing_more_and_it_is_said() {
     let reasons = balancing(&snapshot, &known, now).reasons;
     assert!(reasons.iter().any(|why| why.contains("n4 is 86 % full")), "{reasons:?}");
     snapshot.operations.disk_fill_max = 950;
-    assert!(act(&mut snapshot, &known, now, NOW_MS), "it may be set");
+    assert!(act(&mut snapshot, &known, now, NOW_MS), "the limit is configurable");
     // On a large disk, 10 GiB of free space is enough.
     let (mut snapshot, mut known, now) = world(1);
     known.disks.insert(4, Disk { capacity: 1 << 40, used: (1 << 40) - (10 << 30), reserve: 0 });
@@ -84,7 +84,7 @@ fn weights_count_and_what_is_even_within_the_threshold_stays() {
     let (mut snapshot, known, now) = world(1);
     snapshot.map.nodes[3].weight = 3_000;
     let heavy = planned(&snapshot, &known, Goal::Balance, now);
-    assert_eq!(heavy.copies(), 7, "all that one node can hold of seven shards");
+    assert_eq!(heavy.copies(), 7, "one replica of each of the seven shards");
     snapshot.map.nodes[3].weight = 0;
     snapshot.operations.threshold = 400;
     assert!(!act(&mut snapshot, &known, now, NOW_MS), "a third above its share at most");
@@ -104,17 +104,17 @@ fn hot_shards_are_led_apart_but_not_all_the_time() {
     let balance = only(&snapshot);
     assert!(balance.moves.is_empty() && balance.transfers.len() >= 3, "{:?}", balance.transfers);
     let end = |snapshot: &mut Snapshot, at: u64| {
-        let last = snapshot.operations.list.last_mut().expect("it is there");
+        let last = snapshot.operations.list.last_mut().expect("operation exists");
         (last.state, last.ended_ms) = (OperationState::Done.into(), at);
         last.transfers.clear();
     };
     end(&mut snapshot, NOW_MS);
-    assert!(!act(&mut snapshot, &known, now, NOW_MS + 29_000), "loads are of the past");
+    assert!(!act(&mut snapshot, &known, now, NOW_MS + 29_000), "reported load lags");
     assert!(act(&mut snapshot, &known, now, NOW_MS + 30_000));
-    assert_eq!(snapshot.operations.list.len(), 1, "the one before moved nothing that is undone");
+    assert_eq!(snapshot.operations.list.len(), 1, "the previous one has nothing to undo");
     end(&mut snapshot, NOW_MS + 31_000);
     known.loads.values_mut().for_each(|load| *load = 1);
-    assert!(!act(&mut snapshot, &known, now, NOW_MS + 99_000), "idle shards are led anywhere");
+    assert!(!act(&mut snapshot, &known, now, NOW_MS + 99_000), "idle leaders stay");
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn what_fails_is_tried_again_later_and_later_in_the_place_of_the_one_before() {
         at += wait;
         assert!(act(&mut snapshot, &known, now, at), "{failures}");
         assert_eq!(only(&snapshot).failures, failures);
-        assert_eq!(snapshot.operations.list.len(), 1, "it pushes no other out");
+        assert_eq!(snapshot.operations.list.len(), 1, "a retry replaces the failed operation");
     }
     for _ in 0..20 {
         fail_all(&mut snapshot, at);
@@ -139,9 +139,9 @@ fn what_fails_is_tried_again_later_and_later_in_the_place_of_the_one_before() {
         assert!(act(&mut snapshot, &known, now, at), "at least every ten minutes");
     }
     let mut list = snapshot.operations.list.iter_mut();
-    let last = list.next_back().expect("it is there");
+    let last = list.next_back().expect("operation exists");
     (last.state, last.ended_ms) = (OperationState::Done.into(), at);
-    assert!(act(&mut snapshot, &known, now, at), "once it went well it is new again");
+    assert!(act(&mut snapshot, &known, now, at), "success resets the backoff");
     assert_eq!(only(&snapshot).failures, 0);
 }
 
@@ -156,7 +156,7 @@ fn a_voter_that_its_node_has_lost_goes_and_comes_anew() {
     assert!(act(&mut snapshot, &known, now, NOW_MS));
     let repair = only(&snapshot);
     assert_eq!(repair.kind(), OperationKind::Repair);
-    assert_eq!(ways(&repair), [(2, 2, 4)], "another comes, then it goes");
+    assert_eq!(ways(&repair), [(2, 2, 4)], "add first, then remove");
     // Even if its own node has the fewest replicas.
     let (mut snapshot, mut known, now) = world(1);
     for shard in snapshot.map.shards.iter_mut().filter(|shard| [1, 3, 4, 5].contains(&shard.id)) {
@@ -210,7 +210,7 @@ fn a_replica_that_has_stopped_counts_as_lost_unless_its_node_ends() {
     known.follow(&snapshot.map);
     assert!(known.is_lost(22, later) && !known.is_lost(22, now));
     assert!(act(&mut snapshot, &known, later, NOW_MS));
-    assert_eq!(ways(&only(&snapshot)), [(2, 2, 4)], "it comes anew");
+    assert_eq!(ways(&only(&snapshot)), [(2, 2, 4)], "the replica is replaced");
     let (snapshot, ..) = world(1);
     // On shutdown a node's groups stop, then it becomes unreachable.
     known.silent.insert(2, now + Duration::from_secs(6));
@@ -219,7 +219,7 @@ fn a_replica_that_has_stopped_counts_as_lost_unless_its_node_ends() {
     known.silent.clear();
     known.learn(2, &report("stopped"), now);
     known.learn(2, &report("follower"), now);
-    assert!(!known.is_lost(22, later), "it was started again");
+    assert!(!known.is_lost(22, later), "the node restarted");
 }
 
 #[test]
@@ -247,8 +247,8 @@ fn where_voters_find_no_place_read_replicas_are_raised() {
         }
     }
     let raised = snapshot.map.shards[2].replicas.iter().find(|replica| replica.node == 4);
-    let raised = raised.expect("it is there");
-    assert_eq!((raised.id, raised.replaces), (500, 23), "the very replica that read");
+    let raised = raised.expect("replica on n4");
+    assert_eq!((raised.id, raised.replaces), (500, 23), "the read replica is promoted");
     assert!(raised.joining && raised.becomes_voter);
 }
 
@@ -256,12 +256,12 @@ fn where_voters_find_no_place_read_replicas_are_raised() {
 fn a_node_that_leaves_is_emptied_and_says_what_it_waits_for() {
     let (mut snapshot, known, now) = world(0);
     snapshot.map.nodes[2].state = NodeState::Decommissioning.into();
-    assert!(act(&mut snapshot, &known, now, NOW_MS), "it waits, visibly");
+    assert!(act(&mut snapshot, &known, now, NOW_MS), "the waiting operation is recorded");
     assert!(act(&mut snapshot, &known, now, NOW_MS));
     let waits = only(&snapshot);
     assert_eq!((waits.kind(), waits.node), (OperationKind::Decommission, 3));
     assert!(waits.message.contains("n3 still holds 7 replicas"), "{}", waits.message);
-    assert!(!act(&mut snapshot, &known, now, NOW_MS), "nothing is new");
+    assert!(!act(&mut snapshot, &known, now, NOW_MS), "no change");
     let more = v1::Node { id: 4, state: NodeState::Active.into(), ..Default::default() };
     snapshot.map.nodes.push(more);
     assert!(act(&mut snapshot, &known, now, NOW_MS));

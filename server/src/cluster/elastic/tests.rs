@@ -17,7 +17,7 @@ fn set(snapshot: &mut Snapshot, state: NodeState, is_heard: bool) -> Result<(), 
 fn begun(snapshot: &mut Snapshot, kind: OperationKind, node: u64) -> u64 {
     let moves = vec![v1::PlannedMove { shard: 1, from_node: 3, to_node: 4, bytes: 1 }];
     let work = Work { kind, node, moves, ..Work::default() };
-    operations::begin(snapshot, work, NOW_MS).expect("nothing stands against it")
+    operations::begin(snapshot, work, NOW_MS).expect("no conflict")
 }
 
 fn controlled(snapshot: &mut Snapshot, id: u64, control: OperationControl) -> Result<u64, Reason> {
@@ -34,12 +34,12 @@ fn states_follow_on_each_other_and_what_is_gone_stays_gone() {
         assert_eq!(set(&mut snapshot, wanted, true), Ok(()));
         assert_eq!(state(&snapshot), wanted);
     }
-    assert_eq!(set(&mut snapshot, Gone, true), Err(Reason::Conflict), "it answers");
+    assert_eq!(set(&mut snapshot, Gone, true), Err(Reason::Conflict), "reachable");
     assert_eq!(set(&mut snapshot, Joining, true), Err(Reason::InvalidArgument));
     snapshot.map.nodes[2].state = Decommissioned.into();
     assert_eq!(set(&mut snapshot, Decommissioning, true), Ok(()));
-    assert_eq!(state(&snapshot), Decommissioned, "it is empty already");
-    assert_eq!(set(&mut snapshot, Gone, true), Ok(()), "it holds nothing: it may answer");
+    assert_eq!(state(&snapshot), Decommissioned, "already empty");
+    assert_eq!(set(&mut snapshot, Gone, true), Ok(()), "an empty node may be reachable");
     for wanted in [Active, Draining, Decommissioning] {
         assert_eq!(set(&mut snapshot, wanted, true), Err(Reason::Conflict));
     }
@@ -53,14 +53,14 @@ fn states_follow_on_each_other_and_what_is_gone_stays_gone() {
 fn one_that_stays_after_all_is_emptied_no_more() {
     for stays in [NodeState::Active, NodeState::Draining] {
         let mut snapshot = records();
-        set(&mut snapshot, NodeState::Decommissioning, true).expect("it may");
+        set(&mut snapshot, NodeState::Decommissioning, true).expect("allowed");
         let id = begun(&mut snapshot, OperationKind::Decommission, 3);
-        set(&mut snapshot, stays, true).expect("it may");
+        set(&mut snapshot, stays, true).expect("allowed");
         assert!(snapshot.operations.find(id).expect("known").cancelling);
     }
     let mut snapshot = records();
     let id = begun(&mut snapshot, OperationKind::Move, 0);
-    set(&mut snapshot, NodeState::Draining, true).expect("it may");
+    set(&mut snapshot, NodeState::Draining, true).expect("allowed");
     assert!(!snapshot.operations.find(id).expect("known").cancelling, "another's affair");
 }
 
@@ -68,21 +68,21 @@ fn one_that_stays_after_all_is_emptied_no_more() {
 fn what_is_under_way_can_be_paused_resumed_and_cancelled_and_what_has_ended_undone() {
     use OperationControl::{Cancel, Pause, Resume, Undo};
     let mut snapshot = records();
-    assert_eq!(controlled(&mut snapshot, 0, Pause), Err(Reason::Conflict), "nothing is there");
+    assert_eq!(controlled(&mut snapshot, 0, Pause), Err(Reason::Conflict), "no operation");
     let id = begun(&mut snapshot, OperationKind::Move, 0);
     let state = |snapshot: &Snapshot| snapshot.operations.find(id).expect("known").state();
-    assert_eq!(controlled(&mut snapshot, 0, Pause), Ok(id), "the only one is meant");
+    assert_eq!(controlled(&mut snapshot, 0, Pause), Ok(id), "0 selects the only operation");
     assert_eq!(state(&snapshot), OperationState::Paused);
     assert_eq!(controlled(&mut snapshot, id, Resume), Ok(id));
     assert_eq!(state(&snapshot), OperationState::Running);
-    assert_eq!(controlled(&mut snapshot, id, Undo), Err(Reason::Conflict), "it is under way");
-    assert_eq!(controlled(&mut snapshot, id + 1, Cancel), Err(Reason::Conflict), "no such");
+    assert_eq!(controlled(&mut snapshot, id, Undo), Err(Reason::Conflict), "still running");
+    assert_eq!(controlled(&mut snapshot, id + 1, Cancel), Err(Reason::Conflict), "bad id");
     let unsaid = OperationControl::Unspecified;
     assert_eq!(controlled(&mut snapshot, id, unsaid), Err(Reason::InvalidArgument));
     controlled(&mut snapshot, id, Pause).expect("again");
     assert_eq!(controlled(&mut snapshot, id, Cancel), Ok(id));
     let known = snapshot.operations.find(id).expect("known");
-    assert!(known.cancelling && known.state() == OperationState::Running, "it ends by itself");
+    assert!(known.cancelling && known.state() == OperationState::Running, "it runs to its end");
     let known = snapshot.operations.list.iter_mut().find(|known| known.id == id).expect("known");
     known.state = OperationState::Done.into();
     for refused in [Pause, Resume, Cancel] {
@@ -94,23 +94,23 @@ fn what_is_under_way_can_be_paused_resumed_and_cancelled_and_what_has_ended_undo
     known.moves[0].state = OperationState::Done.into();
     let back = v1::Replica { id: 20, node: 4, ..snapshot.map.shards[0].replicas[2] };
     snapshot.map.shards[0].replicas[2] = back;
-    let undo = controlled(&mut snapshot, 0, Undo).expect("the last that ended");
+    let undo = controlled(&mut snapshot, 0, Undo).expect("the last finished operation");
     let undo = snapshot.operations.find(undo).expect("known");
     assert_eq!((undo.kind(), undo.undoes), (OperationKind::Undo, id));
     assert_eq!((undo.moves[0].from_node, undo.moves[0].to_node), (4, 3));
-    assert!(snapshot.operations.manual, "else the balancer would do it all again");
+    assert!(snapshot.operations.manual, "otherwise the balancer would redo the moves");
 }
 
 #[test]
 fn what_is_cancelled_does_not_begin_again_by_itself() {
     let mut snapshot = records();
     let id = begun(&mut snapshot, OperationKind::Balance, 0);
-    controlled(&mut snapshot, id, OperationControl::Cancel).expect("it may");
+    controlled(&mut snapshot, id, OperationControl::Cancel).expect("allowed");
     assert!(snapshot.operations.manual);
     let mut snapshot = records();
-    set(&mut snapshot, NodeState::Decommissioning, true).expect("it may");
+    set(&mut snapshot, NodeState::Decommissioning, true).expect("allowed");
     let id = begun(&mut snapshot, OperationKind::Decommission, 3);
-    controlled(&mut snapshot, id, OperationControl::Cancel).expect("it may");
+    controlled(&mut snapshot, id, OperationControl::Cancel).expect("allowed");
     assert_eq!(snapshot.map.nodes[2].state(), NodeState::Active);
     assert!(!snapshot.operations.manual);
 }

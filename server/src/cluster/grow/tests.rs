@@ -70,22 +70,22 @@ fn what_is_little_even_or_turned_off_is_left_alone() {
         found(&mut Growing::default(), (&snapshot, &known), now, 200).map(|(_, what)| what)
     };
     assert_eq!(look(&|_, _| ()), Some((2, SplitBy::Load)));
-    assert_eq!(look(&|_, known| known.loads.extend([((2, 1), 1_999)])), None, "it is little");
+    assert_eq!(look(&|_, known| known.loads.extend([((2, 1), 1_999)])), None, "load too low");
     assert_eq!(
         look(&|snapshot, known| {
             known.loads.extend([((2, 1), 1_999)]);
             snapshot.operations.split_load = 100;
         }),
         Some((2, SplitBy::Load)),
-        "it may be set"
+        "the threshold is configurable"
     );
     let same = |_: &mut Snapshot, known: &mut Knowledge| {
         known.loads.extend((1..=SHARDS).map(|shard| ((shard, 1), 5_000)));
     };
-    assert_eq!(look(&same), None, "all have as much to do");
+    assert_eq!(look(&same), None, "all shards have equal load");
     assert_eq!(look(&|snapshot, _| snapshot.operations.manual = true), None);
     let one = |snapshot: &mut Snapshot, _: &mut Knowledge| snapshot.map.nodes.truncate(1);
-    assert_eq!(look(&one), None, "there is nowhere to go");
+    assert_eq!(look(&one), None, "no other node could take load");
     let dead = |snapshot: &mut Snapshot, known: &mut Knowledge| {
         // All three nodes lead the same load.
         known.loads.extend((1..=SHARDS).map(|shard| ((shard, 1), 500)));
@@ -97,12 +97,12 @@ fn what_is_little_even_or_turned_off_is_left_alone() {
             known.silent.insert(id, lost);
         }
     };
-    assert_eq!(look(&dead), None, "nodes that are dead for long make no others look busy");
+    assert_eq!(look(&dead), None, "dead nodes do not lower the mean");
     let work = |snapshot: &mut Snapshot, _: &mut Knowledge| {
         let state = v1::OperationState::Running.into();
         snapshot.operations.list.push(v1::ClusterOperation { state, ..Default::default() });
     };
-    assert_eq!(look(&work), None, "one thing after the other");
+    assert_eq!(look(&work), None, "one operation at a time");
     let large = |_: &mut Snapshot, known: &mut Knowledge| {
         known.loads.clear();
         known.bytes.insert(5, 64 << 30);
@@ -148,10 +148,10 @@ fn a_split_by_load_has_as_much_on_each_side_and_one_entity_is_not_split() {
     assert_eq!(at(&[10, 10, 10, 10]), Ok(120));
     assert_eq!(at(&[40, 5, 5, 10]), Ok(110));
     assert_eq!(at(&[5, 5, 10, 40]), Ok(130));
-    assert!(at(&[0, 0, 0, 0]).is_err_and(|why| why.contains("nothing to do")));
+    assert!(at(&[0, 0, 0, 0]).is_err_and(|why| why.contains("no recent load")));
     let hot = at(&[1, 97, 1, 1]);
     assert!(hot.is_err_and(|why| why.contains("97 %") && why.contains("entity")));
-    assert_eq!(at(&[20, 75, 3, 2]), Ok(110), "the neighbours get rid of it at least");
+    assert_eq!(at(&[20, 75, 3, 2]), Ok(110), "other keys are split from the hot spot");
     let by_size = |by_size| {
         let points = peer::SplitPoints { by_size, ..Default::default() };
         position(&shard, &points, SplitBy::Size)

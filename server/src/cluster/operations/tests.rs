@@ -59,11 +59,11 @@ fn give_up(snapshot: &mut Snapshot) {
 }
 
 fn state(snapshot: &Snapshot, id: u64) -> OperationState {
-    snapshot.operations.find(id).expect("it is remembered").state()
+    snapshot.operations.find(id).expect("operation exists").state()
 }
 
 fn begun(snapshot: &mut Snapshot, work: Work) -> u64 {
-    let id = begin(snapshot, work, NOW).expect("nothing stands against it");
+    let id = begin(snapshot, work, NOW).expect("no conflict");
     assert!(advance(snapshot, &Reach::default(), NOW));
     id
 }
@@ -73,14 +73,14 @@ fn a_move_enters_a_replica_that_takes_a_voters_place_and_ends_when_the_map_says_
     let mut snapshot = records();
     let id = begun(&mut snapshot, work(OperationKind::Move, &[planned(1, 2, 4)]));
     let comes = joining(&snapshot);
-    let [comes] = comes.as_slice() else { panic!("one comes, not {comes:?}") };
+    let [comes] = comes.as_slice() else { panic!("expected one joining: {comes:?}") };
     assert_eq!((comes.id, comes.node, comes.replaces), (100, 4, 12));
     assert!(comes.becomes_voter && comes.role() == ReplicaRole::Learner);
     assert!(!advance(&mut snapshot, &Reach::default(), NOW), "nothing has changed");
     settle(&mut snapshot);
     assert!(advance(&mut snapshot, &Reach::default(), NOW + 5));
     assert_eq!(voters(&snapshot, 1), [1, 3, 4]);
-    let ended = snapshot.operations.find(id).expect("it is remembered");
+    let ended = snapshot.operations.find(id).expect("operation exists");
     assert_eq!(
         (ended.state(), ended.moves_done, ended.ended_ms),
         (OperationState::Done, 1, NOW + 5)
@@ -107,7 +107,7 @@ fn moves_of_one_shard_follow_each_other_and_a_node_takes_few_at_a_time() {
     let mut snapshot = records();
     snapshot.operations.moves_at_a_time = 1;
     begun(&mut snapshot, work(OperationKind::Rebalance, &moves));
-    assert_eq!(at(&snapshot), [(11, 4)], "as many as are set");
+    assert_eq!(at(&snapshot), [(11, 4)], "the configured limit");
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn a_move_that_its_node_does_not_take_is_tried_again_and_then_given_up() {
         advance(&mut snapshot, &Reach::default(), NOW);
     }
     assert_eq!(state(&snapshot, id), OperationState::Failed);
-    let failed = snapshot.operations.find(id).expect("it is remembered");
+    let failed = snapshot.operations.find(id).expect("operation exists");
     assert!(failed.message.contains("n4"), "{}", failed.message);
     assert_eq!(voters(&snapshot, 1), [1, 2, 3]);
     assert!(snapshot.ids.next_replica > 102, "under a fresh id each time");
@@ -148,9 +148,9 @@ fn a_cancelled_operation_takes_back_what_does_not_vote_yet_and_begins_nothing() 
     let id = begun(&mut snapshot, work(OperationKind::Rebalance, &moves));
     snapshot.operations.list[0].cancelling = true;
     advance(&mut snapshot, &Reach::default(), NOW);
-    assert_eq!(joining(&snapshot), [], "it never will vote");
+    assert_eq!(joining(&snapshot), [], "the joining replica is withdrawn");
     let left = peer::LeavingReplica { shard: 1, replica: 100, node: 4, ..Default::default() };
-    assert_eq!(snapshot.leaving, [left], "it is to be removed");
+    assert_eq!(snapshot.leaving, [left], "it awaits deletion");
     assert_eq!(state(&snapshot, id), OperationState::Cancelled);
     assert_eq!((voters(&snapshot, 1), voters(&snapshot, 2)), (vec![1, 2, 3], vec![1, 2, 3]));
 
@@ -159,7 +159,7 @@ fn a_cancelled_operation_takes_back_what_does_not_vote_yet_and_begins_nothing() 
     // Cancelling an operation's only move must be recorded too.
     begun(&mut snapshot, work(OperationKind::Move, &[planned(1, 2, 4)]));
     snapshot.operations.list[1].cancelling = true;
-    assert!(advance(&mut snapshot, &Reach::default(), NOW), "it is to be recorded");
+    assert!(advance(&mut snapshot, &Reach::default(), NOW), "the records changed");
     assert_eq!(joining(&snapshot), []);
     snapshot.leaving.clear();
 
@@ -169,7 +169,7 @@ fn a_cancelled_operation_takes_back_what_does_not_vote_yet_and_begins_nothing() 
     snapshot.operations.list[2].cancelling = true;
     advance(&mut snapshot, &Reach::default(), NOW);
     assert_eq!(voters(&snapshot, 1), [1, 3, 4]);
-    let moved = snapshot.operations.find(id).expect("it is remembered");
+    let moved = snapshot.operations.find(id).expect("operation exists");
     assert_eq!((moved.state(), moved.moves_done), (OperationState::Cancelled, 1));
 }
 
@@ -232,7 +232,7 @@ fn a_decommissioned_node_ends_empty_and_only_then() {
     let id = begun(&mut snapshot, Work { node: 3, ..work(OperationKind::Decommission, &moves) });
     settle(&mut snapshot);
     advance(&mut snapshot, &Reach::default(), NOW);
-    assert_eq!(state(&snapshot, id), OperationState::Running, "s2 is there still");
+    assert_eq!(state(&snapshot, id), OperationState::Running, "s2 is still on n3");
     assert!(extend(&mut snapshot, id, &[planned(2, 3, 5)]));
     advance(&mut snapshot, &Reach::default(), NOW);
     settle(&mut snapshot);
@@ -243,12 +243,12 @@ fn a_decommissioned_node_ends_empty_and_only_then() {
         ..Default::default()
     });
     advance(&mut snapshot, &Reach::default(), NOW);
-    assert_eq!(state(&snapshot, id), OperationState::Running, "what it held is being removed");
+    assert_eq!(state(&snapshot, id), OperationState::Running, "a replica awaits deletion");
     snapshot.leaving.clear();
     advance(&mut snapshot, &Reach::default(), NOW);
     assert_eq!(state(&snapshot, id), OperationState::Done);
     assert_eq!(snapshot.map.nodes[2].state(), NodeState::Decommissioned);
-    let ended = snapshot.operations.find(id).expect("it is remembered");
+    let ended = snapshot.operations.find(id).expect("operation exists");
     assert_eq!((ended.moves_done, ended.moves_all), (2, 2));
 }
 
@@ -262,10 +262,10 @@ fn a_decommissioned_node_that_is_switched_off_early_keeps_nothing_waiting() {
     snapshot.leaving.push(peer::LeavingReplica { shard, replica, node, ..Default::default() });
     let off = Reach { lost: BTreeSet::from([3]), ..Reach::default() };
     advance(&mut snapshot, &off, NOW);
-    assert_eq!(state(&snapshot, id), OperationState::Running, "what it held is made anew first");
+    assert_eq!(state(&snapshot, id), OperationState::Running, "its replicas are replaced first");
     settle(&mut snapshot);
     advance(&mut snapshot, &Reach::default(), NOW);
-    assert_eq!(state(&snapshot, id), OperationState::Running, "it may be back in a moment");
+    assert_eq!(state(&snapshot, id), OperationState::Running, "the node may return");
     advance(&mut snapshot, &off, NOW);
     assert_eq!(state(&snapshot, id), OperationState::Done);
     assert_eq!(snapshot.map.nodes[2].state(), NodeState::Decommissioned);
@@ -282,7 +282,7 @@ fn operations_that_would_undo_each_other_are_refused() {
     // A repair runs concurrently, but skips shards that are already moving.
     let moves = [planned(1, 1, 5), planned(2, 1, 5)];
     let repair = begun(&mut snapshot, work(OperationKind::Repair, &moves));
-    let repair = snapshot.operations.find(repair).expect("it is remembered");
+    let repair = snapshot.operations.find(repair).expect("operation exists");
     assert_eq!(repair.moves.iter().map(|step| step.shard).collect::<Vec<_>>(), [2]);
 
     // A repair preempts pending moves, even of an older, paused operation.
@@ -291,11 +291,11 @@ fn operations_that_would_undo_each_other_are_refused() {
     let moves = [planned(1, 2, 4), planned(2, 2, 4)];
     let id = begun(&mut snapshot, work(OperationKind::Rebalance, &moves));
     snapshot.operations.list[0].state = OperationState::Paused.into();
-    begin(&mut snapshot, work(OperationKind::Repair, &[planned(2, 1, 5)]), NOW).expect("it mends");
+    begin(&mut snapshot, work(OperationKind::Repair, &[planned(2, 1, 5)]), NOW).expect("a repair");
     settle(&mut snapshot);
     advance(&mut snapshot, &Reach::default(), NOW);
     assert_eq!(joining(&snapshot).iter().map(|r| r.node).collect::<Vec<_>>(), [5]);
-    let waits = snapshot.operations.find(id).expect("it is remembered");
+    let waits = snapshot.operations.find(id).expect("operation exists");
     assert_eq!(waits.moves[1].state(), OperationState::Cancelled);
 
     let mut snapshot = records();
@@ -303,7 +303,7 @@ fn operations_that_would_undo_each_other_are_refused() {
         [(planned(1, 4, 5), "n4"), (planned(9, 1, 4), "s9"), (planned(1, 0, 0), "s1")]
     {
         let refused = begin(&mut snapshot, work(OperationKind::Move, &[wrong]), NOW);
-        assert!(refused.expect_err("it makes no sense").contains(why));
+        assert!(refused.expect_err("invalid move").contains(why));
     }
     assert!(snapshot.operations.list.is_empty());
 }
@@ -347,7 +347,7 @@ fn an_only_voter_goes_when_the_other_votes_and_one_that_went_by_itself_ends_the_
     let role = ReplicaRole::Voter.into();
     snapshot.map.shards[0].replicas[1] =
         v1::Replica { id: comes.id, node: comes.node, role, ..Default::default() };
-    assert!(advance(&mut snapshot, &Reach::default(), NOW), "it is to be recorded");
+    assert!(advance(&mut snapshot, &Reach::default(), NOW), "the records changed");
     assert!(snapshot.map.shards[0].replicas[0].goes);
     settle(&mut snapshot);
     advance(&mut snapshot, &Reach::default(), NOW);
@@ -398,10 +398,10 @@ fn a_shard_without_a_majority_takes_no_place_from_others() {
         (OperationKind::Rebalance, OperationState::Pending),
     ] {
         let mut snapshot = records();
-        begin(&mut snapshot, work(kind, &[planned(1, 1, 4)]), NOW).expect("nothing is against it");
+        begin(&mut snapshot, work(kind, &[planned(1, 1, 4)]), NOW).expect("no conflict");
         advance(&mut snapshot, &reach, NOW);
         assert_eq!(snapshot.operations.list[0].moves[0].state(), is);
-        assert_eq!(at(&snapshot), [], "its group could not take it in");
+        assert_eq!(at(&snapshot), [], "the group could not add a learner");
     }
 }
 
@@ -415,7 +415,7 @@ fn a_node_that_restarts_finds_no_more_moves_begun_than_it_takes_at_a_time() {
     for _ in 0..10 {
         advance(&mut snapshot, &away, NOW);
     }
-    assert_eq!(joining(&snapshot).len(), MOVES_TO_A_NODE, "it would take in all of them at once");
+    assert_eq!(joining(&snapshot).len(), MOVES_TO_A_NODE, "n4 would get all snapshots at once");
     // Moves stop waiting once the node has timed out or is marked gone.
     let gone = Reach { lost: BTreeSet::from([4]), ..away.clone() };
     let closed = Reach { closed: BTreeMap::from([(4, "does not answer")]), ..away };
@@ -425,7 +425,7 @@ fn a_node_that_restarts_finds_no_more_moves_begun_than_it_takes_at_a_time() {
             snapshot.map.nodes[3].state = NodeState::Gone.into();
         }
         advance(&mut snapshot, &reach, NOW);
-        let moves = &snapshot.operations.find(id).expect("it is remembered").moves;
+        let moves = &snapshot.operations.find(id).expect("operation exists").moves;
         let failed = moves.iter().filter(|step| step.state() == OperationState::Failed);
         assert_eq!(failed.count(), 8 - MOVES_TO_A_NODE);
     }
@@ -441,12 +441,12 @@ fn what_is_lost_is_mended_before_and_beside_any_number_of_nodes_that_leave() {
     let limit = ACTIVE_MAX + MENDING_MAX;
     for node in 10..9 + limit as u64 {
         let leaves = Work { node, ..work(OperationKind::Decommission, &[]) };
-        begin(&mut snapshot, leaves, NOW).expect("there is room for so many");
+        begin(&mut snapshot, leaves, NOW).expect("within the limit");
     }
     let one_more = begin(&mut snapshot, work(OperationKind::Decommission, &[]), NOW);
-    assert!(one_more.expect_err("it waits").contains("20 operations"));
+    assert!(one_more.expect_err("over the limit").contains("20 operations"));
     let lost = Work { node: 2, ..work(OperationKind::Repair, &[planned(2, 2, 5)]) };
-    begin(&mut snapshot, lost, NOW).expect("it waits for nobody who leaves");
+    begin(&mut snapshot, lost, NOW).expect("decommissions do not block repairs");
     settle(&mut snapshot);
     advance(&mut snapshot, &Reach::default(), NOW);
     let comes: Vec<_> = joining(&snapshot).iter().map(|it| (it.replaces, it.node)).collect();

@@ -169,7 +169,7 @@ mod tests {
         }
         let now = at(start, 5_000);
         patience.asked(now, 1, false);
-        assert_eq!(patience.stuck(now), set(&[3]), "its node has made it in the end");
+        assert_eq!(patience.stuck(now), set(&[3]), "replica 1 was finally created");
         patience.follow(now, &small(&[2]));
         assert_eq!(patience.stuck(now), set(&[]));
     }
@@ -186,11 +186,11 @@ mod tests {
         assert_eq!(patience.avoided(at(start, 160)), Avoided::default());
         patience.gave_up(at(start, 200), 8, 4, false);
         patience.gave_up(at(start, 201), 9, 4, false);
-        assert_eq!(patience.avoided(at(start, 202)).nodes, set(&[4]), "it fails whoever comes");
+        assert_eq!(patience.avoided(at(start, 202)).nodes, set(&[4]), "n4 failed two shards");
         for time in 0..40 {
             patience.gave_up(at(start, 300 + time), 7, 4, false);
         }
-        assert_eq!(patience.avoided(at(start, 340 + 1_800)), Avoided::default(), "at most so long");
+        assert_eq!(patience.avoided(at(start, 340 + 1_800)), Avoided::default(), "capped");
         patience.follow(at(start, 10_000), &small(&[]));
         patience.gave_up(at(start, 10_000), 7, 4, false);
         assert_eq!(patience.avoided(at(start, 10_030)), Avoided::default(), "long forgotten");

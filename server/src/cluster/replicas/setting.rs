@@ -68,7 +68,7 @@ impl Cluster {
             }
             Err(RecordsError::Refused(reason)) => peer::CommandDone {
                 error: format!(
-                    "a shard has at most {} read replicas, of all zones together",
+                    "a shard has at most {} read replicas across all zones",
                     limits::LEARNERS_MAX
                 ),
                 reason,

@@ -153,7 +153,7 @@ mod tests {
             Step::Remove => world.member = false,
             Step::Destroy => (world.on_node, world.was_destroyed) = (false, true),
             Step::Forget => world.recorded = 3,
-            Step::Promote | Step::Retire => unreachable!("a read replica stays one"),
+            Step::Promote | Step::Retire => unreachable!("a read replica never votes"),
         }
         world
     }
@@ -209,13 +209,13 @@ mod tests {
         assert_eq!(next(seen(world, false, Home::Hoped)), Step::Wait);
         assert_eq!(next(seen(world, false, Home::Silent)), Step::Withdraw);
         let present = World { recorded: 1, on_node: true, ..world };
-        assert_eq!(next(seen(present, false, Home::Silent)), Step::Wait, "it may come back");
+        assert_eq!(next(seen(present, false, Home::Silent)), Step::Wait, "the node may return");
         assert_eq!(next(seen(present, false, Home::Gone)), Step::Withdraw);
         let leaving = World { recorded: 2, member: false, ..world };
         assert_eq!(
             next(seen(leaving, false, Home::Silent)),
             Step::Destroy,
-            "asked until it answers"
+            "retried until the node responds"
         );
         assert_eq!(next(seen(leaving, false, Home::Gone)), Step::Forget);
     }
@@ -259,7 +259,7 @@ mod tests {
         assert_eq!(
             seen(Recorded::Going, Membership::Absent, false),
             Step::Wait,
-            "the map will say"
+            "the map catches up first"
         );
     }
 

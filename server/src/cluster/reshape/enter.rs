@@ -359,13 +359,13 @@ pub(in crate::cluster) fn check_free(snapshot: &Snapshot, shards: &[u64]) -> Res
             return Err("the meta group has no arc".to_owned());
         }
         if snapshot.operations.is_busy(*shard) {
-            return Err(format!("another operation is under way on s{shard}"));
+            return Err(format!("another operation is in progress on s{shard}"));
         }
     }
     let reshapes = |known: &&v1::ClusterOperation| known.split.is_some() || known.merge.is_some();
     match snapshot.operations.active().filter(reshapes).count() < RESHAPES_MAX {
         true => Ok(()),
-        false => Err(format!("{RESHAPES_MAX} splits and merges are under way already")),
+        false => Err(format!("{RESHAPES_MAX} splits and merges are already in progress")),
     }
 }
 

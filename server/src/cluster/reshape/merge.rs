@@ -42,7 +42,7 @@ pub(super) fn next(
             prepare(snapshot, operation, merge, (left, right), seen)
         }
         (_, Some(left), Some(right)) => gather(snapshot, operation, merge, (left, right), seen),
-        _ => failed("one of the two shards is there no more"),
+        _ => failed("one of the two shards no longer exists"),
     }
 }
 
@@ -86,13 +86,13 @@ fn gather(
 ) -> Next {
     let pair = (left, right);
     if has_open_moves(operation) {
-        return wait("replicas move to the same nodes");
+        return wait("moving replicas to the same nodes");
     }
     if operation.cancelling {
         return cancelled();
     }
     if !are_neighbours(left, right) {
-        return failed("they are no neighbours any more");
+        return failed("the shards are no longer adjacent");
     }
     if let Some(why) = too_large(right, seen) {
         return failed(why);
@@ -102,10 +102,10 @@ fn gather(
         return failed(step.message.clone());
     }
     if let Some(node) = nodes(pair, &seen.lost).next() {
-        return failed(format!("n{node} is lost: what it held is made anew first"));
+        return failed(format!("n{node} is lost: its replicas must be replaced first"));
     }
     if let Some(why) = broken(pair, seen) {
-        return failed(format!("{why}: it is made anew first"));
+        return failed(format!("{why}: it must be replaced first"));
     }
     if let Some(why) = without_room(pair, seen) {
         return failed(why);
@@ -119,8 +119,8 @@ fn gather(
     if pair_moves(snapshot, pair, seen) {
         let since = operation.began_ms.max(merge.freeze_until_ms);
         return match seen.now_ms >= since.saturating_add(GATHER_MAX_MS) {
-            true => failed("replicas of the shards have come and gone for an hour"),
-            false => wait("it waits until nothing of the shards moves"),
+            true => failed("the shards' replicas kept changing for an hour"),
+            false => wait("waiting for the shards' replica moves to finish"),
         };
     }
     let (moves, withdraw) = (apart(left, right), in_the_way(left, right));
@@ -194,7 +194,7 @@ fn prepare(
         return stop(why);
     }
     if seen.now_ms >= merge.freeze_until_ms {
-        return stop(format!("they were not ready within ten minutes: {}", operation.message));
+        return stop(format!("shards not ready within ten minutes: {}", operation.message));
     }
     for (shard, epoch, absorbs) in
         [(left, merge.left_epoch, true), (right, merge.right_epoch, false)]
@@ -243,7 +243,7 @@ fn unready(shard: &v1::Shard, seen: &Seen) -> Option<String> {
         return Some(format!("replicas of s{} are behind", shard.id));
     }
     let clean = |it: &v1::GroupStatus| it.foreign_free > 0;
-    let why = || format!("s{} drops what earlier splits have left behind", shard.id);
+    let why = || format!("s{} drops out-of-range keys left by earlier splits", shard.id);
     (!all(&clean)).then(why)
 }
 
@@ -260,8 +260,8 @@ pub(in crate::cluster) fn check_size(right: u64, bytes: u64) -> Result<(), Strin
         return Ok(());
     }
     Err(format!(
-        "s{right} holds {} MiB, and at most {} MiB are taken in at a time: nobody serves them meanwhile. \
-         Split it, and merge its parts one after the other",
+        "s{right} holds {} MiB, but a merge absorbs at most {} MiB, because both shards are \
+         unavailable meanwhile. Split it, and merge its parts one after the other",
         bytes >> 20,
         MERGE_BYTES_MAX >> 20
     ))
@@ -287,7 +287,7 @@ fn freeze(
     let passed = |shard: &v1::Shard, epoch| seen.shard(shard.id).is_some_and(|it| it.epoch > epoch);
     // A freeze keeps the epoch, so a higher epoch means that this attempt was ended.
     if passed(left, merge.left_epoch) || passed(right, merge.right_epoch) {
-        return Next::Enter(Entry::Cancel { why: "another controller has ended it".to_owned() });
+        return Next::Enter(Entry::Cancel { why: "ended by another controller".to_owned() });
     }
     if let Some(first) = all.iter().flatten().next() {
         return match all.iter().all(Option::is_some) {
@@ -308,7 +308,7 @@ fn absorb(
     left: &v1::Shard,
     seen: &Seen,
 ) -> Next {
-    let Some(taken) = &merge.taken else { return wait("it is not known what is taken in") };
+    let Some(taken) = &merge.taken else { return wait("the right shard is not recorded") };
     let Some(group) = seen.shard(left.id) else {
         return wait(format!("s{} does not answer", left.id));
     };
@@ -371,7 +371,7 @@ fn flush(operation: &v1::ClusterOperation, left: &v1::Shard, seen: &Seen) -> Nex
         2 * hold > voters.len() && (is_out || seen.is_broken(replica))
     };
     match left.replicas.iter().find(|replica| !durable(replica) && !goes_on(replica)) {
-        Some(replica) => wait(format!("n{} does not hold all of it durably yet", replica.node)),
+        Some(replica) => wait(format!("merged data is not yet durable on n{}", replica.node)),
         None => Next::Enter(Entry::Flushed),
     }
 }

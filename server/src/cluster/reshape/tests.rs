@@ -22,7 +22,7 @@ fn a_split_ends_with_both_in_the_map_and_the_childs_replicas_beside_the_parents(
         let ended = world.run(id);
         assert_eq!(ended.state(), OperationState::Done);
         let (left, child) =
-            (world.shard(L).expect("it stays"), world.shard(3).expect("it is born"));
+            (world.shard(L).expect("parent exists"), world.shard(3).expect("child exists"));
         assert_eq!((left.start, left.end), (0, HALF / 2));
         assert_eq!((child.start, child.end), (HALF / 2, HALF));
         let nodes: Vec<u64> = child.replicas.iter().map(|replica| replica.node).collect();
@@ -47,7 +47,7 @@ fn a_split_waits_for_moves_and_is_planned_again_when_members_have_changed() {
     let first = world.operation(id).split.expect("a split");
     assert_eq!((first.step(), first.child, first.epoch), (SplitStep::Split, 3, 5));
     // The group's epoch rises, which fences the planned command.
-    let group = world.groups.get_mut(&L).expect("it is there");
+    let group = world.groups.get_mut(&L).expect("group exists");
     group.epoch += 1;
     assert_eq!(world.step(id), Next::Enter(Entry::SplitAgain { epoch: 6 }));
     world.snapshot.map.shards[1].epoch = 6;
@@ -66,7 +66,7 @@ fn a_split_waits_for_no_node_that_has_only_files_to_remove() {
     world.snapshot.leaving.push(left);
     let operation = world.operation(id);
     let waits = next(&world.snapshot, &operation, &world.seen());
-    assert!(matches!(waits, Next::Wait(_)), "its group may have it as a member: {waits:?}");
+    assert!(matches!(waits, Next::Wait(_)), "it may still be a member: {waits:?}");
     let seen = Seen { left_behind: BTreeSet::from([replica]), ..world.seen() };
     let Next::Enter(entry) = next(&world.snapshot, &operation, &seen) else { panic!("it waits") };
     assert!(enter(&mut world.snapshot, id, (On::of(&operation), &entry), world.now_ms));
@@ -79,17 +79,17 @@ fn between_two_of_a_series_nodes_have_a_pause() {
     let pause_ms = world.snapshot.operations.split_pause_ms();
     let begin = |world: &mut World, shard, at| {
         let work = SplitWork { shard, at, ..SplitWork::default() };
-        begin_split(&mut world.snapshot, work, world.now_ms).expect("nothing is against it")
+        begin_split(&mut world.snapshot, work, world.now_ms).expect("no conflict")
     };
     let step = |world: &World, id| world.operation(id).split.expect("a split").step();
     // Both splits are requested together and share two of three nodes.
     let (first, second) = (begin(&mut world, L, HALF / 2), begin(&mut world, R, HALF + HALF / 2));
     let on = On::of(&world.operation(second));
     world.step(first);
-    assert_eq!(step(&world, first), SplitStep::Split, "nothing was before it");
+    assert_eq!(step(&world, first), SplitStep::Split, "the first split does not wait");
     let plan = Entry::PlanSplit { left_behind: BTreeSet::new() };
     let planned = enter(&mut world.snapshot, second, (on, &plan), world.now_ms);
-    assert!(!planned, "whoever decided before the first one was planned is too late");
+    assert!(!planned, "a decision from before the first split is stale");
     let ended_ms = world.run(first).ended_ms;
     while step(&world, second) == SplitStep::Plan {
         world.step(second);
@@ -112,10 +112,9 @@ fn a_merge_freezes_behind_the_pause_and_a_split_waits_for_it() {
     let pause_ms = world.snapshot.operations.split_pause_ms();
     let merge = begin_merge(&mut world.snapshot, (L, 3), 0, world.now_ms).expect("neighbours");
     world.until(merge, MergeStep::Freeze);
-    assert!(world.now_ms >= ended_ms + pause_ms, "it serves until it is its turn");
+    assert!(world.now_ms >= ended_ms + pause_ms, "the shard serves during the pause");
     let work = SplitWork { shard: R, at: HALF + HALF / 2, ..SplitWork::default() };
-    let other =
-        begin_split(&mut world.snapshot, work, world.now_ms).expect("nothing is against it");
+    let other = begin_split(&mut world.snapshot, work, world.now_ms).expect("no conflict");
     assert_eq!(world.step(other), Next::Wait(PAUSES.to_owned()));
     let ended_ms = world.run(merge).ended_ms;
     let began_ms = world.run(other).ended_ms;
@@ -131,13 +130,13 @@ fn a_split_that_is_cancelled_never_happens_afterwards() {
     assert!(matches!(world.step(id), Next::Ask(_)));
     world.trouble = 0;
     let mut list = world.snapshot.operations.list.iter_mut();
-    list.next().expect("it is there").cancelling = true;
+    list.next().expect("operation exists").cancelling = true;
     let ended = world.run(id);
     assert_eq!(ended.state(), OperationState::Cancelled);
-    let epoch = world.shard(L).expect("it stays").epoch;
-    assert_eq!(epoch, world.groups[&L].epoch, "else nothing can be planned on it");
+    let epoch = world.shard(L).expect("shard exists").epoch;
+    assert_eq!(epoch, world.groups[&L].epoch, "later plans need the current epoch");
     world.deliver();
-    assert_eq!(world.groups[&L].end, HALF, "the order of before came too late");
+    assert_eq!(world.groups[&L].end, HALF, "the delayed command is fenced");
     assert!(world.shard(3).is_none());
     let id = world.split();
     let ended = world.run(id);
@@ -167,8 +166,8 @@ fn a_merge_gathers_freezes_takes_in_and_leaves_nothing_behind() {
         };
         assert_eq!(ended.state(), OperationState::Done, "{}", ended.message);
         assert!(serves <= FREEZE_MAX_MS + 50, "{serves} ms");
-        assert_eq!(ended.moves.len(), 1, "n4's goes to n1");
-        let left = world.shard(L).expect("it stays");
+        assert_eq!(ended.moves.len(), 1, "one move from n4 to n1");
+        let left = world.shard(L).expect("shard exists");
         assert_eq!((left.start, left.end), (0, 0));
         assert!(world.shard(R).is_none());
         let group = &world.groups[&L];
@@ -188,9 +187,9 @@ fn what_goes_is_remembered_until_its_nodes_have_removed_it() {
     }
     let right: Vec<u64> = world.groups[&R].replicas.iter().map(|replica| replica.id).collect();
     let behind = world.groups[&L].replicas[0].id;
-    world.groups.get_mut(&L).expect("it is there").behind.insert(behind);
-    assert!(matches!(world.step(id), Next::Wait(_)), "one may still need its neighbour's files");
-    world.groups.get_mut(&L).expect("it is there").behind.clear();
+    world.groups.get_mut(&L).expect("group exists").behind.insert(behind);
+    assert!(matches!(world.step(id), Next::Wait(_)), "a replica may still need the files");
+    world.groups.get_mut(&L).expect("group exists").behind.clear();
     let entry = next(&world.snapshot, &world.operation(id), &world.seen());
     assert_eq!(entry, Next::Enter(Entry::Flushed));
     let on = On::of(&world.operation(id));
@@ -207,7 +206,7 @@ fn a_freeze_that_does_not_come_everywhere_is_cancelled_and_tried_again() {
         world.step(id);
     }
     let slow = world.groups[&R].replicas[0].id;
-    world.groups.get_mut(&R).expect("it is there").behind.insert(slow);
+    world.groups.get_mut(&R).expect("group exists").behind.insert(slow);
     let began = world.now_ms;
     while world.operation(id).merge.expect("a merge").step() == MergeStep::Freeze {
         world.step(id);
@@ -216,9 +215,9 @@ fn a_freeze_that_does_not_come_everywhere_is_cancelled_and_tried_again() {
     while world.operation(id).merge.expect("a merge").step() == MergeStep::Cancel {
         world.step(id);
     }
-    assert_eq!(world.groups[&R].frozen_for, 0, "it serves again");
+    assert_eq!(world.groups[&R].frozen_for, 0, "the shard is thawed");
     assert!(world.operation(id).message.contains("half a second"));
-    world.groups.get_mut(&R).expect("it is there").behind.clear();
+    world.groups.get_mut(&R).expect("group exists").behind.clear();
     let ended = world.run(id);
     assert_eq!((ended.state(), ended.merge.expect("a merge").attempts), (OperationState::Done, 1));
     // If a replica never freezes, the merge fails and both shards are unchanged.
@@ -231,11 +230,11 @@ fn a_freeze_that_does_not_come_everywhere_is_cancelled_and_tried_again() {
     let mut rounds = 0;
     while !has_ended(world.operation(id).state()) {
         let frozen = world.operation(id).merge.expect("a merge").step() == MergeStep::Freeze;
-        let behind = &mut world.groups.get_mut(&R).expect("it is there").behind;
+        let behind = &mut world.groups.get_mut(&R).expect("group exists").behind;
         *behind = if frozen { [slow].into() } else { BTreeSet::new() };
         world.step(id);
         rounds += 1;
-        assert!(rounds < 20_000, "it is tried for ever");
+        assert!(rounds < 20_000, "the merge retries forever");
     }
     assert_eq!(world.operation(id).state(), OperationState::Failed);
     let (left, right) = (&world.groups[&L], &world.groups[&R]);
@@ -257,11 +256,11 @@ fn a_merge_is_cancelled_at_any_step_before_it_is_decided_and_no_later_order_is_h
         world.trouble = 0;
         let request = v1::ControlOperationRequest { id, control: OperationControl::Cancel.into() };
         super::super::elastic::control(&mut world.snapshot, &request, world.now_ms)
-            .expect("it may be");
+            .expect("allowed");
         let ended = world.run(id);
         assert_eq!(ended.state(), OperationState::Cancelled, "{stop:?}");
         world.deliver();
-        assert_eq!(world.groups[&R].frozen_for, 0, "{stop:?}: it serves");
+        assert_eq!(world.groups[&R].frozen_for, 0, "{stop:?}: still frozen");
         assert_eq!(world.groups[&L].end, HALF, "{stop:?}");
     }
     for late in [MergeStep::Absorb, MergeStep::Flush, MergeStep::End] {
@@ -272,7 +271,7 @@ fn a_merge_is_cancelled_at_any_step_before_it_is_decided_and_no_later_order_is_h
         }
         let request = v1::ControlOperationRequest { id, control: OperationControl::Cancel.into() };
         let refused = super::super::elastic::control(&mut world.snapshot, &request, world.now_ms);
-        assert!(refused.is_err(), "{late:?}: it is decided");
+        assert!(refused.is_err(), "{late:?}: the merge is committed");
         assert_eq!(world.run(id).state(), OperationState::Done);
     }
 }
@@ -315,7 +314,7 @@ fn a_node_that_does_not_answer_ends_what_is_not_decided_and_holds_up_nothing_tha
     }
     assert!(matches!(world.step(id), Next::Wait(why) if why.contains("n2")));
     world.lost.insert(2);
-    assert_eq!(world.run(id).state(), OperationState::Failed, "it is mended first");
+    assert_eq!(world.run(id).state(), OperationState::Failed, "repair comes first");
     let mut world = self::world();
     let id = world.merge();
     while world.operation(id).merge.expect("a merge").step() != MergeStep::Absorb {
@@ -327,7 +326,7 @@ fn a_node_that_does_not_answer_ends_what_is_not_decided_and_holds_up_nothing_tha
     }
     assert_eq!(world.operation(id).merge.expect("a merge").step(), MergeStep::Flush);
     world.lost.insert(2);
-    assert_eq!(world.run(id).state(), OperationState::Done, "what is lost for good holds nothing");
+    assert_eq!(world.run(id).state(), OperationState::Done, "a lost node does not block it");
 }
 
 #[test]
@@ -339,7 +338,7 @@ fn read_replicas_in_the_way_go_and_come_where_both_have_them() {
     let id = world.merge();
     let ended = world.run(id);
     assert_eq!(ended.state(), OperationState::Done, "{}", ended.message);
-    let left = world.shard(L).expect("it stays");
+    let left = world.shard(L).expect("shard exists");
     assert!(left.replicas.iter().all(|replica| replica.node != 5));
     // A read replica may stay on a node where the other shard has a voter.
     let mut world = self::world();
@@ -357,14 +356,14 @@ fn what_was_done_is_undone_by_its_reverse() {
     world.run(id);
     let request = v1::ControlOperationRequest { id, control: OperationControl::Undo.into() };
     let undo = super::super::elastic::control(&mut world.snapshot, &request, world.now_ms);
-    let undo = undo.expect("it may be");
+    let undo = undo.expect("allowed");
     let ended = world.run(undo);
     assert_eq!((ended.state(), ended.undoes), (OperationState::Done, id), "{}", ended.message);
-    assert_eq!(world.shard(L).expect("it stays").end, HALF);
+    assert_eq!(world.shard(L).expect("shard exists").end, HALF);
     let request = v1::ControlOperationRequest { id: undo, control: OperationControl::Undo.into() };
     let again = super::super::elastic::control(&mut world.snapshot, &request, world.now_ms);
-    world.run(again.expect("it may be"));
-    assert_eq!(world.shard(L).expect("it stays").end, HALF / 2);
+    world.run(again.expect("allowed"));
+    assert_eq!(world.shard(L).expect("shard exists").end, HALF / 2);
 }
 
 #[test]
@@ -381,11 +380,11 @@ fn what_makes_no_sense_is_refused() {
         assert!(begin_merge(&mut world.snapshot, (left, right), 0, 1).is_err(), "{left} {right}");
     }
     assert!(split(&mut world, L, 5));
-    assert!(!split(&mut world, L, 6), "one after the other");
+    assert!(!split(&mut world, L, 6), "one operation per shard");
     assert!(begin_merge(&mut world.snapshot, (L, R), 0, 1).is_err());
     let moves = vec![v1::PlannedMove { shard: L, from_node: 1, to_node: 5, bytes: 0 }];
     let work = operations::Work { kind: v1::OperationKind::Move, moves, ..Default::default() };
-    assert!(operations::begin(&mut world.snapshot, work, 1).is_err(), "its members stay");
+    assert!(operations::begin(&mut world.snapshot, work, 1).is_err(), "no moves meanwhile");
 }
 
 #[test]
@@ -393,7 +392,7 @@ fn work_comes_by_every_point_of_splits_and_merges() {
     let cancel = |world: &mut World, id: u64| {
         let request = v1::ControlOperationRequest { id, control: OperationControl::Cancel.into() };
         super::super::elastic::control(&mut world.snapshot, &request, world.now_ms)
-            .expect("it may be");
+            .expect("allowed");
     };
     let mut reached = BTreeSet::new();
     let mut world = world();

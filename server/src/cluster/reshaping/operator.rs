@@ -40,7 +40,8 @@ impl Cluster {
         };
         if !reshape::is_inside(shard, at) {
             let why = format!(
-                "{at:016x} is not inside the arc of s{}, {:016x} up to {:016x}, behind its first position",
+                "{at:016x} is not inside the arc of s{}: it must be strictly between {:016x} \
+                 and {:016x}",
                 shard.id, shard.start, shard.end
             );
             return Err(refused_for(Reason::InvalidArgument, &why));

@@ -69,7 +69,7 @@ impl Cluster {
     async fn expect_child(&self, group: &Group, asked: &peer::Reshape) -> peer::CommandDone {
         let own = asked.replicas.iter().find(|pair| pair.replica == group.replica().0);
         let Some(own) = own else {
-            return refused(format!("the split brings nothing for replica {}", group.replica().0));
+            return refused(format!("the split has no child for replica {}", group.replica().0));
         };
         match self.host.expect_child(group.shard(), ReplicaId(own.other)).await {
             Ok(()) => peer::CommandDone::default(),
@@ -126,7 +126,7 @@ fn order(asked: &peer::Reshape) -> Result<Order, String> {
             })
         }
         ReshapeStep::Unspecified | ReshapeStep::Points | ReshapeStep::Expect => {
-            return Err("an order of no kind, or of one that this version does not know".to_owned());
+            return Err("reshape command kind is missing or unknown to this version".to_owned());
         }
     })
 }
@@ -163,7 +163,7 @@ async fn carry_out(group: &Group, order: Order) -> Result<(), ChangeError> {
 
 async fn points(group: &Group, asked: &peer::Reshape) -> Result<peer::SplitPoints, String> {
     if !group.leads() {
-        return Err("it is led elsewhere".to_owned());
+        return Err("this node does not lead the shard".to_owned());
     }
     let points = group.split_points(rules(asked)?).await.map_err(|error| error.to_string())?;
     let load = points.load.iter().map(|bucket| peer::LoadBucket {

@@ -45,9 +45,9 @@ impl Cluster {
             self.holding.at(Point::OperationRecorded, shard.id, 0).await;
         }
         match begun {
-            Ok(()) => tracing::info!(shard = shard.id, ?by, "a shard is split by itself"),
+            Ok(()) => tracing::info!(shard = shard.id, ?by, "automatic split started"),
             Err(why) => {
-                tracing::info!(shard = shard.id, ?by, why, "a shard is not split by itself");
+                tracing::info!(shard = shard.id, ?by, why, "automatic split not started");
                 growing.refused(shard.id, why, now);
             }
         }
@@ -65,10 +65,10 @@ impl Cluster {
         match begun.await {
             Ok(_) => {
                 self.holding.at(Point::OperationRecorded, left, 0).await;
-                tracing::info!(left, right, "two shards are merged by themselves");
+                tracing::info!(left, right, "automatic merge started");
             }
             Err(why) => {
-                tracing::info!(left, right, %why, "two shards are not merged by themselves");
+                tracing::info!(left, right, %why, "automatic merge not started");
                 shrinking.refused(pair, now);
             }
         }

@@ -57,7 +57,7 @@ fn the_smallest_neighbours_are_merged_when_they_were_idle_for_an_hour() {
     snapshot.map.shards.iter_mut().for_each(|shard| shard.replicas.push(on_it));
     known.full.insert(1);
     let none = found(&mut Shrinking::default(), (&snapshot, &known), now, 600);
-    assert_eq!(none, None, "there is no room to copy one");
+    assert_eq!(none, None, "no space to copy a shard");
     known.full.clear();
     let mut shrinking = Shrinking::default();
     assert_eq!(found(&mut shrinking, (&snapshot, &known), now, 600), Some((60, (1, 2))));
@@ -70,7 +70,7 @@ fn the_smallest_neighbours_are_merged_when_they_were_idle_for_an_hour() {
         known.bytes.insert(shard, 1 << 30);
     }
     let next = found(&mut shrinking, (&snapshot, &known), once_more, 600);
-    assert_eq!(next, Some((60, (1, 2))), "it has to last");
+    assert_eq!(next, Some((60, (1, 2))), "the pair must stay idle");
 }
 
 #[test]
@@ -82,14 +82,14 @@ fn what_is_large_busy_asked_for_or_turned_off_is_left_alone() {
     };
     assert_eq!(look(&|_, _| ()), Some((1, 2)));
     assert_eq!(look(&|snapshot, _| snapshot.operations.shards_asked = SHARDS), None);
-    assert_eq!(look(&|snapshot, _| snapshot.operations.shards_asked = 0), None, "nobody knows");
+    assert_eq!(look(&|snapshot, _| snapshot.operations.shards_asked = 0), None, "unknown");
     assert_eq!(look(&|snapshot, _| snapshot.operations.manual = true), None);
     assert_eq!(look(&|snapshot, _| snapshot.operations.split_bytes = 4 << 20), None);
     assert_eq!(look(&|snapshot, _| snapshot.operations.split_load = 40), None);
     let large = |_: &mut Snapshot, known: &mut Knowledge| {
         known.bytes.values_mut().for_each(|bytes| *bytes += MERGE_BYTES_MAX / 2);
     };
-    assert_eq!(look(&large), None, "no group takes in so much");
+    assert_eq!(look(&large), None, "above the merge size limit");
     let unknown = |_: &mut Snapshot, known: &mut Knowledge| {
         known.bytes.remove(&2);
     };
@@ -98,7 +98,7 @@ fn what_is_large_busy_asked_for_or_turned_off_is_left_alone() {
         let state = v1::OperationState::Running.into();
         snapshot.operations.list.push(v1::ClusterOperation { state, ..Default::default() });
     };
-    assert_eq!(look(&work), None, "one thing after the other");
+    assert_eq!(look(&work), None, "one operation at a time");
 }
 
 #[test]
@@ -128,14 +128,14 @@ fn what_was_begun_and_did_not_end_well_is_begun_again_later_and_later_whoever_le
         };
         for wait in [1, 2, 4, 8, 16, 24, 24].map(|hours| hours * HOUR_MS) {
             assert_eq!(next(&snapshot, now_ms), Some((1, 2)));
-            begin(&mut snapshot, (1, 2), now_ms).expect("nothing is against it");
-            assert_eq!(next(&snapshot, now_ms), None, "it is under way");
-            let operation = snapshot.operations.list.last_mut().expect("it has begun");
+            begin(&mut snapshot, (1, 2), now_ms).expect("no conflict");
+            assert_eq!(next(&snapshot, now_ms), None, "a merge is running");
+            let operation = snapshot.operations.list.last_mut().expect("merge started");
             (operation.state, operation.ended_ms) = (state.into(), now_ms);
             assert_eq!(
                 next(&snapshot, now_ms + wait - 1),
                 Some((2, 3)),
-                "others are none the worse"
+                "other pairs are unaffected"
             );
             assert!(begin(&mut snapshot.clone(), (1, 2), now_ms + wait - 1).is_err());
             now_ms += wait;
@@ -145,10 +145,10 @@ fn what_was_begun_and_did_not_end_well_is_begun_again_later_and_later_whoever_le
             .operations
             .list
             .last_mut()
-            .expect("it is there")
+            .expect("operation exists")
             .merge
             .as_mut()
-            .expect("it is")
+            .expect("a merge")
             .automatic = false;
         snapshot.operations.list.drain(..6);
         assert_eq!(may_begin(&snapshot.operations, (1, 2), 0), Some(0));

@@ -85,7 +85,7 @@ impl Room {
     pub(super) fn tell(&mut self, why: &str) {
         if self.told.is_none_or(|told| told.elapsed() >= TELL) {
             self.told = Some(Instant::now());
-            tracing::warn!(why, "clients get no connection");
+            tracing::warn!(why, "rejecting client connections");
         }
     }
 }

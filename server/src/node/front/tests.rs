@@ -1,5 +1,5 @@
 //! Tests the client listener over real sockets with tonic's client.
-#![allow(clippy::disallowed_methods, reason = "tests of a real listener, by its clients")]
+#![allow(clippy::disallowed_methods, reason = "the tests use real sockets")]
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -62,7 +62,7 @@ async fn whoever_finds_no_place_is_turned_away_at_once() {
     let connect = async || RealNet.connect(&server.address).await.expect("it listens");
     let (first, mut second) = (connect().await, connect().await);
     let mut third = connect().await;
-    let turned_away = timeout(LONG, third.read_u8()).await.expect("at once");
+    let turned_away = timeout(LONG, third.read_u8()).await.expect("closed immediately");
     assert!(turned_away.is_err());
     let waits = timeout(Duration::from_millis(100), second.read_u8()).await;
     assert!(waits.is_err() || waits.is_ok_and(|first| first.is_ok()), "it is served");
@@ -70,7 +70,7 @@ async fn whoever_finds_no_place_is_turned_away_at_once() {
     let mut client = HealthClient::new(server.channel());
     let deadline = Instant::now() + LONG;
     while client.check(HealthCheckRequest::default()).await.is_err() {
-        assert!(Instant::now() < deadline, "there is room again");
+        assert!(Instant::now() < deadline, "a slot becomes free");
     }
 }
 
@@ -95,7 +95,7 @@ async fn a_stream_that_is_not_read_leaves_its_connection_to_others() {
     // These follow the stalled stream on the same connection.
     for _ in 0..100 {
         let answer = timeout(LONG, client.check(HealthCheckRequest::default())).await;
-        answer.expect("nobody waits for the other stream").unwrap();
+        answer.expect("not blocked by the stalled stream").unwrap();
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     assert!(!held.is_finished());
@@ -105,7 +105,7 @@ async fn a_stream_that_is_not_read_leaves_its_connection_to_others() {
 async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + LONG;
     while !holds() {
-        assert!(Instant::now() < deadline, "not in {LONG:?}: {what}");
+        assert!(Instant::now() < deadline, "timed out after {LONG:?}: {what}");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -114,8 +114,8 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
 async fn at_its_age_a_connection_goes_and_its_call_ends() {
     let server = server(8, Some(Duration::from_millis(100)), Duration::from_millis(400)).await;
     let mut client = HealthClient::new(server.channel());
-    client.check(HealthCheckRequest::default()).await.expect("it has outlived the age");
-    until("the connection has gone", || server.front.is_empty()).await;
+    client.check(HealthCheckRequest::default()).await.expect("the call outlives the age limit");
+    until("the connection is closed", || server.front.is_empty()).await;
 }
 
 #[tokio::test]
@@ -123,7 +123,7 @@ async fn a_node_that_ends_lets_nobody_in_and_finishes_calls() {
     let server = server(8, None, Duration::from_millis(300)).await;
     let mut client = HealthClient::new(server.channel());
     let end = async {
-        until("the call has come", || server.calls.load(Ordering::Relaxed) == 1).await;
+        until("the call has arrived", || server.calls.load(Ordering::Relaxed) == 1).await;
         server.ending.cancel();
         let deadline = Instant::now() + LONG;
         while RealNet.connect(&server.address).await.is_ok() {
@@ -131,6 +131,6 @@ async fn a_node_that_ends_lets_nobody_in_and_finishes_calls() {
         }
     };
     let (answer, ()) = tokio::join!(client.check(HealthCheckRequest::default()), end);
-    answer.expect("it was under way");
-    until("all have gone", || server.front.is_empty()).await;
+    answer.expect("the call in flight completes");
+    until("all connections are closed", || server.front.is_empty()).await;
 }

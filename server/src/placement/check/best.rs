@@ -100,7 +100,7 @@ fn led(checker: &Checker, states: &BTreeMap<ShardId, State>) -> Result<(), Wrong
         }
         let leader = checker.plan.wanted[&state.shard.id].leader;
         if !may.is_empty() && !leader.is_some_and(|leader| may.contains(&leader)) {
-            return Err(Wrong::Shard { shard: state.shard.id, why: "its leader stands badly" });
+            return Err(Wrong::Shard { shard: state.shard.id, why: "leader is not eligible" });
         }
         if may.is_empty() {
             continue;

@@ -194,13 +194,13 @@ fn any_plan_is_sound_and_carried_out_leaves_nothing_to_do() {
                 assert!(there >= rule.learners || short, "seed {seed}: {rule:?}, {shard:?}");
                 over += there.saturating_sub(rule.learners);
             }
-            let any = world.rules.iter().find(|rule| rule.zone.is_empty()).expect("there is one");
+            let any = world.rules.iter().find(|rule| rule.zone.is_empty()).expect("any-zone rule");
             let elsewhere = shard
                 .learners
                 .iter()
                 .filter(|(_, on)| !world.rules.iter().any(|rule| zone(*on) == Some(&rule.zone)));
             over += elsewhere.count() as u32;
-            assert!(over <= any.learners, "seed {seed}: more than anybody asked for: {shard:?}");
+            assert!(over <= any.learners, "seed {seed}: more learners than requested: {shard:?}");
         }
         for (shard, node) in &made.add {
             let holder = world.nodes.iter().find(|holder| holder.node == *node);
@@ -216,7 +216,7 @@ fn least(world: &World, made: &LearnerPlan, at: usize, shards: &mut [Placed]) ->
     let Some((id, _)) = made.add.get(at) else {
         return loads(world, shards).iter().map(|load| load * load).sum();
     };
-    let place = shards.iter().position(|shard| shard.shard == *id).expect("it is there");
+    let place = shards.iter().position(|shard| shard.shard == *id).expect("shard exists");
     let mut best = u64::MAX;
     for holder in world.nodes.iter().filter(|holder| holder.takes && holder.zone == "a") {
         let shard = &shards[place];

@@ -158,7 +158,7 @@ fn full_disk_takes_nothing_and_says_so() {
         Stall::DisksFull { shards, fill_max: 850, nodes } => Some((*shards, nodes.clone())),
         _ => None,
     });
-    let full = full.expect("it is told");
+    let full = full.expect("the stall is reported");
     assert_eq!(full.0, 3);
     assert_eq!(full.1[0].1, 840);
     let text = made.stalls[0].to_string();
@@ -284,7 +284,7 @@ fn a_plan_that_is_cut_tells_what_comes_of_what_is_left() {
         let mut voters: Vec<NodeId> = shard.voters.iter().map(|seat| seat.node).collect();
         voters.sort_unstable();
         let placed = &three.wanted[&shard.id];
-        assert_eq!((&voters, shard.leader), (&placed.voters, placed.leader), "as it will be");
+        assert_eq!((&voters, shard.leader), (&placed.voters, placed.leader), "final placement");
         assert!(placed.leader.is_some_and(|leader| voters.contains(&leader)));
     }
     let held = after.shards.iter().flat_map(|shard| &shard.voters);

@@ -47,7 +47,7 @@ const MUTATIONS: [(&str, Mutation); 19] = [
         let at = dice.below(plan.steps.len().max(1) as u64) as usize;
         some.then(|| plan.steps.insert(at, plan.steps[at].clone())).is_some()
     }),
-    ("move to where it is", |view, plan, dice| {
+    ("move to a current voter", |view, plan, dice| {
         let wanted = view.shards.clone();
         changed(
             plan,
@@ -59,7 +59,7 @@ const MUTATIONS: [(&str, Mutation); 19] = [
             },
         )
     }),
-    ("step: move to a node that is not", |_, plan, dice| {
+    ("step: move to an unknown node", |_, plan, dice| {
         changed(plan, dice, |change| change.to.is_some(), |change| change.to = Some(NodeId(77)))
     }),
     ("step: move from another replica", |_, plan, dice| {
@@ -91,7 +91,7 @@ const MUTATIONS: [(&str, Mutation); 19] = [
         plan.steps.insert(at + 1, Step::Move(Move { from: None, ..change }));
         true
     }),
-    ("step: transfer to who may not lead", |view, plan, _| {
+    ("step: transfer to an ineligible node", |view, plan, _| {
         let serves = |node: NodeId| view.node(node).is_some_and(|node| node.duty == Duty::Serves);
         for step in &mut plan.steps {
             let Step::Transfer(transfer) = step else { continue };
@@ -104,14 +104,14 @@ const MUTATIONS: [(&str, Mutation); 19] = [
         }
         false
     }),
-    ("step: hand-over to nobody", |_, plan, dice| {
+    ("step: leader without successor", |_, plan, dice| {
         changed(plan, dice, |change| change.hand_over.is_some(), |change| change.hand_over = None)
     }),
-    ("step: hand-over by who does not lead", |_, plan, dice| {
+    ("step: successor for a follower", |_, plan, dice| {
         let follower = |change: &Move| change.from.is_some() && change.hand_over.is_none();
         changed(plan, dice, follower, |change| change.hand_over = change.from.map(|seat| seat.node))
     }),
-    ("step: transfer to nobody", |_, plan, dice| {
+    ("step: transfer to an unknown node", |_, plan, dice| {
         let at = dice.below(plan.steps.len().max(1) as u64) as usize;
         match plan.steps.get_mut(at) {
             Some(Step::Transfer(transfer)) => transfer.to = NodeId(77),
@@ -127,7 +127,7 @@ const MUTATIONS: [(&str, Mutation); 19] = [
     ("wanted", |_, plan, _| {
         plan.wanted.values_mut().next().is_some_and(|placed| placed.voters.pop().is_some())
     }),
-    ("stall made up", |_, plan, _| {
+    ("spurious stall", |_, plan, _| {
         plan.stalls.push(Stall::QuorumLost { shard: ShardId(77) });
         true
     }),
@@ -214,7 +214,7 @@ fn plans_that_could_be_better_are_rejected() {
             super::exhaustive::score(&view, &settings, plan).map(|score| score[..parts].to_vec())
         };
         match check(&view, &settings, &worse) {
-            Ok(()) => assert_eq!(after(&worse), after(&best), "seed {seed}: it is worse"),
+            Ok(()) => assert_eq!(after(&worse), after(&best), "seed {seed}: worse plan"),
             Err(Wrong::NotBest { .. }) => *rejected.entry("better").or_insert(0) += 1,
             Err(_) => *rejected.entry("otherwise").or_insert(0) += 1,
         }

@@ -124,7 +124,7 @@ impl Inode {
         let mut left = self.durable.clone();
         match loss {
             Loss::All => {}
-            Loss::Nothing => unreachable!("a kill of the process leaves the files as they are"),
+            Loss::Nothing => unreachable!("a process kill does not change files"),
             Loss::Subset => {
                 for change in &self.pending {
                     match (dice.below(3), change) {

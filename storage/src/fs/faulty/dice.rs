@@ -22,7 +22,7 @@ impl Dice {
 
     /// Returns a number below `bound`, which must not be 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "there is no number below 0");
+        assert!(bound > 0, "the bound must be positive");
         self.roll() % bound
     }
 

@@ -117,7 +117,7 @@ pub(super) fn apply_change(names: &mut Names, change: &NameChange) {
                 names.retain(|name, _| !name.starts_with(to));
             }
             for name in movers {
-                let node = names.remove(&name).expect("taken from the keys just now");
+                let node = names.remove(&name).expect("the name was just listed");
                 names.insert(moved(&name, from, to), node);
             }
         }

@@ -281,7 +281,7 @@ impl Model {
             let known = replica.committed.as_ref() == before
                 || given.into_iter().any(|(.., hint)| Some(hint) == replica.committed.as_ref());
             if !known {
-                return Err(format!("replica {id} shows a hint that it cannot have"));
+                return Err(format!("replica {id} has an impossible commit hint"));
             }
         }
         Ok(())

@@ -69,7 +69,7 @@ impl RocksEngine {
         }
         // Other compactions may have reserved the free space.
         self.check_compaction_room(COMPACTIONS_BESIDE * COMPACTION_BYTES)?;
-        let why = "compaction left files as they were, again and again";
+        let why = "compaction repeatedly skipped files";
         Err(Error::Engine { why: format!("{}: {why}", self.dir.display()) })
     }
 
@@ -137,7 +137,7 @@ fn number(file: &LiveFile) -> u64 {
 }
 
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, reason = "threads, pauses and links of the tests' own")]
+#[allow(clippy::disallowed_methods, reason = "the tests use real threads, sleeps and links")]
 mod tests {
     use std::path::Path;
     use std::sync::atomic::{AtomicBool, Ordering};
@@ -154,10 +154,10 @@ mod tests {
 
     /// Opens a store with three keys.
     fn store(dir: &Path) -> RocksEngine {
-        let on_fatal = Arc::new(|error: &Error| panic!("nothing has failed: {error}"));
+        let on_fatal = Arc::new(|error: &Error| panic!("unexpected fatal error: {error}"));
         // One flush thread and several compaction threads.
         let options = StateOptions { background_threads: 4, ..StateOptions::test_min() };
-        let engines = RocksEngines::on_disk(&options, on_fatal).expect("options that fit");
+        let engines = RocksEngines::on_disk(&options, on_fatal).expect("valid options");
         let engine = engines.open_on_disk(dir, OpenState { create: true }).expect("a new store");
         for user_key in [b"a0", b"a1", b"a2"] {
             put(&engine, user_key, 1);
@@ -210,13 +210,13 @@ mod tests {
             let merges = || engine.strata().is_ok_and(|files| files.len() < 20);
             while !merges() && Instant::now() < until {
                 // The thread pool is process-wide, and other tests resize it.
-                let mut threads = Env::new().expect("the process's own");
+                let mut threads = Env::new().expect("the default env");
                 threads.set_low_priority_background_threads(3);
                 thread::sleep(Duration::from_millis(50));
             }
             merges()
         });
-        assert!(merges, "level 0 grows until writes wait for it");
+        assert!(merges, "level 0 was not compacted during the manual compaction");
     }
 
     /// A merge brings back keys that had moved to another shard.
@@ -245,7 +245,7 @@ mod tests {
         engine.flush().expect("a healthy disk");
         let newest = || {
             let files = engine.db.live_files().expect("readable");
-            files.iter().map(number).max().expect("one was flushed")
+            files.iter().map(number).max().expect("a file was flushed")
         };
         // One more file is flushed first. The next two, compaction outputs, hit a full disk.
         let without_room = newest() + 2;
@@ -253,9 +253,9 @@ mod tests {
             let link = dir.join(format!("{file:06}.sst"));
             std::os::unix::fs::symlink("/dev/full", link).expect("a link");
         }
-        engine.compact(None).expect("then there is room");
-        assert!(newest() > without_room, "it has met none that was full");
-        engine.health().expect("nothing has failed for good");
+        engine.compact(None).expect("the retry has space");
+        assert!(newest() > without_room, "the compaction never hit the full disk");
+        engine.health().expect("no permanent failure");
         assert!(engine.get(&key::data(1, b"a1", 1)).expect("readable").is_some());
     }
 }

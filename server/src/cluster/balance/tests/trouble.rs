@@ -49,7 +49,7 @@ fn a_node_whose_disk_fills_up_gives_away_what_it_takes_and_no_more() {
     assert!(act(&mut snapshot, &known, now, NOW_MS));
     let repair = only(&snapshot);
     assert_eq!((repair.kind(), repair.node), (OperationKind::Repair, 3));
-    assert_eq!(repair.moves.len(), 2, "1 GiB is lacking: {:?}", ways(&repair));
+    assert_eq!(repair.moves.len(), 2, "1 GiB must be freed: {:?}", ways(&repair));
     assert!(ways(&repair).iter().all(|(_, from, to)| (*from, *to) == (3, 4)));
     // The node needs time to delete the replicas and report it.
     end(&mut snapshot, OperationState::Done, NOW_MS);
@@ -60,7 +60,7 @@ fn a_node_whose_disk_fills_up_gives_away_what_it_takes_and_no_more() {
     assert!(known.full.contains(&3));
     known.learn(3, &disk(2 * GIB, 20 * GIB), now);
     assert!(act(&mut snapshot, &known, now, NOW_MS + 10_000));
-    assert!(only(&snapshot).cancelling, "what has not gone stays");
+    assert!(only(&snapshot).cancelling, "remaining replicas stay");
     // If all disks are full, nothing moves and nothing is recorded.
     let (mut snapshot, mut known, now) = world(0);
     (1..=3).for_each(|node| drop(known.learn(node, &disk(GIB / 2, 20 * GIB), now)));
@@ -82,9 +82,9 @@ fn a_node_that_comes_back_keeps_what_it_holds() {
     known.silent.clear();
     assert!(act(&mut snapshot, &known, now, NOW_MS));
     advance(&mut snapshot, &Reach::default(), NOW_MS);
-    let ended = snapshot.operations.list.last().expect("it is remembered");
+    let ended = snapshot.operations.list.last().expect("operation exists");
     assert_eq!((ended.state(), ended.moves_done), (OperationState::Cancelled, 0));
-    assert!(!act(&mut snapshot, &known, now, NOW_MS), "there is nothing to mend");
+    assert!(!act(&mut snapshot, &known, now, NOW_MS), "nothing to repair");
 }
 
 #[test]
@@ -99,8 +99,8 @@ fn a_node_that_comes_back_without_room_gives_away_only_what_it_takes() {
     known.learn(3, &disk(GIB - 1, 20 * GIB), now);
     assert!(act(&mut snapshot, &known, now, NOW_MS));
     let is_open = |step: &&v1::OperationMove| !has_ended(step.state());
-    assert_eq!(only(&snapshot).moves.iter().filter(is_open).count(), 2, "1 GiB is lacking");
-    assert!(!act(&mut snapshot, &known, now, NOW_MS), "nothing is new");
+    assert_eq!(only(&snapshot).moves.iter().filter(is_open).count(), 2, "1 GiB must be freed");
+    assert!(!act(&mut snapshot, &known, now, NOW_MS), "no change");
 }
 
 #[test]
@@ -108,13 +108,13 @@ fn a_split_that_waits_holds_up_no_repair() {
     let (mut snapshot, mut known, now) = world(1);
     (snapshot.map.shards[2].start, snapshot.map.shards[2].end) = (0, 100);
     let work = reshape::SplitWork { shard: 2, at: 50, ..Default::default() };
-    let split = reshape::begin_split(&mut snapshot, work, NOW_MS).expect("nothing is against it");
+    let split = reshape::begin_split(&mut snapshot, work, NOW_MS).expect("no conflict");
     known.silent.insert(3, now - Duration::from_secs(301));
     assert!(act(&mut snapshot, &known, now, NOW_MS));
-    let repair = snapshot.operations.list.last().expect("it has begun").clone();
+    let repair = snapshot.operations.list.last().expect("repair started").clone();
     assert!(ways(&repair).contains(&(2, 3, 4)), "{:?}", ways(&repair));
     // The split waits for the repair, even a pending one.
-    let operation = snapshot.operations.find(split).expect("it is there").clone();
+    let operation = snapshot.operations.find(split).expect("split exists").clone();
     let next = reshape::next(&snapshot, &operation, &reshape::Seen::default());
     assert!(matches!(next, reshape::Next::Wait(_)), "{next:?}");
     // If the split started first, only its shard's repair waits.
@@ -137,9 +137,9 @@ fn a_repair_that_can_begin_nothing_is_not_recorded_and_takes_back_a_merge_that_g
     snapshot.map.shards.remove(0);
     let merge = reshape::begin_merge(&mut snapshot, (1, 2), 0, NOW_MS).expect("neighbours");
     known.silent.insert(3, now - Duration::from_secs(301));
-    assert!(act(&mut snapshot, &known, now, NOW_MS), "the merge is to end");
+    assert!(act(&mut snapshot, &known, now, NOW_MS), "the merge is cancelled");
     assert!(only(&snapshot).cancelling && only(&snapshot).id == merge);
-    assert!(!act(&mut snapshot, &known, now, NOW_MS), "nothing new, second for second");
+    assert!(!act(&mut snapshot, &known, now, NOW_MS), "no change on later rounds");
     end(&mut snapshot, OperationState::Cancelled, NOW_MS);
     assert!(act(&mut snapshot, &known, now, NOW_MS));
     assert_eq!(only(&snapshot).moves.len(), 2);
@@ -160,11 +160,11 @@ fn a_dead_node_without_voters_keeps_nobody_from_balancing() {
     let (mut snapshot, mut known, now) = world(2);
     known.silent.insert(5, now - Duration::from_secs(299));
     known.reported.remove(&5);
-    assert!(!act(&mut snapshot, &known, now, NOW_MS), "it may come back");
+    assert!(!act(&mut snapshot, &known, now, NOW_MS), "the node may return");
     known.silent.insert(5, now - Duration::from_secs(300));
     let learner = v1::Replica { id: 99, node: 5, role: 2, ..Default::default() };
     snapshot.map.shards[1].replicas.push(learner);
-    assert!(act(&mut snapshot, &known, now, NOW_MS), "nobody has to call it gone");
+    assert!(act(&mut snapshot, &known, now, NOW_MS), "it need not be marked gone");
     assert!(only(&snapshot).moves.iter().all(|step| step.to_node == 4));
 }
 
@@ -177,7 +177,7 @@ fn nodes_of_long_ago_leave_the_map_and_those_that_hold_something_or_are_heard_do
     };
     known.silent = (3..=103).map(|node| (node, now - Duration::from_secs(400))).collect();
     known.silent.remove(&4);
-    assert!(!past::forget(&mut snapshot, &known, now), "they may come back");
+    assert!(!past::forget(&mut snapshot, &known, now), "the nodes may return");
     snapshot.map.nodes.iter_mut().for_each(|node| node.state = NodeState::Gone.into());
     assert!(past::forget(&mut snapshot, &known, now));
     assert_eq!(ids(&snapshot), [vec![1, 2, 3, 4], (54..=103).collect()].concat());
@@ -190,7 +190,7 @@ fn nodes_that_come_and_never_return_leave_room_for_others() {
     known.silent = (4..=903).map(|node| (node, now - Duration::from_secs(400))).collect();
     assert!(past::forget(&mut snapshot, &known, now));
     assert_eq!(snapshot.map.nodes.len(), 503);
-    assert_eq!(snapshot.map.nodes[3].id, 404, "the oldest go");
+    assert_eq!(snapshot.map.nodes[3].id, 404, "the oldest are pruned");
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn a_copy_that_gives_a_full_disk_room_is_not_ended_by_the_first_free_bytes() {
     }
     assert!(act(&mut snapshot, &known, now, NOW_MS));
     let nodes: Vec<u64> = snapshot.operations.active().map(|known| known.node).collect();
-    assert_eq!(nodes, [2, 3], "each gives some away");
+    assert_eq!(nodes, [2, 3], "both nodes shed replicas");
     snapshot.operations.moves_at_a_time = 2;
     advance(&mut snapshot, &Reach::default(), NOW_MS);
     // A compaction frees some space.
@@ -223,17 +223,17 @@ fn a_shard_that_could_not_be_mended_at_first_does_not_wait_for_all_others() {
     let (mut snapshot, mut known, now) = world(1);
     (snapshot.map.shards[2].start, snapshot.map.shards[2].end) = (0, 100);
     let work = reshape::SplitWork { shard: 2, at: 50, ..Default::default() };
-    reshape::begin_split(&mut snapshot, work, NOW_MS).expect("nothing is against it");
+    reshape::begin_split(&mut snapshot, work, NOW_MS).expect("no conflict");
     let split = snapshot.operations.list[0].split.as_mut().expect("a split");
     split.set_step(v1::SplitStep::Split);
     known.silent.insert(3, now - Duration::from_secs(301));
     assert!(act(&mut snapshot, &known, now, NOW_MS));
     let shards = |snapshot: &Snapshot| -> Vec<u64> {
-        let repair = snapshot.operations.list.last().expect("it has begun");
+        let repair = snapshot.operations.list.last().expect("repair started");
         repair.moves.iter().map(|step| step.shard).collect()
     };
     assert_eq!((shards(&snapshot).len(), shards(&snapshot).contains(&2)), (6, false));
-    assert!(!act(&mut snapshot, &known, now, NOW_MS), "nothing is new");
+    assert!(!act(&mut snapshot, &known, now, NOW_MS), "no change");
     let split = &mut snapshot.operations.list[0];
     (split.state, split.ended_ms) = (OperationState::Done.into(), NOW_MS);
     assert!(act(&mut snapshot, &known, now, NOW_MS));
@@ -255,7 +255,7 @@ fn a_voter_that_can_not_be_made_anew_keeps_no_other_from_it() {
     known.damaged.insert(22, lost);
     assert!(act(&mut snapshot, &known, now, NOW_MS));
     known.damaged.insert(32, lost);
-    assert!(act(&mut snapshot, &known, now, NOW_MS), "though the first one is on its way");
+    assert!(act(&mut snapshot, &known, now, NOW_MS), "while the first repair runs");
     assert_eq!(ways(&only(&snapshot)), [(2, 2, 4), (3, 2, 4)]);
     // The first move fails, the second succeeds.
     let moves = &mut snapshot.operations.list[0].moves;
@@ -264,7 +264,7 @@ fn a_voter_that_can_not_be_made_anew_keeps_no_other_from_it() {
     known.damaged.remove(&32);
     advance(&mut snapshot, &Reach::default(), NOW_MS);
     assert_eq!(snapshot.operations.list[0].state(), OperationState::Failed);
-    assert!(!act(&mut snapshot, &known, now, NOW_MS + 1), "it is tried again later");
+    assert!(!act(&mut snapshot, &known, now, NOW_MS + 1), "the retry backs off");
     let (id, state) = (9, OperationState::Done.into());
     snapshot.operations.list.push(v1::ClusterOperation { id, state, ..Default::default() });
     snapshot.operations.forget_old();
@@ -287,12 +287,12 @@ fn what_could_not_be_mended_does_not_wait_for_a_shard_without_a_majority() {
     assert_eq!(moves.iter().map(|step| step.shard).collect::<Vec<_>>(), [2, 3]);
     (moves[0].state, moves[1].state) =
         (OperationState::Failed.into(), OperationState::Running.into());
-    assert!(!act(&mut snapshot, &known, now, NOW_MS), "the other one ends soon");
+    assert!(!act(&mut snapshot, &known, now, NOW_MS), "the other move ends soon");
     known.silent.extend([(5, now), (6, now)]);
-    assert!(act(&mut snapshot, &known, now, NOW_MS), "the other one may never end");
+    assert!(act(&mut snapshot, &known, now, NOW_MS), "the other move may never end");
     let again: Vec<_> = ways(&only(&snapshot)).into_iter().filter(|way| way.0 == 2).collect();
     assert_eq!(again, [(2, 2, 4)]);
-    assert!(!act(&mut snapshot, &known, now, NOW_MS), "nothing is new");
+    assert!(!act(&mut snapshot, &known, now, NOW_MS), "no change");
 }
 
 #[test]
@@ -305,10 +305,10 @@ fn a_lost_node_is_replaced_before_another_one_is_emptied_and_neither_begins_agai
     assert_eq!(only(&snapshot).moves.len(), 7);
     known.silent.insert(2, now - Duration::from_secs(301));
     assert!(act(&mut snapshot, &known, now, NOW_MS));
-    let repair = snapshot.operations.list.last().expect("it has begun").clone();
+    let repair = snapshot.operations.list.last().expect("repair started").clone();
     assert_eq!((repair.kind(), repair.node), (OperationKind::Repair, 2));
-    assert_eq!(repair.moves.len(), 6, "all but the one that is on its way");
-    assert!(!act(&mut snapshot, &known, now, NOW_MS), "nothing is new");
+    assert_eq!(repair.moves.len(), 6, "all but the shard that is already moving");
+    assert!(!act(&mut snapshot, &known, now, NOW_MS), "no change");
     // The decommission resumes after the repair.
     end(&mut snapshot, OperationState::Done, NOW_MS);
     known.silent.clear();

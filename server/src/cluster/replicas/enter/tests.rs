@@ -88,9 +88,9 @@ fn read_replicas_of_a_node_that_does_not_come_back_are_made_anew_where_others_ta
     records.map.shards.truncate(2);
     records.map.shards[1].replicas.push(replica(8, 4, v1::ReplicaRole::Learner, false));
     let lost = Outlook { left: [4].into(), ..silent(4) };
-    assert!(!enter_plan(&mut records, &lost), "nobody else is in its zone");
+    assert!(!enter_plan(&mut records, &lost), "no other node is in its zone");
     records.map.read_replicas[0].zone.clear();
-    assert!(!enter_plan(&mut records, &silent(4)), "it may come back");
+    assert!(!enter_plan(&mut records, &silent(4)), "the node may return");
     assert!(enter_plan(&mut records, &lost));
     assert_eq!(learners(&records), [(1, 8, 4, false), (1, 10, 5, true)]);
 }
@@ -107,7 +107,7 @@ fn what_nodes_give_away_comes_one_at_a_time_to_another() {
     let full = Outlook { avoided, left: [4].into(), ..Outlook::default() };
     assert!(enter_plan(&mut records, &full));
     assert_eq!(learners(&records), [(1, 10, 4, false), (1, 12, 5, true), (2, 11, 4, false)]);
-    assert!(!enter_plan(&mut records, &full), "its disk may have room for one only");
+    assert!(!enter_plan(&mut records, &full), "only one may fit on the disk");
     assert!(enter(&mut records, &Change::Settle { shard: 1, replica: 12 }));
     assert!(enter_plan(&mut records, &full));
     assert_eq!(learners(&records), [(1, 12, 5, false), (2, 11, 4, false), (2, 13, 5, true)]);
@@ -127,10 +127,10 @@ fn only_a_few_join_at_a_time() {
     assert!(!enter_plan(&mut records, &Outlook::default()));
     let waiting = silent(4);
     records.map.read_replicas[0].zone = String::new();
-    assert!(enter_plan(&mut records.clone(), &waiting), "those of a silent node hold nobody up");
+    assert!(enter_plan(&mut records.clone(), &waiting), "an unreachable node blocks no others");
     let stalled = learners(&records).iter().map(|(_, replica, _, _)| *replica).collect();
     let stalled = Outlook { stalled, ..Outlook::default() };
-    assert!(enter_plan(&mut records.clone(), &stalled), "nor do those that do not move");
+    assert!(enter_plan(&mut records.clone(), &stalled), "nor do stalled replicas");
     records.map.read_replicas[0].zone = "a".to_owned();
     let (shard, replica, _, _) = learners(&records)[0];
     enter(&mut records, &Change::Settle { shard, replica });
@@ -174,10 +174,10 @@ fn late_word_of_a_stray_does_not_undo_what_was_recorded() {
     let stray = |replica| Change::Withdraw { shard: 1, replica, node: 4, stray: true };
     assert!(!enter(&mut records, &stray(10)), "it was recorded meanwhile");
     assert!(!enter(&mut records, &stray(4)), "it votes");
-    assert!(!enter(&mut records, &stray(12)), "no such id was ever given");
+    assert!(!enter(&mut records, &stray(12)), "unassigned id");
     records.ids.next_replica = 13;
     assert!(enter(&mut records, &stray(12)));
-    assert!(!enter(&mut records, &stray(12)), "it leaves already");
+    assert!(!enter(&mut records, &stray(12)), "already leaving");
     let known = Change::Withdraw { shard: 1, replica: 10, node: 4, stray: false };
     assert!(enter(&mut records, &known));
     assert!(!enter(&mut records, &known));
@@ -197,7 +197,7 @@ fn nothing_comes_where_it_failed_and_others_take_its_place() {
         learners(&records).iter().map(|(shard, _, node, _)| (*shard, *node)).collect::<Vec<_>>()
     };
     let place = Avoided { places: [(1, 4)].into(), ..Avoided::default() };
-    assert_eq!(entered("a", place.clone()), [(2, 4)], "of this shard only");
+    assert_eq!(entered("a", place.clone()), [(2, 4)], "only s1 avoids n4");
     assert_eq!(entered("", place), [(1, 5), (2, 4)]);
     let node = Avoided { nodes: [4].into(), ..Avoided::default() };
     assert_eq!(entered("a", node.clone()), []);
@@ -228,8 +228,8 @@ fn the_map_takes_from_a_group_who_votes() {
     assert_eq!(settled, replica(70, 4, v1::ReplicaRole::Voter, false));
     let left =
         |shard, replica, node| peer::LeavingReplica { shard, replica, node, ..Default::default() };
-    assert_eq!(records.leaving, [left(1, 5, 2)], "it is to be removed");
-    assert!(!enter(&mut records, &change(4, &moved)), "the map says so already");
+    assert_eq!(records.leaving, [left(1, 5, 2)], "it awaits deletion");
+    assert!(!enter(&mut records, &change(4, &moved)), "the map is current");
 
     // A replica that was abandoned just as its group promoted it stays.
     records.leaving.push(left(1, 71, 5));

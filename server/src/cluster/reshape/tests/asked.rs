@@ -4,8 +4,7 @@ use super::*;
 
 fn undo(world: &mut World, id: u64) -> u64 {
     let request = v1::ControlOperationRequest { id, control: OperationControl::Undo.into() };
-    crate::cluster::elastic::control(&mut world.snapshot, &request, world.now_ms)
-        .expect("it may be")
+    crate::cluster::elastic::control(&mut world.snapshot, &request, world.now_ms).expect("allowed")
 }
 
 #[test]
@@ -22,22 +21,22 @@ fn what_operators_split_and_merge_is_asked_for_and_what_happens_by_itself_is_not
     assert_eq!(asked(&world), 2);
 
     let work = SplitWork { shard: L, at: HALF / 2, automatic: true, ..SplitWork::default() };
-    let id = begin_split(&mut world.snapshot, work, world.now_ms).expect("nothing is against it");
+    let id = begin_split(&mut world.snapshot, work, world.now_ms).expect("no conflict");
     world.run(id);
-    assert_eq!(asked(&world), 2, "it grew by itself");
+    assert_eq!(asked(&world), 2, "an automatic split does not count");
     let back = undo(&mut world, id);
     world.run(back);
-    assert_eq!(asked(&world), 2, "and is as it was");
+    assert_eq!(asked(&world), 2, "nor does undoing it");
 
     let merge = begin_merge(&mut world.snapshot, (L, R), 0, world.now_ms);
-    let merge = merge.expect("nothing is against it");
+    let merge = merge.expect("no conflict");
     by_itself(&mut world.snapshot, merge, true);
     world.run(merge);
-    assert_eq!(asked(&world), 2, "it shrank by itself");
+    assert_eq!(asked(&world), 2, "an automatic merge does not count");
     world.snapshot.operations.shards_asked = 0;
     let id = world.split();
     world.run(id);
-    assert_eq!(asked(&world), 0, "nobody knows");
+    assert_eq!(asked(&world), 0, "the count stays unknown");
 }
 
 #[test]

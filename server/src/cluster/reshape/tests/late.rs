@@ -26,7 +26,7 @@ impl World {
         let step = known.merge.as_ref().map(v1::ShardMerge::step);
         match next {
             Next::Wait(_) | Next::Look => {}
-            Next::HandOver { .. } => panic!("nothing was decided, in {step:?}"),
+            Next::HandOver { .. } => panic!("transfer before the commit, in {step:?}"),
             Next::Enter(entry) => {
                 let (records, on) = (self.snapshot.clone(), On::of(known));
                 let entered = enter(&mut self.snapshot, id, (on, &entry), self.now_ms);
@@ -53,7 +53,7 @@ fn who_was_paused_in_one_attempt_changes_nothing_in_the_next() {
     let mut asked = 0;
     while !has_ended(world.operation(id).state()) {
         for (old, then) in &before {
-            let known = old.operations.find(id).expect("it is remembered").clone();
+            let known = old.operations.find(id).expect("operation exists").clone();
             for seen in [then.clone(), world.seen()] {
                 let next = next(old, &known, &seen);
                 asked += usize::from(matches!(next, Next::Ask(_)));
@@ -62,7 +62,7 @@ fn who_was_paused_in_one_attempt_changes_nothing_in_the_next() {
         }
         world.step(id);
     }
-    assert!(asked > 0, "else it shows nothing");
+    assert!(asked > 0, "no stale command was tested");
     assert_eq!(world.operation(id).state(), OperationState::Done);
 }
 
@@ -74,7 +74,7 @@ fn what_takes_an_attempt_back_orders_nothing_of_the_next() {
         merge.is_some_and(|merge| merge.step() == MergeStep::Cancel)
     };
     let (old, _) = before.iter().find(is_back).expect("it was cancelled").clone();
-    let known = old.operations.find(id).expect("it is remembered").clone();
+    let known = old.operations.find(id).expect("operation exists").clone();
     world.until(id, MergeStep::Absorb);
     assert_ne!(world.groups[&R].frozen_for, 0);
     let next = next(&old, &known, &world.seen());
@@ -88,7 +88,7 @@ fn an_end_that_was_decided_before_others_went_on_is_void() {
     world.lost.insert(2);
     let known = world.operation(id);
     let Next::Enter(end) = next(&world.snapshot, &known, &world.seen()) else {
-        panic!("it can't be done")
+        panic!("expected the merge to fail")
     };
     // Only that controller considered the node lost.
     world.lost.clear();
@@ -103,7 +103,7 @@ fn what_two_controllers_gather_moves_once() {
     let id = world.merge();
     let known = world.operation(id);
     let Next::Enter(gather) = next(&world.snapshot, &known, &world.seen()) else {
-        panic!("they are apart")
+        panic!("expected colocation moves")
     };
     for entered in [true, false] {
         let on = (On::of(&known), &gather);

@@ -21,7 +21,7 @@ fn what_is_too_large_is_not_frozen_and_whoever_asked_is_told() {
     let ended = world.run(id);
     assert_eq!(ended.state(), OperationState::Failed);
     assert!(ended.message.contains("256 MiB"), "{}", ended.message);
-    assert!(!world.taken.contains("Prepare"), "no group was told: {:?}", world.taken);
+    assert!(!world.taken.contains("Prepare"), "no group was prepared: {:?}", world.taken);
     // The size is checked only after out-of-range keys are gone.
     let mut world = self::world();
     let all: BTreeSet<u64> = world.groups[&R].replicas.iter().map(|it| it.id).collect();
@@ -30,7 +30,7 @@ fn what_is_too_large_is_not_frozen_and_whoever_asked_is_told() {
     world.until(id, MergeStep::Prepare);
     world.group(R).untidy.clear();
     let ended = world.run(id);
-    assert_eq!(ended.state(), OperationState::Failed, "it was as large without them");
+    assert_eq!(ended.state(), OperationState::Failed, "still too large after cleanup");
     assert!(ended.message.contains("256 MiB"), "{}", ended.message);
     assert!(!world.taken.contains("Freeze") && is_free(&world), "{:?}", world.taken);
     let mut world = self::world();
@@ -103,7 +103,7 @@ fn another_voter_leads_where_the_leaders_node_has_lost_what_is_to_be_taken_in() 
     let Next::HandOver { shard: L, from, to } = handed else { panic!("{handed:?}") };
     assert!(from == leader && to != leader);
     world.step(id);
-    assert_ne!(world.groups[&L].absorbed, 0, "by the other one");
+    assert_ne!(world.groups[&L].absorbed, 0, "the new leader absorbs");
     assert_eq!(world.run(id).state(), OperationState::Done);
     // The leader refuses although its node reports no damage.
     let mut world = self::world();
@@ -111,7 +111,7 @@ fn another_voter_leads_where_the_leaders_node_has_lost_what_is_to_be_taken_in() 
     world.until(id, MergeStep::Absorb);
     world.refused_by = Some(world.groups[&L].leader());
     assert!(matches!(world.step(id), Next::HandOver { shard: L, .. }));
-    assert!(matches!(world.step(id), Next::Ask(_)), "whoever leads now has not");
+    assert!(matches!(world.step(id), Next::Ask(_)), "the new leader has not refused");
     assert_eq!(world.run(id).state(), OperationState::Done);
     // No other voter could absorb either.
     let mut world = self::world();
@@ -119,7 +119,7 @@ fn another_voter_leads_where_the_leaders_node_has_lost_what_is_to_be_taken_in() 
     world.until(id, MergeStep::Absorb);
     let all = world.groups[&R].replicas.iter().map(|it| it.id).collect();
     world.group(R).broken = all;
-    assert!(matches!(world.step(id), Next::Ask(_)), "it is asked again and again");
+    assert!(matches!(world.step(id), Next::Ask(_)), "the command is retried");
 }
 
 #[test]
@@ -146,9 +146,9 @@ fn a_replica_that_its_node_has_lost_holds_up_nothing_once_a_majority_holds_all()
     let replicas: Vec<u64> = world.groups[&L].replicas.iter().map(|it| it.id).collect();
     world.group(L).broken.insert(replicas[2]);
     world.group(L).behind.insert(replicas[1]);
-    assert!(matches!(world.step(id), Next::Wait(_)), "one of three holds it");
+    assert!(matches!(world.step(id), Next::Wait(_)), "durable on only one of three");
     world.lost.insert(world.groups[&L].replicas[1].node);
-    assert!(matches!(world.step(id), Next::Wait(_)), "whatever became of the others");
+    assert!(matches!(world.step(id), Next::Wait(_)), "a majority is always required");
     world.lost.clear();
     world.group(L).behind.clear();
     assert_eq!(world.step(id), Next::Enter(Entry::Flushed));
@@ -173,15 +173,15 @@ fn files_that_a_replica_may_need_stay_until_it_says_otherwise_or_goes() {
     assert_eq!(leaving.len(), 3);
     for leaving in &leaving {
         assert_eq!((leaving.shard, leaving.taken_by, leaving.merge), (R, L, merge));
-        let needed = needed_by(&world.snapshot, leaving).expect("L is there").id;
+        let needed = needed_by(&world.snapshot, leaving).expect("L exists").id;
         let status = &world.seen().replicas[&needed];
         assert_eq!(has_taken(leaving, status), leaving.node != late.node);
     }
-    let its = leaving.iter().find(|it| it.node == late.node).expect("it leaves");
+    let its = leaving.iter().find(|it| it.node == late.node).expect("leaving replica");
     let told = |absorbed, absorbed_durable| {
         has_taken(its, &v1::GroupStatus { absorbed, absorbed_durable, ..Default::default() })
     };
-    assert!(told(merge, true) && told(merge + 1, true), "or a later one");
+    assert!(told(merge, true) && told(merge + 1, true), "this merge or a later one");
     assert!(!told(merge - 1, true) && !told(merge, false) && !told(0, false));
     // The absorbing replica is replaced, or L is itself absorbed.
     let mut replaced = world.snapshot.clone();
@@ -190,7 +190,7 @@ fn files_that_a_replica_may_need_stay_until_it_says_otherwise_or_goes() {
     world.snapshot.map.shards.remove(1);
     assert_eq!(needed_by(&world.snapshot, its), None);
     let other = peer::LeavingReplica { shard: 9, replica: 1, node: 1, ..Default::default() };
-    assert_eq!(needed_by(&world.snapshot, &other), None, "of no merge");
+    assert_eq!(needed_by(&world.snapshot, &other), None, "not from a merge");
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn a_replica_that_its_node_has_lost_ends_what_is_not_decided_so_that_it_can_be_m
             assert_eq!(ended.state(), OperationState::Failed, "s{shard} in {step:?}");
             assert!(ended.message.contains("n3 has lost its replica"), "{}", ended.message);
             assert!(!world.taken.contains("Freeze") && is_free(&world), "{:?}", world.taken);
-            assert!(!world.snapshot.operations.is_busy(shard), "it can be mended");
+            assert!(!world.snapshot.operations.is_busy(shard), "free for repair");
         }
     }
 }
@@ -224,9 +224,9 @@ fn what_does_not_get_ready_is_cancelled_after_a_while_and_fails_in_the_end() {
         world.now_ms += AGAIN_AFTER_MS << attempts;
         world.until(id, MergeStep::Prepare);
         let until = world.operation(id).merge.expect("a merge").freeze_until_ms;
-        assert!(until > world.now_ms + PREPARE_MAX_MS / 2, "each has as long");
+        assert!(until > world.now_ms + PREPARE_MAX_MS / 2, "each attempt has a fresh deadline");
         for _ in 0..10 {
-            assert!(!matches!(world.step(id), Next::Enter(_)), "not before");
+            assert!(!matches!(world.step(id), Next::Enter(_)), "not before the deadline");
         }
         world.now_ms = until;
         let next = world.step(id);
@@ -259,7 +259,7 @@ fn what_others_work_on_for_long_is_not_merged() {
     let merge = next(&world.snapshot, &operation, &world.seen());
     assert!(matches!(merge, Next::Wait(_)), "{merge:?}");
     world.now_ms += GATHER_MAX_MS;
-    assert_eq!(world.step(id), failed("replicas of the shards have come and gone for an hour"));
+    assert_eq!(world.step(id), failed("the shards' replicas kept changing for an hour"));
     assert!(has_ended(world.operation(id).state()));
 }
 

@@ -50,7 +50,7 @@ impl Group {
     /// Returns the replica on a node.
     pub(super) fn on(&self, node: u64) -> u64 {
         let mut on = self.replicas.iter().filter(|replica| replica.node == node);
-        on.next().expect("it has one there").id
+        on.next().expect("replica on this node").id
     }
 
     /// Returns the replicated state.
@@ -135,15 +135,15 @@ pub(super) fn world() -> World {
 impl World {
     pub(super) fn split(&mut self) -> u64 {
         let work = SplitWork { shard: L, at: HALF / 2, ..SplitWork::default() };
-        begin_split(&mut self.snapshot, work, self.now_ms).expect("nothing stands against it")
+        begin_split(&mut self.snapshot, work, self.now_ms).expect("no conflict")
     }
 
     pub(super) fn merge(&mut self) -> u64 {
-        begin_merge(&mut self.snapshot, (L, R), 0, self.now_ms).expect("nothing stands against it")
+        begin_merge(&mut self.snapshot, (L, R), 0, self.now_ms).expect("no conflict")
     }
 
     pub(super) fn operation(&self, id: u64) -> v1::ClusterOperation {
-        self.snapshot.operations.find(id).expect("it is remembered").clone()
+        self.snapshot.operations.find(id).expect("operation exists").clone()
     }
 
     pub(super) fn shard(&self, id: u64) -> Option<v1::Shard> {
@@ -180,7 +180,7 @@ impl World {
     }
 
     pub(super) fn group(&mut self, shard: u64) -> &mut Group {
-        self.groups.get_mut(&shard).expect("it is there")
+        self.groups.get_mut(&shard).expect("group exists")
     }
 
     /// Runs a merge until it reaches `step`.
@@ -191,7 +191,7 @@ impl World {
             }
             self.step(id);
         }
-        panic!("it does not come to {step:?}: {:?}", self.operation(id));
+        panic!("merge never reached {step:?}: {:?}", self.operation(id));
     }
 
     /// Delivers a command to its group.
@@ -221,7 +221,7 @@ impl World {
                 let end = std::mem::replace(&mut group.end, order.at);
                 let born = |pair: &peer::ReplicaPair| {
                     let parent = group.replicas.iter().find(|known| known.id == pair.replica);
-                    v1::Replica { id: pair.other, ..*parent.expect("of this group") }
+                    v1::Replica { id: pair.other, ..*parent.expect("member of this group") }
                 };
                 let replicas = order.replicas.iter().map(born).collect();
                 let (start, epoch) = (order.at, group.epoch);
@@ -248,14 +248,14 @@ impl World {
                 (group.merging, group.frozen_for) = (0, 0);
             }
             ReshapeStep::Absorb => {
-                let right = others.expect("it is there");
+                let right = others.expect("right group exists");
                 if group.merging != id || right.broken.contains(&right.on(group.leader())) {
                     return false;
                 }
                 let nodes = |group: &Group| -> BTreeSet<u64> {
                     group.replicas.iter().map(|replica| replica.node).collect()
                 };
-                assert_eq!(right.frozen_for, id, "it still serves");
+                assert_eq!(right.frozen_for, id, "the right group is not frozen");
                 assert_eq!((group.end, nodes(group)), (right.start, nodes(&right)));
                 assert_eq!(order.replicas.len(), group.replicas.len());
                 (group.end, group.absorbed) = (right.end, id);
@@ -275,7 +275,7 @@ impl World {
                 shard.replicas.iter().map(|r| r.replaces).filter(|id| *id != 0).collect();
             let before = shard.replicas.len();
             shard.replicas.retain(|replica| !gone.contains(&replica.id) && !replica.goes);
-            let group = self.groups.get_mut(&shard.id).expect("every shard has one");
+            let group = self.groups.get_mut(&shard.id).expect("every shard has a group");
             for replica in shard.replicas.iter_mut().filter(|replica| replica.becomes_voter) {
                 *replica = self::replica(replica.id, replica.node, ReplicaRole::Voter);
                 shard.epoch += 1;
@@ -295,7 +295,7 @@ impl World {
             let group = &self.groups[&shard.id];
             assert!(shard.epoch <= group.epoch, "the map is ahead of s{}", shard.id);
             let same = (shard.start, shard.end) == (group.start, group.end);
-            assert!(same || shard.epoch < group.epoch, "an arc of s{} for its epoch", shard.id);
+            assert!(same || shard.epoch < group.epoch, "s{}: same epoch, different arc", shard.id);
         }
     }
 
@@ -312,7 +312,7 @@ impl World {
         match &next {
             Next::Wait(_) | Next::Look => self.settle(),
             Next::HandOver { shard, from, to } => {
-                let group = self.groups.get_mut(shard).expect("it is there");
+                let group = self.groups.get_mut(shard).expect("group exists");
                 assert_eq!(group.leader(), *from);
                 group.led_by = *to;
             }
@@ -344,7 +344,7 @@ impl World {
             }
             self.step(id);
         }
-        panic!("it does not end: {:?}", self.operation(id));
+        panic!("operation never ended: {:?}", self.operation(id));
     }
 
     /// Delivers the delayed commands.
