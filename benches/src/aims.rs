@@ -21,7 +21,7 @@ pub struct Aim {
 
 impl Aim {
     /// Returns whether the aim is met; `None` if not measured.
-    pub fn holds(&self) -> Option<bool> {
+    pub fn is_met(&self) -> Option<bool> {
         let reached = self.reached?;
         Some(if self.at_least { reached >= self.aim } else { reached <= self.aim })
     }
@@ -44,10 +44,10 @@ pub fn all(results: &Results) -> Vec<Aim> {
     }
     aims.extend([
         Aim { aim: 0.0, ..at_least(results, "YCSB E (reported, no aim)", 0.0, "ycsb e") },
-        part(results, "put, of three RocksDBs with the same puts to a sync", 0.5, "put"),
-        part(results, "put, 1,024 clients, of three RocksDBs likewise", 0.5, "batch put"),
+        share_of_limit(results, "put, of three RocksDBs with the same puts to a sync", 0.5, "put"),
+        share_of_limit(results, "put, 1,024 clients, of three RocksDBs likewise", 0.5, "batch put"),
         get_limit(results),
-        part(results, "scan, MB/s, of RocksDB's own iterator", 0.5, "scan"),
+        share_of_limit(results, "scan, MB/s, of RocksDB's own iterator", 0.5, "scan"),
         at_least(results, "put, 1,024 under way: pipeline, etcd's Txn of 128", 3.0, "batch put"),
         at_least(results, "get, 1,024 under way: pipeline, etcd's Txn of 128", 3.0, "batch get"),
     ]);
@@ -97,7 +97,7 @@ fn at_most(results: &Results, work: &str, aim: f64, cell: &str, quantile: Quanti
     }
 }
 
-fn part(results: &Results, work: &str, aim: f64, cell: &str) -> Aim {
+fn share_of_limit(results: &Results, work: &str, aim: f64, cell: &str) -> Aim {
     let (ours, limit) = (format!("{cell}/coracle"), format!("{cell}/rocksdb"));
     let batch = results.rate(&format!("{cell}/puts per sync"));
     let batch = batch.map_or(String::new(), |batch| format!(", {batch:.0} puts per sync"));
@@ -172,10 +172,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_aim_says_whether_it_holds() {
+    fn each_aim_reports_whether_it_is_met() {
         let mut results = Results::default();
         let unmeasured = all(&results);
-        assert!(unmeasured.iter().all(|aim| aim.holds().is_none()));
+        assert!(unmeasured.iter().all(|aim| aim.is_met().is_none()));
         for (cell, rate) in [
             ("get/coracle", 300_000.0),
             ("get/etcd", 7_000.0),
@@ -185,15 +185,15 @@ mod tests {
             ("put/etcd", 7_000.0),
             ("idle 16/cores", 0.02),
         ] {
-            results.note_figure(cell, rate);
+            results.record_figure(cell, rate);
         }
         let aims = all(&results);
         let found = |work: &str| aims.iter().find(|aim| aim.work.starts_with(work)).unwrap();
-        assert_eq!(found("linearizable get").holds(), Some(true));
-        assert_eq!(found("put, 256").holds(), Some(false));
+        assert_eq!(found("linearizable get").is_met(), Some(true));
+        assert_eq!(found("put, 256").is_met(), Some(false));
         let limit = found("get, of 1 /");
         assert!((limit.reached.unwrap() - 0.6).abs() < 1e-9, "{limit:?}");
-        assert_eq!(found("idle: five nodes, 16").holds(), Some(true));
-        assert_eq!(found("idle: five nodes, 64").holds(), None);
+        assert_eq!(found("idle: five nodes, 16").is_met(), Some(true));
+        assert_eq!(found("idle: five nodes, 64").is_met(), None);
     }
 }

@@ -14,7 +14,7 @@ use crate::report;
 /// Relative change that counts as run-to-run noise on a shared machine.
 const NOISE: f64 = 0.15;
 /// Noise threshold for instruction counts, which other processes do not affect.
-const NOISE_COUNTED: f64 = 0.05;
+const NOISE_INSTRUCTIONS: f64 = 0.05;
 
 /// Named figures and the machine they were measured on.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -65,7 +65,7 @@ impl Baseline {
         let kinds = [
             ("", &self.ratios, &earlier.ratios, NOISE),
             (", ns", &self.nanos, &earlier.nanos, NOISE),
-            (", instructions", &self.instructions, &earlier.instructions, NOISE_COUNTED),
+            (", instructions", &self.instructions, &earlier.instructions, NOISE_INSTRUCTIONS),
         ];
         for (unit, now, before, noise) in kinds {
             for (name, now) in now {
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_became_worse_is_named() {
+    fn regressions_are_reported() {
         let figures = |figures: &[(&str, f64)]| -> BTreeMap<String, f64> {
             figures.iter().map(|(name, figure)| ((*name).to_owned(), *figure)).collect()
         };

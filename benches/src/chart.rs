@@ -14,13 +14,13 @@ const COLOURS: [&str; 6] = ["#3b75af", "#d9832c", "#519e3e", "#c53a32", "#8d69b8
 
 /// A line chart with a logarithmic x axis.
 #[derive(Clone, Debug)]
-pub struct Lines {
+pub struct LineChart {
     /// Chart title.
     pub title: String,
     /// Label of the x axis.
-    pub across: String,
+    pub x_label: String,
     /// Label of the y axis.
-    pub up: String,
+    pub y_label: String,
     /// Whether the y axis is logarithmic too.
     pub is_log: bool,
     /// Named series, with points in ascending order of x.
@@ -29,11 +29,11 @@ pub struct Lines {
 
 /// A grouped bar chart.
 #[derive(Clone, Debug)]
-pub struct Bars {
+pub struct BarChart {
     /// Chart title.
     pub title: String,
     /// Label of the y axis.
-    pub up: String,
+    pub y_label: String,
     /// Legend entry for each bar of a group.
     pub names: Vec<String>,
     /// Group labels and bar heights; `None` leaves a gap.
@@ -64,7 +64,7 @@ impl Scale {
         Scale { is_log, low, high, from, to }
     }
 
-    fn place(self, value: f64) -> f64 {
+    fn position(self, value: f64) -> f64 {
         let (value, low, high) = match self.is_log {
             true => (value.max(self.low).ln(), self.low.ln(), self.high.ln()),
             false => (value, self.low, self.high),
@@ -109,19 +109,19 @@ fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
-struct Picture(String);
+struct Canvas(String);
 
-impl Picture {
-    fn new(title: &str, up: &str) -> Picture {
-        let mut picture = Picture(format!(
+impl Canvas {
+    fn new(title: &str, up: &str) -> Canvas {
+        let mut canvas = Canvas(format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" \
              font-family=\"sans-serif\" font-size=\"12\" fill=\"#777\">\n"
         ));
-        picture.text(LEFT, 18.0, "start", "font-size=\"14\" font-weight=\"bold\"", title);
+        canvas.text(LEFT, 18.0, "start", "font-size=\"14\" font-weight=\"bold\"", title);
         let middle = (TOP + HEIGHT - BOTTOM) / 2.0;
         let turned = format!("transform=\"rotate(-90 14 {middle})\"");
-        picture.text(14.0, middle, "middle", &turned, up);
-        picture
+        canvas.text(14.0, middle, "middle", &turned, up);
+        canvas
     }
 
     fn text(&mut self, x: f64, y: f64, anchor: &str, more: &str, text: &str) {
@@ -132,9 +132,9 @@ impl Picture {
         );
     }
 
-    fn up_axis(&mut self, scale: Scale) {
+    fn y_axis(&mut self, scale: Scale) {
         for tick in scale.ticks() {
-            let y = scale.place(tick);
+            let y = scale.position(tick);
             let right = WIDTH - RIGHT;
             let _ = writeln!(
                 self.0,
@@ -163,44 +163,45 @@ impl Picture {
     }
 }
 
-impl Lines {
+impl LineChart {
     /// Renders the chart.
     pub fn svg(&self) -> String {
         let points = || self.lines.iter().flat_map(|(_, points)| points);
         let across =
             Scale::new(true, points().map(|point| point.0), LEFT + 8.0, WIDTH - RIGHT - 8.0);
         let up = Scale::new(self.is_log, points().map(|point| point.1), HEIGHT - BOTTOM, TOP);
-        let mut picture = Picture::new(&self.title, &self.up);
-        picture.up_axis(up);
+        let mut canvas = Canvas::new(&self.title, &self.y_label);
+        canvas.y_axis(up);
         for tick in across.ticks() {
-            let x = across.place(tick);
-            picture.text(x, HEIGHT - BOTTOM + 18.0, "middle", "", &short(tick));
+            let x = across.position(tick);
+            canvas.text(x, HEIGHT - BOTTOM + 18.0, "middle", "", &short(tick));
         }
         let middle = (LEFT + WIDTH - RIGHT) / 2.0;
-        picture.text(middle, HEIGHT - 8.0, "middle", "", &self.across);
+        canvas.text(middle, HEIGHT - 8.0, "middle", "", &self.x_label);
         for (at, (_, points)) in self.lines.iter().enumerate() {
             let colour = COLOURS[at % COLOURS.len()];
-            let places = points.iter().map(|point| (across.place(point.0), up.place(point.1)));
+            let places =
+                points.iter().map(|point| (across.position(point.0), up.position(point.1)));
             let places: Vec<(f64, f64)> = places.collect();
             let path: Vec<String> = places.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
             let path = path.join(" ");
             let _ = writeln!(
-                picture.0,
+                canvas.0,
                 "<polyline points=\"{path}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\"/>"
             );
             for (x, y) in places {
                 let _ = writeln!(
-                    picture.0,
+                    canvas.0,
                     "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"3\" fill=\"{colour}\"/>"
                 );
             }
         }
-        picture.legend(self.lines.iter().map(|(name, _)| name));
-        picture.end()
+        canvas.legend(self.lines.iter().map(|(name, _)| name));
+        canvas.end()
     }
 }
 
-impl Bars {
+impl BarChart {
     /// Renders the chart on a logarithmic scale that starts at the power of ten below the lowest
     /// bar.
     pub fn svg(&self) -> String {
@@ -208,29 +209,29 @@ impl Bars {
         let lowest = heights().filter(|height| *height > 0.0).fold(f64::MAX, f64::min);
         let floor = 10_f64.powf(lowest.min(1e9).log10().floor());
         let up = Scale::new(true, heights().chain([floor]), HEIGHT - BOTTOM, TOP);
-        let mut picture = Picture::new(&self.title, &self.up);
-        picture.up_axis(up);
+        let mut canvas = Canvas::new(&self.title, &self.y_label);
+        canvas.y_axis(up);
         let width = (WIDTH - LEFT - RIGHT) / self.groups.len().max(1) as f64;
         let bar = width * 0.8 / self.names.len().max(1) as f64;
         for (at, (name, bars)) in self.groups.iter().enumerate() {
             let left = LEFT + width * (at as f64 + 0.1);
-            picture.text(left + width * 0.4, HEIGHT - BOTTOM + 18.0, "middle", "", name);
+            canvas.text(left + width * 0.4, HEIGHT - BOTTOM + 18.0, "middle", "", name);
             for (at, height) in bars.iter().enumerate() {
                 let Some(height) = height.filter(|height| *height > 0.0) else { continue };
-                let (x, y) = (left + bar * at as f64, up.place(height));
+                let (x, y) = (left + bar * at as f64, up.position(height));
                 let (tall, colour) = (HEIGHT - BOTTOM - y, COLOURS[at % COLOURS.len()]);
                 let wide = bar * 0.92;
                 let _ = writeln!(
-                    picture.0,
+                    canvas.0,
                     "<rect x=\"{x:.1}\" y=\"{y:.1}\" width=\"{wide:.1}\" height=\"{tall:.1}\" \
                      fill=\"{colour}\"/>"
                 );
                 let small = "font-size=\"9\"";
-                picture.text(x + wide / 2.0, y - 3.0, "middle", small, &short(height));
+                canvas.text(x + wide / 2.0, y - 3.0, "middle", small, &short(height));
             }
         }
-        picture.legend(self.names.iter());
-        picture.end()
+        canvas.legend(self.names.iter());
+        canvas.end()
     }
 }
 
@@ -239,21 +240,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn points_stand_where_their_values_are() {
+    fn scales_map_values_to_coordinates() {
         let scale = Scale::new(true, [1.0, 1_000.0].into_iter(), 0.0, 300.0);
         for (value, place) in [(1.0, 0.0), (10.0, 100.0), (100.0, 200.0), (1_000.0, 300.0)] {
-            assert!((scale.place(value) - place).abs() < 1e-6, "{value}");
+            assert!((scale.position(value) - place).abs() < 1e-6, "{value}");
         }
         assert_eq!(Scale::new(false, [10.0].into_iter(), 0.0, 1.0).ticks(), [0.0, 5.0, 10.0]);
         assert_eq!([0.5, 7.0, 1_500.0, 2e7].map(short), ["0.50", "7", "1.5 k", "20 M"]);
     }
 
     #[test]
-    fn pictures_are_whole_whatever_they_show() {
-        let lines = |points: Vec<(f64, f64)>| Lines {
+    fn charts_are_valid_for_degenerate_data() {
+        let lines = |points: Vec<(f64, f64)>| LineChart {
             title: "a < b".to_owned(),
-            across: "clients".to_owned(),
-            up: "ops/s".to_owned(),
+            x_label: "clients".to_owned(),
+            y_label: "ops/s".to_owned(),
             is_log: true,
             lines: vec![("put".to_owned(), points)],
         };
@@ -263,9 +264,9 @@ mod tests {
             assert!(!svg.contains("NaN") && !svg.contains("inf"), "{svg}");
             assert_eq!(svg.matches("<circle").count(), points.len());
         }
-        let bars = Bars {
+        let bars = BarChart {
             title: "t".to_owned(),
-            up: "ops/s".to_owned(),
+            y_label: "ops/s".to_owned(),
             names: vec!["x".to_owned(), "y".to_owned()],
             groups: vec![("A".to_owned(), vec![Some(10.0), None]), ("B".to_owned(), vec![])],
         };

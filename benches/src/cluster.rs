@@ -10,7 +10,7 @@ use coracle_client::admin::Init;
 use tempfile::TempDir;
 
 use crate::failure::Failure;
-use crate::metrics::Page;
+use crate::metrics::Scrape;
 use crate::process::{Process, START_DEADLINE, free_ports};
 
 /// Overrides for nodes that share one machine. Every node has a replica of every shard, so its
@@ -19,7 +19,7 @@ const SETTINGS: &[&str] = &["storage.memory_budget=2GiB", "observability.log_fil
 
 /// Options for starting a cluster.
 #[derive(Clone, Debug)]
-pub struct ClusterPlan {
+pub struct ClusterOptions {
     /// Path of the `coracle` binary.
     pub program: PathBuf,
     /// Number of nodes.
@@ -47,14 +47,14 @@ struct Node {
 
 impl Cluster {
     /// Starts the nodes and bootstraps the cluster.
-    pub async fn start(plan: &ClusterPlan) -> Result<Cluster, Failure> {
-        let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(&plan.dir);
+    pub async fn start(opts: &ClusterOptions) -> Result<Cluster, Failure> {
+        let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(&opts.dir);
         let dir =
-            dir.map_err(Failure::of(format!("create a directory in {}", plan.dir.display())))?;
-        let ports = free_ports(Ipv4Addr::LOCALHOST.into(), plan.nodes * 3)?;
-        let peers: Vec<SocketAddr> = (0..plan.nodes).map(|node| ports[node * 3 + 1]).collect();
+            dir.map_err(Failure::of(format!("create a directory in {}", opts.dir.display())))?;
+        let ports = free_ports(Ipv4Addr::LOCALHOST.into(), opts.nodes * 3)?;
+        let peers: Vec<SocketAddr> = (0..opts.nodes).map(|node| ports[node * 3 + 1]).collect();
         let nodes = ports.chunks(3).enumerate();
-        let nodes = nodes.map(|(at, ports)| Node::start(plan, dir.path(), at, ports, &peers));
+        let nodes = nodes.map(|(at, ports)| Node::start(opts, dir.path(), at, ports, &peers));
         let mut cluster = Cluster { nodes: nodes.collect::<Result<_, _>>()?, _dir: dir };
         let client = Client::builder().seeds(cluster.addresses()).connect_lazy();
         let client = client.map_err(Failure::of("make a client"))?;
@@ -64,8 +64,8 @@ impl Cluster {
             let answers = || async { client.admin().node_status(&address).await.is_ok() };
             node.process.wait_for(deadline, answers).await?;
         }
-        let nodes = plan.nodes as u32;
-        let init = Init { shards: plan.shards, replicas: 0, nodes };
+        let nodes = opts.nodes as u32;
+        let init = Init { shards: opts.shards, replicas: 0, nodes };
         client.admin().init(init).await.map_err(Failure::of("bootstrap the cluster"))?;
         client.close().await;
         Ok(cluster)
@@ -87,17 +87,17 @@ impl Cluster {
     }
 
     /// Returns the metrics summed over all nodes.
-    pub async fn metrics(&self) -> Result<Page, Failure> {
-        let mut all = Page::default();
+    pub async fn metrics(&self) -> Result<Scrape, Failure> {
+        let mut all = Scrape::default();
         for node in &self.nodes {
-            all.add(&Page::read(node.http).await?);
+            all.add(&Scrape::read(node.http).await?);
         }
         Ok(all)
     }
 
     /// Returns the total CPU time of all nodes.
-    pub fn processor_time(&self) -> Duration {
-        self.nodes.iter().map(|node| node.process.processor_time()).sum()
+    pub fn cpu_time(&self) -> Duration {
+        self.nodes.iter().map(|node| node.process.cpu_time()).sum()
     }
 
     /// Returns the total memory use of all nodes.
@@ -115,7 +115,7 @@ impl Cluster {
 
 impl Node {
     fn start(
-        plan: &ClusterPlan,
+        opts: &ClusterOptions,
         dir: &Path,
         at: usize,
         ports: &[SocketAddr],
@@ -134,9 +134,9 @@ impl Node {
             format!("--zone=z{at}"),
             format!("--exit-with-parent={}", std::process::id()),
         ];
-        let settings = SETTINGS.iter().copied().chain(plan.settings.iter().map(String::as_str));
+        let settings = SETTINGS.iter().copied().chain(opts.settings.iter().map(String::as_str));
         args.extend(settings.map(|setting| format!("--set={setting}")));
-        let process = Process::start(&plan.program, &args, data_dir.with_extension("log"))?;
+        let process = Process::start(&opts.program, &args, data_dir.with_extension("log"))?;
         Ok(Node { process, client, http })
     }
 }

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use crate::cluster::{Cluster, connect};
 use crate::failure::Failure;
-use crate::load::{self, Plan};
+use crate::load::{self, LoadOptions};
 use crate::port::System;
 use crate::report::Row;
 use crate::results::Results;
-use crate::rig::{RigPlan, SHARDS, cluster_plan, load, scan};
+use crate::rig::{SHARDS, TestbedOptions, cluster_options, preload, scan};
 use crate::suite::CALLERS;
-use crate::witness::Witness;
+use crate::witness::AnswerChecker;
 use crate::workload::{Distribution, Mix, Workload};
 
 /// Key count when another parameter varies: large enough that concurrent writes to one key are
@@ -62,12 +62,12 @@ impl Axis {
 /// Measures every step of an axis.
 pub async fn run(
     axis: Axis,
-    plan: &RigPlan,
+    opts: &TestbedOptions,
     window: Duration,
     results: &mut Results,
-    said: &dyn Fn(&str),
+    progress: &dyn Fn(&str),
 ) -> Result<(), Failure> {
-    let mut standing = None;
+    let mut running = None;
     for step in axis.steps().iter().copied() {
         let (mut shards, mut keys, mut callers, mut value) = (SHARDS, KEYS, CALLERS, 256);
         match axis {
@@ -81,31 +81,31 @@ pub async fn run(
                 callers = if step > 4 << 10 { 64 } else { CALLERS };
             }
         }
-        let free = free_bytes(&plan.dir)?;
+        let free = free_bytes(&opts.dir)?;
         if free < keys * DISK_BYTES_PER_KEY {
-            said(&format!("skipping {} {step}: only {} GiB free", axis.name(), free >> 30));
+            progress(&format!("skipping {} {step}: only {} GiB free", axis.name(), free >> 30));
             continue;
         }
         let workload = Workload::new(Mix::reads(0), Distribution::Uniform, keys, value, 1)?;
         // Only the clients axis reuses the running cluster.
-        if axis != Axis::Clients || standing.is_none() {
-            drop(standing.take());
-            let cluster = Cluster::start(&cluster_plan(plan, 3, shards)).await?;
+        if axis != Axis::Clients || running.is_none() {
+            drop(running.take());
+            let cluster = Cluster::start(&cluster_options(opts, 3, shards)).await?;
             let clients = connect(&cluster.addresses(), 1)?;
-            let witness = Arc::new(Witness::new(keys));
-            let system = System::of_clients(&clients, "default", witness);
-            load(&system, &workload, said).await?;
+            let checker = Arc::new(AnswerChecker::new(keys));
+            let system = System::from_clients(&clients, "default", checker);
+            preload(&system, &workload, progress).await?;
             scan(&clients[0]).await?;
-            standing = Some((system, clients, cluster));
+            running = Some((system, clients, cluster));
         }
-        let Some((system, _, _)) = &standing else { continue };
-        let load = Plan { callers, rate: 0, warmup: window / 3, window, batch: 1 };
+        let Some((system, _, _)) = &running else { continue };
+        let load = LoadOptions { callers, rate: 0, warmup: window / 3, window, batch: 1 };
         for (name, reads) in [("put", 0), ("get", 100)] {
-            let workload = workload.doing(Mix::reads(reads), Distribution::Uniform);
+            let workload = workload.with_mix(Mix::reads(reads), Distribution::Uniform);
             let tallies = load::run(system, &workload, load).await?;
             let row = Row::new(name, &tallies.all(), window);
-            said(&format!("{} {step}: {name} {:.0}/s", axis.name(), row.per_second));
-            results.note(&format!("{}/{name}/{step}", axis.name()), row);
+            progress(&format!("{} {step}: {name} {:.0}/s", axis.name(), row.per_second));
+            results.record(&format!("{}/{name}/{step}", axis.name()), row);
         }
     }
     Ok(())

@@ -1,5 +1,5 @@
 //! Generates load. Each caller runs one operation at a time, back to back (closed loop) or at a
-//! constant rate (open loop). `workload` chooses the operations and `witness` checks the responses.
+//! constant rate (open loop). `workload` chooses the operations and `checker` checks the responses.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,11 +12,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::failure::Failure;
-use crate::port::{Entry, Port, System};
-use crate::schedule::{counted_from, offset};
+use crate::port::{Binding, Entry, System};
+use crate::schedule::{latency_start, offset};
 use crate::tally::Tally;
-use crate::witness::{self, Witness, Write};
-use crate::workload::{Choices, Kind, Workload, key};
+use crate::witness::{self, AnswerChecker, TrackedWrite};
+use crate::workload::{Generator, OpKind, Workload, key};
 
 /// Concurrent writers during the preload. Fewer run if their values would exceed `FILL_BYTES` in
 /// flight, which nodes would refuse.
@@ -41,7 +41,7 @@ const TALLIES: usize = 16;
 
 /// Options of a load run.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
+pub struct LoadOptions {
     /// Number of callers, each with one operation in flight.
     pub callers: usize,
     /// Total operations per second; 0 for a closed loop.
@@ -58,7 +58,7 @@ pub struct Plan {
 #[derive(Clone, Debug, Default)]
 pub struct Tallies {
     /// Operations that started, or were due, within the window.
-    by_kind: BTreeMap<Kind, Tally>,
+    by_kind: BTreeMap<OpKind, Tally>,
     /// Operations that succeeded within the window, whenever they started. This is the goodput
     /// under overload, when every operation queues for a long time.
     pub answered: u64,
@@ -66,12 +66,12 @@ pub struct Tallies {
 
 impl Tallies {
     /// Returns the statistics of one operation type.
-    pub fn of(&self, kind: Kind) -> Tally {
+    pub fn of(&self, kind: OpKind) -> Tally {
         self.by_kind.get(&kind).cloned().unwrap_or_default()
     }
 
     /// Iterates over the operation types that occurred.
-    pub fn each(&self) -> impl Iterator<Item = (Kind, &Tally)> {
+    pub fn each(&self) -> impl Iterator<Item = (OpKind, &Tally)> {
         self.by_kind.iter().map(|(kind, tally)| (*kind, tally))
     }
 
@@ -92,45 +92,45 @@ impl Tallies {
 
 /// Executor of one caller's operations. An operation returns an error label, or `None` on success.
 trait Operate: Send + 'static {
-    fn operate(&mut self, kind: Kind) -> impl Future<Output = Option<String>> + Send;
-    fn next_kind(&mut self) -> Kind;
+    fn operate(&mut self, kind: OpKind) -> impl Future<Output = Option<String>> + Send;
+    fn next_kind(&mut self) -> OpKind;
 }
 
 /// One caller of the system under test.
 struct Caller {
-    port: Port,
-    witness: Arc<Witness>,
-    choices: Choices,
+    binding: Binding,
+    checker: Arc<AnswerChecker>,
+    choices: Generator,
     at: usize,
     callers: usize,
     batch: usize,
 }
 
 impl Operate for Caller {
-    async fn operate(&mut self, kind: Kind) -> Option<String> {
+    async fn operate(&mut self, kind: OpKind) -> Option<String> {
         let done = match kind {
-            Kind::Get if self.batch > 1 => self.get_many().await,
-            Kind::Put if self.batch > 1 => self.put_many().await,
-            Kind::Get => {
+            OpKind::Get if self.batch > 1 => self.get_many().await,
+            OpKind::Put if self.batch > 1 => self.put_many().await,
+            OpKind::Get => {
                 let number = self.choices.number();
                 self.get(number).await
             }
-            Kind::Put => {
+            OpKind::Put => {
                 let write = self.begin();
                 self.put(write).await
             }
-            Kind::Insert => {
+            OpKind::Insert => {
                 let number = self.choices.new_number();
                 let value = self.choices.value(&witness::loaded(number));
-                self.port.put(key(number), value).await
+                self.binding.put(key(number), value).await
             }
-            Kind::Scan => self.scan().await,
-            Kind::Modify => {
+            OpKind::Scan => self.scan().await,
+            OpKind::Modify => {
                 let write = self.begin();
                 match self.get(write.number).await {
                     Ok(()) => self.put(write).await,
                     Err(error) => {
-                        self.witness.end(&write, false);
+                        self.checker.end(&write, false);
                         Err(error)
                     }
                 }
@@ -139,34 +139,34 @@ impl Operate for Caller {
         done.err()
     }
 
-    fn next_kind(&mut self) -> Kind {
+    fn next_kind(&mut self) -> OpKind {
         self.choices.next_kind()
     }
 }
 
 impl Caller {
-    fn begin(&mut self) -> Write {
+    fn begin(&mut self) -> TrackedWrite {
         let number = self.choices.number();
-        self.witness.begin(number, self.at, self.callers)
+        self.checker.begin(number, self.at, self.callers)
     }
 
     async fn get(&mut self, number: u64) -> Result<(), String> {
-        let floor = self.witness.floor(number);
-        let found = self.port.get(key(number)).await?;
-        Ok(self.witness.judge(number, floor, found.as_deref())?)
+        let min_seq = self.checker.min_seq(number);
+        let found = self.binding.get(key(number)).await?;
+        Ok(self.checker.check(number, min_seq, found.as_deref())?)
     }
 
-    async fn put(&mut self, write: Write) -> Result<(), String> {
+    async fn put(&mut self, write: TrackedWrite) -> Result<(), String> {
         let value = self.choices.value(&write.head());
-        let done = self.port.put(key(write.number), value).await;
-        self.witness.end(&write, done.is_ok());
+        let done = self.binding.put(key(write.number), value).await;
+        self.checker.end(&write, done.is_ok());
         done
     }
 
     async fn scan(&mut self) -> Result<(), String> {
         let (number, keys) = (self.choices.number(), self.choices.scan_keys());
         let from = key(number);
-        let found = self.port.scan(from.clone(), keys).await?;
+        let found = self.binding.scan(from.clone(), keys).await?;
         let ascend = found.windows(2).all(|pair| pair[0].0 < pair[1].0);
         if !ascend || found.len() as u64 > keys || found.first().is_none_or(|(key, _)| *key < from)
         {
@@ -177,56 +177,62 @@ impl Caller {
 
     async fn get_many(&mut self) -> Result<(), String> {
         let numbers: Vec<u64> = (0..self.batch).map(|_| self.choices.number()).collect();
-        let floors: Vec<u64> = numbers.iter().map(|number| self.witness.floor(*number)).collect();
-        let found = self.port.get_many(numbers.iter().map(|number| key(*number)).collect()).await?;
+        let min_seqs: Vec<u64> =
+            numbers.iter().map(|number| self.checker.min_seq(*number)).collect();
+        let found =
+            self.binding.get_many(numbers.iter().map(|number| key(*number)).collect()).await?;
         if found.len() != numbers.len() {
             return Err("wrong: responses are missing".to_owned());
         }
-        for ((number, floor), found) in numbers.into_iter().zip(floors).zip(found) {
-            self.witness.judge(number, floor, found.as_deref())?;
+        for ((number, min_seq), found) in numbers.into_iter().zip(min_seqs).zip(found) {
+            self.checker.check(number, min_seq, found.as_deref())?;
         }
         Ok(())
     }
 
     async fn put_many(&mut self) -> Result<(), String> {
         // etcd rejects duplicate keys in one call.
-        let mut writes: BTreeMap<u64, Write> = BTreeMap::new();
+        let mut writes: BTreeMap<u64, TrackedWrite> = BTreeMap::new();
         while writes.len() < self.batch {
             let number = self.choices.number();
-            let write = self.witness.begin(number, self.at, self.callers);
+            let write = self.checker.begin(number, self.at, self.callers);
             // Replaces any earlier write of this key, which is then never sent.
             writes.insert(write.number, write);
         }
-        let writes: Vec<Write> = writes.into_values().collect();
-        let entry = |write: &Write| (key(write.number), self.choices.value(&write.head()));
+        let writes: Vec<TrackedWrite> = writes.into_values().collect();
+        let entry = |write: &TrackedWrite| (key(write.number), self.choices.value(&write.head()));
         let entries: Vec<Entry> = writes.iter().map(entry).collect();
-        let done = self.port.put_many(entries).await;
-        writes.iter().for_each(|write| self.witness.end(write, done.is_ok()));
+        let done = self.binding.put_many(entries).await;
+        writes.iter().for_each(|write| self.checker.end(write, done.is_ok()));
         done
     }
 }
 
 /// Runs a load. The system's bindings are assigned to callers round-robin.
-pub async fn run(system: &System, workload: &Workload, plan: Plan) -> Result<Tallies, Failure> {
-    if system.ports.is_empty() || plan.callers == 0 || plan.window.is_zero() || plan.batch == 0 {
+pub async fn run(
+    system: &System,
+    workload: &Workload,
+    opts: LoadOptions,
+) -> Result<Tallies, Failure> {
+    if system.bindings.is_empty() || opts.callers == 0 || opts.window.is_zero() || opts.batch == 0 {
         return Err(Failure::new("need at least one client, one connection and one second"));
     }
-    let workload = workload.adding_to(system.added.clone());
-    let before = system.callers.fetch_add(plan.callers as u64, Ordering::Relaxed) as usize;
+    let workload = workload.with_insert_count(system.added.clone());
+    let before = system.callers.fetch_add(opts.callers as u64, Ordering::Relaxed) as usize;
     let caller = |at: usize| Caller {
-        port: system.ports[at % system.ports.len()].clone(),
-        witness: system.witness.clone(),
-        choices: workload.choices(before + at),
+        binding: system.bindings[at % system.bindings.len()].clone(),
+        checker: system.checker.clone(),
+        choices: workload.generator(before + at),
         at,
-        callers: plan.callers,
-        batch: plan.batch,
+        callers: opts.callers,
+        batch: opts.batch,
     };
-    Ok(operate((0..plan.callers).map(caller).collect(), plan).await)
+    Ok(operate((0..opts.callers).map(caller).collect(), opts).await)
 }
 
 /// Writes every key once.
 pub async fn fill(system: &System, workload: &Workload) -> Result<(), Failure> {
-    let in_batches = matches!(system.ports.first(), Some(Port::Etcd(_) | Port::Redis(_)));
+    let in_batches = matches!(system.bindings.first(), Some(Binding::Etcd(_) | Binding::Redis(_)));
     let (writers, batch) = match in_batches {
         true => (FILLERS_IN_BATCHES, FILL_BATCH),
         false => ((FILL_BYTES / workload.value_bytes().max(1)).clamp(1, FILLERS), 1),
@@ -234,8 +240,9 @@ pub async fn fill(system: &System, workload: &Workload) -> Result<(), Failure> {
     let next = Arc::new(AtomicU64::new(0));
     let mut filling = JoinSet::new();
     for at in 0..writers {
-        let (next, mut choices) = (next.clone(), workload.choices(at));
-        let (mut port, keys) = (system.ports[at % system.ports.len()].clone(), workload.keys);
+        let (next, mut choices) = (next.clone(), workload.generator(at));
+        let (mut binding, keys) =
+            (system.bindings[at % system.bindings.len()].clone(), workload.keys);
         filling.spawn(async move {
             loop {
                 let first = next.fetch_add(batch as u64, Ordering::Relaxed);
@@ -244,7 +251,7 @@ pub async fn fill(system: &System, workload: &Workload) -> Result<(), Failure> {
                 }
                 let numbers = first..(first + batch as u64).min(keys);
                 let entry = |number| (key(number), choices.value(&witness::loaded(number)));
-                put_surely(&mut port, numbers.map(entry).collect()).await?;
+                put_with_retry(&mut binding, numbers.map(entry).collect()).await?;
             }
         });
     }
@@ -259,20 +266,20 @@ pub async fn fill(system: &System, workload: &Workload) -> Result<(), Failure> {
 pub async fn read_all(system: &System, workload: &Workload) -> Result<(), Failure> {
     let firsts = (0..workload.keys).step_by(BATCH_GET_KEYS_MAX).enumerate();
     let reads = firsts.map(|(at, first)| {
-        let mut port = system.ports[at % system.ports.len()].clone();
+        let mut binding = system.bindings[at % system.bindings.len()].clone();
         let end = (first + BATCH_GET_KEYS_MAX as u64).min(workload.keys);
-        async move { port.get_many((first..end).map(key).collect()).await.map(drop) }
+        async move { binding.get_many((first..end).map(key).collect()).await.map(drop) }
     });
     let reads = stream::iter(reads).buffer_unordered(READERS);
     reads.try_collect::<()>().await.map_err(Failure::of("read the keys"))
 }
 
-async fn put_surely(port: &mut Port, entries: Vec<Entry>) -> Result<(), String> {
+async fn put_with_retry(binding: &mut Binding, entries: Vec<Entry>) -> Result<(), String> {
     let mut tries = 0;
     loop {
         let done = match &entries[..] {
-            [(key, value)] => port.put(key.clone(), value.clone()).await,
-            _ => port.put_many(entries.clone()).await,
+            [(key, value)] => binding.put(key.clone(), value.clone()).await,
+            _ => binding.put_many(entries.clone()).await,
         };
         match done {
             Err(_) if tries < FILL_TRIES_MAX => tries += 1,
@@ -283,17 +290,17 @@ async fn put_surely(port: &mut Port, entries: Vec<Entry>) -> Result<(), String> 
 }
 
 /// State shared by all callers of a run.
-struct Run {
-    plan: Plan,
+struct LoadRun {
+    opts: LoadOptions,
     begin: Instant,
     /// Number of the next unclaimed operation of an open loop.
     next: AtomicU64,
     tallies: Vec<Mutex<Tallies>>,
 }
 
-async fn operate<O: Operate>(operators: Vec<O>, plan: Plan) -> Tallies {
-    let run = Arc::new(Run {
-        plan,
+async fn operate<O: Operate>(operators: Vec<O>, opts: LoadOptions) -> Tallies {
+    let run = Arc::new(LoadRun {
+        opts,
         begin: Instant::now(),
         next: AtomicU64::new(0),
         tallies: (0..TALLIES).map(|_| Mutex::default()).collect(),
@@ -302,7 +309,7 @@ async fn operate<O: Operate>(operators: Vec<O>, plan: Plan) -> Tallies {
     for (at, operator) in operators.into_iter().enumerate() {
         let run = run.clone();
         callers.spawn(async move {
-            match run.plan.rate {
+            match run.opts.rate {
                 0 => run.closed_loop(at, operator).await,
                 rate => run.open_loop(at, operator, rate).await,
             }
@@ -316,9 +323,9 @@ async fn operate<O: Operate>(operators: Vec<O>, plan: Plan) -> Tallies {
     all
 }
 
-impl Run {
+impl LoadRun {
     fn end(&self) -> Instant {
-        self.begin + self.plan.warmup + self.plan.window
+        self.begin + self.opts.warmup + self.opts.window
     }
 
     async fn closed_loop(&self, at: usize, mut operator: impl Operate) {
@@ -330,7 +337,7 @@ impl Run {
             }
             let kind = operator.next_kind();
             let error = operator.operate(kind).await;
-            self.note(at, kind, began, Instant::now(), error);
+            self.record(at, kind, began, Instant::now(), error);
         }
     }
 
@@ -349,17 +356,24 @@ impl Run {
             let kind = operator.next_kind();
             if now >= end && !slept {
                 // Record the wait so far; omitting it would hide the worst latencies.
-                self.note(at, kind, due, end, Some(NOT_STARTED.to_owned()));
+                self.record(at, kind, due, end, Some(NOT_STARTED.to_owned()));
                 continue;
             }
             let error = operator.operate(kind).await;
-            self.note(at, kind, counted_from(due, now, slept), Instant::now(), error);
+            self.record(at, kind, latency_start(due, now, slept), Instant::now(), error);
         }
     }
 
     /// Records an operation that started or succeeded within the window.
-    fn note(&self, at: usize, kind: Kind, began: Instant, ended: Instant, error: Option<String>) {
-        let window = self.begin + self.plan.warmup..self.end();
+    fn record(
+        &self,
+        at: usize,
+        kind: OpKind,
+        began: Instant,
+        ended: Instant,
+        error: Option<String>,
+    ) {
+        let window = self.begin + self.opts.warmup..self.end();
         let (is_answered, is_counted) =
             (error.is_none() && window.contains(&ended), began >= window.start);
         if !is_answered && !is_counted {
@@ -367,14 +381,14 @@ impl Run {
         }
         let tallies = self.tallies[at % TALLIES].lock();
         let mut tallies = tallies.unwrap_or_else(PoisonError::into_inner);
-        let batched = matches!(kind, Kind::Get | Kind::Put);
-        let count = if batched { self.plan.batch as u64 } else { 1 };
+        let batched = matches!(kind, OpKind::Get | OpKind::Put);
+        let count = if batched { self.opts.batch as u64 } else { 1 };
         if is_answered {
             tallies.answered += count;
         }
         if is_counted {
             let latency = ended.duration_since(began);
-            tallies.by_kind.entry(kind).or_default().note_many(latency, count, error);
+            tallies.by_kind.entry(kind).or_default().record_many(latency, count, error);
         }
     }
 }
@@ -390,7 +404,7 @@ mod tests {
     }
 
     impl Operate for Stalling {
-        async fn operate(&mut self, _: Kind) -> Option<String> {
+        async fn operate(&mut self, _: OpKind) -> Option<String> {
             if self.stall.contains(&self.begin.elapsed()) {
                 tokio::time::sleep_until(self.begin + self.stall.end).await;
             }
@@ -398,27 +412,27 @@ mod tests {
             None
         }
 
-        fn next_kind(&mut self) -> Kind {
-            Kind::Put
+        fn next_kind(&mut self) -> OpKind {
+            OpKind::Put
         }
     }
 
     async fn with_stall(rate: u64, callers: usize) -> Tally {
-        all_with_stall(rate, callers).await.of(Kind::Put)
+        all_with_stall(rate, callers).await.of(OpKind::Put)
     }
 
     async fn all_with_stall(rate: u64, callers: usize) -> Tallies {
         let stall = Duration::from_secs(5)..Duration::from_secs(6);
         let begin = Instant::now();
         let one = |_| Stalling { begin, stall: stall.clone() };
-        let plan = Plan {
+        let opts = LoadOptions {
             callers,
             rate,
             warmup: Duration::from_secs(2),
             window: Duration::from_secs(10),
             batch: 1,
         };
-        operate((0..callers).map(one).collect(), plan).await
+        operate((0..callers).map(one).collect(), opts).await
     }
 
     #[tokio::test(start_paused = true)]
@@ -436,7 +450,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_closed_loop_asks_as_fast_as_it_is_answered() {
+    async fn a_closed_loop_sends_back_to_back() {
         let tally = with_stall(0, 1).await;
         // 9 s at 1 to 2 ms each.
         assert!((4_000..=9_001).contains(&tally.ok), "{}", tally.ok);
@@ -445,7 +459,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_was_due_and_not_begun_is_counted() {
+    async fn unstarted_operations_are_counted() {
         // One caller completes at most 1,000 operations per second.
         let tally = with_stall(3_000, 1).await;
         let missed = tally.errors[NOT_STARTED];
@@ -457,11 +471,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn of_an_overload_counts_what_is_answered_while_it_lasts() {
+    async fn goodput_counts_responses_within_the_window() {
         // Eight callers complete at most 8,000 of 16,000 per second, during 9 of the 10 s.
         let tallies = all_with_stall(16_000, 8).await;
         assert!((35_000..=72_000).contains(&tallies.answered), "{}", tallies.answered);
         // Most of those were due before the window, or are too late for it.
-        assert!(tallies.of(Kind::Put).ok < tallies.answered, "{}", tallies.of(Kind::Put).ok);
+        assert!(tallies.of(OpKind::Put).ok < tallies.answered, "{}", tallies.of(OpKind::Put).ok);
     }
 }

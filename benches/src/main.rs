@@ -11,23 +11,23 @@ use std::time::{Duration, Instant};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use coracle_benches::aims::{self, Aim};
 use coracle_benches::baseline::Baseline;
-use coracle_benches::cluster::{ClusterPlan, connect};
+use coracle_benches::cluster::{ClusterOptions, connect};
 use coracle_benches::failure::Failure;
 use coracle_benches::grow::{self, Axis};
 use coracle_benches::limit::{disk, echo, rocksdb};
-use coracle_benches::load::{self, Plan};
-use coracle_benches::micro::{self, Part};
+use coracle_benches::load::{self, LoadOptions};
+use coracle_benches::micro::{self, MicroResult};
 use coracle_benches::overload::Overload;
-use coracle_benches::page::{self, Page};
+use coracle_benches::page::{self, ReportPage};
 use coracle_benches::peer::etcd::Etcd;
 use coracle_benches::peer::redis::Redis;
 use coracle_benches::port::System;
 use coracle_benches::report::{self, Row};
 use coracle_benches::results::Results;
-use coracle_benches::rig::{Rig, RigPlan, scan};
+use coracle_benches::rig::{Testbed, TestbedOptions, scan};
 use coracle_benches::stages;
-use coracle_benches::suite::{self, Pace, Suite};
-use coracle_benches::witness::Witness;
+use coracle_benches::suite::{self, Suite, Timing};
+use coracle_benches::witness::AnswerChecker;
 use coracle_benches::workload::{self, Distribution, Mix, Workload};
 
 /// Benchmarks a Coracle cluster and the limits of this machine.
@@ -304,22 +304,22 @@ fn main() -> ExitCode {
     let cli = Cli::parse();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let result = runtime.map_err(Failure::of("start")).and_then(|runtime| match cli.command {
-        Command::Put(load) => runtime.block_on(put_load(load, Mix::reads(0), None)),
-        Command::Get(load) => runtime.block_on(put_load(load, Mix::reads(100), None)),
-        Command::Mixed { reads, load } => runtime.block_on(put_load(load, Mix::reads(reads), None)),
+        Command::Put(load) => runtime.block_on(run_load(load, Mix::reads(0), None)),
+        Command::Get(load) => runtime.block_on(run_load(load, Mix::reads(100), None)),
+        Command::Mixed { reads, load } => runtime.block_on(run_load(load, Mix::reads(reads), None)),
         Command::Scan { endpoints, times } => runtime.block_on(run_scans(&endpoints, times)),
         Command::Ycsb { workload, load } => match workload::ycsb(workload) {
-            Some((mix, skew)) => runtime.block_on(put_load(load, mix, Some(skew))),
+            Some((mix, skew)) => runtime.block_on(run_load(load, mix, Some(skew))),
             None => Err(Failure::new("unknown YCSB workload: use a to f")),
         },
         Command::Limit(limit) => measure_limit(limit),
-        Command::Stages(plan) => runtime.block_on(run_stages(plan)),
-        Command::Report(plan) => runtime.block_on(run_report(plan)),
-        Command::Overload(plan) => runtime.block_on(run_overload(plan)),
-        Command::Compare(plan) => runtime.block_on(run_compare(plan)),
+        Command::Stages(opts) => runtime.block_on(run_stages(opts)),
+        Command::Report(opts) => runtime.block_on(run_report(opts)),
+        Command::Overload(opts) => runtime.block_on(run_overload(opts)),
+        Command::Compare(opts) => runtime.block_on(run_compare(opts)),
         Command::Micro { dir } => runtime.block_on(run_micro(&dir)).map(|_| ()),
         Command::Part { part, operations, dir } => {
-            let done = runtime.block_on(async { micro::operate(&dir, &part, operations) });
+            let done = runtime.block_on(async { micro::run_one(&dir, &part, operations) });
             done.map(|done| println!("{done}"))
         }
         Command::Peers => {
@@ -342,12 +342,12 @@ impl Data {
         Workload::new(mix, skew, self.keys, self.value, self.seed)
     }
 
-    fn of_puts(&self) -> Result<Workload, Failure> {
+    fn put_workload(&self) -> Result<Workload, Failure> {
         self.workload(Mix::reads(0), Distribution::Uniform)
     }
 }
 
-fn said(what: &str) {
+fn progress(what: &str) {
     eprintln!("coracle-bench: {what}");
 }
 
@@ -361,37 +361,37 @@ async fn run_scans(endpoints: &[String], times: u32) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn put_load(load: Load, mix: Mix, skew: Option<Distribution>) -> Result<(), Failure> {
+async fn run_load(load: Load, mix: Mix, skew: Option<Distribution>) -> Result<(), Failure> {
     let asked = load.skew.map(|skew| match skew {
         Skew::Uniform => Distribution::Uniform,
         Skew::Zipfian => Distribution::Zipfian,
         Skew::Latest => Distribution::Latest,
     });
     let workload = load.data.workload(mix, asked.or(skew).unwrap_or(Distribution::Uniform))?;
-    let witness = Arc::new(Witness::new(workload.keys));
+    let checker = Arc::new(AnswerChecker::new(workload.keys));
     let (clients, system) = if load.unary {
-        (Vec::new(), System::of_unary(&load.endpoints, load.connections.get(), witness)?)
+        (Vec::new(), System::from_unary(&load.endpoints, load.connections.get(), checker)?)
     } else {
         let clients = connect(&load.endpoints, load.connections.get())?;
-        let system = System::of_clients(&clients, &load.keyspace, witness);
+        let system = System::from_clients(&clients, &load.keyspace, checker);
         (clients, system)
     };
     if mix != Mix::reads(0) {
         load::fill(&system, &workload).await?;
     }
-    let plan = Plan {
+    let opts = LoadOptions {
         callers: load.clients,
         rate: load.rate,
         warmup: Duration::from_secs(load.warmup),
         window: Duration::from_secs(load.seconds),
         batch: 1,
     };
-    let tallies = load::run(&system, &workload, plan).await?;
+    let tallies = load::run(&system, &workload, opts).await?;
     for client in clients {
         client.close().await;
     }
     let rows: Vec<Row> =
-        tallies.each().map(|(kind, tally)| Row::new(kind.name(), tally, plan.window)).collect();
+        tallies.each().map(|(kind, tally)| Row::new(kind.name(), tally, opts.window)).collect();
     let how = match load.rate {
         0 => "closed loop".to_owned(),
         rate => format!("open loop at {rate} per second"),
@@ -427,7 +427,7 @@ fn measure_limit(limit: Limit) -> Result<(), Failure> {
         }
         Limit::Rocksdb { dir, batch, seconds, data, json } => {
             let window = Duration::from_secs(seconds);
-            let written = rocksdb::run(&dir, &data.of_puts()?, batch, window)?;
+            let written = rocksdb::run(&dir, &data.put_workload()?, batch, window)?;
             let title = format!(
                 "batches of {batch} puts, values of {} bytes, in {}; the last flush took {}",
                 data.value,
@@ -443,8 +443,8 @@ fn measure_limit(limit: Limit) -> Result<(), Failure> {
 }
 
 async fn run_stages(args: StagesArgs) -> Result<(), Failure> {
-    let plan = stages::StagesPlan {
-        cluster: ClusterPlan {
+    let opts = stages::StagesOptions {
+        cluster: ClusterOptions {
             program: program(args.program)?,
             nodes: args.nodes,
             shards: args.shards,
@@ -455,7 +455,7 @@ async fn run_stages(args: StagesArgs) -> Result<(), Failure> {
         connections: args.connections.get(),
         window: Duration::from_secs(args.seconds),
     };
-    let found = stages::run(&plan, &args.data.of_puts()?, said).await?;
+    let found = stages::run(&opts, &args.data.put_workload()?, progress).await?;
     print!("{}", found.text());
     let json = args.json.as_deref();
     json.map_or(Ok(()), |path| report::write_json(path, &found.json()))
@@ -463,30 +463,31 @@ async fn run_stages(args: StagesArgs) -> Result<(), Failure> {
 
 async fn run_report(args: Report) -> Result<(), Failure> {
     let began = Instant::now();
-    let pace = if args.quick { Pace::QUICK } else { Pace::FULL };
+    let pace = if args.quick { Timing::QUICK } else { Timing::FULL };
     let keys = args.keys.unwrap_or(if args.quick { 100_000 } else { 1_000_000 });
     let workload = Workload::new(Mix::reads(0), Distribution::Uniform, keys, 256, 1)?;
-    let plan = RigPlan { program: program(args.program)?, dir: args.dir.clone(), workload };
+    let opts = TestbedOptions { program: program(args.program)?, dir: args.dir.clone(), workload };
     let mut results = Results::to_file(&args.rows)?;
     let (mut parts, mut failed) = (Vec::new(), Ok(()));
     if args.only_growth.is_empty() {
-        measure(&plan, pace, &mut results).await?;
-        suite::idle(&plan, pace.idle, &mut results, &said).await?;
+        measure(&opts, pace, &mut results).await?;
+        suite::idle(&opts, pace.idle, &mut results, &progress).await?;
         parts = run_micro(&args.dir).await?;
     }
     for axis in Axis::ALL {
         if args.only_growth.contains(&axis) || (!args.quick && args.only_growth.is_empty()) {
             // Keep the results so far if an axis fails.
-            if let Err(failure) = grow::run(axis, &plan, pace.window / 2, &mut results, &said).await
+            if let Err(failure) =
+                grow::run(axis, &opts, pace.window / 2, &mut results, &progress).await
             {
-                said(&format!("axis {} aborted: {failure}", axis.name()));
+                progress(&format!("axis {} aborted: {failure}", axis.name()));
                 failed = Err(failure);
             }
         }
     }
-    let page = Page {
+    let page = ReportPage {
         results: &results,
-        workload: &plan.workload,
+        workload: &opts.workload,
         rounds: pace.rounds,
         window: pace.window,
         took: began.elapsed(),
@@ -495,25 +496,29 @@ async fn run_report(args: Report) -> Result<(), Failure> {
     page.write(&args.docs)?;
     print!("{}", page::aims_table(&aims::all(&results)));
     let page = args.docs.join("performance.md");
-    said(&format!("{} after {:.0} s", page.display(), began.elapsed().as_secs_f64()));
+    progress(&format!("{} after {:.0} s", page.display(), began.elapsed().as_secs_f64()));
     verdict(&results).and(failed)
 }
 
-async fn measure(plan: &RigPlan, pace: Pace, results: &mut Results) -> Result<(), Failure> {
-    let rig = Rig::start(plan, &said).await?;
-    Suite { rig: &rig, pace, results, said: &said }.run().await?;
-    drop(rig);
+async fn measure(
+    opts: &TestbedOptions,
+    pace: Timing,
+    results: &mut Results,
+) -> Result<(), Failure> {
+    let testbed = Testbed::start(opts, &progress).await?;
+    Suite { testbed: &testbed, timing: pace, results, progress: &progress }.run().await?;
+    drop(testbed);
     let overload = Overload { rounds: pace.rounds, window: pace.overload };
-    overload.run(plan, results, &said).await
+    overload.run(opts, results, &progress).await
 }
 
 async fn run_overload(args: OverloadArgs) -> Result<(), Failure> {
     let workload = Workload::new(Mix::reads(0), Distribution::Uniform, args.keys, 256, 1)?;
-    let plan = RigPlan { program: program(args.program)?, dir: args.dir, workload };
+    let opts = TestbedOptions { program: program(args.program)?, dir: args.dir, workload };
     let window = Duration::from_secs(args.seconds);
     let overload = Overload { rounds: args.rounds, window };
     let mut results = Results::default();
-    overload.run(&plan, &mut results, &said).await?;
+    overload.run(&opts, &mut results, &progress).await?;
     print!("{}", page::aims_table(&aims::of_overload(&results)));
     verdict(&results)
 }
@@ -526,10 +531,10 @@ fn verdict(results: &Results) -> Result<(), Failure> {
     }
 }
 
-async fn run_micro(dir: &Path) -> Result<Vec<Part>, Failure> {
+async fn run_micro(dir: &Path) -> Result<Vec<MicroResult>, Failure> {
     let parts = micro::run(dir).await?;
-    let rows: Vec<Vec<String>> = parts.iter().map(Part::cells).collect();
-    eprint!("{}", report::table(&Part::HEADING, &rows));
+    let rows: Vec<Vec<String>> = parts.iter().map(MicroResult::cells).collect();
+    eprint!("{}", report::table(&MicroResult::HEADING, &rows));
     Ok(parts)
 }
 
@@ -538,12 +543,12 @@ async fn run_compare(args: Compare) -> Result<(), Failure> {
     if !args.micro {
         let workload = Workload::new(Mix::reads(0), Distribution::Uniform, 100_000, 256, 1)?;
         let program = program(args.program)?;
-        let plan = RigPlan { program, dir: args.dir.clone(), workload };
-        measure(&plan, Pace::QUICK, &mut results).await?;
+        let opts = TestbedOptions { program, dir: args.dir.clone(), workload };
+        measure(&opts, Timing::QUICK, &mut results).await?;
     }
     let parts = run_micro(&args.dir).await?;
     let nanos = parts.iter().map(|part| (part.name.clone(), part.nanos)).collect();
-    let counted = |part: &Part| Some((part.name.clone(), part.instructions?));
+    let counted = |part: &MicroResult| Some((part.name.clone(), part.instructions?));
     let instructions = parts.iter().filter_map(counted).collect();
     let ratio = |aim: Aim| {
         // Invert figures for which lower is better.
@@ -551,24 +556,24 @@ async fn run_compare(args: Compare) -> Result<(), Failure> {
         Some((aim.work, if aim.at_least { reached } else { 1.0 / reached }))
     };
     let ratios = aims::all(&results).into_iter().filter_map(ratio).collect();
-    let now = Baseline { machine: report::processor(), ratios, nanos, instructions };
+    let now = Baseline { machine: report::cpu_model(), ratios, nanos, instructions };
     if args.save {
         now.write(&args.baseline)?;
     } else {
         let (text, worse) = now.since(&Baseline::read(&args.baseline)?);
         print!("{text}");
         if worse > 0 {
-            said(&format!("{worse} figures regressed beyond noise"));
+            progress(&format!("{worse} figures regressed beyond noise"));
         }
     }
     verdict(&results)
 }
 
 fn program(given: Option<PathBuf>) -> Result<PathBuf, Failure> {
-    given.map_or_else(beside_this_one, Ok)
+    given.map_or_else(default_program, Ok)
 }
 
-fn beside_this_one() -> Result<PathBuf, Failure> {
+fn default_program() -> Result<PathBuf, Failure> {
     let this = std::env::current_exe().map_err(Failure::of("locate the current executable"))?;
     let program = this.with_file_name("coracle");
     match program.exists() {

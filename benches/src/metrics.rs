@@ -21,47 +21,47 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Scraped values, keyed by series: `name{label="value"}`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Page(BTreeMap<String, f64>);
+pub struct Scrape(BTreeMap<String, f64>);
 
-impl Page {
+impl Scrape {
     /// Scrapes a node.
-    pub async fn read(http: SocketAddr) -> Result<Page, Failure> {
+    pub async fn read(http: SocketAddr) -> Result<Scrape, Failure> {
         let page = tokio::time::timeout(TIMEOUT, get(http)).await;
         let page = page.map_err(Failure::of(format!("read the metrics of {http}")))?;
         let page = page.map_err(Failure::of(format!("read the metrics of {http}")))?;
         match page.split_once("\r\n\r\n") {
-            Some((head, body)) if head.starts_with("HTTP/1.1 200") => Ok(Page::parse(body)),
+            Some((head, body)) if head.starts_with("HTTP/1.1 200") => Ok(Scrape::parse(body)),
             _ => Err(Failure::new(format!("{http} does not serve metrics"))),
         }
     }
 
-    fn parse(text: &str) -> Page {
+    fn parse(text: &str) -> Scrape {
         let line = |line: &str| {
             let (series, value) = line.rsplit_once(' ')?;
             Some((series.to_owned(), value.parse().ok()?))
         };
-        Page(text.lines().filter(|line| !line.starts_with('#')).filter_map(line).collect())
+        Scrape(text.lines().filter(|line| !line.starts_with('#')).filter_map(line).collect())
     }
 
     /// Sums all series of a metric. If `name` includes labels, selects that one series.
     pub fn sum(&self, name: &str) -> f64 {
-        let is_meant = |series: &str| {
+        let is_match = |series: &str| {
             let rest = series.strip_prefix(name);
             rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('{'))
         };
-        self.0.iter().filter(|(series, _)| is_meant(series)).map(|(_, value)| value).sum()
+        self.0.iter().filter(|(series, _)| is_match(series)).map(|(_, value)| value).sum()
     }
 
     /// Returns the increase since an earlier scrape.
-    pub fn since(&self, earlier: &Page) -> Page {
+    pub fn since(&self, earlier: &Scrape) -> Scrape {
         let added = |(series, value): (&String, &f64)| {
             (series.clone(), value - earlier.0.get(series).copied().unwrap_or(0.0))
         };
-        Page(self.0.iter().map(added).collect())
+        Scrape(self.0.iter().map(added).collect())
     }
 
     /// Adds another node's values to these.
-    pub fn add(&mut self, other: &Page) {
+    pub fn add(&mut self, other: &Scrape) {
         for (series, value) in &other.0 {
             *self.0.entry(series.clone()).or_default() += value;
         }
@@ -78,7 +78,7 @@ async fn get(http: SocketAddr) -> std::io::Result<String> {
 }
 
 /// Returns the CPU time of a process (`None` for this one), or 0 if it has exited.
-pub fn processor_time(process: Option<u32>) -> Duration {
+pub fn cpu_time(process: Option<u32>) -> Duration {
     let who = process.map_or("self".to_owned(), |id| id.to_string());
     let stat = fs::read_to_string(format!("/proc/{who}/stat")).unwrap_or_default();
     Duration::from_secs_f64(ticks(&stat) / TICKS_PER_SECOND)
@@ -86,8 +86,8 @@ pub fn processor_time(process: Option<u32>) -> Duration {
 
 /// Sums user and system ticks. The process name before them may contain spaces and parentheses.
 fn ticks(stat: &str) -> f64 {
-    let behind_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
-    let fields = behind_name.split_whitespace().skip(11).take(2);
+    let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
+    let fields = after_name.split_whitespace().skip(11).take(2);
     fields.filter_map(|field| field.parse::<f64>().ok()).sum()
 }
 
@@ -96,12 +96,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_are_summed_and_compared() {
-        let earlier = Page::parse(
+    fn scrapes_are_summed_and_subtracted() {
+        let earlier = Scrape::parse(
             "# HELP x X\nx_count{stage=\"a b\"} 1\nx_count{stage=\"b\"} 2\ny 0.5\n# EOF\n",
         );
-        let later =
-            Page::parse("x_count{stage=\"a b\"} 5\nx_count{stage=\"b\"} 2\ny 0.75\nx_counter 9\n");
+        let later = Scrape::parse(
+            "x_count{stage=\"a b\"} 5\nx_count{stage=\"b\"} 2\ny 0.75\nx_counter 9\n",
+        );
         assert_eq!((earlier.sum("x_count"), later.sum("x_count")), (3.0, 7.0));
         assert_eq!(later.sum("x_count{stage=\"a b\"}"), 5.0);
         assert_eq!(later.sum("nothing"), 0.0);
@@ -115,15 +116,15 @@ mod tests {
     }
 
     #[test]
-    fn processor_time_is_found_behind_any_name() {
+    fn cpu_time_is_parsed_after_any_process_name() {
         let stat = "7 (a ) b (c) S 1 2 3 4 5 6 7 8 9 10 250 50 1 1";
         assert_eq!(ticks(stat), 300.0);
         assert_eq!(ticks(""), 0.0);
-        let before = processor_time(None);
+        let before = cpu_time(None);
         let mut number = 1_u64;
-        while processor_time(None) == before {
+        while cpu_time(None) == before {
             number = std::hint::black_box(number.wrapping_mul(3));
         }
-        assert_eq!(processor_time(Some(u32::MAX)), Duration::ZERO);
+        assert_eq!(cpu_time(Some(u32::MAX)), Duration::ZERO);
     }
 }

@@ -16,26 +16,26 @@ use coracle_storage::{Log, LogEntry, LogOptions, RealExec, RealFs, ReplicaId};
 use prost::Message;
 
 use crate::failure::Failure;
-use crate::workload::{Choices, Distribution, Mix, Workload, key};
+use crate::workload::{Distribution, Generator, Mix, Workload, key};
 
 mod instructions;
 
 /// Length and number of timing samples. The fastest counts, because noise only adds time.
-const SLICE: Duration = Duration::from_millis(if cfg!(test) { 2 } else { 100 });
-const SLICES: usize = 5;
+const SAMPLE: Duration = Duration::from_millis(if cfg!(test) { 2 } else { 100 });
+const SAMPLES: usize = 5;
 
 /// Number of keys in the store for the read benchmarks.
 const KEYS: u64 = if cfg!(test) { 1_000 } else { 100_000 };
 
 /// Operations per frame, write batch or view.
-const TOGETHER: usize = 100;
+const BATCH: usize = 100;
 
 /// Native run time of the operations whose instructions are counted.
-const COUNTED: Duration = Duration::from_millis(50);
+const COUNT_WINDOW: Duration = Duration::from_millis(50);
 
 /// Per-operation cost of one microbenchmark.
 #[derive(Clone, Debug)]
-pub struct Part {
+pub struct MicroResult {
     /// Benchmark name; also the key in a baseline file.
     pub name: String,
     /// Nanoseconds per operation.
@@ -44,8 +44,8 @@ pub struct Part {
     pub instructions: Option<f64>,
 }
 
-impl Part {
-    /// Headings of [`Part::cells`].
+impl MicroResult {
+    /// Headings of [`MicroResult::cells`].
     pub const HEADING: [&str; 3] = ["part, alone", "ns", "instructions"];
 
     /// Formats a table row.
@@ -57,17 +57,18 @@ impl Part {
 }
 
 /// Runs all microbenchmarks.
-pub async fn run(dir: &Path) -> Result<Vec<Part>, Failure> {
+pub async fn run(dir: &Path) -> Result<Vec<MicroResult>, Failure> {
     let mut parts = Vec::new();
     for group in GROUPS {
-        let mut timed = Parts::default();
+        let mut timed = Runner::default();
         timed.measure_all(&[group], dir)?;
         // The benchmarks of a group have the same setup cost.
         let mut without = None;
         for (name, nanos) in timed.found {
-            let operations = (COUNTED.as_nanos() as f64 / nanos).ceil() as u64;
-            let instructions = instructions::of(dir, name, operations, &mut without).await?;
-            parts.push(Part { name: name.to_owned(), nanos, instructions });
+            let operations = (COUNT_WINDOW.as_nanos() as f64 / nanos).ceil() as u64;
+            let instructions =
+                instructions::per_operation(dir, name, operations, &mut without).await?;
+            parts.push(MicroResult { name: name.to_owned(), nanos, instructions });
         }
     }
     Ok(parts)
@@ -75,30 +76,30 @@ pub async fn run(dir: &Path) -> Result<Vec<Part>, Failure> {
 
 /// Runs at least `operations` operations of one benchmark, for an external instruction counter.
 /// Returns the number run.
-pub fn operate(dir: &Path, part: &str, operations: u64) -> Result<u64, Failure> {
-    let mut parts = Parts { only: Some((part.to_owned(), operations)), found: Vec::new() };
+pub fn run_one(dir: &Path, part: &str, operations: u64) -> Result<u64, Failure> {
+    let mut parts = Runner { only: Some((part.to_owned(), operations)), found: Vec::new() };
     parts.measure_all(&GROUPS, dir)?;
     let done = parts.found.first().map(|(_, done)| *done as u64);
     done.ok_or_else(|| Failure::new(format!("unknown microbenchmark {part:?}")))
 }
 
 /// A group of benchmarks that share their setup.
-type Group = fn(&mut Parts, &Path, &Workload) -> Result<(), Failure>;
+type BenchGroup = fn(&mut Runner, &Path, &Workload) -> Result<(), Failure>;
 
 /// The most expensive setup comes last: running one benchmark also sets up all earlier groups.
-const GROUPS: [Group; 4] = [routing, frames, appends, state];
+const GROUPS: [BenchGroup; 4] = [routing, frames, appends, state];
 
 /// Runner that collects the results.
 #[derive(Default)]
-struct Parts {
+struct Runner {
     /// Name and operation count, if only one benchmark is to run.
     only: Option<(String, u64)>,
     /// Nanoseconds per operation, or the operation count if `only` is set.
     found: Vec<(&'static str, f64)>,
 }
 
-impl Parts {
-    fn measure_all(&mut self, groups: &[Group], dir: &Path) -> Result<(), Failure> {
+impl Runner {
+    fn measure_all(&mut self, groups: &[BenchGroup], dir: &Path) -> Result<(), Failure> {
         let workload = Workload::new(Mix::reads(50), Distribution::Uniform, KEYS, 256, 1)?;
         for group in groups {
             if self.only.is_none() || self.found.is_empty() {
@@ -129,19 +130,19 @@ impl Parts {
 fn nanos(mut step: impl FnMut() -> u64) -> f64 {
     let slice = |_| {
         let (began, mut done) = (Instant::now(), 0);
-        while began.elapsed() < SLICE {
+        while began.elapsed() < SAMPLE {
             done += step();
         }
         began.elapsed().as_nanos() as f64 / done.max(1) as f64
     };
-    (0..SLICES).map(slice).fold(f64::MAX, f64::min)
+    (0..SAMPLES).map(slice).fold(f64::MAX, f64::min)
 }
 
-fn routing(parts: &mut Parts, _: &Path, workload: &Workload) -> Result<(), Failure> {
+fn routing(parts: &mut Runner, _: &Path, workload: &Workload) -> Result<(), Failure> {
     for (name, shards) in [("key to shard, 16 shards", 16), ("key to shard, 1,024 shards", 1_024)] {
         let map = ShardMap::from_proto(&map(shards)).map_err(Failure::of("make a map"))?;
         let keyspace = map.keyspace("default").ok_or_else(|| Failure::new("no keyspace"))?;
-        let mut choices = workload.choices(0);
+        let mut choices = workload.generator(0);
         let keys: Vec<Bytes> = (0..1_024).map(|_| key(choices.number())).collect();
         parts.measure(name, || {
             keys.iter().for_each(|key| {
@@ -193,7 +194,7 @@ fn map(shards: u64) -> v1::ShardMap {
     }
 }
 
-fn put_request(choices: &mut Choices, id: u64) -> v1::PipelineRequest {
+fn put_request(choices: &mut Generator, id: u64) -> v1::PipelineRequest {
     let put = v1::PutRequest {
         keyspace: "default".to_owned(),
         key: key(choices.number()),
@@ -210,7 +211,7 @@ fn put_request(choices: &mut Choices, id: u64) -> v1::PipelineRequest {
     v1::PipelineRequest { id, timeout_ms: 1_000, needs: 0, operation: Some(Operation::Put(put)) }
 }
 
-fn get_response(choices: &mut Choices, id: u64) -> v1::PipelineResponse {
+fn get_response(choices: &mut Generator, id: u64) -> v1::PipelineResponse {
     let entry = v1::Entry { value: choices.value(&[]), version: 1 << 56, expires_at_ms: 0 };
     let served = v1::Served {
         shard: 7,
@@ -225,11 +226,11 @@ fn get_response(choices: &mut Choices, id: u64) -> v1::PipelineResponse {
     v1::PipelineResponse { id, result: Some(pipeline_response::Result::Get(get)) }
 }
 
-fn frames(parts: &mut Parts, _: &Path, workload: &Workload) -> Result<(), Failure> {
-    let mut choices = workload.choices(0);
-    let requests = (0..TOGETHER as u64).map(|id| put_request(&mut choices, id)).collect();
+fn frames(parts: &mut Runner, _: &Path, workload: &Workload) -> Result<(), Failure> {
+    let mut choices = workload.generator(0);
+    let requests = (0..BATCH as u64).map(|id| put_request(&mut choices, id)).collect();
     let requests = v1::PipelineRequests { requests };
-    let responses = (0..TOGETHER as u64).map(|id| get_response(&mut choices, id)).collect();
+    let responses = (0..BATCH as u64).map(|id| get_response(&mut choices, id)).collect();
     let responses = v1::PipelineResponses { responses };
     frame(
         parts,
@@ -242,16 +243,16 @@ fn frames(parts: &mut Parts, _: &Path, workload: &Workload) -> Result<(), Failur
     Ok(())
 }
 
-/// Measures encoding and decoding of a message with [`TOGETHER`] operations.
-fn frame<M: Message + Default>(parts: &mut Parts, [there, back]: [&'static str; 2], message: &M) {
+/// Measures encoding and decoding of a message with [`BATCH`] operations.
+fn frame<M: Message + Default>(parts: &mut Runner, [there, back]: [&'static str; 2], message: &M) {
     let encoded = Bytes::from(message.encode_to_vec());
     parts.measure(there, || {
         black_box(message.encode_to_vec());
-        TOGETHER as u64
+        BATCH as u64
     });
     parts.measure(back, || {
         black_box(M::decode(encoded.clone()).is_ok());
-        TOGETHER as u64
+        BATCH as u64
     });
 }
 
@@ -264,14 +265,14 @@ fn open_store(dir: &Path) -> Result<ReplicaState, Failure> {
     store.map_err(Failure::of("open a store"))
 }
 
-fn state(parts: &mut Parts, dir: &Path, workload: &Workload) -> Result<(), Failure> {
+fn state(parts: &mut Runner, dir: &Path, workload: &Workload) -> Result<(), Failure> {
     let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(dir);
     let dir = dir.map_err(Failure::of("make a directory"))?;
     let store = open_store(dir.path())?;
-    let (mut choices, mut failed) = (workload.choices(0), None);
+    let (mut choices, mut failed) = (workload.generator(0), None);
     let mut version = 0;
-    let mut batch_of = |numbers: &[u64], choices: &mut Choices| {
-        let mut batch = store.overlay();
+    let mut batch_of = |numbers: &[u64], choices: &mut Generator| {
+        let mut batch = store.indexed_batch();
         for number in numbers {
             version += 1;
             batch.put(1, &key(*number), version, &choices.value(&[]), 0);
@@ -279,7 +280,7 @@ fn state(parts: &mut Parts, dir: &Path, workload: &Workload) -> Result<(), Failu
         batch.into_batch()
     };
     let numbers: Vec<u64> = (0..workload.keys).collect();
-    for numbers in numbers.chunks(TOGETHER) {
+    for numbers in numbers.chunks(BATCH) {
         let batch = batch_of(numbers, &mut choices);
         store.write(batch).map_err(Failure::of("load a store"))?;
     }
@@ -297,12 +298,12 @@ fn state(parts: &mut Parts, dir: &Path, workload: &Workload) -> Result<(), Failu
     });
     parts.measure("point read, a hundred in one view", || {
         note(store.data_reader().and_then(|reader| {
-            for _ in 0..TOGETHER {
+            for _ in 0..BATCH {
                 black_box(reader.get_at(1, &key(choices.number()), u64::MAX)?);
             }
             Ok(())
         }));
-        TOGETHER as u64
+        BATCH as u64
     });
     parts.measure("scan, for each key", || {
         let mut count = 0;
@@ -317,9 +318,9 @@ fn state(parts: &mut Parts, dir: &Path, workload: &Workload) -> Result<(), Failu
         count.max(1)
     });
     parts.measure("put in the batch that applies a hundred", || {
-        let numbers: Vec<u64> = (0..TOGETHER).map(|_| choices.number()).collect();
+        let numbers: Vec<u64> = (0..BATCH).map(|_| choices.number()).collect();
         note(store.write(batch_of(&numbers, &mut choices)));
-        TOGETHER as u64
+        BATCH as u64
     });
     match failed {
         Some(failed) => Err(Failure::new(format!("measure a store: {failed}"))),
@@ -327,7 +328,7 @@ fn state(parts: &mut Parts, dir: &Path, workload: &Workload) -> Result<(), Failu
     }
 }
 
-fn appends(parts: &mut Parts, dir: &Path, workload: &Workload) -> Result<(), Failure> {
+fn appends(parts: &mut Runner, dir: &Path, workload: &Workload) -> Result<(), Failure> {
     let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(dir);
     let dir = dir.map_err(Failure::of("make a directory"))?;
     let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
@@ -345,7 +346,7 @@ fn appends(parts: &mut Parts, dir: &Path, workload: &Workload) -> Result<(), Fai
         first_error.map_or(Ok(()), |error| Err(Failure::new(format!("append: {error}"))))
     };
     wait(replicas.len(), &mut |at, done| log.create(replicas[at], done))?;
-    let (mut choices, mut failed) = (workload.choices(0), Ok(()));
+    let (mut choices, mut failed) = (workload.generator(0), Ok(()));
     let mut last = vec![0; replicas.len()];
     for (name, groups) in
         [("log append and sync, one group", 1), ("log append, 16 groups in one sync, each", 16)]
@@ -370,15 +371,15 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn every_part_is_measured() {
+    async fn every_microbenchmark_runs() {
         let dir = tempfile::tempdir().unwrap();
         let found = run(dir.path()).await.unwrap();
         assert!(found.iter().all(|part| part.nanos > 0.0 && part.nanos < 1e9), "{found:?}");
         assert!(found.len() >= 10);
         for part in found {
-            let done = operate(dir.path(), &part.name, 5).unwrap();
+            let done = run_one(dir.path(), &part.name, 5).unwrap();
             assert!((5..=1_024).contains(&done), "{done} of {part:?}");
         }
-        assert!(operate(dir.path(), "something else", 5).is_err());
+        assert!(run_one(dir.path(), "something else", 5).is_err());
     }
 }

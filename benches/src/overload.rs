@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use crate::cluster::{Cluster, connect};
 use crate::failure::Failure;
-use crate::load::{self, Plan, read_all};
+use crate::load::{self, LoadOptions, read_all};
 use crate::port::System;
 use crate::process::Quota;
 use crate::report::{self, Row};
 use crate::results::Results;
-use crate::rig::{RigPlan, SHARDS, cluster_plan, load};
-use crate::witness::Witness;
+use crate::rig::{SHARDS, TestbedOptions, cluster_options, preload};
+use crate::witness::AnswerChecker;
 use crate::workload::{Distribution, Mix};
 
 /// CPU quota of all nodes together, chosen so that the load generator has more.
@@ -23,7 +23,7 @@ const CALLERS: usize = 8_192;
 
 /// Time for which each operation can occupy its own caller; equals the client's timeout. The excess
 /// load therefore reaches clients and servers instead of queueing in the generator.
-const HELD: Duration = Duration::from_secs(5);
+const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Recovery time between the overload and the next peak measurement.
 const PAUSE: Duration = Duration::from_secs(10);
@@ -43,43 +43,43 @@ impl Overload {
     /// permission to set a CPU quota.
     pub async fn run(
         self,
-        plan: &RigPlan,
+        opts: &TestbedOptions,
         results: &mut Results,
-        said: &dyn Fn(&str),
+        progress: &dyn Fn(&str),
     ) -> Result<(), Failure> {
-        let cluster = Cluster::start(&cluster_plan(plan, 3, SHARDS)).await?;
-        let quota = match Quota::hold(&cluster.pids(), CORES) {
+        let cluster = Cluster::start(&cluster_options(opts, 3, SHARDS)).await?;
+        let quota = match Quota::limit(&cluster.pids(), CORES) {
             Ok(quota) => quota,
             Err(failure) => {
-                said(&format!("skipping overload: {failure}"));
+                progress(&format!("skipping overload: {failure}"));
                 return Ok(());
             }
         };
         let clients = connect(&cluster.addresses(), 1)?;
-        let witness = Arc::new(Witness::new(plan.workload.keys));
-        let system = System::of_clients(&clients, "default", witness);
-        load(&system, &plan.workload, said).await?;
+        let checker = Arc::new(AnswerChecker::new(opts.workload.keys));
+        let system = System::from_clients(&clients, "default", checker);
+        preload(&system, &opts.workload, progress).await?;
         // Warm the caches first, so that cache misses do not distort the result.
-        read_all(&system, &plan.workload).await?;
-        let workload = plan.workload.doing(Mix::reads(50), Distribution::Uniform);
+        read_all(&system, &opts.workload).await?;
+        let workload = opts.workload.with_mix(Mix::reads(50), Distribution::Uniform);
         // A new cluster is unrepresentatively fast until its first compactions.
         let (callers, window) = (CALLERS, self.window * 2);
-        let settling = Plan { callers, rate: 0, warmup: Duration::ZERO, window, batch: 1 };
+        let settling = LoadOptions { callers, rate: 0, warmup: Duration::ZERO, window, batch: 1 };
         load::run(&system, &workload, settling).await?;
         let mut measure = async |cell: &str, rate: f64| {
             // After this warm-up, queueing delay under overload has reached its maximum.
-            let warmup = if rate > 0.0 { HELD } else { self.window / 10 };
+            let warmup = if rate > 0.0 { WAIT_MAX } else { self.window / 10 };
             let (rate, window) = (rate as u64, self.window);
-            let callers = CALLERS.max(rate as usize * HELD.as_secs() as usize);
-            let load = Plan { callers, rate, warmup, window, batch: 1 };
+            let callers = CALLERS.max(rate as usize * WAIT_MAX.as_secs() as usize);
+            let load = LoadOptions { callers, rate, warmup, window, batch: 1 };
             let tallies = load::run(&system, &workload, load).await?;
             let mut row = Row::new(cell, &tallies.all(), window);
             row.per_second = tallies.answered as f64 / window.as_secs_f64();
             let (rate, latency) = (row.per_second, report::duration(row.latencies[0]));
             let memory = cluster.memory_bytes() as f64 / f64::from(1 << 20);
-            said(&format!("{cell}: {rate:.0}/s, p50 {latency}, memory {memory:.0} MiB"));
-            results.note(cell, row);
-            results.note_figure(&format!("{cell}, MiB"), memory);
+            progress(&format!("{cell}: {rate:.0}/s, p50 {latency}, memory {memory:.0} MiB"));
+            results.record(cell, row);
+            results.record_figure(&format!("{cell}, MiB"), memory);
             Ok::<f64, Failure>(rate)
         };
         for _ in 0..self.rounds {

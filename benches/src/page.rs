@@ -6,16 +6,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::aims::{self, Aim};
-use crate::chart::{Bars, Lines};
+use crate::chart::{BarChart, LineChart};
 use crate::failure::Failure;
 use crate::grow::Axis;
-use crate::micro::Part;
+use crate::micro::MicroResult;
 use crate::peer::etcd::Etcd;
 use crate::peer::redis::Redis;
 use crate::report::{self, Row};
 use crate::results::Results;
 use crate::rig::SHARDS;
-use crate::stages::{STAGES, Seen};
+use crate::stages::{ClusterStats, STAGES};
 use crate::workload::Workload;
 
 /// Static text on the optimisations made.
@@ -25,7 +25,7 @@ const OPTIMISATIONS: &str = include_str!("../optimisations.md");
 const CURVES: &str = include_str!("../curves.md");
 
 /// Input of the performance page.
-pub struct Page<'a> {
+pub struct ReportPage<'a> {
     /// Measured results.
     pub results: &'a Results,
     /// The preloaded data set.
@@ -37,17 +37,17 @@ pub struct Page<'a> {
     /// Duration of the whole run.
     pub took: Duration,
     /// Microbenchmark results.
-    pub micro: &'a [Part],
+    pub micro: &'a [MicroResult],
 }
 
-impl Page<'_> {
+impl ReportPage<'_> {
     /// Writes the page and its charts into `docs`.
     pub fn write(&self, docs: &Path) -> Result<(), Failure> {
-        let pictures = docs.join("performance");
+        let charts = docs.join("performance");
         let failed = || Failure::of(format!("write into {}", docs.display()));
-        fs::create_dir_all(&pictures).map_err(failed())?;
-        for (name, svg) in self.pictures() {
-            fs::write(pictures.join(format!("{name}.svg")), svg).map_err(failed())?;
+        fs::create_dir_all(&charts).map_err(failed())?;
+        for (name, svg) in self.charts() {
+            fs::write(charts.join(format!("{name}.svg")), svg).map_err(failed())?;
         }
         fs::write(docs.join("performance.md"), self.text()).map_err(failed())
     }
@@ -72,7 +72,7 @@ impl Page<'_> {
             text.push_str(
                 "\n## Microbenchmarks\n\nBest-case time and instruction count per operation.\n\n",
             );
-            let _ = writeln!(text, "| {} |\n|---|---|---|", Part::HEADING.join(" | "));
+            let _ = writeln!(text, "| {} |\n|---|---|---|", MicroResult::HEADING.join(" | "));
             for part in self.micro {
                 let _ = writeln!(text, "| {} |", part.cells().join(" | "));
             }
@@ -95,7 +95,7 @@ impl Page<'_> {
             format!("{system} {:.1} %", cores * 100.0)
         });
         let rows = [
-            ("machine", format!("{}, {}", report::processor(), report::machine())),
+            ("machine", format!("{}, {}", report::cpu_model(), report::machine())),
             ("kernel", format!("Linux {}", report::kernel())),
             ("Coracle", format!("{}, three nodes, {SHARDS} shards", env!("CARGO_PKG_VERSION"))),
             ("etcd", format!("{}, three nodes, default settings, quota 8 GiB", Etcd::version())),
@@ -128,7 +128,7 @@ impl Page<'_> {
              *replicate* includes the leader's and the followers' syncs and *apply*.\n\n",
         );
         let cells = ["get/coracle", "put/coracle", "batch get/coracle", "batch put/coracle"];
-        let seen = cells.map(|cell| (cell, self.results.seen(cell)));
+        let stats = cells.map(|cell| (cell, self.results.stats(cell)));
         let mut heading = "| | caller | client's queue | wire | server |".to_owned();
         STAGES.iter().for_each(|stage| {
             let _ = write!(heading, " {} |", stage.replace('_', " "));
@@ -138,24 +138,24 @@ impl Page<'_> {
         text.push_str(&heading);
         text.push_str(&"---|".repeat(columns));
         text.push('\n');
-        for (cell, seen) in seen {
-            let Some(seen) = seen else { continue };
-            let _ = writeln!(text, "{}", self.stages_row(cell, seen));
+        for (cell, stats) in stats {
+            let Some(stats) = stats else { continue };
+            let _ = writeln!(text, "{}", self.stages_row(cell, stats));
         }
     }
 
-    fn stages_row(&self, cell: &str, seen: &Seen) -> String {
+    fn stages_row(&self, cell: &str, stats: &ClusterStats) -> String {
         let caller = self.results.mean(cell).unwrap_or_default();
-        let wire = caller.saturating_sub(seen.client_queue + seen.request);
-        let parts = [caller, seen.client_queue, wire, seen.request].map(report::duration);
+        let wire = caller.saturating_sub(stats.client_queue + stats.request);
+        let parts = [caller, stats.client_queue, wire, stats.request].map(report::duration);
         let mut row = format!("| {} | {} |", cell.trim_end_matches("/coracle"), parts.join(" | "));
         for stage in STAGES {
-            let found = seen.stages.iter().find(|(name, _)| *name == stage);
+            let found = stats.stages.iter().find(|(name, _)| *name == stage);
             let found = found.map_or("–".to_owned(), |(_, mean)| report::duration(*mean));
             let _ = write!(row, " {found} |");
         }
-        let syncs = seen.syncs_per_second.map_or("–".to_owned(), report::rate);
-        let _ = write!(row, " {syncs} | {:.2} | {:.2} |", seen.cores[0], seen.cores[1]);
+        let syncs = stats.syncs_per_second.map_or("–".to_owned(), report::rate);
+        let _ = write!(row, " {syncs} | {:.2} | {:.2} |", stats.cores[0], stats.cores[1]);
         row
     }
 
@@ -165,7 +165,7 @@ impl Page<'_> {
             if Axis::ALL.iter().any(|axis| cell.starts_with(&format!("{}/", axis.name()))) {
                 continue;
             }
-            let Some(row) = middle(rows) else { continue };
+            let Some(row) = median_row(rows) else { continue };
             let failed: u64 = rows.iter().flat_map(|row| row.errors.values()).sum();
             let latency = |at: usize| match row.latencies[at] {
                 Duration::ZERO => "–".to_owned(),
@@ -191,7 +191,7 @@ impl Page<'_> {
         steps.filter_map(point).collect()
     }
 
-    fn slowest(&self, axis: Axis, kind: &str) -> Vec<(f64, f64)> {
+    fn p99_points(&self, axis: Axis, kind: &str) -> Vec<(f64, f64)> {
         let steps = axis.steps().iter().copied();
         let point = |step: u64| {
             let cell = format!("{}/{kind}/{step}", axis.name());
@@ -202,50 +202,50 @@ impl Page<'_> {
     }
 
     /// Renders all charts as pairs of name and SVG.
-    pub fn pictures(&self) -> Vec<(String, String)> {
+    pub fn charts(&self) -> Vec<(String, String)> {
         let rate = |cell: String| self.results.rate(&cell);
         let systems = ["coracle", "etcd", "redis", "rocksdb", "echo"];
         let group = |kind: &str| {
             (kind.to_owned(), systems.map(|system| rate(format!("{kind}/{system}"))).to_vec())
         };
-        let bars = Bars {
+        let bars = BarChart {
             title: "Operations a second, 256 callers (logarithmic)".to_owned(),
-            up: "operations a second".to_owned(),
+            y_label: "operations a second".to_owned(),
             names: systems.map(str::to_owned).to_vec(),
             groups: ["get", "put", "unary get", "unary put"].map(group).to_vec(),
         };
-        let mut pictures = vec![("systems".to_owned(), bars.svg())];
+        let mut charts = vec![("systems".to_owned(), bars.svg())];
         let group = |letter: char| {
             let bars = ["coracle", "etcd"].map(|system| rate(format!("ycsb {letter}/{system}")));
             (letter.to_ascii_uppercase().to_string(), bars.to_vec())
         };
-        let bars = Bars {
+        let bars = BarChart {
             title: "YCSB, operations a second, 256 callers (logarithmic)".to_owned(),
-            up: "operations a second".to_owned(),
+            y_label: "operations a second".to_owned(),
             names: vec!["coracle".to_owned(), "etcd".to_owned()],
             groups: ('a'..='f').map(group).collect(),
         };
-        pictures.push(("ycsb".to_owned(), bars.svg()));
+        charts.push(("ycsb".to_owned(), bars.svg()));
         for axis in self.axes() {
             let file = axis.name().replace(' ', "-");
-            let lines = |what: &str, up: &str, of: &dyn Fn(&str) -> Vec<(f64, f64)>| Lines {
+            let lines = |what: &str, up: &str, of: &dyn Fn(&str) -> Vec<(f64, f64)>| LineChart {
                 title: format!("{what}, by {}", axis.name()),
-                across: axis.name().to_owned(),
-                up: up.to_owned(),
+                x_label: axis.name().to_owned(),
+                y_label: up.to_owned(),
                 is_log: true,
                 lines: ["put", "get"].map(|kind| (kind.to_owned(), of(kind))).to_vec(),
             };
             let rates = lines("Throughput", "operations a second", &|kind| self.points(axis, kind));
-            let p99 = lines("p99", "milliseconds", &|kind| self.slowest(axis, kind));
-            pictures.push((file.clone(), rates.svg()));
-            pictures.push((format!("{file}-p99"), p99.svg()));
+            let p99 = lines("p99", "milliseconds", &|kind| self.p99_points(axis, kind));
+            charts.push((file.clone(), rates.svg()));
+            charts.push((format!("{file}-p99"), p99.svg()));
         }
-        pictures
+        charts
     }
 }
 
 /// Returns the row with the median rate.
-fn middle(rows: &[Row]) -> Option<Row> {
+fn median_row(rows: &[Row]) -> Option<Row> {
     let mut rows = rows.to_vec();
     rows.sort_by(|a, b| a.per_second.total_cmp(&b.per_second));
     let at = rows.len().checked_sub(1)? / 2;
@@ -263,7 +263,7 @@ pub fn aims_table(aims: &[Aim]) -> String {
             measure => format!("{:.1} % {}", value * 100.0, measure.replace("share", "")),
         };
         let reached = aim.reached.map_or("not measured".to_owned(), show);
-        let verdict = match aim.holds() {
+        let verdict = match aim.is_met() {
             _ if aim.aim == 0.0 => "",
             Some(true) => "✓",
             Some(false) => "falls short",
@@ -284,7 +284,7 @@ mod tests {
     use crate::workload::{Distribution, Mix};
 
     #[test]
-    fn the_page_holds_what_was_measured() {
+    fn the_page_contains_the_results() {
         let mut results = Results::default();
         for (cell, rate) in [
             ("get/coracle", 300_000.0),
@@ -293,16 +293,20 @@ mod tests {
             ("clients/put/1", 500.0),
             ("clients/put/4", 1_500.0),
         ] {
-            results.note_figure(cell, rate);
+            results.record_figure(cell, rate);
         }
         let workload = Workload::new(Mix::reads(0), Distribution::Uniform, 10, 256, 1).unwrap();
-        let page = Page {
+        let page = ReportPage {
             results: &results,
             workload: &workload,
             rounds: 1,
             window: Duration::from_secs(3),
             took: Duration::from_secs(120),
-            micro: &[Part { name: "ring".to_owned(), nanos: 12.0, instructions: Some(34.2) }],
+            micro: &[MicroResult {
+                name: "ring".to_owned(),
+                nanos: 12.0,
+                instructions: Some(34.2),
+            }],
         };
         let dir = tempfile::tempdir().unwrap();
         page.write(dir.path()).unwrap();

@@ -10,7 +10,7 @@ use coracle_server::net::{QUIET_PORTS, free_addresses};
 use tokio::process::{Child, Command};
 
 use crate::failure::Failure;
-use crate::metrics::processor_time;
+use crate::metrics::cpu_time;
 
 /// Startup timeout, sized for a slow machine with slow disks.
 pub const START_DEADLINE: Duration = Duration::from_secs(60);
@@ -54,15 +54,15 @@ impl Process {
         Ok(Process { child, name, log })
     }
 
-    /// Waits until `answers` returns true. Fails with the tail of the log if the process exits or
+    /// Waits until `is_ready` returns true. Fails with the tail of the log if the process exits or
     /// the deadline passes.
     pub async fn wait_for<F: Future<Output = bool>>(
         &mut self,
         deadline: Instant,
-        mut answers: impl FnMut() -> F,
+        mut is_ready: impl FnMut() -> F,
     ) -> Result<(), Failure> {
         loop {
-            if answers().await {
+            if is_ready().await {
                 return Ok(());
             }
             let ended = self.child.try_wait().map_err(Failure::of("poll a child process"))?;
@@ -85,8 +85,8 @@ impl Process {
     }
 
     /// Returns the CPU time used so far.
-    pub fn processor_time(&self) -> Duration {
-        self.id().map(|id| processor_time(Some(id))).unwrap_or_default()
+    pub fn cpu_time(&self) -> Duration {
+        self.id().map(|id| cpu_time(Some(id))).unwrap_or_default()
     }
 
     /// Returns resident memory in bytes, excluding file mappings.
@@ -127,7 +127,7 @@ pub struct Quota {
 
 impl Quota {
     /// Limits the processes to `cores` cores in total.
-    pub fn hold(pids: &[u32], cores: f64) -> Result<Quota, Failure> {
+    pub fn limit(pids: &[u32], cores: f64) -> Result<Quota, Failure> {
         let is_v2 = Path::new(ROOT_V2).join("cgroup.controllers").exists();
         let root = Path::new(if is_v2 { ROOT_V2 } else { ROOT_V1 });
         if is_v2 {
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_program_that_ends_says_why() {
+    async fn a_failed_start_reports_the_log() {
         let dir = tempfile::tempdir().unwrap();
         let args = ["-c".to_owned(), "echo it broke; exit 1".to_owned()];
         let mut process =

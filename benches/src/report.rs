@@ -111,7 +111,7 @@ pub fn machine() -> String {
 }
 
 /// Returns the CPU model name.
-pub fn processor() -> String {
+pub fn cpu_model() -> String {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let name = cpus.lines().find_map(|line| line.strip_prefix("model name"));
     name.and_then(|name| name.split_once(": ")).map_or("unknown", |(_, name)| name).to_owned()
@@ -181,9 +181,9 @@ mod tests {
     fn a_row_has_the_figures_of_its_tally() {
         let mut tally = Tally::default();
         for ms in 1..=100 {
-            tally.note(Duration::from_millis(ms), None);
+            tally.record(Duration::from_millis(ms), None);
         }
-        tally.note(Duration::from_secs(5), Some("TimedOut".to_owned()));
+        tally.record(Duration::from_secs(5), Some("TimedOut".to_owned()));
         let row = Row::new("put", &tally, Duration::from_secs(4));
         // Failed operations count in the latencies but not in the rate.
         assert_eq!((row.per_second, row.errors["TimedOut"]), (25.0, 1));

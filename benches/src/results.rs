@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::failure::Failure;
 use crate::report::Row;
-use crate::stages::Seen;
+use crate::stages::ClusterStats;
 
 /// A latency quantile of a row.
 #[derive(Clone, Copy, Debug)]
@@ -26,7 +26,7 @@ pub enum Quantile {
 #[derive(Default)]
 pub struct Results {
     rows: BTreeMap<String, Vec<Row>>,
-    seen: BTreeMap<String, Seen>,
+    stats: BTreeMap<String, ClusterStats>,
     lines: Option<File>,
 }
 
@@ -50,7 +50,7 @@ impl Results {
     }
 
     /// Adds a row of a cell.
-    pub fn note(&mut self, cell: &str, row: Row) {
+    pub fn record(&mut self, cell: &str, row: Row) {
         let mut line = row.json();
         line["cell"] = json!(cell);
         self.write(line);
@@ -58,13 +58,13 @@ impl Results {
     }
 
     /// Adds a plain figure.
-    pub fn note_figure(&mut self, cell: &str, figure: f64) {
-        self.note(cell, Row::figure(cell, figure));
+    pub fn record_figure(&mut self, cell: &str, figure: f64) {
+        self.record(cell, Row::figure(cell, figure));
     }
 
     /// Stores the node metrics of a cell, replacing those of the previous round.
-    pub fn note_seen(&mut self, cell: &str, seen: Seen) {
-        self.seen.insert(cell.to_owned(), seen);
+    pub fn record_stats(&mut self, cell: &str, stats: ClusterStats) {
+        self.stats.insert(cell.to_owned(), stats);
     }
 
     fn write(&mut self, mut line: Value) {
@@ -82,8 +82,8 @@ impl Results {
     }
 
     /// Returns the node metrics of a cell.
-    pub fn seen(&self, cell: &str) -> Option<&Seen> {
-        self.seen.get(cell)
+    pub fn stats(&self, cell: &str) -> Option<&ClusterStats> {
+        self.stats.get(cell)
     }
 
     /// Returns the mean latency of a cell's last round, which the node metrics also cover.
@@ -135,14 +135,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn medians_and_ratios_are_of_the_rounds() {
+    fn medians_and_ratios_span_the_rounds() {
         assert_eq!(median(vec![]), None);
         assert_eq!(median(vec![9.0, 1.0, 2.0]), Some(2.0));
         assert_eq!(median(vec![4.0, f64::NAN, 2.0]), Some(3.0));
         let mut results = Results::default();
         for (ours, theirs) in [(10.0, 1.0), (100.0, 50.0), (40.0, 10.0)] {
-            results.note_figure("get/ours", ours);
-            results.note_figure("get/theirs", theirs);
+            results.record_figure("get/ours", ours);
+            results.record_figure("get/theirs", theirs);
         }
         assert_eq!(results.rate("get/ours"), Some(40.0));
         assert_eq!(results.ratio("get/ours", "get/theirs"), Some(4.0));
@@ -150,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_lines_and_wrong_answers_are_found() {
+    fn rows_are_logged_and_wrong_responses_listed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("rows");
         let mut results = Results::to_file(&path).unwrap();
         let mut row = Row::figure("x", 1.0);
         row.errors.insert("wrong: a key is gone".to_owned(), 3);
         row.errors.insert("TimedOut".to_owned(), 1);
-        results.note("get/ours", row);
+        results.record("get/ours", row);
         assert_eq!(results.wrong(), ["get/ours: wrong: a key is gone (3 times)"]);
         drop(results);
         let line: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();

@@ -2,7 +2,7 @@
 //! echo server and plain RocksDB.
 //!
 //! All systems stay up and are measured in short turns, so that background noise affects them
-//! equally. [`Rig::idle_cores`] measures their idle CPU use.
+//! equally. [`Testbed::idle_cores`] measures their idle CPU use.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -12,15 +12,15 @@ use std::time::{Duration, Instant};
 use coracle_client::Client;
 use futures_util::TryStreamExt;
 
-use crate::cluster::{Cluster, ClusterPlan, connect};
+use crate::cluster::{Cluster, ClusterOptions, connect};
 use crate::failure::Failure;
-use crate::limit::alone::Alone;
+use crate::limit::alone::PlainRocksDb;
 use crate::load::{fill, read_all};
 use crate::peer::etcd::Etcd;
 use crate::peer::redis::Redis;
-use crate::port::{Port, System};
+use crate::port::{Binding, System};
 use crate::process::{Process, START_DEADLINE, free_ports};
-use crate::witness::Witness;
+use crate::witness::AnswerChecker;
 use crate::workload::Workload;
 
 /// Connections for unary calls, to Coracle and to etcd.
@@ -35,7 +35,7 @@ pub const SHARDS: u32 = 3;
 
 /// Options of a testbed.
 #[derive(Clone, Debug)]
-pub struct RigPlan {
+pub struct TestbedOptions {
     /// Path of the `coracle` binary.
     pub program: PathBuf,
     /// Parent of all data directories.
@@ -45,7 +45,7 @@ pub struct RigPlan {
 }
 
 /// All systems, preloaded and warm. Dropping it stops them and removes their data.
-pub struct Rig {
+pub struct Testbed {
     /// Three Coracle nodes.
     pub cluster: Cluster,
     /// Coracle through the smart client.
@@ -65,7 +65,7 @@ pub struct Rig {
     /// Unary bindings to the echo server.
     pub echo_callers: System,
     /// Plain RocksDB.
-    pub alone: Alone,
+    pub plain: PlainRocksDb,
     /// The preloaded data set.
     pub workload: Workload,
     clients: Vec<Client>,
@@ -73,43 +73,43 @@ pub struct Rig {
     _echo: Process,
 }
 
-impl Rig {
-    /// Starts and preloads all systems. `said` receives progress messages.
-    pub async fn start(plan: &RigPlan, said: &dyn Fn(&str)) -> Result<Rig, Failure> {
-        let (dir, workload) = (&plan.dir, &plan.workload);
+impl Testbed {
+    /// Starts and preloads all systems. `progress` receives progress messages.
+    pub async fn start(opts: &TestbedOptions, progress: &dyn Fn(&str)) -> Result<Testbed, Failure> {
+        let (dir, workload) = (&opts.dir, &opts.workload);
         let keys = workload.keys;
-        said("starting three nodes");
-        let cluster = Cluster::start(&cluster_plan(plan, 3, SHARDS)).await?;
-        let witness = Arc::new(Witness::new(keys));
+        progress("starting three nodes");
+        let cluster = Cluster::start(&cluster_options(opts, 3, SHARDS)).await?;
+        let checker = Arc::new(AnswerChecker::new(keys));
         let clients = connect(&cluster.addresses(), CLIENTS)?;
-        let coracle = System::of_clients(&clients, "default", witness.clone());
-        let unary = System::of_unary(&cluster.addresses(), CONNECTIONS, witness)?;
+        let coracle = System::from_clients(&clients, "default", checker.clone());
+        let unary = System::from_unary(&cluster.addresses(), CONNECTIONS, checker)?;
         let unary = System { callers: coracle.callers.clone(), ..unary };
-        load(&coracle, workload, said).await?;
+        preload(&coracle, workload, progress).await?;
         scan(&clients[0]).await?;
         read_all(&coracle, workload).await?;
 
-        said("starting three etcd nodes");
+        progress("starting three etcd nodes");
         let etcd = Etcd::start(dir).await?;
-        let ports = etcd.connect(CONNECTIONS)?.into_iter().map(Port::Etcd).collect();
-        let witness = Arc::new(Witness::new(keys));
-        let etcd_callers = System::new("etcd", ports, witness);
-        load(&etcd_callers, workload, said).await?;
+        let bindings = etcd.connect(CONNECTIONS)?.into_iter().map(Binding::Etcd).collect();
+        let checker = Arc::new(AnswerChecker::new(keys));
+        let etcd_callers = System::new("etcd", bindings, checker);
+        preload(&etcd_callers, workload, progress).await?;
 
-        said("starting Redis");
+        progress("starting Redis");
         let redis = Redis::start(dir).await?;
-        let ports = vec![Port::Redis(redis.port())];
-        let redis_callers = System::new("Redis", ports, Arc::new(Witness::new(keys)));
-        load(&redis_callers, workload, said).await?;
+        let bindings = vec![Binding::Redis(redis.connection())];
+        let redis_callers = System::new("Redis", bindings, Arc::new(AnswerChecker::new(keys)));
+        preload(&redis_callers, workload, progress).await?;
 
         let (_echo, echo) = start_echo(dir).await?;
         // The echo server has no keys to check.
-        let none = Arc::new(Witness::new(0));
-        let echo_callers = System::of_unary(&[echo.to_string()], CONNECTIONS, none)?;
+        let none = Arc::new(AnswerChecker::new(0));
+        let echo_callers = System::from_unary(&[echo.to_string()], CONNECTIONS, none)?;
         let echo_callers = System { name: "echo", ..echo_callers };
-        said("loading RocksDB alone");
-        let alone = Alone::load(dir, workload)?;
-        Ok(Rig {
+        progress("loading RocksDB alone");
+        let plain = PlainRocksDb::load(dir, workload)?;
+        Ok(Testbed {
             cluster,
             coracle,
             unary,
@@ -119,7 +119,7 @@ impl Rig {
             redis_callers,
             echo,
             echo_callers,
-            alone,
+            plain,
             workload: workload.clone(),
             clients,
             dir: dir.clone(),
@@ -141,7 +141,7 @@ impl Rig {
     pub async fn idle_cores(&self, window: Duration) -> [f64; 3] {
         let used = || {
             let (cluster, etcd, redis) = (&self.cluster, &self.etcd, &self.redis);
-            [cluster.processor_time(), etcd.processor_time(), redis.processor_time()]
+            [cluster.cpu_time(), etcd.cpu_time(), redis.cpu_time()]
         };
         let (began, before) = (Instant::now(), used());
         tokio::time::sleep(window).await;
@@ -151,23 +151,23 @@ impl Rig {
 }
 
 /// Returns options for a cluster with the testbed's binary and directory.
-pub fn cluster_plan(plan: &RigPlan, nodes: usize, shards: u32) -> ClusterPlan {
-    let (program, dir) = (plan.program.clone(), plan.dir.clone());
-    ClusterPlan { program, nodes, shards, dir, settings: Vec::new() }
+pub fn cluster_options(opts: &TestbedOptions, nodes: usize, shards: u32) -> ClusterOptions {
+    let (program, dir) = (opts.program.clone(), opts.dir.clone());
+    ClusterOptions { program, nodes, shards, dir, settings: Vec::new() }
 }
 
 /// Preloads every key and reports the rate.
-pub async fn load(
+pub async fn preload(
     system: &System,
     workload: &Workload,
-    said: &dyn Fn(&str),
+    progress: &dyn Fn(&str),
 ) -> Result<(), Failure> {
     let began = Instant::now();
     fill(system, workload).await?;
     let seconds = began.elapsed().as_secs_f64();
     let per_second = workload.keys as f64 / seconds;
     let (name, keys) = (system.name, workload.keys);
-    said(&format!("{name}: {keys} keys in {seconds:.0} s, {per_second:.0} per second"));
+    progress(&format!("{name}: {keys} keys in {seconds:.0} s, {per_second:.0} per second"));
     Ok(())
 }
 

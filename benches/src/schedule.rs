@@ -23,7 +23,7 @@ pub fn offset(number: u64, rate: u64) -> Duration {
 ///
 /// This is the due time, so that a delay caused by the previous operation is not hidden
 /// (coordinated omission). It is `now` only if the caller `slept` and woke slightly late.
-pub fn counted_from(due: Instant, now: Instant, slept: bool) -> Instant {
+pub fn latency_start(due: Instant, now: Instant, slept: bool) -> Instant {
     if slept && now.saturating_duration_since(due) <= TIMER_SLACK { now } else { due }
 }
 
@@ -44,11 +44,11 @@ mod tests {
     }
 
     #[test]
-    fn only_the_timer_is_forgiven() {
+    fn only_timer_slack_is_excluded_from_latency() {
         let due = Instant::now();
         let late = |ms| due + Duration::from_millis(ms);
-        assert_eq!(counted_from(due, late(1), true), late(1));
-        assert_eq!(counted_from(due, late(3), true), due);
-        assert_eq!(counted_from(due, late(1), false), due, "delayed by the previous operation");
+        assert_eq!(latency_start(due, late(1), true), late(1));
+        assert_eq!(latency_start(due, late(3), true), due);
+        assert_eq!(latency_start(due, late(1), false), due, "delayed by the previous operation");
     }
 }

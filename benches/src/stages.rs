@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use coracle_client::Client;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, ClusterPlan, connect};
+use crate::cluster::{Cluster, ClusterOptions, connect};
 use crate::failure::Failure;
 use crate::limit::disk;
-use crate::load::{self, Plan};
-use crate::metrics::{Page, processor_time};
+use crate::load::{self, LoadOptions};
+use crate::metrics::{Scrape, cpu_time};
 use crate::port::System;
 use crate::report::{self, Row};
-use crate::witness::Witness;
-use crate::workload::{Kind, Workload};
+use crate::witness::AnswerChecker;
+use crate::workload::{OpKind, Workload};
 
 /// Block size of the disk benchmark: the size of a log append for one small command.
 const BLOCK_BYTES: usize = 4 << 10;
@@ -34,9 +34,9 @@ pub const STAGES: [&str; 7] =
 
 /// Options of the stages benchmark.
 #[derive(Clone, Debug)]
-pub struct StagesPlan {
+pub struct StagesOptions {
     /// The cluster, including the directory on the disk under test.
-    pub cluster: ClusterPlan,
+    pub cluster: ClusterOptions,
     /// Number of callers in each step.
     pub callers: Vec<usize>,
     /// Number of client instances shared by the callers.
@@ -57,7 +57,7 @@ pub struct DiskLimit {
 }
 
 /// Largest expected ratio between two measurements of an otherwise idle disk.
-const SCATTER: f64 = 1.25;
+const NOISE: f64 = 1.25;
 
 impl DiskLimit {
     /// Returns whether the single writer was limited by something other than the disk. Writers that
@@ -65,24 +65,24 @@ impl DiskLimit {
     /// for a CPU: on a busy machine, each wake-up after a sync waits for a scheduler tick, which is
     /// far longer than the sync.
     pub fn is_disturbed(&self) -> bool {
-        self.all.per_second > self.one.per_second * self.writers as f64 * SCATTER
+        self.all.per_second > self.one.per_second * self.writers as f64 * NOISE
     }
 }
 
 /// Result at one concurrency level.
 #[derive(Clone, Debug)]
-pub struct Step {
+pub struct StepResult {
     /// Number of callers.
     pub callers: usize,
     /// Put throughput and latency.
     pub puts: Row,
     /// Node metrics during the step.
-    pub seen: Seen,
+    pub stats: ClusterStats,
 }
 
 /// Node and client metrics over one measurement.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct ClusterStats {
     /// Mean log syncs per second per node; `None` if there were none.
     pub syncs_per_second: Option<f64>,
     /// Mean duration of a sync.
@@ -103,29 +103,29 @@ pub struct Comparison {
     /// The disk's limit.
     pub disk: DiskLimit,
     /// One result per concurrency level, in the order requested.
-    pub steps: Vec<Step>,
+    pub steps: Vec<StepResult>,
 }
 
-/// Measures the disk, then the cluster. `said` receives progress messages.
+/// Measures the disk, then the cluster. `progress` receives progress messages.
 pub async fn run(
-    plan: &StagesPlan,
+    opts: &StagesOptions,
     workload: &Workload,
-    said: impl Fn(&str),
+    progress: impl Fn(&str),
 ) -> Result<Comparison, Failure> {
-    said("measuring the raw disk");
-    let nodes = plan.cluster.nodes;
-    let (one, all) = (disk_row(plan, 1).await?, disk_row(plan, nodes).await?);
+    progress("measuring the raw disk");
+    let nodes = opts.cluster.nodes;
+    let (one, all) = (disk_row(opts, 1).await?, disk_row(opts, nodes).await?);
     let disk = DiskLimit { writers: nodes, one, all };
-    said(&format!("starting {nodes} servers"));
-    let cluster = Cluster::start(&plan.cluster).await?;
-    let clients = connect(&cluster.addresses(), plan.connections)?;
-    let witness = Arc::new(Witness::new(workload.keys));
-    let system = System::of_clients(&clients, "default", witness);
+    progress(&format!("starting {nodes} servers"));
+    let cluster = Cluster::start(&opts.cluster).await?;
+    let clients = connect(&cluster.addresses(), opts.connections)?;
+    let checker = Arc::new(AnswerChecker::new(workload.keys));
+    let system = System::from_clients(&clients, "default", checker);
     load::fill(&system, workload).await?;
     let mut steps = Vec::new();
-    for callers in plan.callers.iter().copied() {
-        said(&format!("{callers} callers"));
-        steps.push(step(plan, &cluster, &clients, &system, workload, callers).await?);
+    for callers in opts.callers.iter().copied() {
+        progress(&format!("{callers} callers"));
+        steps.push(step(opts, &cluster, &clients, &system, workload, callers).await?);
     }
     for client in clients {
         client.close().await;
@@ -134,8 +134,8 @@ pub async fn run(
     Ok(Comparison { disk, steps })
 }
 
-async fn disk_row(plan: &StagesPlan, writers: usize) -> Result<Row, Failure> {
-    let (dir, window) = (plan.cluster.dir.clone(), plan.window / 2);
+async fn disk_row(opts: &StagesOptions, writers: usize) -> Result<Row, Failure> {
+    let (dir, window) = (opts.cluster.dir.clone(), opts.window / 2);
     let measured =
         tokio::task::spawn_blocking(move || disk::run(&dir, writers, BLOCK_BYTES, window));
     let tally = measured.await.map_err(Failure::of("measure the disk"))??;
@@ -147,38 +147,39 @@ async fn disk_row(plan: &StagesPlan, writers: usize) -> Result<Row, Failure> {
 }
 
 async fn step(
-    plan: &StagesPlan,
+    opts: &StagesOptions,
     cluster: &Cluster,
     clients: &[Client],
     system: &System,
     workload: &Workload,
     callers: usize,
-) -> Result<Step, Failure> {
-    let window = plan.window;
+) -> Result<StepResult, Failure> {
+    let window = opts.window;
     // Warm up in a separate run, so that the node metrics cover only the measured operations.
-    let warmup = Plan { callers, rate: 0, warmup: Duration::ZERO, window: window / 2, batch: 1 };
+    let warmup =
+        LoadOptions { callers, rate: 0, warmup: Duration::ZERO, window: window / 2, batch: 1 };
     load::run(system, workload, warmup).await?;
-    let counted = load::run(system, workload, Plan { window, ..warmup });
-    let (counted, seen) = watch(cluster, clients, counted).await?;
-    let puts = Row::new(format!("put, {callers} clients"), &counted.of(Kind::Put), window);
-    Ok(Step { callers, puts, seen })
+    let counted = load::run(system, workload, LoadOptions { window, ..warmup });
+    let (counted, seen) = with_stats(cluster, clients, counted).await?;
+    let puts = Row::new(format!("put, {callers} clients"), &counted.of(OpKind::Put), window);
+    Ok(StepResult { callers, puts, stats: seen })
 }
 
-/// Awaits `doing` and returns its result with the client and node metrics for that period.
-pub async fn watch<T>(
+/// Awaits `work` and returns its result with the client and node metrics for that period.
+pub async fn with_stats<T>(
     cluster: &Cluster,
     clients: &[Client],
-    doing: impl Future<Output = Result<T, Failure>>,
-) -> Result<(T, Seen), Failure> {
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<(T, ClusterStats), Failure> {
     let queued_before = queued(clients);
-    let before = (cluster.metrics().await?, cluster.processor_time(), processor_time(None));
+    let before = (cluster.metrics().await?, cluster.cpu_time(), cpu_time(None));
     let began = Instant::now();
-    let done = doing.await?;
+    let done = work.await?;
     let seconds = began.elapsed().as_secs_f64();
     let [requests, queued] = queued(clients);
     let [requests, queued] = [requests - queued_before[0], queued - queued_before[1]];
-    let used = cluster.processor_time().saturating_sub(before.1);
-    let used_here = processor_time(None).saturating_sub(before.2);
+    let used = cluster.cpu_time().saturating_sub(before.1);
+    let used_here = cpu_time(None).saturating_sub(before.2);
     let metrics = cluster.metrics().await?.since(&before.0);
     let syncs = metrics.sum(SYNCS);
     let stages = stages(&metrics);
@@ -186,7 +187,7 @@ pub async fn watch<T>(
     let admission = admission.map_or(Duration::ZERO, |(_, mean)| *mean);
     // The request duration metric starts after admission.
     let request = admission + mean(metrics.sum(REQUEST_SECONDS), metrics.sum(REQUESTS));
-    let seen = Seen {
+    let seen = ClusterStats {
         syncs_per_second: (syncs > 0.0).then(|| syncs / cluster.nodes() as f64 / seconds),
         sync_mean: mean(metrics.sum(SYNC_SECONDS), syncs),
         cores: [used, used_here].map(|used| used.as_secs_f64() / seconds),
@@ -205,7 +206,7 @@ fn queued(clients: &[Client]) -> [f64; 2] {
     })
 }
 
-fn stages(metrics: &Page) -> Vec<(&'static str, Duration)> {
+fn stages(metrics: &Scrape) -> Vec<(&'static str, Duration)> {
     let of = |stage: &'static str| {
         let series = |what| format!("coracle_stage_duration_seconds_{what}{{stage=\"{stage}\"}}");
         let count = metrics.sum(&series("count"));
@@ -222,10 +223,10 @@ fn mean(sum_seconds: f64, count: f64) -> Duration {
     }
 }
 
-impl Step {
+impl StepResult {
     /// Returns the acknowledged puts per sync of a node's log.
     pub fn puts_per_sync(&self) -> Option<f64> {
-        self.seen.syncs_per_second.map(|syncs| self.puts.per_second / syncs)
+        self.stats.syncs_per_second.map(|syncs| self.puts.per_second / syncs)
     }
 
     /// Returns put throughput as a multiple of one writer's sync rate, or `None` if that rate is
@@ -233,7 +234,7 @@ impl Step {
     /// limit.
     pub fn times_disk(&self, disk: &DiskLimit) -> Option<f64> {
         let times = self.puts.per_second / disk.one.per_second;
-        let is_impossible = self.callers == 1 && times > SCATTER;
+        let is_impossible = self.callers == 1 && times > NOISE;
         (!disk.is_disturbed() && !is_impossible).then_some(times)
     }
 
@@ -246,27 +247,27 @@ impl Step {
             p50,
             p99,
             self.puts.errors.values().sum::<u64>().to_string(),
-            or_unknown(self.seen.syncs_per_second),
-            report::duration(self.seen.sync_mean),
+            or_unknown(self.stats.syncs_per_second),
+            report::duration(self.stats.sync_mean),
             or_unknown(self.puts_per_sync()),
             or_unknown(self.times_disk(disk)),
-            report::rate(self.seen.cores[0]),
-            report::rate(self.seen.cores[1]),
+            report::rate(self.stats.cores[0]),
+            report::rate(self.stats.cores[1]),
         ]
     }
 
     fn json(&self, disk: &DiskLimit) -> Value {
         let micros = |stage: &(&str, Duration)| (stage.0.to_owned(), stage.1.as_micros() as u64);
         let stages: std::collections::BTreeMap<_, _> =
-            self.seen.stages.iter().map(micros).collect();
+            self.stats.stages.iter().map(micros).collect();
         json!({
             "clients": self.callers,
             "puts": self.puts.json(),
-            "syncs_per_second_per_node": self.seen.syncs_per_second,
-            "sync_mean_us": self.seen.sync_mean.as_micros() as u64,
+            "syncs_per_second_per_node": self.stats.syncs_per_second,
+            "sync_mean_us": self.stats.sync_mean.as_micros() as u64,
             "puts_per_sync": self.puts_per_sync(),
             "puts_per_disk_sync": self.times_disk(disk),
-            "cores": { "servers": self.seen.cores[0], "load": self.seen.cores[1] },
+            "cores": { "servers": self.stats.cores[0], "load": self.stats.cores[1] },
             "stage_mean_us": stages,
         })
     }
@@ -303,7 +304,7 @@ impl Comparison {
                 text.push_str(&format!("{} clients: {error}: {count}\n", step.callers));
             }
         }
-        let measured = self.steps.iter().filter(|step| !step.seen.stages.is_empty());
+        let measured = self.steps.iter().filter(|step| !step.stats.stages.is_empty());
         let stages: Vec<_> = measured.map(|step| self.stage_cells(step)).collect();
         if !stages.is_empty() {
             let heading = [&["clients"], &STAGES[..]].concat();
@@ -313,9 +314,9 @@ impl Comparison {
         text
     }
 
-    fn stage_cells(&self, step: &Step) -> Vec<String> {
+    fn stage_cells(&self, step: &StepResult) -> Vec<String> {
         let of = |wanted: &&str| {
-            let found = step.seen.stages.iter().find(|(stage, _)| stage == wanted);
+            let found = step.stats.stages.iter().find(|(stage, _)| stage == wanted);
             found.map_or("-".to_owned(), |(_, mean)| report::duration(*mean))
         };
         std::iter::once(step.callers.to_string()).chain(STAGES.iter().map(of)).collect()
@@ -341,15 +342,15 @@ mod tests {
 
     fn row(per_second: u64) -> Row {
         let mut tally = Tally::default();
-        (0..per_second).for_each(|_| tally.note(Duration::from_millis(1), None));
+        (0..per_second).for_each(|_| tally.record(Duration::from_millis(1), None));
         Row::new("row", &tally, Duration::from_secs(1))
     }
 
-    fn step(callers: usize, puts_per_second: u64) -> Step {
-        Step {
+    fn step(callers: usize, puts_per_second: u64) -> StepResult {
+        StepResult {
             callers,
             puts: row(puts_per_second),
-            seen: Seen {
+            stats: ClusterStats {
                 syncs_per_second: Some(500.0),
                 sync_mean: Duration::from_millis(1),
                 cores: [1.5, 0.5],
@@ -361,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn no_ratio_is_given_to_a_limit_that_is_none() {
+    fn an_unreliable_disk_limit_gives_no_ratio() {
         // Figures taken during a build, on a disk capable of 10,000 syncs per second.
         let disturbed = DiskLimit { writers: 3, one: row(196), all: row(2_434) };
         assert!(disturbed.is_disturbed());
@@ -376,12 +377,12 @@ mod tests {
     }
 
     #[test]
-    fn ratios_and_stages_are_of_what_was_counted() {
+    fn ratios_and_stages_follow_the_metrics() {
         let mut step = step(8, 3_000);
         let disk = DiskLimit { writers: 3, one: row(1_000), all: row(2_000) };
         assert_eq!((step.puts_per_sync(), step.times_disk(&disk)), (Some(6.0), Some(3.0)));
         assert_eq!(step.cells(&disk).len(), HEADING.len());
-        step.seen.syncs_per_second = None;
+        step.stats.syncs_per_second = None;
         let comparison = Comparison { disk, steps: vec![step] };
         let text = comparison.text();
         let row = text.lines().find(|line| line.starts_with("8  ")).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Runs the rounds of a report: every cell in turn, with compared systems back to back. `rig`
+//! Runs the rounds of a report: every cell in turn, with compared systems back to back. `testbed`
 //! starts the systems and `aims` evaluates the results.
 
 use std::time::{Duration, Instant};
@@ -7,14 +7,14 @@ use crate::cluster::Cluster;
 use crate::failure::Failure;
 use crate::limit::alone;
 use crate::limit::disk;
-use crate::limit::echo::{self, Frames};
-use crate::load::{self, Plan, Tallies};
+use crate::limit::echo::{self, FrameOptions};
+use crate::load::{self, LoadOptions, Tallies};
 use crate::port::System;
 use crate::report::Row;
 use crate::results::Results;
-use crate::rig::{Rig, RigPlan, cluster_plan, scan};
-use crate::stages::{self, Seen};
-use crate::workload::{Distribution, Kind, Mix, Workload, ycsb};
+use crate::rig::{Testbed, TestbedOptions, cluster_options, scan};
+use crate::stages::{self, ClusterStats};
+use crate::workload::{Distribution, Mix, OpKind, Workload, ycsb};
 
 /// Number of callers in most cells.
 pub const CALLERS: usize = 256;
@@ -25,7 +25,7 @@ const BATCH: usize = 128;
 
 /// Duration and repetition of the measurements.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub struct Timing {
     /// Rounds over all cells.
     pub rounds: usize,
     /// Measurement time per cell.
@@ -38,9 +38,9 @@ pub struct Pace {
     pub idle: Duration,
 }
 
-impl Pace {
+impl Timing {
     /// Finishes within 8 minutes.
-    pub const QUICK: Pace = Pace {
+    pub const QUICK: Timing = Timing {
         rounds: 1,
         window: Duration::from_secs(3),
         warmup: Duration::from_secs(1),
@@ -48,7 +48,7 @@ impl Pace {
         idle: Duration::from_secs(8),
     };
     /// Finishes within 75 minutes, including the scaling axes.
-    pub const FULL: Pace = Pace {
+    pub const FULL: Timing = Timing {
         rounds: 3,
         window: Duration::from_secs(8),
         warmup: Duration::from_secs(2),
@@ -60,24 +60,24 @@ impl Pace {
 /// A run of the suite.
 pub struct Suite<'a> {
     /// The systems under test.
-    pub rig: &'a Rig,
+    pub testbed: &'a Testbed,
     /// Durations and rounds.
-    pub pace: Pace,
+    pub timing: Timing,
     /// Destination of the results.
     pub results: &'a mut Results,
     /// Callback for progress messages.
-    pub said: &'a dyn Fn(&str),
+    pub progress: &'a dyn Fn(&str),
 }
 
 impl Suite<'_> {
     /// Runs all rounds.
     pub async fn run(&mut self) -> Result<(), Failure> {
-        let idle = self.rig.idle_cores(self.pace.warmup * 3).await;
+        let idle = self.testbed.idle_cores(self.timing.warmup * 3).await;
         for (name, cores) in ["coracle", "etcd", "redis"].iter().zip(idle) {
-            self.results.note_figure(&format!("idle neighbour/{name}"), cores);
+            self.results.record_figure(&format!("idle neighbour/{name}"), cores);
         }
-        for round in 1..=self.pace.rounds {
-            (self.said)(&format!("round {round} of {}", self.pace.rounds));
+        for round in 1..=self.timing.rounds {
+            (self.progress)(&format!("round {round} of {}", self.timing.rounds));
             self.disk().await?;
             self.gets().await?;
             // Scan before the puts, whose compactions continue into the following cells.
@@ -94,9 +94,9 @@ impl Suite<'_> {
         Ok(())
     }
 
-    fn plan(&self, callers: usize) -> Plan {
-        let (warmup, window) = (self.pace.warmup, self.pace.window);
-        Plan { callers, rate: 0, warmup, window, batch: 1 }
+    fn opts(&self, callers: usize) -> LoadOptions {
+        let (warmup, window) = (self.timing.warmup, self.timing.window);
+        LoadOptions { callers, rate: 0, warmup, window, batch: 1 }
     }
 
     /// Runs a load, records one row for all its operations, and returns the rate.
@@ -105,179 +105,187 @@ impl Suite<'_> {
         cell: &str,
         system: &System,
         workload: &Workload,
-        plan: Plan,
+        opts: LoadOptions,
     ) -> Result<f64, Failure> {
-        let tallies = load::run(system, workload, plan).await?;
-        Ok(self.keep(cell, &tallies, plan))
+        let tallies = load::run(system, workload, opts).await?;
+        Ok(self.record_row(cell, &tallies, opts))
     }
 
     /// Runs a cell on Coracle and also records the node metrics.
-    async fn seen(
+    async fn cell_with_stats(
         &mut self,
         cell: &str,
         system: &System,
         workload: &Workload,
-        plan: Plan,
-    ) -> Result<Seen, Failure> {
-        let warmup = Plan { window: plan.warmup, warmup: Duration::ZERO, ..plan };
+        opts: LoadOptions,
+    ) -> Result<ClusterStats, Failure> {
+        let warmup = LoadOptions { window: opts.warmup, warmup: Duration::ZERO, ..opts };
         load::run(system, workload, warmup).await?;
-        let plan = Plan { warmup: Duration::ZERO, ..plan };
-        let doing = load::run(system, workload, plan);
-        let (tallies, seen) = stages::watch(&self.rig.cluster, self.rig.clients(), doing).await?;
-        self.keep(cell, &tallies, plan);
-        self.results.note_seen(cell, seen.clone());
+        let opts = LoadOptions { warmup: Duration::ZERO, ..opts };
+        let work = load::run(system, workload, opts);
+        let (tallies, seen) =
+            stages::with_stats(&self.testbed.cluster, self.testbed.clients(), work).await?;
+        self.record_row(cell, &tallies, opts);
+        self.results.record_stats(cell, seen.clone());
         Ok(seen)
     }
 
-    fn keep(&mut self, cell: &str, tallies: &Tallies, plan: Plan) -> f64 {
-        let row = Row::new(cell, &tallies.all(), plan.window);
+    fn record_row(&mut self, cell: &str, tallies: &Tallies, opts: LoadOptions) -> f64 {
+        let row = Row::new(cell, &tallies.all(), opts.window);
         let rate = row.per_second;
         let failed: u64 = row.errors.values().sum();
         let errors = if failed > 0 { format!(", failed: {:?}", row.errors) } else { String::new() };
         let [p50, p99, ..] = row.latencies;
-        (self.said)(&format!("{cell}: {rate:.0}/s, p50 {p50:.1?}, p99 {p99:.1?}{errors}"));
-        self.results.note(cell, row);
+        (self.progress)(&format!("{cell}: {rate:.0}/s, p50 {p50:.1?}, p99 {p99:.1?}{errors}"));
+        self.results.record(cell, row);
         rate
     }
 
     fn figure(&mut self, cell: &str, figure: f64) {
-        (self.said)(&format!("{cell}: {figure:.0}/s"));
-        self.results.note_figure(cell, figure);
+        (self.progress)(&format!("{cell}: {figure:.0}/s"));
+        self.results.record_figure(cell, figure);
     }
 
     async fn disk(&mut self) -> Result<(), Failure> {
-        let (dir, window) = (self.rig.dir().to_owned(), self.pace.window);
+        let (dir, window) = (self.testbed.dir().to_owned(), self.timing.window);
         let measured = tokio::task::spawn_blocking(move || disk::run(&dir, 1, 4 << 10, window));
         let tally = measured.await.map_err(Failure::of("measure the disk"))??;
-        self.results.note("disk", Row::new("disk", &tally, window));
-        let (window, alone) = (self.pace.window / 2, &self.rig.alone);
-        let singly = tokio::task::block_in_place(|| alone::singly(alone, window))?;
-        self.results.note("rocksdb singly", Row::new("rocksdb singly", &singly, window));
+        self.results.record("disk", Row::new("disk", &tally, window));
+        let (window, plain) = (self.timing.window / 2, &self.testbed.plain);
+        let singly = tokio::task::block_in_place(|| alone::single_puts(plain, window))?;
+        self.results.record("rocksdb singly", Row::new("rocksdb singly", &singly, window));
         for (cell, threads, batch) in [("64 threads", 64, 1), ("batches of 256", 1, 256)] {
-            let rate = tokio::task::block_in_place(|| alone.puts(threads, batch, window))?;
+            let rate = tokio::task::block_in_place(|| plain.puts(threads, batch, window))?;
             self.figure(&format!("rocksdb {cell}"), rate);
         }
         Ok(())
     }
 
     async fn gets(&mut self) -> Result<(), Failure> {
-        let rig = self.rig;
-        let workload = rig.workload.doing(Mix::reads(100), Distribution::Uniform);
-        let plan = self.plan(CALLERS);
-        self.cell("get/etcd", &rig.etcd_callers, &workload, plan).await?;
-        self.seen("get/coracle", &rig.coracle, &workload, plan).await?;
-        self.echo(Kind::Get, &workload).await?;
-        let (window, threads) = (self.pace.window, cores());
-        let rate = tokio::task::block_in_place(|| rig.alone.gets(threads, window))?;
+        let testbed = self.testbed;
+        let workload = testbed.workload.with_mix(Mix::reads(100), Distribution::Uniform);
+        let opts = self.opts(CALLERS);
+        self.cell("get/etcd", &testbed.etcd_callers, &workload, opts).await?;
+        self.cell_with_stats("get/coracle", &testbed.coracle, &workload, opts).await?;
+        self.echo(OpKind::Get, &workload).await?;
+        let (window, threads) = (self.timing.window, cores());
+        let rate = tokio::task::block_in_place(|| testbed.plain.gets(threads, window))?;
         self.figure("get/rocksdb", rate);
-        self.cell("get/redis", &rig.redis_callers, &workload, plan).await?;
+        self.cell("get/redis", &testbed.redis_callers, &workload, opts).await?;
         Ok(())
     }
 
     /// Measures the echo server with the frames that pipelines to three nodes would carry.
-    async fn echo(&mut self, kind: Kind, workload: &Workload) -> Result<(), Failure> {
-        let window = self.pace.window;
+    async fn echo(&mut self, kind: OpKind, workload: &Workload) -> Result<(), Failure> {
+        let window = self.timing.window;
         let (streams, in_flight) = (3, 2);
         let operations = CALLERS / streams / in_flight;
-        let frames = Frames { streams, in_flight, operations, kind, window };
-        let rate = echo::frames(self.rig.echo, workload, frames).await?;
+        let frames = FrameOptions { streams, in_flight, operations, kind, window };
+        let rate = echo::frames(self.testbed.echo, workload, frames).await?;
         self.figure(&format!("{}/echo", kind.name()), rate);
         Ok(())
     }
 
     async fn puts(&mut self) -> Result<(), Failure> {
-        let rig = self.rig;
-        let workload = rig.workload.doing(Mix::reads(0), Distribution::Uniform);
-        let plan = self.plan(CALLERS);
-        self.cell("put/etcd", &rig.etcd_callers, &workload, plan).await?;
-        let seen = self.seen("put/coracle", &rig.coracle, &workload, plan).await?;
-        self.three("put", &seen, &workload)?;
-        self.echo(Kind::Put, &workload).await?;
-        self.cell("put/redis", &rig.redis_callers, &workload, plan).await?;
+        let testbed = self.testbed;
+        let workload = testbed.workload.with_mix(Mix::reads(0), Distribution::Uniform);
+        let opts = self.opts(CALLERS);
+        self.cell("put/etcd", &testbed.etcd_callers, &workload, opts).await?;
+        let seen = self.cell_with_stats("put/coracle", &testbed.coracle, &workload, opts).await?;
+        self.three_replicas("put", &seen, &workload)?;
+        self.echo(OpKind::Put, &workload).await?;
+        self.cell("put/redis", &testbed.redis_callers, &workload, opts).await?;
         Ok(())
     }
 
     /// Measures three plain RocksDBs at the puts per sync that the nodes reached.
-    fn three(&mut self, cell: &str, seen: &Seen, workload: &Workload) -> Result<(), Failure> {
+    fn three_replicas(
+        &mut self,
+        cell: &str,
+        seen: &ClusterStats,
+        workload: &Workload,
+    ) -> Result<(), Failure> {
         let puts = self.results.rate(&format!("{cell}/coracle")).unwrap_or(0.0);
         let batch = seen.syncs_per_second.map_or(1.0, |syncs| (puts / syncs).round().max(1.0));
-        self.results.note_figure(&format!("{cell}/puts per sync"), batch);
-        let (dir, window) = (self.rig.dir(), self.pace.window);
-        let rate =
-            tokio::task::block_in_place(|| alone::three(dir, workload, batch as usize, window))?;
+        self.results.record_figure(&format!("{cell}/puts per sync"), batch);
+        let (dir, window) = (self.testbed.dir(), self.timing.window);
+        let rate = tokio::task::block_in_place(|| {
+            alone::three_replicas(dir, workload, batch as usize, window)
+        })?;
         self.figure(&format!("{cell}/rocksdb"), rate);
         Ok(())
     }
 
     async fn unary(&mut self) -> Result<(), Failure> {
-        let (rig, plan) = (self.rig, self.plan(CALLERS));
-        for kind in [Kind::Get, Kind::Put] {
-            let reads = if kind == Kind::Get { 100 } else { 0 };
-            let workload = rig.workload.doing(Mix::reads(reads), Distribution::Uniform);
+        let (testbed, opts) = (self.testbed, self.opts(CALLERS));
+        for kind in [OpKind::Get, OpKind::Put] {
+            let reads = if kind == OpKind::Get { 100 } else { 0 };
+            let workload = testbed.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
             let cell = |system: &str| format!("unary {}/{system}", kind.name());
-            self.cell(&cell("etcd"), &rig.etcd_callers, &workload, plan).await?;
-            self.cell(&cell("coracle"), &rig.unary, &workload, plan).await?;
-            self.cell(&cell("echo"), &rig.echo_callers, &workload, plan).await?;
+            self.cell(&cell("etcd"), &testbed.etcd_callers, &workload, opts).await?;
+            self.cell(&cell("coracle"), &testbed.unary, &workload, opts).await?;
+            self.cell(&cell("echo"), &testbed.echo_callers, &workload, opts).await?;
         }
         Ok(())
     }
 
     async fn one_caller(&mut self) -> Result<(), Failure> {
-        let (rig, plan) = (self.rig, self.plan(1));
+        let (testbed, opts) = (self.testbed, self.opts(1));
         for (name, reads) in [("one put", 0), ("one get", 100)] {
-            let workload = rig.workload.doing(Mix::reads(reads), Distribution::Uniform);
-            self.cell(&format!("{name}/etcd"), &rig.etcd_callers, &workload, plan).await?;
-            self.cell(&format!("{name}/coracle"), &rig.coracle, &workload, plan).await?;
+            let workload = testbed.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
+            self.cell(&format!("{name}/etcd"), &testbed.etcd_callers, &workload, opts).await?;
+            self.cell(&format!("{name}/coracle"), &testbed.coracle, &workload, opts).await?;
         }
         Ok(())
     }
 
     /// Measures an open loop at half of etcd's peak rate.
     async fn half_rate(&mut self) -> Result<(), Failure> {
-        let rig = self.rig;
+        let testbed = self.testbed;
         for (name, reads) in [("put", 0), ("get", 100)] {
-            let workload = rig.workload.doing(Mix::reads(reads), Distribution::Uniform);
+            let workload = testbed.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
             let peak = self.results.rate(&format!("{name}/etcd")).unwrap_or(0.0);
-            let plan = Plan { rate: (peak / 2.0).max(1.0) as u64, ..self.plan(CALLERS) };
-            self.cell(&format!("half {name}/etcd"), &rig.etcd_callers, &workload, plan).await?;
-            self.cell(&format!("half {name}/coracle"), &rig.coracle, &workload, plan).await?;
+            let opts = LoadOptions { rate: (peak / 2.0).max(1.0) as u64, ..self.opts(CALLERS) };
+            self.cell(&format!("half {name}/etcd"), &testbed.etcd_callers, &workload, opts).await?;
+            self.cell(&format!("half {name}/coracle"), &testbed.coracle, &workload, opts).await?;
         }
         Ok(())
     }
 
     async fn batches(&mut self) -> Result<(), Failure> {
-        let rig = self.rig;
+        let testbed = self.testbed;
         for (name, reads) in [("put", 0), ("get", 100)] {
-            let workload = rig.workload.doing(Mix::reads(reads), Distribution::Uniform);
-            let plan = Plan { batch: BATCH, ..self.plan(CALLERS_WIDE / BATCH) };
-            self.cell(&format!("batch {name}/etcd"), &rig.etcd_callers, &workload, plan).await?;
-            let (cell, plan) = (format!("batch {name}/coracle"), self.plan(CALLERS_WIDE));
-            let seen = self.seen(&cell, &rig.coracle, &workload, plan).await?;
+            let workload = testbed.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
+            let opts = LoadOptions { batch: BATCH, ..self.opts(CALLERS_WIDE / BATCH) };
+            self.cell(&format!("batch {name}/etcd"), &testbed.etcd_callers, &workload, opts)
+                .await?;
+            let (cell, opts) = (format!("batch {name}/coracle"), self.opts(CALLERS_WIDE));
+            let seen = self.cell_with_stats(&cell, &testbed.coracle, &workload, opts).await?;
             if name == "put" {
-                self.three("batch put", &seen, &workload)?;
+                self.three_replicas("batch put", &seen, &workload)?;
             }
         }
         Ok(())
     }
 
     async fn scans(&mut self) -> Result<(), Failure> {
-        let (rig, pace) = (self.rig, self.pace);
-        let alone = async || tokio::task::block_in_place(|| rig.alone.scan());
-        let rate = bytes_per_second(pace, alone).await?;
+        let (testbed, timing) = (self.testbed, self.timing);
+        let plain = async || tokio::task::block_in_place(|| testbed.plain.scan());
+        let rate = bytes_per_second(timing, plain).await?;
         self.figure("scan/rocksdb", rate / 1e6);
-        let ours = async || scan(&rig.clients()[0]).await.map(|(_, bytes)| bytes);
-        let rate = bytes_per_second(pace, ours).await?;
+        let ours = async || scan(&testbed.clients()[0]).await.map(|(_, bytes)| bytes);
+        let rate = bytes_per_second(timing, ours).await?;
         self.figure("scan/coracle", rate / 1e6);
         Ok(())
     }
 
     async fn ycsb(&mut self, letter: char) -> Result<(), Failure> {
         let Some((mix, distribution)) = ycsb(letter) else { return Ok(()) };
-        let (rig, plan) = (self.rig, self.plan(CALLERS));
-        let workload = rig.workload.doing(mix, distribution);
-        for system in [&rig.etcd_callers, &rig.coracle] {
+        let (testbed, opts) = (self.testbed, self.opts(CALLERS));
+        let workload = testbed.workload.with_mix(mix, distribution);
+        for system in [&testbed.etcd_callers, &testbed.coracle] {
             let name = if system.name == "etcd" { "etcd" } else { "coracle" };
-            self.cell(&format!("ycsb {letter}/{name}"), system, &workload, plan).await?;
+            self.cell(&format!("ycsb {letter}/{name}"), system, &workload, opts).await?;
         }
         Ok(())
     }
@@ -285,15 +293,15 @@ impl Suite<'_> {
 
 /// Measures the throughput of back-to-back full scans, after a warm-up.
 async fn bytes_per_second(
-    pace: Pace,
+    timing: Timing,
     scan: impl AsyncFn() -> Result<u64, Failure>,
 ) -> Result<f64, Failure> {
-    let warm = Instant::now() + pace.warmup;
+    let warm = Instant::now() + timing.warmup;
     while Instant::now() < warm {
         scan().await?;
     }
     let (began, mut bytes) = (Instant::now(), 0);
-    while began.elapsed() < pace.window {
+    while began.elapsed() < timing.window {
         bytes += scan().await?;
     }
     Ok(bytes as f64 / began.elapsed().as_secs_f64())
@@ -306,23 +314,23 @@ pub fn cores() -> usize {
 
 /// Measures five idle nodes by shard count: CPU per node and total memory.
 pub async fn idle(
-    plan: &RigPlan,
+    opts: &TestbedOptions,
     window: Duration,
     results: &mut Results,
-    said: &dyn Fn(&str),
+    progress: &dyn Fn(&str),
 ) -> Result<(), Failure> {
     for shards in [16, 64] {
-        let cluster = Cluster::start(&cluster_plan(plan, 5, shards)).await?;
+        let cluster = Cluster::start(&cluster_options(opts, 5, shards)).await?;
         // Let elections and leader balancing finish.
         tokio::time::sleep(window).await;
-        let (began, before) = (Instant::now(), cluster.processor_time());
+        let (began, before) = (Instant::now(), cluster.cpu_time());
         tokio::time::sleep(window).await;
-        let used = cluster.processor_time().saturating_sub(before).as_secs_f64();
+        let used = cluster.cpu_time().saturating_sub(before).as_secs_f64();
         let each = used / began.elapsed().as_secs_f64() / 5.0;
         let memory = cluster.memory_bytes() as f64 / f64::from(1 << 20);
-        said(&format!("idle, {shards} shards: {:.1} % of a core per node", each * 100.0));
-        results.note_figure(&format!("idle {shards}/cores"), each);
-        results.note_figure(&format!("idle {shards}/memory"), memory);
+        progress(&format!("idle, {shards} shards: {:.1} % of a core per node", each * 100.0));
+        results.record_figure(&format!("idle {shards}/cores"), each);
+        results.record_figure(&format!("idle {shards}/memory"), memory);
         cluster.stop().await;
     }
     Ok(())

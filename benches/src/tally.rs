@@ -32,12 +32,12 @@ impl Default for Tally {
 
 impl Tally {
     /// Counts an operation.
-    pub fn note(&mut self, latency: Duration, error: Option<String>) {
-        self.note_many(latency, 1, error);
+    pub fn record(&mut self, latency: Duration, error: Option<String>) {
+        self.record_many(latency, 1, error);
     }
 
     /// Counts operations that were sent in one call.
-    pub fn note_many(&mut self, latency: Duration, count: u64, error: Option<String>) {
+    pub fn record_many(&mut self, latency: Duration, count: u64, error: Option<String>) {
         let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         self.latencies.saturating_record_n(us, count);
         match error {
@@ -86,7 +86,7 @@ mod tests {
         let mut tally = Tally::default();
         // 1 to 10,000 µs, shuffled.
         (0..10_000_u64)
-            .for_each(|n| tally.note(Duration::from_micros(n * 7_919 % 10_000 + 1), None));
+            .for_each(|n| tally.record(Duration::from_micros(n * 7_919 % 10_000 + 1), None));
         for (quantile, us) in [(0.5, 5_000_u64), (0.99, 9_900), (0.999, 9_990), (1.0, 10_000)] {
             let found = tally.quantile(quantile).as_micros() as u64;
             assert!(found.abs_diff(us) <= us / 1_000, "{quantile}: {found}, not {us}");
@@ -101,8 +101,8 @@ mod tests {
         let mut all = Tally::default();
         for ms in [1, 3] {
             let mut one = Tally::default();
-            one.note_many(Duration::from_millis(ms), 10, None);
-            one.note(Duration::from_millis(ms), Some("x".to_owned()));
+            one.record_many(Duration::from_millis(ms), 10, None);
+            one.record(Duration::from_millis(ms), Some("x".to_owned()));
             all.add(&one);
         }
         assert_eq!((all.ok, all.operations(), all.errors["x"]), (20, 22, 2));
@@ -113,12 +113,12 @@ mod tests {
     #[test]
     fn failures_are_counted_by_kind_and_have_latencies() {
         let mut tally = Tally::default();
-        tally.note(Duration::from_millis(1), None);
+        tally.record(Duration::from_millis(1), None);
         for _ in 0..2 {
-            tally.note(Duration::from_secs(5), Some("TimedOut".to_owned()));
+            tally.record(Duration::from_secs(5), Some("TimedOut".to_owned()));
         }
         // Above the histogram's upper bound.
-        tally.note(Duration::from_secs(1_000_000), Some("Closed".to_owned()));
+        tally.record(Duration::from_secs(1_000_000), Some("Closed".to_owned()));
         assert_eq!((tally.ok, tally.operations()), (1, 4));
         assert_eq!(tally.errors["TimedOut"], 2);
         assert!(tally.quantile(0.75) >= Duration::from_secs(4));

@@ -23,7 +23,7 @@ const ZIPFIAN: f64 = 0.99;
 
 /// Type of an operation.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Ord, PartialOrd)]
-pub enum Kind {
+pub enum OpKind {
     /// Reads a key, linearizably.
     Get,
     /// Overwrites an existing key.
@@ -36,23 +36,24 @@ pub enum Kind {
     Modify,
 }
 
-impl Kind {
+impl OpKind {
     /// All types, in the order of [`Mix`].
-    pub const ALL: [Kind; 5] = [Kind::Get, Kind::Put, Kind::Insert, Kind::Scan, Kind::Modify];
+    pub const ALL: [OpKind; 5] =
+        [OpKind::Get, OpKind::Put, OpKind::Insert, OpKind::Scan, OpKind::Modify];
 
     /// Returns the name shown in tables.
     pub fn name(self) -> &'static str {
         match self {
-            Kind::Get => "get",
-            Kind::Put => "put",
-            Kind::Insert => "insert",
-            Kind::Scan => "scan",
-            Kind::Modify => "read-modify-write",
+            OpKind::Get => "get",
+            OpKind::Put => "put",
+            OpKind::Insert => "insert",
+            OpKind::Scan => "scan",
+            OpKind::Modify => "read-modify-write",
         }
     }
 }
 
-/// Percentage of each operation type, in the order of [`Kind::ALL`].
+/// Percentage of each operation type, in the order of [`OpKind::ALL`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Mix(pub [u32; 5]);
 
@@ -106,7 +107,7 @@ pub struct Workload {
 
 /// One caller's operation generator, independent of those of other callers.
 #[derive(Debug)]
-pub struct Choices {
+pub struct Generator {
     workload: Workload,
     random: StdRng,
 }
@@ -148,7 +149,7 @@ impl Workload {
     }
 
     /// Returns the same data set with another mix and distribution.
-    pub fn doing(&self, mix: Mix, distribution: Distribution) -> Workload {
+    pub fn with_mix(&self, mix: Mix, distribution: Distribution) -> Workload {
         let zipfian = match (&self.zipfian, distribution) {
             (Some(known), Distribution::Zipfian | Distribution::Latest) => Some(known.clone()),
             _ => zipfian_of(distribution, self.keys),
@@ -157,7 +158,7 @@ impl Workload {
     }
 
     /// Returns a copy that counts inserted keys in `added`.
-    pub fn adding_to(&self, added: Arc<AtomicU64>) -> Workload {
+    pub fn with_insert_count(&self, added: Arc<AtomicU64>) -> Workload {
         Workload { added, ..self.clone() }
     }
 
@@ -172,9 +173,9 @@ impl Workload {
     }
 
     /// Creates the generator for one caller.
-    pub fn choices(&self, caller: usize) -> Choices {
+    pub fn generator(&self, caller: usize) -> Generator {
         let random = StdRng::seed_from_u64(self.seed ^ (caller as u64 + 1).rotate_left(32));
-        Choices { workload: self.clone(), random }
+        Generator { workload: self.clone(), random }
     }
 }
 
@@ -193,11 +194,11 @@ pub fn key(number: u64) -> Bytes {
     Bytes::copy_from_slice(&key)
 }
 
-impl Choices {
+impl Generator {
     /// Draws the next operation type.
-    pub fn next_kind(&mut self) -> Kind {
+    pub fn next_kind(&mut self) -> OpKind {
         let mut left = self.random.random_range(0..100);
-        for (kind, share) in Kind::ALL.into_iter().zip(self.workload.mix.0) {
+        for (kind, share) in OpKind::ALL.into_iter().zip(self.workload.mix.0) {
             if left < share {
                 return kind;
             }
@@ -300,15 +301,15 @@ mod tests {
     #[test]
     fn choices_follow_from_the_seed_and_the_caller() {
         let take = |seed, caller| {
-            let mut choices = uniform(30, 50, 100, seed).choices(caller);
-            let one = |_| (choices.next_kind(), choices.number(), choices.value(b"head"));
+            let mut generator = uniform(30, 50, 100, seed).generator(caller);
+            let one = |_| (generator.next_kind(), generator.number(), generator.value(b"head"));
             (0..1_000).map(one).collect::<Vec<_>>()
         };
         assert_eq!(take(1, 7), take(1, 7));
         assert_ne!(take(1, 7), take(1, 8));
         assert_ne!(take(1, 7), take(2, 7));
         let taken = take(1, 7);
-        let reads = taken.iter().filter(|(kind, ..)| *kind == Kind::Get).count();
+        let reads = taken.iter().filter(|(kind, ..)| *kind == OpKind::Get).count();
         assert!((250..350).contains(&reads), "{reads}");
         let keys: BTreeSet<u64> = taken.iter().map(|(_, key, _)| *key).collect();
         assert_eq!(keys.len(), 50);
@@ -316,14 +317,14 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_parameters_are_rejected() {
         let new = |mix, keys, value| Workload::new(mix, Distribution::Uniform, keys, value, 0);
         assert!(new(Mix::reads(101), 1, 1).is_err());
         assert!(new(Mix::reads(0), 0, 1).is_err());
         assert!(new(Mix::reads(0), 1, VALUE_BYTES_MAX + 1).is_err());
-        let only = |reads| uniform(reads, 1, 0, 0).choices(0).next_kind();
-        assert_eq!((only(0), only(100)), (Kind::Put, Kind::Get));
-        assert_eq!(uniform(0, 1, 3, 0).choices(0).value(b"longer"), "lon");
+        let only = |reads| uniform(reads, 1, 0, 0).generator(0).next_kind();
+        assert_eq!((only(0), only(100)), (OpKind::Put, OpKind::Get));
+        assert_eq!(uniform(0, 1, 3, 0).generator(0).value(b"longer"), "lon");
     }
 
     #[test]
@@ -334,14 +335,14 @@ mod tests {
     }
 
     #[test]
-    fn zipfian_is_as_skewed_as_it_says() {
+    fn zipfian_has_the_expected_skew() {
         let keys = 1_000_000;
         let (mix, _) = ycsb('c').unwrap();
         let workload = Workload::new(mix, Distribution::Zipfian, keys, 8, 1).unwrap();
-        let mut choices = workload.choices(0);
+        let mut generator = workload.generator(0);
         let mut counts: BTreeMap<u64, u32> = BTreeMap::new();
         let draws = 200_000;
-        (0..draws).for_each(|_| *counts.entry(choices.number()).or_default() += 1);
+        (0..draws).for_each(|_| *counts.entry(generator.number()).or_default() += 1);
         let mut by_count: Vec<u32> = counts.values().copied().collect();
         by_count.sort_unstable_by(|a, b| b.cmp(a));
         let share = |count: u32| f64::from(count) / f64::from(draws);
@@ -359,17 +360,17 @@ mod tests {
     fn the_newest_keys_are_hot_and_new_ones_follow() {
         let (mix, distribution) = ycsb('d').unwrap();
         let workload = Workload::new(mix, distribution, 10_000, 8, 1).unwrap();
-        let mut choices = workload.choices(0);
-        assert_eq!((choices.new_number(), choices.new_number()), (10_000, 10_001));
-        let other = workload.doing(Mix::reads(0), Distribution::Uniform);
-        assert_eq!(other.choices(1).new_number(), 10_002, "workloads share the insert count");
-        let newest = (0..1_000).filter(|_| choices.number() > 9_900).count();
+        let mut generator = workload.generator(0);
+        assert_eq!((generator.new_number(), generator.new_number()), (10_000, 10_001));
+        let other = workload.with_mix(Mix::reads(0), Distribution::Uniform);
+        assert_eq!(other.generator(1).new_number(), 10_002, "workloads share the insert count");
+        let newest = (0..1_000).filter(|_| generator.number() > 9_900).count();
         assert!(newest > 400, "{newest}");
-        assert!((0..1_000).all(|_| choices.number() <= 10_002));
+        assert!((0..1_000).all(|_| generator.number() <= 10_002));
     }
 
     #[test]
-    fn all_of_ycsb_is_there() {
+    fn all_ycsb_workloads_are_defined() {
         for letter in 'a'..='f' {
             let (mix, distribution) = ycsb(letter).unwrap();
             Workload::new(mix, distribution, 10, 8, 1).unwrap();

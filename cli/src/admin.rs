@@ -27,14 +27,14 @@ use coracle_client::{Client, ClusterMap, NodeId, ShardId};
 use futures_util::future::join_all;
 
 use crate::args::Global;
-use crate::context::{Environment, Target, resolve};
+use crate::context::{EnvVars, Target, resolve};
 use crate::failure::Failure;
 
 /// Timeout of a node status request. A slower node is treated as down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The shard map together with each node's own status report.
-pub struct Picture {
+pub struct ClusterState {
     /// The shard map.
     pub map: ClusterMap,
     /// The status of each node that responded.
@@ -43,9 +43,9 @@ pub struct Picture {
     pub problems: Vec<(NodeId, NodeProblem)>,
 }
 
-impl Picture {
+impl ClusterState {
     /// Queries all nodes concurrently.
-    pub async fn take(client: &Client) -> Result<Picture, Failure> {
+    pub async fn fetch(client: &Client) -> Result<ClusterState, Failure> {
         let admin = client.admin();
         let map = admin.map().await.map_err(|error| Failure::call("read the shard map", &error))?;
         let asked = map.nodes.iter().map(|node| {
@@ -63,7 +63,7 @@ impl Picture {
             nodes.insert(node, report.status);
             problems.extend(report.problems.into_iter().map(|problem| (node, problem)));
         }
-        Ok(Picture { map, nodes, problems })
+        Ok(ClusterState { map, nodes, problems })
     }
 
     /// Returns a node's state according to the map and its own report, ignoring reachability.
@@ -84,15 +84,15 @@ impl Picture {
     }
 
     /// Queries the cluster that the global options select.
-    pub async fn of(global: &Global) -> Result<Picture, Failure> {
+    pub async fn of(global: &Global) -> Result<ClusterState, Failure> {
         let (_, client) = client(global).await?;
-        Picture::take(&client).await
+        ClusterState::fetch(&client).await
     }
 }
 
 /// Resolves the target cluster from the global options and connects to it.
 pub async fn client(global: &Global) -> Result<(Target, Client), Failure> {
-    let target = resolve(global, &Environment::read())?;
+    let target = resolve(global, &EnvVars::read())?;
     let client = target.client(global).await?;
     Ok((target, client))
 }

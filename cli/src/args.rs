@@ -14,11 +14,11 @@ mod files;
 pub mod tips;
 
 pub use cluster::{
-    Apply, Node, Operation, Rebalance, Replica, Setting, Shard, SplitBy, Switch, Which,
+    Apply, BalancerArgs, Node, Operation, OperationArg, Rebalance, Replica, Shard, SplitBy, Switch,
     parse_operation,
 };
 pub use data::{
-    Addressing, Batch, Delete, DeleteRange, Freshness, Get, Increment, Put, Scan, SessionFile,
+    Addressing, Batch, Delete, DeleteRange, Get, Increment, Put, ReadLevel, Scan, SessionFile,
     parse_increment,
 };
 pub use files::{Column, Export, Import, RecordFormat, Table};
@@ -66,7 +66,7 @@ pub struct Global {
     pub no_headers: bool,
     /// When to use colours (NO_COLOR is honoured)
     #[arg(long, global = true, value_name = "WHEN", default_value = "auto")]
-    pub color: When,
+    pub color: ColorMode,
     /// Show error details
     #[arg(short, long, global = true)]
     pub verbose: bool,
@@ -88,7 +88,7 @@ pub enum Format {
 
 /// When to use colours.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, ValueEnum)]
-pub enum When {
+pub enum ColorMode {
     /// Only on a terminal.
     #[default]
     Auto,

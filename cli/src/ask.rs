@@ -8,7 +8,7 @@ use crate::output::Output;
 
 /// Asks the user to type the keyspace's name. `what` describes the deletion, and `next` is the hint
 /// shown if there is no terminal.
-pub(crate) async fn for_name(
+pub(crate) async fn confirm_keyspace(
     keyspace: &str,
     what: &str,
     next: &str,

@@ -33,7 +33,7 @@ pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for asking each endpoint whether it is in a cluster, after the client found none: a running node answers at once.
-const ASK_TIMEOUT: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Contents of the contexts file.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
@@ -45,13 +45,13 @@ pub struct Contexts {
     pub previous: Option<String>,
     /// All contexts, by name.
     #[serde(default)]
-    pub contexts: BTreeMap<String, Entry>,
+    pub contexts: BTreeMap<String, ContextEntry>,
 }
 
 /// One named cluster.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Entry {
+pub struct ContextEntry {
     /// Seed nodes, as host:port.
     pub endpoints: Vec<String>,
     /// Default keyspace for commands.
@@ -74,23 +74,23 @@ pub struct Target {
 
 /// The environment variables that select a cluster.
 #[derive(Clone, Debug, Default)]
-pub struct Environment {
+pub struct EnvVars {
     /// `CORACLE_ENDPOINTS`.
     pub endpoints: Option<String>,
     /// `CORACLE_CONTEXT`.
     pub context: Option<String>,
     /// `XDG_CONFIG_HOME`.
     pub config_home: Option<OsString>,
-    /// `HOME`.
+    /// `INITIAL_DESCRIPTOR`.
     pub home: Option<OsString>,
 }
 
-impl Environment {
+impl EnvVars {
     /// Reads the process environment. Empty variables count as unset.
-    pub fn read() -> Environment {
+    pub fn read() -> EnvVars {
         let os = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
         let text = |name: &str| os(name).and_then(|value| value.into_string().ok());
-        Environment {
+        EnvVars {
             endpoints: text("CORACLE_ENDPOINTS"),
             context: text("CORACLE_CONTEXT"),
             config_home: os("XDG_CONFIG_HOME"),
@@ -151,12 +151,12 @@ impl Contexts {
         let written = || -> std::io::Result<()> {
             let dir = path.parent().unwrap_or(Path::new("."));
             fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-            let beside = path.with_extension(format!("toml.{}", std::process::id()));
+            let temp = path.with_extension(format!("toml.{}", std::process::id()));
             let mut options = OpenOptions::new();
             let mut file =
-                options.write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
+                options.write(true).create(true).truncate(true).mode(0o600).open(&temp)?;
             file.write_all(text.as_bytes())?;
-            fs::rename(&beside, path)
+            fs::rename(&temp, path)
         };
         written().map_err(|error| Failure::io("write", path, &error))
     }
@@ -169,7 +169,7 @@ impl Contexts {
     }
 
     /// Removes a context. If it was current, switches back to the previous one.
-    pub fn remove(&mut self, name: &str) -> Option<Entry> {
+    pub fn remove(&mut self, name: &str) -> Option<ContextEntry> {
         let entry = self.contexts.remove(name)?;
         if self.previous.as_deref() == Some(name) {
             self.previous = None;
@@ -182,7 +182,7 @@ impl Contexts {
 }
 
 /// Resolves the target cluster. Precedence: flags, environment, current context, localhost.
-pub fn resolve(global: &Global, env: &Environment) -> Result<Target, Failure> {
+pub fn resolve(global: &Global, env: &EnvVars) -> Result<Target, Failure> {
     let plain = |endpoints: Vec<String>, origin: &str| Target {
         endpoints,
         keyspace: None,
@@ -297,13 +297,13 @@ impl Target {
         let ask = self.endpoints.iter().map(|endpoint| {
             let admin = client.admin();
             async move {
-                let status = tokio::time::timeout(ASK_TIMEOUT, admin.node_status(endpoint)).await;
+                let status = tokio::time::timeout(PROBE_TIMEOUT, admin.node_status(endpoint)).await;
                 Some((endpoint, status.ok()?.ok()?.cluster_id))
             }
         });
         let answers: Vec<_> = join_all(ask).await.into_iter().flatten().collect();
-        let nobody_is_in = answers.iter().all(|(_, cluster)| cluster.is_empty());
-        answers.first().filter(|_| nobody_is_in).map(|(endpoint, _)| (*endpoint).clone())
+        let uninitialized = answers.iter().all(|(_, cluster)| cluster.is_empty());
+        answers.first().filter(|_| uninitialized).map(|(endpoint, _)| (*endpoint).clone())
     }
 
     fn unreachable(&self, error: &coracle_client::Error) -> Failure {
@@ -349,16 +349,16 @@ mod tests {
 
     use super::*;
 
-    fn entry(endpoint: &str) -> Entry {
-        Entry { endpoints: vec![endpoint.to_owned()], keyspace: None }
+    fn entry(endpoint: &str) -> ContextEntry {
+        ContextEntry { endpoints: vec![endpoint.to_owned()], keyspace: None }
     }
 
-    fn environment(home: &Path) -> Environment {
-        Environment { home: Some(home.as_os_str().to_owned()), ..Environment::default() }
+    fn environment(home: &Path) -> EnvVars {
+        EnvVars { home: Some(home.as_os_str().to_owned()), ..EnvVars::default() }
     }
 
     #[test]
-    fn the_file_comes_back_and_is_private() {
+    fn file_round_trips_and_is_private() {
         let dir = tempfile::tempdir().unwrap();
         let path = environment(dir.path()).path().unwrap();
         assert_eq!(Contexts::load(&path).unwrap(), Contexts::default());
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn the_one_before_comes_back_when_one_goes() {
+    fn removing_the_current_context_restores_the_previous() {
         let mut contexts = Contexts::default();
         for name in ["a", "b"] {
             contexts.contexts.insert(name.to_owned(), entry("x:1"));
@@ -389,11 +389,11 @@ mod tests {
     }
 
     #[test]
-    fn what_was_said_nearest_decides() {
+    fn flags_override_environment_and_file() {
         let dir = tempfile::tempdir().unwrap();
         let mut env = environment(dir.path());
         let mut global = Global::default();
-        let endpoint = |global: &Global, env: &Environment| resolve(global, env).unwrap().endpoints;
+        let endpoint = |global: &Global, env: &EnvVars| resolve(global, env).unwrap().endpoints;
         assert_eq!(endpoint(&global, &env), [ENDPOINT_DEFAULT]);
 
         let mut contexts = Contexts::default();
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_read_as_people_write_them() {
+    fn addresses_are_normalized() {
         let read = |written: &[&str]| {
             let written: Vec<String> = written.iter().map(|text| (*text).to_owned()).collect();
             addresses(&written, "--endpoints")
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn contexts_of_another_user_are_none() {
+    fn unreadable_optional_file_counts_as_empty() {
         let (path, denied) = (Path::new("contexts.toml"), std::io::ErrorKind::PermissionDenied);
         assert_eq!(Contexts::optional(Err(denied.into()), path).unwrap(), Contexts::default());
         assert!(Contexts::parse(Err(denied.into()), path).is_err(), "a context is required");
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_next_fits_what_was_said() {
+    fn hint_depends_on_the_target_origin() {
         let next = |origin: &str, context: Option<&str>| {
             let target = Target {
                 endpoints: vec!["n1:7400".to_owned()],

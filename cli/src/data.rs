@@ -13,9 +13,9 @@ use futures_util::TryStreamExt;
 use serde::Serialize;
 
 use crate::args::{
-    Addressing, Delete, Encoding, Format, Freshness, Get, Global, Increment, Put, Scan,
+    Addressing, Delete, Encoding, Format, Get, Global, Increment, Put, ReadLevel, Scan,
 };
-use crate::context::{Environment, Target, resolve};
+use crate::context::{EnvVars, Target, resolve};
 use crate::encoding::{self, Text};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, bytes};
@@ -72,20 +72,20 @@ impl WrittenView {
 }
 
 /// The client, keyspace and session of a command.
-struct Place<'a> {
+struct KvContext<'a> {
     client: Client,
     keyspace: Keyspace,
     addressing: &'a Addressing,
     session: Option<&'a Path>,
 }
 
-impl<'a> Place<'a> {
+impl<'a> KvContext<'a> {
     async fn new(
         global: &Global,
         addressing: &'a Addressing,
         session: Option<&'a Path>,
-    ) -> Result<Place<'a>, Failure> {
-        let target = resolve(global, &Environment::read())?;
+    ) -> Result<KvContext<'a>, Failure> {
+        let target = resolve(global, &EnvVars::read())?;
         // Load before connecting, so that an invalid session file changes nothing.
         let mark = session.map(state::load::<Text>).transpose()?.flatten();
         let client = target.client(global).await?;
@@ -98,11 +98,11 @@ impl<'a> Place<'a> {
             })?;
         }
         let keyspace = client.keyspace(keyspace_name(&target, addressing.keyspace.as_deref()));
-        Ok(Place { client, keyspace, addressing, session })
+        Ok(KvContext { client, keyspace, addressing, session })
     }
 
     /// Saves the session mark for the next command.
-    fn keep_session(&self) -> Result<(), Failure> {
+    fn save_session(&self) -> Result<(), Failure> {
         let Some(path) = self.session else { return Ok(()) };
         state::save(path, &Text::of(self.client.session_mark().as_bytes()))
     }
@@ -140,9 +140,9 @@ pub fn decode(addressing: &Addressing, what: &str, text: &str) -> Result<Bytes, 
 pub async fn put(put: Put, global: &Global, output: &Output) -> Result<(), Failure> {
     // Read before connecting, so that an unreadable value writes nothing.
     let value = value(&put)?;
-    let place = Place::new(global, &put.addressing, put.session.file.as_deref()).await?;
-    let key = place.bytes("KEY", &put.key)?;
-    let mut call = place.keyspace.put(key.clone(), value);
+    let kv = KvContext::new(global, &put.addressing, put.session.file.as_deref()).await?;
+    let key = kv.bytes("KEY", &put.key)?;
+    let mut call = kv.keyspace.put(key.clone(), value);
     if let Some(ttl) = put.ttl {
         call = call.ttl(ttl);
     }
@@ -151,12 +151,12 @@ pub async fn put(put: Put, global: &Global, output: &Output) -> Result<(), Failu
     } else if let Some(version) = put.if_version {
         call.if_version(Version(version)).await
     } else if let Some(value) = &put.if_value {
-        call.if_value(place.bytes("--if-value", value)?).await
+        call.if_value(kv.bytes("--if-value", value)?).await
     } else {
         call.await.map(Cas::Applied)
     };
-    place.keep_session()?;
-    let what = format!("write {}", place.quoted(&key));
+    kv.save_session()?;
+    let what = format!("write {}", kv.quoted(&key));
     report(&what, &key, outcome, "written", output)
 }
 
@@ -167,11 +167,11 @@ pub async fn increment(
     output: &Output,
 ) -> Result<(), Failure> {
     let file = increment.session.file.as_deref();
-    let place = Place::new(global, &increment.addressing, file).await?;
-    let key = place.bytes("KEY", &increment.key)?;
-    let counter = place.keyspace.increment(key.clone(), increment.by).await;
-    place.keep_session()?;
-    let what = || format!("increment {}", place.quoted(&key));
+    let kv = KvContext::new(global, &increment.addressing, file).await?;
+    let key = kv.bytes("KEY", &increment.key)?;
+    let counter = kv.keyspace.increment(key.clone(), increment.by).await;
+    kv.save_session()?;
+    let what = || format!("increment {}", kv.quoted(&key));
     let counter = counter.map_err(|error| Failure::call(what(), &error))?;
     let value = counter.value.to_string();
     let written = WrittenView::of(&key, counter.written);
@@ -181,62 +181,62 @@ pub async fn increment(
 
 /// Runs `coracle delete`.
 pub async fn delete(delete: Delete, global: &Global, output: &Output) -> Result<(), Failure> {
-    let place = Place::new(global, &delete.addressing, delete.session.file.as_deref()).await?;
-    let key = place.bytes("KEY", &delete.key)?;
+    let kv = KvContext::new(global, &delete.addressing, delete.session.file.as_deref()).await?;
+    let key = kv.bytes("KEY", &delete.key)?;
     let is_conditional = delete.if_version.is_some() || delete.if_value.is_some();
     // A delete does not report whether the key existed, but a user who mistyped it needs to know.
     if !is_conditional && !output.is_json() {
-        let entry = place.keyspace.get(key.clone()).await;
-        let what = || format!("delete {}", place.quoted(&key));
+        let entry = kv.keyspace.get(key.clone()).await;
+        let what = || format!("delete {}", kv.quoted(&key));
         if entry.map_err(|error| Failure::call(what(), &error))?.is_none() {
-            place.keep_session()?;
-            let what = place.absent(std::slice::from_ref(&key)).what;
+            kv.save_session()?;
+            let what = kv.absent(std::slice::from_ref(&key)).what;
             return output.line(&format!("{what}: nothing to delete"));
         }
     }
-    let call = place.keyspace.delete(key.clone());
+    let call = kv.keyspace.delete(key.clone());
     let outcome = if let Some(version) = delete.if_version {
         call.if_version(Version(version)).await
     } else if let Some(value) = &delete.if_value {
-        call.if_value(place.bytes("--if-value", value)?).await
+        call.if_value(kv.bytes("--if-value", value)?).await
     } else {
         call.await.map(Cas::Applied)
     };
-    place.keep_session()?;
-    let what = format!("delete {}", place.quoted(&key));
+    kv.save_session()?;
+    let what = format!("delete {}", kv.quoted(&key));
     report(&what, &key, outcome, "deleted", output)
 }
 
 fn consistency(get: &Get) -> Result<Consistency, Failure> {
     Ok(match (get.consistency, get.max_staleness, &get.session.file) {
-        (Some(Freshness::Bounded), Some(bound), _) => Consistency::Bounded(bound),
-        (Some(Freshness::Bounded), None, _) => {
+        (Some(ReadLevel::Bounded), Some(bound), _) => Consistency::Bounded(bound),
+        (Some(ReadLevel::Bounded), None, _) => {
             return Err(Failure::usage("--consistency bounded needs --max-staleness"));
         }
         (_, Some(_), _) => {
             return Err(Failure::usage("--max-staleness requires --consistency bounded"));
         }
-        (Some(Freshness::Session), None, _) | (None, None, Some(_)) => Consistency::Session,
-        (Some(Freshness::Any), None, _) => Consistency::Any,
-        (Some(Freshness::Linearizable), None, _) | (None, None, None) => Consistency::Linearizable,
+        (Some(ReadLevel::Session), None, _) | (None, None, Some(_)) => Consistency::Session,
+        (Some(ReadLevel::Any), None, _) => Consistency::Any,
+        (Some(ReadLevel::Linearizable), None, _) | (None, None, None) => Consistency::Linearizable,
     })
 }
 
 /// Runs `coracle get`.
 pub async fn get(get: Get, global: &Global, output: &Output) -> Result<(), Failure> {
     let consistency = consistency(&get)?;
-    let place = Place::new(global, &get.addressing, get.session.file.as_deref()).await?;
-    let [key] = &*get.keys else { return get_each(&get, consistency, &place, output).await };
-    let key = place.bytes("KEY", key)?;
-    let mut call = place.keyspace.get(key.clone()).consistency(consistency);
+    let kv = KvContext::new(global, &get.addressing, get.session.file.as_deref()).await?;
+    let [key] = &*get.keys else { return get_each(&get, consistency, &kv, output).await };
+    let key = kv.bytes("KEY", key)?;
+    let mut call = kv.keyspace.get(key.clone()).consistency(consistency);
     if let Some(version) = get.at {
         call = call.at(Version(version));
     }
     let entry = call.await;
-    place.keep_session()?;
+    kv.save_session()?;
     let entry =
-        entry.map_err(|error| Failure::call(format!("read {}", place.quoted(&key)), &error))?;
-    let entry = entry.ok_or_else(|| place.absent(std::slice::from_ref(&key)))?;
+        entry.map_err(|error| Failure::call(format!("read {}", kv.quoted(&key)), &error))?;
+    let entry = entry.ok_or_else(|| kv.absent(std::slice::from_ref(&key)))?;
     let Entry { value, version, expires_at_ms } = entry;
     if output.is_json() {
         let view = view(KeyValue { key, value, version, expires_at_ms }, false);
@@ -257,23 +257,23 @@ pub async fn get(get: Get, global: &Global, output: &Output) -> Result<(), Failu
 async fn get_each(
     get: &Get,
     consistency: Consistency,
-    place: &Place<'_>,
+    kv: &KvContext<'_>,
     output: &Output,
 ) -> Result<(), Failure> {
-    let keys = get.keys.iter().map(|key| place.bytes("KEY", key));
+    let keys = get.keys.iter().map(|key| kv.bytes("KEY", key));
     let keys: Vec<Bytes> = keys.collect::<Result<_, _>>()?;
-    let mut call = place.keyspace.multi_get(keys.clone()).consistency(consistency);
+    let mut call = kv.keyspace.multi_get(keys.clone()).consistency(consistency);
     if let Some(version) = get.at {
         call = call.at(Version(version));
     }
     let results = call.each().await;
-    place.keep_session()?;
+    kv.save_session()?;
     let mut found = Vec::with_capacity(keys.len());
     let mut absent = Vec::new();
     for (key, result) in keys.into_iter().zip(results) {
         // Fail before printing anything: partial output would look complete.
-        let entry = result
-            .map_err(|error| Failure::call(format!("read {}", place.quoted(&key)), &error))?;
+        let entry =
+            result.map_err(|error| Failure::call(format!("read {}", kv.quoted(&key)), &error))?;
         match entry {
             Some(Entry { value, version, expires_at_ms }) => {
                 found.push(KeyValue { key, value, version, expires_at_ms });
@@ -286,18 +286,18 @@ async fn get_each(
     rows.begin()?;
     found.into_iter().try_for_each(|pair| rows.row(pair))?;
     rows.end()?;
-    if absent.is_empty() { Ok(()) } else { Err(place.absent(&absent)) }
+    if absent.is_empty() { Ok(()) } else { Err(kv.absent(&absent)) }
 }
 
 /// Runs `coracle scan`.
 pub async fn scan(scan: Scan, global: &Global, output: &Output) -> Result<(), Failure> {
-    let place = Place::new(global, &scan.addressing, None).await?;
-    let prefix = place.bytes("--prefix", &scan.prefix)?;
-    let start = place.bytes("--start", &scan.start)?;
-    let end = scan.end.as_deref().map(|end| place.bytes("--end", end)).transpose()?;
+    let kv = KvContext::new(global, &scan.addressing, None).await?;
+    let prefix = kv.bytes("--prefix", &scan.prefix)?;
+    let start = kv.bytes("--start", &scan.start)?;
+    let end = scan.end.as_deref().map(|end| kv.bytes("--end", end)).transpose()?;
     let mut call = match end {
-        Some(end) => place.keyspace.scan(start..end),
-        None => place.keyspace.scan(start..),
+        Some(end) => kv.keyspace.scan(start..end),
+        None => kv.keyspace.scan(start..),
     };
     call = call.prefix(prefix);
     if let Some(limit) = scan.limit {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::args::{DeleteRange, Encoding, Global};
 use crate::ask;
-use crate::context::{Environment, resolve};
+use crate::context::{EnvVars, resolve};
 use crate::data::{decode, keyspace_name};
 use crate::encoding;
 use crate::failure::Failure;
@@ -24,7 +24,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Saved progress of a range deletion.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Progressed {
+struct DeleteState {
     keyspace: String,
     /// See [`state::origin`].
     #[serde(default)]
@@ -75,28 +75,28 @@ pub async fn run(delete: DeleteRange, global: &Global, output: &Output) -> Resul
     let prefix = bytes("--prefix", &delete.prefix)?;
     let start = bytes("--start", &delete.start)?;
     let end = delete.end.as_deref().map(|end| bytes("--end", end)).transpose()?;
-    let target = resolve(global, &Environment::read())?;
+    let target = resolve(global, &EnvVars::read())?;
     let name = keyspace_name(&target, delete.addressing.keyspace.as_deref());
     let is_everything = prefix.is_empty() && start.is_empty() && end.is_none();
     if is_everything && !delete.yes && !delete.dry_run {
         let what = format!("this deletes every key of keyspace {name}");
         let next = "pass --yes, or specify a range with --prefix, --start or --end";
-        ask::for_name(&name, &what, next, output).await?;
+        ask::confirm_keyspace(&name, &what, next, output).await?;
     }
     let client = target.client(global).await?;
     let origin = match &delete.resume {
         Some(_) => state::origin(&client, &name).await?,
         None => String::new(),
     };
-    let fresh = Progressed::new(&name, origin, &prefix, &start, end.as_ref());
-    let begun = begin(fresh, delete.resume.as_deref())?;
+    let fresh = DeleteState::new(&name, origin, &prefix, &start, end.as_ref());
+    let begun = load_state(fresh, delete.resume.as_deref())?;
     let range = Range { keyspace: client.keyspace(name), prefix, start, end };
     if delete.dry_run {
         return range.count(output).await;
     }
     let mut progress = output.progress();
     let (before, is_resumed) = (begun.deleted, !begun.resume_token.is_empty());
-    let mut run = Run { before, done: begun, state: delete.resume, saved: None };
+    let mut run = DeleteRun { before, done: begun, state: delete.resume, saved: None };
     let mut rounds = range.call(&run.done, delete.atomic)?.stream();
     loop {
         match rounds.try_next().await {
@@ -112,7 +112,7 @@ pub async fn run(delete: DeleteRange, global: &Global, output: &Output) -> Resul
     }
     run.save()?;
     drop(progress);
-    let Progressed { keyspace, deleted, version, .. } = run.done;
+    let DeleteState { keyspace, deleted, version, .. } = run.done;
     let may_be_more = is_resumed || rounds.may_be_more();
     let summary = Summary { keyspace, deleted, may_be_more, version };
     output.item("DeletedRange", &summary, || summary.text(before))
@@ -134,7 +134,7 @@ impl Summary {
 impl Range {
     fn call(
         &self,
-        begun: &Progressed,
+        begun: &DeleteState,
         atomic: bool,
     ) -> Result<coracle_client::range::DeleteRange, Failure> {
         let start = self.start.clone();
@@ -176,7 +176,7 @@ impl Range {
     }
 }
 
-impl Progressed {
+impl DeleteState {
     /// Creates the initial state.
     fn new(
         keyspace: &str,
@@ -184,31 +184,31 @@ impl Progressed {
         prefix: &Bytes,
         start: &Bytes,
         end: Option<&Bytes>,
-    ) -> Progressed {
+    ) -> DeleteState {
         let hex = |bytes: &Bytes| {
             String::from_utf8_lossy(&encoding::encode(Encoding::Hex, bytes)).into_owned()
         };
-        Progressed {
+        DeleteState {
             keyspace: keyspace.to_owned(),
             origin,
             prefix: hex(prefix),
             start: hex(start),
             end: end.map(hex),
-            ..Progressed::default()
+            ..DeleteState::default()
         }
     }
 }
 
 /// Loads the progress of an earlier run. A completed run is not resumed, because keys may have been
 /// written since.
-fn begin(fresh: Progressed, state: Option<&Path>) -> Result<Progressed, Failure> {
+fn load_state(fresh: DeleteState, state: Option<&Path>) -> Result<DeleteState, Failure> {
     let Some(path) = state else {
         return Ok(fresh);
     };
-    let Some(then) = state::load::<Progressed>(path)? else {
+    let Some(then) = state::load::<DeleteState>(path)? else {
         return Ok(fresh);
     };
-    let range = |of: &Progressed| {
+    let range = |of: &DeleteState| {
         (of.keyspace.clone(), of.prefix.clone(), of.start.clone(), of.end.clone())
     };
     if range(&then) != range(&fresh) {
@@ -222,19 +222,19 @@ fn begin(fresh: Progressed, state: Option<&Path>) -> Result<Progressed, Failure>
     state::check_origin(path, &then.origin, &fresh.origin)?;
     match then.done {
         true => Ok(fresh),
-        false => Ok(Progressed { origin: fresh.origin, ..then }),
+        false => Ok(DeleteState { origin: fresh.origin, ..then }),
     }
 }
 
-struct Run {
+struct DeleteRun {
     /// Keys deleted by earlier runs.
     before: u64,
-    done: Progressed,
+    done: DeleteState,
     state: Option<PathBuf>,
     saved: Option<Instant>,
 }
 
-impl Run {
+impl DeleteRun {
     fn round(&mut self, round: DeleteProgress) -> Result<(), Failure> {
         let token = encoding::encode(Encoding::Hex, &round.resume_token);
         self.done.resume_token = String::from_utf8_lossy(&token).into_owned();
@@ -289,17 +289,20 @@ mod tests {
     }
 
     #[test]
-    fn a_state_is_known_by_what_it_is_of_and_a_whole_one_begins_anew() {
+    fn state_must_match_and_completed_state_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         let begun = |prefix: &'static str, end: Option<&'static str>, origin: &str| {
             let (prefix, end) = (Bytes::from_static(prefix.as_bytes()), end.map(Bytes::from));
             let (origin, start) = (origin.to_owned(), Bytes::new());
-            begin(Progressed::new("default", origin, &prefix, &start, end.as_ref()), Some(&path))
+            load_state(
+                DeleteState::new("default", origin, &prefix, &start, end.as_ref()),
+                Some(&path),
+            )
         };
         let fresh = begun("a", None, "c/1").unwrap();
         assert_eq!((fresh.deleted, fresh.resume_token.as_str()), (0, ""));
-        let then = Progressed { deleted: 7, resume_token: "ff".to_owned(), ..fresh.clone() };
+        let then = DeleteState { deleted: 7, resume_token: "ff".to_owned(), ..fresh.clone() };
         state::save(&path, &then).unwrap();
         assert_eq!(begun("a", None, "c/1").unwrap(), then);
         for other in [begun("b", None, "c/1"), begun("a", Some(""), ""), begun("a", Some("z"), "")]
@@ -307,7 +310,7 @@ mod tests {
             assert!(other.unwrap_err().what.contains("another delete-range"));
         }
         assert!(begun("a", None, "c/2").unwrap_err().what.contains("another cluster"));
-        state::save(&path, &Progressed { done: true, ..then }).unwrap();
+        state::save(&path, &DeleteState { done: true, ..then }).unwrap();
         assert_eq!(begun("a", None, "c/1").unwrap(), fresh);
     }
 
@@ -328,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn an_atomic_one_is_never_gone_on_with() {
+    fn resume_conflicts_with_atomic_and_dry_run() {
         for more in [["--atomic", "--resume", "x"], ["--dry-run", "--resume", "x"]] {
             let line = [&["coracle", "delete-range"], &more[..]].concat();
             assert!(Cli::try_parse_from(line).is_err());

@@ -21,14 +21,14 @@ use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use crate::admin::Picture;
+use crate::admin::ClusterState;
 use crate::admin::health::Health;
 use crate::args::{Demo, Script};
-use crate::context::{Contexts, Entry, Environment};
+use crate::context::{ContextEntry, Contexts, EnvVars};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, count, duration};
 
-use cluster::{Cluster, ClusterPlan, Node, SHARDS};
+use cluster::{ClusterSpec, LocalCluster, Node, SHARDS};
 use ledger::Ledger;
 use load::{Load, Verified, verify};
 use screen::{Command, HELP, Screen};
@@ -52,7 +52,7 @@ const ALIVE_TIMEOUT: Duration = Duration::from_millis(200);
 pub async fn run(demo: Demo, output: &Output) -> Result<(), Failure> {
     let program = std::env::current_exe()
         .map_err(|error| Failure::failed(format!("cannot locate this executable: {error}")))?;
-    let plan = ClusterPlan {
+    let plan = ClusterSpec {
         program,
         nodes: demo.nodes.into(),
         zones: demo.zones.clone(),
@@ -65,10 +65,10 @@ pub async fn run(demo: Demo, output: &Output) -> Result<(), Failure> {
     let mut terminate = signal(SignalKind::terminate())
         .map_err(|error| Failure::failed(format!("cannot listen for signals: {error}")))?;
     let screen = Screen::new(output, demo.plain);
-    let mut cluster = Cluster::prepare(&plan)?;
+    let mut cluster = LocalCluster::prepare(&plan)?;
     let mut context = None;
     let result = tokio::select! {
-        result = play(&demo, &mut cluster, &mut context, &screen, output) => result,
+        result = run_cluster(&demo, &mut cluster, &mut context, &screen, output) => result,
         _ = tokio::signal::ctrl_c() => Err(Failure::new(Exit::Interrupted, "interrupted")),
         _ = terminate.recv() => Err(Failure::new(Exit::Interrupted, "interrupted")),
     };
@@ -88,9 +88,9 @@ pub async fn run(demo: Demo, output: &Output) -> Result<(), Failure> {
     result
 }
 
-async fn play(
+async fn run_cluster(
     demo: &Demo,
-    cluster: &mut Cluster,
+    cluster: &mut LocalCluster,
     context: &mut Option<ContextGuard>,
     screen: &Screen<'_>,
     output: &Output,
@@ -109,11 +109,11 @@ async fn play(
             // The tour needs at least this rate to finish in time.
             tour::run(cluster, screen, output, demo.load.max(1_000)).await
         }
-        None => by_hand(demo, cluster, screen).await,
+        None => interactive(demo, cluster, screen).await,
     }
 }
 
-fn announce(demo: &Demo, cluster: &Cluster, screen: &Screen<'_>) {
+fn announce(demo: &Demo, cluster: &LocalCluster, screen: &Screen<'_>) {
     let zones = demo.zones.len().min(demo.nodes.into());
     let disk = if demo.in_memory { "in memory" } else { "on disk" };
     screen.line(&format!(
@@ -132,7 +132,7 @@ fn announce(demo: &Demo, cluster: &Cluster, screen: &Screen<'_>) {
 struct ContextGuard {
     path: PathBuf,
     name: String,
-    entry: Entry,
+    entry: ContextEntry,
 }
 
 impl Drop for ContextGuard {
@@ -149,7 +149,7 @@ impl Drop for ContextGuard {
 
 /// Adds the demo's context. It becomes current only if no other is, so that commands meant for a
 /// real cluster never reach the demo, or the reverse after the demo ends.
-fn enter(contexts: &mut Contexts, name: &str, entry: &Entry) {
+fn add_context(contexts: &mut Contexts, name: &str, entry: &ContextEntry) {
     contexts.contexts.insert(name.to_owned(), entry.clone());
     if contexts.current.is_none() {
         contexts.choose(name);
@@ -184,11 +184,11 @@ fn second_terminal(
     lines
 }
 
-async fn write_context(cluster: &Cluster, screen: &Screen<'_>) -> Option<ContextGuard> {
+async fn write_context(cluster: &LocalCluster, screen: &Screen<'_>) -> Option<ContextGuard> {
     let endpoints: Vec<String> = cluster.nodes().iter().map(Node::address).collect();
-    let entry = Entry { endpoints: endpoints.clone(), keyspace: None };
+    let entry = ContextEntry { endpoints: endpoints.clone(), keyspace: None };
     let written = async {
-        let path = Environment::read().path()?;
+        let path = EnvVars::read().path()?;
         let mut contexts = Contexts::load(&path)?;
         let mut name = CONTEXT.to_owned();
         if let Some(other) = contexts.contexts.get(CONTEXT)
@@ -196,7 +196,7 @@ async fn write_context(cluster: &Cluster, screen: &Screen<'_>) -> Option<Context
         {
             name = format!("{CONTEXT}-{}", std::process::id());
         }
-        enter(&mut contexts, &name, &entry);
+        add_context(&mut contexts, &name, &entry);
         contexts.save(&path)?;
         Ok::<_, Failure>((ContextGuard { path, name, entry }, contexts.current))
     };
@@ -231,7 +231,11 @@ async fn is_alive(endpoints: &[String]) -> bool {
     false
 }
 
-async fn by_hand(demo: &Demo, cluster: &mut Cluster, screen: &Screen<'_>) -> Result<(), Failure> {
+async fn interactive(
+    demo: &Demo,
+    cluster: &mut LocalCluster,
+    screen: &Screen<'_>,
+) -> Result<(), Failure> {
     let logs = cluster.dir().display().to_string();
     screen.line(&match (&demo.data_dir, demo.in_memory) {
         (Some(_), _) => format!("  Real disk, real fsync. Data and logs are kept in {logs}"),
@@ -248,8 +252,8 @@ async fn by_hand(demo: &Demo, cluster: &mut Cluster, screen: &Screen<'_>) -> Res
         let keyspace = cluster.client().keyspace("default");
         Load::start(vec![keyspace; WRITERS], ledger.clone(), demo.load)
     });
-    let mut hand = Hand { cluster, screen, ledger: &ledger };
-    let mut typed = Some(screen::typed());
+    let mut console = Console { cluster, screen, ledger: &ledger };
+    let mut typed = Some(screen::input_lines());
     let mut ticks = tokio::time::interval(TICK);
     loop {
         tokio::select! {
@@ -258,7 +262,7 @@ async fn by_hand(demo: &Demo, cluster: &mut Cluster, screen: &Screen<'_>) -> Res
          match line.as_deref().map(Command::parse) {
                         Some(Ok(Some(Command::Quit))) => break,
                         Some(Ok(Some(command))) => {
-                            if let Err(failure) = hand.obey(command).await {
+                            if let Err(failure) = console.execute(command).await {
                                 screen.event(&failure.what);
                             }
                         }
@@ -270,7 +274,7 @@ async fn by_hand(demo: &Demo, cluster: &mut Cluster, screen: &Screen<'_>) -> Res
         },
                     _ = ticks.tick() => {
                         if let Some(load) = &load {
-                            screen.figures(|| load.take_window());
+                            screen.stats(|| load.take_stats());
                         }
                     }
                 }
@@ -292,7 +296,7 @@ async fn next(typed: &mut Option<mpsc::Receiver<String>>) -> Option<String> {
 
 /// Verifies all acknowledged writes before the demo exits.
 async fn last_check(
-    cluster: &Cluster,
+    cluster: &LocalCluster,
     ledger: &Ledger,
     screen: &Screen<'_>,
 ) -> Result<(), Failure> {
@@ -314,19 +318,19 @@ async fn last_check(
 }
 
 /// Executor of interactive commands.
-struct Hand<'a> {
-    cluster: &'a mut Cluster,
+struct Console<'a> {
+    cluster: &'a mut LocalCluster,
     screen: &'a Screen<'a>,
     ledger: &'a Ledger,
 }
 
-impl Hand<'_> {
-    async fn obey(&mut self, command: Command) -> Result<(), Failure> {
+impl Console<'_> {
+    async fn execute(&mut self, command: Command) -> Result<(), Failure> {
         match command {
             Command::Kill(node) => self.kill(node).await,
             Command::Restart(node) => self.restart(node).await,
             Command::Partition(node) => {
-                let at = self.place(node)?;
+                let at = self.node_index(node)?;
                 self.cluster.partition(at).await?;
                 let name = self.cluster.nodes()[at].name();
                 self.screen
@@ -349,7 +353,7 @@ impl Hand<'_> {
 
     /// Returns the index of the given node, by default the leader of the busiest shard. Fails if it
     /// is not running.
-    fn place(&self, node: Option<NodeId>) -> Result<usize, Failure> {
+    fn node_index(&self, node: Option<NodeId>) -> Result<usize, Failure> {
         let busiest = || tour::busiest(self.ledger).map(|(node, _)| node);
         let running = || self.cluster.nodes().iter().find(|node| node.is_started());
         let node = node.or_else(busiest).or_else(|| running().map(|node| node.id));
@@ -362,7 +366,7 @@ impl Hand<'_> {
     }
 
     async fn kill(&mut self, node: Option<NodeId>) -> Result<(), Failure> {
-        let at = self.place(node)?;
+        let at = self.node_index(node)?;
         let id = self.cluster.nodes()[at].id;
         let seen = self.ledger.shards().into_iter().filter(|(_, seen)| seen.node == id);
         let led: std::collections::BTreeSet<_> = seen.map(|(shard, _)| shard).collect();
@@ -376,17 +380,17 @@ impl Hand<'_> {
     }
 
     async fn restart(&mut self, node: Option<NodeId>) -> Result<(), Failure> {
-        let places: Vec<usize> = match node {
+        let indexes: Vec<usize> = match node {
             Some(node) => vec![self.cluster.find(node)?],
             None => (0..self.cluster.nodes().len()).collect(),
         };
         let stopped = |at: &usize| !self.cluster.nodes()[*at].is_started();
-        let places: Vec<usize> = places.into_iter().filter(stopped).collect();
-        if places.is_empty() {
+        let indexes: Vec<usize> = indexes.into_iter().filter(stopped).collect();
+        if indexes.is_empty() {
             return Err(Failure::usage("no node to restart"));
         }
-        self.cluster.restart(&places).await?;
-        for at in places {
+        self.cluster.restart(&indexes).await?;
+        for at in indexes {
             let name = self.cluster.nodes()[at].name();
             self.screen.event(&format!("{name} is back"));
         }
@@ -394,9 +398,9 @@ impl Hand<'_> {
     }
 
     async fn status(&self) -> Result<(), Failure> {
-        let picture = Picture::take(self.cluster.client()).await?;
+        let picture = ClusterState::fetch(self.cluster.client()).await?;
         let health = Health::of(&picture);
-        self.screen.line(&format!("  {}", health.sentence()));
+        self.screen.line(&format!("  {}", health.summary()));
         for problem in health.problems() {
             self.screen.line(&format!("  ! {problem}"));
         }
@@ -418,29 +422,29 @@ mod tests {
 
     #[test]
     fn a_demo_leaves_the_current_context_alone() {
-        let entry = Entry { endpoints: vec!["127.0.0.1:1".to_owned()], keyspace: None };
+        let entry = ContextEntry { endpoints: vec!["127.0.0.1:1".to_owned()], keyspace: None };
         let mut contexts = Contexts::default();
-        enter(&mut contexts, "demo", &entry);
+        add_context(&mut contexts, "demo", &entry);
         assert_eq!(contexts.current.as_deref(), Some("demo"), "no other context was current");
         contexts.contexts.insert("prod".to_owned(), entry.clone());
         contexts.choose("prod");
-        enter(&mut contexts, "demo", &entry);
+        add_context(&mut contexts, "demo", &entry);
         assert_eq!(contexts.current.as_deref(), Some("prod"));
         assert_eq!(contexts.contexts["demo"], entry);
     }
 
     #[test]
-    fn a_second_terminal_is_told_what_works_there() {
+    fn second_terminal_gets_working_commands() {
         let dir = tempfile::tempdir().expect("a scratch directory");
         let program = Path::new("/it's here/coracle");
-        let said = |current| {
+        let printed = |current| {
             second_terminal("demo", current, program, Some(dir.path().as_os_str())).join("\n")
         };
-        let alone = said(Some("demo"));
+        let alone = printed(Some("demo"));
         assert!(alone.contains(r#"export PATH='/it'\''s here':"$PATH""#), "{alone}");
         assert!(alone.ends_with("coracle status"), "{alone}");
         std::fs::write(dir.path().join("coracle"), "").expect("a file");
-        let beside = said(Some("prod"));
+        let beside = printed(Some("prod"));
         assert!(beside.ends_with("coracle status --context demo"), "{beside}");
         assert!(!beside.contains("export"), "{beside}");
     }

@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_encoding_comes_back() {
+    fn every_encoding_round_trips() {
         let all: Vec<u8> = (0..=255).chain("ä\u{85}\u{10ffff}".bytes()).collect();
         for encoding in [Encoding::Hex, Encoding::Base64, Encoding::Escape] {
             let text = String::from_utf8(encode(encoding, &all)).unwrap();
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_decoded_says_so() {
+    fn invalid_input_is_rejected() {
         for (encoding, text) in [
             (Encoding::Hex, "abc"),
             (Encoding::Hex, "+a"),
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn people_see_text_as_text() {
+    fn escape_keeps_printable_text() {
         assert_eq!(escape("Grüße\n\0".as_bytes()), "Grüße\\n\\x00");
         assert_eq!(escape(b"\xff\\"), "\\xff\\\\");
         assert_eq!(escape("\u{feff}a".as_bytes()), "\\xef\\xbb\\xbfa");

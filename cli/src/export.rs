@@ -13,7 +13,7 @@ use futures_util::TryStreamExt;
 use serde::{Deserialize, Serialize};
 
 use crate::args::{Encoding, Export, Global, RecordFormat};
-use crate::context::{Environment, resolve};
+use crate::context::{EnvVars, resolve};
 use crate::data::{decode, keyspace_name};
 use crate::encoding;
 use crate::failure::Failure;
@@ -27,7 +27,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Saved progress of an export.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Progressed {
+struct ExportState {
     file: String,
     keyspace: String,
     format: String,
@@ -134,7 +134,7 @@ impl Drop for Destination {
 }
 
 /// Returns the file's extension if it suggests a spreadsheet.
-fn sheet(file: &Path) -> Option<String> {
+fn spreadsheet_extension(file: &Path) -> Option<String> {
     let extension = file.extension()?.to_str()?.to_lowercase();
     ["csv", "xls", "xlsx", "ods"].contains(&extension.as_str()).then_some(extension)
 }
@@ -147,7 +147,7 @@ pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(),
         return Err(Failure::usage(text));
     }
     if export.format.is_none()
-        && let Some(extension) = sheet(&export.file)
+        && let Some(extension) = spreadsheet_extension(&export.file)
     {
         output
             .note(&format!("writing ndjson to a .{extension} file; use --format tsv for a table"));
@@ -159,10 +159,10 @@ pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(),
         ));
     }
     let prefix = decode(&export.addressing, "--prefix", &export.prefix)?;
-    let target = resolve(global, &Environment::read())?;
+    let target = resolve(global, &EnvVars::read())?;
     let name = keyspace_name(&target, export.addressing.keyspace.as_deref());
     let mut to = Destination::new(&export.file);
-    let begun = begin(&export, &to, format, &name, &prefix)?;
+    let begun = load_state(&export, &to, format, &name, &prefix)?;
     let token = encoding::decode(Encoding::Hex, &begun.resume_token).map_err(Failure::failed)?;
     let client = target.client(global).await?;
     let sink = match is_stdout {
@@ -176,7 +176,7 @@ pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(),
     let scan = client.keyspace(name).scan(..).prefix(prefix).resume(token);
     let progress = output.progress();
     let state = export.resume;
-    let mut run = Run { format, sink, done: begun, state, saved: Instant::now(), progress };
+    let mut run = ExportRun { format, sink, done: begun, state, saved: Instant::now(), progress };
     let mut pages = scan.pages();
     loop {
         let page = pages.try_next().await.map_err(|error| {
@@ -209,28 +209,28 @@ fn format_of(file: &Path) -> RecordFormat {
 }
 
 /// Loads the progress of an earlier run. After a completed run, starts a new export.
-fn begin(
+fn load_state(
     export: &Export,
     to: &Destination,
     format: RecordFormat,
     keyspace: &str,
     prefix: &Bytes,
-) -> Result<Progressed, Failure> {
+) -> Result<ExportState, Failure> {
     let hex = encoding::encode(Encoding::Hex, prefix);
-    let fresh = Progressed {
+    let fresh = ExportState {
         file: export.file.display().to_string(),
         keyspace: keyspace.to_owned(),
         format: format!("{format:?}").to_lowercase(),
         prefix: String::from_utf8_lossy(&hex).into_owned(),
-        ..Progressed::default()
+        ..ExportState::default()
     };
     let Some(path) = &export.resume else {
         return Ok(fresh);
     };
-    let Some(then) = state::load::<Progressed>(path)? else {
+    let Some(then) = state::load::<ExportState>(path)? else {
         return Ok(fresh);
     };
-    let same = Progressed {
+    let same = ExportState {
         resume_token: then.resume_token.clone(),
         bytes: then.bytes,
         records: then.records,
@@ -249,8 +249,8 @@ fn begin(
         return Err(Failure::usage(text).next("use a separate state file for each export"));
     }
     if then.done || !to.written.exists() {
-        let Progressed { file, keyspace, format, prefix, .. } = then;
-        return Ok(Progressed { file, keyspace, format, prefix, ..Progressed::default() });
+        let ExportState { file, keyspace, format, prefix, .. } = then;
+        return Ok(ExportState { file, keyspace, format, prefix, ..ExportState::default() });
     }
     Ok(then)
 }
@@ -273,16 +273,16 @@ fn open(path: &Path, bytes: u64) -> Result<BufWriter<File>, Failure> {
     Ok(BufWriter::with_capacity(256 << 10, file))
 }
 
-struct Run<'a> {
+struct ExportRun<'a> {
     format: RecordFormat,
     sink: Sink<'a>,
-    done: Progressed,
+    done: ExportState,
     state: Option<PathBuf>,
     saved: Instant,
     progress: Progress,
 }
 
-impl Run<'_> {
+impl ExportRun<'_> {
     fn page(&mut self, page: Page) -> Result<(), Failure> {
         for pair in &page.entries {
             let text = record::write(self.format, &pair.key, &pair.value, pair.expires_at_ms);
@@ -325,7 +325,7 @@ impl Run<'_> {
     }
 }
 
-fn summary(done: &Progressed, output: &Output, is_stdout: bool) -> Result<(), Failure> {
+fn summary(done: &ExportState, output: &Output, is_stdout: bool) -> Result<(), Failure> {
     let text = || {
         let (records, size) = (count(done.records), bytes(done.bytes));
         format!("{records} records, {size}, at version {}", done.version)
@@ -334,7 +334,7 @@ fn summary(done: &Progressed, output: &Output, is_stdout: bool) -> Result<(), Fa
         output.note(&text());
         return Ok(());
     }
-    let Progressed { records, bytes, version, .. } = done.clone();
+    let ExportState { records, bytes, version, .. } = done.clone();
     output.item("Export", &Summary { records, bytes, version }, text)
 }
 
@@ -343,15 +343,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_spreadsheet_will_open_is_known_by_its_name() {
-        let named = |name: &str| sheet(Path::new(name));
+    fn spreadsheet_extensions_are_detected() {
+        let named = |name: &str| spreadsheet_extension(Path::new(name));
         assert_eq!(named("a.XLSX").as_deref(), Some("xlsx"));
         assert_eq!(named("a.csv").as_deref(), Some("csv"));
         assert_eq!([named("a.ndjson"), named("a.tsv"), named("-")], [None, None, None]);
     }
 
     #[test]
-    fn what_was_written_after_the_last_save_is_cut() {
+    fn resume_truncates_to_the_saved_length() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("all.tsv");
         std::fs::write(&path, "a\t1\nb\t").unwrap();
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_good_file_stays_until_the_next_is_whole() {
+    fn old_file_is_kept_until_the_export_completes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("all.tsv");
         fs::write(&path, "good").unwrap();
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn an_export_that_ended_is_followed_by_a_new_one() {
+    fn completed_export_is_not_resumed() {
         let dir = tempfile::tempdir().unwrap();
         let (path, state) = (dir.path().join("all.tsv"), dir.path().join("state"));
         let export = Export {
@@ -399,15 +399,16 @@ mod tests {
             addressing: crate::args::Addressing { keyspace: None, encoding: None },
         };
         let to = Destination::new(&path);
-        let begin = || begin(&export, &to, RecordFormat::Tsv, "default", &Bytes::new()).unwrap();
-        let fresh = begin();
-        let mut half = Progressed { bytes: 4, records: 1, ..fresh.clone() };
+        let load_state =
+            || load_state(&export, &to, RecordFormat::Tsv, "default", &Bytes::new()).unwrap();
+        let fresh = load_state();
+        let mut half = ExportState { bytes: 4, records: 1, ..fresh.clone() };
         state::save(&state, &half).unwrap();
-        assert_eq!(begin(), fresh, "the partial file is missing");
+        assert_eq!(load_state(), fresh, "the partial file is missing");
         fs::write(&to.written, "a\t1\n").unwrap();
-        assert_eq!(begin(), half);
+        assert_eq!(load_state(), half);
         half.done = true;
         state::save(&state, &half).unwrap();
-        assert_eq!(begin(), fresh);
+        assert_eq!(load_state(), fresh);
     }
 }

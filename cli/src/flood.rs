@@ -18,40 +18,40 @@ const SHOWN_MAX: u32 = 5;
 /// Excess events are only counted.
 const WINDOW: Duration = Duration::from_secs(30);
 /// Interval between reports of suppressed events.
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The rate-limiting filter. Clones share state.
 #[derive(Clone, Default)]
-pub(crate) struct Flood(Arc<Known>);
+pub(crate) struct LogThrottle(Arc<ThrottleState>);
 
 #[derive(Default)]
-struct Known {
+struct ThrottleState {
     /// Window start and event count per call site. Bounded by the number of call sites in openraft.
-    places: Mutex<HashMap<Identifier, (Instant, u32)>>,
+    sites: Mutex<HashMap<Identifier, (Instant, u32)>>,
     left_out: AtomicU64,
 }
 
-impl Flood {
-    fn shows(&self, metadata: &Metadata<'_>, now: Instant) -> bool {
+impl LogThrottle {
+    fn allows(&self, metadata: &Metadata<'_>, now: Instant) -> bool {
         if !metadata.target().starts_with(TARGET) || *metadata.level() > Level::WARN {
             return true;
         }
         // A panic cannot leave the map inconsistent.
-        let mut places = self.0.places.lock().unwrap_or_else(PoisonError::into_inner);
-        let (began, shown) = places.entry(metadata.callsite()).or_insert((now, 0));
+        let mut sites = self.0.sites.lock().unwrap_or_else(PoisonError::into_inner);
+        let (began, shown) = sites.entry(metadata.callsite()).or_insert((now, 0));
         if now.duration_since(*began) >= WINDOW {
             (*began, *shown) = (now, 0);
         }
         *shown = shown.saturating_add(1);
-        let shows = *shown <= SHOWN_MAX;
-        self.0.left_out.fetch_add(u64::from(!shows), Ordering::Relaxed);
-        shows
+        let allows = *shown <= SHOWN_MAX;
+        self.0.left_out.fetch_add(u64::from(!allows), Ordering::Relaxed);
+        allows
     }
 
     /// Periodically logs the number of suppressed events. Never returns.
-    pub(crate) async fn tell(self) {
+    pub(crate) async fn report_suppressed(self) {
         loop {
-            tokio::time::sleep(TOLD_EVERY).await;
+            tokio::time::sleep(REPORT_INTERVAL).await;
             let left_out = self.0.left_out.swap(0, Ordering::Relaxed);
             if left_out > 0 {
                 tracing::warn!(left_out, "suppressed repeated openraft log lines");
@@ -60,13 +60,13 @@ impl Flood {
     }
 }
 
-impl<S: Subscriber> Filter<S> for Flood {
+impl<S: Subscriber> Filter<S> for LogThrottle {
     fn enabled(&self, _: &Metadata<'_>, _: &Context<'_, S>) -> bool {
         true
     }
 
     fn event_enabled(&self, event: &Event<'_>, _: &Context<'_, S>) -> bool {
-        self.shows(event.metadata(), Instant::now())
+        self.allows(event.metadata(), Instant::now())
     }
 }
 
@@ -92,9 +92,9 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_repeats_itself_is_bounded_and_nothing_else_is() {
-        let (lines, flood) = (Lines::default(), Flood::default());
-        let (writer, filter) = (lines.clone(), flood.clone());
+    fn only_openraft_warnings_and_errors_are_limited() {
+        let (lines, throttle) = (Lines::default(), LogThrottle::default());
+        let (writer, filter) = (lines.clone(), throttle.clone());
         let shown = tracing_subscriber::fmt::layer().with_writer(move || writer.clone());
         let subscriber = tracing_subscriber::registry().with(shown.with_filter(filter));
         tracing::subscriber::with_default(subscriber, || {
@@ -109,12 +109,12 @@ mod tests {
         let count = |word: &str| text.lines().filter(|line| line.contains(word)).count();
         let most = SHOWN_MAX as usize;
         assert_eq!(["dead", "alone", "asked for", "own"].map(count), [most, most, 100, 100]);
-        assert_eq!(flood.0.left_out.load(Ordering::Relaxed), 2 * (100 - u64::from(SHOWN_MAX)));
+        assert_eq!(throttle.0.left_out.load(Ordering::Relaxed), 2 * (100 - u64::from(SHOWN_MAX)));
     }
 
     #[test]
-    fn a_place_is_shown_again_when_its_window_is_over() {
-        let flood = Flood::default();
+    fn limit_resets_after_the_window() {
+        let throttle = LogThrottle::default();
         let mut found = None;
         let subscriber = tracing_subscriber::registry();
         tracing::subscriber::with_default(subscriber, || {
@@ -122,7 +122,7 @@ mod tests {
             found = span.metadata();
         });
         let (metadata, now) = (found.expect("the span is enabled"), Instant::now());
-        let shown = |at: Duration| (0..9).filter(|_| flood.shows(metadata, now + at)).count();
+        let shown = |at: Duration| (0..9).filter(|_| throttle.allows(metadata, now + at)).count();
         assert_eq!(shown(Duration::ZERO), SHOWN_MAX as usize);
         assert_eq!(shown(WINDOW - Duration::from_millis(1)), 0);
         assert_eq!(shown(WINDOW), SHOWN_MAX as usize);

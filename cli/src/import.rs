@@ -25,22 +25,22 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::args::{Global, Import, RecordFormat, Table};
-use crate::context::{Environment, resolve};
+use crate::context::{EnvVars, resolve};
 use crate::data::keyspace_name;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, count};
 use crate::state;
 
 use bad::BadRecords;
-use record::{Lifetime, Position, Record, Records, Step};
-use source::{Reader, Source, pass, recognised};
+use record::{Lifetime, Parsed, Position, Record, Records};
+use source::{Reader, Source, open_source, skip_imported};
 use table::Layout;
 
 /// Interval between state saves. Bounds the work that a resumed import repeats.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time limit for retrying a record. Long enough for a failover or a rolling restart.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Backoff after the client's own retries have failed.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -56,7 +56,7 @@ const READ_AHEAD: usize = 256;
 
 /// Options of an import.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct ImportOptions {
     /// The input file, or `-` for standard input.
     pub file: PathBuf,
     /// The file format. `None` detects it from the name and the first bytes.
@@ -89,7 +89,7 @@ pub enum OnBad {
 /// Saved progress of an import.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Progressed {
+pub struct ImportState {
     /// The input path as given.
     pub file: String,
     /// The keyspace.
@@ -130,14 +130,14 @@ struct Summary {
 
 /// Runs `coracle import`.
 pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(), Failure> {
-    let target = resolve(global, &Environment::read())?;
+    let target = resolve(global, &EnvVars::read())?;
     let client = target.client(global).await?;
     let keyspace = client.keyspace(keyspace_name(&target, import.keyspace.as_deref()));
     let origin = match &import.resume {
         Some(_) => state::origin(&client, keyspace.name()).await?,
         None => String::new(),
     };
-    let plan = Plan {
+    let plan = ImportOptions {
         format: import.format,
         table: import.table,
         file: import.file,
@@ -150,7 +150,7 @@ pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(),
     let started = Instant::now();
     let done = import_all(&plan, &keyspace, output).await?;
     let seconds = started.elapsed().as_secs_f64();
-    let Progressed { records, skipped, expired, earlier, bad_file, .. } = done;
+    let ImportState { records, skipped, expired, earlier, bad_file, .. } = done;
     let view = Summary { records, skipped, expired, bad_file, seconds };
     output.item("Import", &view, || {
         let mut text = format!("{} records in keyspace {}", count(records), keyspace.name());
@@ -172,18 +172,19 @@ pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(),
 
 /// Writes all records after the saved position. Returns when all are acknowledged.
 pub async fn import_all(
-    plan: &Plan,
+    plan: &ImportOptions,
     keyspace: &Keyspace,
     output: &Output,
-) -> Result<Progressed, Failure> {
+) -> Result<ImportState, Failure> {
     let asked = plan.clone();
-    let Source { reader, layout, title, spool } = aside(move || recognised(&asked)).await??;
+    let Source { reader, layout, title, spool } =
+        run_blocking(move || open_source(&asked)).await??;
     if let Some(title) = title {
         output.note(&format!("{}: {title}", plan.file.display()));
     }
-    let (then, fresh) = begin(plan, layout, keyspace.name())?;
+    let (then, fresh) = load_state(plan, layout, keyspace.name())?;
     let (file, position) = (plan.file.clone(), then.position);
-    let (reader, is_same) = aside(move || pass(reader, &file, position)).await??;
+    let (reader, is_same) = run_blocking(move || skip_imported(reader, &file, position)).await??;
     let begun = if is_same { then } else { fresh };
     if !is_same {
         let file = plan.file.display();
@@ -191,19 +192,19 @@ pub async fn import_all(
     }
     let bad = keep_bad(plan, &begun, layout, spool)?;
     let steps = read_ahead(Records::new(reader, layout, begun.position))?;
-    let mut run = Run {
+    let mut run = ImportRun {
         plan,
         keyspace,
         output,
         done: begun,
         bad,
         failed: false,
-        flight: Flight::default(),
+        flight: InFlight::default(),
         saved: Instant::now(),
         started: Instant::now(),
         progress: output.progress(),
     };
-    let mut result = run.all(steps).await;
+    let mut result = run.write_all(steps).await;
     if let Err(failure) = &mut result {
         let next = match &plan.resume {
             Some(state) => format!("rerun the command to resume from {}", state.display()),
@@ -218,8 +219,8 @@ pub async fn import_all(
 
 /// Sets up the file for bad records, if requested. A resumed import appends to the same file.
 fn keep_bad(
-    plan: &Plan,
-    begun: &Progressed,
+    plan: &ImportOptions,
+    begun: &ImportState,
     layout: Layout,
     spool: Option<File>,
 ) -> Result<Option<BadRecords>, Failure> {
@@ -227,24 +228,28 @@ fn keep_bad(
     let mut bad = BadRecords::new(&plan.file, spool, layout.format, layout.lines_before)?;
     let then = begun.bad_file.as_ref().filter(|path| path.exists());
     if let Some(path) = named.as_ref().or(then) {
-        bad.name(&plan.file, path, begun.position.offset > 0)?;
+        bad.set_output(&plan.file, path, begun.position.offset > 0)?;
     }
     Ok(Some(bad))
 }
 
 /// Returns the saved state, validated against the current options, and an initial state.
-fn begin(plan: &Plan, layout: Layout, keyspace: &str) -> Result<(Progressed, Progressed), Failure> {
-    let fresh = Progressed {
+fn load_state(
+    plan: &ImportOptions,
+    layout: Layout,
+    keyspace: &str,
+) -> Result<(ImportState, ImportState), Failure> {
+    let fresh = ImportState {
         file: plan.file.display().to_string(),
         keyspace: keyspace.to_owned(),
         format: layout.name(),
         origin: plan.origin.clone(),
-        ..Progressed::default()
+        ..ImportState::default()
     };
     let Some(path) = &plan.resume else {
         return Ok((fresh.clone(), fresh));
     };
-    let Some(state) = state::load::<Progressed>(path)? else {
+    let Some(state) = state::load::<ImportState>(path)? else {
         return Ok((fresh.clone(), fresh));
     };
     for (what, then, now) in [
@@ -260,7 +265,7 @@ fn begin(plan: &Plan, layout: Layout, keyspace: &str) -> Result<(Progressed, Pro
     }
     state::check_origin(path, &state.origin, &fresh.origin)?;
     let origin = fresh.origin.clone();
-    Ok((Progressed { earlier: state.records, done: false, origin, ..state }, fresh))
+    Ok((ImportState { earlier: state.records, done: false, origin, ..state }, fresh))
 }
 
 /// Runs `work` on a detached thread, because a pipe read can block indefinitely and cannot be
@@ -271,14 +276,16 @@ fn detached(work: impl FnOnce() + Send + 'static) -> Result<(), Failure> {
 }
 
 /// Awaits a blocking read on a detached thread, so that Ctrl-C still works.
-async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
     let (tx, rx) = oneshot::channel();
     detached(move || drop(tx.send(work())))?;
     rx.await.map_err(|_| Failure::failed("the file reader thread exited"))
 }
 
 /// Parses records on a separate thread, ahead of the writes.
-fn read_ahead(records: Records<Reader>) -> Result<mpsc::Receiver<io::Result<Step>>, Failure> {
+fn read_ahead(records: Records<Reader>) -> Result<mpsc::Receiver<io::Result<Parsed>>, Failure> {
     let (tx, rx) = mpsc::channel(READ_AHEAD);
     detached(move || {
         for step in records {
@@ -293,49 +300,52 @@ fn read_ahead(records: Records<Reader>) -> Result<mpsc::Receiver<io::Result<Step
 
 /// The writes in flight, in file order.
 #[derive(Default)]
-struct Flight {
-    answers: FuturesOrdered<BoxFuture<'static, Answered>>,
+struct InFlight {
+    answers: FuturesOrdered<BoxFuture<'static, Completed>>,
     keys: HashSet<Bytes>,
     bytes: usize,
 }
 
 /// A completed record.
-struct Answered {
+struct Completed {
     /// `None` for a skipped bad record.
     key: Option<Bytes>,
     bytes: usize,
     line: u64,
     start: u64,
     end: Position,
-    result: Result<Written, Failure>,
+    result: Result<RecordStatus, Failure>,
 }
 
 /// The outcome of a record.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Written {
-    Yes,
+enum RecordStatus {
+    Stored,
     /// The record expired after it was exported.
     Expired,
     /// The record is bad and has been reported.
     Bad,
 }
 
-struct Run<'a> {
-    plan: &'a Plan,
+struct ImportRun<'a> {
+    plan: &'a ImportOptions,
     keyspace: &'a Keyspace,
     output: &'a Output,
-    done: Progressed,
+    done: ImportState,
     bad: Option<BadRecords>,
     /// Whether a write failed. The next run writes all later records again.
     failed: bool,
-    flight: Flight,
+    flight: InFlight,
     saved: Instant,
     started: Instant,
     progress: crate::output::Progress,
 }
 
-impl Run<'_> {
-    async fn all(&mut self, mut steps: mpsc::Receiver<io::Result<Step>>) -> Result<(), Failure> {
+impl ImportRun<'_> {
+    async fn write_all(
+        &mut self,
+        mut steps: mpsc::Receiver<io::Result<Parsed>>,
+    ) -> Result<(), Failure> {
         let mut taken = self.done.records;
         let mut open = self.plan.limit.is_none_or(|limit| taken < limit);
         let mut is_end = false;
@@ -345,7 +355,7 @@ impl Run<'_> {
                 && self.flight.bytes < BYTES_IN_FLIGHT_MAX;
             tokio::select! {
                 answered = self.flight.answers.next(), if !self.flight.answers.is_empty() => {
-                    self.passed(answered.expect("a write is in flight"))?;
+                    self.complete(answered.expect("a write is in flight"))?;
                 }
                 step = steps.recv(), if may_take => {
                     let step = match step {
@@ -355,7 +365,7 @@ impl Run<'_> {
                         None => { (open, is_end) = (false, true); continue }
                     };
                     let took = match step {
-                        Ok(step) => self.take(step).await,
+                        Ok(step) => self.submit(step).await,
                         Err(failure) => Err(failure),
                     };
                     match took {
@@ -371,12 +381,12 @@ impl Run<'_> {
     }
 
     /// Starts writing a record. Returns the number of writes started.
-    async fn take(&mut self, step: Step) -> Result<u64, Failure> {
-        let Step { line, start, end, record, doubt } = step;
-        if let Some(doubt) = doubt {
+    async fn submit(&mut self, step: Parsed) -> Result<u64, Failure> {
+        let Parsed { line, start, end, record, warning } = step;
+        if let Some(warning) = warning {
             self.progress.clear();
             let place = format!("{}:{line}", self.plan.file.display());
-            self.output.note(&format!("{place}: {doubt}"));
+            self.output.note(&format!("{place}: {warning}"));
         }
         let checked = record.and_then(|record| {
             record.lifetime.check(now_ms(self.keyspace))?;
@@ -386,8 +396,8 @@ impl Run<'_> {
             Ok(record) => record,
             Err(why) => {
                 self.bad(line, &why)?;
-                let result = Ok(Written::Bad);
-                let passed = Answered { key: None, bytes: 0, line, start, end, result };
+                let result = Ok(RecordStatus::Bad);
+                let passed = Completed { key: None, bytes: 0, line, start, end, result };
                 self.flight.answers.push_back(Box::pin(std::future::ready(passed)));
                 return Ok(0);
             }
@@ -395,7 +405,7 @@ impl Run<'_> {
         // Writes to the same key must not race: the later record in the file wins.
         while self.flight.keys.contains(&record.key) {
             let answered = self.flight.answers.next().await;
-            self.passed(answered.expect("an in-flight key has a pending write"))?;
+            self.complete(answered.expect("an in-flight key has a pending write"))?;
         }
         self.flight.keys.insert(record.key.clone());
         let bytes = record.key.len() + record.value.len();
@@ -404,12 +414,12 @@ impl Run<'_> {
         self.flight.answers.push_back(Box::pin(async move {
             let key = Some(record.key.clone());
             let result = put(&keyspace, record, line).await;
-            Answered { key, bytes, line, start, end, result }
+            Completed { key, bytes, line, start, end, result }
         }));
         Ok(1)
     }
 
-    fn passed(&mut self, answered: Answered) -> Result<(), Failure> {
+    fn complete(&mut self, answered: Completed) -> Result<(), Failure> {
         self.flight.bytes -= answered.bytes;
         if let Some(key) = &answered.key {
             self.flight.keys.remove(key);
@@ -421,7 +431,7 @@ impl Run<'_> {
             // The record violates a cluster limit, so a retry would fail too.
             Err(failure) if self.plan.on_bad != OnBad::Stop && failure.exit == Exit::Usage => {
                 self.bad(answered.line, &failure.what)?;
-                Written::Bad
+                RecordStatus::Bad
             }
             Err(mut failure) => {
                 self.failed = true;
@@ -435,9 +445,9 @@ impl Run<'_> {
             Ok(written) => written,
         };
         match written {
-            Written::Yes => self.done.records += 1,
-            Written::Expired => self.done.expired += 1,
-            Written::Bad => {
+            RecordStatus::Stored => self.done.records += 1,
+            RecordStatus::Expired => self.done.expired += 1,
+            RecordStatus::Bad => {
                 self.done.skipped += 1;
                 if let Some(bad) = &mut self.bad {
                     bad.keep(answered.start..answered.end.offset)?;
@@ -447,7 +457,7 @@ impl Run<'_> {
         }
         self.done.position = answered.end;
         if let Some(bad) = &mut self.bad {
-            bad.passed(answered.end.offset);
+            bad.release_before(answered.end.offset);
         }
         let (done, started) = (&self.done, self.started);
         self.progress.update(|| {
@@ -462,7 +472,7 @@ impl Run<'_> {
 
     async fn drain(&mut self) -> Result<(), Failure> {
         while let Some(answered) = self.flight.answers.next().await {
-            self.passed(answered)?;
+            self.complete(answered)?;
         }
         Ok(())
     }
@@ -492,15 +502,15 @@ impl Run<'_> {
 }
 
 /// Writes one record. Retrying after an unknown outcome is safe because the value is the same.
-async fn put(keyspace: &Keyspace, record: Record, line: u64) -> Result<Written, Failure> {
-    let deadline = Instant::now() + PATIENCE;
+async fn put(keyspace: &Keyspace, record: Record, line: u64) -> Result<RecordStatus, Failure> {
+    let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
         let now_ms = now_ms(keyspace);
         let ttl = match record.lifetime {
             Lifetime::Forever => None,
             Lifetime::For(ttl) => Some(ttl),
             // The record expired after the export, so it must not reappear.
-            Lifetime::UntilMs(ms) if ms <= now_ms => return Ok(Written::Expired),
+            Lifetime::UntilMs(ms) if ms <= now_ms => return Ok(RecordStatus::Expired),
             Lifetime::UntilMs(ms) => Some(Duration::from_millis(ms - now_ms)),
         };
         let mut call = keyspace.put(record.key.clone(), record.value.clone());
@@ -508,13 +518,13 @@ async fn put(keyspace: &Keyspace, record: Record, line: u64) -> Result<Written, 
             call = call.ttl(ttl);
         }
         let Err(error) = call.await else {
-            return Ok(Written::Yes);
+            return Ok(RecordStatus::Stored);
         };
-        let passes = matches!(
+        let is_transient = matches!(
             error.kind(),
             ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::TimedOut
         ) || error.outcome() == Outcome::Unknown;
-        if !passes || Instant::now() >= deadline {
+        if !is_transient || Instant::now() >= deadline {
             return Err(Failure::call(format!("write the record on line {line}"), &error));
         }
         tokio::time::sleep(error.retry_after().unwrap_or(PAUSE)).await;
@@ -535,8 +545,8 @@ mod tests {
 
     use super::*;
 
-    fn plan(file: &str, resume: &Path) -> Plan {
-        Plan {
+    fn plan(file: &str, resume: &Path) -> ImportOptions {
+        ImportOptions {
             file: file.into(),
             format: None,
             table: Table::default(),
@@ -560,8 +570,8 @@ mod tests {
             let lifetime = Lifetime::UntilMs(expires_at_ms);
             put(&keyspace, Record { key, value, lifetime }, 1).await.expect("a put")
         };
-        assert_eq!(write(now_ms - 1).await, Written::Expired);
-        assert_eq!(write(now_ms + 60_000).await, Written::Yes);
+        assert_eq!(write(now_ms - 1).await, RecordStatus::Expired);
+        assert_eq!(write(now_ms + 60_000).await, RecordStatus::Stored);
         let entry = keyspace.get("a").await.expect("a get").expect("the key exists");
         let expires_at_ms = entry.expires_at_ms.expect("the key has an expiry time");
         assert!(expires_at_ms.abs_diff(now_ms + 60_000) < 10_000, "{expires_at_ms}, {now_ms}");
@@ -571,18 +581,18 @@ mod tests {
     fn a_state_of_another_import_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        let begin = |file: &str, keyspace: &str| {
-            begin(&plan(file, &path), RecordFormat::Tsv.into(), keyspace)
+        let load_state = |file: &str, keyspace: &str| {
+            load_state(&plan(file, &path), RecordFormat::Tsv.into(), keyspace)
         };
-        let (begun, _) = begin("a.tsv", "default").unwrap();
+        let (begun, _) = load_state("a.tsv", "default").unwrap();
         assert_eq!(begun.position, Position::default());
         let position = Position { offset: 8, lines: 2, crc: 7 };
-        state::save(&path, &Progressed { position, records: 2, ..begun }).unwrap();
-        let (again, fresh) = begin("a.tsv", "default").unwrap();
+        state::save(&path, &ImportState { position, records: 2, ..begun }).unwrap();
+        let (again, fresh) = load_state("a.tsv", "default").unwrap();
         assert_eq!((again.position, again.earlier), (position, 2));
         assert_eq!(fresh.position, Position::default());
         for (file, keyspace) in [("b.tsv", "default"), ("a.tsv", "other")] {
-            let failure = begin(file, keyspace).unwrap_err();
+            let failure = load_state(file, keyspace).unwrap_err();
             assert_eq!(failure.exit, Exit::Usage, "{failure:?}");
         }
     }

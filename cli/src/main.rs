@@ -120,7 +120,7 @@ async fn call(
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
-    interruptible(admin::quorum::explained(command, global, output)).await
+    interruptible(admin::quorum::with_diagnosis(command, global, output)).await
 }
 
 /// Runs a command until Ctrl-C. An in-flight write may or may not be applied. The command is polled

@@ -20,21 +20,21 @@ impl Notifier {
 
     /// Reports that the node is listening and has replayed its log.
     pub fn ready(&self, status: &str) {
-        self.tell(&format!("READY=1\nSTATUS={status}"));
+        self.notify(&format!("READY=1\nSTATUS={status}"));
     }
 
     /// Sends a watchdog keep-alive. Without one for `WatchdogSec`, systemd restarts the process.
-    pub fn works(&self) {
-        self.tell("WATCHDOG=1");
+    pub fn keep_alive(&self) {
+        self.notify("WATCHDOG=1");
     }
 
     /// Reports that the node will stop within the given time.
     pub fn stopping(&self, status: &str, within: Duration) {
         let within = within.as_micros();
-        self.tell(&format!("STOPPING=1\nSTATUS={status}\nEXTEND_TIMEOUT_USEC={within}"));
+        self.notify(&format!("STOPPING=1\nSTATUS={status}\nEXTEND_TIMEOUT_USEC={within}"));
     }
 
-    fn tell(&self, what: &str) {
+    fn notify(&self, what: &str) {
         let Some(name) = &self.socket else { return };
         // A failed notification must not stop a serving node.
         if let Err(error) = send(name, what) {
@@ -56,33 +56,33 @@ fn send(name: &OsStr, what: &str) -> std::io::Result<()> {
 mod tests {
     use super::*;
 
-    fn heard(socket: &UnixDatagram) -> String {
+    fn receive(socket: &UnixDatagram) -> String {
         let mut buffer = [0; 256];
         let bytes = socket.recv(&mut buffer).unwrap();
         String::from_utf8(buffer[..bytes].to_vec()).unwrap()
     }
 
     #[test]
-    fn paths_and_abstract_names_are_told() {
+    fn notifies_path_and_abstract_sockets() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();
         let notifier = Notifier { socket: Some(path.into()) };
         notifier.ready("serving");
-        assert_eq!(heard(&socket), "READY=1\nSTATUS=serving");
+        assert_eq!(receive(&socket), "READY=1\nSTATUS=serving");
         let name = format!("coracle-notify-{}", std::process::id());
         let address = SocketAddr::from_abstract_name(&name).unwrap();
         let socket = UnixDatagram::bind_addr(&address).unwrap();
         let notifier = Notifier { socket: Some(format!("@{name}").into()) };
-        notifier.works();
-        assert_eq!(heard(&socket), "WATCHDOG=1");
+        notifier.keep_alive();
+        assert_eq!(receive(&socket), "WATCHDOG=1");
         notifier.stopping("handing over", Duration::from_secs(20));
         let stopping = "STOPPING=1\nSTATUS=handing over\nEXTEND_TIMEOUT_USEC=20000000";
-        assert_eq!(heard(&socket), stopping);
+        assert_eq!(receive(&socket), stopping);
     }
 
     #[test]
-    fn where_nobody_listens_nothing_happens() {
+    fn missing_socket_is_ignored() {
         Notifier { socket: None }.ready("serving");
         Notifier { socket: Some("/nowhere/at-all".into()) }.ready("serving");
     }

@@ -14,7 +14,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde::Serialize;
 
-use crate::args::{Format, Global, When};
+use crate::args::{ColorMode, Format, Global};
 use crate::failure::Failure;
 
 pub use human::{bytes, count, duration, latency};
@@ -39,7 +39,7 @@ pub struct Output {
     stdout_terminal: bool,
     stderr_terminal: bool,
     /// Whether to clear the terminal before the next output.
-    anew: AtomicBool,
+    clear_next: AtomicBool,
     stdout: Mutex<BufWriter<io::Stdout>>,
 }
 
@@ -67,13 +67,13 @@ impl Output {
             headers: !global.no_headers,
             verbose: global.verbose,
             colour: match global.color {
-                When::Always => true,
-                When::Never => false,
-                When::Auto => stderr_terminal && !no_color,
+                ColorMode::Always => true,
+                ColorMode::Never => false,
+                ColorMode::Auto => stderr_terminal && !no_color,
             },
             stdout_terminal: io::stdout().is_terminal(),
             stderr_terminal,
-            anew: AtomicBool::new(false),
+            clear_next: AtomicBool::new(false),
             stdout: Mutex::new(BufWriter::with_capacity(64 << 10, io::stdout())),
         }
     }
@@ -101,14 +101,14 @@ impl Output {
     }
 
     /// Clears the terminal before the next output. Has no effect on pipes and files.
-    pub fn begin_anew(&self) {
-        self.anew.store(self.stdout_terminal && !is_dumb(), Ordering::Relaxed);
+    pub fn clear_screen(&self) {
+        self.clear_next.store(self.stdout_terminal && !is_dumb(), Ordering::Relaxed);
     }
 
     /// Writes raw bytes to standard output.
     pub fn data(&self, bytes: &[u8]) -> Result<(), Failure> {
         let mut stdout = self.stdout();
-        let clear: &[u8] = if self.anew.swap(false, Ordering::Relaxed) { CLEAR } else { b"" };
+        let clear: &[u8] = if self.clear_next.swap(false, Ordering::Relaxed) { CLEAR } else { b"" };
         let written = stdout.write_all(clear).and_then(|()| stdout.write_all(bytes));
         checked(written.and_then(|()| if self.stdout_terminal { stdout.flush() } else { Ok(()) }))
     }

@@ -15,7 +15,7 @@ use tracing_subscriber::{EnvFilter, fmt};
 
 use crate::args::{Server, Settings};
 use crate::failure::{Exit, Failure, init_command};
-use crate::flood::Flood;
+use crate::flood::LogThrottle;
 use crate::notify::Notifier;
 use crate::output::Output;
 
@@ -39,7 +39,7 @@ const PARENT_INTERVAL: Duration = Duration::from_millis(200);
 /// Runs a node until a signal or a fatal error ends it.
 pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
     let config = load(&server.settings, None)?;
-    let (flood, logs_json) = start_logs(&config)?;
+    let (throttle, logs_json) = start_logs(&config)?;
     // Listen before starting, so that a signal during log replay is not lost.
     let mut terminate = listen(SignalKind::terminate())?;
     let mut interrupt = listen(SignalKind::interrupt())?;
@@ -59,14 +59,14 @@ pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
         () = orphaned(server.exit_with_parent) => return Ok(()),
     };
     let addresses = node.addresses();
-    let first_step = (!is_member).then(|| first_step(&addresses.client, &addresses.peer, &join));
+    let init_hint = (!is_member).then(|| init_hint(&addresses.client, &addresses.peer, &join));
     match logs_json {
         // Plain text lines would break a JSON log parser.
         true => {
             let (client, peer, http) = (&addresses.client, &addresses.peer, &addresses.http);
             let version = env!("CARGO_PKG_VERSION");
             tracing::info!(version, %client, %peer, %http, settings, "listening");
-            if let Some(text) = first_step {
+            if let Some(text) = init_hint {
                 let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
                 let lines: Vec<String> = lines.map(|words| words.join(" ")).collect();
                 tracing::info!("{}", lines.join("; "));
@@ -77,11 +77,11 @@ pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
                 "{banner}  clients {}   nodes {}   http {}",
                 addresses.client, addresses.peer, addresses.http
             ));
-            first_step.iter().for_each(|text| output.note(text));
+            init_hint.iter().for_each(|text| output.note(text));
         }
     }
     let notifier = Notifier::from_env();
-    let told = async {
+    let watchdog = async {
         // Report readiness only once the node can lead again, because a rolling restart then
         // proceeds.
         node.ready().await;
@@ -91,13 +91,13 @@ pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
             interval.tick().await;
             // Withholding the keep-alive makes systemd restart the node.
             if node.live().is_ok() {
-                notifier.works();
+                notifier.keep_alive();
             }
         }
     };
     tokio::select! {
-        () = told => Ok(()),
-        () = flood.tell() => Ok(()),
+        () = watchdog => Ok(()),
+        () = throttle.report_suppressed() => Ok(()),
         () = seeds::watch(&join, &identity) => Ok(()),
         () = stopped(&node) => {
             Err(Failure::failed("the node stopped unexpectedly; see its log"))
@@ -167,15 +167,15 @@ pub fn load(settings: &Settings, file: Option<&Path>) -> Result<Config, Failure>
         unreadable.into_iter().filter_map(Result::err).map(|problem| problem.to_string()).collect();
     match Config::load(&sources) {
         Ok(config) if problems.is_empty() => Ok(config),
-        Ok(_) => Err(refused(&problems)),
+        Ok(_) => Err(invalid_settings(&problems)),
         Err(found) => {
             problems.extend(found.iter().map(ToString::to_string));
-            Err(refused(&problems))
+            Err(invalid_settings(&problems))
         }
     }
 }
 
-fn refused(problems: &[String]) -> Failure {
+fn invalid_settings(problems: &[String]) -> Failure {
     let count = match problems.len() {
         1 => "a problem".to_owned(),
         many => format!("{many} problems"),
@@ -215,7 +215,7 @@ fn flags(settings: &Settings) -> Vec<Flag> {
 }
 
 /// Sets up logging to standard error. Returns the rate limiter and whether logs are JSON.
-fn start_logs(config: &Config) -> Result<(Flood, bool), Failure> {
+fn start_logs(config: &Config) -> Result<(LogThrottle, bool), Failure> {
     let filter = EnvFilter::try_new(&config.observability.log_filter)
         .map_err(|error| Failure::usage(format!("observability.log_filter: {error}")))?;
     let terminal = std::io::stderr().is_terminal();
@@ -224,20 +224,20 @@ fn start_logs(config: &Config) -> Result<(Flood, bool), Failure> {
         LogFormat::Text => false,
         LogFormat::Auto => !terminal,
     };
-    let flood = Flood::default();
+    let throttle = LogThrottle::default();
     // Use colours only on a terminal.
     let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(terminal);
     let logs = tracing_subscriber::registry().with(filter);
     match json {
-        true => logs.with(lines.json().with_filter(flood.clone())).init(),
-        false => logs.with(lines.with_filter(flood.clone())).init(),
+        true => logs.with(lines.json().with_filter(throttle.clone())).init(),
+        false => logs.with(lines.with_filter(throttle.clone())).init(),
     }
-    Ok((flood, json))
+    Ok((throttle, json))
 }
 
 /// Returns bootstrap instructions for a node that has never been in a cluster. `client` and `peer`
 /// are its addresses.
-fn first_step(client: &str, peer: &str, join: &BTreeSet<String>) -> String {
+fn init_hint(client: &str, peer: &str, join: &BTreeSet<String>) -> String {
     if join.is_empty() {
         let init = init_command("1", client);
         return format!(
@@ -286,16 +286,16 @@ mod tests {
 
     #[test]
     fn a_first_start_names_the_command_that_comes_next() {
-        let said = |join: &[&str]| {
+        let hint = |join: &[&str]| {
             let join = join.iter().map(|text| (*text).to_owned()).collect();
-            first_step("n1:7400", "n1:7500", &join)
+            init_hint("n1:7400", "n1:7500", &join)
         };
-        let alone = said(&[]);
+        let alone = hint(&[]);
         assert!(alone.contains("coracle init --nodes 1 --endpoints n1:7400"), "{alone}");
         assert!(alone.contains("--join n1:7500"), "{alone}");
-        let all = said(&["n1:7500", "n2:7500", "n3:7500"]);
+        let all = hint(&["n1:7500", "n2:7500", "n3:7500"]);
         assert!(all.ends_with("coracle init --nodes 3 --endpoints n1:7400"), "{all}");
         // The total number of nodes is unknown.
-        assert!(said(&["n2:7500"]).contains("--nodes N "));
+        assert!(hint(&["n2:7500"]).contains("--nodes N "));
     }
 }

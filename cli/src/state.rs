@@ -28,13 +28,13 @@ pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
 pub fn save<T: Serialize>(path: &Path, state: &T) -> Result<(), Failure> {
     let text = serde_json::to_vec_pretty(state)
         .map_err(|error| Failure::failed(format!("cannot write {}: {error}", path.display())))?;
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".new");
+    let mut temp = path.as_os_str().to_owned();
+    temp.push(".new");
     let written = || -> std::io::Result<()> {
-        let mut file = File::create(&beside)?;
+        let mut file = File::create(&temp)?;
         file.write_all(&text)?;
         file.sync_all()?;
-        fs::rename(&beside, path)
+        fs::rename(&temp, path)
     };
     written().map_err(|error| Failure::io("write", path, &error))
 }
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_comes_back_and_rubbish_is_refused() {
+    fn state_round_trips_and_garbage_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         assert_eq!(load::<Vec<u64>>(&path).unwrap(), None);

@@ -27,9 +27,9 @@ async fn repeat(
     once: impl AsyncFn() -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     loop {
-        output.begin_anew();
+        output.clear_screen();
         match once().await {
-            Err(failure) if may_pass(failure.exit) => {
+            Err(failure) if is_transient(failure.exit) => {
                 // Clear the previous output even if the command printed nothing.
                 output.data(b"")?;
                 output.flush()?;
@@ -42,7 +42,7 @@ async fn repeat(
     }
 }
 
-fn may_pass(exit: Exit) -> bool {
+fn is_transient(exit: Exit) -> bool {
     matches!(exit, Exit::Unhealthy | Exit::Unreachable | Exit::Overloaded)
 }
 
@@ -54,7 +54,7 @@ mod tests {
     use crate::args::Global;
 
     #[tokio::test]
-    async fn a_sick_cluster_ends_no_watch_and_a_mistake_does() {
+    async fn watch_survives_cluster_errors_but_not_usage_errors() {
         let output = Output::new(&Global::default());
         let rounds = Cell::new(0);
         let once = async || {

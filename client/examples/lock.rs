@@ -21,35 +21,37 @@ use coracle_client::{Cas, Client, EntityRule, Error, Keyspace, Operation, Versio
 const TTL: Duration = Duration::from_millis(1_500);
 
 /// A lock that its holder believes it still holds.
-pub(crate) struct Held {
+pub(crate) struct HeldLock {
     name: String,
     /// Version of the write that acquired the lock.
     pub(crate) token: Version,
 }
 
 /// Acquires the lock if it is free.
-pub(crate) async fn take(
+pub(crate) async fn acquire(
     locks: &Keyspace,
     name: &str,
     holder: &str,
-) -> Result<Option<Held>, Error> {
+) -> Result<Option<HeldLock>, Error> {
     let key = format!("{name}/lock");
     match locks.put(key, holder.to_owned()).ttl(TTL).if_absent().await? {
-        Cas::Applied(written) => Ok(Some(Held { name: name.to_owned(), token: written.version })),
+        Cas::Applied(written) => {
+            Ok(Some(HeldLock { name: name.to_owned(), token: written.version }))
+        }
         Cas::Mismatch { .. } => Ok(None),
     }
 }
 
 /// Writes the protected data if the lock still has the holder's version. The lock may have expired
 /// and changed hands without the holder noticing.
-pub(crate) async fn write(locks: &Keyspace, held: &Held, value: &str) -> Result<bool, Error> {
+pub(crate) async fn write(locks: &Keyspace, held: &HeldLock, value: &str) -> Result<bool, Error> {
     let fence = Operation::check(format!("{}/lock", held.name)).if_version(held.token);
     let write = Operation::put(format!("{}/data", held.name), value.to_owned());
     Ok(locks.batch([fence, write]).await?.applied.is_some())
 }
 
 /// Releases the lock unless it has changed hands.
-pub(crate) async fn release(locks: &Keyspace, held: Held) -> Result<bool, Error> {
+pub(crate) async fn release(locks: &Keyspace, held: HeldLock) -> Result<bool, Error> {
     let key = format!("{}/lock", held.name);
     Ok(locks.delete(key).if_version(held.token).await?.is_applied())
 }
@@ -64,13 +66,13 @@ pub(crate) async fn run(kv: &Client, pause: impl AsyncFn(Duration)) -> Result<()
         locks.delete(key).await?;
     }
 
-    let ada = take(&locks, "report", "ada").await?.expect("the lock is free");
-    assert!(take(&locks, "report", "grace").await?.is_none(), "the lock is held");
+    let ada = acquire(&locks, "report", "ada").await?.expect("the lock is free");
+    assert!(acquire(&locks, "report", "grace").await?.is_none(), "the lock is held");
     assert!(write(&locks, &ada, "by ada").await?, "the holder may write");
 
     // Ada's process stalls, for example on garbage collection, scheduling or the network.
     pause(TTL * 2).await;
-    let grace = take(&locks, "report", "grace").await?.expect("the lock has expired");
+    let grace = acquire(&locks, "report", "grace").await?.expect("the lock has expired");
     assert!(grace.token > ada.token, "the later holder has the higher token");
     assert!(write(&locks, &grace, "by grace").await?);
 

@@ -20,20 +20,20 @@ const COMMENTS: usize = 60;
 const PAGE_BYTES: u32 = 16 << 10;
 
 /// One page as the user receives it.
-pub(crate) struct Shown {
+pub(crate) struct CommentPage {
     pub(crate) comments: Vec<String>,
     /// Token for the next page, if there is one.
     pub(crate) next: Option<Vec<u8>>,
 }
 
 /// Returns the page after `token`, or the first page if `token` is empty.
-pub(crate) async fn page(kv: &Keyspace, post: u32, token: Vec<u8>) -> Result<Shown, Error> {
+pub(crate) async fn page(kv: &Keyspace, post: u32, token: Vec<u8>) -> Result<CommentPage, Error> {
     let scan = kv.scan(..).prefix(format!("{post}/")).page_bytes(PAGE_BYTES).resume(token);
     let page = scan.pages().try_next().await?.expect("a scan has at least one page");
     let text = |value: &[u8]| String::from_utf8_lossy(value).trim_end().to_owned();
     let comments = page.entries.iter().map(|entry| text(&entry.value)).collect();
     let next = (!page.is_last).then(|| page.resume_token.to_vec());
-    Ok(Shown { comments, next })
+    Ok(CommentPage { comments, next })
 }
 
 /// Runs the example with the clients of two processes, which take turns.

@@ -31,18 +31,18 @@ pub use self::reshape::{Merge, MergeStep, ShardMerge, ShardSplit, Split, SplitAt
 use crate::connection::fault_of;
 use crate::driver::{Driver, closed};
 use crate::error::Error;
-use crate::meant::for_any;
+use crate::meant::any_cluster;
 use crate::pipeline::Pipeline;
 use crate::retry::REDIRECTS_MAX;
 use crate::topology::{ClusterMap, EntityRule, KeyspaceInfo, Node, NodeId, ReplicaId, ShardId};
 
 /// A request in flight to one node.
-trait Asking<T>: Future<Output = Result<Response<T>, Status>> {}
+trait RpcFuture<T>: Future<Output = Result<Response<T>, Status>> {}
 
-impl<T, F: Future<Output = Result<Response<T>, Status>>> Asking<T> for F {}
+impl<T, F: Future<Output = Result<Response<T>, Status>>> RpcFuture<T> for F {}
 
 /// Pauses before retrying a read whose connection broke.
-const ONE_NODE_PAUSES: [Duration; 2] = [Duration::from_millis(25), Duration::from_millis(100)];
+const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(25), Duration::from_millis(100)];
 /// Timeout of bootstrap, which waits for nodes and for every shard's first leader.
 const INIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a compaction, which may read and write gigabytes.
@@ -196,7 +196,7 @@ impl Admin {
         limits::check_shards(init.shards)?;
         let Init { shards, replicas, nodes } = init;
         let request = v1::InitRequest { shards, replicas, nodes };
-        let made = self.any(INIT_TIMEOUT, true, |node: Arc<Pipeline>| async move {
+        let made = self.on_any(INIT_TIMEOUT, true, |node: Arc<Pipeline>| async move {
             node.connection().admin().init(request).await
         });
         let v1::InitResponse { cluster_id, shards, replicas, warnings } = made.await?;
@@ -210,31 +210,31 @@ impl Admin {
 
     /// Fetches the shard map from any node.
     pub async fn map(&self) -> Result<ClusterMap, Error> {
-        let map = self.any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let map = self.on_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await
         });
-        checked(map.await?.map)
+        parse_map(map.await?.map)
     }
 
     /// Fetches the shard map from one node, even if it belongs to another cluster.
     pub async fn map_of(&self, address: &str) -> Result<ClusterMap, Error> {
-        let map = self.one(address, self.timeout(), false, |node: Arc<Pipeline>| async move {
-            node.connection().cluster().get_map(for_any(v1::GetMapRequest {})).await
+        let map = self.on_node(address, self.timeout(), false, |node: Arc<Pipeline>| async move {
+            node.connection().cluster().get_map(any_cluster(v1::GetMapRequest {})).await
         });
-        checked(map.await?.map)
+        parse_map(map.await?.map)
     }
 
     /// Returns the client's cached map, which is empty until the first map arrives.
     pub fn cached_map(&self) -> ClusterMap {
-        self.driver.follower.routes.table().snapshot()
+        self.driver.watcher.routes.table().snapshot()
     }
 
     /// Lists the keyspaces by name. Like the map, omits those that need a newer client.
     pub async fn keyspaces(&self) -> Result<Vec<KeyspaceInfo>, Error> {
-        let list = self.any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let list = self.on_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().cluster().list_keyspaces(v1::ListKeyspacesRequest {}).await
         });
-        Ok(understood(&list.await?.keyspaces))
+        Ok(supported_keyspaces(&list.await?.keyspaces))
     }
 
     /// Creates a keyspace and waits until this client can use it.
@@ -250,13 +250,13 @@ impl Admin {
             validate_only: new.validate_only,
         };
         let deadline = Instant::now() + self.timeout();
-        let made = self.any(self.timeout(), true, |node: Arc<Pipeline>| {
+        let made = self.on_any(self.timeout(), true, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().cluster().create_keyspace(request).await }
         });
         let made = made.await?.keyspace.unwrap_or_default();
         if !new.validate_only {
-            let is_known = self.driver.follower.wait_for_keyspace(&new.name, deadline).await;
+            let is_known = self.driver.watcher.wait_for_keyspace(&new.name, deadline).await;
             if !is_known {
                 let message = format!("created keyspace {:?}, but no map shows it yet", new.name);
                 let fault = Fault::new(Reason::Unreachable, message);
@@ -283,7 +283,7 @@ impl Admin {
             has_history: true,
             validate_only,
         };
-        let changed = self.any(self.timeout(), true, |node: Arc<Pipeline>| {
+        let changed = self.on_any(self.timeout(), true, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().cluster().update_keyspace(request).await }
         });
@@ -300,7 +300,7 @@ impl Admin {
     ) -> Result<(), Error> {
         let (name, id) = (keyspace.name.clone(), keyspace.id);
         let request = v1::DeleteKeyspaceRequest { name, id, validate_only };
-        let deleted = self.any(self.timeout(), true, |node: Arc<Pipeline>| {
+        let deleted = self.on_any(self.timeout(), true, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().cluster().delete_keyspace(request).await }
         });
@@ -312,9 +312,10 @@ impl Admin {
     /// clock. It rewrites the whole replica; a node runs one at a time.
     pub async fn compact_shard(&self, address: &str, shard: ShardId) -> Result<Compacted, Error> {
         let request = v1::CompactShardRequest { shard: shard.0 };
-        let done = self.one(address, COMPACT_TIMEOUT, false, |node: Arc<Pipeline>| async move {
-            node.connection().admin().compact_shard(request).await
-        });
+        let done =
+            self.on_node(address, COMPACT_TIMEOUT, false, |node: Arc<Pipeline>| async move {
+                node.connection().admin().compact_shard(request).await
+            });
         let v1::CompactShardResponse { bytes_before, bytes_after } = done.await?;
         Ok(Compacted { bytes_before, bytes_after })
     }
@@ -330,18 +331,18 @@ impl Admin {
         self.driver.ready(deadline).await?;
         let request =
             v1::TransferLeaderRequest { shard: shard.0, to_node: to.map_or(0, |node| node.0) };
-        let routes = &self.driver.follower.routes;
+        let routes = &self.driver.watcher.routes;
         let mut redirects = 0;
         loop {
             let table = routes.table();
             let unknown = || Fault::new(Reason::UnknownShard, format!("no shard {shard}"));
             let route =
                 table.route_of(shard).ok_or_else(|| Error::of_fault(unknown(), 0, false))?;
-            let pool = &self.driver.follower.pool;
+            let pool = &self.driver.watcher.pool;
             let usable = |node| table.address(node).is_some_and(|address| pool.is_usable(address));
             let node = route.choose(redirects as usize, None, usable);
             let address = node.and_then(|node| table.address(node)).unwrap_or_default();
-            let asked = self.ask(address, deadline, |node: Arc<Pipeline>| async move {
+            let asked = self.send(address, deadline, |node: Arc<Pipeline>| async move {
                 node.connection().admin().transfer_leader(request).await
             });
             let fault = match asked.await {
@@ -368,7 +369,7 @@ impl Admin {
     pub async fn inject_fault(&self, address: &str, cut_from: &[NodeId]) -> Result<(), Error> {
         let cut_from: Vec<u64> = cut_from.iter().map(|node| node.0).collect();
         let request = v1::InjectFaultRequest { cut_from };
-        let done = self.one(address, self.timeout(), true, |node: Arc<Pipeline>| {
+        let done = self.on_node(address, self.timeout(), true, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().admin().inject_fault(request).await }
         });
@@ -383,7 +384,7 @@ impl Admin {
     /// Sends a request to one node. Retries a read on a new connection if the old one broke: nodes
     /// close connections at their maximum age, and nodes of the first release close all of them
     /// when they join a cluster.
-    async fn one<T, F: Asking<T>>(
+    async fn on_node<T, F: RpcFuture<T>>(
         &self,
         address: &str,
         timeout: Duration,
@@ -391,23 +392,23 @@ impl Admin {
         call: impl Fn(Arc<Pipeline>) -> F,
     ) -> Result<T, Error> {
         let deadline = Instant::now() + timeout;
-        let mut asked = self.ask(address, deadline, &call).await;
+        let mut asked = self.send(address, deadline, &call).await;
         let mut attempts = 1;
-        for pause in ONE_NODE_PAUSES {
+        for pause in RETRY_PAUSES {
             let is_broken = |fault: &Fault| fault.reason == Reason::Unreachable;
             if is_write || !asked.as_ref().is_err_and(is_broken) || Instant::now() >= deadline {
                 break;
             }
             tokio::time::sleep(pause).await;
             attempts += 1;
-            asked = self.ask(address, deadline, &call).await;
+            asked = self.send(address, deadline, &call).await;
         }
         asked.map_err(|fault| Error::of_fault(fault, attempts, is_write))
     }
 
     /// Tries the nodes in turn until one answers. A change moves on to the next node only if it was
     /// definitely not applied.
-    async fn any<T, F: Asking<T>>(
+    async fn on_any<T, F: RpcFuture<T>>(
         &self,
         timeout: Duration,
         is_write: bool,
@@ -419,11 +420,11 @@ impl Admin {
             true => timeout,
             false => self.driver.settings.attempt_timeout,
         };
-        self.any_for(timeout, each, is_write, call).await
+        self.on_any_with(timeout, each, is_write, call).await
     }
 
-    /// Like `any`, with a timeout of `each` per node.
-    async fn any_for<T, F: Asking<T>>(
+    /// Like `on_any`, with a timeout of `each` per node.
+    async fn on_any_with<T, F: RpcFuture<T>>(
         &self,
         timeout: Duration,
         each: Duration,
@@ -434,13 +435,13 @@ impl Admin {
         let mut attempts = 0;
         let mut last =
             Fault::new(Reason::Unreachable, "no node is known").with_outcome(Outcome::NotApplied);
-        for address in self.driver.follower.candidates() {
+        for address in self.driver.watcher.candidates() {
             if self.driver.is_closed() {
                 return Err(closed());
             }
             let until = deadline.min(Instant::now() + each);
             attempts += 1;
-            last = match self.ask(&address, until, &call).await {
+            last = match self.send(&address, until, &call).await {
                 Ok(response) => return Ok(response),
                 Err(fault) => fault,
             };
@@ -463,18 +464,18 @@ impl Admin {
         Err(Error::of_fault(last, attempts, is_write))
     }
 
-    async fn ask<T, F: Asking<T>>(
+    async fn send<T, F: RpcFuture<T>>(
         &self,
         address: &str,
         until: Instant,
         call: impl Fn(Arc<Pipeline>) -> F,
     ) -> Result<T, Fault> {
-        let Some(pipeline) = self.driver.follower.pool.get(address) else {
+        let Some(pipeline) = self.driver.watcher.pool.get(address) else {
             return Err(Fault::invalid("address", format!("{address:?} is not host:port")));
         };
         match timeout_at(until, call(pipeline.clone())).await {
             Ok(Ok(response)) => {
-                pipeline.connection().heard();
+                pipeline.connection().record_response();
                 Ok(response.into_inner())
             }
             Ok(Err(status)) => Err(fault_of(&status, address)),
@@ -486,25 +487,25 @@ impl Admin {
     }
 }
 
-fn checked(map: Option<v1::ShardMap>) -> Result<ClusterMap, Error> {
+fn parse_map(map: Option<v1::ShardMap>) -> Result<ClusterMap, Error> {
     let map = map.unwrap_or_default();
     if map.cluster_id.is_empty() {
         let fault = Fault::new(Reason::NotInitialized, "the cluster is not initialized");
         return Err(Error::of_fault(fault, 1, false));
     }
-    ShardMap::for_client(&map).map(|map| ClusterMap::of(&map)).map_err(unreadable)
+    ShardMap::for_client(&map).map(|map| ClusterMap::of(&map)).map_err(invalid_map)
 }
 
-fn understood(keyspaces: &[v1::Keyspace]) -> Vec<KeyspaceInfo> {
-    keyspaces.iter().filter_map(|there| keyspace(there).ok()).collect()
+fn supported_keyspaces(keyspaces: &[v1::Keyspace]) -> Vec<KeyspaceInfo> {
+    keyspaces.iter().filter_map(|wire| keyspace(wire).ok()).collect()
 }
 
 fn keyspace(keyspace: &v1::Keyspace) -> Result<KeyspaceInfo, Error> {
-    let checked = shard_map::Keyspace::from_proto(keyspace).map_err(unreadable)?;
-    Ok(KeyspaceInfo::of(&checked))
+    let parse_map = shard_map::Keyspace::from_proto(keyspace).map_err(invalid_map)?;
+    Ok(KeyspaceInfo::of(&parse_map))
 }
 
-fn unreadable(error: shard_map::ShardMapError) -> Error {
+fn invalid_map(error: shard_map::ShardMapError) -> Error {
     Error::of_fault(Fault::new(Reason::Internal, error.to_string()), 1, false)
 }
 
@@ -563,7 +564,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_keyspace_that_only_newer_clients_understand_hides_no_others() {
+    fn unsupported_keyspace_does_not_hide_others() {
         let named = |id, name: &str, entity_rule| v1::Keyspace {
             id,
             name: name.to_owned(),
@@ -571,8 +572,10 @@ mod tests {
             ..Default::default()
         };
         let newer = v1::EntityRule { kind: None };
-        let known =
-            understood(&[named(1, "default", EntityRule::Whole.into()), named(2, "newer", newer)]);
+        let known = supported_keyspaces(&[
+            named(1, "default", EntityRule::Whole.into()),
+            named(2, "newer", newer),
+        ]);
         assert_eq!(known.iter().map(|known| &known.name[..]).collect::<Vec<_>>(), ["default"]);
     }
 }

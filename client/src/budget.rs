@@ -9,36 +9,36 @@ use tokio::time::{Duration, Instant};
 const CAPACITY: f64 = 500.0;
 
 /// Tokens that each first attempt earns: one charged retry per five calls in the long run.
-const EARNED_BY_CALL: f64 = 0.2;
+const TOKENS_PER_CALL: f64 = 0.2;
 
 /// Refill per second, so that a client with little traffic can still retry.
-const EARNED_BY_SECOND: f64 = 10.0;
+const TOKENS_PER_SECOND: f64 = 10.0;
 
 /// The bucket. Starts full.
 ///
 /// Invariants:
 /// - `0 <= tokens <= CAPACITY`.
 #[derive(Debug)]
-pub(crate) struct Budget {
-    state: Mutex<State>,
+pub(crate) struct RetryBudget {
+    state: Mutex<Bucket>,
 }
 
 #[derive(Debug)]
-struct State {
+struct Bucket {
     tokens: f64,
     refilled_at: Instant,
 }
 
-impl Budget {
-    pub(crate) fn new(now: Instant) -> Budget {
-        Budget { state: Mutex::new(State { tokens: CAPACITY, refilled_at: now }) }
+impl RetryBudget {
+    pub(crate) fn new(now: Instant) -> RetryBudget {
+        RetryBudget { state: Mutex::new(Bucket { tokens: CAPACITY, refilled_at: now }) }
     }
 
     /// Credits a call's first attempt.
     pub(crate) fn earn(&self, now: Instant) {
         let mut state = self.state.lock();
         state.refill(now);
-        state.tokens = (state.tokens + EARNED_BY_CALL).min(CAPACITY);
+        state.tokens = (state.tokens + TOKENS_PER_CALL).min(CAPACITY);
     }
 
     /// Returns whether a token is available.
@@ -58,10 +58,10 @@ impl Budget {
     }
 }
 
-impl State {
+impl Bucket {
     fn refill(&mut self, now: Instant) {
         let elapsed: Duration = now.saturating_duration_since(self.refilled_at);
-        self.tokens = (self.tokens + elapsed.as_secs_f64() * EARNED_BY_SECOND).min(CAPACITY);
+        self.tokens = (self.tokens + elapsed.as_secs_f64() * TOKENS_PER_SECOND).min(CAPACITY);
         self.refilled_at = self.refilled_at.max(now);
     }
 }
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn a_full_bucket_runs_dry_and_refills_with_time() {
         let start = Instant::now();
-        let budget = Budget::new(start);
+        let budget = RetryBudget::new(start);
         for _ in 0..CAPACITY as usize {
             assert!(budget.has_token(start));
             budget.spend(start);
@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn five_calls_earn_one_retry() {
         let now = Instant::now();
-        let budget = Budget::new(now);
+        let budget = RetryBudget::new(now);
         for _ in 0..CAPACITY as usize {
             budget.spend(now);
         }

@@ -16,9 +16,9 @@ use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 
 use crate::admin::Admin;
 use crate::connection::Dialer;
-use crate::driver::{Driver, Settings, TIMEOUT_MAX};
+use crate::driver::{CallSettings, Driver, TIMEOUT_MAX};
 use crate::error::Error;
-use crate::follow::Follower;
+use crate::follow::MapWatcher;
 use crate::net::{AddressMap, MappedNet, Net, RealNet};
 use crate::pipeline::{Pool, Tasks, WhenFull};
 use crate::range::DeleteRange;
@@ -58,7 +58,7 @@ pub struct Keyspace {
 pub struct Builder {
     seeds: Vec<String>,
     name: String,
-    settings: Settings,
+    settings: CallSettings,
     connect_timeout: Duration,
     in_flight_max: usize,
     net: Arc<dyn Net>,
@@ -78,7 +78,7 @@ impl Client {
         Builder {
             seeds: Vec::new(),
             name: concat!("coracle-client/", env!("CARGO_PKG_VERSION")).to_owned(),
-            settings: Settings {
+            settings: CallSettings {
                 operation_timeout: OPERATION_TIMEOUT,
                 attempt_timeout: ATTEMPT_TIMEOUT,
                 when_full: WhenFull::Wait,
@@ -119,12 +119,12 @@ impl Client {
     /// Returns a mark of everything this client has seen, across handles and keyspaces. Another
     /// client that merges it returns nothing older from session reads.
     pub fn session_mark(&self) -> SessionMark {
-        self.default.target.driver.follower.session.mark()
+        self.default.target.driver.watcher.session.mark()
     }
 
     /// Merges another client's session mark. Fails with `InvalidArgument` if the mark is damaged.
     pub fn take_in(&self, mark: &SessionMark) -> Result<(), Error> {
-        let taken = self.default.target.driver.follower.session.take_in(mark);
+        let taken = self.default.target.driver.watcher.session.merge(mark);
         taken.map_err(|error| Error::invalid(error.to_string()))
     }
 
@@ -189,7 +189,7 @@ impl Keyspace {
     /// Estimates the cluster time, by which TTLs expire, in milliseconds since 1970. May be
     /// slightly behind. `None` until a node has responded.
     pub fn server_time_ms(&self) -> Option<u64> {
-        Some(self.target.driver.follower.session.birth()).filter(|time_ms| *time_ms > 0)
+        Some(self.target.driver.watcher.session.cluster_time_ms()).filter(|time_ms| *time_ms > 0)
     }
 
     /// Returns a handle to the same keyspace with another default read consistency.
@@ -357,8 +357,9 @@ impl Builder {
         let dialer = Dialer::new(net, &self.name, self.connect_timeout);
         let pool = Pool::new(dialer, self.in_flight_max, tasks.clone());
         let attempt_timeout = self.settings.attempt_timeout;
-        let follower = Follower::new(pool, session, self.seeds, attempt_timeout, random.next_u64());
-        let driver = Arc::new(Driver::new(follower, self.settings, tasks));
+        let watcher =
+            MapWatcher::new(pool, session, self.seeds, attempt_timeout, random.next_u64());
+        let driver = Arc::new(Driver::new(watcher, self.settings, tasks));
         let keyspace = Arc::from(DEFAULT_KEYSPACE_NAME);
         let consistency = Consistency::default();
         let (timeout, any_replica) = (None, false);

@@ -24,7 +24,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{ConnectError, Status};
 
-use crate::meant::MeantFor;
+use crate::meant::ClusterHeader;
 use crate::net::{Net, Stream};
 
 /// Wait before the first probe of an unreachable node. Short, because the node may only have
@@ -59,7 +59,7 @@ const FRAME: u32 = 64 << 10;
 const SCAN_FRAME: u32 = 256 << 10;
 
 /// A channel that adds the cluster id to every call.
-type Calls = InterceptedService<Channel, MeantFor>;
+type ClusterChannel = InterceptedService<Channel, ClusterHeader>;
 
 /// Opens connections.
 pub(crate) struct Dialer {
@@ -67,32 +67,37 @@ pub(crate) struct Dialer {
     name: String,
     connect_timeout: Duration,
     /// The cluster id, shared by all connections.
-    pub(crate) meant_for: MeantFor,
+    pub(crate) cluster_header: ClusterHeader,
 }
 
 /// The channels to one node. Each connects on first use and reconnects after a break.
 pub(crate) struct Connection {
     address: String,
-    channel: Calls,
+    channel: ClusterChannel,
     /// A separate connection, because stalled scans fill its window and would block every call.
-    scans: Calls,
-    health: Mutex<Health>,
+    scans: ClusterChannel,
+    health: Mutex<NodeHealth>,
     went_down: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Health {
+struct NodeHealth {
     /// The node failed and has answered no probe since, so calls prefer other nodes.
     is_down: bool,
     /// Failed calls and probes since the last answered call.
     failures: u32,
     /// Time of the last response of any kind.
-    heard_at: Option<Instant>,
+    last_response: Option<Instant>,
 }
 
 impl Dialer {
     pub(crate) fn new(net: Arc<dyn Net>, name: &str, connect_timeout: Duration) -> Dialer {
-        Dialer { net, name: name.to_owned(), connect_timeout, meant_for: MeantFor::default() }
+        Dialer {
+            net,
+            name: name.to_owned(),
+            connect_timeout,
+            cluster_header: ClusterHeader::default(),
+        }
     }
 
     /// Returns whether `address` is a `host:port`.
@@ -122,7 +127,7 @@ impl Dialer {
             let endpoint = endpoint.initial_connection_window_size(connection_window);
             let endpoint = endpoint.max_frame_size(frame);
             let channel = endpoint.connect_with_connector_lazy(connector);
-            InterceptedService::new(channel, self.meant_for.clone())
+            InterceptedService::new(channel, self.cluster_header.clone())
         };
         Some(Connection {
             address: address.to_owned(),
@@ -139,33 +144,33 @@ impl Connection {
         &self.address
     }
 
-    pub(crate) fn kv(&self) -> KvServiceClient<Calls> {
+    pub(crate) fn kv(&self) -> KvServiceClient<ClusterChannel> {
         KvServiceClient::new(self.channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    pub(crate) fn scans(&self) -> KvServiceClient<Calls> {
+    pub(crate) fn scans(&self) -> KvServiceClient<ClusterChannel> {
         KvServiceClient::new(self.scans.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    pub(crate) fn cluster(&self) -> ClusterServiceClient<Calls> {
+    pub(crate) fn cluster(&self) -> ClusterServiceClient<ClusterChannel> {
         ClusterServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    pub(crate) fn admin(&self) -> AdminServiceClient<Calls> {
+    pub(crate) fn admin(&self) -> AdminServiceClient<ClusterChannel> {
         AdminServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// Records a response from the node, including an error response.
-    pub(crate) fn heard(&self) {
+    pub(crate) fn record_response(&self) {
         let mut health = self.health.lock();
         (health.is_down, health.failures) = (false, 0);
-        health.heard_at = Some(Instant::now());
+        health.last_response = Some(Instant::now());
     }
 
     /// Marks the node down after a failed connect, a broken connection or a timeout.
-    pub(crate) fn failed(&self) {
+    pub(crate) fn mark_down(&self) {
         let mut health = self.health.lock();
         // Many calls may notice the same break; count it once.
         if health.is_down {
@@ -193,7 +198,7 @@ impl Connection {
             while !self.is_usable() {
                 let failures = self.health.lock().failures.clamp(1, 8);
                 sleep(PROBE_FIRST.saturating_mul(1 << (failures - 1)).min(PROBE_MAX)).await;
-                let answers = self.answers().await;
+                let answers = self.probe_once().await;
                 let mut health = self.health.lock();
                 // Keep the backoff: a node that answers probes may still fail calls.
                 match answers {
@@ -206,7 +211,7 @@ impl Connection {
         }
     }
 
-    async fn answers(&self) -> bool {
+    async fn probe_once(&self) -> bool {
         // The cheapest request: the node accepts it immediately and has no such map to send.
         let request = WatchMapRequest { from_epoch: u64::MAX };
         let asked = timeout(PING_TIMEOUT, self.cluster().watch_map(request)).await;
@@ -215,7 +220,7 @@ impl Connection {
 
     /// Returns whether the node has sent no response since `since`.
     pub(crate) fn is_silent_since(&self, since: Instant) -> bool {
-        self.health.lock().heard_at.is_none_or(|at| at < since)
+        self.health.lock().last_response.is_none_or(|at| at < since)
     }
 
     /// Completes when the node is next marked down.
@@ -230,7 +235,7 @@ pub(crate) fn fault_of(status: &Status, address: &str) -> Fault {
     let Some(cause) = status.source() else {
         return Fault::from_status(status);
     };
-    let outcome = match is_unconnected(cause) {
+    let outcome = match is_connect_error(cause) {
         true => Outcome::NotApplied,
         false => Outcome::Unknown,
     };
@@ -238,7 +243,7 @@ pub(crate) fn fault_of(status: &Status, address: &str) -> Fault {
     Fault::new(Reason::Unreachable, message).with_outcome(outcome)
 }
 
-fn is_unconnected(mut cause: &(dyn Error + 'static)) -> bool {
+fn is_connect_error(mut cause: &(dyn Error + 'static)) -> bool {
     loop {
         if cause.is::<ConnectError>() {
             return true;

@@ -17,13 +17,13 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::DropGuard;
 
 use crate::answer::may_lack_value;
-use crate::budget::Budget;
-use crate::error::{Error, ErrorKind, Report};
-use crate::follow::Follower;
-use crate::hedge::Hedging;
-use crate::near::Near;
+use crate::budget::RetryBudget;
+use crate::error::{Error, ErrorInner, ErrorKind};
+use crate::follow::MapWatcher;
+use crate::hedge::HedgePolicy;
+use crate::near::ReplicaSelector;
 use crate::pipeline::{Tasks, WhenFull};
-use crate::retry::{AttemptInfo, Decision, Failure, Step, decide};
+use crate::retry::{AttemptInfo, Decision, Failure, RetryStep, decide};
 use crate::route::{Leader, NoRoute, Route};
 use crate::session::{Consistency, OpenWrite};
 use crate::stats::Counters;
@@ -34,27 +34,27 @@ mod nearest;
 
 /// Time without any response, while one is due, after which a node counts as down. A healthy node
 /// finishes its fastest request well within it.
-pub(crate) const SILENCE: Duration = Duration::from_millis(500);
+pub(crate) const DOWN_AFTER: Duration = Duration::from_millis(500);
 
 /// Cap on timeouts. Callers pass `Duration::MAX` for "no timeout", which overflows an `Instant`.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// State shared by all calls of a client. Dropping it stops the background tasks.
 pub(crate) struct Driver {
-    pub(crate) follower: Arc<Follower>,
-    pub(crate) settings: Settings,
+    pub(crate) watcher: Arc<MapWatcher>,
+    pub(crate) settings: CallSettings,
     pub(crate) counters: Arc<Counters>,
-    budget: Budget,
-    near: Near,
+    budget: RetryBudget,
+    selector: ReplicaSelector,
     /// Hedging state for gets and for batch gets.
-    hedging: [Hedging; 2],
+    hedging: [HedgePolicy; 2],
     tasks: Tasks,
     _stop: DropGuard,
 }
 
 /// Settings that apply to all calls.
 #[derive(Clone, Debug)]
-pub(crate) struct Settings {
+pub(crate) struct CallSettings {
     pub(crate) operation_timeout: Duration,
     pub(crate) attempt_timeout: Duration,
     pub(crate) when_full: WhenFull,
@@ -82,24 +82,24 @@ pub(crate) struct Call {
 }
 
 impl Driver {
-    pub(crate) fn new(follower: Follower, settings: Settings, tasks: Tasks) -> Driver {
-        let follower = Arc::new(follower);
+    pub(crate) fn new(watcher: MapWatcher, settings: CallSettings, tasks: Tasks) -> Driver {
+        let watcher = Arc::new(watcher);
         let stop = tasks.stop.clone();
-        let following = follower.clone().run();
+        let watching = watcher.clone().run();
         tasks.tracker.spawn(async move {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
-                () = following => {}
+                () = watching => {}
             }
         });
         let stop = tasks.stop.clone().drop_guard();
         Driver {
-            counters: follower.pool.counters.clone(),
-            follower,
+            counters: watcher.pool.counters.clone(),
+            watcher,
             settings,
-            budget: Budget::new(Instant::now()),
-            near: Near::default(),
+            budget: RetryBudget::new(Instant::now()),
+            selector: ReplicaSelector::default(),
             hedging: Default::default(),
             tasks,
             _stop: stop,
@@ -108,7 +108,7 @@ impl Driver {
 
     /// Runs a call to completion.
     pub(crate) async fn call(&self, call: Call) -> Result<Answer, Error> {
-        let mut attempts = Attempts::new(self, call);
+        let mut attempts = RetryLoop::new(self, call);
         attempts.run().await
     }
 
@@ -117,7 +117,7 @@ impl Driver {
         tokio::select! {
             biased;
             () = self.tasks.stop.cancelled() => Err(closed()),
-            ready = self.follower.ready(until) => match ready {
+            ready = self.watcher.ready(until) => match ready {
                 true => Ok(()),
                 false => Err(self.no_map()),
             }
@@ -125,15 +125,15 @@ impl Driver {
     }
 
     fn no_map(&self) -> Error {
-        let seeds = self.follower.seeds().join(", ");
-        let why = self.follower.last_failure().unwrap_or_else(|| "no answer yet".to_owned());
+        let seeds = self.watcher.seeds().join(", ");
+        let why = self.watcher.last_failure().unwrap_or_else(|| "no answer yet".to_owned());
         let message = format!("no node gave a shard map (seeds: {seeds}; last: {why})");
         Error::unsent(ErrorKind::Unavailable, message)
     }
 
     /// Returns a key's shard according to the cached map.
     pub(crate) fn shard_of(&self, keyspace: &str, key: &[u8]) -> Option<ShardId> {
-        let route = self.follower.routes.table().route(keyspace, key);
+        let route = self.watcher.routes.table().route(keyspace, key);
         route.ok().map(|route| route.shard)
     }
 
@@ -145,7 +145,7 @@ impl Driver {
         leader: Option<NodeId>,
     ) -> Failure {
         // One of the two maps is stale: the node may have been down when the keyspace was created.
-        let is_known = || self.follower.routes.table().has_keyspace(keyspace);
+        let is_known = || self.watcher.routes.table().has_keyspace(keyspace);
         match reason {
             Reason::UnknownKeyspace if is_known() => Failure::StaleRoute,
             reason => Failure::of(reason, leader),
@@ -169,7 +169,7 @@ pub(crate) fn closed() -> Error {
 }
 
 /// State of one call across its attempts.
-struct Attempts<'a> {
+struct RetryLoop<'a> {
     driver: &'a Driver,
     call: Call,
     deadline: Instant,
@@ -180,7 +180,7 @@ struct Attempts<'a> {
     unresolved: bool,
     attempts: u32,
     backoffs: u32,
-    detours: u32,
+    fast_retries: u32,
     /// Rotates through the voters while no leader is known.
     turn: usize,
     /// Target of the next attempt, if already chosen.
@@ -190,13 +190,13 @@ struct Attempts<'a> {
     /// Replicas already tried. `Some` while a read should go to the nearest replica.
     tried: Option<Vec<NodeId>>,
     /// Whether the call has already refetched the map to find its keyspace.
-    looked_again: bool,
+    map_refetched: bool,
     /// The previous failure. Reported if the call's deadline cuts the last attempt short.
-    telling: Option<Setback>,
+    previous: Option<AttemptError>,
 }
 
 /// A failed attempt.
-struct Setback {
+struct AttemptError {
     failure: Failure,
     fault: Fault,
     node: Option<NodeId>,
@@ -204,8 +204,8 @@ struct Setback {
     cut_short: bool,
 }
 
-impl<'a> Attempts<'a> {
-    fn new(driver: &'a Driver, call: Call) -> Attempts<'a> {
+impl<'a> RetryLoop<'a> {
+    fn new(driver: &'a Driver, call: Call) -> RetryLoop<'a> {
         let now = Instant::now();
         driver.budget.earn(now);
         Counters::add(&driver.counters.calls);
@@ -218,7 +218,7 @@ impl<'a> Attempts<'a> {
         );
         let timeout = call.timeout.unwrap_or(driver.settings.operation_timeout);
         let call_is_local = call.any_replica || call.consistency != Consistency::Linearizable;
-        Attempts {
+        RetryLoop {
             deadline: now + timeout.min(TIMEOUT_MAX),
             driver,
             call,
@@ -227,13 +227,13 @@ impl<'a> Attempts<'a> {
             unresolved: false,
             attempts: 0,
             backoffs: 0,
-            detours: 0,
-            turn: (driver.follower.random() * f64::from(u16::MAX)) as usize,
+            fast_retries: 0,
+            turn: (driver.watcher.random() * f64::from(u16::MAX)) as usize,
             next: None,
             avoid: None,
             tried: (!is_write && call_is_local).then(Vec::new),
-            looked_again: false,
-            telling: None,
+            map_refetched: false,
+            previous: None,
         }
     }
 
@@ -244,30 +244,30 @@ impl<'a> Attempts<'a> {
             }
             let route = self.route().await?;
             if Instant::now() >= self.deadline {
-                return Err(match self.telling.take() {
-                    Some(setback) => self.error(&route, setback),
+                return Err(match self.previous.take() {
+                    Some(failed) => self.error(&route, failed),
                     None => self.give_up(ErrorKind::TimedOut, "deadline passed before sending"),
                 });
             }
-            let setback = match self.attempt(&route).await {
+            let failed = match self.attempt(&route).await {
                 Ok(answer) => return Ok(answer),
-                Err(setback) => setback,
+                Err(failed) => failed,
             };
             // Box rare paths to keep the call's future small and cheap to move.
-            Box::pin(self.settle(&route, setback)).await?;
+            Box::pin(self.handle_failure(&route, failed)).await?;
         }
     }
 
     async fn route(&mut self) -> Result<Route, Error> {
         loop {
-            let table = self.driver.follower.routes.table();
+            let table = self.driver.watcher.routes.table();
             match table.route(&self.call.keyspace, &self.call.key) {
                 Ok(route) => return Ok(route),
                 Err(NoRoute::Map) => Box::pin(self.driver.ready(self.deadline)).await?,
-                Err(NoRoute::Keyspace) if !self.looked_again => {
-                    self.looked_again = true;
-                    let (follower, keyspace) = (&self.driver.follower, &self.call.keyspace);
-                    if !Box::pin(follower.look_up_keyspace(keyspace, self.deadline)).await {
+                Err(NoRoute::Keyspace) if !self.map_refetched => {
+                    self.map_refetched = true;
+                    let (watcher, keyspace) = (&self.driver.watcher, &self.call.keyspace);
+                    if !Box::pin(watcher.look_up_keyspace(keyspace, self.deadline)).await {
                         let message =
                             format!("cannot look up keyspace {keyspace:?}: no node answers");
                         return Err(self.give_up(ErrorKind::Unavailable, message));
@@ -289,7 +289,7 @@ impl<'a> Attempts<'a> {
     }
 
     /// Sends one attempt: to the nearest replica if any may serve it, otherwise to the leader.
-    async fn attempt(&mut self, route: &Route) -> Result<Answer, Setback> {
+    async fn attempt(&mut self, route: &Route) -> Result<Answer, AttemptError> {
         if self.tried.is_some() {
             // Boxed, or it would double the future of every linearizable call.
             match Box::pin(self.attempt_nearest(route)).await {
@@ -298,66 +298,70 @@ impl<'a> Attempts<'a> {
                 None => self.tried = None,
             }
         }
-        let follower = &self.driver.follower;
-        let table = follower.routes.table();
+        let watcher = &self.driver.watcher;
+        let table = watcher.routes.table();
         let avoid = self.avoid.filter(|(_, leader)| *leader == route.leader);
         let avoid = avoid.map(|(node, _)| node);
         let usable =
-            |node| table.address(node).is_some_and(|address| follower.pool.is_usable(address));
+            |node| table.address(node).is_some_and(|address| watcher.pool.is_usable(address));
         let node = self.next.take().or_else(|| route.choose(self.turn, avoid, usable));
-        let pipeline = node
-            .and_then(|node| table.address(node))
-            .and_then(|address| follower.pool.get(address));
+        let pipeline =
+            node.and_then(|node| table.address(node)).and_then(|address| watcher.pool.get(address));
         let (Some(node), Some(pipeline)) = (node, pipeline) else {
             let message = match node {
                 Some(node) => format!("the address of node {node} is not known"),
                 None => format!("shard {} has no voter in the map", route.shard),
             };
             let fault = Fault::new(Reason::Unreachable, message).with_outcome(Outcome::NotApplied);
-            return Err(Setback { failure: Failure::StaleRoute, fault, node, cut_short: false });
+            return Err(AttemptError {
+                failure: Failure::StaleRoute,
+                fault,
+                node,
+                cut_short: false,
+            });
         };
         self.attempts = self.attempts.saturating_add(1);
         let is_get = matches!(self.call.operation, Operation::Get(_));
         let started = Instant::now();
         let leads = route.leader.node == Some(node);
         let ended = match self
-            .place(self.needs(route.shard), leads.then_some(route), node, &pipeline)
+            .acquire_slot(self.quorum_of(route.shard), leads.then_some(route), node, &pipeline)
             .await
         {
-            Ok((place, newer)) => {
+            Ok((slot, newer)) => {
                 let route = newer.as_ref().unwrap_or(route);
                 // Allocate the request id only now: a queued write would hold back the client
                 // watermark.
                 let operation = self.operation(route);
-                self.exchange(Some(route), node, &pipeline, place, operation).await
+                self.exchange(Some(route), node, &pipeline, slot, operation).await
             }
             Err(failed) => Err(failed),
         };
         if is_get && ended.is_ok() {
-            self.driver.near.measured(node, started.elapsed(), Instant::now());
+            self.driver.selector.record(node, started.elapsed(), Instant::now());
         }
         match ended {
             Ok(Answer::Error(error)) => {
                 let fault = Fault::from_pipeline(&error);
-                Err(self.judge(route, node, fault))
+                Err(self.classify(route, node, fault))
             }
             Ok(answer) if may_lack_value(&answer) => {
                 let message = "the compared value is no longer retained";
-                Err(self.judge(route, node, Fault::new(Reason::VersionGone, message)))
+                Err(self.classify(route, node, Fault::new(Reason::VersionGone, message)))
             }
             Ok(answer) => {
-                self.learn(&answer);
+                self.observe(&answer);
                 Ok(answer)
             }
             Err((failure, fault)) => {
                 let cut_short = failure == Failure::TimedOut && Instant::now() >= self.deadline;
-                Err(Setback { failure, fault, node: Some(node), cut_short })
+                Err(AttemptError { failure, fault, node: Some(node), cut_short })
             }
         }
     }
 
     /// Returns the shard if the call needs its quorum.
-    fn needs(&self, shard: ShardId) -> Option<ShardId> {
+    fn quorum_of(&self, shard: ShardId) -> Option<ShardId> {
         let needs = self.is_write || self.call.consistency == Consistency::Linearizable;
         needs.then_some(shard)
     }
@@ -368,7 +372,7 @@ impl<'a> Attempts<'a> {
             self.write = None;
         }
         if self.is_write && self.write.is_none() {
-            self.write = Some(self.driver.follower.session.open(route.shard));
+            self.write = Some(self.driver.watcher.session.open(route.shard));
         }
         let id = self.write.as_ref().map(|write| {
             let id = write.id();
@@ -401,7 +405,7 @@ impl<'a> Attempts<'a> {
 
     /// Builds the read options for the shard in `route`, or for all shards without one.
     fn read_options(&self, route: Option<&Route>) -> Option<v1::ReadOptions> {
-        let session = &self.driver.follower.session;
+        let session = &self.driver.watcher.session;
         let (consistency, session) = match (self.call.consistency, route) {
             (Consistency::Linearizable, _) => return None,
             (Consistency::Session, Some(route)) => {
@@ -423,7 +427,7 @@ impl<'a> Attempts<'a> {
     }
 
     /// Updates the known leader, cluster time and session from a response.
-    fn learn(&self, answer: &Answer) {
+    fn observe(&self, answer: &Answer) {
         let version = |entry: Option<&v1::Entry>| entry.map_or(0, |entry| entry.version);
         let (served, version) = match answer {
             Answer::Get(response) => (response.served.as_ref(), version(response.entry.as_ref())),
@@ -432,7 +436,7 @@ impl<'a> Attempts<'a> {
             Answer::Write(response) => (response.served.as_ref(), response.version),
             Answer::DeleteRange(response) => (response.served.as_ref(), response.version),
             Answer::BatchGet(response) => {
-                let session = &self.driver.follower.session;
+                let session = &self.driver.watcher.session;
                 for item in &response.items {
                     let version = version(item.entry.as_ref());
                     item.served.iter().for_each(|served| session.observe(served, version));
@@ -444,47 +448,47 @@ impl<'a> Attempts<'a> {
             }
         };
         let Some(served) = served else { return };
-        self.driver.follower.session.observe(served, version);
-        self.driver.follower.session.saw_server_time(served.server_time_ms);
+        self.driver.watcher.session.observe(served, version);
+        self.driver.watcher.session.saw_server_time(served.server_time_ms);
         let (shard, node) = (ShardId(served.shard), NodeId(served.node));
         if served.leader {
-            self.driver.follower.routes.saw_leader(shard, node, served.term, true);
+            self.driver.watcher.routes.saw_leader(shard, node, served.term, true);
         } else {
             // Forget the node as leader, if it was cached as such.
-            self.driver.follower.routes.saw_follower(shard, node);
+            self.driver.watcher.routes.saw_follower(shard, node);
         }
     }
 
     /// Updates routes and session from a node's error, and classifies the error.
-    fn judge(&self, route: &Route, asked: NodeId, fault: Fault) -> Setback {
-        let follower = &self.driver.follower;
+    fn classify(&self, route: &Route, asked: NodeId, fault: Fault) -> AttemptError {
+        let watcher = &self.driver.watcher;
         if let Some(time) = fault.number(metadata::SERVER_TIME_MS) {
-            follower.session.saw_server_time(time);
+            watcher.session.saw_server_time(time);
         }
         let shard = fault.number(metadata::SHARD).map_or(route.shard, ShardId);
         if let Some(index) = fault.number(metadata::INDEX) {
             let shard_epoch = fault.number(metadata::EPOCH).unwrap_or(0);
             let at = v1::Served { shard: shard.0, shard_epoch, index, ..Default::default() };
-            follower.session.observe(&at, 0);
+            watcher.session.observe(&at, 0);
         }
         let leader = fault.number(metadata::LEADER_NODE).filter(|node| *node != 0).map(NodeId);
         match (fault.reason, fault.number(metadata::EPOCH)) {
-            (Reason::NotLeader, _) => follower.routes.saw_follower(shard, asked),
-            (Reason::StaleRoute, Some(epoch)) => follower.routes.saw_epoch(shard, epoch),
+            (Reason::NotLeader, _) => watcher.routes.saw_follower(shard, asked),
+            (Reason::StaleRoute, Some(epoch)) => watcher.routes.saw_epoch(shard, epoch),
             _ => {}
         }
         if let Some(leader) = leader {
             if let Some(address) = fault.text(metadata::LEADER_ADDR) {
-                follower.routes.saw_address(leader, address);
+                watcher.routes.saw_address(leader, address);
             }
             if let Some(term) = fault.number(metadata::LEADER_TERM) {
-                follower.routes.saw_leader(shard, leader, term, false);
+                watcher.routes.saw_leader(shard, leader, term, false);
             }
         }
-        let table = follower.routes.table();
+        let table = watcher.routes.table();
         let can_be_asked = |node: &NodeId| {
             let address = table.address(*node);
-            *node != asked && address.is_some_and(|address| follower.pool.is_usable(address))
+            *node != asked && address.is_some_and(|address| watcher.pool.is_usable(address))
         };
         let leader = leader.filter(can_be_asked);
         let failure = match fault.reason {
@@ -492,67 +496,66 @@ impl<'a> Attempts<'a> {
             Reason::VersionGone if self.is_write => Failure::ConditionFailed,
             reason => self.driver.failure_of(reason, &self.call.keyspace, leader),
         };
-        Setback { failure, fault, node: Some(asked), cut_short: false }
+        AttemptError { failure, fault, node: Some(asked), cut_short: false }
     }
 
     /// Decides how to retry a failed attempt, waits if needed, and prepares the retry.
-    async fn settle(&mut self, route: &Route, setback: Setback) -> Result<(), Error> {
+    async fn handle_failure(&mut self, route: &Route, failed: AttemptError) -> Result<(), Error> {
         // A passed retry window rejects this attempt. Only earlier attempts remain in doubt.
-        let refused = setback.failure == Failure::WindowPassed;
-        if self.is_write && !refused && setback.fault.outcome == Outcome::Unknown {
+        let refused = failed.failure == Failure::WindowPassed;
+        if self.is_write && !refused && failed.fault.outcome == Outcome::Unknown {
             self.unresolved = true;
         }
-        if setback.failure == Failure::ConditionFailed {
+        if failed.failure == Failure::ConditionFailed {
             // The condition was evaluated once for all attempts with this id.
             self.unresolved = false;
         }
         let now = Instant::now();
-        let retry_after_ms = setback.fault.retry_after_ms;
+        let retry_after_ms = failed.fault.retry_after_ms;
         let step = decide(&AttemptInfo {
-            failure: setback.failure,
+            failure: failed.failure,
             backoffs: self.backoffs,
-            detours: self.detours,
+            fast_retries: self.fast_retries,
             unresolved: self.unresolved,
             budget: self.driver.budget.has_token(now),
             retry_after: (retry_after_ms > 0).then(|| Duration::from_millis(retry_after_ms)),
             remaining: self.deadline.saturating_duration_since(now),
-            jitter: self.driver.follower.random(),
+            jitter: self.driver.watcher.random(),
         });
         tracing::debug!(
             shard = route.shard.0,
-            node = setback.node.map(|node| node.0),
+            node = failed.node.map(|node| node.0),
             attempt = self.attempts,
-            failure = %setback.fault,
+            failure = %failed.fault,
             ?step,
             "attempt failed"
         );
         if step.decision == Decision::Stop {
-            let telling = match setback.cut_short {
-                true => self.telling.take().unwrap_or(setback),
-                false => setback,
+            let previous = match failed.cut_short {
+                true => self.previous.take().unwrap_or(failed),
+                false => failed,
             };
-            return Err(self.error(route, telling));
+            return Err(self.error(route, previous));
         }
         if step.paid {
             self.driver.budget.spend(now);
         }
-        self.pause(route, &setback, step).await;
-        self.prepare(route, &setback, step.decision).await;
-        self.telling = Some(setback);
+        self.pause(route, &failed, step).await;
+        self.prepare(route, &failed, step.decision).await;
+        self.previous = Some(failed);
         Ok(())
     }
 
     /// Backs off. A call that found no leader wakes early when one becomes known.
-    async fn pause(&mut self, route: &Route, setback: &Setback, step: Step) {
+    async fn pause(&mut self, route: &Route, failed: &AttemptError, step: RetryStep) {
         if step.wait.is_zero() {
-            self.detours = self.detours.saturating_add(1);
+            self.fast_retries = self.fast_retries.saturating_add(1);
             return;
         }
-        self.detours = 0;
+        self.fast_retries = 0;
         self.backoffs = self.backoffs.saturating_add(1);
-        let leader_known =
-            self.driver.follower.routes.leader_after(route.shard, route.leader, None);
-        match setback.failure {
+        let leader_known = self.driver.watcher.routes.leader_after(route.shard, route.leader, None);
+        match failed.failure {
             Failure::Unavailable | Failure::NotLeader { .. } => tokio::select! {
                 biased;
                 () = leader_known => {}
@@ -562,23 +565,23 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    async fn prepare(&mut self, route: &Route, setback: &Setback, decision: Decision) {
+    async fn prepare(&mut self, route: &Route, failed: &AttemptError, decision: Decision) {
         self.avoid = None;
         match decision {
             // An overloaded follower must not hold a call that the leader can serve.
             Decision::SameNode if route.leader.node.is_some() => {}
-            Decision::SameNode => self.next = setback.node,
+            Decision::SameNode => self.next = failed.node,
             Decision::OtherReplica => {
-                self.avoid = setback.node.map(|node| (node, route.leader));
+                self.avoid = failed.node.map(|node| (node, route.leader));
                 self.turn = self.turn.wrapping_add(1);
             }
             Decision::Redirect(node) => self.next = Some(node),
             Decision::RefreshRoute => {
-                let follower = &self.driver.follower;
-                let table = follower.routes.table();
-                let preferred = setback.node.and_then(|node| table.address(node));
+                let watcher = &self.driver.watcher;
+                let table = watcher.routes.table();
+                let preferred = failed.node.and_then(|node| table.address(node));
                 let until = self.deadline;
-                follower.refresh(table.maps(), preferred, until).await;
+                watcher.refresh(table.maps(), preferred, until).await;
             }
             Decision::FreshRequestId => {
                 assert!(!self.unresolved, "an unresolved write keeps its request id");
@@ -589,23 +592,23 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    fn error(&self, route: &Route, setback: Setback) -> Error {
-        Error::new(Report {
-            kind: ErrorKind::of(setback.fault.reason),
-            outcome: self.outcome(setback.fault.outcome),
-            message: setback.fault.message.clone(),
+    fn error(&self, route: &Route, failed: AttemptError) -> Error {
+        Error::new(ErrorInner {
+            kind: ErrorKind::of(failed.fault.reason),
+            outcome: self.outcome(failed.fault.outcome),
+            message: failed.fault.message.clone(),
             is_write: self.is_write,
             shard: Some(route.shard),
-            node: setback.node,
+            node: failed.node,
             attempts: self.attempts,
             request_id: self.write.as_ref().map(OpenWrite::id),
-            fault: Some(setback.fault),
+            fault: Some(failed.fault),
         })
     }
 
     /// Builds the error of a call that ends without another attempt.
     fn give_up(&self, kind: ErrorKind, message: impl Into<String>) -> Error {
-        Error::new(Report {
+        Error::new(ErrorInner {
             kind,
             outcome: self.outcome(Outcome::NotApplied),
             message: message.into(),

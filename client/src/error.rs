@@ -15,7 +15,7 @@ use crate::topology::{NodeId, ShardId};
 
 /// The error of a failed call. Cheap to clone.
 #[derive(Clone)]
-pub struct Error(Arc<Report>);
+pub struct Error(Arc<ErrorInner>);
 
 /// Category of an error, by what the caller can do about it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Hash)]
@@ -58,7 +58,7 @@ pub enum ErrorKind {
 }
 
 /// The contents of an error.
-pub(crate) struct Report {
+pub(crate) struct ErrorInner {
     pub(crate) kind: ErrorKind,
     pub(crate) outcome: Outcome,
     pub(crate) message: String,
@@ -71,13 +71,13 @@ pub(crate) struct Report {
 }
 
 impl Error {
-    pub(crate) fn new(report: Report) -> Error {
+    pub(crate) fn new(report: ErrorInner) -> Error {
         Error(Arc::new(report))
     }
 
     /// Creates the error of a call that was never sent.
     pub(crate) fn unsent(kind: ErrorKind, message: impl Into<String>) -> Error {
-        Error::new(Report {
+        Error::new(ErrorInner {
             kind,
             outcome: Outcome::NotApplied,
             message: message.into(),
@@ -96,7 +96,7 @@ impl Error {
 
     /// Creates an error from the last attempt's fault alone.
     pub(crate) fn of_fault(fault: Fault, attempts: u32, is_write: bool) -> Error {
-        Error::new(Report {
+        Error::new(ErrorInner {
             kind: ErrorKind::of(fault.reason),
             outcome: if is_write { fault.outcome } else { Outcome::NotApplied },
             message: fault.message.clone(),
@@ -110,7 +110,7 @@ impl Error {
     }
 
     /// Creates the error for a response of the wrong type.
-    pub(crate) fn wrong_answer(is_write: bool) -> Error {
+    pub(crate) fn wrong_response(is_write: bool) -> Error {
         let fault = Fault::new(Reason::Internal, "the response does not match the request");
         Error::of_fault(fault, 1, is_write)
     }

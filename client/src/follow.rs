@@ -13,20 +13,20 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 
 use crate::pipeline::{Pipeline, Pool};
-use crate::route::{Routes, Table};
+use crate::route::{RouteTable, Routes};
 use crate::session::Session;
 
 /// Initial and maximum backoff after no node returned a map. The maximum bounds how long a client
 /// takes to notice that its cluster is up.
-const ROUND_FIRST: Duration = Duration::from_millis(20);
-const ROUND_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_FIRST: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Nodes whose maps must lack a keyspace before the client reports it missing. One is not enough:
 /// a node that is cut off from its peers keeps serving its old map.
 const KEYSPACE_SOURCES: usize = 2;
 
 /// The map watcher, with the routes, connections and session that it updates.
-pub(crate) struct Follower {
+pub(crate) struct MapWatcher {
     pub(crate) routes: Routes,
     pub(crate) pool: Pool,
     pub(crate) session: Arc<Session>,
@@ -43,15 +43,15 @@ pub(crate) struct Follower {
     last_failure: Mutex<Option<String>>,
 }
 
-impl Follower {
+impl MapWatcher {
     pub(crate) fn new(
         pool: Pool,
         session: Arc<Session>,
         seeds: Vec<String>,
         attempt_timeout: Duration,
         seed: u64,
-    ) -> Follower {
-        Follower {
+    ) -> MapWatcher {
+        MapWatcher {
             routes: Routes::new(),
             pool,
             session,
@@ -83,12 +83,12 @@ impl Follower {
         };
         let mut candidates = from_random(known);
         candidates.extend(from_random(seeds));
-        candidates.sort_by_key(|address| !self.is_well(&table, address));
+        candidates.sort_by_key(|address| !self.is_healthy(&table, address));
         candidates
     }
 
     /// Returns whether the address is believed reachable and, once a map exists, is in the map.
-    pub(crate) fn is_well(&self, table: &Table, address: &str) -> bool {
+    pub(crate) fn is_healthy(&self, table: &RouteTable, address: &str) -> bool {
         (!table.is_ready() || table.has_address(address)) && self.pool.is_usable(address)
     }
 
@@ -103,22 +103,22 @@ impl Follower {
 
     /// Watches the map forever.
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut backoff = ROUND_FIRST;
+        let mut backoff = BACKOFF_FIRST;
         loop {
-            let mut heard = false;
+            let mut got_map = false;
             for address in self.candidates() {
                 if self.watch(&address).await {
                     // The map may have changed, so recompute the candidates.
-                    heard = true;
+                    got_map = true;
                     break;
                 }
             }
-            if heard {
-                backoff = ROUND_FIRST;
+            if got_map {
+                backoff = BACKOFF_FIRST;
                 continue;
             }
             sleep(backoff.mul_f64(0.5 + self.random() / 2.0)).await;
-            backoff = (backoff * 2).min(ROUND_MAX);
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
@@ -127,21 +127,21 @@ impl Follower {
         let Some(pipeline) = self.pool.get(address) else {
             return false;
         };
-        let mut heard = false;
+        let mut got_map = false;
         let why = tokio::select! {
             biased;
-            why = self.watch_stream(&pipeline, &mut heard) => why,
+            why = self.watch_stream(&pipeline, &mut got_map) => why,
             () = pipeline.connection().went_down() => Status::unavailable("went down"),
         };
-        if !heard {
-            pipeline.connection().failed();
+        if !got_map {
+            pipeline.connection().mark_down();
         }
-        tracing::debug!(node = address, %why, heard, "map watch ended");
+        tracing::debug!(node = address, %why, heard = got_map, "map watch ended");
         *self.last_failure.lock() = Some(format!("{address}: {}", why.message()));
-        heard
+        got_map
     }
 
-    async fn watch_stream(&self, pipeline: &Pipeline, heard: &mut bool) -> Status {
+    async fn watch_stream(&self, pipeline: &Pipeline, got_map: &mut bool) -> Status {
         // Epoch 0 gets a map immediately, which proves the node alive and names the leaders.
         let mut client = pipeline.connection().cluster();
         let opening = client.watch_map(WatchMapRequest { from_epoch: 0 });
@@ -151,7 +151,7 @@ impl Follower {
             Err(_) => return Status::deadline_exceeded("no answer"),
         };
         loop {
-            let next = match *heard {
+            let next = match *got_map {
                 // Changes are rare; keepalive pings detect a dead node.
                 true => maps.message().await,
                 false => match timeout(self.attempt_timeout, maps.message()).await {
@@ -162,11 +162,11 @@ impl Follower {
             match next {
                 Ok(Some(response)) => {
                     let Some(map) = response.map else { continue };
-                    pipeline.connection().heard();
+                    pipeline.connection().record_response();
                     if let Err(status) = self.install(map) {
                         return status;
                     }
-                    *heard = true;
+                    *got_map = true;
                 }
                 Ok(None) => return Status::unavailable("the node ended the watch"),
                 Err(status) => return status,
@@ -222,11 +222,11 @@ impl Follower {
     /// Waits until the map has a keyspace that is known to exist. Polls other nodes as well, since
     /// the watched node may be cut off.
     pub(crate) async fn wait_for_keyspace(&self, name: &str, until: Instant) -> bool {
-        let mut backoff = ROUND_FIRST;
+        let mut backoff = BACKOFF_FIRST;
         let polling = async {
             while Instant::now() + backoff < until {
                 sleep(backoff).await;
-                backoff = (backoff * 2).min(ROUND_MAX);
+                backoff = (backoff * 2).min(BACKOFF_MAX);
                 self.look_up_keyspace(name, until).await;
             }
             tokio::time::sleep_until(until).await;
@@ -247,13 +247,13 @@ impl Follower {
         let until = until.min(Instant::now() + self.attempt_timeout);
         match timeout_at(until, client.get_map(GetMapRequest {})).await {
             Ok(Ok(response)) => {
-                pipeline.connection().heard();
+                pipeline.connection().record_response();
                 return self.install(response.into_inner().map.unwrap_or_default()).is_ok();
             }
             Ok(Err(status)) => {
                 tracing::debug!(node = address, %status, "cannot fetch the shard map")
             }
-            Err(_) => pipeline.connection().failed(),
+            Err(_) => pipeline.connection().mark_down(),
         }
         false
     }
@@ -263,9 +263,9 @@ impl Follower {
         self.routes.install(&map)?;
         let table = self.routes.table();
         if let Some(cluster_id) = table.cluster_id() {
-            self.pool.dialer().meant_for.learn(cluster_id);
+            self.pool.dialer().cluster_header.set(cluster_id);
         }
-        self.pool.keep(|address| {
+        self.pool.retain(|address| {
             table.has_address(address) || self.seeds.iter().any(|seed| seed == address)
         });
         Ok(())

@@ -24,44 +24,44 @@ const BUCKETS_PER_DOUBLING: f64 = 8.0;
 const BUCKETS: usize = 216;
 
 /// Credit per read in hundredths of a hedge, so at most 2% of reads are hedged.
-const EARNED: u32 = 2;
+const CREDIT_PER_READ: u32 = 2;
 
 /// Credit that a hedge costs.
 const COST: u32 = 100;
 
 /// Maximum credit. A cluster that suddenly slows down gets a burst of five hedges at most.
-const SAVED_MAX: u32 = 5 * COST;
+const CREDIT_MAX: u32 = 5 * COST;
 
 /// Hedging state of one client for one kind of read.
 #[derive(Debug, Default)]
-pub(crate) struct Hedging {
-    state: Mutex<State>,
+pub(crate) struct HedgePolicy {
+    state: Mutex<HedgeState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct HedgeState {
     latencies: Latencies,
-    saved: u32,
+    credit: u32,
 }
 
-impl Hedging {
+impl HedgePolicy {
     /// Credits a new read and returns its hedge delay, or `None` if it must not be hedged.
     pub(crate) fn begin(&self) -> Option<Duration> {
         let mut state = self.state.lock();
-        state.saved = (state.saved + EARNED).min(SAVED_MAX);
+        state.credit = (state.credit + CREDIT_PER_READ).min(CREDIT_MAX);
         state.latencies.quantile(QUANTILE).map(|delay| delay.max(DELAY_MIN))
     }
 
     /// Spends the credit for one hedge, if available.
-    pub(crate) fn pay(&self) -> bool {
+    pub(crate) fn try_spend(&self) -> bool {
         let mut state = self.state.lock();
-        let left = state.saved.checked_sub(COST);
-        state.saved = left.unwrap_or(state.saved);
+        let left = state.credit.checked_sub(COST);
+        state.credit = left.unwrap_or(state.credit);
         left.is_some()
     }
 
     /// Records a read's latency, or a lower bound if the read was abandoned.
-    pub(crate) fn measured(&self, took: Duration) {
+    pub(crate) fn record(&self, took: Duration) {
         self.state.lock().latencies.add(took);
     }
 }
@@ -114,7 +114,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn the_quantile_is_within_a_bucket_of_the_truth_and_follows_it() {
+    fn quantile_tracks_recent_latencies_within_a_bucket() {
         let mut latencies = Latencies::default();
         assert_eq!(latencies.quantile(QUANTILE), None, "too few samples");
         for n in 1..=900 {
@@ -133,26 +133,26 @@ mod tests {
 
     #[test]
     fn at_most_two_of_a_hundred_reads_are_hedged() {
-        let hedging = Hedging::default();
+        let hedging = HedgePolicy::default();
         let mut paid = 0u32;
         for _ in 0..10_000 {
             hedging.begin();
-            paid += u32::from(hedging.pay());
+            paid += u32::from(hedging.try_spend());
         }
         assert_eq!(paid, 200);
         for _ in 0..10_000 {
             hedging.begin();
         }
-        let burst = (0..100).filter(|_| hedging.pay()).count();
+        let burst = (0..100).filter(|_| hedging.try_spend()).count();
         assert_eq!(burst, 5, "credit is capped");
     }
 
     #[test]
-    fn fast_reads_are_never_waited_for_less_than_the_floor() {
-        let hedging = Hedging::default();
+    fn hedge_delay_has_a_minimum() {
+        let hedging = HedgePolicy::default();
         assert_eq!(hedging.begin(), None);
         for _ in 0..100 {
-            hedging.measured(Duration::from_micros(90));
+            hedging.record(Duration::from_micros(90));
         }
         assert_eq!(hedging.begin(), Some(DELAY_MIN));
     }

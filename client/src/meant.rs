@@ -9,11 +9,11 @@ use tonic::{Request, Status};
 
 /// The cluster id, shared by all connections of a client.
 #[derive(Clone, Default)]
-pub(crate) struct MeantFor(Arc<OnceLock<AsciiMetadataValue>>);
+pub(crate) struct ClusterHeader(Arc<OnceLock<AsciiMetadataValue>>);
 
-impl MeantFor {
+impl ClusterHeader {
     /// Sets the cluster id. It never changes afterwards.
-    pub(crate) fn learn(&self, cluster_id: &str) {
+    pub(crate) fn set(&self, cluster_id: &str) {
         if self.0.get().is_none()
             && let Ok(id) = cluster_id.parse()
         {
@@ -24,19 +24,19 @@ impl MeantFor {
 
 /// Request extension that suppresses the header.
 #[derive(Clone, Copy)]
-struct ForAny;
+struct AnyCluster;
 
 /// Builds a request that a node of any cluster may answer.
-pub(crate) fn for_any<T>(message: T) -> Request<T> {
+pub(crate) fn any_cluster<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.extensions_mut().insert(ForAny);
+    request.extensions_mut().insert(AnyCluster);
     request
 }
 
-impl Interceptor for MeantFor {
+impl Interceptor for ClusterHeader {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        let meant = self.0.get().filter(|_| request.extensions().get::<ForAny>().is_none());
-        if let Some(id) = meant {
+        let header = self.0.get().filter(|_| request.extensions().get::<AnyCluster>().is_none());
+        if let Some(id) = header {
             request.metadata_mut().insert(cluster::HEADER, id.clone());
         }
         Ok(request)

@@ -18,7 +18,7 @@ use crate::topology::{NodeId, ShardId};
 const EQUAL_WITHIN: Duration = Duration::from_micros(500);
 
 /// Time constant of the latency moving average.
-const MEMORY: Duration = Duration::from_secs(1);
+const DECAY: Duration = Duration::from_secs(1);
 
 /// Minimum weight of a new sample, however soon it follows the last.
 const WEIGHT_MIN: f64 = 0.05;
@@ -27,7 +27,7 @@ const WEIGHT_MIN: f64 = 0.05;
 const UNMEASURED_AFTER: Duration = Duration::from_secs(1);
 
 /// Fraction of reads that explore such a replica.
-const EXPLORED_BY: f64 = 1.0 / 16.0;
+const EXPLORE_RATE: f64 = 1.0 / 16.0;
 
 /// How long a failed or stale replica sorts last. Several times a replica's catch-up wait, so that
 /// few reads wait on a lagging one.
@@ -38,12 +38,12 @@ const PENALTIES_MAX: usize = 1_024;
 
 /// Latencies and penalties of the nodes.
 #[derive(Debug, Default)]
-pub(crate) struct Near {
-    state: Mutex<State>,
+pub(crate) struct ReplicaSelector {
+    state: Mutex<SelectorState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SelectorState {
     latencies: BTreeMap<NodeId, Latency>,
     penalties: BTreeMap<(ShardId, NodeId), Instant>,
 }
@@ -58,7 +58,7 @@ struct Latency {
 
 /// A replica that may answer.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Replica {
+pub(crate) struct ReadableReplica {
     pub(crate) node: NodeId,
     /// Whether it is in the client's zone. True if the client has none.
     pub(crate) is_in_zone: bool,
@@ -67,16 +67,16 @@ pub(crate) struct Replica {
 
 /// A replica with its latency and penalty.
 #[derive(Clone, Copy, Debug)]
-struct Known {
-    replica: Replica,
+struct ScoredReplica {
+    replica: ReadableReplica,
     latency: Option<Duration>,
     is_unmeasured: bool,
     is_penalised: bool,
 }
 
-impl Near {
+impl ReplicaSelector {
     /// Records a node's latency, or a lower bound if the request was abandoned.
-    pub(crate) fn measured(&self, node: NodeId, took: Duration, now: Instant) {
+    pub(crate) fn record(&self, node: NodeId, took: Duration, now: Instant) {
         let mut state = self.state.lock();
         if state.latencies.len() >= NODES_MAX && !state.latencies.contains_key(&node) {
             return;
@@ -91,13 +91,13 @@ impl Near {
             latency.seconds = sample;
         }
         let since = now.saturating_duration_since(latency.measured_at);
-        let fresh = 1.0 - (-since.as_secs_f64() / MEMORY.as_secs_f64()).exp();
+        let fresh = 1.0 - (-since.as_secs_f64() / DECAY.as_secs_f64()).exp();
         latency.seconds += (sample - latency.seconds) * fresh.max(WEIGHT_MIN);
         latency.measured_at = now;
     }
 
     /// Penalizes a node that failed to serve the shard.
-    pub(crate) fn failed(&self, shard: ShardId, node: NodeId, now: Instant) {
+    pub(crate) fn penalize(&self, shard: ShardId, node: NodeId, now: Instant) {
         let mut state = self.state.lock();
         state.penalties.retain(|_, until| *until > now);
         if state.penalties.len() < PENALTIES_MAX {
@@ -110,24 +110,24 @@ impl Near {
     pub(crate) fn order(
         &self,
         shard: ShardId,
-        replicas: &[Replica],
+        replicas: &[ReadableReplica],
         turn: usize,
         chance: f64,
         now: Instant,
     ) -> Vec<NodeId> {
         let state = self.state.lock();
-        let known = |replica: &Replica| {
+        let known = |replica: &ReadableReplica| {
             let latency = state.latencies.get(&replica.node).filter(|known| !known.is_first);
             let since = latency.map(|known| now.saturating_duration_since(known.measured_at));
             let until = state.penalties.get(&(shard, replica.node));
-            Known {
+            ScoredReplica {
                 replica: *replica,
                 latency: latency.map(|known| Duration::from_secs_f64(known.seconds.max(0.0))),
                 is_unmeasured: since.is_none_or(|since| since >= UNMEASURED_AFTER),
                 is_penalised: until.is_some_and(|until| *until > now),
             }
         };
-        let mut all: Vec<Known> = replicas.iter().map(known).collect();
+        let mut all: Vec<ScoredReplica> = replicas.iter().map(known).collect();
         drop(state);
         let count = all.len().max(1);
         all.rotate_left(turn % count);
@@ -136,32 +136,32 @@ impl Near {
 }
 
 /// Sorts replicas as the module documentation describes.
-fn ordered(all: Vec<Known>, chance: f64) -> Vec<NodeId> {
-    let group = |known: &Known| (known.is_penalised, !known.replica.is_in_zone);
+fn ordered(all: Vec<ScoredReplica>, chance: f64) -> Vec<NodeId> {
+    let group = |known: &ScoredReplica| (known.is_penalised, !known.replica.is_in_zone);
     let Some(first) = all.iter().map(group).min() else { return Vec::new() };
     // Replicas close to the best of their group rank equally, as do unmeasured ones.
     let best = |wanted| {
         let same = all.iter().filter(|known| group(known) == wanted);
         same.filter_map(|known| known.latency).min().unwrap_or_default()
     };
-    let rank = |known: &Known| {
+    let rank = |known: &ScoredReplica| {
         let best = best(group(known));
         let equal = best + (best / 2).max(EQUAL_WITHIN);
         let beyond = known.latency.filter(|latency| *latency > equal).unwrap_or_default();
         (group(known), beyond, known.replica.leads)
     };
     let ranks: Vec<_> = all.iter().map(rank).collect();
-    let explored = |known: &Known| group(known) == first && known.is_unmeasured;
-    let mut places: Vec<usize> = (0..all.len()).collect();
-    places.sort_by_key(|place| ranks[*place]);
+    let explored = |known: &ScoredReplica| group(known) == first && known.is_unmeasured;
+    let mut indexes: Vec<usize> = (0..all.len()).collect();
+    indexes.sort_by_key(|index| ranks[*index]);
     // Explore the last one; the others are more likely to get a turn anyway.
-    if chance < EXPLORED_BY
-        && let Some(at) = places.iter().rposition(|place| explored(&all[*place]))
+    if chance < EXPLORE_RATE
+        && let Some(at) = indexes.iter().rposition(|index| explored(&all[*index]))
     {
-        let place = places.remove(at);
-        places.insert(0, place);
+        let index = indexes.remove(at);
+        indexes.insert(0, index);
     }
-    places.into_iter().map(|place| all[place].replica.node).collect()
+    indexes.into_iter().map(|index| all[index].replica.node).collect()
 }
 
 #[cfg(test)]
@@ -172,77 +172,82 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
     const NEVER: f64 = 0.9;
 
-    fn replica(node: u64, is_in_zone: bool, leads: bool) -> Replica {
-        Replica { node: NodeId(node), is_in_zone, leads }
+    fn replica(node: u64, is_in_zone: bool, leads: bool) -> ReadableReplica {
+        ReadableReplica { node: NodeId(node), is_in_zone, leads }
     }
 
-    fn three() -> [Replica; 3] {
+    fn three() -> [ReadableReplica; 3] {
         [replica(1, true, true), replica(2, true, false), replica(3, true, false)]
     }
 
-    fn order(near: &Near, replicas: &[Replica], turn: usize, now: Instant) -> Vec<u64> {
-        let order = near.order(SHARD, replicas, turn, NEVER, now);
+    fn order(
+        selector: &ReplicaSelector,
+        replicas: &[ReadableReplica],
+        turn: usize,
+        now: Instant,
+    ) -> Vec<u64> {
+        let order = selector.order(SHARD, replicas, turn, NEVER, now);
         order.into_iter().map(|node| node.0).collect()
     }
 
-    fn measure(near: &Near, node: NodeId, took: Duration, now: Instant) {
+    fn measure(selector: &ReplicaSelector, node: NodeId, took: Duration, now: Instant) {
         // The first sample is ignored.
-        near.measured(node, took, now);
-        near.measured(node, took, now);
+        selector.record(node, took, now);
+        selector.record(node, took, now);
     }
 
     #[test]
     fn among_equals_the_followers_take_turns_and_the_leader_is_last() {
-        let (near, now) = (Near::default(), Instant::now());
-        assert_eq!(order(&near, &three(), 0, now), [2, 3, 1]);
-        assert_eq!(order(&near, &three(), 1, now), [2, 3, 1]);
-        assert_eq!(order(&near, &three(), 2, now), [3, 2, 1]);
-        measure(&near, NodeId(1), 10 * MS, now);
-        measure(&near, NodeId(2), 14 * MS, now);
-        measure(&near, NodeId(3), 12 * MS, now);
-        assert_eq!(order(&near, &three(), 2, now), [3, 2, 1], "similar latencies are equal");
+        let (selector, now) = (ReplicaSelector::default(), Instant::now());
+        assert_eq!(order(&selector, &three(), 0, now), [2, 3, 1]);
+        assert_eq!(order(&selector, &three(), 1, now), [2, 3, 1]);
+        assert_eq!(order(&selector, &three(), 2, now), [3, 2, 1]);
+        measure(&selector, NodeId(1), 10 * MS, now);
+        measure(&selector, NodeId(2), 14 * MS, now);
+        measure(&selector, NodeId(3), 12 * MS, now);
+        assert_eq!(order(&selector, &three(), 2, now), [3, 2, 1], "similar latencies are equal");
     }
 
     #[test]
-    fn the_own_zone_goes_first_then_the_lowest_latency() {
-        let (near, now) = (Near::default(), Instant::now());
+    fn sorts_by_zone_then_latency() {
+        let (selector, now) = (ReplicaSelector::default(), Instant::now());
         let replicas = [replica(1, true, true), replica(2, false, false), replica(3, false, false)];
-        measure(&near, NodeId(1), 50 * MS, now);
-        measure(&near, NodeId(2), 9 * MS, now);
-        measure(&near, NodeId(3), 2 * MS, now);
-        assert_eq!(order(&near, &replicas, 0, now), [1, 3, 2], "even if it leads");
-        assert_eq!(order(&near, &three(), 0, now), [3, 2, 1]);
-        measure(&near, NodeId(1), MS, now + 10 * MEMORY);
-        measure(&near, NodeId(3), 9 * MS, now + 10 * MEMORY);
-        assert_eq!(order(&near, &three(), 0, now)[0], 1, "a leader that is much nearer");
+        measure(&selector, NodeId(1), 50 * MS, now);
+        measure(&selector, NodeId(2), 9 * MS, now);
+        measure(&selector, NodeId(3), 2 * MS, now);
+        assert_eq!(order(&selector, &replicas, 0, now), [1, 3, 2], "even if it leads");
+        assert_eq!(order(&selector, &three(), 0, now), [3, 2, 1]);
+        measure(&selector, NodeId(1), MS, now + 10 * DECAY);
+        measure(&selector, NodeId(3), 9 * MS, now + 10 * DECAY);
+        assert_eq!(order(&selector, &three(), 0, now)[0], 1, "a leader that is much nearer");
     }
 
     #[test]
-    fn who_has_just_failed_goes_last_for_a_while() {
-        let (near, now) = (Near::default(), Instant::now());
-        near.failed(SHARD, NodeId(2), now);
-        assert_eq!(order(&near, &three(), 0, now), [3, 1, 2]);
-        let other = near.order(ShardId(2), &three(), 0, NEVER, now);
+    fn failed_replica_sorts_last_until_its_penalty_ends() {
+        let (selector, now) = (ReplicaSelector::default(), Instant::now());
+        selector.penalize(SHARD, NodeId(2), now);
+        assert_eq!(order(&selector, &three(), 0, now), [3, 1, 2]);
+        let other = selector.order(ShardId(2), &three(), 0, NEVER, now);
         assert_eq!(other[0], NodeId(2), "penalties are per shard");
-        assert_eq!(order(&near, &three(), 0, now + PENALTY), [2, 3, 1]);
+        assert_eq!(order(&selector, &three(), 0, now + PENALTY), [2, 3, 1]);
     }
 
     #[test]
-    fn who_was_not_measured_for_long_is_tried_now_and_then() {
-        let (near, now) = (Near::default(), Instant::now());
-        measure(&near, NodeId(1), MS, now);
-        measure(&near, NodeId(2), MS, now);
-        measure(&near, NodeId(3), 80 * MS, now);
-        let first = |chance, now| near.order(SHARD, &three(), 0, chance, now)[0];
+    fn unmeasured_replica_is_explored() {
+        let (selector, now) = (ReplicaSelector::default(), Instant::now());
+        measure(&selector, NodeId(1), MS, now);
+        measure(&selector, NodeId(2), MS, now);
+        measure(&selector, NodeId(3), 80 * MS, now);
+        let first = |chance, now| selector.order(SHARD, &three(), 0, chance, now)[0];
         assert_eq!(first(0.0, now), NodeId(2), "all were measured");
         let later = now + UNMEASURED_AFTER;
-        measure(&near, NodeId(1), MS, later);
-        measure(&near, NodeId(2), MS, later);
+        measure(&selector, NodeId(1), MS, later);
+        measure(&selector, NodeId(2), MS, later);
         assert_eq!(first(NEVER, later), NodeId(2));
         assert_eq!(first(0.0, later), NodeId(3));
         for _ in 0..3 {
-            measure(&near, NodeId(3), MS, later + 10 * MEMORY);
+            measure(&selector, NodeId(3), MS, later + 10 * DECAY);
         }
-        assert_eq!(order(&near, &three(), 2, later), [3, 2, 1], "fast again");
+        assert_eq!(order(&selector, &three(), 2, later), [3, 2, 1], "fast again");
     }
 }

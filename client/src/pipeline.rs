@@ -27,7 +27,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use crate::connection::{Connection, Dialer, fault_of};
-use crate::places::{Ended, Place, Places};
+use crate::places::{NodeLimiter, Slot, SlotOutcome};
 use crate::stats::Counters;
 
 /// Behaviour of a call when a node's pipeline is full.
@@ -43,11 +43,11 @@ pub enum WhenFull {
 
 /// Completion of an operation.
 #[derive(Debug)]
-pub(crate) enum Reply {
+pub(crate) enum Completion {
     /// The node responded, possibly with an error.
     Answer(pipeline_response::Result),
     /// The stream broke. The operation may have been applied only if it was sent.
-    Broken { left: bool, why: Arc<Status> },
+    Broken { was_sent: bool, why: Arc<Status> },
 }
 
 /// The connections to all nodes, each with its pipeline, by address.
@@ -69,16 +69,16 @@ pub(crate) struct Tasks {
 
 /// The pipeline to one node. Dropping it ends its stream.
 pub(crate) struct Pipeline {
-    shared: Arc<Shared>,
-    places: Places,
+    shared: Arc<PipelineInner>,
+    limiter: NodeLimiter,
     tracker: TaskTracker,
     stop: DropGuard,
 }
 
-struct Shared {
+struct PipelineInner {
     connection: Connection,
     counters: Arc<Counters>,
-    state: Mutex<State>,
+    state: Mutex<StreamState>,
 }
 
 /// Invariants:
@@ -86,7 +86,7 @@ struct Shared {
 ///   up; it is also in `queued` until it is sent;
 /// - `queued` is empty while no stream is open.
 #[derive(Default)]
-struct State {
+struct StreamState {
     next_id: u64,
     /// Number of the open stream.
     stream: Option<u64>,
@@ -94,7 +94,7 @@ struct State {
     refused: bool,
     streams: u64,
     queued: BTreeMap<u64, Queued>,
-    waiting: BTreeMap<u64, oneshot::Sender<Reply>>,
+    waiting: BTreeMap<u64, oneshot::Sender<Completion>>,
     /// Waker of the open stream, set when it finds `queued` empty.
     waker: Option<Waker>,
 }
@@ -136,8 +136,8 @@ impl Pool {
         pipeline.is_none_or(|pipeline| pipeline.connection().is_usable())
     }
 
-    /// Drops the pipelines whose address `wanted` rejects. Calls in flight still finish.
-    pub(crate) fn keep(&self, wanted: impl Fn(&str) -> bool) {
+    /// Drops the pipelines whose address `queued_at` rejects. Calls in flight still finish.
+    pub(crate) fn retain(&self, wanted: impl Fn(&str) -> bool) {
         self.by_address.lock().retain(|address, _| wanted(address));
     }
 }
@@ -150,12 +150,17 @@ impl Pipeline {
         counters: Arc<Counters>,
     ) -> Pipeline {
         let (tracker, stop) = (tasks.tracker.clone(), tasks.stop.child_token());
-        let shared = Arc::new(Shared { connection, counters, state: Mutex::default() });
+        let shared = Arc::new(PipelineInner { connection, counters, state: Mutex::default() });
         let (probed, stopped) = (shared.clone(), stop.clone());
         tracker.spawn(async move {
             stopped.run_until_cancelled(probed.connection.probe()).await;
         });
-        Pipeline { shared, places: Places::new(in_flight_max), tracker, stop: stop.drop_guard() }
+        Pipeline {
+            shared,
+            limiter: NodeLimiter::new(in_flight_max),
+            tracker,
+            stop: stop.drop_guard(),
+        }
     }
 
     pub(crate) fn connection(&self) -> &Connection {
@@ -163,17 +168,17 @@ impl Pipeline {
     }
 
     /// Returns the node's concurrency limiter.
-    pub(crate) fn places(&self) -> &Places {
-        &self.places
+    pub(crate) fn limiter(&self) -> &NodeLimiter {
+        &self.limiter
     }
 
     /// Queues an operation.
     pub(crate) fn submit(
         self: &Arc<Self>,
-        place: Place,
+        slot: Slot,
         operation: Operation,
         timeout: Duration,
-    ) -> Ticket {
+    ) -> InFlight {
         let (sender, answer) = oneshot::channel();
         let mut state = self.shared.state.lock();
         state.next_id += 1;
@@ -181,7 +186,7 @@ impl Pipeline {
         // Rounded up: 0 would mean the server's maximum.
         let timeout_ms = timeout.as_millis() as u64 + 1;
         let request = PipelineRequest { id, timeout_ms, needs: 0, operation: Some(operation) };
-        state.queued.insert(id, Queued { since: place.wanted, request });
+        state.queued.insert(id, Queued { since: slot.queued_at, request });
         state.waiting.insert(id, sender);
         match state.stream {
             Some(_) => {
@@ -200,13 +205,13 @@ impl Pipeline {
                 self.tracker.spawn(run(self.shared.clone(), stream, stop));
             }
         }
-        Ticket {
+        InFlight {
             pipeline: self.clone(),
             id,
             answer,
             sent: Instant::now(),
-            ended: Ended::InVain,
-            place,
+            ended: SlotOutcome::NoResponse,
+            slot,
         }
     }
 
@@ -218,27 +223,27 @@ impl Pipeline {
 }
 
 /// An operation in flight. Dropping it abandons the operation; a late response is ignored.
-pub(crate) struct Ticket {
+pub(crate) struct InFlight {
     pipeline: Arc<Pipeline>,
     id: u64,
-    answer: oneshot::Receiver<Reply>,
+    answer: oneshot::Receiver<Completion>,
     sent: Instant,
-    ended: Ended,
-    place: Place,
+    ended: SlotOutcome,
+    slot: Slot,
 }
 
-impl Ticket {
+impl InFlight {
     /// Waits for the operation to complete.
-    pub(crate) async fn answer(&mut self) -> Reply {
+    pub(crate) async fn answer(&mut self) -> Completion {
         let reply = (&mut self.answer).await;
         self.ended = match &reply {
-            Ok(Reply::Answer(pipeline_response::Result::Error(_))) => Ended::Refused,
-            Ok(Reply::Answer(_)) => Ended::Served,
-            _ => Ended::InVain,
+            Ok(Completion::Answer(pipeline_response::Result::Error(_))) => SlotOutcome::Refused,
+            Ok(Completion::Answer(_)) => SlotOutcome::Served,
+            _ => SlotOutcome::NoResponse,
         };
-        reply.unwrap_or_else(|_| Reply::Broken {
+        reply.unwrap_or_else(|_| Completion::Broken {
             // The sender was dropped without a reply, so assume the operation was sent.
-            left: true,
+            was_sent: true,
             why: Arc::new(Status::cancelled("the pipeline was dropped")),
         })
     }
@@ -251,10 +256,10 @@ impl Ticket {
     }
 }
 
-impl Drop for Ticket {
+impl Drop for InFlight {
     fn drop(&mut self) {
-        let places = &self.pipeline.places;
-        places.ended(&self.place, self.sent, Instant::now(), self.ended);
+        let limiter = &self.pipeline.limiter;
+        limiter.record(&self.slot, self.sent, Instant::now(), self.ended);
         let mut state = self.pipeline.shared.state.lock();
         state.waiting.remove(&self.id);
         state.queued.remove(&self.id);
@@ -262,44 +267,44 @@ impl Drop for Ticket {
 }
 
 /// Runs one stream to its end.
-async fn run(shared: Arc<Shared>, stream: u64, stop: CancellationToken) {
+async fn run(shared: Arc<PipelineInner>, stream: u64, stop: CancellationToken) {
     let ended = tokio::select! {
         biased;
         () = stop.cancelled() => Err(Status::cancelled("the client was closed")),
-        ended = carry(&shared, stream) => {
+        ended = run_stream(&shared, stream) => {
             tracing::debug!(node = shared.connection.address(), ?ended, "pipeline ended");
             ended
         }
     };
-    shared.ended(stream, ended);
+    shared.close_stream(stream, ended);
 }
 
 /// Sends requests and delivers responses. Returns `Ok` if the node closes the stream gracefully.
-async fn carry(shared: &Arc<Shared>, stream: u64) -> Result<(), Status> {
+async fn run_stream(shared: &Arc<PipelineInner>, stream: u64) -> Result<(), Status> {
     let outgoing = Outgoing { shared: shared.clone(), stream };
-    let mut answers = match shared.connection.kv().pipeline(gathered(outgoing)).await {
+    let mut answers = match shared.connection.kv().pipeline(batched(outgoing)).await {
         Ok(response) => response.into_inner(),
         Err(status) => {
             let refused = fault_of(&status, shared.connection.address());
             if refused.outcome == Outcome::NotApplied {
-                shared.take_back(stream);
+                shared.mark_rejected(stream);
             }
             return Err(status);
         }
     };
-    while let Some(together) = answers.message().await? {
-        together.responses.into_iter().for_each(|answer| shared.deliver(answer));
+    while let Some(batch) = answers.message().await? {
+        batch.responses.into_iter().for_each(|answer| shared.deliver(answer));
     }
     Ok(())
 }
 
-impl Shared {
+impl PipelineInner {
     fn deliver(&self, answer: PipelineResponse) {
-        self.connection.heard();
+        self.connection.record_response();
         let waiting = self.state.lock().waiting.remove(&answer.id);
         match (waiting, answer.result) {
             // The caller may have timed out.
-            (Some(waiting), Some(result)) => drop(waiting.send(Reply::Answer(result))),
+            (Some(waiting), Some(result)) => drop(waiting.send(Completion::Answer(result))),
             // Dropping the sender reports the operation as sent, with an unknown outcome.
             (Some(waiting), None) => drop(waiting),
             (None, _) => tracing::trace!(id = answer.id, "ignoring a late response"),
@@ -307,7 +312,7 @@ impl Shared {
     }
 
     /// Records that the node rejected the stream, so that its operations count as unsent.
-    fn take_back(&self, stream: u64) {
+    fn mark_rejected(&self, stream: u64) {
         let mut state = self.state.lock();
         if state.stream == Some(stream) {
             state.refused = true;
@@ -315,7 +320,7 @@ impl Shared {
     }
 
     /// Fails all operations in flight.
-    fn ended(&self, stream: u64, ended: Result<(), Status>) {
+    fn close_stream(&self, stream: u64, ended: Result<(), Status>) {
         let (waiting, queued, refused, waker) = {
             let mut state = self.state.lock();
             if state.stream != Some(stream) {
@@ -329,13 +334,13 @@ impl Shared {
         // Only a break with operations in flight marks the node down. After a graceful close, the
         // next connection shows whether the node still serves.
         if ended.is_err() && !waiting.is_empty() {
-            self.connection.failed();
+            self.connection.mark_down();
         }
         let why = ended.err().unwrap_or_else(|| Status::unavailable("the node ended the pipeline"));
         let why = Arc::new(why);
         for (id, sender) in waiting {
-            let left = !refused && !queued.contains_key(&id);
-            drop(sender.send(Reply::Broken { left, why: why.clone() }));
+            let was_sent = !refused && !queued.contains_key(&id);
+            drop(sender.send(Completion::Broken { was_sent, why: why.clone() }));
         }
         if let Some(waker) = waker {
             waker.wake();
@@ -345,12 +350,12 @@ impl Shared {
 
 /// The requests of one stream.
 struct Outgoing {
-    shared: Arc<Shared>,
+    shared: Arc<PipelineInner>,
     stream: u64,
 }
 
 /// Yields once before each batch, so that callers woken by the same response can join it.
-fn gathered(outgoing: Outgoing) -> impl Stream<Item = PipelineRequests> + Send + 'static {
+fn batched(outgoing: Outgoing) -> impl Stream<Item = PipelineRequests> + Send + 'static {
     stream::unfold(outgoing, |mut outgoing| async move {
         outgoing.filled().await;
         tokio::task::yield_now().await;
@@ -396,7 +401,7 @@ impl Stream for Outgoing {
             state.waker = Some(context.waker().clone());
             return Poll::Pending;
         }
-        self.shared.counters.left(waited);
+        self.shared.counters.add_queue_time(waited);
         Poll::Ready(Some(PipelineRequests { requests }))
     }
 }
@@ -417,18 +422,18 @@ mod tests {
         pipeline
     }
 
-    async fn submit(pipeline: &Arc<Pipeline>) -> Ticket {
-        let place = pipeline.places().take_at_once(None).expect("room");
-        pipeline.submit(place, Operation::Get(Default::default()), Duration::from_secs(1))
+    async fn submit(pipeline: &Arc<Pipeline>) -> InFlight {
+        let slot = pipeline.limiter().try_acquire(None).expect("room");
+        pipeline.submit(slot, Operation::Get(Default::default()), Duration::from_secs(1))
     }
 
     async fn next_ids(outgoing: &mut Outgoing) -> Vec<u64> {
-        let together = outgoing.next().await.expect("the stream is open");
-        together.requests.iter().map(|request| request.id).collect()
+        let batch = outgoing.next().await.expect("the stream is open");
+        batch.requests.iter().map(|request| request.id).collect()
     }
 
     #[tokio::test]
-    async fn what_waits_leaves_together_but_for_what_is_large() {
+    async fn queued_operations_are_batched_up_to_the_size_limit() {
         let pipeline = pipeline(3);
         let mut outgoing = Outgoing { shared: pipeline.shared.clone(), stream: 1 };
         let put = |bytes: usize| {
@@ -437,41 +442,41 @@ mod tests {
         };
         let mut tickets = Vec::new();
         for bytes in [1, PIPELINE_FRAME_BYTES, 1] {
-            let place = pipeline.places().take_at_once(None).expect("room");
-            tickets.push(pipeline.submit(place, put(bytes), Duration::from_secs(1)));
+            let slot = pipeline.limiter().try_acquire(None).expect("room");
+            tickets.push(pipeline.submit(slot, put(bytes), Duration::from_secs(1)));
         }
         assert_eq!(next_ids(&mut outgoing).await, [tickets[0].id, tickets[1].id]);
         assert_eq!(next_ids(&mut outgoing).await, [tickets[2].id]);
     }
 
     #[tokio::test]
-    async fn a_break_tells_what_had_left() {
+    async fn broken_stream_reports_which_operations_were_sent() {
         let pipeline = pipeline(2);
         let mut first = submit(&pipeline).await;
         let mut outgoing = Outgoing { shared: pipeline.shared.clone(), stream: 1 };
         assert_eq!(next_ids(&mut outgoing).await, [first.id]);
         let mut second = submit(&pipeline).await;
-        pipeline.shared.ended(1, Err(Status::unavailable("cut")));
-        assert!(matches!(first.answer().await, Reply::Broken { left: true, .. }));
-        assert!(matches!(second.answer().await, Reply::Broken { left: false, .. }));
+        pipeline.shared.close_stream(1, Err(Status::unavailable("cut")));
+        assert!(matches!(first.answer().await, Completion::Broken { was_sent: true, .. }));
+        assert!(matches!(second.answer().await, Completion::Broken { was_sent: false, .. }));
         assert!(outgoing.next().await.is_none(), "the broken stream has ended");
         assert_eq!(pipeline.counts(), (0, 0));
         assert!(!pipeline.connection().is_usable());
     }
 
     #[tokio::test]
-    async fn a_node_that_ends_a_stream_in_good_order_stays_in_use() {
+    async fn graceful_close_keeps_the_node_usable() {
         let pipeline = pipeline(1);
         let mut unread = submit(&pipeline).await;
         let mut outgoing = Outgoing { shared: pipeline.shared.clone(), stream: 1 };
         assert_eq!(next_ids(&mut outgoing).await, [unread.id]);
-        pipeline.shared.ended(1, Ok(()));
-        assert!(matches!(unread.answer().await, Reply::Broken { left: true, .. }));
+        pipeline.shared.close_stream(1, Ok(()));
+        assert!(matches!(unread.answer().await, Completion::Broken { was_sent: true, .. }));
         assert!(pipeline.connection().is_usable());
     }
 
     #[tokio::test]
-    async fn what_is_withdrawn_before_it_left_never_leaves() {
+    async fn withdrawn_operation_is_never_sent() {
         let pipeline = pipeline(2);
         let first = submit(&pipeline).await;
         let second = submit(&pipeline).await;
@@ -483,12 +488,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn places_in_flight_are_bounded_and_come_back() {
+    async fn slots_are_bounded_and_released() {
         let pipeline = pipeline(2);
         let first = submit(&pipeline).await;
         let _second = submit(&pipeline).await;
-        assert!(pipeline.places().take_at_once(None).is_none());
+        assert!(pipeline.limiter().try_acquire(None).is_none());
         drop(first);
-        assert!(pipeline.places().take_at_once(None).is_some());
+        assert!(pipeline.limiter().try_acquire(None).is_some());
     }
 }

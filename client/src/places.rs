@@ -1,4 +1,4 @@
-//! Limits the operations in flight to one node: by the adaptive limit (see `window`) in total, and
+//! Limits the operations in flight to one node: by the adaptive limit (see `limit`) in total, and
 //! to two for each unresponsive shard whose quorum they need.
 //!
 //! A shard without a quorum answers no writes or linearizable reads, and each such call holds its
@@ -15,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::topology::ShardId;
-use crate::window::{LATE, Permit, Window};
+use crate::window::{AdaptiveLimit, LATE, Permit};
 
 /// Concurrent probes of an unresponsive shard. With only one, a single slow call would block all
 /// others.
@@ -26,8 +26,8 @@ const PROBES: usize = 2;
 const SHARDS_MAX: usize = 4_096;
 
 /// The in-flight slots of one node.
-pub(crate) struct Places {
-    window: Arc<Window>,
+pub(crate) struct NodeLimiter {
+    limit: Arc<AdaptiveLimit>,
     served: Mutex<Served>,
 }
 
@@ -36,17 +36,17 @@ pub(crate) struct Places {
 struct Served {
     /// The last success on any shard.
     last: Option<Instant>,
-    shards: BTreeMap<ShardId, Shard>,
+    shards: BTreeMap<ShardId, ShardActivity>,
 }
 
 #[derive(Default)]
-struct Shard {
+struct ShardActivity {
     served: Option<Instant>,
-    silence: Option<Silence>,
+    silence: Option<Unresponsive>,
 }
 
 /// State of an unresponsive shard. Dropping it releases all waiters.
-struct Silence {
+struct Unresponsive {
     probes: Arc<Semaphore>,
     /// Expiry, after which all calls may try again: the probes' own deadlines may have been too
     /// short.
@@ -54,9 +54,9 @@ struct Silence {
 }
 
 /// An in-flight slot for one operation, released on drop.
-pub(crate) struct Place {
+pub(crate) struct Slot {
     /// Time at which the operation began to wait.
-    pub(crate) wanted: Instant,
+    pub(crate) queued_at: Instant,
     /// The shard whose quorum the operation needs.
     shard: Option<ShardId>,
     _permit: Permit,
@@ -65,22 +65,22 @@ pub(crate) struct Place {
 
 /// How an operation ended.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Ended {
+pub(crate) enum SlotOutcome {
     Served,
     /// The node returned an error.
     Refused,
     /// No response arrived.
-    InVain,
+    NoResponse,
 }
 
-impl Places {
-    pub(crate) fn new(size_max: usize) -> Places {
-        Places { window: Window::new(size_max), served: Mutex::default() }
+impl NodeLimiter {
+    pub(crate) fn new(size_max: usize) -> NodeLimiter {
+        NodeLimiter { limit: AdaptiveLimit::new(size_max), served: Mutex::default() }
     }
 
     /// Acquires a slot in FIFO order. `shard` is the shard whose quorum the operation needs.
-    pub(crate) async fn take(&self, shard: Option<ShardId>) -> Place {
-        let wanted = Instant::now();
+    pub(crate) async fn acquire(&self, shard: Option<ShardId>) -> Slot {
+        let queued_at = Instant::now();
         loop {
             let probe = match self.probes(shard) {
                 Some(probes) => match probes.acquire_owned().await {
@@ -90,31 +90,31 @@ impl Places {
                 },
                 None => None,
             };
-            let permit = self.window.permit().await;
+            let permit = self.limit.acquire().await;
             // If the shard became unresponsive during the wait, release the permit and start over.
             if probe.is_some() || self.probes(shard).is_none() {
-                return Place { wanted, shard, _permit: permit, _probe: probe };
+                return Slot { queued_at, shard, _permit: permit, _probe: probe };
             }
         }
     }
 
     /// Acquires a slot if one is free.
-    pub(crate) fn take_at_once(&self, shard: Option<ShardId>) -> Option<Place> {
-        let wanted = Instant::now();
+    pub(crate) fn try_acquire(&self, shard: Option<ShardId>) -> Option<Slot> {
+        let queued_at = Instant::now();
         let probe = match self.probes(shard) {
             Some(probes) => Some(probes.try_acquire_owned().ok()?),
             None => None,
         };
-        let permit = self.window.permit_at_once()?;
-        Some(Place { wanted, shard, _permit: permit, _probe: probe })
+        let permit = self.limit.try_acquire()?;
+        Some(Slot { queued_at, shard, _permit: permit, _probe: probe })
     }
 
     /// Returns whether all of the node's slots are in use.
-    pub(crate) fn are_taken(&self) -> bool {
-        self.window.is_full()
+    pub(crate) fn is_full(&self) -> bool {
+        self.limit.is_full()
     }
 
-    pub(crate) fn is_silent(&self, shard: ShardId) -> bool {
+    pub(crate) fn is_unresponsive(&self, shard: ShardId) -> bool {
         self.probes(Some(shard)).is_some()
     }
 
@@ -129,40 +129,41 @@ impl Places {
     }
 
     /// Records the end of the operation in this slot, which was sent at `sent`.
-    pub(crate) fn ended(&self, place: &Place, sent: Instant, now: Instant, ended: Ended) {
+    pub(crate) fn record(&self, slot: &Slot, sent: Instant, now: Instant, ended: SlotOutcome) {
         let only_its_shard = {
             let mut served = self.served.lock();
-            let is_silent = place.shard.is_some_and(|shard| served.ended(shard, sent, now, ended));
-            if ended == Ended::Served {
+            let is_unresponsive =
+                slot.shard.is_some_and(|shard| served.ended(shard, sent, now, ended));
+            if ended == SlotOutcome::Served {
                 served.last = Some(now);
             }
-            is_silent && served.last.is_some_and(|last| last > sent)
+            is_unresponsive && served.last.is_some_and(|last| last > sent)
         };
         // An unresponsive shard must not lower the limit of a node that serves other shards.
         if !only_its_shard {
-            self.window.ended(sent, now, ended != Ended::InVain);
+            self.limit.record(sent, now, ended != SlotOutcome::NoResponse);
         }
     }
 }
 
 impl Served {
     /// Records the end of an operation. Returns whether the shard is unresponsive.
-    fn ended(&mut self, shard: ShardId, sent: Instant, now: Instant, ended: Ended) -> bool {
+    fn ended(&mut self, shard: ShardId, sent: Instant, now: Instant, ended: SlotOutcome) -> bool {
         if self.shards.len() == SHARDS_MAX && !self.shards.contains_key(&shard) {
             self.shards.pop_first();
         }
         let took = now.saturating_duration_since(sent);
         let shard = self.shards.entry(shard).or_default();
         match ended {
-            Ended::Served => {
+            SlotOutcome::Served => {
                 shard.served = Some(now);
                 shard.silence = None;
             }
-            Ended::Refused | Ended::InVain => {
+            SlotOutcome::Refused | SlotOutcome::NoResponse => {
                 if took >= LATE && shard.served.is_none_or(|served| served <= sent) {
                     // Twice the time that the next probe may take.
                     let until = now + took * 2;
-                    let new = || Silence { probes: Arc::new(Semaphore::new(PROBES)), until };
+                    let new = || Unresponsive { probes: Arc::new(Semaphore::new(PROBES)), until };
                     let silence = shard.silence.get_or_insert_with(new);
                     silence.until = silence.until.max(until);
                 }
@@ -172,7 +173,7 @@ impl Served {
     }
 }
 
-impl Drop for Silence {
+impl Drop for Unresponsive {
     fn drop(&mut self) {
         self.probes.close();
     }
@@ -189,51 +190,56 @@ mod tests {
     const SILENT: Option<ShardId> = Some(ShardId(1));
 
     /// Runs an operation that ends late.
-    async fn end_late(places: &Places, ended: Ended) {
-        let (sent, taken) = (Instant::now(), places.take(SILENT).await);
+    async fn end_late(limiter: &NodeLimiter, ended: SlotOutcome) {
+        let (sent, taken) = (Instant::now(), limiter.acquire(SILENT).await);
         advance(LATE).await;
-        places.ended(&taken, sent, Instant::now(), ended);
+        limiter.record(&taken, sent, Instant::now(), ended);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_shard_has_two_places_for_a_while() {
-        let places = Places::new(8);
-        end_late(&places, Ended::InVain).await;
-        let probes: Vec<_> = std::iter::from_fn(|| places.take_at_once(SILENT)).collect();
+    async fn unresponsive_shard_is_limited_to_two_probes() {
+        let limiter = NodeLimiter::new(8);
+        end_late(&limiter, SlotOutcome::NoResponse).await;
+        let probes: Vec<_> = std::iter::from_fn(|| limiter.try_acquire(SILENT)).collect();
         assert_eq!(probes.len(), PROBES);
-        assert!(!places.are_taken());
-        assert!(places.take_at_once(None).is_some(), "reads without a quorum continue");
-        assert!(places.take_at_once(Some(ShardId(2))).is_some());
+        assert!(!limiter.is_full());
+        assert!(limiter.try_acquire(None).is_some(), "reads without a quorum continue");
+        assert!(limiter.try_acquire(Some(ShardId(2))).is_some());
         advance(LATE * 2).await;
-        assert!(places.take_at_once(SILENT).is_some(), "the restriction expires");
+        assert!(limiter.try_acquire(SILENT).is_some(), "the restriction expires");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_was_served_meanwhile_speaks_for_the_shard() {
-        let places = Places::new(8);
-        let (sent, slow) = (Instant::now(), places.take(SILENT).await);
+    async fn concurrent_success_keeps_the_shard_responsive() {
+        let limiter = NodeLimiter::new(8);
+        let (sent, slow) = (Instant::now(), limiter.acquire(SILENT).await);
         advance(Duration::from_millis(1)).await;
-        places.ended(&places.take(SILENT).await, Instant::now(), Instant::now(), Ended::Served);
+        limiter.record(
+            &limiter.acquire(SILENT).await,
+            Instant::now(),
+            Instant::now(),
+            SlotOutcome::Served,
+        );
         advance(LATE).await;
-        places.ended(&slow, sent, Instant::now(), Ended::InVain);
-        assert!(!places.is_silent(ShardId(1)));
+        limiter.record(&slow, sent, Instant::now(), SlotOutcome::NoResponse);
+        assert!(!limiter.is_unresponsive(ShardId(1)));
         // The next failed operation is sent after that success.
-        end_late(&places, Ended::Refused).await;
-        assert!(places.is_silent(ShardId(1)));
+        end_late(&limiter, SlotOutcome::Refused).await;
+        assert!(limiter.is_unresponsive(ShardId(1)));
         // Nodes reject a request with a short deadline just before it expires.
-        places.ended(&slow, Instant::now(), Instant::now(), Ended::Refused);
-        assert!(places.is_silent(ShardId(1)));
+        limiter.record(&slow, Instant::now(), Instant::now(), SlotOutcome::Refused);
+        assert!(limiter.is_unresponsive(ShardId(1)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_waits_for_a_silent_shard_goes_when_it_is_back() {
-        let places = Places::new(8);
-        end_late(&places, Ended::InVain).await;
-        let probes = [places.take(SILENT).await, places.take(SILENT).await];
-        let mut other = std::pin::pin!(places.take(SILENT));
+    async fn waiters_proceed_when_the_shard_recovers() {
+        let limiter = NodeLimiter::new(8);
+        end_late(&limiter, SlotOutcome::NoResponse).await;
+        let probes = [limiter.acquire(SILENT).await, limiter.acquire(SILENT).await];
+        let mut other = std::pin::pin!(limiter.acquire(SILENT));
         let soon = Duration::from_millis(1);
         assert!(tokio::time::timeout(soon, &mut other).await.is_err());
-        places.ended(&probes[0], Instant::now(), Instant::now(), Ended::Served);
+        limiter.record(&probes[0], Instant::now(), Instant::now(), SlotOutcome::Served);
         tokio::time::timeout(soon, other).await.expect("the probes still hold their slots");
     }
 }

@@ -24,9 +24,9 @@ use tonic::{Response, Status, Streaming};
 use crate::answer::{Served, Version};
 use crate::connection::Connection;
 use crate::driver::{Call, TIMEOUT_MAX};
-use crate::error::{Error, ErrorKind, Report};
+use crate::error::{Error, ErrorInner, ErrorKind};
 use crate::request::{Pending, Target};
-use crate::resume::{Behind, Broken, Resumable, Resumed};
+use crate::resume::{AfterPart, Resumable, ResumingCall, StreamError};
 use crate::scan::KeyRange;
 
 /// Builder of a delete-range. Awaiting it yields [`DeletedRange`]; [`DeleteRange::stream`] reports
@@ -130,20 +130,20 @@ impl DeleteRange {
         let Target { driver, timeout, .. } = self.target.clone();
         let timeout = timeout.unwrap_or(driver.settings.operation_timeout).min(TIMEOUT_MAX);
         let may_be_more = Arc::new(AtomicBool::new(false));
-        let walk = Walk {
+        let deleter = RangeDeleter {
             may_be_more: may_be_more.clone(),
             first: (!self.is_empty).then(|| first_key(&self.request)).flatten(),
             target: self.target,
-            rounds: Resumed::new(driver, timeout, self.request),
+            rounds: ResumingCall::new(driver, timeout, self.request),
             stream: 0,
             before: 0,
             deleted: 0,
             may_have_deleted: false,
             is_new: true,
         };
-        let progress = try_unfold(walk, |mut walk| async move {
-            let progress = walk.next().await?;
-            Ok(progress.map(|progress| (progress, walk)))
+        let progress = try_unfold(deleter, |mut deleter| async move {
+            let progress = deleter.next().await?;
+            Ok(progress.map(|progress| (progress, deleter)))
         });
         DeleteStream { progress: Box::pin(progress), may_be_more }
     }
@@ -195,9 +195,9 @@ fn first_key(request: &v1::DeleteRangeRequest) -> Option<Bytes> {
 }
 
 /// A delete-range in progress.
-struct Walk {
+struct RangeDeleter {
     target: Target,
-    rounds: Resumed<v1::DeleteRangeRequest>,
+    rounds: ResumingCall<v1::DeleteRangeRequest>,
     /// First key of the range; `None` if it is empty.
     first: Option<Bytes>,
     /// Number of the stream that delivered the last report.
@@ -211,32 +211,32 @@ struct Walk {
     is_new: bool,
 }
 
-impl Walk {
+impl RangeDeleter {
     /// Returns the next progress report, or `None` after the last.
     async fn next(&mut self) -> Result<Option<DeleteProgress>, Error> {
         if std::mem::take(&mut self.is_new) {
             limits::check_delete_range(&self.rounds.request)?;
         }
-        if self.rounds.over {
+        if self.rounds.done {
             return Ok(None);
         }
         let Some(first) = &self.first else {
-            self.rounds.over = true;
+            self.rounds.done = true;
             return Ok(Some(DeleteProgress::of(v1::DeleteRangeResponse {
                 done: true,
                 ..Default::default()
             })));
         };
         if self.rounds.request.atomic {
-            self.rounds.over = true;
+            self.rounds.done = true;
             let key = first.clone();
-            return self.at_once(key).await.map(Some);
+            return self.delete_atomic(key).await.map(Some);
         }
         self.round().await
     }
 
     /// Sends an atomic delete as an ordinary write: routed to the leader, retried under one id.
-    async fn at_once(&self, key: Bytes) -> Result<DeleteProgress, Error> {
+    async fn delete_atomic(&self, key: Bytes) -> Result<DeleteProgress, Error> {
         let operation = Wire::DeleteRange(self.rounds.request.clone());
         let Target { driver, keyspace, timeout, consistency, .. } = self.target.clone();
         let any_replica = false;
@@ -244,7 +244,7 @@ impl Walk {
         let answer = driver.call(call).await?;
         match answer {
             Answer::DeleteRange(answer) => Ok(DeleteProgress::of(answer)),
-            _ => Err(Error::wrong_answer(true)),
+            _ => Err(Error::wrong_response(true)),
         }
     }
 
@@ -256,8 +256,8 @@ impl Walk {
         self.may_have_deleted |= is_lost || (deletes && round.is_ok());
         self.may_be_more.fetch_or(is_lost, Ordering::Relaxed);
         let round = round.map_err(|broken| match broken {
-            Broken::Closed => self.closed(),
-            Broken::Fault(fault, attempts) => {
+            StreamError::Closed => self.closed(),
+            StreamError::Fault(fault, attempts) => {
                 let outcome = match self.may_have_deleted {
                     true => Outcome::Unknown,
                     false if deletes => fault.outcome,
@@ -270,14 +270,14 @@ impl Walk {
         if std::mem::replace(&mut self.stream, self.rounds.streams) != self.stream {
             self.before = self.deleted;
         }
-        let session = &self.target.driver.follower.session;
+        let session = &self.target.driver.watcher.session;
         round.steps.iter().for_each(|served| session.observe(served, round.version));
         self.deleted = self.before + round.deleted;
         Ok(Some(DeleteProgress { deleted: self.deleted, ..DeleteProgress::of(round) }))
     }
 
     fn closed(&self) -> Error {
-        Error::new(Report {
+        Error::new(ErrorInner {
             kind: ErrorKind::Closed,
             outcome: match self.may_have_deleted {
                 true => Outcome::Unknown,
@@ -312,15 +312,15 @@ impl Resumable for v1::DeleteRangeRequest {
         v1::ScanRequest { keyspace, start, end, prefix, ..Default::default() }
     }
 
-    fn advance(&mut self, progress: &v1::DeleteRangeResponse) -> Behind {
+    fn advance(&mut self, progress: &v1::DeleteRangeResponse) -> AfterPart {
         if progress.done {
-            return Behind::End;
+            return AfterPart::End;
         }
         if progress.resume_token.is_empty() {
-            return Behind::NoToken;
+            return AfterPart::NoToken;
         }
         let before = std::mem::replace(&mut self.resume_token, progress.resume_token.clone());
         // The call that fixes the version deletes nothing, and ends.
-        if before.is_empty() { Behind::Another } else { Behind::Same }
+        if before.is_empty() { AfterPart::Reopen } else { AfterPart::Continue }
     }
 }

@@ -111,7 +111,7 @@ impl Get {
                 entry: response.entry.map(Entry::from_wire),
                 served: Served::from_wire(response.served.as_ref()),
             }),
-            _ => Err(Error::wrong_answer(false)),
+            _ => Err(Error::wrong_response(false)),
         }
     }
 }
@@ -196,7 +196,7 @@ impl<C> Put<C> {
             Answer::Put(v1::PutResponse { applied, version, current, served }) => {
                 Ok(Cas::from_wire(applied, version, current, served))
             }
-            _ => Err(Error::wrong_answer(true)),
+            _ => Err(Error::wrong_response(true)),
         }
     }
 }
@@ -269,7 +269,7 @@ impl<C> Delete<C> {
             Answer::Delete(v1::DeleteResponse { applied, version, current, served }) => {
                 Ok(Cas::from_wire(applied, version, current, served))
             }
-            _ => Err(Error::wrong_answer(true)),
+            _ => Err(Error::wrong_response(true)),
         }
     }
 }
@@ -384,7 +384,7 @@ impl Batch {
         };
         match self.target.call(key, Wire::Write(request)).await? {
             Answer::Write(response) => Ok(BatchOutcome::from_wire(response)),
-            _ => Err(Error::wrong_answer(true)),
+            _ => Err(Error::wrong_response(true)),
         }
     }
 }
@@ -428,7 +428,7 @@ impl IntoFuture for Increment {
                     value: result.counter,
                     written: Written { version, served: outcome.served },
                 }),
-                _ => Err(Error::wrong_answer(true)),
+                _ => Err(Error::wrong_response(true)),
             }
         })
     }
@@ -481,13 +481,13 @@ impl MultiGet {
         };
         let mut results: Vec<Option<Result<Option<Entry>, Error>>> = vec![None; self.keys.len()];
         let mut parts: BTreeMap<_, Vec<(usize, Bytes)>> = BTreeMap::new();
-        for (place, key) in self.keys.into_iter().enumerate() {
+        for (index, key) in self.keys.into_iter().enumerate() {
             match limits::check_key(&key) {
                 Ok(()) => {
                     let shard = self.target.driver.shard_of(&self.target.keyspace, &key);
-                    parts.entry(shard).or_default().push((place, key));
+                    parts.entry(shard).or_default().push((index, key));
                 }
-                Err(limit) => results[place] = Some(Err(limit.into())),
+                Err(limit) => results[index] = Some(Err(limit.into())),
             }
         }
         let parts = parts.into_values().flat_map(|keys| {
@@ -495,8 +495,8 @@ impl MultiGet {
             chunks.collect::<Vec<_>>()
         });
         let parts = parts.map(|keys| read_part(self.target.clone(), keys, read.clone()));
-        for (place, result) in join_all(parts).await.into_iter().flatten() {
-            results[place] = Some(result);
+        for (index, result) in join_all(parts).await.into_iter().flatten() {
+            results[index] = Some(result);
         }
         let each = results.into_iter();
         each.map(|result| result.expect("every key was read or rejected")).collect()
@@ -522,8 +522,8 @@ async fn read_part(
 ) -> Part {
     let error = match batch_get(target.clone(), &keys, read.clone()).await {
         Ok(entries) => {
-            let places = keys.into_iter().map(|(place, _)| place);
-            return places.zip(entries.into_iter().map(Ok)).collect();
+            let indexes = keys.into_iter().map(|(index, _)| index);
+            return indexes.zip(entries.into_iter().map(Ok)).collect();
         }
         Err(error) => error,
     };
@@ -534,7 +534,7 @@ async fn read_part(
         part.extend(Box::pin(read_part(target, second.to_vec(), read)).await);
         return part;
     }
-    keys.into_iter().map(|(place, _)| (place, Err(error.clone()))).collect()
+    keys.into_iter().map(|(index, _)| (index, Err(error.clone()))).collect()
 }
 
 async fn batch_get(
@@ -551,7 +551,7 @@ async fn batch_get(
         Answer::BatchGet(response) if response.items.len() == keys.len() => {
             Ok(response.items.into_iter().map(|item| item.entry.map(Entry::from_wire)).collect())
         }
-        _ => Err(Error::wrong_answer(false)),
+        _ => Err(Error::wrong_response(false)),
     }
 }
 
@@ -559,7 +559,7 @@ fn unconditional(outcome: Cas) -> Result<Written, Error> {
     match outcome {
         Cas::Applied(written) => Ok(written),
         // An unconditional write cannot mismatch.
-        Cas::Mismatch { .. } => Err(Error::wrong_answer(true)),
+        Cas::Mismatch { .. } => Err(Error::wrong_response(true)),
     }
 }
 

@@ -10,15 +10,15 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Response, Status, Streaming};
 
 use crate::connection::{Connection, fault_of};
-use crate::driver::{Driver, SILENCE};
+use crate::driver::{DOWN_AFTER, Driver};
 use crate::pipeline::Pipeline;
 use crate::retry::{AttemptInfo, Decision, decide};
 
 /// Divisor from a part's timeout to that of its first attempt. Three attempts then fit, and the
 /// third gets half the time, enough for a 1 MiB page on any working disk.
-const FITTING: u32 = 4;
+const TIMEOUT_DIVISOR: u32 = 4;
 /// Minimum attempt timeout: a server may search for keys for 250 ms before it ends a page.
-const PATIENCE_MIN: Duration = Duration::from_millis(300);
+const ATTEMPT_MIN: Duration = Duration::from_millis(300);
 
 /// A request with a streamed response that a token can resume.
 pub(crate) trait Resumable: Clone + Send + Sync + 'static {
@@ -36,16 +36,16 @@ pub(crate) trait Resumable: Clone + Send + Sync + 'static {
     fn range(&self) -> v1::ScanRequest;
 
     /// Stores the part's resume token in the request and returns how to continue.
-    fn advance(&mut self, part: &Self::Part) -> Behind;
+    fn advance(&mut self, part: &Self::Part) -> AfterPart;
 }
 
 /// The continuation after a part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Behind {
+pub(crate) enum AfterPart {
     /// Keep reading the same stream.
-    Same,
+    Continue,
     /// Open a new stream with the token.
-    Another,
+    Reopen,
     /// The call is complete.
     End,
     /// Protocol error: a part before the last has no token.
@@ -53,7 +53,7 @@ pub(crate) enum Behind {
 }
 
 /// Reason why the next part could not be fetched.
-pub(crate) enum Broken {
+pub(crate) enum StreamError {
     /// The client has been closed.
     Closed,
     /// The last error and the number of attempts.
@@ -61,7 +61,7 @@ pub(crate) enum Broken {
 }
 
 /// A streaming call in progress. `request` always resumes after the last returned part.
-pub(crate) struct Resumed<R: Resumable> {
+pub(crate) struct ResumingCall<R: Resumable> {
     driver: Arc<Driver>,
     /// Timeout of each part, retries included.
     timeout: Duration,
@@ -73,18 +73,27 @@ pub(crate) struct Resumed<R: Resumable> {
     pub(crate) streams: u64,
     /// An attempt that failed may have had an effect.
     pub(crate) unknown: bool,
-    pub(crate) over: bool,
+    pub(crate) done: bool,
 }
 
-impl<R: Resumable> Resumed<R> {
-    pub(crate) fn new(driver: Arc<Driver>, timeout: Duration, request: R) -> Resumed<R> {
+impl<R: Resumable> ResumingCall<R> {
+    pub(crate) fn new(driver: Arc<Driver>, timeout: Duration, request: R) -> ResumingCall<R> {
         let (open, failed) = (None, Vec::new());
-        Resumed { driver, timeout, request, open, failed, streams: 0, unknown: false, over: false }
+        ResumingCall {
+            driver,
+            timeout,
+            request,
+            open,
+            failed,
+            streams: 0,
+            unknown: false,
+            done: false,
+        }
     }
 
     /// Returns the next part from any node, or `None` after the last.
-    pub(crate) async fn next(&mut self) -> Result<Option<R::Part>, Broken> {
-        if self.over {
+    pub(crate) async fn next(&mut self) -> Result<Option<R::Part>, StreamError> {
+        if self.done {
             return Ok(None);
         }
         let driver = self.driver.clone();
@@ -93,19 +102,19 @@ impl<R: Resumable> Resumed<R> {
         let mut backoffs = 0;
         loop {
             if driver.is_closed() {
-                return Err(Broken::Closed);
+                return Err(StreamError::Closed);
             }
             attempts += 1;
-            let patience = patience(driver.settings.attempt_timeout, self.timeout, attempts);
+            let time_limit = time_limit(driver.settings.attempt_timeout, self.timeout, attempts);
             // A healthy node accepts a call immediately, however long its first part takes.
-            let taken_on = Instant::now() + SILENCE.max(patience / 2);
-            let until = deadline.min(Instant::now() + patience);
-            let (failure, fault) = match self.attempt(until.min(taken_on), until).await {
+            let accept_by = Instant::now() + DOWN_AFTER.max(time_limit / 2);
+            let until = deadline.min(Instant::now() + time_limit);
+            let (failure, fault) = match self.attempt(until.min(accept_by), until).await {
                 Ok(part) => return Ok(Some(part)),
                 Err(fault) => {
                     let keyspace = self.request.range().keyspace;
                     if fault.reason == Reason::UnknownKeyspace {
-                        driver.follower.look_up_keyspace(&keyspace, deadline).await;
+                        driver.watcher.look_up_keyspace(&keyspace, deadline).await;
                     }
                     (driver.failure_of(fault.reason, &keyspace, None), fault)
                 }
@@ -116,18 +125,18 @@ impl<R: Resumable> Resumed<R> {
             let step = decide(&AttemptInfo {
                 failure,
                 backoffs,
-                detours: attempts - 1,
+                fast_retries: attempts - 1,
                 // The token makes every attempt safe.
                 unresolved: false,
                 budget: true,
                 retry_after: (retry_after_ms > 0).then(|| Duration::from_millis(retry_after_ms)),
                 remaining: deadline.saturating_duration_since(Instant::now()),
-                jitter: driver.follower.random(),
+                jitter: driver.watcher.random(),
             });
             let (call, part) = R::NAMES;
             tracing::debug!(attempts, failure = %fault, ?step, "{part} of a {call} failed");
             if step.decision == Decision::Stop {
-                return Err(Broken::Fault(Box::new(fault), attempts));
+                return Err(StreamError::Fault(Box::new(fault), attempts));
             }
             if !step.wait.is_zero() {
                 backoffs += 1;
@@ -136,8 +145,8 @@ impl<R: Resumable> Resumed<R> {
         }
     }
 
-    /// Waits for one part. Opens a stream if needed, which the node must accept by `taken_on`.
-    async fn attempt(&mut self, taken_on: Instant, until: Instant) -> Result<R::Part, Fault> {
+    /// Waits for one part. Opens a stream if needed, which the node must accept by `accept_by`.
+    async fn attempt(&mut self, accept_by: Instant, until: Instant) -> Result<R::Part, Fault> {
         let started = Instant::now();
         // Count the node as failed until it delivers. This also covers a stream that broke while
         // the reader was idle.
@@ -147,15 +156,15 @@ impl<R: Resumable> Resumed<R> {
             let pipeline = self.choose()?;
             note_failed(&mut self.failed, pipeline.connection().address());
             let opening = self.request.clone().open(pipeline.connection());
-            let answer = match timeout_at(taken_on, opening).await {
+            let answer = match timeout_at(accept_by, opening).await {
                 Ok(answer) => answer.map_err(|status| {
                     let fault = failed(&pipeline, &status);
                     if matches!(fault.reason, Reason::Unreachable | Reason::WrongCluster) {
-                        pipeline.connection().failed();
+                        pipeline.connection().mark_down();
                     }
                     fault
                 }),
-                Err(_) => Err(silent::<R>(&pipeline, started)),
+                Err(_) => Err(timeout_fault::<R>(&pipeline, started)),
             };
             self.open = Some((pipeline, answer?.into_inner()));
             self.streams += 1;
@@ -168,15 +177,15 @@ impl<R: Resumable> Resumed<R> {
                 return Err(Fault::new(Reason::Unreachable, message));
             }
             Ok(Err(status)) => return Err(failed(pipeline, &status)),
-            Err(_) => return Err(silent::<R>(pipeline, started)),
+            Err(_) => return Err(timeout_fault::<R>(pipeline, started)),
         };
-        pipeline.connection().heard();
+        pipeline.connection().record_response();
         self.failed.clear();
         match self.request.advance(&part) {
-            Behind::Same => {}
-            Behind::Another => self.open = None,
-            Behind::End => (self.open, self.over) = (None, true),
-            Behind::NoToken => {
+            AfterPart::Continue => {}
+            AfterPart::Reopen => self.open = None,
+            AfterPart::End => (self.open, self.done) = (None, true),
+            AfterPart::NoToken => {
                 let message = format!("a {} came without a resume token", R::NAMES.1);
                 return Err(Fault::new(Reason::Internal, message));
             }
@@ -187,19 +196,19 @@ impl<R: Resumable> Resumed<R> {
     /// Picks the leader for a single-entity range, otherwise any node. Nodes that failed this call
     /// come later, oldest failure first; nodes that are down come last.
     fn choose(&self) -> Result<Arc<Pipeline>, Fault> {
-        let follower = &self.driver.follower;
-        let table = follower.routes.table();
+        let watcher = &self.driver.watcher;
+        let table = watcher.routes.table();
         let leader = table.route_of_range(&self.request.range());
         let leader = leader.and_then(|route| route.leader.node);
         let leader = leader.and_then(|node| table.address(node)).map(str::to_owned);
-        let leader = leader.filter(|address| follower.pool.is_usable(address));
+        let leader = leader.filter(|address| watcher.pool.is_usable(address));
         let mut candidates: Vec<String> = leader.into_iter().collect();
-        candidates.extend(follower.candidates());
+        candidates.extend(watcher.candidates());
         candidates.sort_by_key(|address| {
-            let place = self.failed.iter().position(|failed| failed == address);
-            (!follower.is_well(&table, address), place)
+            let rank = self.failed.iter().position(|failed| failed == address);
+            (!watcher.is_healthy(&table, address), rank)
         });
-        candidates.iter().find_map(|address| follower.pool.get(address)).ok_or_else(|| {
+        candidates.iter().find_map(|address| watcher.pool.get(address)).ok_or_else(|| {
             let fault = Fault::new(Reason::Unreachable, "no node is known");
             fault.with_outcome(Outcome::NotApplied)
         })
@@ -208,8 +217,8 @@ impl<R: Resumable> Resumed<R> {
 
 /// Returns an attempt's timeout, chosen so that several attempts fit. Later attempts wait longer,
 /// because a part can be slow on a healthy node.
-fn patience(attempt_timeout: Duration, timeout: Duration, attempts: u32) -> Duration {
-    let first = attempt_timeout.min((timeout / FITTING).max(PATIENCE_MIN));
+fn time_limit(attempt_timeout: Duration, timeout: Duration, attempts: u32) -> Duration {
+    let first = attempt_timeout.min((timeout / TIMEOUT_DIVISOR).max(ATTEMPT_MIN));
     first.saturating_mul(attempts.div_ceil(2))
 }
 
@@ -223,10 +232,10 @@ fn failed(pipeline: &Pipeline, status: &Status) -> Fault {
     fault_of(status, pipeline.connection().address())
 }
 
-fn silent<R: Resumable>(pipeline: &Pipeline, started: Instant) -> Fault {
+fn timeout_fault<R: Resumable>(pipeline: &Pipeline, started: Instant) -> Fault {
     let connection = pipeline.connection();
     if connection.is_silent_since(started) {
-        connection.failed();
+        connection.mark_down();
     }
     let message = format!("no {} from {} in time", R::NAMES.1, connection.address());
     Fault::new(Reason::OutcomeUnknown, message)
@@ -239,14 +248,14 @@ mod tests {
     #[test]
     fn several_attempts_fit_into_the_time_for_a_part() {
         let ms = Duration::from_millis;
-        let of = |timeout| [1, 2, 3, 4, 5].map(|n| patience(ms(1_000), timeout, n).as_millis());
+        let of = |timeout| [1, 2, 3, 4, 5].map(|n| time_limit(ms(1_000), timeout, n).as_millis());
         assert_eq!(of(ms(2_000)), [500, 500, 1_000, 1_000, 1_500]);
         assert_eq!(of(ms(5_000)), [1_000, 1_000, 2_000, 2_000, 3_000], "not shortened");
         assert_eq!(of(ms(400)), [300, 300, 600, 600, 900], "the minimum applies");
     }
 
     #[test]
-    fn who_failed_last_is_asked_last() {
+    fn latest_failure_is_retried_last() {
         let mut failed = Vec::new();
         for address in ["a", "b", "a"] {
             note_failed(&mut failed, address);

@@ -32,7 +32,7 @@ pub(crate) enum Failure {
     /// The shard cannot serve now, the node is unreachable, or the connection broke.
     Unavailable,
     /// This replica cannot serve the read, but others may.
-    OnlyHere,
+    ReplicaFailed,
     /// The node is shedding load.
     Overloaded,
     /// The response did not arrive in time.
@@ -95,7 +95,7 @@ pub(crate) struct AttemptInfo {
     /// Number of backoffs so far.
     pub(crate) backoffs: u32,
     /// Immediate retries since the last backoff.
-    pub(crate) detours: u32,
+    pub(crate) fast_retries: u32,
     /// The call is a write, and this or an earlier attempt may have been applied.
     pub(crate) unresolved: bool,
     /// The retry budget has a token.
@@ -127,7 +127,7 @@ pub(crate) enum Decision {
 
 /// A decision with its delay and cost.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct Step {
+pub(crate) struct RetryStep {
     /// Target of the retry.
     pub(crate) decision: Decision,
     /// Delay before the retry; may be zero.
@@ -136,11 +136,12 @@ pub(crate) struct Step {
     pub(crate) paid: bool,
 }
 
-impl Step {
-    const STOP: Step = Step { decision: Decision::Stop, wait: Duration::ZERO, paid: false };
+impl RetryStep {
+    const STOP: RetryStep =
+        RetryStep { decision: Decision::Stop, wait: Duration::ZERO, paid: false };
 
-    fn at_once(decision: Decision) -> Step {
-        Step { decision, wait: Duration::ZERO, paid: false }
+    fn immediate(decision: Decision) -> RetryStep {
+        RetryStep { decision, wait: Duration::ZERO, paid: false }
     }
 }
 
@@ -151,33 +152,35 @@ impl Step {
 ///   write, which must learn its outcome.
 /// - After `WindowPassed` the shard may have evicted the result, so an unresolved write cannot
 ///   learn its outcome. Any other write was not applied and restarts under a new id.
-pub(crate) fn decide(info: &AttemptInfo) -> Step {
+pub(crate) fn decide(info: &AttemptInfo) -> RetryStep {
     if info.remaining < ATTEMPT_MIN {
-        return Step::STOP;
+        return RetryStep::STOP;
     }
     match info.failure {
-        Failure::Fatal => Step::STOP,
-        Failure::WindowPassed if info.unresolved => Step::STOP,
-        Failure::WindowPassed | Failure::ConditionFailed => detour(info, Decision::FreshRequestId),
-        Failure::NotLeader { leader: Some(node) } => detour(info, Decision::Redirect(node)),
+        Failure::Fatal => RetryStep::STOP,
+        Failure::WindowPassed if info.unresolved => RetryStep::STOP,
+        Failure::WindowPassed | Failure::ConditionFailed => {
+            fast_retry(info, Decision::FreshRequestId)
+        }
+        Failure::NotLeader { leader: Some(node) } => fast_retry(info, Decision::Redirect(node)),
         Failure::NotLeader { leader: None } => back_off(info, Decision::OtherReplica),
-        Failure::StaleRoute => detour(info, Decision::RefreshRoute),
+        Failure::StaleRoute => fast_retry(info, Decision::RefreshRoute),
         Failure::Unavailable => back_off(info, Decision::OtherReplica),
-        Failure::OnlyHere => detour(info, Decision::OtherReplica),
+        Failure::ReplicaFailed => fast_retry(info, Decision::OtherReplica),
         // A new id fixes a bad creation time; waiting or a new leader fixes a bad clock.
         Failure::ClockOutOfBound if info.unresolved => back_off(info, Decision::SameNode),
         Failure::ClockOutOfBound => back_off(info, Decision::FreshRequestId),
-        Failure::LeaderChanged => detour(info, Decision::OtherReplica),
+        Failure::LeaderChanged => fast_retry(info, Decision::OtherReplica),
         Failure::Overloaded => paid(info, back_off(info, Decision::SameNode)),
         // No backoff: the call has already waited a whole attempt timeout.
-        Failure::TimedOut => paid(info, Step::at_once(Decision::OtherReplica)),
+        Failure::TimedOut => paid(info, RetryStep::immediate(Decision::OtherReplica)),
     }
 }
 
 /// Retries immediately up to `REDIRECTS_MAX` times in a row, then backs off.
-fn detour(info: &AttemptInfo, decision: Decision) -> Step {
-    if info.retry_after.is_none() && info.detours < REDIRECTS_MAX {
-        return Step::at_once(decision);
+fn fast_retry(info: &AttemptInfo, decision: Decision) -> RetryStep {
+    if info.retry_after.is_none() && info.fast_retries < REDIRECTS_MAX {
+        return RetryStep::immediate(decision);
     }
     match decision {
         // The hints form a loop; another replica may know better.
@@ -187,22 +190,22 @@ fn detour(info: &AttemptInfo, decision: Decision) -> Step {
 }
 
 /// Backs off with full jitter, at least as long as the server requested.
-fn back_off(info: &AttemptInfo, decision: Decision) -> Step {
-    let wished = info.retry_after.unwrap_or(Duration::ZERO);
-    if wished >= info.remaining {
-        return Step::STOP;
+fn back_off(info: &AttemptInfo, decision: Decision) -> RetryStep {
+    let requested = info.retry_after.unwrap_or(Duration::ZERO);
+    if requested >= info.remaining {
+        return RetryStep::STOP;
     }
     let ceiling = BACKOFF_FIRST.saturating_mul(1 << info.backoffs.min(16)).min(BACKOFF_MAX);
     // Leave half of the remaining time for the attempt.
     let jittered = ceiling.mul_f64(info.jitter).min(info.remaining / 2);
-    Step { decision, wait: wished.max(jittered), paid: false }
+    RetryStep { decision, wait: requested.max(jittered), paid: false }
 }
 
-fn paid(info: &AttemptInfo, step: Step) -> Step {
+fn paid(info: &AttemptInfo, step: RetryStep) -> RetryStep {
     if step.decision == Decision::Stop || info.budget || info.unresolved {
-        return Step { paid: step.decision != Decision::Stop, ..step };
+        return RetryStep { paid: step.decision != Decision::Stop, ..step };
     }
-    Step::STOP
+    RetryStep::STOP
 }
 
 #[cfg(test)]
@@ -216,7 +219,7 @@ mod tests {
         AttemptInfo {
             failure,
             backoffs: 0,
-            detours: 0,
+            fast_retries: 0,
             unresolved: false,
             budget: true,
             retry_after: None,
@@ -225,12 +228,12 @@ mod tests {
         }
     }
 
-    fn step(decision: Decision, wait: Duration, paid: bool) -> Step {
-        Step { decision, wait, paid }
+    fn step(decision: Decision, wait: Duration, paid: bool) -> RetryStep {
+        RetryStep { decision, wait, paid }
     }
 
     #[test]
-    fn what_the_contract_calls_final_is_final() {
+    fn non_retryable_reasons_stop_the_call() {
         use coracle_proto::reason::Retry;
         for reason in Reason::ALL {
             let failure = Failure::of(*reason, None);
@@ -241,32 +244,32 @@ mod tests {
         }
     }
 
-    fn check(cases: impl IntoIterator<Item = (AttemptInfo, Step)>) {
+    fn check(cases: impl IntoIterator<Item = (AttemptInfo, RetryStep)>) {
         for (info, expected) in cases {
             assert_eq!(decide(&info), expected, "{info:?}");
         }
     }
 
     #[test]
-    fn where_to_go() {
+    fn each_failure_selects_its_retry_target() {
         let to_leader = info(Failure::NotLeader { leader: Some(NODE) });
-        let nobody = info(Failure::NotLeader { leader: None });
+        let no_leader = info(Failure::NotLeader { leader: None });
         let stale = info(Failure::StaleRoute);
         let zero = Duration::ZERO;
         let redirect = step(Decision::Redirect(NODE), zero, false);
         let other = step(Decision::OtherReplica, 5 * MS, false);
         let refresh = |wait| step(Decision::RefreshRoute, wait, false);
-        let in_a_row = |detours, info| AttemptInfo { detours, ..info };
+        let in_a_row = |fast_retries, info| AttemptInfo { fast_retries, ..info };
         check([
             (to_leader, redirect),
             (in_a_row(4, to_leader), redirect),
             (in_a_row(5, to_leader), other),
-            (nobody, other),
+            (no_leader, other),
             (stale, refresh(zero)),
             (in_a_row(5, stale), refresh(5 * MS)),
             (info(Failure::Unavailable), other),
-            (info(Failure::OnlyHere), step(Decision::OtherReplica, zero, false)),
-            (in_a_row(5, info(Failure::OnlyHere)), other),
+            (info(Failure::ReplicaFailed), step(Decision::OtherReplica, zero, false)),
+            (in_a_row(5, info(Failure::ReplicaFailed)), other),
             (info(Failure::LeaderChanged), step(Decision::OtherReplica, zero, false)),
             (info(Failure::Overloaded), step(Decision::SameNode, 5 * MS, true)),
             (info(Failure::TimedOut), step(Decision::OtherReplica, zero, true)),
@@ -274,23 +277,23 @@ mod tests {
     }
 
     #[test]
-    fn a_request_id_is_only_replaced_when_nothing_is_open() {
+    fn unresolved_write_keeps_its_request_id() {
         let fresh = |wait| step(Decision::FreshRequestId, wait, false);
         let open = |failure| AttemptInfo { unresolved: true, ..info(failure) };
         check([
             (info(Failure::WindowPassed), fresh(Duration::ZERO)),
             (info(Failure::ConditionFailed), fresh(Duration::ZERO)),
-            (open(Failure::WindowPassed), Step::STOP),
+            (open(Failure::WindowPassed), RetryStep::STOP),
             (info(Failure::ClockOutOfBound), fresh(5 * MS)),
             (open(Failure::ClockOutOfBound), step(Decision::SameNode, 5 * MS, false)),
         ]);
     }
 
     #[test]
-    fn what_is_final_is_final_for_open_writes_too() {
+    fn fatal_failure_also_stops_an_unresolved_write() {
         check([
-            (info(Failure::Fatal), Step::STOP),
-            (AttemptInfo { unresolved: true, ..info(Failure::Fatal) }, Step::STOP),
+            (info(Failure::Fatal), RetryStep::STOP),
+            (AttemptInfo { unresolved: true, ..info(Failure::Fatal) }, RetryStep::STOP),
         ]);
     }
 
@@ -309,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn the_servers_wish_is_honoured() {
+    fn retry_after_is_honoured() {
         let wish = |retry_after, remaining| {
             let info = AttemptInfo {
                 retry_after: Some(retry_after),
@@ -320,7 +323,7 @@ mod tests {
         };
         assert_eq!(wish(300 * MS, 5_000 * MS), step(Decision::SameNode, 300 * MS, true));
         assert_eq!(wish(2 * MS, 5_000 * MS).wait, 5 * MS, "the longer wait wins");
-        assert_eq!(wish(300 * MS, 300 * MS), Step::STOP, "never past the deadline");
+        assert_eq!(wish(300 * MS, 300 * MS), RetryStep::STOP, "never past the deadline");
     }
 
     #[test]
@@ -328,7 +331,7 @@ mod tests {
         for failure in [Failure::Unavailable, Failure::TimedOut, Failure::StaleRoute] {
             for unresolved in [false, true] {
                 let info = AttemptInfo { remaining: Duration::ZERO, unresolved, ..info(failure) };
-                assert_eq!(decide(&info), Step::STOP);
+                assert_eq!(decide(&info), RetryStep::STOP);
             }
         }
         let late = AttemptInfo {
@@ -341,17 +344,17 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_budget_ends_only_what_cannot_have_been_applied() {
+    fn empty_budget_stops_only_resolved_calls() {
         for failure in [Failure::Overloaded, Failure::TimedOut] {
             let broke = AttemptInfo { budget: false, ..info(failure) };
-            assert_eq!(decide(&broke), Step::STOP, "{failure:?}");
+            assert_eq!(decide(&broke), RetryStep::STOP, "{failure:?}");
             let unresolved = AttemptInfo { unresolved: true, ..broke };
             assert_ne!(decide(&unresolved).decision, Decision::Stop, "{failure:?}");
         }
         // Retries that do not worsen an overload are free.
         for failure in [
             Failure::Unavailable,
-            Failure::OnlyHere,
+            Failure::ReplicaFailed,
             Failure::ClockOutOfBound,
             Failure::StaleRoute,
             Failure::LeaderChanged,

@@ -11,12 +11,12 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::near::Replica;
+use crate::near::ReadableReplica;
 use crate::topology::{ClusterMap, NodeId, ShardId};
 
 /// The route cache. Readers load the current table without a lock.
 pub(crate) struct Routes {
-    table: ArcSwap<Table>,
+    table: ArcSwap<RouteTable>,
     /// Serializes copy-on-write updates.
     changing: Mutex<()>,
     changed: watch::Sender<()>,
@@ -30,7 +30,7 @@ pub(crate) struct Routes {
 /// - the epoch of `map` never decreases, and its cluster never changes;
 /// - `leaders` holds each shard's leader of the highest term seen.
 #[derive(Clone, Default)]
-pub(crate) struct Table {
+pub(crate) struct RouteTable {
     /// `None` until the cluster has been initialised and a node has been reached.
     map: Option<Arc<ShardMap>>,
     leaders: BTreeMap<ShardId, Leader>,
@@ -81,7 +81,7 @@ impl Routes {
         }
     }
 
-    pub(crate) fn table(&self) -> Arc<Table> {
+    pub(crate) fn table(&self) -> Arc<RouteTable> {
         self.table.load_full()
     }
 
@@ -91,12 +91,12 @@ impl Routes {
         self.change(|table| table.install(map))
     }
 
-    /// Records that `node` leads the shard in `term`. `sure` means it just responded as leader.
-    pub(crate) fn saw_leader(&self, shard: ShardId, node: NodeId, term: u64, sure: bool) {
+    /// Records that `node` leads the shard in `term`. `confirmed` means it just responded as leader.
+    pub(crate) fn saw_leader(&self, shard: ShardId, node: NodeId, term: u64, confirmed: bool) {
         let known = self.table.load().leader(shard);
-        if known.is_older_than(node, term, sure) {
+        if known.is_older_than(node, term, confirmed) {
             self.change(|table| {
-                table.learn_leader(shard, node, term, sure);
+                table.learn_leader(shard, node, term, confirmed);
                 Ok(())
             })
             .expect("recording a leader cannot fail");
@@ -143,7 +143,7 @@ impl Routes {
     }
 
     /// Waits until the table satisfies `wanted`.
-    pub(crate) async fn wait<T>(&self, wanted: impl Fn(&Table) -> Option<T>) -> T {
+    pub(crate) async fn wait<T>(&self, wanted: impl Fn(&RouteTable) -> Option<T>) -> T {
         let mut changed = self.changed.subscribe();
         loop {
             if let Some(found) = wanted(&self.table.load()) {
@@ -164,9 +164,12 @@ impl Routes {
         .await;
     }
 
-    fn change(&self, change: impl FnOnce(&mut Table) -> Result<(), Status>) -> Result<(), Status> {
+    fn change(
+        &self,
+        change: impl FnOnce(&mut RouteTable) -> Result<(), Status>,
+    ) -> Result<(), Status> {
         let _changing = self.changing.lock();
-        let mut table = Table::clone(&self.table.load());
+        let mut table = RouteTable::clone(&self.table.load());
         change(&mut table)?;
         self.table.store(Arc::new(table));
         self.changed.send_replace(());
@@ -174,7 +177,7 @@ impl Routes {
     }
 }
 
-impl Table {
+impl RouteTable {
     fn install(&mut self, wire: &v1::ShardMap) -> Result<(), Status> {
         self.maps += 1;
         if wire.cluster_id.is_empty() && wire.shards.is_empty() {
@@ -212,9 +215,9 @@ impl Table {
         Ok(())
     }
 
-    fn learn_leader(&mut self, shard: ShardId, node: NodeId, term: u64, sure: bool) {
+    fn learn_leader(&mut self, shard: ShardId, node: NodeId, term: u64, confirmed: bool) {
         let known = self.leaders.entry(shard).or_default();
-        if known.is_older_than(node, term, sure) {
+        if known.is_older_than(node, term, confirmed) {
             *known = Leader { node: Some(node), term };
         }
     }
@@ -287,18 +290,18 @@ impl Table {
     }
 
     fn route_to(&self, map: &Arc<ShardMap>, shard: &shard_map::Shard) -> Route {
-        let heard = self.epochs.get(&shard.id).copied().unwrap_or(0);
+        let reported = self.epochs.get(&shard.id).copied().unwrap_or(0);
         Route {
             map: map.clone(),
             shard: shard.id,
-            epoch: shard.epoch.0.max(heard),
+            epoch: shard.epoch.0.max(reported),
             leader: self.leader(shard.id),
             voters: shard.voters().map(|replica| replica.node).collect(),
         }
     }
 
     /// Returns the replicas that may serve reads, excluding joining ones. `zone` is the client's.
-    pub(crate) fn readable(&self, shard: ShardId, zone: Option<&str>) -> Vec<Replica> {
+    pub(crate) fn readable(&self, shard: ShardId, zone: Option<&str>) -> Vec<ReadableReplica> {
         let Some(map) = &self.map else { return Vec::new() };
         let leader = self.leader(shard).node;
         let replicas = map.shard(shard).into_iter().flat_map(|shard| &shard.replicas);
@@ -306,7 +309,7 @@ impl Table {
             |replica: &&shard_map::Replica| !replica.joining && replica.role != ReplicaRole::Newer;
         let readable = replicas.filter(can_be_read).filter_map(|replica| {
             let node = map.node(replica.node).filter(|node| serves(node.state))?;
-            Some(Replica {
+            Some(ReadableReplica {
                 node: node.id,
                 is_in_zone: zone.is_none_or(|zone| node.zone == zone),
                 leads: leader == Some(node.id),
@@ -331,9 +334,11 @@ impl Leader {
     /// Returns whether the hint that `node` leads in `term` replaces this one. A term has one
     /// leader, so an equal term wins only if the node just responded as leader: a stored result may
     /// carry an older term than the node's. A guess (term 0) wins only if nothing is known.
-    fn is_older_than(self, node: NodeId, term: u64, sure: bool) -> bool {
+    fn is_older_than(self, node: NodeId, term: u64, confirmed: bool) -> bool {
         let knows_nothing = self.node.is_none() && self.term == 0;
-        term > self.term || knows_nothing || (term == self.term && self.node != Some(node) && sure)
+        term > self.term
+            || knows_nothing
+            || (term == self.term && self.node != Some(node) && confirmed)
     }
 }
 
@@ -443,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn who_denies_leading_is_not_believed_to_lead() {
+    fn denied_leader_hint_is_dropped() {
         let routes = Routes::new();
         routes.install(&map("c", 1, A, 5)).expect("a first map");
         routes.saw_follower(SHARD, B);
@@ -457,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_that_its_group_names_holds_until_the_map_has_it() {
+    fn reported_epoch_overrides_an_older_map() {
         let routes = Routes::new();
         routes.saw_epoch(SHARD, 9);
         routes.install(&map("c", 5, A, 5)).expect("a first map");
@@ -505,12 +510,12 @@ mod tests {
         assert_eq!(route.choose(0, None, |node| node == C), Some(C), "only C is usable");
         assert_eq!(route.choose(0, Some(C), |node| node == C), Some(A), "not twice in a row");
         assert_eq!(route.choose(1, None, |_| false), Some(B), "picks a node even if all are down");
-        let nobody = Route { leader: Leader::default(), voters: vec![], ..route };
-        assert_eq!(nobody.choose(3, None, all), None);
+        let no_voters = Route { leader: Leader::default(), voters: vec![], ..route };
+        assert_eq!(no_voters.choose(3, None, all), None);
     }
 
     #[test]
-    fn replicas_that_serve_reads_are_those_of_nodes_that_do() {
+    fn only_serving_nodes_have_readable_replicas() {
         use v1::NodeState::{Active, Decommissioned, Down, Draining, Gone, Joining};
         let routes = Routes::new();
         let mut wire = map("c", 1, A, 5);
@@ -539,9 +544,9 @@ mod tests {
             .collect();
         routes.install(&wire).expect("a map");
         let readable = routes.table().readable(SHARD, Some("z2"));
-        let told: Vec<_> =
+        let actual: Vec<_> =
             readable.iter().map(|known| (known.node, known.is_in_zone, known.leads)).collect();
-        assert_eq!(told, [(A, false, true), (B, true, false)], "voters and learners alike");
+        assert_eq!(actual, [(A, false, true), (B, true, false)], "voters and learners alike");
         let anywhere = routes.table().readable(SHARD, None);
         assert!(anywhere.iter().all(|known| known.is_in_zone), "without a zone all are near");
         // A joining replica serves no reads, whatever its node's state.
@@ -550,7 +555,8 @@ mod tests {
             shard.replicas[1].joining = true;
         }
         routes.install(&wire).expect("a map");
-        let nodes = |known: Vec<Replica>| known.iter().map(|known| known.node).collect::<Vec<_>>();
+        let nodes =
+            |known: Vec<ReadableReplica>| known.iter().map(|known| known.node).collect::<Vec<_>>();
         assert_eq!(nodes(routes.table().readable(SHARD, Some("z2"))), [A]);
         let shown = routes.table().snapshot();
         let replicas = &shown.shard(SHARD).expect("the shard is in the map").replicas;
@@ -559,7 +565,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waiting_calls_hear_of_a_new_leader() {
+    async fn new_leader_wakes_waiting_calls() {
         let routes = Arc::new(Routes::new());
         routes.install(&map("c", 1, A, 5)).expect("a first map");
         let known = routes.table().leader(SHARD);

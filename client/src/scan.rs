@@ -19,7 +19,7 @@ use crate::connection::Connection;
 use crate::driver::{TIMEOUT_MAX, closed};
 use crate::error::Error;
 use crate::request::{Target, no_version_0};
-use crate::resume::{Behind, Broken, Resumable, Resumed};
+use crate::resume::{AfterPart, Resumable, ResumingCall, StreamError};
 use crate::session::Session;
 
 /// A range of keys: `a..b`, `a..`, `..b` or `..`.
@@ -148,10 +148,10 @@ impl Scan {
         let driver = self.target.driver.clone();
         let timeout = self.target.timeout.unwrap_or(driver.settings.operation_timeout);
         let timeout = timeout.min(TIMEOUT_MAX);
-        let session = driver.follower.session.clone();
-        let pages = Resumed::new(driver, timeout, self.request);
+        let session = driver.watcher.session.clone();
+        let pages = ResumingCall::new(driver, timeout, self.request);
         let mut pager = Pager { pages, session, checked: false };
-        pager.pages.over = self.is_empty;
+        pager.pages.done = self.is_empty;
         let pages = try_unfold(pager, |mut pager| async move {
             let page = pager.next_page().await?;
             Ok(page.map(|page| (page, pager)))
@@ -201,7 +201,7 @@ impl Stream for ScanStream {
 
 /// A scan in progress.
 struct Pager {
-    pages: Resumed<v1::ScanRequest>,
+    pages: ResumingCall<v1::ScanRequest>,
     session: Arc<Session>,
     checked: bool,
 }
@@ -218,8 +218,8 @@ impl Pager {
             self.checked = true;
         }
         let page = self.pages.next().await.map_err(|broken| match broken {
-            Broken::Closed => closed(),
-            Broken::Fault(fault, attempts) => Error::of_fault(*fault, attempts, false),
+            StreamError::Closed => closed(),
+            StreamError::Fault(fault, attempts) => Error::of_fault(*fault, attempts, false),
         })?;
         if let Some(page) = &page {
             let seen = page.served.iter().chain(&page.steps);
@@ -252,11 +252,11 @@ impl Resumable for v1::ScanRequest {
         v1::ScanRequest { keyspace, start, end, prefix, ..Default::default() }
     }
 
-    fn advance(&mut self, page: &v1::ScanResponse) -> Behind {
+    fn advance(&mut self, page: &v1::ScanResponse) -> AfterPart {
         if page.resume_token.is_empty() && !page.done {
-            return Behind::NoToken;
+            return AfterPart::NoToken;
         }
         self.resume_token = page.resume_token.clone();
-        if page.done { Behind::End } else { Behind::Same }
+        if page.done { AfterPart::End } else { AfterPart::Continue }
     }
 }

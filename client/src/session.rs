@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::sequences::{Numbered, Sequences};
+use coracle_proto::sequences::{OpenSequence, Sequences};
 use coracle_proto::shard_map::ShardMap;
 use coracle_proto::token::{Seen, SessionToken, TokenError};
 use coracle_proto::v1;
@@ -71,7 +71,7 @@ impl fmt::Display for RequestId {
 /// The estimate of cluster time runs slow by one part in this many. That exceeds normal clock
 /// drift, so servers reject no request id as being from the future. It is small enough that a
 /// client can idle for weeks before its ids look too old.
-const SLOWER: u32 = 8_192;
+const DRIFT_DIVISOR: u32 = 8_192;
 
 /// Request id allocator and session token of one client.
 #[derive(Debug)]
@@ -111,7 +111,7 @@ impl Session {
     }
 
     /// Merges another client's mark.
-    pub(crate) fn take_in(&self, mark: &SessionMark) -> Result<(), TokenError> {
+    pub(crate) fn merge(&self, mark: &SessionMark) -> Result<(), TokenError> {
         let other = SessionToken::decode(&mark.0)?;
         self.seen.lock().merge(&other);
         Ok(())
@@ -121,29 +121,29 @@ impl Session {
     /// that one fast clock cannot spoil the request ids sent to other nodes.
     pub(crate) fn saw_server_time(&self, server_time_ms: u64) {
         if server_time_ms != 0 {
-            let began_ms = server_time_ms.saturating_sub(self.passed_ms());
+            let began_ms = server_time_ms.saturating_sub(self.elapsed_ms());
             self.began_ms.store(began_ms, Ordering::Relaxed);
         }
     }
 
     /// Returns the estimated cluster time, slightly low. It advances while the client is idle,
     /// because a group rejects old request ids as possibly evicted.
-    pub(crate) fn birth(&self) -> u64 {
+    pub(crate) fn cluster_time_ms(&self) -> u64 {
         match self.began_ms.load(Ordering::Relaxed) {
             0 => 0,
-            began_ms => began_ms + self.passed_ms(),
+            began_ms => began_ms + self.elapsed_ms(),
         }
     }
 
-    fn passed_ms(&self) -> u64 {
+    fn elapsed_ms(&self) -> u64 {
         let passed = self.began.elapsed();
-        u64::try_from((passed - passed / SLOWER).as_millis()).unwrap_or(u64::MAX)
+        u64::try_from((passed - passed / DRIFT_DIVISOR).as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Opens a logical write that is first sent to `shard`.
     pub(crate) fn open(self: &Arc<Self>, shard: ShardId) -> OpenWrite {
         let numbered = self.open.lock().open(shard);
-        OpenWrite { session: self.clone(), numbered, birth: self.birth() }
+        OpenWrite { session: self.clone(), numbered, created_ms: self.cluster_time_ms() }
     }
 }
 
@@ -152,14 +152,14 @@ impl Session {
 #[derive(Debug)]
 pub(crate) struct OpenWrite {
     session: Arc<Session>,
-    numbered: Numbered,
-    birth: u64,
+    numbered: OpenSequence,
+    created_ms: u64,
 }
 
 impl OpenWrite {
     pub(crate) fn id(&self) -> RequestId {
-        let Numbered { client, sequence, .. } = self.numbered;
-        RequestId { client, sequence, birth: self.birth }
+        let OpenSequence { client, sequence, .. } = self.numbered;
+        RequestId { client, sequence, birth: self.created_ms }
     }
 
     /// Returns the client watermark: the lowest unanswered sequence number of this client id.
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mark_follows_the_oldest_open_write_of_a_shard() {
+    fn watermark_follows_the_oldest_open_write_of_a_shard() {
         let session = Arc::new(Session::new(7));
         let _stuck = session.open(ShardId(3));
         let [first, second] = [5, 5].map(|shard| session.open(ShardId(shard)));
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_goes_with_a_mark_and_a_read_carries_what_may_concern_it() {
+    fn marks_merge_and_reads_carry_the_relevant_shards() {
         let session = Session::new(7);
         let served = |shard, shard_epoch, index, judged_at| v1::Served {
             shard,
@@ -227,7 +227,7 @@ mod tests {
         session.observe(&served(1, 2, 9, 0), 0);
         let other = Session::new(8);
         other.observe(&served(2, 2, 30, 0), 0);
-        other.take_in(&session.mark()).expect("a mark");
+        other.merge(&session.mark()).expect("a mark");
         let map = map_of([(1, 2), (2, 2), (4, 1)], 5);
         let carried = |session: &Session, shard| {
             let token = session.token_for(ShardId(shard), &map);
@@ -243,18 +243,18 @@ mod tests {
             session.observe(&served(shard, epoch, 1, 0), 0);
         }
         assert_eq!(carried(&session, 1), [(1, 2, 10), (2, 3, 20), (5, 3, 1)]);
-        other.take_in(&SessionMark::from_bytes("not a mark")).expect_err("damaged");
+        other.merge(&SessionMark::from_bytes("not a mark")).expect_err("damaged");
     }
 
     /// Shards evict results after ten minutes and reject older request ids.
     #[tokio::test(start_paused = true)]
-    async fn births_follow_the_servers_time_however_long_nobody_answers() {
+    async fn creation_times_follow_cluster_time_while_idle() {
         const NOW_MS: u64 = 1_800_000_000_000;
         let session = Arc::new(Session::new(7));
         let birth = || session.open(ShardId(1)).id().birth;
         assert_eq!(birth(), 0, "no server time is known yet");
-        for told_ms in [NOW_MS + 500_000, NOW_MS, 0] {
-            session.saw_server_time(told_ms);
+        for server_ms in [NOW_MS + 500_000, NOW_MS, 0] {
+            session.saw_server_time(server_ms);
         }
         assert_eq!(birth(), NOW_MS, "the latest response wins");
         for hours in [1, 24, 24 * 30] {

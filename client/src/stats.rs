@@ -41,7 +41,7 @@ impl Counters {
     }
 
     /// Adds the total queueing time of a sent batch.
-    pub(crate) fn left(&self, waited: Duration) {
+    pub(crate) fn add_queue_time(&self, waited: Duration) {
         self.queued_nanos.fetch_add(waited.as_nanos() as u64, Ordering::Relaxed);
     }
 

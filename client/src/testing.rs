@@ -89,8 +89,8 @@ pub use seen::{Counts, Request};
 
 use faults::Faults;
 use model::Model;
-use read::Missed;
-use seen::Log;
+use read::ReadMiss;
+use seen::RequestLog;
 use wire::Links;
 use write::Write;
 
@@ -101,7 +101,7 @@ const CATCH_UP_MAX: Duration = Duration::from_millis(250);
 /// An in-memory cluster; see the module documentation. Clones share the same cluster.
 #[derive(Clone)]
 pub struct FakeCluster {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FakeState>>,
     /// The map that watchers receive.
     published: watch::Sender<v1::ShardMap>,
     clients: Arc<AtomicU64>,
@@ -119,15 +119,15 @@ pub struct Shape {
     leader: Option<NodeId>,
     forwards: bool,
     page_entries: usize,
-    is_made: bool,
+    initialized: bool,
     cluster_id: String,
 }
 
-struct State {
+struct FakeState {
     model: Model,
     faults: Faults,
     links: Links,
-    log: Log,
+    log: RequestLog,
     map_is_held: bool,
 }
 
@@ -191,7 +191,7 @@ impl Shape {
 
     /// Leaves the cluster uninitialized until [`Admin::init`](crate::Admin::init).
     pub fn before_init(self) -> Shape {
-        Shape { is_made: false, ..self }
+        Shape { initialized: false, ..self }
     }
 
     /// Creates the cluster. Nothing runs until a client connects.
@@ -207,8 +207,8 @@ impl Shape {
         let model = Model::new(&self);
         let links = Links::new(model.nodes());
         let published = watch::Sender::new(model.wire_map());
-        let (faults, log) = (Faults::default(), Log::default());
-        let state = State { model, faults, links, log, map_is_held: false };
+        let (faults, log) = (Faults::default(), RequestLog::default());
+        let state = FakeState { model, faults, links, log, map_is_held: false };
         let clients = Arc::new(AtomicU64::new(0));
         FakeCluster { state: Arc::new(Mutex::new(state)), published, clients }
     }
@@ -231,7 +231,7 @@ impl FakeCluster {
             leader: None,
             forwards: true,
             page_entries: usize::MAX,
-            is_made: true,
+            initialized: true,
             cluster_id: "fake".to_owned(),
         }
     }
@@ -470,9 +470,9 @@ impl FakeCluster {
 
     /// Serves one operation. Returns `None` if no response is to be sent.
     async fn serve(&self, node: NodeId, operation: Operation) -> Option<Answer> {
-        self.state.lock().log.came(node, &operation);
+        self.state.lock().log.begin(node, &operation);
         let answer = self.act(node, operation).await;
-        self.state.lock().log.went(node);
+        self.state.lock().log.end(node);
         answer
     }
 
@@ -481,7 +481,7 @@ impl FakeCluster {
             Act::Refuse(refusal) => Some(Answer::Error(refusal.0.to_pipeline())),
             Act::LoseRequest => None,
             Act::LoseAnswer => {
-                self.carry_out(node, &operation).await;
+                self.execute(node, &operation).await;
                 None
             }
             Act::Cut => {
@@ -489,7 +489,7 @@ impl FakeCluster {
                 None
             }
             Act::ApplyAndCut => {
-                self.carry_out(node, &operation).await;
+                self.execute(node, &operation).await;
                 self.cut(node);
                 None
             }
@@ -497,7 +497,7 @@ impl FakeCluster {
             | Act::Delay(_)
             | Act::Hold(_)
             | Act::CutAfterPages(_)
-            | Act::RefuseAfterPages(..) => Some(self.carry_out(node, &operation).await),
+            | Act::RefuseAfterPages(..) => Some(self.execute(node, &operation).await),
         }
     }
 
@@ -523,10 +523,10 @@ impl FakeCluster {
     }
 
     /// Records a scan or stepwise delete-range and picks its action.
-    async fn next_walk(&self, node: NodeId, operation: &Operation) -> Act {
-        self.state.lock().log.came(node, operation);
+    async fn next_streamed(&self, node: NodeId, operation: &Operation) -> Act {
+        self.state.lock().log.begin(node, operation);
         let act = self.next(node, operation).await;
-        self.state.lock().log.went(node);
+        self.state.lock().log.end(node);
         act
     }
 
@@ -535,16 +535,18 @@ impl FakeCluster {
         self.state.lock().faults.scripted(node)
     }
 
-    async fn carry_out(&self, node: NodeId, operation: &Operation) -> Answer {
-        let patience = Instant::now() + CATCH_UP_MAX;
+    async fn execute(&self, node: NodeId, operation: &Operation) -> Answer {
+        let deadline = Instant::now() + CATCH_UP_MAX;
         loop {
             let served = self.state.lock().model.serve(node, operation);
             match served {
                 Ok(answer) => return answer,
-                Err(Missed::Refused(fault)) => return Answer::Error(fault.to_pipeline()),
-                Err(Missed::Behind { at: Some(at), .. }) if at <= patience => sleep_until(at).await,
-                Err(Missed::Behind { fault, .. }) => {
-                    sleep_until(patience).await;
+                Err(ReadMiss::Refused(fault)) => return Answer::Error(fault.to_pipeline()),
+                Err(ReadMiss::Behind { at: Some(at), .. }) if at <= deadline => {
+                    sleep_until(at).await
+                }
+                Err(ReadMiss::Behind { fault, .. }) => {
+                    sleep_until(deadline).await;
                     return Answer::Error(fault.to_pipeline());
                 }
             }
@@ -552,11 +554,11 @@ impl FakeCluster {
     }
 }
 
-impl State {
+impl FakeState {
     /// Returns the delay and the action for a request.
     fn next(&mut self, node: NodeId, operation: &Operation) -> (Duration, Act) {
-        let request = seen::seen(node, operation);
-        let place = self.model.place(&request.keyspace, &request.key, None);
+        let request = seen::describe(node, operation);
+        let place = self.model.locate(&request.keyspace, &request.key, None);
         let is_silent = place.is_ok_and(|place| self.faults.silent.contains(&place.shard));
         if is_silent && matches!(request.consistency, None | Some(Consistency::Linearizable)) {
             return (Duration::ZERO, Act::LoseRequest);
@@ -573,8 +575,8 @@ impl State {
 }
 
 impl Model {
-    fn serve(&mut self, node: NodeId, operation: &Operation) -> Result<Answer, Missed> {
-        self.check_made()?;
+    fn serve(&mut self, node: NodeId, operation: &Operation) -> Result<Answer, ReadMiss> {
+        self.check_initialized()?;
         let write = match operation.clone() {
             Operation::Get(get) => return self.get(node, &get),
             Operation::BatchGet(batch) => return self.batch_get(node, &batch),

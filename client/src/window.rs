@@ -26,14 +26,14 @@ const SIZE_MIN: usize = 16;
 const ROUND: usize = 64;
 
 /// An adaptive limit on operations in flight.
-pub(crate) struct Window {
+pub(crate) struct AdaptiveLimit {
     permits: Arc<Semaphore>,
     size_max: usize,
-    state: Mutex<State>,
+    state: Mutex<LimitState>,
 }
 
 /// Invariant: available and outstanding permits total `size + excess`.
-struct State {
+struct LimitState {
     size: usize,
     /// Outstanding permits above `size`, discarded on release.
     excess: usize,
@@ -47,27 +47,27 @@ struct State {
 /// A permit for one operation, released on drop.
 pub(crate) struct Permit {
     permit: Option<OwnedSemaphorePermit>,
-    window: Arc<Window>,
+    limit: Arc<AdaptiveLimit>,
 }
 
-impl Window {
-    pub(crate) fn new(size_max: usize) -> Arc<Window> {
+impl AdaptiveLimit {
+    pub(crate) fn new(size_max: usize) -> Arc<AdaptiveLimit> {
         let (since, fastest, latencies) = (Instant::now(), Duration::MAX, Vec::new());
-        let state = State { size: size_max, excess: 0, since, fastest, latencies };
+        let state = LimitState { size: size_max, excess: 0, since, fastest, latencies };
         let permits = Arc::new(Semaphore::new(size_max));
-        Arc::new(Window { permits, size_max, state: Mutex::new(state) })
+        Arc::new(AdaptiveLimit { permits, size_max, state: Mutex::new(state) })
     }
 
     /// Acquires a permit in FIFO order.
-    pub(crate) async fn permit(self: &Arc<Self>) -> Permit {
+    pub(crate) async fn acquire(self: &Arc<Self>) -> Permit {
         let permit = self.permits.clone().acquire_owned().await.expect("never closed");
-        Permit { permit: Some(permit), window: self.clone() }
+        Permit { permit: Some(permit), limit: self.clone() }
     }
 
     /// Acquires a permit if one is free.
-    pub(crate) fn permit_at_once(self: &Arc<Self>) -> Option<Permit> {
+    pub(crate) fn try_acquire(self: &Arc<Self>) -> Option<Permit> {
         let permit = self.permits.clone().try_acquire_owned().ok();
-        permit.map(|permit| Permit { permit: Some(permit), window: self.clone() })
+        permit.map(|permit| Permit { permit: Some(permit), limit: self.clone() })
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -75,7 +75,7 @@ impl Window {
     }
 
     /// Records that an operation sent at `sent` was answered or abandoned.
-    pub(crate) fn ended(&self, sent: Instant, now: Instant, answered: bool) {
+    pub(crate) fn record(&self, sent: Instant, now: Instant, answered: bool) {
         let took = now.saturating_duration_since(sent);
         let mut state = self.state.lock();
         if answered {
@@ -91,15 +91,15 @@ impl Window {
         }
         let mut latencies = std::mem::take(&mut state.latencies);
         let at = latencies.len() / 4;
-        let (_, quarter, _) = latencies.select_nth_unstable(at);
-        let size = next_size(state.size, quarter.saturating_sub(state.fastest), self.size_max);
+        let (_, p25, _) = latencies.select_nth_unstable(at);
+        let size = next_size(state.size, p25.saturating_sub(state.fastest), self.size_max);
         if size != state.size {
             state.since = now;
             self.resize(&mut state, size);
         }
     }
 
-    fn resize(&self, state: &mut State, size: usize) {
+    fn resize(&self, state: &mut LimitState, size: usize) {
         if size < state.size {
             let fewer = state.size - size;
             state.excess += fewer - self.permits.forget_permits(fewer);
@@ -113,12 +113,12 @@ impl Window {
     }
 }
 
-/// Returns the next limit. `quarter` is the round's 25th percentile minus the minimum latency.
-fn next_size(size: usize, quarter: Duration, size_max: usize) -> usize {
-    if quarter > LATE {
-        let kept = size as f64 * LATE.as_secs_f64() / quarter.as_secs_f64();
+/// Returns the next limit. `p25` is the round's 25th percentile minus the minimum latency.
+fn next_size(size: usize, p25: Duration, size_max: usize) -> usize {
+    if p25 > LATE {
+        let kept = size as f64 * LATE.as_secs_f64() / p25.as_secs_f64();
         (kept as usize).max(SIZE_MIN.min(size_max))
-    } else if quarter < LATE / 2 {
+    } else if p25 < LATE / 2 {
         (size + size / 4 + 1).min(size_max)
     } else {
         size
@@ -127,7 +127,7 @@ fn next_size(size: usize, quarter: Duration, size_max: usize) -> usize {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut state = self.window.state.lock();
+        let mut state = self.limit.state.lock();
         if state.excess > 0 {
             state.excess -= 1;
             self.permit.take().expect("only drop takes the permit").forget();
@@ -142,7 +142,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn a_window_follows_what_the_node_can_do() {
+    fn limit_converges_to_the_node_capacity() {
         // The node serves 400 operations per second, so latency is concurrency / 400.
         let mut size = 1_024;
         for _ in 0..8 {
@@ -158,38 +158,38 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn permits_beyond_the_window_go_when_they_are_given_back() {
-        let window = Window::new(100);
-        let mut permits: Vec<_> = std::iter::from_fn(|| window.permit_at_once()).collect();
+    async fn excess_permits_are_discarded_on_release() {
+        let limit = AdaptiveLimit::new(100);
+        let mut permits: Vec<_> = std::iter::from_fn(|| limit.try_acquire()).collect();
         assert_eq!(permits.len(), 100);
         let sent = Instant::now();
-        window.ended(sent, sent, true);
-        (0..49).for_each(|_| window.ended(sent, sent + LATE * 2, true));
-        assert_eq!(window.state.lock().size, 50);
+        limit.record(sent, sent, true);
+        (0..49).for_each(|_| limit.record(sent, sent + LATE * 2, true));
+        assert_eq!(limit.state.lock().size, 50);
         permits.truncate(50);
-        assert!(window.permit_at_once().is_none(), "half of the permits were discarded");
+        assert!(limit.try_acquire().is_none(), "half of the permits were discarded");
         permits.truncate(49);
-        assert!(window.permit_at_once().is_some());
+        assert!(limit.try_acquire().is_some());
         drop(permits);
-        assert_eq!(window.permits.available_permits(), 50);
+        assert_eq!(limit.permits.available_permits(), 50);
         tokio::time::advance(LATE * 3).await;
         let sent = Instant::now();
-        (0..25).for_each(|_| window.ended(sent, sent + MS, true));
-        assert_eq!(window.permits.available_permits(), 63);
+        (0..25).for_each(|_| limit.record(sent, sent + MS, true));
+        assert_eq!(limit.permits.available_permits(), 63);
         // Operations sent before the last change are ignored.
-        (0..100).for_each(|_| window.ended(sent - MS, sent + LATE * 4, true));
-        assert_eq!(window.state.lock().size, 63);
+        (0..100).for_each(|_| limit.record(sent - MS, sent + LATE * 4, true));
+        assert_eq!(limit.state.lock().size, 63);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_long_way_is_not_held_against_the_node() {
-        let window = Window::new(1_024);
+    async fn network_latency_does_not_lower_the_limit() {
+        let limit = AdaptiveLimit::new(1_024);
         let sent = Instant::now();
         // An abandoned operation does not lower the minimum latency.
-        window.ended(sent, sent, false);
-        (0..1_000).for_each(|_| window.ended(sent, sent + LATE * 2, true));
-        assert_eq!(window.state.lock().size, 1_024);
-        (0..1_000).for_each(|_| window.ended(sent, sent + LATE * 4, false));
-        assert!(window.state.lock().size < 1_024, "late timeouts count");
+        limit.record(sent, sent, false);
+        (0..1_000).for_each(|_| limit.record(sent, sent + LATE * 2, true));
+        assert_eq!(limit.state.lock().size, 1_024);
+        (0..1_000).for_each(|_| limit.record(sent, sent + LATE * 4, false));
+        assert!(limit.state.lock().size < 1_024, "late timeouts count");
     }
 }

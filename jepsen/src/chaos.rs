@@ -23,8 +23,8 @@ mod run;
 mod table;
 mod cases;
 
-pub use cases::{Asked, Sickness, run_cases};
+pub use cases::{CaseOptions, Suite, run_cases};
 pub use desk::replay;
 pub use fault::names;
-pub use run::{Plan, Start, run};
+pub use run::{Options, Start, run};
 pub use table::table;

@@ -18,7 +18,7 @@ use std::fmt;
 pub const LOST: &str = "an acknowledged write is never lost";
 
 /// The rule that requires a final read: a history without one could hide any loss.
-pub const UNSEEN: &str = "the final state has been read";
+pub const FINAL_READ: &str = "the final state has been read";
 
 /// A violation of a rule in a history.
 #[derive(Clone, Debug, Eq, PartialEq)]

@@ -15,8 +15,8 @@ use clap::{Parser, Subcommand, ValueEnum};
 use coracle_storage::log::testing::run_history;
 use coracle_storage::options::Sabotage;
 
-use crate::chaos::Sickness;
-use crate::measure::scan_reader::Manners;
+use crate::chaos::Suite;
+use crate::measure::scan_reader::ReaderOptions;
 use crate::measure::{
     elastic, exactly_once, failover, foretold, hot, lost, reads, reclaim, reclaim_store,
     saturation, scan, steps,
@@ -25,7 +25,7 @@ use crate::replay;
 
 pub use cases::Cases;
 pub use chaos::{Run, Table};
-pub use moves::{Elastic, Hot, Lost, Plan, Steps};
+pub use moves::{Elastic, Hot, Lost, PlanArgs, Steps};
 pub use mutants::Mutants;
 pub use sim::Sim;
 
@@ -100,7 +100,7 @@ pub enum Command {
     /// Real processes: kills each participant of a move between any two of its steps
     Steps(Steps),
     /// Real processes: compares a rebalance plan with its execution
-    Plan(Plan),
+    Plan(PlanArgs),
     /// Real processes: checks that a hot shard is split and spread automatically
     Hot(Hot),
     /// Real processes: checks that the replicas of a lost node are rebuilt automatically
@@ -150,8 +150,8 @@ pub struct Failover {
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub kills: u32,
     /// Fault to inject into the leader
-    #[arg(long, value_enum, default_value_t = How::Kill)]
-    pub how: How,
+    #[arg(long, value_enum, default_value_t = LeaderFault::Kill)]
+    pub how: LeaderFault,
     /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 5)]
     pub nodes: usize,
@@ -165,7 +165,7 @@ pub struct Failover {
 
 /// A fault injected into a leader.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
-pub enum How {
+pub enum LeaderFault {
     /// SIGKILL.
     Kill,
     /// SIGSTOP, and SIGCONT later.
@@ -233,9 +233,9 @@ pub struct ExactlyOnce {
 }
 
 impl ExactlyOnce {
-    fn plan(self) -> exactly_once::Plan {
+    fn options(self) -> exactly_once::Options {
         let (increments, runs) = if self.fresh_ids { (50_000, 3) } else { (1_000_000, 1) };
-        exactly_once::Plan {
+        exactly_once::Options {
             program: self.program,
             nodes: self.nodes,
             clients: self.clients,
@@ -282,8 +282,8 @@ pub struct Reads {
 }
 
 impl Reads {
-    fn plan(self) -> reads::Plan {
-        reads::Plan {
+    fn options(self) -> reads::Options {
+        reads::Options {
             program: self.program,
             checks: self.checks,
             bounded: self.bounded,
@@ -355,8 +355,8 @@ pub struct Scan {
 }
 
 impl Reclaim {
-    fn plan(self) -> reclaim::Plan {
-        reclaim::Plan {
+    fn options(self) -> reclaim::Options {
+        reclaim::Options {
             program: self.program,
             shards: self.shards,
             keys: self.keys,
@@ -387,64 +387,64 @@ pub struct ScanReader {
 
 /// Runs a command.
 pub fn run(args: Args) -> ExitCode {
-    let held = match args.command {
-        Command::Sim(asked) => sim::run(&asked),
-        Command::Mutants(asked) => mutants::run(&asked),
-        Command::Check(asked) => match asked.history.is_dir() {
-            true => crate::chaos::replay(&asked.history),
-            false => replay::check(&asked.history, asked.html.as_deref()),
+    let passed = match args.command {
+        Command::Sim(cmd) => sim::run(&cmd),
+        Command::Mutants(cmd) => mutants::run(&cmd),
+        Command::Check(cmd) => match cmd.history.is_dir() {
+            true => crate::chaos::replay(&cmd.history),
+            false => replay::check(&cmd.history, cmd.html.as_deref()),
         },
-        Command::Run(asked) => asked.run(),
-        Command::Disk(asked) => asked.run(Sickness::Disk),
-        Command::Clocks(asked) => asked.run(Sickness::Clocks),
-        Command::Copies(asked) => asked.run(Sickness::Copies),
-        Command::Table(asked) => crate::chaos::table(&asked.dir, &asked.out),
+        Command::Run(cmd) => cmd.run(),
+        Command::Disk(cmd) => cmd.run(Suite::Disk),
+        Command::Clocks(cmd) => cmd.run(Suite::Clocks),
+        Command::Copies(cmd) => cmd.run(Suite::Copies),
+        Command::Table(cmd) => crate::chaos::table(&cmd.dir, &cmd.out),
         Command::LogHistories(histories) => Ok(log_histories(&histories)),
-        Command::Failover(asked) => failover::run(&failover::Plan {
-            program: asked.program,
-            nodes: asked.nodes,
-            rounds: asked.kills,
-            how: match asked.how {
-                How::Kill => failover::How::Kill,
-                How::Stop => failover::How::Stop,
-                How::Cut => failover::How::Cut,
+        Command::Failover(cmd) => failover::run(&failover::Options {
+            program: cmd.program,
+            nodes: cmd.nodes,
+            rounds: cmd.kills,
+            how: match cmd.how {
+                LeaderFault::Kill => failover::LeaderFault::Kill,
+                LeaderFault::Stop => failover::LeaderFault::Stop,
+                LeaderFault::Cut => failover::LeaderFault::Cut,
             },
-            p99_max: asked.p99_ms_max.map(Duration::from_millis),
+            p99_max: cmd.p99_ms_max.map(Duration::from_millis),
         }),
-        Command::Saturation(asked) => saturation::run(&saturation::Plan {
-            program: asked.program,
-            nodes: asked.nodes,
-            writers: asked.writers,
-            lasts: Duration::from_secs_f64(asked.minutes * 60.0),
+        Command::Saturation(cmd) => saturation::run(&saturation::Options {
+            program: cmd.program,
+            nodes: cmd.nodes,
+            writers: cmd.writers,
+            duration: Duration::from_secs_f64(cmd.minutes * 60.0),
         }),
-        Command::ExactlyOnce(asked) => exactly_once::run(&asked.plan()),
-        Command::Reclaim(asked) => match asked.store {
-            Some(gib) => reclaim_store::run(gib, asked.left_max, asked.seed),
-            None => reclaim::run(&asked.plan()),
+        Command::ExactlyOnce(cmd) => exactly_once::run(&cmd.options()),
+        Command::Reclaim(cmd) => match cmd.store {
+            Some(gib) => reclaim_store::run(gib, cmd.left_max, cmd.seed),
+            None => reclaim::run(&cmd.options()),
         },
-        Command::Scan(asked) => scan::run(&scan::Plan {
-            program: asked.program,
-            nodes: asked.nodes,
-            shards: asked.shards,
-            keys: asked.keys,
-            rate: asked.rate,
-            kills: asked.kills,
-            pause: Duration::from_secs(asked.pause),
+        Command::Scan(cmd) => scan::run(&scan::Options {
+            program: cmd.program,
+            nodes: cmd.nodes,
+            shards: cmd.shards,
+            keys: cmd.keys,
+            rate: cmd.rate,
+            kills: cmd.kills,
+            pause: Duration::from_secs(cmd.pause),
         }),
-        Command::ScanReader(asked) => scan::read(&Manners {
-            seeds: asked.seeds,
-            per_second: asked.per_second,
-            stop_after: asked.stop_after,
-            stop_for: Duration::from_millis(asked.stop_ms),
+        Command::ScanReader(cmd) => scan::read(&ReaderOptions {
+            seeds: cmd.seeds,
+            per_second: cmd.per_second,
+            stop_after: cmd.stop_after,
+            stop_for: Duration::from_millis(cmd.stop_ms),
         }),
-        Command::Reads(asked) => reads::run(&asked.plan()),
-        Command::Elastic(asked) => elastic::run(&asked.plan()),
-        Command::Steps(asked) => steps::run(&asked.plan()),
-        Command::Plan(asked) => foretold::run(&asked.plan()),
-        Command::Hot(asked) => hot::run(&asked.plan()),
-        Command::Lost(asked) => lost::run(&asked.plan()),
+        Command::Reads(cmd) => reads::run(&cmd.options()),
+        Command::Elastic(cmd) => elastic::run(&cmd.options()),
+        Command::Steps(cmd) => steps::run(&cmd.options()),
+        Command::Plan(cmd) => foretold::run(&cmd.options()),
+        Command::Hot(cmd) => hot::run(&cmd.options()),
+        Command::Lost(cmd) => lost::run(&cmd.options()),
     };
-    match held {
+    match passed {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         Err(why) => {
@@ -459,14 +459,14 @@ fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-fn log_histories(asked: &LogHistories) -> bool {
-    let sabotage = asked.sabotage.map(|fault| match fault {
+fn log_histories(cmd: &LogHistories) -> bool {
+    let sabotage = cmd.sabotage.map(|fault| match fault {
         Fault::AckBeforeSync => Sabotage::AckBeforeSync,
         Fault::LostVote => Sabotage::LostVote,
         Fault::ForgottenTruncate => Sabotage::ForgottenTruncate,
     });
     let (mut acknowledged, mut crashes) = (0, 0);
-    for seed in asked.from..asked.from + asked.count {
+    for seed in cmd.from..cmd.from + cmd.count {
         match run_history(seed, sabotage) {
             Ok(report) => {
                 acknowledged += report.acknowledged;
@@ -475,12 +475,12 @@ fn log_histories(asked: &LogHistories) -> bool {
             Err(why) => {
                 println!("{why}");
                 println!("again: coracle-jepsen log-histories --count 1 --from {seed}");
-                println!("histories run: {}", seed - asked.from + 1);
+                println!("histories run: {}", seed - cmd.from + 1);
                 return false;
             }
         }
     }
-    let count = asked.count;
+    let count = cmd.count;
     println!(
         "{count} histories, {acknowledged} acknowledged operations, {crashes} crashes: all passed"
     );

@@ -10,20 +10,20 @@ use std::fs::File;
 use std::io::Read;
 use std::sync::{Mutex, PoisonError};
 
-use coracle_storage::fs::faulty::Dice;
+use coracle_storage::fs::faulty::SeededRng;
 
-static SEEDED: Mutex<Option<Dice>> = Mutex::new(None);
+static SEEDED: Mutex<Option<SeededRng>> = Mutex::new(None);
 
 /// Derives system randomness from `seed`, for threads started after this call.
 pub(crate) fn seed(seed: u64) {
-    *SEEDED.lock().unwrap_or_else(PoisonError::into_inner) = Some(Dice::new(seed));
+    *SEEDED.lock().unwrap_or_else(PoisonError::into_inner) = Some(SeededRng::new(seed));
 }
 
 fn fill(bytes: &mut [u8]) -> bool {
     match &mut *SEEDED.lock().unwrap_or_else(PoisonError::into_inner) {
         Some(dice) => {
             bytes.chunks_mut(8).for_each(|chunk| {
-                let drawn = dice.roll().to_le_bytes();
+                let drawn = dice.next_u64().to_le_bytes();
                 chunk.copy_from_slice(&drawn[..chunk.len()]);
             });
             true

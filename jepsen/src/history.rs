@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 /// The type of an event.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum EventKind {
     /// The operation started.
     Invoke,
     /// The operation succeeded.
@@ -110,7 +110,7 @@ pub struct Position {
 
 /// An observed value.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
-pub struct Seen {
+pub struct SeenValue {
     /// The value.
     pub value: String,
     /// The value's version.
@@ -120,11 +120,11 @@ pub struct Seen {
 /// The response to an operation.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "answer", rename_all = "snake_case")]
-pub enum Answer {
+pub enum Response {
     /// A read succeeded.
     Read {
         /// The value; `None` if the key was absent.
-        seen: Option<Seen>,
+        seen: Option<SeenValue>,
         /// The applied position that served the read.
         at: Position,
         /// The maximum staleness, if reported.
@@ -141,7 +141,7 @@ pub enum Answer {
     /// A condition did not hold: nothing was written.
     Mismatch {
         /// The current value.
-        seen: Option<Seen>,
+        seen: Option<SeenValue>,
         /// The entry in which the condition was evaluated.
         at: Position,
     },
@@ -157,15 +157,15 @@ pub struct Event {
     /// The operation's number, shared by its start and end events.
     pub call: u64,
     /// The event type.
-    pub kind: Kind,
+    pub kind: EventKind,
     /// The key.
     pub key: String,
     /// The request.
     pub action: Action,
-    /// The response; set with [`Kind::Ok`].
+    /// The response; set with [`EventKind::Ok`].
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub answer: Option<Answer>,
-    /// The error; set with [`Kind::Fail`] and [`Kind::Info`].
+    pub answer: Option<Response>,
+    /// The error; set with [`EventKind::Fail`] and [`EventKind::Info`].
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub error: Option<String>,
 }
@@ -174,7 +174,7 @@ pub struct Event {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Outcome {
     /// Succeeded.
-    Ok(Answer),
+    Ok(Response),
     /// Definitely did not happen.
     Fail,
     /// Unknown, or still pending.
@@ -218,7 +218,7 @@ impl History {
         let mut operations: Vec<Operation> = Vec::new();
         let mut places: BTreeMap<u64, usize> = BTreeMap::new();
         for (at, event) in self.events.iter().enumerate() {
-            if event.kind == Kind::Invoke {
+            if event.kind == EventKind::Invoke {
                 let before = places.insert(event.call, operations.len());
                 assert!(before.is_none(), "call {} begins once", event.call);
                 operations.push(Operation {
@@ -239,11 +239,11 @@ impl History {
                 *place.unwrap_or_else(|| panic!("call {} ends, but never began", event.call));
             let operation = &mut operations[place];
             (operation.end, operation.outcome) = match (event.kind, &event.answer) {
-                (Kind::Ok, Some(answer)) => {
+                (EventKind::Ok, Some(answer)) => {
                     operation.end_us = event.time_us;
                     (at, Outcome::Ok(answer.clone()))
                 }
-                (Kind::Fail, _) => (at, Outcome::Fail),
+                (EventKind::Fail, _) => (at, Outcome::Fail),
                 _ => (usize::MAX, Outcome::Unknown),
             };
         }
@@ -282,7 +282,7 @@ impl Recorder {
             time_us,
             client,
             call,
-            kind: Kind::Invoke,
+            kind: EventKind::Invoke,
             key: key.to_owned(),
             action: action.clone(),
             answer: None,
@@ -292,13 +292,13 @@ impl Recorder {
     }
 
     /// Records a success.
-    pub fn ok(&self, time_us: u64, call: u64, answer: Answer) {
-        self.end(time_us, call, Kind::Ok, Some(answer), None);
+    pub fn ok(&self, time_us: u64, call: u64, answer: Response) {
+        self.end(time_us, call, EventKind::Ok, Some(answer), None);
     }
 
     /// Records a failure; `may_have_happened` makes the outcome unknown.
     pub fn failed(&self, time_us: u64, call: u64, may_have_happened: bool, error: String) {
-        let kind = if may_have_happened { Kind::Info } else { Kind::Fail };
+        let kind = if may_have_happened { EventKind::Info } else { EventKind::Fail };
         self.end(time_us, call, kind, None, Some(error));
     }
 
@@ -306,8 +306,8 @@ impl Recorder {
         &self,
         time_us: u64,
         call: u64,
-        kind: Kind,
-        answer: Option<Answer>,
+        kind: EventKind,
+        answer: Option<Response>,
         error: Option<String>,
     ) {
         let mut history = self.0.lock();

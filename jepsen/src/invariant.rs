@@ -24,31 +24,31 @@ mod terms_rise_with_the_log;
 mod the_deposed_read_nothing;
 
 use coracle_raft::descriptor::Descriptor;
-use coracle_raft::leadership::{GroupStatus, Standing};
+use coracle_raft::leadership::{GroupStatus, RaftRole};
 use tokio::time::Instant;
 
-use crate::cluster::sim::Cluster;
-use a_replica_stays::AReplicaStays;
-use applied_only_forward::AppliedOnlyForward;
+use crate::cluster::sim::SimCluster;
+use a_replica_stays::UniqueReplicaIds;
+use applied_only_forward::MonotonicApplied;
 use committed_is_final::CommittedIsFinal;
-use epochs_only_forward::EpochsOnlyForward;
-use leaders_hold_what_is_committed::LeadersHoldWhatIsCommitted;
+use epochs_only_forward::MonotonicEpochs;
+use leaders_hold_what_is_committed::LeaderCompleteness;
 use learners_never_vote::LearnersNeverVote;
 use maps_agree::MapsAgree;
-use members_are_known_once::MembersAreKnownOnce;
-use nothing_stops_by_itself::NothingStopsByItself;
+use members_are_known_once::DistinctVoters;
+use nothing_stops_by_itself::NoReplicaFails;
 use one_arc_per_epoch::OneArcPerEpoch;
-use one_leader_is_known_per_term::OneLeaderIsKnownPerTerm;
+use one_leader_is_known_per_term::LeaderAgreement;
 use one_leader_per_term::OneLeaderPerTerm;
-use only_forward::OnlyForward;
+use only_forward::MonotonicTerms;
 use progress_is_in_order::ProgressIsInOrder;
-use restarted_give_no_vote::RestartedGiveNoVote;
+use restarted_give_no_vote::VoteEmbargo;
 use terms_rise_with_the_log::TermsRiseWithTheLog;
-use the_deposed_read_nothing::TheDeposedReadNothing;
+use the_deposed_read_nothing::NoDeposedReads;
 
 /// A sample of one replica's state.
 #[derive(Clone, Debug)]
-pub struct Look {
+pub struct Sample {
     /// The index of its machine.
     pub node: usize,
     /// Its shard.
@@ -72,45 +72,45 @@ pub struct Look {
     /// Whether the replica is under the vote embargo.
     pub is_under_embargo: bool,
     /// Whether its disk was rolled back and no candidate can get its vote.
-    pub is_old_and_mute: bool,
+    pub is_fenced: bool,
 }
 
 /// A property that must always hold.
 pub trait Invariant {
     /// Returns the invariant as a sentence.
-    fn sentence(&self) -> &'static str;
+    fn rule(&self) -> &'static str;
 
     /// Checks a sample and returns a description of any violation.
-    fn look(&mut self, look: &Look) -> Option<String>;
+    fn sample(&mut self, sample: &Sample) -> Option<String>;
 }
 
 /// The monitor of all invariants during one run.
-pub struct Watch {
+pub struct Monitor {
     invariants: Vec<Box<dyn Invariant>>,
     broken: Vec<String>,
     elections: OneLeaderPerTerm,
     maps: MapsAgree,
 }
 
-impl Default for Watch {
-    fn default() -> Watch {
-        Watch {
+impl Default for Monitor {
+    fn default() -> Monitor {
+        Monitor {
             invariants: vec![
                 Box::<CommittedIsFinal>::default(),
-                Box::<OnlyForward>::default(),
+                Box::<MonotonicTerms>::default(),
                 Box::<LearnersNeverVote>::default(),
-                Box::<AReplicaStays>::default(),
-                Box::<AppliedOnlyForward>::default(),
-                Box::<EpochsOnlyForward>::default(),
-                Box::<LeadersHoldWhatIsCommitted>::default(),
-                Box::<MembersAreKnownOnce>::default(),
-                Box::<NothingStopsByItself>::default(),
+                Box::<UniqueReplicaIds>::default(),
+                Box::<MonotonicApplied>::default(),
+                Box::<MonotonicEpochs>::default(),
+                Box::<LeaderCompleteness>::default(),
+                Box::<DistinctVoters>::default(),
+                Box::<NoReplicaFails>::default(),
                 Box::<OneArcPerEpoch>::default(),
-                Box::<OneLeaderIsKnownPerTerm>::default(),
+                Box::<LeaderAgreement>::default(),
                 Box::<ProgressIsInOrder>::default(),
-                Box::<RestartedGiveNoVote>::default(),
+                Box::<VoteEmbargo>::default(),
                 Box::<TermsRiseWithTheLog>::default(),
-                Box::<TheDeposedReadNothing>::default(),
+                Box::<NoDeposedReads>::default(),
             ],
             broken: Vec::new(),
             elections: OneLeaderPerTerm::default(),
@@ -119,10 +119,10 @@ impl Default for Watch {
     }
 }
 
-impl Watch {
+impl Monitor {
     /// Samples and checks every replica of every running node.
-    pub fn look(&mut self, cluster: &Cluster) {
-        let mut looks = Vec::new();
+    pub fn sample(&mut self, cluster: &SimCluster) {
+        let mut samples = Vec::new();
         for node in 0..cluster.len() {
             let Some(running) = cluster.node(node) else { continue };
             let boot = cluster.boots(node);
@@ -132,49 +132,49 @@ impl Watch {
                 || cluster.files(node).crashed()
                 || cluster.points.was_refused(node);
             if let Some(map) = running.map() {
-                self.broken.extend(self.maps.look(node, boot, &map));
+                self.broken.extend(self.maps.sample(node, boot, &map));
             }
             let Some(host) = running.host() else { continue };
             let is_old = cluster.has_older_disk(node);
             // Only peers that accepted this node request its votes, and their handshake has
             // reported the rollback.
-            let is_let_in = || running.status().peers.iter().any(|peer| peer.connected);
-            let is_alone = is_old && !is_let_in();
+            let is_accepted = || running.status().peers.iter().any(|peer| peer.connected);
+            let is_alone = is_old && !is_accepted();
             self.broken.extend(log_is_bounded::check(node, &host.log_stats()));
             for group in host.groups() {
                 let (shard, status) = (group.shard().0, group.status());
                 let is_under_embargo = group.is_under_embargo();
-                if status.state == Standing::Leader {
-                    let sightings = &cluster.points.sightings;
-                    sightings.leads(shard, status.term, group.replica().0);
+                if status.state == RaftRole::Leader {
+                    let coverage = &cluster.points.coverage;
+                    coverage.leads(shard, status.term, group.replica().0);
                 }
-                looks.push(Look {
+                samples.push(Sample {
                     node,
                     shard,
                     replica: group.replica().0,
                     boot,
                     now: Instant::now(),
-                    checked: cluster.points.sightings.last_check(group.replica().0),
+                    checked: cluster.points.coverage.last_check(group.replica().0),
                     status,
                     descriptor: group.descriptor(),
                     clock: group.clock(),
                     node_stops,
                     is_under_embargo,
-                    is_old_and_mute: is_alone || (is_old && is_under_embargo),
+                    is_fenced: is_alone || (is_old && is_under_embargo),
                 });
             }
         }
-        looks.iter().for_each(|look| self.look_at(look));
-        self.broken.extend(committed_is_on_a_majority::check(&looks));
+        samples.iter().for_each(|sample| self.check_sample(sample));
+        self.broken.extend(committed_is_on_a_majority::check(&samples));
     }
 
-    fn look_at(&mut self, look: &Look) {
+    fn check_sample(&mut self, sample: &Sample) {
         let invariants = self.invariants.iter_mut().map(|invariant| &mut **invariant as _);
         let all: Vec<&mut dyn Invariant> = invariants.chain([&mut self.elections as _]).collect();
         for invariant in all {
-            if let Some(why) = invariant.look(look) {
-                let sentence = invariant.sentence();
-                let broken = format!("{sentence}: shard {}: {why}", look.shard);
+            if let Some(why) = invariant.sample(sample) {
+                let rule = invariant.rule();
+                let broken = format!("{rule}: shard {}: {why}", sample.shard);
                 // Most violations persist and appear in every sample.
                 if !self.broken.contains(&broken) {
                     self.broken.push(broken);
@@ -216,12 +216,12 @@ mod tests {
     }
 
     /// Returns a healthy leader, the first of three replicas.
-    fn good() -> Look {
+    fn good() -> Sample {
         let member = |node| {
             let node = NodeId(node);
-            Member { node, role: Role::Voter, matched: None, heard: None }
+            Member { node, role: Role::Voter, matched: None, last_contact: None }
         };
-        Look {
+        Sample {
             node: 0,
             shard: 1,
             replica: 11,
@@ -229,7 +229,7 @@ mod tests {
             now: *NOW,
             checked: None,
             status: GroupStatus {
-                state: Standing::Leader,
+                state: RaftRole::Leader,
                 term: 3,
                 leader_replica: Some(11),
                 leader: Some(NodeId(1)),
@@ -245,123 +245,129 @@ mod tests {
             clock: 100,
             node_stops: false,
             is_under_embargo: false,
-            is_old_and_mute: false,
+            is_fenced: false,
         }
     }
 
-    fn sentences(looks: &[Look]) -> Vec<String> {
-        let mut watch = Watch::default();
-        looks.iter().for_each(|look| watch.look_at(look));
+    fn violations(samples: &[Sample]) -> Vec<String> {
+        let mut watch = Monitor::default();
+        samples.iter().for_each(|sample| watch.check_sample(sample));
         watch.broken
     }
 
     #[test]
     fn each_invariant_can_be_broken() {
-        let change = |change: &dyn Fn(&mut Look)| {
-            let mut look = good();
-            change(&mut look);
-            look
+        let change = |change: &dyn Fn(&mut Sample)| {
+            let mut sample = good();
+            change(&mut sample);
+            sample
         };
-        let cases: Vec<(&str, Look)> = vec![
-            ("a committed entry never changes", change(&|look| look.status.committed = at(2, 11))),
-            ("a replica's leader term never decreases", change(&|look| look.status.term = 2)),
+        let cases: Vec<(&str, Sample)> = vec![
+            (
+                "a committed entry never changes",
+                change(&|sample| sample.status.committed = at(2, 11)),
+            ),
+            ("a replica's leader term never decreases", change(&|sample| sample.status.term = 2)),
             (
                 "a read replica never campaigns or leads",
-                change(&|look| look.status.members.get_mut(&11).expect("it").role = Role::Learner),
+                change(&|sample| {
+                    sample.status.members.get_mut(&11).expect("it").role = Role::Learner
+                }),
             ),
-            ("a group has one leader per term", change(&|look| look.replica = 12)),
-            ("a replica id is never reused", change(&|look| look.node = 2)),
+            ("a group has one leader per term", change(&|sample| sample.replica = 12)),
+            ("a replica id is never reused", change(&|sample| sample.node = 2)),
             (
                 "applied index and clock never decrease",
-                change(&|look| look.status.applied = at(3, 9)),
+                change(&|sample| sample.status.applied = at(3, 9)),
             ),
-            ("applied index and clock never decrease", change(&|look| look.clock = 99)),
+            ("applied index and clock never decrease", change(&|sample| sample.clock = 99)),
             (
                 "a running replica's epoch never decreases",
-                change(&|look| look.descriptor.as_mut().expect("it").epoch = 3),
+                change(&|sample| sample.descriptor.as_mut().expect("it").epoch = 3),
             ),
             (
                 "a leader has all entries committed",
-                change(&|look| (look.status.term, look.status.last_index) = (4, Some(10))),
+                change(&|sample| (sample.status.term, sample.status.last_index) = (4, Some(10))),
             ),
             (
                 "no two of them on one node",
-                change(&|look| look.status.members.get_mut(&12).expect("it").node = NodeId(1)),
+                change(&|sample| sample.status.members.get_mut(&12).expect("it").node = NodeId(1)),
             ),
             (
                 "no replica stops by itself",
-                change(&|look| look.status.failed = Some("no".to_owned())),
+                change(&|sample| sample.status.failed = Some("no".to_owned())),
             ),
             (
                 "a shard has one arc per epoch",
-                change(&|look| look.descriptor.as_mut().expect("it").arc = Some((0, 5))),
+                change(&|sample| sample.descriptor.as_mut().expect("it").arc = Some((0, 5))),
             ),
             (
                 "replicas agree on the leader of a term",
-                change(&|look| look.status.leader_replica = Some(12)),
+                change(&|sample| sample.status.leader_replica = Some(12)),
             ),
-            ("purged <= applied", change(&|look| look.status.purged = at(3, 11))),
+            ("purged <= applied", change(&|sample| sample.status.purged = at(3, 11))),
             (
                 "terms never decrease along the log",
-                change(&|look| look.status.committed = at(2, 12)),
+                change(&|sample| sample.status.committed = at(2, 12)),
             ),
         ];
-        assert_eq!(sentences(&[good(), good()]), [""; 0]);
-        for (sentence, bad) in cases {
-            let found = sentences(&[good(), bad]);
-            assert!(found.iter().any(|one| one.contains(sentence)), "{sentence}: {found:?}");
+        assert_eq!(violations(&[good(), good()]), [""; 0]);
+        for (rule, bad) in cases {
+            let found = violations(&[good(), bad]);
+            assert!(found.iter().any(|one| one.contains(rule)), "{rule}: {found:?}");
         }
     }
 
     #[test]
-    fn whoever_is_deposed_may_ask_but_passes_no_check() {
+    fn deposed_leader_must_fail_leadership_checks() {
         let at = |replica, term, now_ms, checked_ms: Option<u64>| {
-            let mut look = good();
-            (look.replica, look.status.term, look.status.leader_replica) =
+            let mut sample = good();
+            (sample.replica, sample.status.term, sample.status.leader_replica) =
                 (replica, term, Some(replica));
-            look.now = *NOW + Duration::from_millis(now_ms);
-            look.checked = checked_ms.map(|ms| *NOW + Duration::from_millis(ms));
-            look
+            sample.now = *NOW + Duration::from_millis(now_ms);
+            sample.checked = checked_ms.map(|ms| *NOW + Duration::from_millis(ms));
+            sample
         };
         let checked = |ms| {
-            let looks = [at(11, 3, 0, Some(0)), at(12, 4, 50, None), at(11, 3, 100, Some(ms))];
-            sentences(&looks).iter().any(|one| one.contains("a deposed leader"))
+            let samples = [at(11, 3, 0, Some(0)), at(12, 4, 50, None), at(11, 3, 100, Some(ms))];
+            violations(&samples).iter().any(|one| one.contains("a deposed leader"))
         };
         assert!(!checked(40), "before the other was elected");
         assert!(checked(60));
     }
 
     #[test]
-    fn whoever_has_just_restarted_may_follow_and_elects_nobody() {
+    fn restarted_replica_may_follow_but_not_vote() {
         let at = |term, leader_replica, is_under_embargo| {
-            let mut look = Look { replica: 12, is_under_embargo, ..good() };
-            look.status.state = Standing::Follower;
-            (look.status.term, look.status.leader_replica) = (term, leader_replica);
-            look
+            let mut sample = Sample { replica: 12, is_under_embargo, ..good() };
+            sample.status.state = RaftRole::Follower;
+            (sample.status.term, sample.status.leader_replica) = (term, leader_replica);
+            sample
         };
-        assert_eq!(sentences(&[at(3, None, true), at(4, Some(13), true)]), [""; 0]);
+        assert_eq!(violations(&[at(3, None, true), at(4, Some(13), true)]), [""; 0]);
         assert_eq!(
-            sentences(&[at(3, None, true), at(4, None, false)]),
+            violations(&[at(3, None, true), at(4, None, false)]),
             [""; 0],
             "the embargo has ended"
         );
-        let voted = sentences(&[at(3, None, true), at(4, None, true)]);
+        let voted = violations(&[at(3, None, true), at(4, None, true)]);
         assert!(voted.len() == 1 && voted[0].contains("grants no vote"), "{voted:?}");
     }
 
     #[test]
-    fn what_a_minority_has_is_not_committed() {
+    fn minority_commit_is_found() {
         let follower = |replica, last_index| {
-            let mut look = good();
-            look.replica = replica;
-            (look.status.state, look.status.last_index) = (Standing::Follower, Some(last_index));
-            look
+            let mut sample = good();
+            sample.replica = replica;
+            (sample.status.state, sample.status.last_index) =
+                (RaftRole::Follower, Some(last_index));
+            sample
         };
         let check = committed_is_on_a_majority::check;
         assert_eq!(check(&[good(), follower(12, 11), follower(13, 2)]), [""; 0]);
         assert_eq!(check(&[good(), follower(13, 2)]), [""; 0], "one voter was not sampled");
         assert_eq!(check(&[good(), follower(12, 10), follower(13, 2)]).len(), 1);
-        let old = Look { is_old_and_mute: true, ..follower(12, 10) };
+        let old = Sample { is_fenced: true, ..follower(12, 10) };
         assert_eq!(check(&[good(), old, follower(13, 2)]), [""; 0], "the replica cannot vote");
     }
 }

@@ -23,17 +23,17 @@ use std::ops::Deref;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use coracle_storage::fs::faulty::Dice;
+use coracle_storage::fs::faulty::SeededRng;
 use tokio::time::Instant;
 
-use crate::cluster::sim::Cluster;
-use crate::invariant::Watch;
+use crate::cluster::sim::SimCluster;
+use crate::invariant::Monitor;
 use crate::luck;
 use crate::trace::Trace;
-pub use times::set_one_wrong;
+pub use times::skew_initial_clock;
 
 /// Number of shards whose leaders are targeted; most runs have no more.
-const SHARDS_LOOKED_AT: u64 = 8;
+const TARGET_SHARDS: u64 = 8;
 
 /// A kind of fault, or of work that faults interrupt. A run has only some kinds, because some bugs
 /// appear only when nothing else happens.
@@ -114,14 +114,14 @@ impl Mix {
 /// Clock error after bootstrap above which the clock must have been wrong from the start.
 const FAR_OFF_MS: u64 = 1_000;
 
-fn is_far_off(cluster: &Cluster, at: usize) -> bool {
+fn is_far_off(cluster: &SimCluster, at: usize) -> bool {
     cluster.clock(at).error_ms().unsigned_abs() > FAR_OFF_MS
 }
 
 /// The fault injector of one run.
 pub struct Nemesis<'a> {
-    cluster: &'a Cluster,
-    watch: &'a RefCell<Watch>,
+    cluster: &'a SimCluster,
+    monitor: &'a RefCell<Monitor>,
     trace: Trace,
     mix: Mix,
     /// Client hosts, which can be partitioned too. The last one only reads.
@@ -137,18 +137,18 @@ pub struct Nemesis<'a> {
     /// meanwhile, because a majority of wrong clocks cannot be tolerated.
     wrong_clock: Cell<Option<usize>>,
     /// Whether new faults are suspended, so that a rolled-back node can reach all its peers.
-    calm: Cell<bool>,
+    suspended: Cell<bool>,
     /// Failures that no injected fault explains.
     unexplained: RefCell<Vec<String>>,
 }
 
 /// The injector for one kind of fault, with its own RNG.
-struct Hand<'a> {
+struct Injector<'a> {
     nemesis: &'a Nemesis<'a>,
-    dice: RefCell<Dice>,
+    rng: RefCell<SeededRng>,
 }
 
-impl<'a> Deref for Hand<'a> {
+impl<'a> Deref for Injector<'a> {
     type Target = Nemesis<'a>;
 
     fn deref(&self) -> &Nemesis<'a> {
@@ -159,8 +159,8 @@ impl<'a> Deref for Hand<'a> {
 impl<'a> Nemesis<'a> {
     /// Creates an idle nemesis.
     pub fn new(
-        cluster: &'a Cluster,
-        watch: &'a RefCell<Watch>,
+        cluster: &'a SimCluster,
+        monitor: &'a RefCell<Monitor>,
         trace: Trace,
         mix: Mix,
         clients: Vec<String>,
@@ -168,7 +168,7 @@ impl<'a> Nemesis<'a> {
     ) -> Nemesis<'a> {
         Nemesis {
             cluster,
-            watch,
+            monitor,
             trace,
             mix,
             clients,
@@ -177,68 +177,71 @@ impl<'a> Nemesis<'a> {
             claimed: RefCell::default(),
             stalled: RefCell::default(),
             wrong_clock: Cell::new((0..cluster.len()).find(|at| is_far_off(cluster, *at))),
-            calm: Cell::new(false),
+            suspended: Cell::new(false),
             unexplained: RefCell::default(),
         }
     }
 
-    fn hand(&'a self, aspect: &str) -> Hand<'a> {
-        Hand { nemesis: self, dice: RefCell::new(luck::of(self.seed, aspect)) }
+    fn injector(&'a self, aspect: &str) -> Injector<'a> {
+        Injector { nemesis: self, rng: RefCell::new(luck::of(self.seed, aspect)) }
     }
 
     /// Injects faults for the given time. The kinds run concurrently, so they overlap.
-    pub async fn rage(&'a self, lasts: Duration) {
+    pub async fn inject(&'a self, lasts: Duration) {
         let end = Instant::now() + lasts;
-        let hand = |aspect| self.hand(aspect);
-        let (crashes, links, shakes) = (hand("crashes"), hand("links"), hand("shakes"));
-        let (clocks, stalls, keeper) = (hand("clocks"), hand("stalls"), hand("keeper"));
-        let (replicas, moves, reshapes) = (hand("replicas"), hand("moves"), hand("reshapes"));
-        let (points, disks, scenes) = (hand("points"), hand("disks"), hand("scenes"));
-        let (handovers, first_clock) = (hand("handovers"), hand("first clock"));
-        let (sluggish, copies, crowds) = (hand("sluggish"), hand("copies"), hand("crowds"));
+        let injector = |aspect| self.injector(aspect);
+        let (crashes, links, shakes) = (injector("crashes"), injector("links"), injector("shakes"));
+        let (clocks, stalls, supervisor) =
+            (injector("clocks"), injector("stalls"), injector("keeper"));
+        let (replicas, moves, reshapes) =
+            (injector("replicas"), injector("moves"), injector("reshapes"));
+        let (points, disks, scenes) = (injector("points"), injector("disks"), injector("scenes"));
+        let (handovers, first_clock) = (injector("handovers"), injector("first clock"));
+        let (sluggish, copies, crowds) =
+            (injector("sluggish"), injector("copies"), injector("crowds"));
         tokio::join!(
             biased;
             crashes.crash_nodes(end),
             links.cut_links(end),
-            shakes.shake_links(end),
-            clocks.set_clocks(end),
+            shakes.degrade_links(end),
+            clocks.jump_clocks(end),
             stalls.stall_disks(end),
-            keeper.keep_alive(end),
+            supervisor.supervise(end),
             replicas.set_read_replicas(end),
             moves.move_voters(end),
             reshapes.reshape(end),
-            points.cut_short(end),
+            points.trigger_failpoints(end),
             disks.fill_disks(end),
-            scenes.play(end),
-            handovers.hand_over(end),
-            first_clock.set_first_right(end),
+            scenes.run_scenarios(end),
+            handovers.transfer_leaderships(end),
+            first_clock.correct_initial_clock(end),
             sluggish.slow_down(end),
-            copies.go_back(end),
-            crowds.crowd(end),
+            copies.roll_back_disk(end),
+            crowds.exhaust_connections(end),
         );
     }
 
     /// Ends all faults and restarts all stopped nodes.
-    pub async fn relent(&'a self) {
+    pub async fn heal_all(&'a self) {
         self.trace.event(format_args!("all faults end"));
-        self.cluster.points.withdraw();
+        self.cluster.points.disarm();
         self.cluster.net.heal();
         for at in 0..self.cluster.len() {
             self.cluster.disk(at).stall(false);
             self.cluster.disk(at).slow(1);
             self.cluster.files(at).crash_at(u64::MAX);
-            self.cluster.files(at).set_capacity(disks::ROOM_BYTES);
+            self.cluster.files(at).set_capacity(disks::CAPACITY_BYTES);
             self.cluster.points.fill(at, false);
-            self.cluster.clock(at).set_right();
+            self.cluster.clock(at).correct();
         }
-        let hand = self.hand("end");
+        let injector = self.injector("end");
         for at in 0..self.cluster.len() {
             let has_stopped = self.cluster.why_stopped(at).is_some();
             // A node may not have noticed its dead disk yet.
             let is_lost = has_stopped || self.cluster.files(at).crashed();
             if is_lost || self.cluster.node(at).is_none() {
-                hand.bury(at);
-                hand.revive(at, false).await;
+                injector.reap(at);
+                injector.restart(at, false).await;
             }
         }
     }
@@ -253,20 +256,20 @@ impl<'a> Nemesis<'a> {
         self.unexplained.borrow().clone()
     }
 
-    fn note(&self, kind: &'static str) {
+    fn count(&self, kind: &'static str) {
         *self.applied.borrow_mut().entry(kind).or_default() += 1;
     }
 
     /// Returns the shards that a node led in the latest sample.
     fn led_by(&self, at: usize) -> Vec<u64> {
-        let watch = self.watch.borrow();
-        (0..SHARDS_LOOKED_AT).filter(|shard| watch.leader(*shard) == Some(at)).collect()
+        let monitor = self.monitor.borrow();
+        (0..TARGET_SHARDS).filter(|shard| monitor.leader(*shard) == Some(at)).collect()
     }
 
     /// Returns whether the node is running and another node now leads one of `led`.
     fn is_replaced(&self, at: usize, led: &[u64]) -> bool {
-        let watch = self.watch.borrow();
-        let replaced = |shard: &u64| watch.leader(*shard).is_some_and(|leader| leader != at);
+        let monitor = self.monitor.borrow();
+        let replaced = |shard: &u64| monitor.leader(*shard).is_some_and(|leader| leader != at);
         self.cluster.node(at).is_some() && led.iter().any(replaced)
     }
 
@@ -275,13 +278,13 @@ impl<'a> Nemesis<'a> {
     }
 }
 
-impl Hand<'_> {
+impl Injector<'_> {
     fn below(&self, bound: u64) -> u64 {
-        self.dice.borrow_mut().below(bound)
+        self.rng.borrow_mut().below(bound)
     }
 
     fn one_in(&self, n: u64) -> bool {
-        self.dice.borrow_mut().one_in(n)
+        self.rng.borrow_mut().one_in(n)
     }
 
     fn any_node(&self) -> usize {
@@ -290,20 +293,20 @@ impl Hand<'_> {
 
     /// Picks a node that leads a shard; faults do the most damage on leaders.
     fn some_leader(&self) -> usize {
-        let shard = self.below(SHARDS_LOOKED_AT);
-        self.watch.borrow().leader(shard).unwrap_or_else(|| self.any_node())
+        let shard = self.below(TARGET_SHARDS);
+        self.monitor.borrow().leader(shard).unwrap_or_else(|| self.any_node())
     }
 
     /// Tries to claim a machine for a crash. On success this injector must restart it.
     fn claim(&self, at: usize) -> bool {
-        !self.calm.get() && self.claimed.borrow_mut().insert(at)
+        !self.suspended.get() && self.claimed.borrow_mut().insert(at)
     }
 
     /// Sleeps for a random time, at most until `end`; returns false once `end` is reached.
     async fn pause(&self, least_ms: u64, most_ms: u64, end: Instant) -> bool {
         let ms = least_ms + self.below(most_ms - least_ms + 1);
         tokio::time::sleep_until(end.min(Instant::now() + Duration::from_millis(ms))).await;
-        while self.calm.get() && Instant::now() < end {
+        while self.suspended.get() && Instant::now() < end {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Instant::now() < end

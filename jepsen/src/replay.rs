@@ -24,10 +24,10 @@ pub fn check(path: &Path, html: Option<&Path>) -> Result<bool, String> {
     let operations = history.operations();
     let by_order = witness::check(&history);
     println!("{} operations, checked against the order that the servers report:", operations.len());
-    tell(by_order.iter());
+    print_violations(by_order.iter());
     let unexplained = search::check(&history);
     println!("checked by searching for an order:");
-    tell(unexplained.iter());
+    print_violations(unexplained.iter());
     if let (Some(first), Some(out)) = (unexplained.first(), html) {
         let mut of_key = operations;
         of_key.retain(|one| one.key == first.key);
@@ -36,7 +36,7 @@ pub fn check(path: &Path, html: Option<&Path>) -> Result<bool, String> {
     Ok(by_order.is_empty() && unexplained.is_empty())
 }
 
-fn tell(found: impl ExactSizeIterator<Item: std::fmt::Display>) {
+fn print_violations(found: impl ExactSizeIterator<Item: std::fmt::Display>) {
     let count = found.len();
     if count == 0 {
         println!("  no violations");

@@ -22,21 +22,21 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::checker::{Violation, search, witness};
-use crate::cluster::sim::{Cluster, Settings};
-use crate::history::{Action, Answer, History, Kind, Recorder, Seen};
-use crate::invariant::Watch;
+use crate::cluster::sim::{Settings, SimCluster};
+use crate::history::{Action, EventKind, History, Recorder, Response, SeenValue};
+use crate::invariant::Monitor;
 use crate::luck;
 use crate::nemesis::{self, Mix, Nemesis};
 use crate::situation::Situation;
 use crate::trace::{Detail, Trace};
 use crate::workload::register::{Caller, Load, Worker};
-pub use asked::{Asked, named};
+pub use asked::{RunParams, parse_mutant};
 
 /// Interval between samples of the nodes.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Bootstrap timeout; healthy machines need a second or two.
-const FORM_DEADLINE: Duration = Duration::from_secs(40);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Timeout for stopping the clients. Each first finishes its call, which has its own timeout.
 const STOP_DEADLINE: Duration = Duration::from_secs(30);
@@ -52,7 +52,7 @@ const RECLAIM_PAUSE_MS_MAX: u64 = 1_000;
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The run's size and faults.
-    pub asked: Asked,
+    pub params: RunParams,
     /// The trace verbosity.
     pub detail: Detail,
     /// Where the history is written.
@@ -99,10 +99,10 @@ pub struct Report {
 pub fn run(seed: u64, options: &Options) -> Report {
     coracle_raft::runtime::seed_thread(Some(seed));
     let panics: Arc<Mutex<Vec<String>>> = Arc::default();
-    let told = panics.clone();
+    let recorded = panics.clone();
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        told.lock().push(format!("panic: {panic}"));
+        recorded.lock().push(format!("panic: {panic}"));
         eprintln!("{panic}");
     }));
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -110,7 +110,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
         .start_paused(true)
         .build()
         .expect("a runtime without sockets needs nothing from the system");
-    let mut report = runtime.block_on(async { Run::new(seed, options).go().await });
+    let mut report = runtime.block_on(async { Run::new(seed, options).execute().await });
     drop(runtime);
     std::panic::set_hook(hook);
     coracle_raft::runtime::seed_thread(None);
@@ -128,10 +128,10 @@ struct Run {
     helpers: u32,
     history_ms: Option<u64>,
     /// The side workload, which has its own clients.
-    beside: beside::Beside,
+    side: beside::SideWorkload,
     trace: Trace,
-    cluster: Cluster,
-    watch: RefCell<Watch>,
+    cluster: SimCluster,
+    monitor: RefCell<Monitor>,
     recorder: Recorder,
     violations: Vec<String>,
     faults: BTreeMap<String, u64>,
@@ -141,18 +141,19 @@ impl Run {
     /// Creates the run. Must be called inside the runtime, whose clock the trace uses.
     fn new(seed: u64, options: &Options) -> Run {
         let trace = Trace::begin(options.detail);
-        let settings: Settings = draw::settings(seed, &options.asked);
+        let settings: Settings = draw::settings(seed, &options.params);
         let (load, clients) =
-            (draw::load(seed, &options.asked), draw::clients(seed, &options.asked));
+            (draw::load(seed, &options.params), draw::clients(seed, &options.params));
         let mut mix = Mix::draw(seed);
-        mix.0.retain(|fault| !options.asked.without.contains(fault));
+        mix.0.retain(|fault| !options.params.without.contains(fault));
         let history_ms = draw::history_ms(seed);
         let beside = beside::draw(seed);
         trace.event(format_args!(
             "seed {seed}: {settings:?}, {mix:?}, {clients} clients, {load:?}, history {history_ms:?}, {}",
             beside.name
         ));
-        let cluster = Cluster::new(settings, luck::of(seed, "cluster").roll(), trace.clone());
+        let cluster =
+            SimCluster::new(settings, luck::of(seed, "cluster").next_u64(), trace.clone());
         Run {
             seed,
             options: options.clone(),
@@ -162,23 +163,23 @@ impl Run {
             // The first extra client only reads.
             helpers: 1,
             history_ms,
-            beside,
+            side: beside,
             trace,
             cluster,
-            watch: RefCell::default(),
+            monitor: RefCell::default(),
             recorder: Recorder::default(),
             violations: Vec::new(),
             faults: BTreeMap::new(),
         }
     }
 
-    async fn go(mut self) -> Report {
-        nemesis::set_one_wrong(&self.cluster, &self.mix, self.seed);
-        match tokio::time::timeout(FORM_DEADLINE, self.cluster.form()).await {
+    async fn execute(mut self) -> Report {
+        nemesis::skew_initial_clock(&self.cluster, &self.mix, self.seed);
+        match tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.cluster.bootstrap()).await {
             Ok(Ok(())) => {
                 self.trace.event(format_args!("the cluster is bootstrapped"));
                 self.set_keyspaces().await;
-                self.suffer().await;
+                self.run_with_faults().await;
                 verdict::check(&mut self).await;
             }
             Ok(Err(why)) => self.violations.push(format!("bootstrap failed: {why}")),
@@ -197,11 +198,11 @@ impl Run {
                 let history = Duration::from_millis(history_ms);
                 admin.set_history("default", history, false).await?;
             }
-            admin.create_keyspace(self.beside.keyspace()).await?;
+            admin.create_keyspace(self.side.keyspace()).await?;
             client.close().await;
             Ok::<(), Error>(())
         };
-        let set = tokio::time::timeout(FORM_DEADLINE, set).await;
+        let set = tokio::time::timeout(BOOTSTRAP_TIMEOUT, set).await;
         match set {
             Ok(Ok(())) => {}
             Ok(Err(why)) => self.violations.push(format!("keyspace setup failed: {why}")),
@@ -210,7 +211,7 @@ impl Run {
     }
 
     /// Runs the workloads while injecting faults.
-    async fn suffer(&mut self) {
+    async fn run_with_faults(&mut self) {
         let (stop, stopped) = watch::channel(false);
         let mut workers = JoinSet::new();
         for number in 1..=self.clients {
@@ -223,34 +224,33 @@ impl Run {
         }
         let reader = self.clients + 1;
         match self.worker(reader) {
-            Ok(worker) => drop(workers.spawn(worker.look_on(stopped.clone()))),
+            Ok(worker) => drop(workers.spawn(worker.run_read_only(stopped.clone()))),
             Err(why) => self.violations.push(why),
         }
-        if let Err(why) = self.beside.begin(self, &stopped, &mut workers) {
+        if let Err(why) = self.side.begin(self, &stopped, &mut workers) {
             self.violations.push(why);
         }
         // The read-only client must be last.
-        let beside = self.beside.clients.iter().cloned();
+        let beside = self.side.clients.iter().cloned();
         let clients = beside.chain((1..=reader).map(client_name)).collect();
-        let seed = luck::of(self.seed, "nemesis").roll();
+        let seed = luck::of(self.seed, "nemesis").next_u64();
         let (trace, mix) = (self.trace.clone(), self.mix.clone());
-        let nemesis = Nemesis::new(&self.cluster, &self.watch, trace, mix, clients, seed);
-        let look = async {
+        let nemesis = Nemesis::new(&self.cluster, &self.monitor, trace, mix, clients, seed);
+        let sample = async {
             loop {
-                self.watch.borrow_mut().look(&self.cluster);
-                tokio::time::sleep(LOOK_INTERVAL).await;
+                self.monitor.borrow_mut().sample(&self.cluster);
+                tokio::time::sleep(SAMPLE_INTERVAL).await;
             }
         };
-        let mut reclaim_dice = luck::of(self.seed, "reclaim");
+        let mut reclaim_rng = luck::of(self.seed, "reclaim");
         let reclaim = async {
             loop {
-                let pause = Duration::from_millis(reclaim_dice.below(RECLAIM_PAUSE_MS_MAX));
+                let pause = Duration::from_millis(reclaim_rng.below(RECLAIM_PAUSE_MS_MAX));
                 tokio::time::sleep(pause).await;
-                let node =
-                    self.cluster.node(reclaim_dice.below(self.cluster.len() as u64) as usize);
+                let node = self.cluster.node(reclaim_rng.below(self.cluster.len() as u64) as usize);
                 let Some(host) = node.and_then(|node| node.host()) else { continue };
                 let groups = host.groups();
-                let at = reclaim_dice.below(groups.len().max(1) as u64);
+                let at = reclaim_rng.below(groups.len().max(1) as u64);
                 if let Some(group) = groups.get(at as usize) {
                     // Fails if the node crashes meanwhile or has no quorum.
                     let reclaimed = host.reclaim(group.clone());
@@ -258,17 +258,17 @@ impl Run {
                 }
             }
         };
-        let rage = async {
-            nemesis.rage(Duration::from_secs(self.options.asked.seconds)).await;
+        let inject = async {
+            nemesis.inject(Duration::from_secs(self.options.params.seconds)).await;
             stop.send_replace(true);
-            nemesis.relent().await;
+            nemesis.heal_all().await;
             let finished = async { while workers.join_next().await.is_some() {} };
             tokio::time::timeout(STOP_DEADLINE, finished).await.is_ok()
         };
         let finished = tokio::select! {
             biased;
-            finished = rage => finished,
-            () = look => unreachable!("the sampling loop never ends"),
+            finished = inject => finished,
+            () = sample => unreachable!("the sampling loop never ends"),
             () = reclaim => unreachable!("the reclaim loop never ends"),
         };
         if !finished {
@@ -284,8 +284,8 @@ impl Run {
             self.cluster.client(&client_name(number)).operation_timeout(OPERATION_TIMEOUT);
         let client = builder.connect_lazy().map_err(|error| format!("a client: {error}"))?;
         let (recorder, trace) = (self.recorder.clone(), self.trace.clone());
-        let sightings = self.cluster.points.sightings.clone();
-        let caller = Caller { number, client, recorder, trace, sightings };
+        let coverage = self.cluster.points.coverage.clone();
+        let caller = Caller { number, client, recorder, trace, coverage };
         Ok(Worker::new(caller, luck::of(self.seed, &client_name(number)), self.load))
     }
 
@@ -295,34 +295,35 @@ impl Run {
         self.violations.extend(broken.iter().map(ToString::to_string));
         let unexplained = search::check(&history).into_iter().map(Violation::from);
         self.violations.extend(unexplained.map(|violation| violation.to_string()));
-        self.violations.extend(self.beside.judge());
-        self.violations.extend(self.watch.borrow().broken().iter().cloned());
+        self.violations.extend(self.side.check());
+        self.violations.extend(self.monitor.borrow().broken().iter().cloned());
         if let Some(path) = &self.options.history
             && let Err(error) = write_history(&history, path)
         {
             self.violations.push(format!("{}: {error}", path.display()));
         }
-        let sightings = &self.cluster.points.sightings;
-        sightings.saw_times(Situation::UnknownWasApplied, resolved(&history) as u64);
+        let coverage = &self.cluster.points.coverage;
+        coverage.record_times(Situation::UnknownWasApplied, resolved(&history) as u64);
         let half_open = self.cluster.net.stats().half_open;
-        sightings.saw_times(Situation::HalfOpenConnection, half_open);
+        coverage.record_times(Situation::HalfOpenConnection, half_open);
         let tally = self.cluster.points.tally();
-        let of =
-            |kind: Kind| history.events.iter().filter(|event| event.kind == kind).count() as u64;
+        let of = |kind: EventKind| {
+            history.events.iter().filter(|event| event.kind == kind).count() as u64
+        };
         Report {
             seed: self.seed,
             violations: self.violations,
             trace_hash: format!("{:016x}", self.trace.hash()),
             messages: self.trace.messages(),
             virtual_ms: self.trace.elapsed().as_millis() as u64,
-            ok: of(Kind::Ok),
-            failed: of(Kind::Fail),
-            unknown: of(Kind::Info),
+            ok: of(EventKind::Ok),
+            failed: of(EventKind::Fail),
+            unknown: of(EventKind::Info),
             acknowledged: verdict::acknowledged(&history).count() as u64,
-            elections: self.watch.borrow().elections(),
+            elections: self.monitor.borrow().elections(),
             faults: self.faults,
             mix: self.mix.names(),
-            situations: sightings.counts(),
+            situations: coverage.counts(),
             points: tally.into_iter().map(|(point, times)| (point.name(), times)).collect(),
         }
     }
@@ -331,11 +332,11 @@ impl Run {
 /// Counts the writes with unknown outcome whose value was read. All values are unique.
 fn resolved(history: &History) -> usize {
     let seen = history.events.iter().filter_map(|event| match &event.answer {
-        Some(Answer::Read { seen: Some(Seen { value, .. }), .. }) => Some(value.as_str()),
+        Some(Response::Read { seen: Some(SeenValue { value, .. }), .. }) => Some(value.as_str()),
         _ => None,
     });
     let seen: BTreeSet<&str> = seen.collect();
-    let unknown = history.events.iter().filter(|event| event.kind == Kind::Info);
+    let unknown = history.events.iter().filter(|event| event.kind == EventKind::Info);
     let written = unknown.filter_map(|event| match &event.action {
         Action::Put { value }
         | Action::PutIfAbsent { value }
@@ -362,7 +363,7 @@ async fn until(within: Duration, mut holds: impl FnMut() -> bool) -> bool {
         if Instant::now() >= deadline {
             return false;
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
     true
 }

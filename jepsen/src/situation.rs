@@ -1,5 +1,5 @@
 //! Lists and counts the situations that runs must cover: those in which a faulty protocol loses
-//! data. They are detected from failpoints (`trail`), crashes (`cluster::sim`), injected faults
+//! data. They are detected from failpoints (`tracker`), crashes (`cluster::sim`), injected faults
 //! (`nemesis`) and the history (`simulation`).
 //!
 //! A sweep proves nothing about a situation that it never reaches.
@@ -9,11 +9,11 @@ mod trail;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_storage::Point;
+use coracle_storage::Failpoint;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use trail::Trail;
+use trail::Tracker;
 pub use trail::Unfinished;
 
 macro_rules! situations {
@@ -110,58 +110,58 @@ situations! {
 
 /// The situations that a run has reached. Clones share the counts.
 #[derive(Clone, Default)]
-pub struct Sightings(Arc<Mutex<Seen>>);
+pub struct Coverage(Arc<Mutex<CoverageState>>);
 
 #[derive(Default)]
-struct Seen {
+struct CoverageState {
     situations: BTreeMap<Situation, u64>,
-    trail: Trail,
+    tracker: Tracker,
 }
 
-impl Sightings {
+impl Coverage {
     /// Records a situation once.
-    pub fn saw(&self, situation: Situation) {
-        self.saw_times(situation, 1);
+    pub fn record(&self, situation: Situation) {
+        self.record_times(situation, 1);
     }
 
     /// Records a situation `times` times.
-    pub fn saw_times(&self, situation: Situation, times: u64) {
+    pub fn record_times(&self, situation: Situation, times: u64) {
         if times > 0 {
             *self.0.lock().situations.entry(situation).or_default() += times;
         }
     }
 
     /// Records that a node reached a failpoint.
-    pub fn passed(&self, node: usize, point: Point, of: u64) {
+    pub fn passed(&self, node: usize, point: Failpoint, of: u64) {
         let mut seen = self.0.lock();
-        if let Some(situation) = seen.trail.pass(node, point, of) {
+        if let Some(situation) = seen.tracker.pass(node, point, of) {
             *seen.situations.entry(situation).or_default() += 1;
         }
     }
 
     /// Records that a replica leads its group in a term.
     pub fn leads(&self, shard: u64, term: u64, replica: u64) {
-        self.0.lock().trail.leads(shard, term, replica);
+        self.0.lock().tracker.leads(shard, term, replica);
     }
 
     /// Records that a shard acknowledged a write.
-    pub fn answered(&self, shard: u64) {
-        self.0.lock().trail.answered.insert(shard, Instant::now());
+    pub fn acknowledged(&self, shard: u64) {
+        self.0.lock().tracker.acknowledged.insert(shard, Instant::now());
     }
 
     /// Returns when a shard last acknowledged a write.
-    pub fn last_answer(&self, shard: u64) -> Option<Instant> {
-        self.0.lock().trail.answered.get(&shard).copied()
+    pub fn last_ack(&self, shard: u64) -> Option<Instant> {
+        self.0.lock().tracker.acknowledged.get(&shard).copied()
     }
 
     /// Returns when a replica last passed a leadership check.
     pub fn last_check(&self, replica: u64) -> Option<Instant> {
-        self.0.lock().trail.checked.get(&replica).copied()
+        self.0.lock().tracker.checked.get(&replica).copied()
     }
 
     /// Records a node's crash and returns its work in progress.
     pub fn died(&self, node: usize) -> Unfinished {
-        self.0.lock().trail.die(node)
+        self.0.lock().tracker.die(node)
     }
 
     /// Returns how often each situation was reached.
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_has_a_name_of_its_own_and_a_sentence() {
+    fn situations_have_unique_names_and_descriptions() {
         let names: BTreeSet<&str> = Situation::ALL.iter().map(|it| it.name()).collect();
         assert_eq!(names.len(), Situation::ALL.len());
         assert!(Situation::ALL.iter().all(|it| it.what().ends_with('.')));

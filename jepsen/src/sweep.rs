@@ -10,16 +10,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use coracle_storage::Point;
+use coracle_storage::Failpoint;
 
-use crate::simulation::{Asked, Report};
+use crate::simulation::{Report, RunParams};
 use crate::situation::Situation;
 
 /// Real-time limit after which a run counts as hung; a normal run takes seconds.
 const SEED_DEADLINE: Duration = Duration::from_secs(600);
 
 /// The prefix of the report line in a child's output.
-pub const REPORT_MARK: &str = "report: ";
+pub const REPORT_PREFIX: &str = "report: ";
 
 /// The parameters of a sweep.
 #[derive(Clone, Debug)]
@@ -35,7 +35,7 @@ pub struct Sweep {
     /// Whether to start no more seeds after a failure.
     pub until_failure: bool,
     /// The parameters of every run.
-    pub asked: Asked,
+    pub params: RunParams,
 }
 
 /// The results of a sweep.
@@ -61,7 +61,7 @@ impl Sweep {
                         if at >= self.seeds || ends.load(Ordering::SeqCst) {
                             return;
                         }
-                        let report = self.one(self.from + at, &self.asked);
+                        let report = self.one(self.from + at, &self.params);
                         each(&report);
                         let failed = !report.violations.is_empty();
                         ends.fetch_or(self.until_failure && failed, Ordering::SeqCst);
@@ -76,11 +76,11 @@ impl Sweep {
     }
 
     /// Runs one seed.
-    pub fn one(&self, seed: u64, asked: &Asked) -> Report {
+    pub fn one(&self, seed: u64, params: &RunParams) -> Report {
         let failed = |why: String| Report { seed, violations: vec![why], ..Report::default() };
-        match self.child(seed, asked) {
+        match self.child(seed, params) {
             Ok(output) => {
-                let line = output.lines().rev().find_map(|line| line.strip_prefix(REPORT_MARK));
+                let line = output.lines().rev().find_map(|line| line.strip_prefix(REPORT_PREFIX));
                 let report = line.and_then(|line| serde_json::from_str(line).ok());
                 report
                     .unwrap_or_else(|| failed(format!("the run ended without a report:\n{output}")))
@@ -89,10 +89,10 @@ impl Sweep {
         }
     }
 
-    fn child(&self, seed: u64, asked: &Asked) -> io::Result<String> {
+    fn child(&self, seed: u64, params: &RunParams) -> io::Result<String> {
         let mut child = Command::new(&self.program)
             .args(["sim", "--seed", &seed.to_string(), "--report"])
-            .args(asked.args())
+            .args(params.args())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -115,8 +115,8 @@ impl Sweep {
 }
 
 /// Returns the command that reproduces a run.
-pub fn reproduction(seed: u64, asked: &Asked) -> String {
-    format!("coracle-jepsen sim --seed {seed} {} --trace", asked.args().join(" "))
+pub fn reproduction(seed: u64, params: &RunParams) -> String {
+    format!("coracle-jepsen sim --seed {seed} {} --trace", params.args().join(" "))
 }
 
 fn text(pipe: &mut dyn Read) -> String {
@@ -173,7 +173,7 @@ impl Summary {
     }
 
     /// Returns how often a failpoint was reached and triggered.
-    fn passed(&self, point: Point) -> [u64; 2] {
+    fn passed(&self, point: Failpoint) -> [u64; 2] {
         let name = point.name();
         let times = self.reports.values().filter_map(|report| report.points.get(&name));
         times.fold([0, 0], |sum, times| [sum[0] + times[0], sum[1] + times[1]])
@@ -182,7 +182,7 @@ impl Summary {
     /// Returns the situations and failpoints that no run reached.
     pub fn missing(&self) -> Vec<String> {
         let situations = Situation::ALL.iter().filter(|it| self.reached(**it).0 == 0);
-        let points = Point::ALL.iter().filter(|point| self.passed(**point)[0] == 0);
+        let points = Failpoint::ALL.iter().filter(|point| self.passed(**point)[0] == 0);
         let situations = situations.map(|it| it.name().to_owned());
         situations.chain(points.map(|point| point.name())).collect()
     }
@@ -199,11 +199,11 @@ impl Summary {
 
     /// Formats the failpoint counts.
     pub fn points(&self) -> String {
-        let row = |point: &Point| {
+        let row = |point: &Failpoint| {
             let [passed, cut] = self.passed(*point);
             format!("{} {passed}/{cut}", point.name())
         };
-        let rows: Vec<String> = Point::ALL.iter().map(row).collect();
+        let rows: Vec<String> = Failpoint::ALL.iter().map(row).collect();
         format!("failpoints, reached/triggered: {}", rows.join(", "))
     }
 

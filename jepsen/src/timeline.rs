@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use crate::history::{Action, Answer, Operation, Outcome, Seen};
+use crate::history::{Action, Operation, Outcome, Response, SeenValue};
 
 /// Pixels between consecutive events. Spacing by order, not time, separates simultaneous events.
 const STEP: usize = 90;
@@ -90,14 +90,14 @@ pub fn label(one: &Operation) -> String {
         Action::Delete => "delete".to_owned(),
         Action::DeleteRange => "delete range".to_owned(),
     };
-    let seen = |seen: &Option<Seen>| match seen {
+    let seen = |seen: &Option<SeenValue>| match seen {
         Some(seen) => format!("{} at {}", short(&seen.value), seen.version),
         None => "absent".to_owned(),
     };
     let answer = match &one.outcome {
-        Outcome::Ok(Answer::Read { seen: what, .. }) => seen(what),
-        Outcome::Ok(Answer::Written { version, .. }) => format!("at {version}"),
-        Outcome::Ok(Answer::Mismatch { seen: what, .. }) => format!("refused: {}", seen(what)),
+        Outcome::Ok(Response::Read { seen: what, .. }) => seen(what),
+        Outcome::Ok(Response::Written { version, .. }) => format!("at {version}"),
+        Outcome::Ok(Response::Mismatch { seen: what, .. }) => format!("refused: {}", seen(what)),
         Outcome::Fail => "failed".to_owned(),
         Outcome::Unknown => "?".to_owned(),
     };

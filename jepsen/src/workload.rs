@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use coracle_client::admin::NewKeyspace;
 use coracle_client::{Client, Error, Outcome};
-use coracle_storage::fs::faulty::Dice;
+use coracle_storage::fs::faulty::SeededRng;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use serde::Serialize;
@@ -23,33 +23,33 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
 use crate::checker::Violation;
-use crate::history::calls::{Call, Calls, End};
+use crate::history::calls::{Call, CallEnd, Calls};
 
 /// The state of one workload client.
-pub struct Seat {
+pub struct Actor {
     /// The client's number in the history, from 1.
     pub number: u32,
     /// The cluster client, with its session.
     pub client: Client,
     /// The client's RNG.
-    pub dice: Dice,
+    pub rng: SeededRng,
     /// The stop signal.
     pub stop: watch::Receiver<bool>,
     /// Mean pause between operations.
     pub pause: Duration,
 }
 
-impl Seat {
+impl Actor {
     /// Pauses; returns false if the client should stop.
-    pub async fn goes_on(&mut self) -> bool {
+    pub async fn proceed(&mut self) -> bool {
         let most_us = 2 * self.pause.as_micros() as u64;
-        tokio::time::sleep(Duration::from_micros(self.dice.below(most_us + 1))).await;
+        tokio::time::sleep(Duration::from_micros(self.rng.below(most_us + 1))).await;
         !*self.stop.borrow()
     }
 
     /// Pauses likewise while polling the calls in `open`. First waits until fewer than `open_max`
     /// are in flight.
-    pub async fn goes_on_beside<C: Future>(
+    pub async fn proceed_polling<C: Future>(
         &mut self,
         open: &mut FuturesUnordered<C>,
         open_max: usize,
@@ -57,18 +57,18 @@ impl Seat {
         while open.len() >= open_max {
             open.next().await;
         }
-        let mut pause = Box::pin(self.goes_on());
+        let mut pause = Box::pin(self.proceed());
         loop {
             tokio::select! {
                 biased;
-                goes_on = &mut pause => return goes_on,
+                proceed = &mut pause => return proceed,
                 Some(_) = open.next(), if !open.is_empty() => {}
             }
         }
     }
 
     /// Returns this client's `turn`-th number, unique among the workload's clients.
-    fn own(&self, turn: u64) -> u64 {
+    fn unique(&self, turn: u64) -> u64 {
         turn << 8 | u64::from(self.number)
     }
 }
@@ -76,7 +76,7 @@ impl Seat {
 /// A checkable workload with its own keyspace.
 pub trait Workload: 'static {
     /// The record of one call.
-    type Act: Clone + Send + Serialize + DeserializeOwned + 'static;
+    type Op: Clone + Send + Serialize + DeserializeOwned + 'static;
     /// The name of the workload, its keyspace and its history.
     const NAME: &'static str;
     /// Number of clients.
@@ -90,22 +90,22 @@ pub trait Workload: 'static {
     }
 
     /// Runs one client until the stop signal.
-    fn work(seat: Seat, calls: Calls<Self::Act>) -> impl Future<Output = ()> + Send;
+    fn work(actor: Actor, calls: Calls<Self::Op>) -> impl Future<Output = ()> + Send;
 
     /// Reads the final state after all clients have stopped.
-    fn look(
+    fn read_final(
         client: Client,
-        calls: Calls<Self::Act>,
+        calls: Calls<Self::Op>,
     ) -> impl Future<Output = Result<(), String>> + Send;
 
     /// Returns the violations in a history.
-    fn judge(calls: &[Call<Self::Act>]) -> Vec<Violation>;
+    fn check(calls: &[Call<Self::Op>]) -> Vec<Violation>;
 }
 
 /// Maps a write's error to its outcome.
-fn end_of(error: &Error) -> End {
+fn end_of(error: &Error) -> CallEnd {
     match error.outcome() {
-        Outcome::NotApplied => End::Fail,
-        _ => End::Unknown,
+        Outcome::NotApplied => CallEnd::Fail,
+        _ => CallEnd::Unknown,
     }
 }

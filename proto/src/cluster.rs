@@ -10,11 +10,11 @@ pub const HEADER: &str = "coracle-cluster";
 /// Rejects a call addressed to a cluster other than `own`.
 pub fn check(header: Option<&[u8]>, own: &str) -> Result<(), Fault> {
     match header {
-        Some(meant) if meant != own.as_bytes() => {
+        Some(expected) if expected != own.as_bytes() => {
             let message = format!(
                 "this node belongs to cluster {own}, but the call is for cluster {}: the \
                  address was reassigned",
-                meant.escape_ascii()
+                expected.escape_ascii()
             );
             Err(Fault::new(Reason::WrongCluster, message))
         }

@@ -389,12 +389,12 @@ impl Fault {
         message: &str,
         mut facts: BTreeMap<String, String>,
     ) -> Fault {
-        let said = facts.remove(metadata::OUTCOME).map(|text| Outcome::parse(&text));
+        let reported = facts.remove(metadata::OUTCOME).map(|text| Outcome::parse(&text));
         let mut fault = match Reason::parse(reason) {
             Some(reason) => Fault::new(reason, message),
             None => Fault::foreign(code, message).with(metadata::RECEIVED, reason),
         };
-        fault.outcome = said.unwrap_or(fault.outcome);
+        fault.outcome = reported.unwrap_or(fault.outcome);
         facts.append(&mut fault.metadata);
         fault.metadata = facts;
         fault
@@ -429,10 +429,10 @@ impl Fault {
     /// Returns the metadata to send: the outcome, and as many other entries as fit.
     fn clipped_metadata(&self) -> BTreeMap<String, String> {
         let outcome = (metadata::OUTCOME.to_owned(), self.outcome.as_str().to_owned());
-        let mut room = FAULT_METADATA_BYTES_MAX - outcome.0.len() - outcome.1.len();
+        let mut budget = FAULT_METADATA_BYTES_MAX - outcome.0.len() - outcome.1.len();
         let fits = |(name, value): &(&String, &String)| {
-            let left = room.checked_sub(name.len() + value.len());
-            room = left.unwrap_or(0);
+            let left = budget.checked_sub(name.len() + value.len());
+            budget = left.unwrap_or(0);
             left.is_some()
         };
         let facts = self.metadata.iter().filter(|(name, _)| *name != metadata::OUTCOME);

@@ -37,8 +37,8 @@ pub fn position(seed: u64, keyspace_id: u32, entity: &[u8]) -> Position {
     Position(hash.digest())
 }
 
-fn hash_copy<const ROOM: usize>(seed: u64, prefix: [u8; 4], entity: &[u8]) -> u64 {
-    let (mut bytes, len) = ([0; ROOM], prefix.len() + entity.len());
+fn hash_copy<const CAPACITY: usize>(seed: u64, prefix: [u8; 4], entity: &[u8]) -> u64 {
+    let (mut bytes, len) = ([0; CAPACITY], prefix.len() + entity.len());
     bytes[..prefix.len()].copy_from_slice(&prefix);
     bytes[prefix.len()..len].copy_from_slice(entity);
     xxh3_64_with_seed(&bytes[..len], seed)

@@ -12,7 +12,7 @@ use crate::shard_map::ShardId;
 
 /// Stride between client ids: 2⁶⁴ over the golden ratio, odd. It spreads them as well as random
 /// ids.
-const APART: u64 = 0x9e37_79b9_7f4a_7c15;
+const CLIENT_STRIDE: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Allocator of per-shard client ids and sequence numbers.
 ///
@@ -23,11 +23,11 @@ const APART: u64 = 0x9e37_79b9_7f4a_7c15;
 pub struct Sequences {
     /// Client id for the next new shard.
     next_client: u64,
-    by_shard: BTreeMap<ShardId, Count>,
+    by_shard: BTreeMap<ShardId, ShardCounter>,
 }
 
 #[derive(Debug)]
-struct Count {
+struct ShardCounter {
     client: u64,
     next: u64,
     unanswered: BTreeSet<u64>,
@@ -35,7 +35,7 @@ struct Count {
 
 /// A request that is open until [`Sequences::close`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Numbered {
+pub struct OpenSequence {
     /// The shard that the request was first sent to.
     pub shard: ShardId,
     /// The client id for that shard.
@@ -51,7 +51,7 @@ impl Sequences {
     }
 
     /// Allocates the shard's next sequence number.
-    pub fn open(&mut self, shard: ShardId) -> Numbered {
+    pub fn open(&mut self, shard: ShardId) -> OpenSequence {
         if !self.by_shard.contains_key(&shard) {
             self.begin(shard);
         }
@@ -59,7 +59,7 @@ impl Sequences {
         let sequence = count.next;
         count.next += 1;
         count.unanswered.insert(sequence);
-        Numbered { shard, client: count.client, sequence }
+        OpenSequence { shard, client: count.client, sequence }
     }
 
     /// Assigns a client id to a new shard. At [`SHARDS_MAX`] shards, evicts those without open
@@ -70,13 +70,16 @@ impl Sequences {
         }
         let client = self.next_client;
         // Skip 0, which means no client.
-        self.next_client =
-            if client == APART.wrapping_neg() { APART } else { client.wrapping_add(APART) };
-        self.by_shard.insert(shard, Count { client, next: 1, unanswered: BTreeSet::new() });
+        self.next_client = if client == CLIENT_STRIDE.wrapping_neg() {
+            CLIENT_STRIDE
+        } else {
+            client.wrapping_add(CLIENT_STRIDE)
+        };
+        self.by_shard.insert(shard, ShardCounter { client, next: 1, unanswered: BTreeSet::new() });
     }
 
     /// Returns the client watermark: the lowest open sequence number of this request's client id.
-    pub fn lowest_unanswered(&self, open: &Numbered) -> u64 {
+    pub fn lowest_unanswered(&self, open: &OpenSequence) -> u64 {
         let lowest = self.by_shard.get(&open.shard).and_then(|count| count.unanswered.first());
         let lowest = *lowest.expect("this request itself is open");
         assert!(lowest <= open.sequence, "the watermark must not pass an open request");
@@ -84,7 +87,7 @@ impl Sequences {
     }
 
     /// Closes a request that will not be sent again, so that groups may evict its result.
-    pub fn close(&mut self, open: &Numbered) {
+    pub fn close(&mut self, open: &OpenSequence) {
         let count = self.by_shard.get_mut(&open.shard);
         let was_open = count.is_some_and(|count| count.unanswered.remove(&open.sequence));
         assert!(was_open, "a request is closed once");
@@ -96,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mark_follows_the_oldest_open_request_of_the_same_shard() {
+    fn watermark_is_tracked_per_shard() {
         let mut sequences = Sequences::new(7);
         let stuck = sequences.open(ShardId(1));
         let [first, second] = [2, 2].map(|shard| sequences.open(ShardId(shard)));
@@ -111,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_that_are_gone_are_forgotten_and_no_number_comes_twice() {
+    fn idle_shards_are_evicted_without_reusing_ids() {
         let mut sequences = Sequences::new(u64::MAX);
         let stuck = sequences.open(ShardId(0));
         let mut clients = BTreeSet::from([stuck.client]);
@@ -121,7 +124,11 @@ mod tests {
             sequences.close(&open);
             assert!(sequences.by_shard.len() <= SHARDS_MAX);
         }
-        assert_eq!(sequences.open(ShardId(0)), Numbered { sequence: 2, ..stuck }, "not evicted");
+        assert_eq!(
+            sequences.open(ShardId(0)),
+            OpenSequence { sequence: 2, ..stuck },
+            "not evicted"
+        );
         let again = sequences.open(ShardId(1));
         assert!(again.sequence == 1 && clients.insert(again.client));
     }

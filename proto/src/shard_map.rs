@@ -36,7 +36,7 @@ pub struct ShardMap {
     /// First position of each shard, kept apart for a compact binary search.
     starts: Vec<Position>,
     /// Index into `shards` by id.
-    places: BTreeMap<ShardId, usize>,
+    indexes: BTreeMap<ShardId, usize>,
     nodes: BTreeMap<NodeId, Node>,
     keyspaces: BTreeMap<KeyspaceId, Keyspace>,
     names: BTreeMap<String, KeyspaceId>,
@@ -81,15 +81,15 @@ impl ShardMap {
     fn read(
         map: &v1::ShardMap,
         shard: fn(&v1::Shard) -> Result<Shard, ShardMapError>,
-    ) -> Result<(ShardMap, Vec<NotUnderstood>), ShardMapError> {
+    ) -> Result<(ShardMap, Vec<Unsupported>), ShardMapError> {
         if map.cluster_id.is_empty() {
             let (wanted, got) = (String::new(), String::new());
             return Err(ShardMapError::Cluster { wanted, got });
         }
         let (meta, shards) = checked_shards(&map.shards, shard)?;
-        let Keyspaces { keyspaces, names, newer } = checked_keyspaces(&map.keyspaces)?;
+        let KeyspaceTable { keyspaces, names, newer } = checked_keyspaces(&map.keyspaces)?;
         let starts = shards.iter().filter_map(|shard| shard.arc).map(Arc::start).collect();
-        let places = shards.iter().enumerate().map(|(at, shard)| (shard.id, at)).collect();
+        let indexes = shards.iter().enumerate().map(|(at, shard)| (shard.id, at)).collect();
         let checked = ShardMap {
             cluster_id: map.cluster_id.clone(),
             hash_seed: map.hash_seed,
@@ -98,7 +98,7 @@ impl ShardMap {
             meta,
             shards,
             starts,
-            places,
+            indexes,
             nodes: checked_nodes(&map.nodes)?,
             keyspaces,
             names,
@@ -185,7 +185,7 @@ impl ShardMap {
     pub fn shard(&self, id: ShardId) -> Option<&Shard> {
         match id {
             META_SHARD => Some(&self.meta),
-            _ => self.places.get(&id).map(|at| &self.shards[*at]),
+            _ => self.indexes.get(&id).map(|at| &self.shards[*at]),
         }
     }
 
@@ -242,7 +242,7 @@ impl ShardMap {
     pub fn learn_leader(&mut self, shard: ShardId, node: NodeId, term: u64) -> bool {
         let found = match shard {
             META_SHARD => Some(&mut self.meta),
-            _ => self.places.get(&shard).map(|at| &mut self.shards[*at]),
+            _ => self.indexes.get(&shard).map(|at| &mut self.shards[*at]),
         };
         found.is_some_and(|shard| shard.learn_leader(node, term))
     }
@@ -256,9 +256,8 @@ impl ShardMap {
             return Err(ShardMapError::Cluster { wanted, got });
         }
         let server_time_ms = self.server_time_ms.max(other.server_time_ms);
-        let other_stands = other.epoch >= self.epoch;
-        let (mut merged, hints) =
-            if other_stands { (other, &*self) } else { (self.clone(), &other) };
+        let other_wins = other.epoch >= self.epoch;
+        let (mut merged, hints) = if other_wins { (other, &*self) } else { (self.clone(), &other) };
         for hint in hints.all_shards() {
             if let Some(leader) = hint.leader {
                 merged.learn_leader(hint.id, leader, hint.leader_term);
@@ -322,15 +321,15 @@ fn rule_to_proto(rule: &ReadReplicas) -> v1::ReadReplicas {
 }
 
 /// A keyspace's name and the reason why this version cannot parse it.
-type NotUnderstood = (String, ShardMapError);
+type Unsupported = (String, ShardMapError);
 
-struct Keyspaces {
+struct KeyspaceTable {
     keyspaces: BTreeMap<KeyspaceId, Keyspace>,
     names: BTreeMap<String, KeyspaceId>,
-    newer: Vec<NotUnderstood>,
+    newer: Vec<Unsupported>,
 }
 
-fn checked_keyspaces(given: &[v1::Keyspace]) -> Result<Keyspaces, ShardMapError> {
+fn checked_keyspaces(given: &[v1::Keyspace]) -> Result<KeyspaceTable, ShardMapError> {
     let (mut keyspaces, mut names) = (BTreeMap::new(), BTreeMap::new());
     let mut newer = Vec::new();
     for keyspace in given {
@@ -347,5 +346,5 @@ fn checked_keyspaces(given: &[v1::Keyspace]) -> Result<Keyspaces, ShardMapError>
             return Err(ShardMapError::Keyspace { id, why: "duplicate id or name" });
         }
     }
-    Ok(Keyspaces { keyspaces, names, newer })
+    Ok(KeyspaceTable { keyspaces, names, newer })
 }

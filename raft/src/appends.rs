@@ -16,9 +16,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::entry::encode_payload;
-use crate::leadership::{Leadership, Raft};
-use crate::message::Answer;
-use crate::transport::{Answering, TransportError};
+use crate::leadership::{Raft, RaftStatus};
+use crate::message::PeerResponse;
+use crate::transport::{ResponseFuture, TransportError};
 use crate::types::{NodeId, TypeConfig, position};
 
 /// Queued appends per peer and group, far more than a sender has in flight. The receiver never
@@ -29,42 +29,42 @@ const APPENDS_WAITING_MAX: usize = 64;
 const MISSED_BYTES_MAX: usize = 64 << 10;
 
 /// A group's append streams, by peer.
-pub(crate) struct Appends {
+pub(crate) struct AppendReceiver {
     raft: Raft,
     log: Log,
     exec: Arc<dyn Exec>,
     stop: CancellationToken,
-    streams: Mutex<BTreeMap<NodeId, Incoming>>,
+    streams: Mutex<BTreeMap<NodeId, AppendStream>>,
 }
 
 /// One peer's stream.
-struct Incoming {
+struct AppendStream {
     id: u64,
-    appends: mpsc::Sender<(AppendEntriesRequest<TypeConfig>, AppendAnswer)>,
+    appends: mpsc::Sender<(AppendEntriesRequest<TypeConfig>, AppendResponder)>,
 }
 
-type AppendAnswer = oneshot::Sender<StreamAppendResult<TypeConfig>>;
+type AppendResponder = oneshot::Sender<StreamAppendResult<TypeConfig>>;
 
-impl Appends {
+impl AppendReceiver {
     pub(crate) fn new(raft: Raft, log: Log, exec: Arc<dyn Exec>, stop: CancellationToken) -> Self {
         Self { raft, log, exec, stop, streams: Mutex::default() }
     }
 
     /// Queues an append on the peer's stream `id`; `first` restarts the stream. Order is determined
     /// by the call, not by polling the result.
-    pub(crate) fn take(
+    pub(crate) fn receive(
         &self,
         from: NodeId,
         id: u64,
         first: bool,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Answering {
+    ) -> ResponseFuture {
         let mut streams = self.streams.lock();
         if first {
             let (appends, waiting) = mpsc::channel(APPENDS_WAITING_MAX);
             let run = feed(self.raft.clone(), self.log.clone(), waiting, self.stop.clone());
             self.exec.spawn("appends", Box::pin(run));
-            streams.insert(from, Incoming { id, appends });
+            streams.insert(from, AppendStream { id, appends });
         }
         let Some(stream) = streams.get(&from).filter(|stream| stream.id == id) else {
             return failed("append stream is closed");
@@ -75,7 +75,7 @@ impl Appends {
         }
         Box::pin(async move {
             match receiver.await {
-                Ok(result) => Ok(Answer::Append(result).encode()),
+                Ok(result) => Ok(PeerResponse::Append(result).encode()),
                 Err(_) => Err(TransportError::Unreachable("append stream ended".into())),
             }
         })
@@ -87,7 +87,7 @@ impl Appends {
     }
 }
 
-fn failed(why: &str) -> Answering {
+fn failed(why: &str) -> ResponseFuture {
     Box::pin(std::future::ready(Err(TransportError::Unreachable(why.to_owned()))))
 }
 
@@ -99,14 +99,14 @@ fn failed(why: &str) -> Answering {
 async fn feed(
     raft: Raft,
     log: Log,
-    waiting: mpsc::Receiver<(AppendEntriesRequest<TypeConfig>, AppendAnswer)>,
+    waiting: mpsc::Receiver<(AppendEntriesRequest<TypeConfig>, AppendResponder)>,
     stop: CancellationToken,
 ) {
-    let answers: Arc<Mutex<VecDeque<AppendAnswer>>> = Arc::default();
+    let answers: Arc<Mutex<VecDeque<AppendResponder>>> = Arc::default();
     let queue = answers.clone();
-    let replica = ReplicaId(Leadership::new(&raft).own());
+    let replica = ReplicaId(RaftStatus::new(&raft).replica_id());
     let requests = ReceiverStream::new(waiting)
-        .take_while(move |(request, _)| std::future::ready(is_taken(request, &log, replica)))
+        .take_while(move |(request, _)| std::future::ready(has_space_for(request, &log, replica)))
         .map(move |(request, answer)| {
             queue.lock().push_back(answer);
             request
@@ -128,8 +128,12 @@ async fn feed(
 /// Returns whether the log has space for the request's entries. A leader serves no reads until it
 /// commits an entry of its own term, which must be possible when all disks are full. That entry
 /// gets extra space, as do the uncommitted entries that the previous leader had in flight.
-fn is_taken(request: &AppendEntriesRequest<TypeConfig>, log: &Log, replica: ReplicaId) -> bool {
-    if request.entries.is_empty() || log.takes_entries() {
+fn has_space_for(
+    request: &AppendEntriesRequest<TypeConfig>,
+    log: &Log,
+    replica: ReplicaId,
+) -> bool {
+    if request.entries.is_empty() || log.accepts_entries() {
         return true;
     }
     let committed = request.leader_commit.as_ref().map(position).unwrap_or_default();
@@ -142,5 +146,5 @@ fn is_taken(request: &AppendEntriesRequest<TypeConfig>, log: &Log, replica: Repl
     };
     committed.term < request.vote.leader_id.term
         && bytes_upto(committed.index) <= MISSED_BYTES_MAX
-        && log.takes_first_entries(bytes_upto(u64::MAX) as u64)
+        && log.accepts_first_entries(bytes_upto(u64::MAX) as u64)
 }

@@ -27,15 +27,15 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coracle_storage::Mutant;
-use coracle_storage::state::{self, ArcFilter, MetaName, Overlay, Versioned, View, key};
+use coracle_storage::state::{self, ArcFilter, IndexedBatch, MetaName, Versioned, View, key};
 
 use crate::command::{
-    AbsorbShard, Change, Command, Condition, DecodeError, Request, RequestId, Stamped,
+    AbsorbShard, Change, Command, Condition, DecodeError, RequestId, TimestampedCommand, Write,
 };
-use crate::dedup::{Admission, SEQUENCE_OF_MARK};
+use crate::dedup::{IdStatus, WATERMARK_SEQUENCE};
 use crate::descriptor::Descriptor;
-use crate::history::{COUNTER_BITS, Pinned, physical_ms};
-use crate::kin::Lineage;
+use crate::history::{COUNTER_BITS, PinOutcome, physical_ms};
+use crate::kin::LineageRecord;
 use crate::position::Position;
 use crate::wire::{Malformed, Reader};
 
@@ -46,10 +46,10 @@ mod result;
 mod state_record;
 
 pub use merge::{MergeState, Neighbour};
-pub use reshape::{BIRTH, Child, Membership, NotReshaped, Reshaped};
+pub use reshape::{CHILD_START, Membership, ReshapeRefusal, Reshaped, SplitChild};
 pub use state_record::GroupState;
 
-use result::{Invalid, Met, StoredResult, Verdict};
+use result::{FoundVersion, Invalid, StoredResult, Verdict};
 
 /// Bytes of current values in one reply to failed conditions; equals the size limit of a batch.
 /// From the first value that does not fit, only versions are returned.
@@ -60,7 +60,7 @@ const RETRY_AFTER_MS: u64 = 1_000;
 const LAST_MS: u64 = u64::MAX >> COUNTER_BITS;
 
 const NO_OPERATIONS: &str = "the request has no operations";
-const ID_CONTRADICTS: &str = "the request id's lowest unanswered sequence exceeds its sequence";
+const ID_INCONSISTENT: &str = "the request id's lowest unanswered sequence exceeds its sequence";
 const SEQUENCE_RESERVED: &str = "the request id uses the reserved sequence number";
 
 /// The outcome of a write, pin or reshape command.
@@ -104,7 +104,7 @@ pub enum Outcome {
     /// The id is too old to determine whether it was applied before. This attempt was not applied.
     RetryWindowPassed,
     /// The id's creation time is further ahead than the clock bound allows. Not applied.
-    BirthBeyondClock,
+    CreatedInFuture,
     /// The delete-range's fence is ahead of the group clock. Not applied, and no result was stored.
     FenceBeyondClock,
     /// The dedup table is full of results too recent to evict. Not applied.
@@ -118,9 +118,9 @@ pub enum Outcome {
         why: &'static str,
     },
     /// The outcome of a pin command; never returned for a write.
-    Pinned(Pinned),
+    Pinned(PinOutcome),
     /// The outcome of a split or merge step; never returned for a write.
-    Reshaped(Result<Reshaped, NotReshaped>),
+    Reshaped(Result<Reshaped, ReshapeRefusal>),
 }
 
 /// The result of one operation.
@@ -129,14 +129,14 @@ pub struct OperationResult {
     /// Its condition did not hold.
     pub condition_failed: bool,
     /// The key's state when its condition failed; also `None` if the key was absent.
-    pub current: Option<Current>,
+    pub current: Option<CurrentValue>,
     /// The value after an increment.
     pub counter: Option<i64>,
 }
 
 /// The state of a key whose condition failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Current {
+pub struct CurrentValue {
     /// The key's version.
     pub version: u64,
     /// The version at which the key expires; 0 means never.
@@ -198,28 +198,29 @@ pub struct Applied {
     /// One per write, in order, or one for a pin, split or merge step. Empty for other entries.
     pub replies: Vec<Reply>,
     /// The child of a split. It must exist durably before the entry's batch is written.
-    pub child: Option<Box<Child>>,
+    pub child: Option<Box<SplitChild>>,
     /// A merge that needs its neighbour; nothing was applied yet. The caller must ingest the
     /// neighbour's keys, then apply the entry again with the neighbour.
-    pub wants: Option<Box<AbsorbShard>>,
+    pub needs_neighbour: Option<Box<AbsorbShard>>,
 }
 
 /// Applies one entry to the pending batch and to `state`. `neighbour` is the group that the entry
 /// absorbs, once it is available.
 pub fn apply(
-    overlay: &mut Overlay,
+    overlay: &mut IndexedBatch,
     state: &mut GroupState,
     Position { term, index }: Position,
     entry: &Bytes,
     neighbour: Option<&Neighbour<'_>>,
 ) -> Result<Applied, ApplyError> {
-    let stamped = Stamped::decode(entry).map_err(|source| ApplyError::Decode { index, source })?;
-    let at = Entry { stamp: stamped.stamp, term, index };
-    let Applied { mut replies, mut child, mut wants } = Applied::default();
+    let stamped =
+        TimestampedCommand::decode(entry).map_err(|source| ApplyError::Decode { index, source })?;
+    let at = EntryContext { timestamp: stamped.timestamp, term, index };
+    let Applied { mut replies, mut child, mut needs_neighbour } = Applied::default();
     let was_frozen = state.is_frozen();
     if was_frozen && !matches!(stamped.command, Command::Thaw(_)) {
-        replies = frozen(state, &at, &stamped.command);
-        return Ok(Applied { replies, child, wants });
+        replies = frozen_replies(state, &at, &stamped.command);
+        return Ok(Applied { replies, child, needs_neighbour });
     }
     match stamped.command {
         Command::Requests(requests) => {
@@ -229,27 +230,27 @@ pub fn apply(
             }
             // Advance even if no write got a version. Request ids age by this clock: if it went
             // back under a leader with a slow clock, an evicted id would look recent again.
-            state.clock = state.clock.max(at.stamp);
+            state.clock = state.clock.max(at.timestamp);
         }
         Command::Advance => {}
         Command::Describe(descriptor) => {
             state.descriptor.get_or_insert(descriptor);
         }
         Command::Settings(settings) => {
-            settings.iter().for_each(|settings| state.history.adopt(settings));
-            state.clock = state.clock.max(at.stamp);
+            settings.iter().for_each(|settings| state.history.update_settings(settings));
+            state.clock = state.clock.max(at.timestamp);
         }
         Command::Pin(pin) => {
-            state.clock = state.clock.max(at.stamp);
+            state.clock = state.clock.max(at.timestamp);
             let pinned = state.history.pin(&pin, physical_ms(state.clock));
             replies.push(at.own_reply(Outcome::Pinned(pinned)));
         }
         Command::Split(plan) => {
             let done = reshape::split(state, &at, &plan);
-            let done = done.map(|(reshaped, born)| {
+            let done = done.map(|(reshaped, new_child)| {
                 // The child's keys are now out of range in this store.
-                overlay.delete_raw(key::meta(MetaName::FOREIGN_FREE));
-                child = Some(Box::new(born));
+                overlay.delete_raw(key::meta(MetaName::IN_RANGE_SINCE));
+                child = Some(Box::new(new_child));
                 reshaped
             });
             replies.push(at.own_reply(Outcome::Reshaped(done)));
@@ -269,8 +270,8 @@ pub fn apply(
         Command::Absorb(plan) => {
             let done = match (merge::may_absorb(state, &plan), neighbour) {
                 (Ok(_), None) => {
-                    wants = Some(Box::new(plan));
-                    return Ok(Applied { replies, child, wants });
+                    needs_neighbour = Some(Box::new(plan));
+                    return Ok(Applied { replies, child, needs_neighbour });
                 }
                 (Ok(_), Some(neighbour)) => merge::absorb(overlay, state, &at, &plan, neighbour)?,
                 (Err(refused), _) => Err(refused),
@@ -281,13 +282,13 @@ pub fn apply(
     if was_frozen && state.is_frozen() {
         // A refused thaw must change nothing, not even the clock: the absorbing group may read this
         // replica before or after the entry.
-        return Ok(Applied { replies, child, wants });
+        return Ok(Applied { replies, child, needs_neighbour });
     }
     for state in child.iter_mut().map(|child| &mut child.state).chain([state]) {
         state.ceiling = state.ceiling.max(stamped.ceiling).max(state.clock);
         state.history.end_entry(state.clock);
     }
-    Ok(Applied { replies, child, wants })
+    Ok(Applied { replies, child, needs_neighbour })
 }
 
 /// Hashes all data visible through `reader` at the group clock, in a full scan. `group` must be at
@@ -302,7 +303,7 @@ pub fn state_hash(
 }
 
 /// Returns a frozen group's replies to an entry, which has no effect.
-fn frozen(state: &mut GroupState, at: &Entry, command: &Command) -> Vec<Reply> {
+fn frozen_replies(state: &mut GroupState, at: &EntryContext, command: &Command) -> Vec<Reply> {
     let stale = Outcome::StaleRoute { descriptor: state.descriptor.clone() };
     match command {
         Command::Requests(requests) => {
@@ -318,29 +319,29 @@ fn frozen(state: &mut GroupState, at: &Entry, command: &Command) -> Vec<Reply> {
             vec![at.own_reply(Outcome::Reshaped(merge::announce(state, plan)))]
         }
         Command::Split(_) | Command::Absorb(_) | Command::EndMerge(_) | Command::Thaw(_) => {
-            vec![at.own_reply(Outcome::Reshaped(Err(NotReshaped::Merging)))]
+            vec![at.own_reply(Outcome::Reshaped(Err(ReshapeRefusal::Merging)))]
         }
     }
 }
 
 /// The entry being applied.
-struct Entry {
-    stamp: u64,
+struct EntryContext {
+    timestamp: u64,
     term: u64,
     index: u64,
 }
 
-impl Entry {
+impl EntryContext {
     fn own_reply(&self, outcome: Outcome) -> Reply {
         Reply { outcome, term: self.term, index: self.index, or_earlier: false, duplicate: false }
     }
 }
 
 fn apply_request(
-    overlay: &mut Overlay,
+    overlay: &mut IndexedBatch,
     state: &mut GroupState,
-    at: &Entry,
-    request: &Request,
+    at: &EntryContext,
+    request: &Write,
 ) -> Result<Reply, ApplyError> {
     let refused = |outcome| Ok(at.own_reply(outcome));
     let serves = |descriptor: &Descriptor| {
@@ -354,25 +355,25 @@ fn apply_request(
     }
     let above = state.clock.checked_add(1);
     let above = above.ok_or(ApplyError::ClockExhausted { index: at.index })?;
-    let version = at.stamp.max(above);
+    let version = at.timestamp.max(above);
     if range::is_ahead(request, version) {
         return refused(Outcome::FenceBeyondClock);
     }
     // Results also age by this time. The group clock alone would not advance within the entry if
     // the dedup table were too full to admit a write.
-    let now_ms = physical_ms(at.stamp.max(state.clock));
+    let now_ms = physical_ms(at.timestamp.max(state.clock));
     match state.dedup.admit(overlay, &request.id, now_ms)? {
-        Admission::New => {}
-        Admission::Known(bytes)
-            if Mutant::ForgetsAcrossShards.is_in() && came_along(state, &bytes) => {}
-        Admission::Known(bytes) => {
+        IdStatus::New => {}
+        IdStatus::Known(bytes)
+            if Mutant::ForgetsAcrossShards.enabled() && is_inherited(state, &bytes) => {}
+        IdStatus::Known(bytes) => {
             let stored = StoredResult::decode(bytes)
                 .map_err(|source| ApplyError::Record { record: "result", source })?;
             return reply(overlay, state, request, &stored, true);
         }
-        Admission::WindowPassed => return refused(Outcome::RetryWindowPassed),
-        Admission::BirthBeyondClock => return refused(Outcome::BirthBeyondClock),
-        Admission::Overloaded => {
+        IdStatus::WindowPassed => return refused(Outcome::RetryWindowPassed),
+        IdStatus::CreatedInFuture => return refused(Outcome::CreatedInFuture),
+        IdStatus::Overloaded => {
             return refused(Outcome::Overloaded { retry_after_ms: RETRY_AFTER_MS });
         }
     }
@@ -381,51 +382,55 @@ fn apply_request(
         Some(range) => {
             let descriptor = state.descriptor.as_ref();
             let descriptor = descriptor.expect("a serving group has a descriptor");
-            range::judge(overlay, descriptor, request, range, version)?
+            range::evaluate(overlay, descriptor, request, range, version)?
         }
-        None => judge(overlay, request, version)?,
+        None => evaluate(overlay, request, version)?,
     };
     let stored = StoredResult { term: at.term, index: at.index, version, verdict };
-    state.dedup.remember(overlay, &request.id, stored.encode())?;
+    state.dedup.store_result(overlay, &request.id, stored.encode())?;
     reply(overlay, state, request, &stored, false)
 }
 
 /// Returns whether a result was stored before the group's last split or merge.
-fn came_along(state: &GroupState, result: &Bytes) -> bool {
+fn is_inherited(state: &GroupState, result: &Bytes) -> bool {
     let stored = StoredResult::decode(result.clone());
-    stored.is_ok_and(|stored| state.kin.lineage().came_at(stored.version).is_some())
+    stored.is_ok_and(|stored| state.lineage.record().inherited_at(stored.version).is_some())
 }
 
 /// Validates a write independently of the state, before its id is looked up.
-fn malformed(request: &Request) -> Option<&'static str> {
+fn malformed(request: &Write) -> Option<&'static str> {
     if request.operations.is_empty() {
         Some(NO_OPERATIONS)
-    } else if request.id.sequence == SEQUENCE_OF_MARK {
+    } else if request.id.sequence == WATERMARK_SEQUENCE {
         Some(SEQUENCE_RESERVED)
     } else if request.id.lowest_unanswered > request.id.sequence {
-        Some(ID_CONTRADICTS)
+        Some(ID_INCONSISTENT)
     } else {
         range::malformed(request)
     }
 }
 
 /// A key's new state.
-enum Write {
+enum KeyWrite {
     Value { value: Bytes, expires_at: u64 },
     Tombstone,
 }
 
 /// Evaluates a write at its version and, if it succeeds, adds it to the batch.
-fn judge(overlay: &mut Overlay, request: &Request, version: u64) -> Result<Verdict, ApplyError> {
+fn evaluate(
+    overlay: &mut IndexedBatch,
+    request: &Write,
+    version: u64,
+) -> Result<Verdict, ApplyError> {
     let keyspace = request.keyspace;
     let mut failed = Vec::new();
     for (at, operation) in (0u32..).zip(&request.operations) {
         let Some(condition) = &operation.condition else {
             continue;
         };
-        let found = present(overlay, keyspace, &operation.key, version)?;
+        let found = live_value(overlay, keyspace, &operation.key, version)?;
         if !holds(condition, found.as_ref()) {
-            let met = |found: Versioned| Met {
+            let met = |found: Versioned| FoundVersion {
                 version: found.version,
                 expires_at: found.expires_at_version,
             };
@@ -436,25 +441,25 @@ fn judge(overlay: &mut Overlay, request: &Request, version: u64) -> Result<Verdi
     if !failed.is_empty() {
         return Ok(Verdict::ConditionFailed { operations, failed });
     }
-    let mut writes: BTreeMap<&Bytes, Write> = BTreeMap::new();
+    let mut writes: BTreeMap<&Bytes, KeyWrite> = BTreeMap::new();
     let mut counters = Vec::new();
     for (at, operation) in (0u32..).zip(&request.operations) {
         let write = match &operation.change {
             Change::Put { value, ttl_ms } => {
-                Write::Value { value: value.clone(), expires_at: expiry(version, *ttl_ms) }
+                KeyWrite::Value { value: value.clone(), expires_at: expiry(version, *ttl_ms) }
             }
-            Change::Delete => Write::Tombstone,
+            Change::Delete => KeyWrite::Tombstone,
             Change::Increment { by } => {
                 let before = match writes.get(&operation.key) {
-                    Some(Write::Value { value, .. }) => Some(value.clone()),
-                    Some(Write::Tombstone) => None,
-                    None => present(overlay, keyspace, &operation.key, version)?
+                    Some(KeyWrite::Value { value, .. }) => Some(value.clone()),
+                    Some(KeyWrite::Tombstone) => None,
+                    None => live_value(overlay, keyspace, &operation.key, version)?
                         .map(|found| found.value),
                 };
                 match add(before.as_deref(), *by) {
                     Ok(number) => {
                         counters.push((at, number));
-                        Write::Value { value: number.to_string().into(), expires_at: 0 }
+                        KeyWrite::Value { value: number.to_string().into(), expires_at: 0 }
                     }
                     Err(invalid) => return Ok(Verdict::Invalid(invalid)),
                 }
@@ -466,10 +471,10 @@ fn judge(overlay: &mut Overlay, request: &Request, version: u64) -> Result<Verdi
     }
     for (key, write) in writes {
         match write {
-            Write::Value { value, expires_at } => {
+            KeyWrite::Value { value, expires_at } => {
                 overlay.put(keyspace, key, version, &value, expires_at);
             }
-            Write::Tombstone => overlay.delete(keyspace, key, version),
+            KeyWrite::Tombstone => overlay.delete(keyspace, key, version),
         }
     }
     Ok(Verdict::Applied { operations, counters })
@@ -477,20 +482,20 @@ fn judge(overlay: &mut Overlay, request: &Request, version: u64) -> Result<Verdi
 
 /// Returns the key's live value at `version`. Deleted and expired values count as absent, including
 /// their version, because some replicas may have compacted them away.
-fn present(
-    overlay: &mut Overlay,
+fn live_value(
+    overlay: &mut IndexedBatch,
     keyspace: u32,
     key: &[u8],
     version: u64,
 ) -> Result<Option<Versioned>, ApplyError> {
     let found = overlay.get_at(keyspace, key, version)?;
-    let sees = |found: &Versioned| Mutant::SeesTheExpired.is_in() && !found.tombstone;
+    let sees = |found: &Versioned| Mutant::SeesTheExpired.enabled() && !found.tombstone;
     Ok(found.filter(|found| !found.is_absent_at(version) || sees(found)))
 }
 
 fn holds(condition: &Condition, found: Option<&Versioned>) -> bool {
     match (condition, found) {
-        _ if Mutant::IgnoresConditions.is_in() => true,
+        _ if Mutant::IgnoresConditions.enabled() => true,
         (Condition::IfAbsent, found) => found.is_none(),
         (Condition::IfVersion(version), Some(found)) => found.version == *version,
         (Condition::IfValue(value), Some(found)) => found.value == *value,
@@ -520,19 +525,19 @@ fn add(before: Option<&[u8]>, by: i64) -> Result<i64, Invalid> {
 
 /// Returns the stored reply of the delete-range with this id, as a retry would get it. `None` if
 /// there is none, or if the id belongs to another kind of write.
-pub fn decided_range(state: &dyn View, id: &RequestId) -> Result<Option<Reply>, ApplyError> {
-    let Some(bytes) = state.get(&key::result(id.client, id.sequence, id.birth_ms))? else {
+pub fn stored_range_reply(state: &dyn View, id: &RequestId) -> Result<Option<Reply>, ApplyError> {
+    let Some(bytes) = state.get(&key::result(id.client, id.sequence, id.created_ms))? else {
         return Ok(None);
     };
     let stored = StoredResult::decode(bytes)
         .map_err(|source| ApplyError::Record { record: "result", source })?;
     let lineage = match state.get(&key::meta(MetaName::LINEAGE))? {
-        Some(bytes) => Lineage::get(&mut Reader::new(bytes))
+        Some(bytes) => LineageRecord::get(&mut Reader::new(bytes))
             .map_err(|source| ApplyError::Record { record: "lineage", source })?,
-        None => Lineage::default(),
+        None => LineageRecord::default(),
     };
     let outcome = range_outcome(&stored);
-    Ok(outcome.map(|outcome| told(&lineage, &stored, outcome, true)))
+    Ok(outcome.map(|outcome| positioned_reply(&lineage, &stored, outcome, true)))
 }
 
 /// Returns the outcome of a stored result if it belongs to a delete-range.
@@ -551,9 +556,9 @@ fn range_outcome(stored: &StoredResult) -> Option<Outcome> {
 
 /// Builds the reply from a stored result, identically for the first attempt and for retries.
 fn reply(
-    overlay: &mut Overlay,
+    overlay: &mut IndexedBatch,
     state: &GroupState,
-    request: &Request,
+    request: &Write,
     stored: &StoredResult,
     duplicate: bool,
 ) -> Result<Reply, ApplyError> {
@@ -569,23 +574,24 @@ fn reply(
             let mut results = vec![OperationResult::default(); *operations as usize];
             // Below the GC threshold, only some replicas may still have the value.
             let threshold = state.history.threshold(request.keyspace);
-            let mut room = if stored.version >= threshold { CURRENT_BYTES_MAX } else { 0 };
+            let mut bytes_left = if stored.version >= threshold { CURRENT_BYTES_MAX } else { 0 };
             for (at, met) in failed {
                 let result = &mut results[*at as usize];
                 result.condition_failed = true;
-                let Some(Met { version, expires_at }) = *met else { continue };
+                let Some(FoundVersion { version, expires_at }) = *met else { continue };
                 let mut value = None;
-                if room > 0
+                if bytes_left > 0
                     && let Some(operation) = request.operations.get(*at as usize)
                 {
-                    let found = present(overlay, request.keyspace, &operation.key, stored.version)?;
+                    let found =
+                        live_value(overlay, request.keyspace, &operation.key, stored.version)?;
                     value = found.filter(|found| found.version == version).map(|found| found.value);
                 }
                 match value.as_ref().map_or(0, Bytes::len) {
-                    len if len <= room => room -= len,
-                    _ => (room, value) = (0, None),
+                    len if len <= bytes_left => bytes_left -= len,
+                    _ => (bytes_left, value) = (0, None),
                 }
-                result.current = Some(Current { version, expires_at, value });
+                result.current = Some(CurrentValue { version, expires_at, value });
             }
             Outcome::ConditionFailed { results }
         }
@@ -594,15 +600,20 @@ fn reply(
         }
         Verdict::Invalid(invalid) => Outcome::Invalid { why: invalid.why() },
     };
-    Ok(told(state.kin.lineage(), stored, outcome, duplicate))
+    Ok(positioned_reply(state.lineage.record(), stored, outcome, duplicate))
 }
 
 /// Builds a reply with a position in this group's log, even if another group applied the write.
-fn told(lineage: &Lineage, stored: &StoredResult, outcome: Outcome, duplicate: bool) -> Reply {
-    let came_at = lineage.came_at(stored.version);
+fn positioned_reply(
+    lineage: &LineageRecord,
+    stored: &StoredResult,
+    outcome: Outcome,
+    duplicate: bool,
+) -> Reply {
+    let inherited_at = lineage.inherited_at(stored.version);
     let decided = Position { term: stored.term, index: stored.index };
-    let Position { term, index } = came_at.unwrap_or(decided);
-    Reply { outcome, term, index, or_earlier: came_at.is_some(), duplicate }
+    let Position { term, index } = inherited_at.unwrap_or(decided);
+    Reply { outcome, term, index, or_earlier: inherited_at.is_some(), duplicate }
 }
 
 #[cfg(test)]

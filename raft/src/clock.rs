@@ -24,13 +24,13 @@ pub trait Clock: Send + Sync + 'static {
 
     /// Returns the checked time for a leader timestamp. Cluster time advances from here even if the
     /// wall clock is set back.
-    fn stamp_ms(&self) -> Result<u64, GroupError> {
+    fn timestamp_ms(&self) -> Result<u64, GroupError> {
         self.check()?;
         Ok(self.now_ms())
     }
 
     /// Reports that a group clock has reached this time, under any leader.
-    fn reached(&self, _ms: u64) {}
+    fn observe(&self, _ms: u64) {}
 
     /// Returns whether cluster time is ahead of the wall clocks.
     fn is_ahead(&self) -> bool {
@@ -50,7 +50,7 @@ pub trait Clock: Send + Sync + 'static {
 }
 
 /// The node services that a group's tasks use.
-pub(crate) trait Circumstances: Send + Sync + 'static {
+pub(crate) trait HostServices: Send + Sync + 'static {
     /// Returns the source of leader timestamps.
     fn clock(&self) -> Arc<dyn Clock>;
 
@@ -61,7 +61,7 @@ pub(crate) trait Circumstances: Send + Sync + 'static {
     fn healthy(&self) -> bool;
 
     /// Returns whether the log accepts more entries. If not, writes wait in their groups' queues.
-    fn log_has_room(&self) -> bool;
+    fn log_has_space(&self) -> bool;
 
     /// Returns the Raft timeouts.
     fn timing(&self) -> Timing;
@@ -80,7 +80,7 @@ pub(crate) const CEILING_AHEAD: u64 = 250 << 16;
 /// Lead of the version ceiling over a timestamp that is ahead of the leader's clock, as after an
 /// election: 10 ms. With the usual lead, each quick leader change would push the group clock that
 /// much further ahead.
-pub(crate) const CEILING_AHEAD_OF_STAMP: u64 = 10 << 16;
+pub(crate) const CEILING_AHEAD_MIN: u64 = 10 << 16;
 
 impl HybridTime {
     /// Maximum clock skew, and how far ahead of its clock a leader fixes a version for a reader:

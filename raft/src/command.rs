@@ -10,8 +10,8 @@ use crate::wire::{Malformed, Reader};
 mod range;
 mod reshape;
 
-pub use range::{DeleteRange, NO_FENCE, Owned};
-pub use reshape::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard, Planned, SplitShard};
+pub use range::{DeleteRange, KeyHashing, NO_FENCE};
+pub use reshape::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard, PlannedState, SplitShard};
 
 /// The only command format that this release writes and reads. It is an entry's first byte; 0 and
 /// 255 mark Raft's own entries.
@@ -56,7 +56,7 @@ pub struct RequestId {
     /// The client's sequence number for the write.
     pub sequence: u64,
     /// Creation time in milliseconds, taken from a time that a server reported.
-    pub birth_ms: u64,
+    pub created_ms: u64,
     /// The client watermark: lower sequences need no result. At most `sequence`; may rise between
     /// retries.
     pub lowest_unanswered: u64,
@@ -110,7 +110,7 @@ pub struct Operation {
 
 /// An atomic write inside one entity.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Request {
+pub struct Write {
     /// The request id.
     pub id: RequestId,
     /// The keyspace of all its keys.
@@ -128,7 +128,7 @@ pub struct Request {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Writes, applied in order, each at its own version.
-    Requests(Vec<Request>),
+    Requests(Vec<Write>),
     /// Only raises the version ceiling.
     Advance,
     /// Sets the group's first descriptor. No effect if it has one.
@@ -154,9 +154,9 @@ pub enum Command {
 
 /// A command with its leader timestamp and version ceiling.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stamped {
+pub struct TimestampedCommand {
     /// The leader's clock, as a version.
-    pub stamp: u64,
+    pub timestamp: u64,
     /// The version up to which the leader may serve reads without another entry.
     pub ceiling: u64,
     /// The command.
@@ -186,7 +186,7 @@ pub enum DecodeError {
     Malformed(#[from] Malformed),
 }
 
-impl Stamped {
+impl TimestampedCommand {
     /// Encodes the entry's payload.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.command.size());
@@ -204,7 +204,7 @@ impl Stamped {
             Command::Absorb(_) => KIND_ABSORB,
             Command::EndMerge(_) => KIND_END_MERGE,
         });
-        out.put_u64(self.stamp);
+        out.put_u64(self.timestamp);
         out.put_u64(self.ceiling);
         match &self.command {
             Command::Requests(requests) => {
@@ -228,14 +228,14 @@ impl Stamped {
     }
 
     /// Reads an entry. Keys and values are slices of `bytes`; nothing is copied.
-    pub fn decode(bytes: &Bytes) -> Result<Stamped, DecodeError> {
+    pub fn decode(bytes: &Bytes) -> Result<TimestampedCommand, DecodeError> {
         let mut reader = Reader::new(bytes.clone());
         let version = reader.u8()?;
         if version != FORMAT_VERSION {
             return Err(DecodeError::UnknownVersion { found: version });
         }
         let kind = reader.u8()?;
-        let (stamp, ceiling) = (reader.u64()?, reader.u64()?);
+        let (timestamp, ceiling) = (reader.u64()?, reader.u64()?);
         let command = match kind {
             KIND_REQUESTS => {
                 let count = reader.count(REQUEST_OVERHEAD_BYTES)?;
@@ -267,13 +267,13 @@ impl Stamped {
             }
         };
         reader.end()?;
-        Ok(Stamped { stamp, ceiling, command })
+        Ok(TimestampedCommand { timestamp, ceiling, command })
     }
 }
 
 /// Returns whether the entry needs its own write batch: earlier entries are written first, and
 /// later ones see its result.
-pub(crate) fn stands_alone(entry: &[u8]) -> bool {
+pub(crate) fn needs_own_batch(entry: &[u8]) -> bool {
     matches!(entry, [FORMAT_VERSION, KIND_SPLIT | KIND_FREEZE | KIND_ABSORB, ..])
 }
 
@@ -282,7 +282,7 @@ impl Command {
     pub fn size(&self) -> usize {
         ENTRY_OVERHEAD_BYTES
             + match self {
-                Command::Requests(requests) => requests.iter().map(Request::size).sum(),
+                Command::Requests(requests) => requests.iter().map(Write::size).sum(),
                 Command::Advance => 0,
                 Command::Describe(_) => 64,
                 Command::Settings(settings) => settings.len() * Settings::BYTES,
@@ -296,7 +296,7 @@ impl Command {
     }
 }
 
-impl Request {
+impl Write {
     /// Returns the exact encoded size, which the proposer uses to fill an entry.
     pub fn size(&self) -> usize {
         REQUEST_OVERHEAD_BYTES + self.operations.iter().map(Operation::size).sum::<usize>()
@@ -339,10 +339,10 @@ fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-fn put_request(out: &mut BytesMut, request: &Request) {
+fn put_request(out: &mut BytesMut, request: &Write) {
     out.put_u64(request.id.client);
     out.put_u64(request.id.sequence);
-    out.put_u64(request.id.birth_ms);
+    out.put_u64(request.id.created_ms);
     out.put_u64(request.id.lowest_unanswered);
     out.put_u32(request.keyspace);
     out.put_u64(request.position);
@@ -384,11 +384,11 @@ fn put_operation(out: &mut BytesMut, operation: &Operation) {
     }
 }
 
-fn get_request(reader: &mut Reader) -> Result<Request, DecodeError> {
+fn get_request(reader: &mut Reader) -> Result<Write, DecodeError> {
     let id = RequestId {
         client: reader.u64()?,
         sequence: reader.u64()?,
-        birth_ms: reader.u64()?,
+        created_ms: reader.u64()?,
         lowest_unanswered: reader.u64()?,
     };
     let keyspace = reader.u32()?;
@@ -398,7 +398,7 @@ fn get_request(reader: &mut Reader) -> Result<Request, DecodeError> {
     for _ in 0..count {
         operations.push(get_operation(reader)?);
     }
-    Ok(Request { id, keyspace, position, epoch, operations })
+    Ok(Write { id, keyspace, position, epoch, operations })
 }
 
 fn get_operation(reader: &mut Reader) -> Result<Operation, DecodeError> {

@@ -18,22 +18,22 @@ use tokio_util::sync::CancellationToken;
 
 use crate::log_store::LogStore;
 use crate::snapshot::{CheckpointDir, SnapshotData};
-use crate::state_machine::{Parts, SharedState, Starting, StateMachine};
+use crate::state_machine::{AppliedState, MachineParts, Startup, StateMachine};
 use crate::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 /// Our state machine, adapted so that built snapshots have files and are installed by copying. In
 /// production, building only flushes the state, and files go over the network.
-struct Local {
+struct LocalMachine {
     machine: StateMachine,
     live: std::path::PathBuf,
     exec: Arc<dyn Exec>,
 }
 
-struct Built(Option<Snapshot>);
+struct BuiltSnapshot(Option<Snapshot>);
 
-impl RaftSnapshotBuilder<TypeConfig> for Built {
+impl RaftSnapshotBuilder<TypeConfig> for BuiltSnapshot {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
@@ -41,9 +41,9 @@ impl RaftSnapshotBuilder<TypeConfig> for Built {
     }
 }
 
-impl RaftStateMachine<TypeConfig> for Local {
+impl RaftStateMachine<TypeConfig> for LocalMachine {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = Built;
+    type SnapshotBuilder = BuiltSnapshot;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         self.machine.applied_state().await
@@ -56,13 +56,13 @@ impl RaftStateMachine<TypeConfig> for Local {
         self.machine.apply(entries).await
     }
 
-    async fn get_snapshot_builder(&mut self) -> Built {
+    async fn get_snapshot_builder(&mut self) -> BuiltSnapshot {
         // The suite expects the current state; a sender would reuse a recent checkpoint.
         self.machine.recent = None;
         let current = self.machine.get_current_snapshot().await.expect("a checkpoint can be made");
         let nothing =
             || Snapshot { meta: SnapshotMeta::default(), snapshot: SnapshotData::Durable };
-        Built(Some(current.unwrap_or_else(nothing)))
+        BuiltSnapshot(Some(current.unwrap_or_else(nothing)))
     }
 
     async fn install_snapshot(
@@ -90,9 +90,9 @@ impl RaftStateMachine<TypeConfig> for Local {
     }
 }
 
-struct Deaf;
+struct NoopObserver;
 
-impl crate::observer::Observer for Deaf {
+impl crate::observer::Observer for NoopObserver {
     fn stage(&self, _: crate::observer::Stage, _: std::time::Duration) {}
 
     fn elected(&self) {}
@@ -100,10 +100,10 @@ impl crate::observer::Observer for Deaf {
 
 struct Builder;
 
-impl StoreBuilder<TypeConfig, LogStore, Local, tempfile::TempDir> for Builder {
+impl StoreBuilder<TypeConfig, LogStore, LocalMachine, tempfile::TempDir> for Builder {
     async fn build(
         &self,
-    ) -> Result<(tempfile::TempDir, LogStore, Local), StorageError<TypeConfig>> {
+    ) -> Result<(tempfile::TempDir, LogStore, LocalMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().expect("a scratch directory");
         let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 4));
         let fs: Arc<dyn Fs> = Arc::new(RealFs);
@@ -122,21 +122,21 @@ impl StoreBuilder<TypeConfig, LogStore, Local, tempfile::TempDir> for Builder {
         let engines: Arc<dyn Engines> = Arc::new(MapEngines::new(fs));
         let live = dir.path().join("1");
         let store = ReplicaState::open(&*engines, &live, OpenState { create: true });
-        let shared = SharedState::open(store.expect("a new store")).expect("an empty state");
-        let starting = Arc::new(Starting::default());
+        let shared = AppliedState::open(store.expect("a new store")).expect("an empty state");
+        let starting = Arc::new(Startup::default());
         starting.end();
-        let machine = StateMachine::new(Parts {
+        let machine = StateMachine::new(MachineParts {
             shared,
             exec: exec.clone(),
             engines,
             live: live.clone(),
-            starting,
-            observer: Arc::new(Deaf),
+            startup: starting,
+            observer: Arc::new(NoopObserver),
             replica,
-            births: Arc::default(),
+            local_groups: Arc::default(),
             stop: CancellationToken::new(),
         });
-        Ok((dir, LogStore::new(log, replica, exec.clone()), Local { machine, live, exec }))
+        Ok((dir, LogStore::new(log, replica, exec.clone()), LocalMachine { machine, live, exec }))
     }
 }
 

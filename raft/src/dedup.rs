@@ -23,7 +23,7 @@
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use coracle_storage::state::{Key, Kind, Overlay, View, key};
+use coracle_storage::state::{IndexedBatch, Key, Kind, View, key};
 use coracle_storage::{Error, Mutant};
 
 use crate::command::RequestId;
@@ -31,7 +31,7 @@ use crate::wire::{Malformed, Reader};
 
 mod recent;
 
-use recent::{Recent, Stored};
+use recent::{DedupCache, ResultInfo};
 
 /// Results per group: one minute of 3,300 writes/s from clients that never advance their watermark
 /// (others leave very few). Beyond it the oldest are evicted; if all are younger than
@@ -42,14 +42,14 @@ pub const RESULTS_MAX: u64 = 200_000;
 pub const RESULT_BYTES_MAX: u64 = 64 << 20;
 /// Client watermarks per group. Each is about the size of a result, and an application that creates
 /// a client per write leaves one per write. Enforced like [`RESULTS_MAX`], for new clients.
-pub const MARKS_MAX: u64 = 200_000;
+pub const WATERMARKS_MAX: u64 = 200_000;
 /// Dedup state that an absorbed group may have. It is copied in one batch, which blocks the
 /// absorbing group's reads. A quarter of the limits, so it fits if that group uses at most three
 /// quarters.
-pub const MERGE_MEMORY_MAX: Remembered = Remembered {
+pub const MERGE_DEDUP_MAX: DedupSize = DedupSize {
     results: RESULTS_MAX / 4,
     result_bytes: RESULT_BYTES_MAX / 4,
-    marks: MARKS_MAX / 4,
+    watermarks: WATERMARKS_MAX / 4,
 };
 /// Age at which results and client watermarks are evicted even if space is free: twenty times the
 /// longest write deadline.
@@ -59,10 +59,10 @@ pub const AGE_MS_MAX: u64 = 600_000;
 pub const AGE_MS_MIN: u64 = 60_000;
 /// Maximum lead of a creation time over the group clock; equals the servers' clock bound. Later ids
 /// are refused, because they would push the eviction watermark far into the future.
-pub const BIRTH_AHEAD_MS_MAX: u64 = 500;
+pub const CREATED_AHEAD_MS_MAX: u64 = 500;
 
 /// Reserved sequence number that denotes the client watermark in the age index.
-pub const SEQUENCE_OF_MARK: u64 = u64::MAX;
+pub const WATERMARK_SEQUENCE: u64 = u64::MAX;
 
 /// Records removed per scan; a write runs a few scans. More than the two records that a write adds,
 /// so cleanup keeps up, and few enough to keep apply fast.
@@ -86,12 +86,12 @@ const FORMAT_VERSION: u8 = 1;
 pub struct Bounds {
     pub results: u64,
     pub result_bytes: u64,
-    pub marks: u64,
+    pub watermarks: u64,
 }
 
 impl Bounds {
     pub const DEFAULT: Bounds =
-        Bounds { results: RESULTS_MAX, result_bytes: RESULT_BYTES_MAX, marks: MARKS_MAX };
+        Bounds { results: RESULTS_MAX, result_bytes: RESULT_BYTES_MAX, watermarks: WATERMARKS_MAX };
 }
 
 /// Counters and eviction watermark of a group's dedup table. The records themselves are in the
@@ -100,63 +100,63 @@ impl Bounds {
 pub struct Dedup {
     /// The eviction watermark in milliseconds. Ids created at or before it are refused unless their
     /// result is stored.
-    pub floor_ms: u64,
+    pub evicted_ms: u64,
     /// Stored results.
     pub results: u64,
     /// Estimated size of the stored results.
     pub result_bytes: u64,
     /// Stored client watermarks.
-    pub marks: u64,
+    pub watermarks: u64,
     /// Lower bound of the age index, where the next scan starts.
     oldest_ms: u64,
     bounds: Bounds,
-    recent: Recent,
+    recent: DedupCache,
 }
 
 /// The size of a group's dedup table.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub struct Remembered {
+pub struct DedupSize {
     /// Stored results.
     pub results: u64,
     /// Estimated size of the stored results.
     pub result_bytes: u64,
     /// Stored client watermarks.
-    pub marks: u64,
+    pub watermarks: u64,
 }
 
-impl Remembered {
+impl DedupSize {
     /// Returns whether the table is small enough to be absorbed in a merge.
-    pub(crate) fn may_come_along(&self) -> bool {
-        self.fits_in(&MERGE_MEMORY_MAX)
+    pub(crate) fn can_be_absorbed(&self) -> bool {
+        self.fits_in(&MERGE_DEDUP_MAX)
     }
 
     /// Returns whether the table has space for a neighbour's.
-    pub(crate) fn has_room_for_another(&self) -> bool {
-        self.fits_in(&Remembered {
-            results: RESULTS_MAX - MERGE_MEMORY_MAX.results,
-            result_bytes: RESULT_BYTES_MAX - MERGE_MEMORY_MAX.result_bytes,
-            marks: MARKS_MAX - MERGE_MEMORY_MAX.marks,
+    pub(crate) fn can_absorb(&self) -> bool {
+        self.fits_in(&DedupSize {
+            results: RESULTS_MAX - MERGE_DEDUP_MAX.results,
+            result_bytes: RESULT_BYTES_MAX - MERGE_DEDUP_MAX.result_bytes,
+            watermarks: WATERMARKS_MAX - MERGE_DEDUP_MAX.watermarks,
         })
     }
 
-    fn fits_in(&self, most: &Remembered) -> bool {
+    fn fits_in(&self, most: &DedupSize) -> bool {
         self.results <= most.results
             && self.result_bytes <= most.result_bytes
-            && self.marks <= most.marks
+            && self.watermarks <= most.watermarks
     }
 }
 
 /// The classification of a request id.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Admission {
-    /// Never applied here. The caller applies it and calls [`Dedup::remember`], in the same batch.
+pub(crate) enum IdStatus {
+    /// Never applied here. The caller applies it and calls [`Dedup::store_result`], in the same batch.
     New,
     /// Applied before, with this result.
     Known(Bytes),
     /// Too old to know whether it was applied; it is not applied now.
     WindowPassed,
     /// The creation time is ahead of every server's clock.
-    BirthBeyondClock,
+    CreatedInFuture,
     /// The table is full and nothing is old enough to evict.
     Overloaded,
 }
@@ -167,7 +167,7 @@ pub(crate) enum Admission {
 /// - no result stored since this record was created remains with a sequence in `..dropped_below`
 /// - no result of the client was created after `newest_ms`
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-struct Mark {
+struct ClientWatermark {
     lowest_unanswered: u64,
     /// At most `lowest_unanswered`: results below were dropped.
     dropped_below: u64,
@@ -179,13 +179,13 @@ struct Mark {
 impl Default for Dedup {
     fn default() -> Dedup {
         Dedup {
-            floor_ms: 0,
+            evicted_ms: 0,
             results: 0,
             result_bytes: 0,
-            marks: 0,
+            watermarks: 0,
             oldest_ms: 0,
             bounds: Bounds::DEFAULT,
-            recent: Recent::default(),
+            recent: DedupCache::default(),
         }
     }
 }
@@ -198,158 +198,167 @@ impl Dedup {
     }
 
     /// Returns the table's size.
-    pub(crate) fn remembered(&self) -> Remembered {
-        let Dedup { results, result_bytes, marks, .. } = *self;
-        Remembered { results, result_bytes, marks }
+    pub(crate) fn size(&self) -> DedupSize {
+        let Dedup { results, result_bytes, watermarks, .. } = *self;
+        DedupSize { results, result_bytes, watermarks }
     }
 
     /// Classifies an id at `now_ms` and, if it is new, frees space for its result. Advances the
     /// client watermark whatever the outcome.
     pub(crate) fn admit(
         &mut self,
-        overlay: &mut Overlay,
+        overlay: &mut IndexedBatch,
         id: &RequestId,
         now_ms: u64,
-    ) -> Result<Admission, Error> {
-        let mark = self.raise_mark(overlay, id)?;
-        if mark.is_some_and(|mark| id.sequence < mark.lowest_unanswered) {
-            return Ok(Admission::WindowPassed);
+    ) -> Result<IdStatus, Error> {
+        let watermark = self.raise_watermark(overlay, id)?;
+        if watermark.is_some_and(|watermark| id.sequence < watermark.lowest_unanswered) {
+            return Ok(IdStatus::WindowPassed);
         }
         // A client without a watermark has no results.
-        let surely_new = mark.is_none() || self.recent.lacks(id.client, id.sequence);
+        let surely_new = watermark.is_none() || self.recent.lacks(id.client, id.sequence);
         let has_older = id.lowest_unanswered < id.sequence;
-        let forgets =
-            Mutant::ForgetsRequestIds.is_in() || (Mutant::ForgetsBesideOlder.is_in() && has_older);
+        let forgets = Mutant::ForgetsRequestIds.enabled()
+            || (Mutant::ForgetsBesideOlder.enabled() && has_older);
         if !forgets
             && !surely_new
-            && let Some(result) = overlay.get(&key::result(id.client, id.sequence, id.birth_ms))?
+            && let Some(result) =
+                overlay.get(&key::result(id.client, id.sequence, id.created_ms))?
         {
-            return Ok(Admission::Known(result));
+            return Ok(IdStatus::Known(result));
         }
-        if id.birth_ms > now_ms.saturating_add(BIRTH_AHEAD_MS_MAX) {
-            return Ok(Admission::BirthBeyondClock);
+        if id.created_ms > now_ms.saturating_add(CREATED_AHEAD_MS_MAX) {
+            return Ok(IdStatus::CreatedInFuture);
         }
         self.evict_aged(overlay, now_ms)?;
-        if self.is_full(mark.is_none()) {
+        if self.is_full(watermark.is_none()) {
             self.drop_answered(overlay, id.client)?;
         }
-        if self.is_full(mark.is_none()) {
+        if self.is_full(watermark.is_none()) {
             self.evict_before(overlay, now_ms.saturating_sub(AGE_MS_MIN))?;
         }
         // Checked after eviction, which may raise the eviction watermark.
-        if id.birth_ms <= self.floor_ms {
-            return Ok(Admission::WindowPassed);
+        if id.created_ms <= self.evicted_ms {
+            return Ok(IdStatus::WindowPassed);
         }
-        if self.is_full(mark.is_none()) {
-            return Ok(Admission::Overloaded);
+        if self.is_full(watermark.is_none()) {
+            return Ok(IdStatus::Overloaded);
         }
-        Ok(Admission::New)
+        Ok(IdStatus::New)
     }
 
     /// Stores the result of an id that was admitted as new.
-    pub(crate) fn remember(
+    pub(crate) fn store_result(
         &mut self,
-        overlay: &mut Overlay,
+        overlay: &mut IndexedBatch,
         id: &RequestId,
         result: Bytes,
     ) -> Result<(), Error> {
-        assert!(id.sequence != SEQUENCE_OF_MARK, "sequence is reserved for the client watermark");
-        let newest_ms = end_of_minute(id.birth_ms);
-        let mut mark = match self.mark(overlay, id.client)? {
-            Some(mark) => mark,
+        assert!(id.sequence != WATERMARK_SEQUENCE, "sequence is reserved for the client watermark");
+        let newest_ms = end_of_minute(id.created_ms);
+        let mut watermark = match self.watermark(overlay, id.client)? {
+            Some(watermark) => watermark,
             None => {
-                self.index(id.birth_ms);
-                self.marks += 1;
-                put_mark_age(overlay, newest_ms, id.client);
+                self.index(id.created_ms);
+                self.watermarks += 1;
+                put_watermark_age(overlay, newest_ms, id.client);
                 let lowest_unanswered = id.lowest_unanswered;
-                let mark = Mark { lowest_unanswered, dropped_below: lowest_unanswered, newest_ms };
-                self.recent.learn(id.client, mark, Vec::new());
-                self.put_mark(overlay, id.client, mark);
-                mark
+                let watermark = ClientWatermark {
+                    lowest_unanswered,
+                    dropped_below: lowest_unanswered,
+                    newest_ms,
+                };
+                self.recent.load(id.client, watermark, Vec::new());
+                self.put_watermark(overlay, id.client, watermark);
+                watermark
             }
         };
-        if newest_ms > mark.newest_ms {
-            overlay.delete_raw(key::result_age(mark.newest_ms, id.client, SEQUENCE_OF_MARK));
-            put_mark_age(overlay, newest_ms, id.client);
-            mark.newest_ms = newest_ms;
-            self.put_mark(overlay, id.client, mark);
+        if newest_ms > watermark.newest_ms {
+            overlay.delete_raw(key::result_age(watermark.newest_ms, id.client, WATERMARK_SEQUENCE));
+            put_watermark_age(overlay, newest_ms, id.client);
+            watermark.newest_ms = newest_ms;
+            self.put_watermark(overlay, id.client, watermark);
         }
-        self.put_result(overlay, (id.client, id.sequence, id.birth_ms), result);
+        self.put_result(overlay, (id.client, id.sequence, id.created_ms), result);
         Ok(())
     }
 
-    /// Returns whether there is no space for a new result and, if `mark` is set, a new client
+    /// Returns whether there is no space for a new result and, if `watermark` is set, a new client
     /// watermark.
-    fn is_full(&self, mark: bool) -> bool {
+    fn is_full(&self, watermark: bool) -> bool {
         self.results >= self.bounds.results
             || self.result_bytes >= self.bounds.result_bytes
-            || (mark && self.marks >= self.bounds.marks)
+            || (watermark && self.watermarks >= self.bounds.watermarks)
     }
 
-    /// Lowers the scan start for a new age index record at `birth_ms` or later.
-    fn index(&mut self, birth_ms: u64) {
-        let empty = self.results == 0 && self.marks == 0;
-        self.oldest_ms = if empty { birth_ms } else { self.oldest_ms.min(birth_ms) };
+    /// Lowers the scan start for a new age index record at `created_ms` or later.
+    fn index(&mut self, created_ms: u64) {
+        let empty = self.results == 0 && self.watermarks == 0;
+        self.oldest_ms = if empty { created_ms } else { self.oldest_ms.min(created_ms) };
     }
 
     /// Advances the client watermark from `id` and returns it. Only storing a result creates a
     /// watermark, so refused writes leave no records.
-    fn raise_mark(&mut self, overlay: &mut Overlay, id: &RequestId) -> Result<Option<Mark>, Error> {
-        let Some(mut mark) = self.mark(overlay, id.client)? else {
+    fn raise_watermark(
+        &mut self,
+        overlay: &mut IndexedBatch,
+        id: &RequestId,
+    ) -> Result<Option<ClientWatermark>, Error> {
+        let Some(mut watermark) = self.watermark(overlay, id.client)? else {
             return Ok(None);
         };
-        if id.lowest_unanswered <= mark.lowest_unanswered {
-            return Ok(Some(mark));
+        if id.lowest_unanswered <= watermark.lowest_unanswered {
+            return Ok(Some(watermark));
         }
-        mark.lowest_unanswered = id.lowest_unanswered;
-        if mark.lowest_unanswered - mark.dropped_below >= DROP_STEP {
-            self.drop_below_mark(overlay, id.client, &mut mark)?;
+        watermark.lowest_unanswered = id.lowest_unanswered;
+        if watermark.lowest_unanswered - watermark.dropped_below >= DROP_STEP {
+            self.drop_below_watermark(overlay, id.client, &mut watermark)?;
         }
-        self.put_mark(overlay, id.client, mark);
-        Ok(Some(mark))
+        self.put_watermark(overlay, id.client, watermark);
+        Ok(Some(watermark))
     }
 
     /// Deletes the client's answered results, however few, to free space.
-    fn drop_answered(&mut self, overlay: &mut Overlay, client: u64) -> Result<(), Error> {
-        let Some(mut mark) = self.mark(overlay, client)? else {
+    fn drop_answered(&mut self, overlay: &mut IndexedBatch, client: u64) -> Result<(), Error> {
+        let Some(mut watermark) = self.watermark(overlay, client)? else {
             return Ok(());
         };
-        if mark.dropped_below < mark.lowest_unanswered {
-            self.drop_below_mark(overlay, client, &mut mark)?;
-            self.put_mark(overlay, client, mark);
+        if watermark.dropped_below < watermark.lowest_unanswered {
+            self.drop_below_watermark(overlay, client, &mut watermark)?;
+            self.put_watermark(overlay, client, watermark);
         }
         Ok(())
     }
 
     /// Deletes results below the client watermark. The eviction watermark stays, because the client
     /// watermark still refuses their ids.
-    fn drop_below_mark(
+    fn drop_below_watermark(
         &mut self,
-        overlay: &mut Overlay,
+        overlay: &mut IndexedBatch,
         client: u64,
-        mark: &mut Mark,
+        watermark: &mut ClientWatermark,
     ) -> Result<(), Error> {
-        let below = mark.dropped_below..mark.lowest_unanswered;
-        let at_hand = self.recent.results(client, below.clone(), WORK_MAX);
-        let is_at_hand = at_hand.is_some();
-        let found = at_hand.map_or_else(|| stored(overlay, client, below, WORK_MAX), Ok)?;
+        let below = watermark.dropped_below..watermark.lowest_unanswered;
+        let cached = self.recent.results(client, below.clone(), WORK_MAX);
+        let is_cached = cached.is_some();
+        let found = cached.map_or_else(|| stored(overlay, client, below, WORK_MAX), Ok)?;
         let all = found.len() < WORK_MAX;
-        mark.dropped_below = mark.lowest_unanswered;
-        for Stored { sequence, birth_ms, bytes } in found {
-            overlay.delete_raw(key::result(client, sequence, birth_ms));
-            overlay.delete_raw(key::result_age(birth_ms, client, sequence));
-            self.recent.forget_result(client, (sequence, birth_ms));
+        watermark.dropped_below = watermark.lowest_unanswered;
+        for ResultInfo { sequence, created_ms, bytes } in found {
+            overlay.delete_raw(key::result(client, sequence, created_ms));
+            overlay.delete_raw(key::result_age(created_ms, client, sequence));
+            self.recent.forget_result(client, (sequence, created_ms));
             self.forget_result(bytes)?;
             if !all {
                 // Results with this sequence and another creation time may remain.
-                mark.dropped_below = sequence;
+                watermark.dropped_below = sequence;
             }
         }
-        if all && !is_at_hand && self.recent.may_learn(client, *mark) {
+        if all && !is_cached && self.recent.should_load(client, *watermark) {
             // Usually runs once per busy client after a restart.
-            let left = mark.dropped_below..SEQUENCE_OF_MARK;
-            let left = stored(overlay, client, left, recent::LEARNT_MAX + 1)?;
-            self.recent.learn(client, *mark, left);
+            let left = watermark.dropped_below..WATERMARK_SEQUENCE;
+            let left = stored(overlay, client, left, recent::LOADED_MAX + 1)?;
+            self.recent.load(client, *watermark, left);
         }
         Ok(())
     }
@@ -362,10 +371,10 @@ impl Dedup {
     }
 
     /// Evicts records older than [`AGE_MS_MAX`], scanning a bounded part of the index per call.
-    fn evict_aged(&mut self, overlay: &mut Overlay, now_ms: u64) -> Result<(), Error> {
+    fn evict_aged(&mut self, overlay: &mut IndexedBatch, now_ms: u64) -> Result<(), Error> {
         let horizon = now_ms.saturating_sub(AGE_MS_MAX);
         let behind = horizon.saturating_sub(self.oldest_ms);
-        if behind < AGE_STEP_MS || (self.results == 0 && self.marks == 0) {
+        if behind < AGE_STEP_MS || (self.results == 0 && self.watermarks == 0) {
             return Ok(());
         }
         self.evict_before(overlay, self.oldest_ms.saturating_add(AGE_STEP_MS.max(behind / 64)))
@@ -373,7 +382,7 @@ impl Dedup {
 
     /// Evicts up to [`WORK_MAX`] of the oldest results and client watermarks created before
     /// `end_ms`.
-    fn evict_before(&mut self, overlay: &mut Overlay, end_ms: u64) -> Result<(), Error> {
+    fn evict_before(&mut self, overlay: &mut IndexedBatch, end_ms: u64) -> Result<(), Error> {
         if end_ms <= self.oldest_ms {
             return Ok(());
         }
@@ -383,22 +392,23 @@ impl Dedup {
         let all = found.len() < WORK_MAX;
         self.oldest_ms = end_ms;
         for (physical, age) in found {
-            let Some(Key::ResultAge { birth, client, sequence }) = Key::decode(&physical) else {
+            let Some(Key::ResultAge { created: birth, client, sequence }) = Key::decode(&physical)
+            else {
                 return Err(damaged("age index key"));
             };
             overlay.delete_raw(physical);
-            if sequence == SEQUENCE_OF_MARK {
-                overlay.delete_raw(key::mark(client));
+            if sequence == WATERMARK_SEQUENCE {
+                overlay.delete_raw(key::watermark(client));
                 self.recent.forget(client);
-                self.marks = self.marks.checked_sub(1).ok_or_else(|| damaged("marks"))?;
-                self.raise_floor(birth);
+                self.watermarks = self.watermarks.checked_sub(1).ok_or_else(|| damaged("marks"))?;
+                self.raise_eviction_watermark(birth);
             } else {
                 overlay.delete_raw(key::result(client, sequence, birth));
                 self.recent.forget_result(client, (sequence, birth));
                 self.forget_result(decode_age(age).map_err(|_| damaged("age index value"))?)?;
-                let mark = self.mark(overlay, client)?;
-                if mark.is_none_or(|mark| sequence >= mark.lowest_unanswered) {
-                    self.raise_floor(birth);
+                let watermark = self.watermark(overlay, client)?;
+                if watermark.is_none_or(|watermark| sequence >= watermark.lowest_unanswered) {
+                    self.raise_eviction_watermark(birth);
                 }
             }
             if !all {
@@ -410,17 +420,18 @@ impl Dedup {
 
     /// Merges another group's table: the union of results, and the higher client and eviction
     /// watermarks. Then evicts any excess that is old enough at `now_ms`.
-    pub(crate) fn unite(
+    pub(crate) fn merge(
         &mut self,
-        overlay: &mut Overlay,
+        overlay: &mut IndexedBatch,
         other: &Dedup,
         view: &dyn View,
         now_ms: u64,
     ) -> Result<(), Error> {
-        self.recent = Recent::default();
+        self.recent = DedupCache::default();
         let mut cursor = view.seek(Kind::Result.range(), false)?;
         while let Some((physical, result)) = cursor.next()? {
-            let Some(Key::Result { client, sequence, birth }) = Key::decode(&physical) else {
+            let Some(Key::Result { client, sequence, created: birth }) = Key::decode(&physical)
+            else {
                 return Err(damaged("a result's key"));
             };
             if overlay.get(&physical)?.is_some() {
@@ -428,22 +439,22 @@ impl Dedup {
             }
             self.put_result(overlay, (client, sequence, birth), result);
         }
-        let mut cursor = view.seek(Kind::Mark.range(), false)?;
+        let mut cursor = view.seek(Kind::Watermark.range(), false)?;
         while let Some((physical, bytes)) = cursor.next()? {
-            let Some(Key::Mark { client }) = Key::decode(&physical) else {
+            let Some(Key::Watermark { client }) = Key::decode(&physical) else {
                 return Err(damaged("a mark's key"));
             };
-            let theirs = decode_mark(bytes).map_err(|_| damaged("a mark"))?;
-            let mark = match self.mark(overlay, client)? {
+            let theirs = decode_watermark(bytes).map_err(|_| damaged("a mark"))?;
+            let watermark = match self.watermark(overlay, client)? {
                 None => {
                     self.index(theirs.newest_ms);
-                    self.marks += 1;
+                    self.watermarks += 1;
                     theirs
                 }
                 Some(ours) => {
-                    let old = key::result_age(ours.newest_ms, client, SEQUENCE_OF_MARK);
+                    let old = key::result_age(ours.newest_ms, client, WATERMARK_SEQUENCE);
                     overlay.delete_raw(old);
-                    Mark {
+                    ClientWatermark {
                         lowest_unanswered: ours.lowest_unanswered.max(theirs.lowest_unanswered),
                         // Neither group has results below the lower value.
                         dropped_below: ours.dropped_below.min(theirs.dropped_below),
@@ -451,10 +462,10 @@ impl Dedup {
                     }
                 }
             };
-            put_mark_age(overlay, mark.newest_ms, client);
-            self.put_mark(overlay, client, mark);
+            put_watermark_age(overlay, watermark.newest_ms, client);
+            self.put_watermark(overlay, client, watermark);
         }
-        self.raise_floor(other.floor_ms);
+        self.raise_eviction_watermark(other.evicted_ms);
         // Otherwise writes would be refused until their incremental evictions had freed enough
         // space.
         let end_ms = now_ms.saturating_sub(AGE_MS_MIN);
@@ -467,44 +478,53 @@ impl Dedup {
     /// Stores a new result and its age index record.
     fn put_result(
         &mut self,
-        overlay: &mut Overlay,
-        (client, sequence, birth_ms): (u64, u64, u64),
+        overlay: &mut IndexedBatch,
+        (client, sequence, created_ms): (u64, u64, u64),
         result: Bytes,
     ) {
         let bytes = RESULT_OVERHEAD_BYTES + result.len() as u64;
-        self.index(birth_ms);
-        self.recent.store(client, Stored { sequence, birth_ms, bytes });
+        self.index(created_ms);
+        self.recent.store(client, ResultInfo { sequence, created_ms, bytes });
         self.results += 1;
         self.result_bytes += bytes;
         let mut age = BytesMut::with_capacity(9);
         age.put_u8(FORMAT_VERSION);
         age.put_u64(bytes);
-        overlay.put_new(key::result_age(birth_ms, client, sequence), age.freeze());
-        overlay.put_new(key::result(client, sequence, birth_ms), result);
+        overlay.put_new(key::result_age(created_ms, client, sequence), age.freeze());
+        overlay.put_new(key::result(client, sequence, created_ms), result);
     }
 
-    fn raise_floor(&mut self, birth_ms: u64) {
-        self.floor_ms = self.floor_ms.max(birth_ms);
+    fn raise_eviction_watermark(&mut self, created_ms: u64) {
+        self.evicted_ms = self.evicted_ms.max(created_ms);
     }
 
-    fn mark(&self, overlay: &mut Overlay, client: u64) -> Result<Option<Mark>, Error> {
-        if let Some(mark) = self.recent.mark(client) {
-            return Ok(Some(mark));
+    fn watermark(
+        &self,
+        overlay: &mut IndexedBatch,
+        client: u64,
+    ) -> Result<Option<ClientWatermark>, Error> {
+        if let Some(watermark) = self.recent.watermark(client) {
+            return Ok(Some(watermark));
         }
-        let Some(bytes) = overlay.get(&key::mark(client))? else {
+        let Some(bytes) = overlay.get(&key::watermark(client))? else {
             return Ok(None);
         };
-        decode_mark(bytes).map(Some).map_err(|_| damaged("a mark"))
+        decode_watermark(bytes).map(Some).map_err(|_| damaged("a mark"))
     }
 
-    fn put_mark(&mut self, overlay: &mut Overlay, client: u64, mark: Mark) {
+    fn put_watermark(
+        &mut self,
+        overlay: &mut IndexedBatch,
+        client: u64,
+        watermark: ClientWatermark,
+    ) {
         let mut out = BytesMut::with_capacity(25);
         out.put_u8(FORMAT_VERSION);
-        out.put_u64(mark.lowest_unanswered);
-        out.put_u64(mark.dropped_below);
-        out.put_u64(mark.newest_ms);
-        overlay.put_raw(key::mark(client), out.freeze());
-        self.recent.set_mark(client, mark);
+        out.put_u64(watermark.lowest_unanswered);
+        out.put_u64(watermark.dropped_below);
+        out.put_u64(watermark.newest_ms);
+        overlay.put_raw(key::watermark(client), out.freeze());
+        self.recent.set_watermark(client, watermark);
     }
 
     /// Returns a working copy for the next batch, moving the cache into it.
@@ -514,63 +534,63 @@ impl Dedup {
 
     pub(crate) fn put(&self, out: &mut BytesMut) {
         out.put_u8(FORMAT_VERSION);
-        out.put_u64(self.floor_ms);
+        out.put_u64(self.evicted_ms);
         out.put_u64(self.results);
         out.put_u64(self.result_bytes);
-        out.put_u64(self.marks);
+        out.put_u64(self.watermarks);
         out.put_u64(self.oldest_ms);
     }
 
     pub(crate) fn get(reader: &mut Reader) -> Result<Dedup, Malformed> {
         format(reader)?;
         Ok(Dedup {
-            floor_ms: reader.u64()?,
+            evicted_ms: reader.u64()?,
             results: reader.u64()?,
             result_bytes: reader.u64()?,
-            marks: reader.u64()?,
+            watermarks: reader.u64()?,
             oldest_ms: reader.u64()?,
             bounds: Bounds::DEFAULT,
-            recent: Recent::default(),
+            recent: DedupCache::default(),
         })
     }
 }
 
 /// Reads up to `max` of a client's results in a sequence range from the store, in order.
 fn stored(
-    overlay: &mut Overlay,
+    overlay: &mut IndexedBatch,
     client: u64,
     sequences: Range<u64>,
     max: usize,
-) -> Result<Vec<Stored>, Error> {
+) -> Result<Vec<ResultInfo>, Error> {
     let range = key::result(client, sequences.start, 0).into()
         ..key::result(client, sequences.end, 0).into();
     let found = overlay.range(range, max)?.into_iter().map(|(physical, result)| {
-        let Some(Key::Result { sequence, birth: birth_ms, .. }) = Key::decode(&physical) else {
+        let Some(Key::Result { sequence, created: created_ms, .. }) = Key::decode(&physical) else {
             return Err(damaged("a result's key"));
         };
-        Ok(Stored { sequence, birth_ms, bytes: RESULT_OVERHEAD_BYTES + result.len() as u64 })
+        Ok(ResultInfo { sequence, created_ms, bytes: RESULT_OVERHEAD_BYTES + result.len() as u64 })
     });
     found.collect()
 }
 
-fn end_of_minute(birth_ms: u64) -> u64 {
-    (birth_ms / MINUTE_MS * MINUTE_MS).saturating_add(MINUTE_MS - 1)
+fn end_of_minute(created_ms: u64) -> u64 {
+    (created_ms / MINUTE_MS * MINUTE_MS).saturating_add(MINUTE_MS - 1)
 }
 
-fn decode_mark(bytes: Bytes) -> Result<Mark, Malformed> {
+fn decode_watermark(bytes: Bytes) -> Result<ClientWatermark, Malformed> {
     let mut reader = Reader::new(bytes);
     format(&mut reader)?;
-    let mark = Mark {
+    let watermark = ClientWatermark {
         lowest_unanswered: reader.u64()?,
         dropped_below: reader.u64()?,
         newest_ms: reader.u64()?,
     };
     reader.end()?;
-    Ok(mark)
+    Ok(watermark)
 }
 
-fn put_mark_age(overlay: &mut Overlay, newest_ms: u64, client: u64) {
-    let age = key::result_age(newest_ms, client, SEQUENCE_OF_MARK);
+fn put_watermark_age(overlay: &mut IndexedBatch, newest_ms: u64, client: u64) {
+    let age = key::result_age(newest_ms, client, WATERMARK_SEQUENCE);
     overlay.put_raw(age, Bytes::from_static(&[FORMAT_VERSION]));
 }
 

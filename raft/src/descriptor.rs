@@ -35,7 +35,7 @@ impl Descriptor {
     /// Returns whether a key at this position belongs to the group.
     pub fn owns(&self, keyspace: u32, position: u64) -> bool {
         match self.arc {
-            Some(_) if Mutant::ServesForeignKeys.is_in() => keyspace != SYSTEM_KEYSPACE,
+            Some(_) if Mutant::ServesForeignKeys.enabled() => keyspace != SYSTEM_KEYSPACE,
             None => keyspace == SYSTEM_KEYSPACE,
             Some((start, end)) => {
                 keyspace != SYSTEM_KEYSPACE && position >= start && (end == 0 || position < end)
@@ -56,7 +56,7 @@ impl Descriptor {
     /// and reads check again: a request for another epoch must fail, because the arc may have moved
     /// between shards since.
     pub fn serves(&self, keyspace: u32, position: u64, epoch: u64) -> bool {
-        let is_known = epoch == 0 || epoch == self.epoch || Mutant::ServesForeignKeys.is_in();
+        let is_known = epoch == 0 || epoch == self.epoch || Mutant::ServesForeignKeys.enabled();
         is_known && self.owns(keyspace, position)
     }
 
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn named_epoch_must_be_the_present_one() {
+    fn request_epoch_must_be_current() {
         let mut descriptor = shard(Some((0, 0)));
         assert!(descriptor.serves(1, 5, 3) && descriptor.serves(1, 5, 0));
         assert!(!descriptor.serves(1, 5, 2) && !descriptor.serves(1, 5, 4));
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_come_back_and_nonsense_is_refused() {
+    fn encoding_round_trips_and_rejects_invalid_input() {
         for descriptor in [shard(None), shard(Some((0, 0))), shard(Some((10, 20)))] {
             let mut out = BytesMut::new();
             descriptor.put(&mut out);

@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
 
-use crate::types::{Entry, LogId, Membership, NodeId, Place, Proposal, StoredMembership, Vote};
+use crate::types::{
+    EncodedCommand, Entry, LogId, MemberNode, Membership, NodeId, StoredMembership, Vote,
+};
 use crate::wire::{Malformed, Reader};
 
 const BLANK: u8 = 0;
@@ -43,7 +45,7 @@ pub(crate) fn decode_payload(id: LogId, bytes: Bytes) -> Result<Entry, Malformed
             reader.end()?;
             EntryPayload::Membership(membership)
         }
-        Some(_) => EntryPayload::Normal(Proposal(bytes)),
+        Some(_) => EntryPayload::Normal(EncodedCommand(bytes)),
     };
     Ok(Entry { log_id: id, payload })
 }
@@ -77,7 +79,7 @@ fn get_membership(reader: &mut Reader) -> Result<Membership, Malformed> {
     let mut nodes = BTreeMap::new();
     for _ in 0..reader.count(16)? {
         let id = reader.u64()?;
-        nodes.insert(id, Place { node: NodeId(reader.u64()?) });
+        nodes.insert(id, MemberNode { node: NodeId(reader.u64()?) });
     }
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());

@@ -8,8 +8,8 @@ use coracle_storage::log::Log;
 use coracle_storage::state::Engines;
 use tokio_util::sync::CancellationToken;
 
-use crate::birth::Births;
-use crate::clock::{Circumstances, Clock};
+use crate::birth::LocalGroupsRef;
+use crate::clock::{Clock, HostServices};
 use crate::lease::Timing;
 use crate::observer::Observer;
 use crate::runtime::Ticks;
@@ -17,7 +17,7 @@ use crate::snapshot::SnapshotSlots;
 use crate::transport::Transport;
 
 /// Resources shared by all groups of a node.
-pub(crate) struct Environment {
+pub(crate) struct HostContext {
     pub(crate) timing: Timing,
     pub(crate) ticks: Ticks,
     pub(crate) log: Log,
@@ -29,13 +29,13 @@ pub(crate) struct Environment {
     pub(crate) slots: Arc<SnapshotSlots>,
     pub(crate) stop: CancellationToken,
     pub(crate) healthy: AtomicBool,
-    /// See [`Host::take_no_leads`](crate::host::Host::take_no_leads).
+    /// See [`Host::decline_transfers`](crate::host::Host::decline_transfers).
     pub(crate) leaving: AtomicBool,
-    pub(crate) numbers: AtomicU64,
-    pub(crate) births: Arc<Births>,
+    pub(crate) id_ranges: AtomicU64,
+    pub(crate) local_groups: Arc<LocalGroupsRef>,
 }
 
-impl Circumstances for Environment {
+impl HostServices for HostContext {
     fn clock(&self) -> Arc<dyn Clock> {
         self.clock.clone()
     }
@@ -48,8 +48,8 @@ impl Circumstances for Environment {
         self.healthy.load(Ordering::Acquire)
     }
 
-    fn log_has_room(&self) -> bool {
-        self.log.has_room() && self.log.takes_entries()
+    fn log_has_space(&self) -> bool {
+        self.log.has_queue_space() && self.log.accepts_entries()
     }
 
     fn timing(&self) -> Timing {
@@ -61,15 +61,15 @@ impl Circumstances for Environment {
     }
 }
 
-impl Environment {
+impl HostContext {
     /// Returns whether a leader on this node can accept writes: its clock is in bound and its log
     /// has space.
-    pub(crate) fn takes_writes(&self) -> bool {
-        self.clock.check().is_ok() && self.log.takes_entries()
+    pub(crate) fn accepts_writes(&self) -> bool {
+        self.clock.check().is_ok() && self.log.accepts_entries()
     }
 
     /// Returns the start of an id range that no group has used, in this process or an earlier one.
-    pub(crate) fn next_number(&self) -> u64 {
-        self.numbers.fetch_add(1, Ordering::Relaxed) << 24
+    pub(crate) fn next_id_range(&self) -> u64 {
+        self.id_ranges.fetch_add(1, Ordering::Relaxed) << 24
     }
 }

@@ -65,13 +65,13 @@ pub enum ChangeError {
     },
     /// The group changed since the plan was made. Plan again.
     #[error("the group is at epoch {epoch}")]
-    EpochPassed {
+    StaleEpoch {
         /// The current epoch.
         epoch: u64,
     },
     /// Another change is in progress or incomplete. Retry later.
     #[error("another membership change is in progress")]
-    UnderWay,
+    InProgress,
     /// The change is invalid in the group's current state.
     #[error("{0}")]
     Refused(String),

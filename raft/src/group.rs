@@ -16,27 +16,27 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::appends::Appends;
-use crate::clock::Circumstances;
-use crate::command::{Command, Request};
+use crate::appends::AppendReceiver;
+use crate::clock::HostServices;
+use crate::command::{Command, Write};
 use crate::descriptor::Descriptor;
-use crate::environment::Environment;
+use crate::environment::HostContext;
 use crate::error::GroupError;
-use crate::lag::{Growth, Stragglers};
-use crate::leadership::{Duty, GroupStatus, Leadership, Raft, Standing};
-use crate::lease::{Embargo, Timing};
-use crate::load::Load;
-use crate::message::{Answer, Question};
-use crate::network::Networks;
+use crate::lag::{LogGrowth, Stragglers};
+use crate::leadership::{GroupStatus, Raft, RaftRole, RaftStatus, RoleWatch};
+use crate::lease::{Timing, VoteEmbargo};
+use crate::load::LoadHistogram;
+use crate::message::{PeerRequest, PeerResponse};
+use crate::network::NetworkFactory;
 use crate::proposer::Proposer;
 pub use crate::proposer::Written;
-pub use crate::read_point::Fixed;
-use crate::read_point::ReadPoints;
+pub use crate::read_point::FixedVersion;
+use crate::read_point::ReadIndex;
 use crate::reader::Reads;
 use crate::snapshot::{Snapshots, blocking};
-use crate::state_machine::{ReadState, SharedState};
-use crate::transport::{Answering, TransportError};
-use crate::types::{NodeId, Place, Position, ShardId};
+use crate::state_machine::{AppliedState, ReadView};
+use crate::transport::{ResponseFuture, TransportError};
+use crate::types::{MemberNode, NodeId, Position, ShardId};
 use install::Installs;
 pub use members::Members;
 
@@ -55,7 +55,7 @@ pub use merge::{Absorbed, Frozen, MERGE_BYTES_MAX, MergePlan, MergeStatus, Prepa
 pub use past::Reclaimed;
 pub(crate) use purge::{Keep, Purge, WaitsFor};
 pub use split::{Split, SplitPlan, SplitPoints};
-pub(crate) use start::Start;
+pub(crate) use start::GroupSpec;
 use start::{config, start_core};
 
 /// Poll interval while waiting for a store to close.
@@ -66,72 +66,72 @@ pub struct Group {
     shard: ShardId,
     replica: ReplicaId,
     raft: Raft,
-    state: SharedState,
-    leadership: Leadership,
+    state: AppliedState,
+    leadership: RaftStatus,
     proposer: Proposer,
     reads: Reads,
     snapshots: Arc<Snapshots>,
     installs: Installs,
     timing: Timing,
-    embargo: Embargo,
+    embargo: VoteEmbargo,
     /// Set while an initial follower leaves the first election to the planned leader.
     defers_election: AtomicBool,
-    appends: Appends,
-    duties: Mutex<()>,
+    appends: AppendReceiver,
+    toggles: Mutex<()>,
     /// Serializes membership changes and reshapes.
     changing: tokio::sync::Mutex<()>,
-    growth: Mutex<Growth>,
+    growth: Mutex<LogGrowth>,
     stragglers: Mutex<Stragglers>,
-    load: Load,
+    load: LoadHistogram,
     /// See [`Group::is_damaged`].
     damaged: AtomicBool,
-    environment: Arc<Environment>,
+    context: Arc<HostContext>,
     initial: Descriptor,
     stop: CancellationToken,
 }
 
 impl Group {
     pub(crate) async fn start(
-        start: Start,
-        environment: Arc<Environment>,
+        start: GroupSpec,
+        context: Arc<HostContext>,
     ) -> Result<Arc<Self>, Error> {
-        let timing = environment.timing;
-        let stop = environment.stop.child_token();
+        let timing = context.timing;
+        let stop = context.stop.child_token();
         let embargo =
-            if start.restarted { Embargo::after_restart(&timing) } else { Embargo::none() };
-        let sessions = environment.next_number();
-        let (fs, slots) = (environment.engines.fs(), environment.slots.clone());
+            if start.restarted { VoteEmbargo::after_restart(&timing) } else { VoteEmbargo::none() };
+        let sessions = context.next_id_range();
+        let (fs, slots) = (context.engines.fs(), context.slots.clone());
         let snapshots =
-            Arc::new(Snapshots::new(fs, environment.exec.clone(), slots, &start.live, sessions));
-        let networks = Networks {
+            Arc::new(Snapshots::new(fs, context.exec.clone(), slots, &start.live, sessions));
+        let networks = NetworkFactory {
             shard: start.shard,
-            transport: environment.transport.clone(),
+            transport: context.transport.clone(),
             snapshots: snapshots.clone(),
             sessions: Arc::new(AtomicU64::new(sessions)),
             lease: timing.lease(),
         };
-        let defers = !start.restarted && has_only_bootstrap_entry(&environment.log, start.replica)?;
-        let config = config(&timing, !embargo.holds() && !defers);
-        let raft = start_core(&start, &environment, networks, config, &stop).await?;
-        let leadership = Leadership::new(&raft);
+        let defers = !start.restarted && has_only_bootstrap_entry(&context.log, start.replica)?;
+        let config = config(&timing, !embargo.is_active() && !defers);
+        let raft = start_core(&start, &context, networks, config, &stop).await?;
+        let leadership = RaftStatus::new(&raft);
         let (proposer, propose) = Proposer::new(
             raft.clone(),
             leadership.clone(),
             start.state.clone(),
-            environment.clone(),
+            context.clone(),
             stop.clone(),
         );
-        let points = ReadPoints::new(
+        let read_index = ReadIndex::new(
             start.shard,
             raft.clone(),
             leadership.clone(),
             proposer.clone(),
-            environment.transport.clone(),
-            environment.clone(),
+            context.transport.clone(),
+            context.clone(),
         );
-        let (reads, read) = Reads::new(points, start.state.clone(), stop.clone());
-        let (log, exec) = (environment.log.clone(), environment.exec.clone());
-        let appends = Appends::new(raft.clone(), log, exec, stop.clone());
+        let (reads, read) = Reads::new(read_index, start.state.clone(), stop.clone());
+        let (log, exec) = (context.log.clone(), context.exec.clone());
+        let appends = AppendReceiver::new(raft.clone(), log, exec, stop.clone());
         let group = Arc::new(Self {
             shard: start.shard,
             replica: start.replica,
@@ -146,20 +146,20 @@ impl Group {
             embargo,
             defers_election: AtomicBool::new(defers),
             appends,
-            duties: Mutex::default(),
+            toggles: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
             growth: Mutex::default(),
             stragglers: Mutex::default(),
-            load: Load::default(),
+            load: LoadHistogram::default(),
             damaged: AtomicBool::new(false),
-            environment: environment.clone(),
+            context: context.clone(),
             initial: start.initial,
             stop,
         });
-        environment.exec.spawn("propose", Box::pin(propose));
-        environment.exec.spawn("read", Box::pin(read));
+        context.exec.spawn("propose", Box::pin(propose));
+        context.exec.spawn("read", Box::pin(read));
         let supervised = group.clone();
-        environment.exec.spawn("group", Box::pin(async move { supervised.supervise().await }));
+        context.exec.spawn("group", Box::pin(async move { supervised.supervise().await }));
         Ok(group)
     }
 
@@ -185,17 +185,17 @@ impl Group {
 
     /// Returns whether this replica believes it is the leader but has had no quorum acknowledgement
     /// for a lease. It can serve nothing and may be the last to learn of its successor.
-    pub fn leads_in_vain(&self) -> bool {
-        self.leads() && self.leadership.has_lost_its_majority(self.timing.lease())
+    pub fn leads_without_quorum(&self) -> bool {
+        self.leads() && self.leadership.has_lost_quorum(self.timing.lease())
     }
 
     /// Returns whether the vote embargo after a restart still prevents voting and campaigning.
     pub fn is_under_embargo(&self) -> bool {
-        self.embargo.holds()
+        self.embargo.is_active()
     }
 
     /// Returns counts of queued and in-flight work, in the order of
-    /// [`Host::under_way`](crate::host::Host::under_way).
+    /// [`Host::in_flight`](crate::host::Host::in_flight).
     pub(crate) fn waiting(&self) -> [u64; 4] {
         let ([bytes, fixes], [reads, fixing]) = (self.proposer.waiting(), self.reads.waiting());
         [bytes, fixes, reads, fixing]
@@ -247,7 +247,7 @@ impl Group {
 
     /// Proposes a write and waits until it is applied. Exactly once: a duplicate gets the original
     /// reply.
-    pub async fn write(&self, request: Request, deadline: Instant) -> Result<Written, GroupError> {
+    pub async fn write(&self, request: Write, deadline: Instant) -> Result<Written, GroupError> {
         if let Some(arc) = self.descriptor().and_then(|descriptor| descriptor.arc) {
             self.load.write(arc, request.position);
         }
@@ -260,20 +260,20 @@ impl Group {
     pub async fn read<T: Send + 'static>(
         &self,
         deadline: Instant,
-        look: impl FnOnce(&ReadState) -> T + Send + 'static,
+        read: impl FnOnce(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
-        self.reads.linearizable(deadline, look).await
+        self.reads.linearizable(deadline, read).await
     }
 
     /// Like [`Group::read`], but tries a cached read first; for the newest versions of a few keys.
-    /// On a cache miss the reader returns an error, which `look` must propagate, and `look` runs
+    /// On a cache miss the reader returns an error, which `read` must propagate, and `read` runs
     /// again on a full view. The cached attempt blocks the group's other reads.
     pub async fn read_keys<T: Send + 'static>(
         &self,
         deadline: Instant,
-        look: impl Fn(&ReadState) -> T + Send + 'static,
+        read: impl Fn(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
-        self.reads.linearizable_at_keys(deadline, look).await
+        self.reads.linearizable_at_keys(deadline, read).await
     }
 
     /// Reads a state that includes every write acknowledged more than `bound` ago, and returns its
@@ -284,9 +284,9 @@ impl Group {
         &self,
         bound: Duration,
         deadline: Instant,
-        look: impl FnOnce(&ReadState) -> T + Send + 'static,
+        read: impl FnOnce(&ReadView) -> T + Send + 'static,
     ) -> Result<(T, Duration), GroupError> {
-        self.reads.bounded(bound, deadline, look).await
+        self.reads.bounded(bound, deadline, read).await
     }
 
     /// Reads the local state once `index` is applied; 0 reads immediately.
@@ -294,21 +294,21 @@ impl Group {
         &self,
         index: u64,
         deadline: Instant,
-        look: impl FnOnce(&ReadState) -> T + Send + 'static,
+        read: impl FnOnce(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
-        self.reads.local(index, deadline, look).await
+        self.reads.local(index, deadline, read).await
     }
 
     /// Fixes a version for [`Group::read_at`]: no later write gets it or a lower one, under any
     /// leader. `None` fixes the newest version, which covers every write acknowledged before the
     /// call. A non-leader forwards the request to the leader.
-    pub async fn fix_version(&self, version: Option<u64>) -> Result<Fixed, GroupError> {
+    pub async fn fix_version(&self, version: Option<u64>) -> Result<FixedVersion, GroupError> {
         self.reads.fix(version).await
     }
 
     /// Fixes the lowest version at or above `version` that covers every write acknowledged before
     /// the call. Leader only.
-    pub async fn fix_version_from(&self, version: u64) -> Result<Fixed, GroupError> {
+    pub async fn fix_version_from(&self, version: u64) -> Result<FixedVersion, GroupError> {
         self.reads.fix_from(version).await
     }
 
@@ -316,17 +316,21 @@ impl Group {
     /// Call it on the replica that returned `fixed`.
     pub async fn read_at<T: Send + 'static>(
         &self,
-        fixed: Fixed,
+        fixed: FixedVersion,
         deadline: Instant,
-        look: impl FnOnce(&ReadState) -> T + Send + 'static,
+        read: impl FnOnce(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
-        self.reads.caught_up(fixed.index, deadline, look).await
+        self.reads.read_after(fixed.index, deadline, read).await
     }
 
     /// Waits until all writes up to a fixed version are applied, and returns the applied position.
     /// Call it on the replica that returned `fixed`.
-    pub async fn reaches(&self, fixed: Fixed, deadline: Instant) -> Result<Position, GroupError> {
-        self.reads.catches_up(fixed.index, deadline).await?;
+    pub async fn wait_for_version(
+        &self,
+        fixed: FixedVersion,
+        deadline: Instant,
+    ) -> Result<Position, GroupError> {
+        self.reads.wait_for_index(fixed.index, deadline).await?;
         Ok(self.state.applied())
     }
 
@@ -336,8 +340,8 @@ impl Group {
         if initialized.map_err(|_| GroupError::Stopped)? {
             return Ok(());
         }
-        let members: BTreeMap<u64, Place> =
-            members.into_iter().map(|(replica, node)| (replica, Place { node })).collect();
+        let members: BTreeMap<u64, MemberNode> =
+            members.into_iter().map(|(replica, node)| (replica, MemberNode { node })).collect();
         let formed = self.raft.initialize(members).await;
         formed.map_err(|error| GroupError::Storage(format!("group {}: {error}", self.shard)))
     }
@@ -364,77 +368,85 @@ impl Group {
 
     /// Handles a peer's request. Order is determined by the call. Never blocks: a full queue is
     /// reported as unreachable.
-    pub(crate) fn answer(self: &Arc<Self>, from: NodeId, question: Bytes) -> Answering {
-        let question = match Question::decode(question) {
-            Ok(question) => question,
+    pub(crate) fn handle_request(self: &Arc<Self>, from: NodeId, message: Bytes) -> ResponseFuture {
+        let message = match PeerRequest::decode(message) {
+            Ok(message) => message,
             Err(error) => return failed(error.to_string()),
         };
-        match question {
-            Question::Append { session, first, request } => {
-                self.appends.take(from, session, first, request)
+        match message {
+            PeerRequest::Append { session, first, request } => {
+                self.appends.receive(from, session, first, request)
             }
             other => {
                 let group = self.clone();
                 Box::pin(async move {
-                    let answer = group.answer_one(other).await;
+                    let answer = group.handle_unary(other).await;
                     answer.map(|answer| answer.encode()).map_err(TransportError::Unreachable)
                 })
             }
         }
     }
 
-    async fn answer_one(self: &Arc<Self>, question: Question) -> Result<Answer, String> {
+    async fn handle_unary(self: &Arc<Self>, message: PeerRequest) -> Result<PeerResponse, String> {
         let why = |error: &dyn std::fmt::Display| error.to_string();
-        match question {
-            Question::Append { .. } => unreachable!("appends go through their session"),
-            Question::Heartbeat(request) => {
+        match message {
+            PeerRequest::Append { .. } => unreachable!("appends go through their session"),
+            PeerRequest::Heartbeat(request) => {
                 let (previous, last) = (request.prev_log_id, request.prev_log_id);
                 let answer = self.raft.append_entries(request).await.map_err(|e| why(&e))?;
-                Ok(Answer::Append(answer.into_stream_result(previous, last)))
+                Ok(PeerResponse::Append(answer.into_stream_result(previous, last)))
             }
-            Question::Vote { .. } if self.embargo.holds() && !Mutant::VotesUnderEmbargo.is_in() => {
+            PeerRequest::Vote { .. }
+                if self.embargo.is_active() && !Mutant::VotesUnderEmbargo.enabled() =>
+            {
                 Err("the node has just restarted and is under vote embargo".to_owned())
             }
-            Question::Vote { pre: true, request } => {
-                Ok(Answer::Vote(self.raft.pre_vote(request).await.map_err(|e| why(&e))?))
+            PeerRequest::Vote { pre: true, request } => {
+                Ok(PeerResponse::Vote(self.raft.pre_vote(request).await.map_err(|e| why(&e))?))
             }
-            Question::Vote { pre: false, request } => {
-                Ok(Answer::Vote(self.raft.vote(request).await.map_err(|e| why(&e))?))
+            PeerRequest::Vote { pre: false, request } => {
+                Ok(PeerResponse::Vote(self.raft.vote(request).await.map_err(|e| why(&e))?))
             }
-            Question::Transfer(request) => {
+            PeerRequest::Transfer(request) => {
                 if !self.may_campaign() {
-                    return Ok(Answer::Transfer(false));
+                    return Ok(PeerResponse::Transfer(false));
                 }
                 let taken = self.raft.handle_transfer_leader(request).await;
-                Ok(Answer::Transfer(taken.map_err(|e| why(&e))?.is_ok()))
+                Ok(PeerResponse::Transfer(taken.map_err(|e| why(&e))?.is_ok()))
             }
-            Question::SnapshotOffer { vote, bytes } => {
+            PeerRequest::SnapshotOffer { vote, bytes } => {
                 if let Some(why) = self.status().failed {
                     // It would repeatedly receive the whole snapshot and fail to install it.
                     let why = format!("the replica has failed: {why}");
-                    return Ok(Answer::SnapshotRefused(why));
+                    return Ok(PeerResponse::SnapshotRefused(why));
                 }
-                let would_take = self.snapshots.would_take(vote, bytes).await;
-                Ok(would_take.map_or_else(Answer::SnapshotRefused, |()| Answer::SnapshotTaken))
+                let would_take = self.snapshots.check_offer(vote, bytes).await;
+                Ok(would_take.map_or_else(PeerResponse::SnapshotRefused, |()| {
+                    PeerResponse::SnapshotAccepted
+                }))
             }
-            Question::SnapshotBegin { vote, transfer, meta, manifest } => {
+            PeerRequest::SnapshotBegin { vote, transfer, meta, manifest } => {
                 let begun = self.snapshots.begin(vote, transfer, meta, manifest).await;
-                Ok(begun.map_or_else(Answer::SnapshotRefused, |()| Answer::SnapshotTaken))
+                Ok(begun.map_or_else(PeerResponse::SnapshotRefused, |()| {
+                    PeerResponse::SnapshotAccepted
+                }))
             }
-            Question::SnapshotChunk { transfer, file, chunk, data } => {
+            PeerRequest::SnapshotChunk { transfer, file, chunk, data } => {
                 let taken = self.snapshots.chunk(transfer, file, chunk, data).await;
-                Ok(taken.map_or_else(Answer::SnapshotRefused, |()| Answer::SnapshotTaken))
+                Ok(taken.map_or_else(PeerResponse::SnapshotRefused, |()| {
+                    PeerResponse::SnapshotAccepted
+                }))
             }
-            Question::SnapshotEnd { vote, transfer } => Ok(self.install(vote, transfer).await),
+            PeerRequest::SnapshotEnd { vote, transfer } => Ok(self.install(vote, transfer).await),
             // With a skewed clock or a full log it could not accept writes, and with corrupt files
             // some reads would fail.
-            Question::MayLead => {
-                let is_well = self.environment.takes_writes() && !self.is_damaged();
-                let stays = !self.environment.leaving.load(Ordering::Acquire);
-                Ok(Answer::Transfer(self.may_campaign() && is_well && stays))
+            PeerRequest::MayLead => {
+                let is_healthy = self.context.accepts_writes() && !self.is_damaged();
+                let stays = !self.context.leaving.load(Ordering::Acquire);
+                Ok(PeerResponse::Transfer(self.may_campaign() && is_healthy && stays))
             }
-            Question::ReadPoint => Ok(self.reads.point_for_peer().await),
-            Question::Fix { version } => Ok(self.reads.fix_for_peer(version).await),
+            PeerRequest::ReadIndex => Ok(self.reads.read_index_for_peer().await),
+            PeerRequest::Fix { version } => Ok(self.reads.fix_for_peer(version).await),
         }
     }
 
@@ -460,7 +472,7 @@ impl Group {
             }
         };
         let stop = self.stop.clone();
-        self.environment.exec.spawn(
+        self.context.exec.spawn(
             "campaign",
             Box::pin(async move {
                 tokio::select! { () = stop.cancelled() => {}, () = campaign => {} }
@@ -477,30 +489,30 @@ impl Group {
     }
 
     fn may_campaign(&self) -> bool {
-        !self.embargo.holds() && self.environment.healthy()
+        !self.embargo.is_active() && self.context.healthy()
     }
 
     /// Enables or disables heartbeats and elections, under a lock because callers may race. Returns
     /// whether the disk is healthy.
-    fn set_duties(&self) -> bool {
-        let _one = self.duties.lock();
-        let healthy = self.environment.healthy();
+    fn update_toggles(&self) -> bool {
+        let _one = self.toggles.lock();
+        let healthy = self.context.healthy();
         let config = self.raft.runtime_config();
         config.heartbeat(healthy);
         let defers = self.defers_election.load(Ordering::Acquire);
-        config.elect(healthy && !self.embargo.holds() && !defers);
+        config.elect(healthy && !self.embargo.is_active() && !defers);
         healthy
     }
 
     /// Reacts to the node's disk stalling or recovering.
-    pub(crate) async fn follow_health(&self) {
-        let healthy = self.set_duties();
-        if !healthy && self.status().state == Standing::Leader {
+    pub(crate) async fn on_disk_health(&self) {
+        let healthy = self.update_toggles();
+        if !healthy && self.status().state == RaftRole::Leader {
             let (status, fresh) = (self.status(), self.timing.heartbeat * 10);
             // Skip asking the target: this leader can no longer serve anyway.
             let targets = crate::membership::transfer_targets(&status, self.replica, None, fresh);
             if let Some((target, _)) = targets.first().copied() {
-                let _ = self.transfer(target).await;
+                let _ = self.start_transfer(target).await;
             }
         }
     }
@@ -511,7 +523,7 @@ impl Group {
         self.appends.clear();
         let state = self.state.clone();
         // Skipped if the node is stopping, when nothing waits for it.
-        let _ = blocking(&*self.environment.exec, move || state.end_compactions()).await;
+        let _ = blocking(&*self.context.exec, move || state.end_compactions()).await;
         if let Err(error) = self.raft.shutdown().await {
             tracing::error!(shard = %self.shard, %error, "the group's Raft core had failed");
         }
@@ -521,7 +533,7 @@ impl Group {
     /// [`Group::shutdown`] and before deleting the directory.
     pub(crate) async fn close(&self) -> Result<(), Error> {
         let state = self.state.clone();
-        let closed = blocking(&*self.environment.exec, move || state.close()).await;
+        let closed = blocking(&*self.context.exec, move || state.close()).await;
         closed.map_err(Error::invalid)?;
         // openraft's worker and in-flight reads release the store asynchronously.
         let open = self.state.store_marker();
@@ -538,16 +550,16 @@ impl Group {
 
     /// Counts won elections and logs a fatal replica error. A failed replica stays down until a
     /// restart, and its entries stay in the log.
-    async fn follow(&self) {
-        let mut duty = Duty::new(&self.raft);
+    async fn watch_role(&self) {
+        let mut role = RoleWatch::new(&self.raft);
         let mut led = None;
         loop {
-            let leads = duty.leads_in();
+            let leads = role.leader_term();
             if leads.is_some() && leads != led {
                 led = leads;
-                self.environment.observer.elected();
+                self.context.observer.elected();
             }
-            if !duty.changed().await {
+            if !role.changed().await {
                 break;
             }
         }
@@ -565,13 +577,13 @@ impl Group {
             self.await_planned_leader().await;
             if let Some(end) = embargo {
                 tokio::time::sleep_until(end).await;
-                self.set_duties();
+                self.update_toggles();
             }
         };
         let describe = async {
             while self.descriptor().is_none() {
-                if self.status().state == Standing::Leader {
-                    let described = self.proposer.own(Command::Describe(self.initial.clone()));
+                if self.status().state == RaftRole::Leader {
+                    let described = self.proposer.internal(Command::Describe(self.initial.clone()));
                     if described.await.is_ok() {
                         continue;
                     }
@@ -582,11 +594,11 @@ impl Group {
             }
         };
         let all =
-            async { tokio::join!(lift, describe, self.follow(), self.purge_what_came_before()) };
+            async { tokio::join!(lift, describe, self.watch_role(), self.purge_after_merges()) };
         tokio::select! { () = self.stop.cancelled() => {}, _ = all => {} }
     }
 }
 
-fn failed(why: String) -> Answering {
+fn failed(why: String) -> ResponseFuture {
     Box::pin(std::future::ready(Err(TransportError::Unreachable(why))))
 }

@@ -21,9 +21,9 @@ pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The health of the log's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Disk {
+pub enum DiskHealth {
     /// Syncs complete in time.
-    Well,
+    Healthy,
     /// No sync has completed for [`STALL`].
     Stalled,
     /// No sync has completed for [`HANG`].
@@ -33,42 +33,42 @@ pub enum Disk {
 /// Probes the log's disk, one probe at a time.
 pub(crate) struct Probe {
     log: Log,
-    under_way: Arc<AtomicBool>,
+    in_flight: Arc<AtomicBool>,
     since: Option<Instant>,
 }
 
 impl Probe {
     pub(crate) fn new(log: Log) -> Self {
-        Self { log, under_way: Arc::default(), since: None }
+        Self { log, in_flight: Arc::default(), since: None }
     }
 
     /// Starts a probe unless one is in flight, and returns the disk's health.
-    pub(crate) fn tick(&mut self) -> Disk {
-        if !self.under_way.swap(true, Ordering::AcqRel) {
+    pub(crate) fn tick(&mut self) -> DiskHealth {
+        if !self.in_flight.swap(true, Ordering::AcqRel) {
             self.since = Some(Instant::now());
-            let under_way = self.under_way.clone();
+            let in_flight = self.in_flight.clone();
             self.log.probe(Box::new(move |result| {
                 // A failed probe stays in flight, so the disk never counts as healthy again.
-                under_way.store(result.is_err(), Ordering::Release);
+                in_flight.store(result.is_err(), Ordering::Release);
             }));
         }
-        if self.log.stats().waits_for_room {
+        if self.log.stats().waits_for_space {
             // A full disk is not hung. It counts as stalled until a probe completes.
             let now = Instant::now();
             self.since = Some(now.checked_sub(STALL).unwrap_or(now));
-            self.log.try_again();
-            return Disk::Stalled;
+            self.log.retry();
+            return DiskHealth::Stalled;
         }
-        let waited = match (self.under_way.load(Ordering::Acquire), self.since) {
+        let waited = match (self.in_flight.load(Ordering::Acquire), self.since) {
             (true, Some(since)) => since.elapsed(),
             _ => Duration::ZERO,
         };
         if waited >= HANG {
-            Disk::Hung
+            DiskHealth::Hung
         } else if waited >= STALL {
-            Disk::Stalled
+            DiskHealth::Stalled
         } else {
-            Disk::Well
+            DiskHealth::Healthy
         }
     }
 }

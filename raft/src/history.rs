@@ -3,7 +3,7 @@
 //!
 //! **The GC threshold** is the lowest readable version: the group clock minus the keyspace's
 //! retention. It never decreases. A longer retention takes effect from the previous threshold
-//! (`Kept::floor`), and a new pin must be at or above the threshold. It is derived from replicated
+//! (`Retention::min_threshold`), and a new pin must be at or above the threshold. It is derived from replicated
 //! state and not stored.
 //!
 //! **A pin** holds a keyspace's GC threshold at or below a version until an expiry time. Requests
@@ -65,7 +65,7 @@ pub struct Pin {
 
 /// The outcome of a pin request.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Pinned {
+pub enum PinOutcome {
     /// The version is pinned for the requested time, or longer if another caller asked for more.
     Held {
         /// Expiry time, in milliseconds of the group clock.
@@ -84,11 +84,11 @@ pub enum Pinned {
 
 /// A keyspace's retention state.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-struct Kept {
+struct Retention {
     history_ms: u64,
     revision: u64,
     /// The GC threshold when these settings were applied; a lower bound from then on.
-    floor: u64,
+    min_threshold: u64,
 }
 
 /// A group's retention settings and pins. Part of the replicated state.
@@ -100,7 +100,7 @@ struct Kept {
 pub struct History {
     /// The group clock after the last entry. Thresholds do not move within an entry.
     clock: u64,
-    keyspaces: Arc<BTreeMap<u32, Kept>>,
+    keyspaces: Arc<BTreeMap<u32, Retention>>,
     /// Expiry time, by keyspace and version.
     pins: BTreeMap<(u32, u64), u64>,
     /// Whether the stored records are out of date.
@@ -113,7 +113,7 @@ impl History {
         let kept = self.keyspaces.get(&keyspace);
         let history_ms = kept.map_or(HISTORY_MS, |kept| kept.history_ms.max(HISTORY_MS_MIN));
         let reach = physical_ms(self.clock).saturating_sub(history_ms);
-        let free = (reach << COUNTER_BITS).max(kept.map_or(0, |kept| kept.floor));
+        let free = (reach << COUNTER_BITS).max(kept.map_or(0, |kept| kept.min_threshold));
         let mut pins = self.pins.range((keyspace, 0)..=(keyspace, u64::MAX));
         pins.next().map_or(free, |((_, version), _)| free.min(*version))
     }
@@ -136,16 +136,16 @@ impl History {
     }
 
     /// Applies settings, unless they are outdated or exceed the keyspace limit.
-    pub(crate) fn adopt(&mut self, settings: &Settings) {
+    pub(crate) fn update_settings(&mut self, settings: &Settings) {
         let known = self.keyspaces.contains_key(&settings.keyspace);
         if settings.revision <= self.revision(settings.keyspace)
             || !known && self.keyspaces.len() >= KEYSPACES_MAX && !self.forget_deleted()
         {
             return;
         }
-        let floor = self.threshold(settings.keyspace);
+        let min_threshold = self.threshold(settings.keyspace);
         let Settings { keyspace, history_ms, revision } = *settings;
-        let kept = Kept { history_ms, revision, floor };
+        let kept = Retention { history_ms, revision, min_threshold };
         Arc::make_mut(&mut self.keyspaces).insert(keyspace, kept);
         self.changed = true;
     }
@@ -159,25 +159,25 @@ impl History {
     }
 
     /// Creates or extends a pin.
-    pub(crate) fn pin(&mut self, pin: &Pin, now_ms: u64) -> Pinned {
+    pub(crate) fn pin(&mut self, pin: &Pin, now_ms: u64) -> PinOutcome {
         let Pin { keyspace, version, until_ms } = *pin;
         let oldest = self.threshold(keyspace);
         if version < oldest {
-            return Pinned::Gone { oldest };
+            return PinOutcome::Gone { oldest };
         }
         let farthest = physical_ms(version).min(now_ms).saturating_add(PIN_MS_MAX);
         if until_ms <= now_ms || until_ms > farthest {
-            return Pinned::OutOfRange;
+            return PinOutcome::OutOfRange;
         }
         let full = self.pins.len() >= PINS_MAX;
         let held = match self.pins.get_mut(&(keyspace, version)) {
             Some(held) => held,
-            None if full => return Pinned::Full,
+            None if full => return PinOutcome::Full,
             None => self.pins.entry((keyspace, version)).or_default(),
         };
         *held = until_ms.max(*held);
         self.changed = true;
-        Pinned::Held { until_ms: *held }
+        PinOutcome::Held { until_ms: *held }
     }
 
     /// Advances the clock after an entry and removes expired pins.
@@ -195,7 +195,7 @@ impl History {
 
     /// Merges another group's state. Each keyspace keeps the newer settings, the higher GC
     /// threshold, and both groups' pins at or above it.
-    pub(crate) fn unite(&mut self, other: &History) {
+    pub(crate) fn merge(&mut self, other: &History) {
         let mut pins = other.pins.clone();
         for (pin, until_ms) in &self.pins {
             let held = pins.entry(*pin).or_default();
@@ -204,22 +204,21 @@ impl History {
         let pinned = pins.keys().map(|(keyspace, _)| *keyspace);
         let kept = self.keyspaces.keys().chain(other.keyspaces.keys()).copied();
         let all: BTreeSet<u32> = kept.chain(pinned).collect();
-        let unkept = Kept { history_ms: HISTORY_MS, revision: 0, floor: 0 };
+        let unset = Retention { history_ms: HISTORY_MS, revision: 0, min_threshold: 0 };
         let mut keyspaces = BTreeMap::new();
         for keyspace in all {
-            let of =
-                |history: &History| history.keyspaces.get(&keyspace).copied().unwrap_or(unkept);
+            let of = |history: &History| history.keyspaces.get(&keyspace).copied().unwrap_or(unset);
             let (ours, theirs) = (of(self), of(other));
             let newer = if theirs.revision > ours.revision { theirs } else { ours };
-            let floor = self.threshold(keyspace).max(other.threshold(keyspace));
-            keyspaces.insert(keyspace, Kept { floor, ..newer });
+            let min_threshold = self.threshold(keyspace).max(other.threshold(keyspace));
+            keyspaces.insert(keyspace, Retention { min_threshold, ..newer });
         }
-        pins.retain(|(keyspace, version), _| *version >= keyspaces[keyspace].floor);
+        pins.retain(|(keyspace, version), _| *version >= keyspaces[keyspace].min_threshold);
         (self.keyspaces, self.pins, self.changed) = (Arc::new(keyspaces), pins, true);
     }
 
     /// Marks the records as changed, for writing them to another store.
-    pub(crate) fn touch(&mut self) {
+    pub(crate) fn mark_changed(&mut self) {
         self.changed = true;
     }
 
@@ -239,7 +238,7 @@ impl History {
             keyspaces.put_u32(*keyspace);
             keyspaces.put_u64(kept.history_ms);
             keyspaces.put_u64(kept.revision);
-            keyspaces.put_u64(kept.floor);
+            keyspaces.put_u64(kept.min_threshold);
         }
         let mut pins = begin(self.pins.len());
         for ((keyspace, version), until_ms) in &self.pins {
@@ -253,7 +252,7 @@ impl History {
 
 /// The stored keyspace settings.
 #[derive(Default)]
-pub(crate) struct Keyspaces(BTreeMap<u32, Kept>);
+pub(crate) struct Keyspaces(BTreeMap<u32, Retention>);
 
 /// The stored pins.
 #[derive(Default)]
@@ -265,7 +264,8 @@ impl Keyspaces {
         for _ in 0..count(reader, 28)? {
             let keyspace = reader.u32()?;
             let (history_ms, revision) = (reader.u64()?, reader.u64()?);
-            keyspaces.insert(keyspace, Kept { history_ms, revision, floor: reader.u64()? });
+            keyspaces
+                .insert(keyspace, Retention { history_ms, revision, min_threshold: reader.u64()? });
         }
         Ok(Keyspaces(keyspaces))
     }

@@ -20,20 +20,20 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::clock::{Circumstances, Clock, HybridTime};
+use crate::clock::{Clock, HostServices, HybridTime};
 use crate::descriptor::Descriptor;
-use crate::environment::Environment;
+use crate::environment::HostContext;
 use crate::error::GroupError;
-use crate::group::{Group, Reclaimed, Start, bootstrap_entry};
-use crate::health::{Disk, PROBE_INTERVAL, Probe};
-use crate::leadership::Standing;
+use crate::group::{Group, GroupSpec, Reclaimed, bootstrap_entry};
+use crate::health::{DiskHealth, PROBE_INTERVAL, Probe};
+use crate::leadership::RaftRole;
 use crate::lease::Timing;
 use crate::observer::Observer;
 use crate::runtime::Ticks;
 use crate::snapshot::blocking;
-use crate::state_machine::{SharedState, store_dir};
-use crate::transport::{Answering, Transport, TransportError};
-use crate::turns::Turns;
+use crate::state_machine::{AppliedState, store_dir};
+use crate::transport::{ResponseFuture, Transport, TransportError};
+use crate::turns::KeyedLock;
 use crate::types::{NodeId, ShardId};
 
 mod birth;
@@ -46,9 +46,9 @@ mod opening;
 mod removal;
 mod tidy;
 
-use expected::Expected;
+use expected::PreparedChild;
 pub use log_budget::LogBudget;
-use opening::{home_bytes, make_room, write_home};
+use opening::{clear_dir, initial_bytes, write_initial};
 use removal::Destroying;
 
 /// Interval between checks of the shared log's size.
@@ -57,14 +57,14 @@ const COMPACT_INTERVAL: Duration = Duration::from_secs(1);
 const RECLAIM_RETRY: Duration = Duration::from_secs(5);
 /// Time that a leader with a skewed clock spends on a leadership transfer before rechecking the
 /// clock.
-const HAND_OVER_MAX: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum lag of the meta group's clock while cluster time is ahead of the wall clocks, even
 /// without writes. Only group clocks preserve cluster time across a restart of all nodes.
-const TIME_KEPT_MS: u64 = 60_000;
+const META_CLOCK_LAG_MS: u64 = 60_000;
 
 /// The host's configuration and dependencies.
-pub struct Options {
+pub struct HostOptions {
     /// The directory that holds one store per replica.
     pub shards: PathBuf,
     /// Raft timeouts, identical on all nodes.
@@ -93,16 +93,16 @@ pub struct Options {
 
 /// Lock key for creating and destroying replicas. Lock order: shard, then replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Key {
+enum LockKey {
     Shard(ShardId),
     Replica(ReplicaId),
 }
 
 /// The condition of a replica on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Condition {
+pub enum ReplicaCondition {
     /// Running or starting.
-    Runs,
+    Running,
     /// Present but not running: its log or state is damaged, or it has failed.
     Damaged,
     /// Never created, or destroyed.
@@ -111,21 +111,21 @@ pub enum Condition {
 
 /// All groups of a node.
 pub struct Host {
-    environment: Arc<Environment>,
+    context: Arc<HostContext>,
     shards: PathBuf,
     log_budget: LogBudget,
     groups: RwLock<BTreeMap<ShardId, Arc<Group>>>,
     /// Serializes creation and destruction per shard and per replica, so a slow one blocks no other
     /// shard.
-    turns: Turns<Key>,
+    locks: KeyedLock<LockKey>,
     destroying: Destroying,
     /// Child stores prepared for upcoming splits.
-    expected: Mutex<BTreeMap<ReplicaId, Expected>>,
+    prepared: Mutex<BTreeMap<ReplicaId, PreparedChild>>,
     on_hang: Arc<dyn Fn() + Send + Sync>,
     /// Replicas that did not open, and why.
     failed: Mutex<Vec<(ReplicaId, String)>>,
     /// Replicas to open once disk space is available.
-    without_room: Mutex<BTreeSet<ReplicaId>>,
+    awaiting_space: Mutex<BTreeSet<ReplicaId>>,
     /// See [`Host::reclaim`].
     reclaiming: Arc<tokio::sync::Mutex<()>>,
 }
@@ -133,12 +133,12 @@ pub struct Host {
 impl Host {
     /// Returns the snapshot bytes that other nodes have acknowledged since this node started.
     pub fn snapshot_bytes_sent(&self) -> u64 {
-        self.environment.slots.sent_bytes.load(Ordering::Relaxed)
+        self.context.slots.sent_bytes.load(Ordering::Relaxed)
     }
 
     /// Creates a host without groups and starts its background tasks.
-    pub fn new(options: Options) -> Arc<Self> {
-        let environment = Arc::new(Environment {
+    pub fn new(options: HostOptions) -> Arc<Self> {
+        let context = Arc::new(HostContext {
             timing: options.timing,
             ticks: Ticks::new(options.timing.heartbeat),
             log: options.log,
@@ -151,32 +151,32 @@ impl Host {
             stop: options.stop,
             healthy: AtomicBool::new(true),
             leaving: AtomicBool::new(false),
-            numbers: AtomicU64::new(options.incarnation << 16),
-            births: Arc::default(),
+            id_ranges: AtomicU64::new(options.incarnation << 16),
+            local_groups: Arc::default(),
         });
         let host = Arc::new(Self {
-            environment,
+            context,
             shards: options.shards,
             log_budget: options.log_budget,
             groups: RwLock::default(),
-            turns: Turns::default(),
+            locks: KeyedLock::default(),
             destroying: Destroying::default(),
-            expected: Mutex::default(),
+            prepared: Mutex::default(),
             on_hang: options.on_hang,
             failed: Mutex::default(),
-            without_room: Mutex::default(),
+            awaiting_space: Mutex::default(),
             reclaiming: Arc::default(),
         });
-        let nursery: Weak<Self> = Arc::downgrade(&host);
-        host.environment.births.set_nursery(nursery);
-        let exec = host.environment.exec.clone();
+        let weak: Weak<Self> = Arc::downgrade(&host);
+        host.context.local_groups.set_host(weak);
+        let exec = host.context.exec.clone();
         exec.spawn("health", Box::pin(host.clone().watch_health()));
         exec.spawn("clock", Box::pin(host.clone().watch_writes()));
         exec.spawn("stores", Box::pin(host.clone().watch_stores()));
-        exec.spawn("compact", Box::pin(host.clone().bound_log()));
+        exec.spawn("compact", Box::pin(host.clone().run_log_purge()));
         exec.spawn("forget", Box::pin(host.clone().forget_destroyed()));
-        exec.spawn("tidy", Box::pin(host.clone().tidy()));
-        exec.spawn("garbage", Box::pin(host.clone().clear_garbage()));
+        exec.spawn("tidy", Box::pin(host.clone().run_cleanup()));
+        exec.spawn("garbage", Box::pin(host.clone().run_gc()));
         exec.spawn("growth", Box::pin(host.clone().sample_growth()));
         host
     }
@@ -203,21 +203,21 @@ impl Host {
         let (answer, created) = oneshot::channel();
         let host = self.clone();
         let create = async move {
-            let _ = answer.send(host.create_whole(replica, initial, members).await);
+            let _ = answer.send(host.create_replica(replica, initial, members).await);
         };
-        self.environment.exec.spawn("create", Box::pin(create));
+        self.context.exec.spawn("create", Box::pin(create));
         created.await.unwrap_or_else(|_| Err(Error::invalid("the node is stopping")))
     }
 
-    async fn create_whole(
+    async fn create_replica(
         &self,
         replica: ReplicaId,
         initial: Descriptor,
         members: Option<BTreeMap<u64, NodeId>>,
     ) -> Result<Arc<Group>, Error> {
         let shard = ShardId(initial.shard);
-        let _shard = self.turns.take(Key::Shard(shard)).await;
-        let _replica = self.turns.take(Key::Replica(replica)).await;
+        let _shard = self.locks.lock(LockKey::Shard(shard)).await;
+        let _replica = self.locks.lock(LockKey::Replica(replica)).await;
         if let Some(group) = self.group(shard) {
             if group.replica() == replica {
                 return Ok(group);
@@ -227,20 +227,20 @@ impl Host {
                 group.replica().0
             )));
         }
-        if let Some(parent) = self.holder_of(&initial) {
+        if let Some(parent) = self.overlapping_shard(&initial) {
             return Err(Error::invalid(format!(
                 "{parent} still holds keys of {shard} on this node: it will create this \
                  replica when it applies the split"
             )));
         }
         // Never recreate a replica that failed to open: its log or state still exists.
-        if self.is_kept(replica) {
+        if self.has_failed(replica) {
             let why = format!("replica {} of {shard} exists but is not running", replica.0);
             return Err(Error::invalid(why));
         }
-        match self.environment.log.state(replica) {
+        match self.context.log.state(replica) {
             Err(Error::UnknownReplica(_)) => {
-                if self.environment.log.was_destroyed(replica)? {
+                if self.context.log.was_destroyed(replica)? {
                     let why = format!("replica {} of {shard} was destroyed here", replica.0);
                     return Err(Error::invalid(why));
                 }
@@ -251,25 +251,24 @@ impl Host {
                 return Err(Error::invalid(why));
             }
         }
-        self.remove_expected(replica).await?;
+        self.remove_prepared(replica).await?;
         let live = store_dir(&self.shards, replica.0);
-        let (engines, dir, home) =
-            (self.environment.engines.clone(), live.clone(), initial.clone());
-        let made = blocking(&*self.environment.exec, move || {
-            make_room(&*engines, &dir)?;
+        let (engines, dir, home) = (self.context.engines.clone(), live.clone(), initial.clone());
+        let made = blocking(&*self.context.exec, move || {
+            clear_dir(&*engines, &dir)?;
             let store = ReplicaState::open(&*engines, &dir, OpenState { create: true })?;
-            write_home(&store, &home)?;
-            SharedState::open(store).map_err(|error| Error::io(&dir, error))
+            write_initial(&store, &home)?;
+            AppliedState::open(store).map_err(|error| Error::io(&dir, error))
         });
         let state = made.await.map_err(Error::invalid)??;
         // The store was created first, so a crash here leaves only a directory unknown to the log.
         let (done, created) = oneshot::channel();
-        self.environment.log.create(replica, told(done));
-        ended(created.await)?;
+        self.context.log.create(replica, log_callback(done));
+        log_result(created.await)?;
         if let Some(members) = members {
             let (done, appended) = oneshot::channel();
-            self.environment.log.append(replica, vec![bootstrap_entry(members)], told(done));
-            ended(appended.await)?;
+            self.context.log.append(replica, vec![bootstrap_entry(members)], log_callback(done));
+            log_result(appended.await)?;
         }
         self.start(replica, live, state, initial, false).await
     }
@@ -277,7 +276,7 @@ impl Host {
     /// Returns another local shard whose arc overlaps `initial`. An empty child replica would keep
     /// a parent that has not applied the split from creating the child. The data that the parent
     /// then drops would survive only on other nodes.
-    fn holder_of(&self, initial: &Descriptor) -> Option<ShardId> {
+    fn overlapping_shard(&self, initial: &Descriptor) -> Option<ShardId> {
         let overlaps = |group: &&Arc<Group>| {
             group
                 .descriptor()
@@ -290,7 +289,7 @@ impl Host {
         &self,
         replica: ReplicaId,
         live: PathBuf,
-        state: SharedState,
+        state: AppliedState,
         initial: Descriptor,
         restarted: bool,
     ) -> Result<Arc<Group>, Error> {
@@ -299,14 +298,14 @@ impl Host {
             let other = other.replica().0;
             return Err(Error::invalid(format!("replica {other} of {shard} is already running")));
         }
-        let start = Start { shard, replica, live, state, initial, restarted };
-        let group = Group::start(start, self.environment.clone()).await?;
+        let start = GroupSpec { shard, replica, live, state, initial, restarted };
+        let group = Group::start(start, self.context.clone()).await?;
         // Update cluster time before it is reported to clients or peers.
-        self.environment.clock.reached(HybridTime(group.clock()).ms());
+        self.context.clock.observe(HybridTime(group.clock()).ms());
         let stopping = {
             let mut groups = self.groups.write();
             // The replica may also have been quarantined while it was opening.
-            let stopping = self.environment.stop.is_cancelled() || self.is_kept(replica);
+            let stopping = self.context.stop.is_cancelled() || self.has_failed(replica);
             if !stopping {
                 let before = groups.insert(shard, group.clone());
                 assert!(before.is_none(), "a node holds at most one replica of a shard");
@@ -339,44 +338,44 @@ impl Host {
 
     /// Returns whether a replica failed to open or was quarantined. Its files are kept for
     /// inspection.
-    fn is_kept(&self, replica: ReplicaId) -> bool {
+    fn has_failed(&self, replica: ReplicaId) -> bool {
         self.failed.lock().iter().any(|(failed, _)| *failed == replica)
     }
 
     /// Returns a local replica's condition.
-    pub fn condition(&self, replica: ReplicaId) -> Condition {
+    pub fn condition(&self, replica: ReplicaId) -> ReplicaCondition {
         let running = self.groups().into_iter().find(|group| group.replica() == replica);
         match running {
-            Some(group) if group.status().failed.is_some() => return Condition::Damaged,
-            Some(_) => return Condition::Runs,
+            Some(group) if group.status().failed.is_some() => return ReplicaCondition::Damaged,
+            Some(_) => return ReplicaCondition::Running,
             None => {}
         }
-        if self.is_kept(replica) {
-            return Condition::Damaged;
+        if self.has_failed(replica) {
+            return ReplicaCondition::Damaged;
         }
-        match self.environment.log.state(replica) {
-            Err(Error::UnknownReplica(_)) => Condition::Absent,
-            Err(Error::Recovering { .. }) => Condition::Damaged,
+        match self.context.log.state(replica) {
+            Err(Error::UnknownReplica(_)) => ReplicaCondition::Absent,
+            Err(Error::Recovering { .. }) => ReplicaCondition::Damaged,
             // It is being created or destroyed, or the node is stopping.
-            Ok(_) | Err(_) => Condition::Runs,
+            Ok(_) | Err(_) => ReplicaCondition::Running,
         }
     }
 
     /// Returns statistics of the shared log.
     pub fn log_stats(&self) -> LogStats {
-        self.environment.log.stats()
+        self.context.log.stats()
     }
 
     /// Returns named counts of queued and in-flight work across all groups. All return to zero on
     /// an idle node.
-    pub fn under_way(&self) -> Vec<(&'static str, u64)> {
+    pub fn in_flight(&self) -> Vec<(&'static str, u64)> {
         let mut sums = [0; 4];
         for group in self.groups() {
             sums.iter_mut().zip(group.waiting()).for_each(|(sum, number)| *sum += number);
         }
         let names = ["bytes of writes", "versions to fix", "reads", "versions being fixed"];
         let slots = ["snapshots being sent", "snapshots being received"];
-        let taken = slots.into_iter().zip(self.environment.slots.taken());
+        let taken = slots.into_iter().zip(self.context.slots.taken());
         names.into_iter().zip(sums).chain(taken).collect()
     }
 
@@ -387,19 +386,19 @@ impl Host {
 
     /// Returns whether the log's disk completes syncs in time.
     pub fn healthy(&self) -> bool {
-        self.environment.healthy()
+        self.context.healthy()
     }
 
     /// Dispatches a peer's request to its replica. Order is determined by the call.
-    pub fn answer(
+    pub fn handle_request(
         &self,
         from: NodeId,
         shard: ShardId,
         to_replica: ReplicaId,
-        question: Bytes,
-    ) -> Answering {
+        request: Bytes,
+    ) -> ResponseFuture {
         match self.group(shard).filter(|group| group.replica() == to_replica) {
-            Some(group) => group.answer(from, question),
+            Some(group) => group.handle_request(from, request),
             None => Box::pin(std::future::ready(Err(TransportError::Unreachable(format!(
                 "replica {} of {shard} is not on this node",
                 to_replica.0
@@ -416,15 +415,15 @@ impl Host {
 
     /// Declines leadership transfers from now on, before the node stops. It can still be elected if
     /// no other node can lead.
-    pub fn take_no_leads(&self) {
-        self.environment.leaving.store(true, Ordering::Release);
+    pub fn decline_transfers(&self) {
+        self.context.leaving.store(true, Ordering::Release);
     }
 
     /// Transfers as many leaderships as possible before `deadline`; returns how many remain.
-    pub async fn hand_over_all(&self, deadline: Instant) -> usize {
-        let leading = |group: &Arc<Group>| group.status().state == Standing::Leader;
+    pub async fn transfer_all_leaderships(&self, deadline: Instant) -> usize {
+        let leading = |group: &Arc<Group>| group.status().state == RaftRole::Leader;
         let led: Vec<_> = self.groups().into_iter().filter(leading).collect();
-        let handed = led.iter().map(|group| group.hand_over(None, deadline));
+        let handed = led.iter().map(|group| group.transfer_leadership(None, deadline));
         let results = futures_util::future::join_all(handed).await;
         results.iter().filter(|result| result.is_err()).count()
     }
@@ -432,7 +431,7 @@ impl Host {
     /// Runs [`Group::reclaim`]. Concurrent calls on a node are refused, because each saturates the
     /// disk.
     pub async fn reclaim(&self, group: Arc<Group>) -> Result<Reclaimed, GroupError> {
-        let Ok(turn) = self.reclaiming.clone().try_lock_owned() else {
+        let Ok(guard) = self.reclaiming.clone().try_lock_owned() else {
             return Err(GroupError::Overloaded { retry_after: RECLAIM_RETRY });
         };
         let (answer, done) = oneshot::channel();
@@ -440,10 +439,10 @@ impl Host {
             let reclaimed = group.reclaim().await;
             // Held until now even if the caller left, and released before replying so that the
             // caller can start another.
-            drop(turn);
+            drop(guard);
             let _ = answer.send(reclaimed);
         };
-        self.environment.exec.spawn("reclaim", Box::pin(reclaim));
+        self.context.exec.spawn("reclaim", Box::pin(reclaim));
         done.await.unwrap_or(Err(GroupError::Stopped))
     }
 
@@ -453,26 +452,26 @@ impl Host {
         for group in groups.values() {
             group.shutdown().await;
         }
-        let expected = std::mem::take(&mut *self.expected.lock());
+        let prepared = std::mem::take(&mut *self.prepared.lock());
         // These are the last handles, so dropping them closes the stores.
-        let _ = blocking(&*self.environment.exec, move || drop(expected)).await;
+        let _ = blocking(&*self.context.exec, move || drop(prepared)).await;
     }
 
     async fn watch_health(self: Arc<Self>) {
-        let mut probe = Probe::new(self.environment.log.clone());
+        let mut probe = Probe::new(self.context.log.clone());
         loop {
             tokio::select! {
-                () = self.environment.stop.cancelled() => return,
+                () = self.context.stop.cancelled() => return,
                 () = tokio::time::sleep(PROBE_INTERVAL) => {}
             }
             let disk = probe.tick();
-            if disk == Disk::Hung {
+            if disk == DiskHealth::Hung {
                 tracing::error!("the log's disk has not finished a sync for 20 s: stopping");
                 (self.on_hang)();
                 return;
             }
-            let well = disk == Disk::Well;
-            let changed = self.environment.healthy.swap(well, Ordering::AcqRel) != well;
+            let well = disk == DiskHealth::Healthy;
+            let changed = self.context.healthy.swap(well, Ordering::AcqRel) != well;
             if changed {
                 tracing::warn!(well, "the log disk's health changed");
             }
@@ -482,10 +481,10 @@ impl Host {
                 let groups = self.groups();
                 let set = async move {
                     for group in groups {
-                        group.follow_health().await;
+                        group.on_disk_health().await;
                     }
                 };
-                self.environment.exec.spawn("set healthy", Box::pin(set));
+                self.context.exec.spawn("set healthy", Box::pin(set));
             }
         }
     }
@@ -496,28 +495,28 @@ impl Host {
     async fn watch_writes(self: Arc<Self>) {
         loop {
             tokio::select! {
-                () = self.environment.stop.cancelled() => return,
+                () = self.context.stop.cancelled() => return,
                 () = tokio::time::sleep(PROBE_INTERVAL) => {}
             }
             for group in self.groups() {
-                self.environment.clock.reached(HybridTime(group.clock()).ms());
+                self.context.clock.observe(HybridTime(group.clock()).ms());
             }
-            if self.environment.clock.is_ahead() {
-                self.keep_time().await;
+            if self.context.clock.is_ahead() {
+                self.persist_cluster_time().await;
             }
-            if !self.environment.takes_writes() {
-                self.hand_over_all(Instant::now() + HAND_OVER_MAX).await;
+            if !self.context.accepts_writes() {
+                self.transfer_all_leaderships(Instant::now() + TRANSFER_TIMEOUT).await;
             }
         }
     }
 
-    /// See [`TIME_KEPT_MS`].
-    async fn keep_time(&self) {
+    /// See [`META_CLOCK_LAG_MS`].
+    async fn persist_cluster_time(&self) {
         let Some(meta) = self.group(META_SHARD).filter(|meta| meta.leads()) else { return };
-        let kept_ms = HybridTime(meta.clock()).ms().saturating_add(TIME_KEPT_MS);
-        if self.environment.clock.now_ms() > kept_ms {
+        let kept_ms = HybridTime(meta.clock()).ms().saturating_add(META_CLOCK_LAG_MS);
+        if self.context.clock.now_ms() > kept_ms {
             // On failure, the next check retries.
-            let _ = tokio::time::timeout(HAND_OVER_MAX, meta.adopt(Vec::new())).await;
+            let _ = tokio::time::timeout(TRANSFER_TIMEOUT, meta.update_settings(Vec::new())).await;
         }
     }
 
@@ -526,15 +525,16 @@ impl Host {
     async fn watch_stores(self: Arc<Self>) {
         loop {
             tokio::select! {
-                () = self.environment.stop.cancelled() => return,
+                () = self.context.stop.cancelled() => return,
                 () = tokio::time::sleep(COMPACT_INTERVAL) => {}
             }
-            self.open_what_waits_for_room().await;
+            self.open_awaiting_space().await;
             for group in self.groups() {
                 group.check_store();
                 if group.is_damaged() && group.leads() {
                     // Without an eligible voter it stays leader until the next attempt.
-                    let _ = group.hand_over(None, Instant::now() + HAND_OVER_MAX).await;
+                    let _ =
+                        group.transfer_leadership(None, Instant::now() + TRANSFER_TIMEOUT).await;
                 }
             }
         }
@@ -544,8 +544,8 @@ impl Host {
     async fn sample_growth(self: Arc<Self>) {
         loop {
             tokio::select! {
-                () = self.environment.stop.cancelled() => return,
-                () = tokio::time::sleep(self.environment.timing.heartbeat) => {}
+                () = self.context.stop.cancelled() => return,
+                () = tokio::time::sleep(self.context.timing.heartbeat) => {}
             }
             for group in self.groups() {
                 group.sample_growth();
@@ -555,12 +555,14 @@ impl Host {
 }
 
 /// Returns a log completion callback that sends its result to `done`.
-fn told(done: oneshot::Sender<Result<(), Arc<Error>>>) -> Done {
+fn log_callback(done: oneshot::Sender<Result<(), Arc<Error>>>) -> Done {
     // The caller may have timed out.
     Box::new(move |result| drop(done.send(result)))
 }
 
-fn ended(result: Result<Result<(), Arc<Error>>, oneshot::error::RecvError>) -> Result<(), Error> {
+fn log_result(
+    result: Result<Result<(), Arc<Error>>, oneshot::error::RecvError>,
+) -> Result<(), Error> {
     match result {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(Error::invalid(error.to_string())),

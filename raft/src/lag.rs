@@ -13,10 +13,10 @@ const SAMPLES_MAX: usize = 512;
 
 /// Lag below which a member counts as busy, not as a straggler.
 const BUSY: Duration = Duration::from_secs(10);
-/// Time in which a straggler must reduce its lag by one part in `GAIN_PART`. Otherwise it gets a
+/// Time in which a straggler must reduce its lag by one part in `GAIN_DIVISOR`. Otherwise it gets a
 /// snapshot once the log is far over budget.
-const PATIENCE: Duration = Duration::from_secs(30);
-const GAIN_PART: u64 = 16;
+const CATCH_UP_WINDOW: Duration = Duration::from_secs(30);
+const GAIN_DIVISOR: u64 = 16;
 
 /// A member's replication lag.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -30,11 +30,11 @@ pub struct Lag {
 
 /// Time without progress after which a member counts as caught up or offline. Longer than a slow
 /// disk takes for one message.
-const READS_WITHIN: Duration = Duration::from_secs(5);
+const ACTIVE_WINDOW: Duration = Duration::from_secs(5);
 
 /// The times at which a leader's log reached each index. Empty on non-leaders.
 #[derive(Debug, Default)]
-pub(crate) struct Growth {
+pub(crate) struct LogGrowth {
     term: u64,
     /// Ascending in both time and index.
     samples: VecDeque<(Instant, u64)>,
@@ -42,7 +42,7 @@ pub(crate) struct Growth {
     matched: BTreeMap<u64, (u64, Instant)>,
 }
 
-impl Growth {
+impl LogGrowth {
     /// Records the leader's last log index in `term`.
     pub(crate) fn sample(&mut self, now: Instant, term: u64, last_index: u64) {
         if self.term != term {
@@ -69,7 +69,11 @@ impl Growth {
     }
 
     /// Records the members' matched indexes.
-    pub(crate) fn follow(&mut self, now: Instant, members: impl Iterator<Item = (u64, u64)>) {
+    pub(crate) fn record_matched(
+        &mut self,
+        now: Instant,
+        members: impl Iterator<Item = (u64, u64)>,
+    ) {
         for (member, index) in members {
             let matched = self.matched.entry(member).or_insert((index, now));
             if matched.0 != index {
@@ -80,9 +84,14 @@ impl Growth {
 
     /// Returns the lowest matched index of the members that are receiving entries, excluding
     /// `without` and members below `purged`.
-    pub(crate) fn read(&self, now: Instant, purged: u64, without: &[u64]) -> Option<u64> {
+    pub(crate) fn min_active_match(
+        &self,
+        now: Instant,
+        purged: u64,
+        without: &[u64],
+    ) -> Option<u64> {
         let others = self.matched.iter().filter(|(member, _)| !without.contains(member));
-        let reading = others.filter(|(_, (_, since))| now.duration_since(*since) < READS_WITHIN);
+        let reading = others.filter(|(_, (_, since))| now.duration_since(*since) < ACTIVE_WINDOW);
         reading.map(|(_, (index, _))| *index).filter(|index| *index >= purged).min()
     }
 
@@ -111,7 +120,7 @@ struct Straggler {
 impl Stragglers {
     /// Returns the members that should get a snapshot instead of the log: all stragglers if `hurry`
     /// is set, otherwise those not catching up.
-    pub(crate) fn look(
+    pub(crate) fn select(
         &mut self,
         now: Instant,
         lags: &BTreeMap<u64, Lag>,
@@ -122,11 +131,11 @@ impl Stragglers {
         let given_up = behind.filter(|(member, lag)| {
             let met = Straggler { lacked: lag.entries, since: now };
             let known = self.0.entry(**member).or_insert(met);
-            let gain = (known.lacked / GAIN_PART).max(1);
+            let gain = (known.lacked / GAIN_DIVISOR).max(1);
             if lag.entries.saturating_add(gain) <= known.lacked {
                 *known = met;
             }
-            hurry || now.duration_since(known.since) >= PATIENCE
+            hurry || now.duration_since(known.since) >= CATCH_UP_WINDOW
         });
         given_up.map(|(member, _)| *member).collect()
     }
@@ -147,7 +156,7 @@ mod tests {
 
     #[test]
     fn lag_is_the_age_of_the_first_missing_entry() {
-        let (mut growth, start) = (Growth::default(), Instant::now());
+        let (mut growth, start) = (LogGrowth::default(), Instant::now());
         for (ms, last) in [(0, 10), (100, 10), (200, 15), (300, 20)] {
             growth.sample(at(start, ms), 3, last);
         }
@@ -168,7 +177,7 @@ mod tests {
 
     #[test]
     fn memory_is_bounded_and_reaches_back_to_the_election() {
-        let (mut growth, start) = (Growth::default(), Instant::now());
+        let (mut growth, start) = (LogGrowth::default(), Instant::now());
         for n in 0..100_000 {
             growth.sample(at(start, n * 100), 3, n);
         }
@@ -184,25 +193,27 @@ mod tests {
     }
 
     #[test]
-    fn who_is_being_sent_the_log_is_known_by_getting_more_of_it() {
-        let (mut growth, start) = (Growth::default(), Instant::now());
+    fn only_members_with_recent_progress_are_active() {
+        let (mut growth, start) = (LogGrowth::default(), Instant::now());
         growth.sample(start, 3, 1_000);
         for second in 0..10 {
             // One member is caught up, one is catching up, one is offline.
             let members = [(1, 1_000), (2, 100 + second), (3, 50)].into_iter();
-            growth.follow(at(start, 1_000 * second), members);
+            growth.record_matched(at(start, 1_000 * second), members);
         }
-        let read = |at_ms, purged, without: &[u64]| growth.read(at(start, at_ms), purged, without);
+        let read = |at_ms, purged, without: &[u64]| {
+            growth.min_active_match(at(start, at_ms), purged, without)
+        };
         assert_eq!(read(4_000, 0, &[]), Some(50), "it may reconnect soon");
         assert_eq!(read(4_000, 51, &[]), Some(109), "it gets a snapshot anyway");
         assert_eq!((read(9_000, 0, &[]), read(9_000, 0, &[2])), (Some(109), None));
         let now = at(start, 9_000);
         growth.sample(now, 4, 1_000);
-        assert_eq!(growth.read(now, 0, &[]), None, "another term");
+        assert_eq!(growth.min_active_match(now, 0, &[]), None, "another term");
     }
 
     #[test]
-    fn who_catches_up_keeps_the_log_and_who_does_not_has_half_a_minute() {
+    fn straggler_without_progress_is_abandoned_after_30_s() {
         let start = Instant::now();
         let lag = |entries, age| Lag { entries, age: Duration::from_secs(age) };
         let mut stragglers = Stragglers::default();
@@ -211,20 +222,20 @@ mod tests {
             // One member is busy, one catches up, one falls further behind, one has constant lag.
             let lags = [lag(900, 9), lag(100_000 - n * 4_000, 60), lag(1_000 + n, 20), lag(5, 20)];
             let lags = (1..).zip(lags).collect();
-            let given_up = stragglers.look(now, &lags, false);
+            let given_up = stragglers.select(now, &lags, false);
             assert_eq!(given_up, if n < 6 { vec![] } else { vec![3, 4] }, "after {} s", n * 5);
-            assert_eq!(stragglers.look(now, &lags, true), [2, 3, 4]);
+            assert_eq!(stragglers.select(now, &lags, true), [2, 3, 4]);
         }
         // A snapshot receiver is excluded for a while, then lacks the entries written since.
         let others = [(4, lag(5, 20))].into();
-        stragglers.look(at(start, 100_000), &others, false);
+        stragglers.select(at(start, 100_000), &others, false);
         let lags = (3..).zip([lag(9_000, 60), lag(5, 20)]).collect();
-        assert_eq!(stragglers.look(at(start, 105_000), &lags, false), [4]);
+        assert_eq!(stragglers.select(at(start, 105_000), &lags, false), [4]);
         // The log was short for a while.
         stragglers.forget();
         let lags = [(3, lag(1_000, 20))].into();
-        assert_eq!(stragglers.look(at(start, 300_000), &lags, false), [] as [u64; 0]);
+        assert_eq!(stragglers.select(at(start, 300_000), &lags, false), [] as [u64; 0]);
         // A leader of many groups checks each one rarely.
-        assert_eq!(stragglers.look(at(start, 400_000), &lags, false), [3]);
+        assert_eq!(stragglers.select(at(start, 400_000), &lags, false), [3]);
     }
 }

@@ -20,7 +20,7 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// A cheap view of one replica's metrics.
 #[derive(Clone)]
-pub(crate) struct Leadership(WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>);
+pub(crate) struct RaftStatus(WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>);
 
 /// One member of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,12 +32,12 @@ pub struct Member {
     /// The last entry known to be replicated to it. Leader only.
     pub matched: Option<Position>,
     /// Time since its last heartbeat response. Leader only.
-    pub heard: Option<Duration>,
+    pub last_contact: Option<Duration>,
 }
 
 /// A replica's current Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum RaftRole {
     /// The leader of its term.
     Leader,
     /// A voter that follows a leader.
@@ -54,7 +54,7 @@ pub enum Standing {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupStatus {
     /// This replica's role.
-    pub state: Standing,
+    pub state: RaftRole,
     /// Its term.
     pub term: u64,
     /// The leader's replica id, if known.
@@ -77,7 +77,7 @@ pub struct GroupStatus {
     pub failed: Option<String>,
 }
 
-impl Leadership {
+impl RaftStatus {
     pub(crate) fn new(raft: &Raft) -> Self {
         Self(raft.metrics())
     }
@@ -98,7 +98,7 @@ impl Leadership {
 
     /// Returns whether no quorum has acknowledged this replica for a lease. Another leader may then
     /// exist, and local proposals may never commit.
-    pub(crate) fn has_lost_its_majority(&self, lease: Duration) -> bool {
+    pub(crate) fn has_lost_quorum(&self, lease: Duration) -> bool {
         let metrics = self.0.borrow_watched();
         let voters = metrics.membership_config.membership().voter_ids().count();
         let answered = metrics.last_quorum_acked.as_ref();
@@ -127,7 +127,7 @@ impl Leadership {
     }
 
     /// Returns this replica's id.
-    pub(crate) fn own(&self) -> u64 {
+    pub(crate) fn replica_id(&self) -> u64 {
         self.0.borrow_watched().id
     }
 
@@ -153,18 +153,27 @@ impl Leadership {
             let replication = metrics.replication.as_ref()?;
             replication.get(id)?.as_ref().map(position)
         };
-        let heard = |id: &u64| Some(metrics.heartbeat.as_ref()?.get(id)?.as_ref()?.elapsed());
-        let member = |(id, place): (&u64, &crate::types::Place)| {
+        let last_contact =
+            |id: &u64| Some(metrics.heartbeat.as_ref()?.get(id)?.as_ref()?.elapsed());
+        let member = |(id, place): (&u64, &crate::types::MemberNode)| {
             let role = if voters.contains(id) { Role::Voter } else { Role::Learner };
-            (*id, Member { node: place.node, role, matched: matched(id), heard: heard(id) })
+            (
+                *id,
+                Member {
+                    node: place.node,
+                    role,
+                    matched: matched(id),
+                    last_contact: last_contact(id),
+                },
+            )
         };
         GroupStatus {
             state: match (&metrics.running_state, metrics.state) {
-                (Err(_), _) | (_, ServerState::Shutdown) => Standing::Stopped,
-                (_, ServerState::Leader) => Standing::Leader,
-                (_, ServerState::Follower) => Standing::Follower,
-                (_, ServerState::Candidate) => Standing::Candidate,
-                (_, ServerState::Learner) => Standing::Learner,
+                (Err(_), _) | (_, ServerState::Shutdown) => RaftRole::Stopped,
+                (_, ServerState::Leader) => RaftRole::Leader,
+                (_, ServerState::Follower) => RaftRole::Follower,
+                (_, ServerState::Candidate) => RaftRole::Candidate,
+                (_, ServerState::Learner) => RaftRole::Learner,
             },
             term: metrics.current_term,
             leader_replica: metrics.current_leader,
@@ -190,15 +199,15 @@ impl Leadership {
 }
 
 /// The metrics that change only with elections and membership.
-pub(crate) struct Duty(WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>);
+pub(crate) struct RoleWatch(WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>);
 
-impl Duty {
+impl RoleWatch {
     pub(crate) fn new(raft: &Raft) -> Self {
         Self(raft.server_metrics())
     }
 
     /// Returns the term if this replica leads.
-    pub(crate) fn leads_in(&self) -> Option<u64> {
+    pub(crate) fn leader_term(&self) -> Option<u64> {
         let metrics = self.0.borrow_watched();
         (metrics.state == ServerState::Leader).then_some(metrics.vote.leader_id.term)
     }

@@ -70,12 +70,12 @@ impl Timing {
 
 /// The time until which a replica neither votes nor campaigns.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Embargo(Option<Instant>);
+pub(crate) struct VoteEmbargo(Option<Instant>);
 
-impl Embargo {
+impl VoteEmbargo {
     /// Starts the embargo of a restarted replica, which may just have acknowledged a leader.
     pub(crate) fn after_restart(timing: &Timing) -> Self {
-        if Mutant::NoEmbargo.is_in() {
+        if Mutant::NoEmbargo.enabled() {
             return Self::none();
         }
         Self(Some(Instant::now() + timing.lease()))
@@ -86,7 +86,7 @@ impl Embargo {
         Self(None)
     }
 
-    pub(crate) fn holds(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.0.is_some_and(|end| Instant::now() < end)
     }
 

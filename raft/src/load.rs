@@ -25,7 +25,7 @@ pub struct LoadBucket {
 }
 
 /// A group's load histogram.
-pub(crate) struct Load(RwLock<Arc<Counts>>);
+pub(crate) struct LoadHistogram(RwLock<Arc<Counts>>);
 
 struct Counts {
     arc: (u64, u64),
@@ -34,13 +34,13 @@ struct Counts {
     writes: [AtomicU64; BUCKETS],
 }
 
-impl Default for Load {
+impl Default for LoadHistogram {
     fn default() -> Self {
         Self(RwLock::new(Arc::new(Counts::new((0, 0)))))
     }
 }
 
-impl Load {
+impl LoadHistogram {
     pub(crate) fn read(&self, arc: (u64, u64), position: u64) {
         let counts = self.counts(arc);
         counts.reads[counts.bucket(position)].fetch_add(1, Ordering::Relaxed);
@@ -63,18 +63,18 @@ impl Load {
     }
 
     /// Halves the counts once a half-life has passed. Called periodically.
-    pub(crate) fn fade(&self) {
+    pub(crate) fn decay(&self) {
         let counts = self.0.read().clone();
         if counts.since.elapsed() < HALF_LIFE {
             return;
         }
-        let faded = Counts::new(counts.arc);
+        let decayed = Counts::new(counts.arc);
         for at in 0..BUCKETS {
             let half = |count: &AtomicU64| count.load(Ordering::Relaxed) / 2;
-            faded.reads[at].store(half(&counts.reads[at]), Ordering::Relaxed);
-            faded.writes[at].store(half(&counts.writes[at]), Ordering::Relaxed);
+            decayed.reads[at].store(half(&counts.reads[at]), Ordering::Relaxed);
+            decayed.writes[at].store(half(&counts.writes[at]), Ordering::Relaxed);
         }
-        *self.0.write() = Arc::new(faded);
+        *self.0.write() = Arc::new(decayed);
     }
 
     /// Returns the counts, resetting them if the arc changed.
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn every_position_counts_where_its_bucket_begins() {
         for arc in [(0, 0), (1 << 63, 0), (10, 1_000), (u64::MAX - 100, 0)] {
-            let load = Load::default();
+            let load = LoadHistogram::default();
             let buckets = load.buckets(arc);
             assert_eq!((buckets.len(), buckets[0].start), (BUCKETS, arc.0));
             for bucket in &buckets {
@@ -139,14 +139,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn counts_fade() {
-        let load = Load::default();
+    async fn counts_decay() {
+        let load = LoadHistogram::default();
         (0..9).for_each(|_| load.read((0, 0), 5));
-        load.fade();
+        load.decay();
         assert_eq!(load.buckets((0, 0))[0].reads, 9);
         tokio::time::advance(HALF_LIFE).await;
-        load.fade();
-        load.fade();
+        load.decay();
+        load.decay();
         assert_eq!(load.buckets((0, 0))[0].reads, 4);
     }
 }

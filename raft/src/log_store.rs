@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use coracle_storage::exec::Exec;
 use coracle_storage::log::{Done, Log, LogEntry};
-use coracle_storage::{Error, Point, ReplicaId};
+use coracle_storage::{Error, Failpoint, ReplicaId};
 use futures_util::{Stream, StreamExt, stream};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
@@ -29,7 +29,7 @@ pub(crate) const READ_BYTES_MAX: usize = 1 << 20;
 
 /// Poll interval of an append while the log's queue is full. Draining such a backlog takes longer
 /// than this.
-const ROOM_POLL: Duration = Duration::from_millis(2);
+const SPACE_POLL: Duration = Duration::from_millis(2);
 
 /// One replica's part of the shared log.
 #[derive(Clone)]
@@ -38,28 +38,28 @@ pub(crate) struct LogStore {
     replica: ReplicaId,
     exec: Arc<dyn Exec>,
     /// Whether to report the saved commit index.
-    tells_committed: bool,
+    reports_committed: bool,
 }
 
 impl LogStore {
     pub(crate) fn new(log: Log, replica: ReplicaId, exec: Arc<dyn Exec>) -> Self {
-        Self { log, replica, exec, tells_committed: true }
+        Self { log, replica, exec, reports_committed: true }
     }
 
     /// Hides the saved commit index, which is only a hint to openraft.
-    pub(crate) fn forgetting_what_is_committed(self) -> Self {
-        Self { tells_committed: false, ..self }
+    pub(crate) fn without_commit_hint(self) -> Self {
+        Self { reports_committed: false, ..self }
     }
 
-    async fn reach(&self, point: Point) {
-        self.exec.reach(point, self.replica.0).await;
+    async fn reach(&self, point: Failpoint) {
+        self.exec.failpoint(point, self.replica.0).await;
     }
 
     /// Reads entries. Cache misses go to a blocking thread, because the async threads must stay
     /// free to detect a hung disk.
     async fn read(&self, range: std::ops::Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let (first, replica) = (range.start, self.replica);
-        let held = self.log.read_held(replica, range.clone(), bytes_max);
+        let held = self.log.read_cached(replica, range.clone(), bytes_max);
         let entries = match held.map_err(io::Error::other)? {
             Some(entries) => entries,
             None => {
@@ -104,7 +104,7 @@ fn malformed(error: Malformed) -> io::Error {
 }
 
 /// Returns a completion callback and a receiver for its result.
-fn awaited() -> (Done, oneshot::Receiver<Result<(), Arc<Error>>>) {
+fn completion() -> (Done, oneshot::Receiver<Result<(), Arc<Error>>>) {
     let (sender, receiver) = oneshot::channel();
     let done: Done = Box::new(move |result| {
         // The caller's group may have stopped.
@@ -209,11 +209,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let mut bytes = BytesMut::new();
         put_vote(&mut bytes, vote);
-        self.reach(Point::VoteSave).await;
-        let (done, receiver) = awaited();
+        self.reach(Failpoint::VoteSave).await;
+        let (done, receiver) = completion();
         self.log.save_vote(self.replica, bytes.freeze(), done);
         durable(receiver).await?;
-        self.reach(Point::VoteSaved).await;
+        self.reach(Failpoint::VoteSaved).await;
         Ok(())
     }
 
@@ -226,7 +226,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let state = self.log.state(self.replica).map_err(io::Error::other)?;
-        let Some(bytes) = state.committed.filter(|_| self.tells_committed) else {
+        let Some(bytes) = state.committed.filter(|_| self.reports_committed) else {
             return Ok(None);
         };
         let mut reader = Reader::new(bytes);
@@ -246,8 +246,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         // Refusing an append would stop the group permanently. Waiting blocks only this group,
         // which needs its log anyway.
-        while !self.log.has_room() {
-            tokio::time::sleep(ROOM_POLL).await;
+        while !self.log.has_queue_space() {
+            tokio::time::sleep(SPACE_POLL).await;
         }
         let entries = entries.into_iter().map(|entry| LogEntry {
             index: entry.index(),
@@ -257,26 +257,26 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let (exec, replica) = (self.exec.clone(), self.replica);
         let done: Done = Box::new(move |result| {
             // If the failpoint kills the node, the append is not acknowledged.
-            if exec.reach_now(Point::EntriesFlushed, replica.0).is_ok() {
+            if exec.sync_failpoint(Failpoint::EntriesFlushed, replica.0).is_ok() {
                 callback.io_completed(result.map_err(io::Error::other));
             }
         });
         self.log.append(self.replica, entries.collect(), done);
-        self.reach(Point::EntriesQueued).await;
+        self.reach(Failpoint::EntriesQueued).await;
         Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        self.reach(Point::Truncate).await;
-        let (done, receiver) = awaited();
+        self.reach(Failpoint::Truncate).await;
+        let (done, receiver) = completion();
         self.log.truncate_after(self.replica, last.map(|id| id.index()), done);
         durable(receiver).await?;
-        self.reach(Point::Truncated).await;
+        self.reach(Failpoint::Truncated).await;
         Ok(())
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        self.reach(Point::Purge).await;
+        self.reach(Failpoint::Purge).await;
         // Not awaited, which would block the Raft core for a sync. The record need only be durable
         // before space is freed, and the log cleaner ensures that.
         let done: Done = Box::new(|result| {

@@ -33,10 +33,10 @@ pub(crate) fn transfer_targets(
             && member.role == Role::Voter
             && to.is_none_or(|node| member.node == node)
             && member.matched.is_some_and(|matched| matched.index >= last)
-            && member.heard.is_some_and(|heard| heard <= fresh)
+            && member.last_contact.is_some_and(|heard| heard <= fresh)
     });
     let mut eligible: Vec<_> = eligible.collect();
-    eligible.sort_by_key(|(_, member)| member.heard);
+    eligible.sort_by_key(|(_, member)| member.last_contact);
     eligible.into_iter().map(|(id, member)| (*id, member.node)).collect()
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn is_alone(status: &GroupStatus, own: ReplicaId, patience: Duration)
     !status.members.iter().any(|(id, member)| {
         *id != own.0
             && member.role == Role::Voter
-            && member.heard.is_some_and(|heard| heard <= patience)
+            && member.last_contact.is_some_and(|heard| heard <= patience)
     })
 }
 
@@ -66,7 +66,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::leadership::{Member, Standing};
+    use crate::leadership::{Member, RaftRole};
     use crate::types::Position;
 
     fn status(matched: [Option<u64>; 3]) -> GroupStatus {
@@ -74,10 +74,10 @@ mod tests {
             node: NodeId(n as u64 + 1),
             role: Role::Voter,
             matched: matched[n].map(|index| Position { term: 1, index }),
-            heard: Some(Duration::from_millis(10 * (3 - n as u64))),
+            last_contact: Some(Duration::from_millis(10 * (3 - n as u64))),
         };
         GroupStatus {
-            state: Standing::Leader,
+            state: RaftRole::Leader,
             term: 1,
             leader_replica: Some(10),
             leader: Some(NodeId(1)),
@@ -115,16 +115,16 @@ mod tests {
             "most recent contact first"
         );
         assert!(!is_alone(&silent, own, fresh));
-        silent.members.get_mut(&12).expect("a member").heard = Some(Duration::from_secs(2));
+        silent.members.get_mut(&12).expect("a member").last_contact = Some(Duration::from_secs(2));
         assert_eq!(transfer_target(&silent, own, None, fresh), Some(11), "12 may be dead");
         assert!(!is_alone(&silent, own, fresh), "11 is reachable");
-        silent.members.get_mut(&11).expect("a member").heard = None;
+        silent.members.get_mut(&11).expect("a member").last_contact = None;
         assert_eq!(transfer_target(&silent, own, None, fresh), None);
         assert!(is_alone(&silent, own, fresh));
     }
 
     #[test]
-    fn a_learner_takes_nothing_over() {
+    fn learner_is_never_a_successor() {
         let (own, fresh) = (ReplicaId(10), Duration::from_millis(300));
         let mut status = status([Some(7), None, Some(7)]);
         let learner = status.members.get_mut(&12).expect("a member");
@@ -134,7 +134,7 @@ mod tests {
         assert!(has_other_voter(&status, own, Some(NodeId(2))));
         assert_eq!(campaign_rank(&status, ReplicaId(12)), None);
         assert_eq!(campaign_rank(&status, ReplicaId(11)), Some(0));
-        status.members.get_mut(&11).expect("a member").heard = None;
+        status.members.get_mut(&11).expect("a member").last_contact = None;
         assert!(is_alone(&status, own, fresh), "learners do not count");
     }
 

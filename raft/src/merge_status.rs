@@ -27,7 +27,7 @@ pub struct MergeStatus {
     /// The freeze, on the absorbed side (R).
     pub frozen: Option<Frozen>,
     /// The epoch at which this replica was found free of out-of-range keys, if it still is.
-    pub foreign_free: Option<u64>,
+    pub clean_epoch: Option<u64>,
     /// The last absorb, on the absorbing side (L).
     pub absorbed: Option<Absorbed>,
 }

@@ -20,7 +20,7 @@ const FORMAT: u8 = 1;
 
 /// A request to a replica.
 #[derive(Debug)]
-pub(crate) enum Question {
+pub(crate) enum PeerRequest {
     /// An append on a stream. Responses keep the order of the session's requests; `first` starts a
     /// new session.
     Append { session: u64, first: bool, request: AppendEntriesRequest<TypeConfig> },
@@ -38,7 +38,7 @@ pub(crate) enum Question {
     SnapshotEnd { vote: Vote, transfer: u64 },
     /// Asks the leader for a read index that covers every write acknowledged before it receives
     /// this request.
-    ReadPoint,
+    ReadIndex,
     /// Asks the leader to fix a version. `None` covers every version assigned before it receives
     /// this request.
     Fix { version: Option<u64> },
@@ -50,20 +50,20 @@ pub(crate) enum Question {
 
 /// A replica's response.
 #[derive(Debug)]
-pub(crate) enum Answer {
+pub(crate) enum PeerResponse {
     Append(StreamAppendResult<TypeConfig>),
     Vote(VoteResponse<TypeConfig>),
     /// False if the replica will not campaign: its vote changed, its log is not flushed, it is
     /// under vote embargo, or its disk is stalled.
     Transfer(bool),
     /// The offer, manifest or chunk was accepted.
-    SnapshotTaken,
+    SnapshotAccepted,
     /// Installed, or refused by this higher vote.
     SnapshotInstalled(Vote),
     /// Refused, with the reason: no free slot, unknown transfer, or checksum mismatch.
     SnapshotRefused(String),
     /// A read index, confirmed after the leader received the request.
-    ReadPoint {
+    ReadIndex {
         index: u64,
     },
     /// A fixed version. All writes up to it are at or below the index.
@@ -86,7 +86,7 @@ pub(crate) enum Refused {
     ClockOutOfBound,
 }
 
-impl Question {
+impl PeerRequest {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.size());
         out.put_u8(FORMAT);
@@ -134,7 +134,7 @@ impl Question {
                 put_vote(&mut out, vote);
                 out.put_u64(*transfer);
             }
-            Self::ReadPoint => out.put_u8(8),
+            Self::ReadIndex => out.put_u8(8),
             Self::Fix { version } => {
                 out.put_u8(9);
                 put_option(&mut out, *version);
@@ -152,7 +152,7 @@ impl Question {
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, Malformed> {
         let mut reader = Reader::new(bytes);
         check_format(&mut reader)?;
-        let question = match reader.u8()? {
+        let message = match reader.u8()? {
             1 => Self::Append {
                 session: reader.u64()?,
                 first: reader.bool()?,
@@ -187,14 +187,14 @@ impl Question {
                 data: reader.bytes()?,
             },
             7 => Self::SnapshotEnd { vote: get_vote(&mut reader)?, transfer: reader.u64()? },
-            8 => Self::ReadPoint,
+            8 => Self::ReadIndex,
             9 => Self::Fix { version: reader.option(Reader::u64)? },
             10 => Self::MayLead,
             11 => Self::SnapshotOffer { vote: get_vote(&mut reader)?, bytes: reader.u64()? },
             _ => return Err(Malformed("unknown request kind")),
         };
         reader.end()?;
-        Ok(question)
+        Ok(message)
     }
 
     /// Returns the approximate encoded size.
@@ -218,7 +218,7 @@ impl Question {
     }
 }
 
-impl Answer {
+impl PeerResponse {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(64);
         out.put_u8(FORMAT);
@@ -245,7 +245,7 @@ impl Answer {
                 out.put_u8(5);
                 out.put_u8(u8::from(*accepted));
             }
-            Self::SnapshotTaken => out.put_u8(6),
+            Self::SnapshotAccepted => out.put_u8(6),
             Self::SnapshotInstalled(vote) => {
                 out.put_u8(7);
                 put_vote(&mut out, vote);
@@ -254,7 +254,7 @@ impl Answer {
                 out.put_u8(8);
                 put_bytes(&mut out, why.as_bytes());
             }
-            Self::ReadPoint { index } => {
+            Self::ReadIndex { index } => {
                 out.put_u8(9);
                 out.put_u64(*index);
             }
@@ -284,7 +284,7 @@ impl Answer {
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, Malformed> {
         let mut reader = Reader::new(bytes);
         check_format(&mut reader)?;
-        let answer = match reader.u8()? {
+        let message = match reader.u8()? {
             1 => Self::Append(Ok(get_log_id(&mut reader)?)),
             2 => {
                 let at = get_log_id(&mut reader)?.ok_or(Malformed("conflict without a log id"))?;
@@ -296,10 +296,10 @@ impl Answer {
                 Self::Vote(VoteResponse::new(vote, last, reader.bool()?))
             }
             5 => Self::Transfer(reader.bool()?),
-            6 => Self::SnapshotTaken,
+            6 => Self::SnapshotAccepted,
             7 => Self::SnapshotInstalled(get_vote(&mut reader)?),
             8 => Self::SnapshotRefused(String::from_utf8_lossy(&reader.bytes()?).into_owned()),
-            9 => Self::ReadPoint { index: reader.u64()? },
+            9 => Self::ReadIndex { index: reader.u64()? },
             10 => Self::Fixed { version: reader.u64()?, index: reader.u64()? },
             11 => Self::Refused(match reader.u8()? {
                 1 => Refused::NotLeader(reader.option(Reader::u64)?.map(NodeId)),
@@ -310,7 +310,7 @@ impl Answer {
             _ => return Err(Malformed("unknown response kind")),
         };
         reader.end()?;
-        Ok(answer)
+        Ok(message)
     }
 }
 
@@ -360,44 +360,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden_bytes_of_questions_for_reads() {
-        let golden: [(Question, &[u8]); 4] = [
-            (Question::MayLead, &[1, 10]),
-            (Question::ReadPoint, &[1, 8]),
-            (Question::Fix { version: None }, &[1, 9, 0]),
-            (Question::Fix { version: Some(0x0102) }, &[1, 9, 1, 0, 0, 0, 0, 0, 0, 1, 2]),
+    fn golden_bytes_of_read_requests() {
+        let golden: [(PeerRequest, &[u8]); 4] = [
+            (PeerRequest::MayLead, &[1, 10]),
+            (PeerRequest::ReadIndex, &[1, 8]),
+            (PeerRequest::Fix { version: None }, &[1, 9, 0]),
+            (PeerRequest::Fix { version: Some(0x0102) }, &[1, 9, 1, 0, 0, 0, 0, 0, 0, 1, 2]),
         ];
-        for (question, bytes) in golden {
-            assert_eq!(&question.encode()[..], bytes);
-            let again = Question::decode(Bytes::from_static(bytes)).expect("a valid encoding");
-            assert_eq!(format!("{again:?}"), format!("{question:?}"));
+        for (message, bytes) in golden {
+            assert_eq!(&message.encode()[..], bytes);
+            let again = PeerRequest::decode(Bytes::from_static(bytes)).expect("a valid encoding");
+            assert_eq!(format!("{again:?}"), format!("{message:?}"));
             let longer = [bytes, &[0]].concat();
-            Question::decode(longer.into()).expect_err("trailing bytes");
-            Question::decode(bytes[..bytes.len() - 1].to_vec().into()).expect_err("cut");
+            PeerRequest::decode(longer.into()).expect_err("trailing bytes");
+            PeerRequest::decode(bytes[..bytes.len() - 1].to_vec().into()).expect_err("cut");
         }
     }
 
     #[test]
-    fn golden_bytes_of_answers_for_reads() {
-        let golden: [(Answer, &[u8]); 6] = [
-            (Answer::ReadPoint { index: 7 }, &[1, 9, 0, 0, 0, 0, 0, 0, 0, 7]),
+    fn golden_bytes_of_read_responses() {
+        let golden: [(PeerResponse, &[u8]); 6] = [
+            (PeerResponse::ReadIndex { index: 7 }, &[1, 9, 0, 0, 0, 0, 0, 0, 0, 7]),
             (
-                Answer::Fixed { version: 5, index: 6 },
+                PeerResponse::Fixed { version: 5, index: 6 },
                 &[1, 10, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6],
             ),
-            (Answer::Refused(Refused::NotLeader(None)), &[1, 11, 1, 0]),
+            (PeerResponse::Refused(Refused::NotLeader(None)), &[1, 11, 1, 0]),
             (
-                Answer::Refused(Refused::NotLeader(Some(NodeId(3)))),
+                PeerResponse::Refused(Refused::NotLeader(Some(NodeId(3)))),
                 &[1, 11, 1, 1, 0, 0, 0, 0, 0, 0, 0, 3],
             ),
-            (Answer::Refused(Refused::Overloaded(50)), &[1, 11, 2, 0, 0, 0, 0, 0, 0, 0, 50]),
-            (Answer::Refused(Refused::ClockOutOfBound), &[1, 11, 3]),
+            (PeerResponse::Refused(Refused::Overloaded(50)), &[1, 11, 2, 0, 0, 0, 0, 0, 0, 0, 50]),
+            (PeerResponse::Refused(Refused::ClockOutOfBound), &[1, 11, 3]),
         ];
-        for (answer, bytes) in golden {
-            assert_eq!(&answer.encode()[..], bytes);
-            let again = Answer::decode(Bytes::from_static(bytes)).expect("a valid encoding");
-            assert_eq!(format!("{again:?}"), format!("{answer:?}"));
-            Answer::decode(bytes[..bytes.len() - 1].to_vec().into()).expect_err("cut");
+        for (message, bytes) in golden {
+            assert_eq!(&message.encode()[..], bytes);
+            let again = PeerResponse::decode(Bytes::from_static(bytes)).expect("a valid encoding");
+            assert_eq!(format!("{again:?}"), format!("{message:?}"));
+            PeerResponse::decode(bytes[..bytes.len() - 1].to_vec().into()).expect_err("cut");
         }
     }
 }

@@ -23,10 +23,10 @@ use openraft::raft::{
 use tokio::time::Instant;
 
 use crate::log_store::READ_BYTES_MAX;
-use crate::message::{Answer, Question};
+use crate::message::{PeerRequest, PeerResponse};
 use crate::snapshot::{SnapshotData, Snapshots};
 use crate::transport::{Address, Lane, Transport, TransportError};
-use crate::types::{LogId, Place, ShardId, TypeConfig, Vote};
+use crate::types::{LogId, MemberNode, ShardId, TypeConfig, Vote};
 
 /// Unacknowledged appends per follower: the leader's in-flight entries plus commit notifications.
 /// At 1 MiB each, a follower that is catching up uses at most a quarter of the lane, so it does not
@@ -41,7 +41,7 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// leases and read checks from the last of them. After a partition heals, an old response could
 /// thus confirm a deposed leader. The read lease ends a quarter before the followers' lease, so an
 /// error of a fifth is safe. An older response ends its stream, and the next stream resends.
-const MISTAKEN_PART: u32 = 5;
+const ACK_AGE_DIVISOR: u32 = 5;
 /// Timeout of a vote, which takes at most one sync. By then the election is lost anyway.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(750);
 
@@ -49,7 +49,7 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
 /// A factory of clients for one group's members.
 #[derive(Clone)]
-pub(crate) struct Networks {
+pub(crate) struct NetworkFactory {
     pub(crate) shard: ShardId,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) snapshots: Arc<Snapshots>,
@@ -59,8 +59,8 @@ pub(crate) struct Networks {
     pub(crate) lease: Duration,
 }
 
-impl Networks {
-    fn network(&self, replica: u64, place: &Place, heartbeat: bool) -> Network {
+impl NetworkFactory {
+    fn network(&self, replica: u64, place: &MemberNode, heartbeat: bool) -> Network {
         Network {
             to: Address { node: place.node, shard: self.shard, replica: ReplicaId(replica) },
             transport: self.transport.clone(),
@@ -72,14 +72,14 @@ impl Networks {
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for Networks {
+impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = Network;
 
-    async fn new_client(&mut self, target: u64, place: &Place) -> Network {
+    async fn new_client(&mut self, target: u64, place: &MemberNode) -> Network {
         self.network(target, place, false)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, place: &Place) -> Network {
+    async fn new_heartbeat_client(&mut self, target: u64, place: &MemberNode) -> Network {
         self.network(target, place, true)
     }
 }
@@ -95,8 +95,8 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    async fn ask(&self, lane: Lane, question: Bytes, timeout: Duration) -> RpcResult<Answer> {
-        decode(self.transport.ask(self.to, lane, question, timeout).await)
+    async fn ask(&self, lane: Lane, message: Bytes, timeout: Duration) -> RpcResult<PeerResponse> {
+        decode(self.transport.ask(self.to, lane, message, timeout).await)
     }
 }
 
@@ -104,14 +104,14 @@ fn unreachable(why: impl ToString) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string(why))
 }
 
-fn decode(answer: Result<Bytes, TransportError>) -> RpcResult<Answer> {
-    Answer::decode(answer.map_err(unreachable)?).map_err(unreachable)
+fn decode(answer: Result<Bytes, TransportError>) -> RpcResult<PeerResponse> {
+    PeerResponse::decode(answer.map_err(unreachable)?).map_err(unreachable)
 }
 
 /// Returns the backoff after a follower that accepts no entries has refused `bytes`. Without it,
 /// every group would resend to a full disk ten times a second for days. Requests that were never
 /// sent need none.
-fn pause_behind(answer: &Result<Bytes, TransportError>, bytes: usize) -> Duration {
+fn refusal_backoff(answer: &Result<Bytes, TransportError>, bytes: usize) -> Duration {
     match answer {
         // One second for a full message, negligible for a few entries.
         Err(TransportError::Unreachable(_)) => {
@@ -124,14 +124,14 @@ fn pause_behind(answer: &Result<Bytes, TransportError>, bytes: usize) -> Duratio
 /// Validates an append response. A follower that acknowledges more than `sent` cannot be the
 /// addressed replica, and openraft would stop the leader on such a response.
 fn append_result(
-    answer: RpcResult<Answer>,
+    answer: RpcResult<PeerResponse>,
     sent: Option<LogId>,
 ) -> RpcResult<StreamAppendResult<TypeConfig>> {
     match answer? {
-        Answer::Append(Ok(has)) if has > sent => Err(unreachable(format!(
+        PeerResponse::Append(Ok(has)) if has > sent => Err(unreachable(format!(
             "follower acknowledged {has:?}, but the last entry sent was {sent:?}"
         ))),
-        Answer::Append(result) => Ok(result),
+        PeerResponse::Append(result) => Ok(result),
         other => Err(unreachable(format!("unexpected response to an append: {other:?}"))),
     }
 }
@@ -149,8 +149,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         _option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
         let sent = last_sent(&request);
-        let question = Question::Heartbeat(request).encode();
-        let answer = self.ask(Lane::Heartbeat, question, APPEND_TIMEOUT).await;
+        let message = PeerRequest::Heartbeat(request).encode();
+        let answer = self.ask(Lane::Heartbeat, message, APPEND_TIMEOUT).await;
         Ok(match append_result(answer, sent)? {
             Ok(_) => AppendEntriesResponse::Success,
             Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
@@ -176,7 +176,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let (transport, to) = (self.transport.clone(), self.to);
         let (mut first, mut before) = (true, Arc::<AtomicBool>::default());
         let mut takes_entries = false;
-        let mistaken_max = self.lease / MISTAKEN_PART;
+        let ack_age_max = self.lease / ACK_AGE_DIVISOR;
         let snapshots = self.snapshots.clone();
         // `ask` enqueues the request when called, so wire order equals stream order. `buffered`
         // yields responses in that order.
@@ -186,26 +186,26 @@ impl RaftNetworkV2<TypeConfig> for Network {
                 if !has_entries {
                     before.store(true, Ordering::Relaxed);
                 }
-                let (is_mistaken, sent) = (Arc::<AtomicBool>::default(), Instant::now());
-                before = is_mistaken.clone();
+                let (acks_later, sent) = (Arc::<AtomicBool>::default(), Instant::now());
+                before = acks_later.clone();
                 let last = last_sent(&request);
-                let question = Question::Append { session, first, request }.encode();
+                let message = PeerRequest::Append { session, first, request }.encode();
                 first = false;
-                let bytes = question.len();
-                let asked = transport.ask(to, Lane::Appends, question, APPEND_TIMEOUT);
+                let bytes = message.len();
+                let asked = transport.ask(to, Lane::Appends, message, APPEND_TIMEOUT);
                 async move {
                     let answer = asked.await;
-                    let pause = pause_behind(&answer, bytes);
+                    let pause = refusal_backoff(&answer, bytes);
                     let answer = append_result(decode(answer), last);
-                    (answer, sent, is_mistaken, has_entries, pause)
+                    (answer, sent, acks_later, has_entries, pause)
                 }
             })
             .buffered(APPENDS_IN_FLIGHT_MAX)
-            .map(move |(answer, sent, is_mistaken, has_entries, pause)| {
+            .map(move |(answer, sent, acks_later, has_entries, pause)| {
                 takes_entries |= has_entries && matches!(answer, Ok(Ok(_)));
                 let pause = if takes_entries { Duration::ZERO } else { pause };
                 // The flag is current, because `buffered` sends pending requests before it yields.
-                let is_old = is_mistaken.load(Ordering::Relaxed) && sent.elapsed() > mistaken_max;
+                let is_old = acks_later.load(Ordering::Relaxed) && sent.elapsed() > ack_age_max;
                 let answer = match answer {
                     Ok(Ok(_)) if is_old => {
                         Err(unreachable("response is too old to renew the lease"))
@@ -229,8 +229,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
             }
-            let goes_on = matches!(answer, Ok(Ok(_)));
-            Some((answer, goes_on.then_some(answers)))
+            let continues = matches!(answer, Ok(Ok(_)));
+            Some((answer, continues.then_some(answers)))
         });
         Box::pin(async move { Ok(until_failure.boxed()) })
     }
@@ -275,10 +275,10 @@ impl RaftNetworkV2<TypeConfig> for Network {
         _option: RPCOption,
     ) -> RpcResult<Result<(), TransferLeaderError<TypeConfig>>> {
         let vote = *request.from_leader();
-        let question = Question::Transfer(request).encode();
-        match self.ask(Lane::Control, question, VOTE_TIMEOUT).await? {
-            Answer::Transfer(true) => Ok(Ok(())),
-            Answer::Transfer(false) => {
+        let message = PeerRequest::Transfer(request).encode();
+        match self.ask(Lane::Control, message, VOTE_TIMEOUT).await? {
+            PeerResponse::Transfer(true) => Ok(Ok(())),
+            PeerResponse::Transfer(false) => {
                 Ok(Err(TransferLeaderError::VoteChanged { expected: vote, actual: vote }))
             }
             other => {
@@ -301,9 +301,9 @@ impl Network {
         pre: bool,
         request: VoteRequest<TypeConfig>,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        let question = Question::Vote { pre, request }.encode();
-        match self.ask(Lane::Control, question, VOTE_TIMEOUT).await? {
-            Answer::Vote(response) => Ok(response),
+        let message = PeerRequest::Vote { pre, request }.encode();
+        match self.ask(Lane::Control, message, VOTE_TIMEOUT).await? {
+            PeerResponse::Vote(response) => Ok(response),
             other => Err(unreachable(format!("unexpected response to a vote request: {other:?}"))),
         }
     }

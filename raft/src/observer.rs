@@ -17,7 +17,7 @@ pub enum Stage {
 
 /// The source of a batch's read index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadWay {
+pub enum ReadPath {
     /// The leader's lease.
     Lease,
     /// A heartbeat round by the leader.
@@ -37,7 +37,7 @@ pub trait Observer: Send + Sync + 'static {
     fn elected(&self);
 
     /// Records how a number of reads got their read index.
-    fn read_points(&self, way: ReadWay, reads: usize) {
-        let _ = (way, reads);
+    fn read_indexes(&self, path: ReadPath, reads: usize) {
+        let _ = (path, reads);
     }
 }

@@ -25,38 +25,40 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::apply::Reply;
-use crate::clock::{CEILING_AHEAD, CEILING_AHEAD_OF_STAMP, Circumstances, Clock, HybridTime};
-use crate::command::{Command, Request, Stamped};
+use crate::clock::{CEILING_AHEAD, CEILING_AHEAD_MIN, Clock, HostServices, HybridTime};
+use crate::command::{Command, TimestampedCommand, Write};
 use crate::error::GroupError;
-use crate::leadership::{Leadership, Raft};
+use crate::leadership::{Raft, RaftStatus};
 use crate::observer::{Observer, Stage};
-use crate::state_machine::SharedState;
-use crate::types::{Position, Proposal, Replies, log_id};
+use crate::state_machine::AppliedState;
+use crate::types::{EncodedCommand, Position, Replies, log_id};
 
 mod answers;
 mod queue;
 
-use answers::{Proposed, answer_all, applied, refuse};
-use queue::{ENTRY_REQUESTS_MAX, Fix, Item, QUEUE_BYTES_MAX, Queue, SMALL, Waiting};
+use answers::{Proposed, refuse, reply_all, wait_applied};
+use queue::{
+    ENTRY_REQUESTS_MAX, FixRequest, ITEM_BYTES, PendingWrite, QUEUE_BYTES_MAX, Queue, QueueItem,
+};
 
 /// Entries in flight, reached with distant followers. Beyond it writes wait for an entry to
 /// complete.
 const ENTRIES_IN_FLIGHT_MAX: usize = 8;
 /// Maximum batching delay while an entry is in flight. With nearby followers, that entry completes
 /// first.
-const GATHER_BEHIND_MAX: Duration = Duration::from_millis(20);
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(20);
 /// Maximum wait for new writes from the callers just answered; also limited to half the last
 /// entry's latency.
-const GATHER_AFTER_MAX: Duration = Duration::from_millis(10);
+const LINGER_MAX: Duration = Duration::from_millis(10);
 /// Writes per entry from which batching delays pay off. Below it there are few callers, and a
 /// second entry is proposed immediately.
-const MANY: usize = 4;
+const BATCH_WRITES_MIN: usize = 4;
 /// Poll interval while the log has no space.
-const ROOM_POLL: Duration = Duration::from_millis(5);
+const SPACE_POLL: Duration = Duration::from_millis(5);
 /// Time that writes wait for a new leader to apply its term's first entry.
 const FIRST_ENTRY_WAIT: Duration = Duration::from_millis(20);
 
-type Answer = oneshot::Sender<Result<Written, GroupError>>;
+type WriteSender = oneshot::Sender<Result<Written, GroupError>>;
 
 /// An applied write and its latency breakdown.
 #[derive(Debug, Clone)]
@@ -71,7 +73,7 @@ pub struct Written {
 
 /// The version to fix for reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wanted {
+pub(crate) enum FixTarget {
     /// Exactly this version.
     At(u64),
     /// The newest version: at least the leader's clock and every write's version.
@@ -82,7 +84,7 @@ pub(crate) enum Wanted {
 }
 
 /// The proposer's reply to a request to fix a version.
-pub(crate) struct Stood {
+pub(crate) struct FixReply {
     pub(crate) version: u64,
     /// An applied index that covers all writes up to the version; `None` while timestamped entries
     /// may still be in flight.
@@ -100,25 +102,25 @@ impl Proposer {
     /// Returns the handle and the task to spawn.
     pub(crate) fn new(
         raft: Raft,
-        leadership: Leadership,
-        state: SharedState,
-        environment: Arc<dyn Circumstances>,
+        leadership: RaftStatus,
+        state: AppliedState,
+        context: Arc<dyn HostServices>,
         stop: CancellationToken,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let handle = Self { queue: Arc::default(), wake: Arc::default() };
-        let task = Task {
+        let task = ProposerTask {
             handle: handle.clone(),
             raft,
             leadership,
             state,
-            clock: environment.clock(),
-            observer: environment.observer(),
-            environment,
-            stamps: Stamps::default(),
+            clock: context.clock(),
+            observer: context.observer(),
+            context,
+            timestamps: Timestamps::default(),
             fixes: Vec::new(),
-            raises: false,
+            raise_ceiling: false,
             waits_since: None,
-            gathers_until: Instant::now(),
+            batch_deadline: Instant::now(),
             last_writes: 0,
             now: 0,
         };
@@ -129,19 +131,19 @@ impl Proposer {
     /// is not applied; afterwards the outcome is unknown.
     pub(crate) async fn write(
         &self,
-        request: Request,
+        request: Write,
         deadline: Instant,
     ) -> Result<Written, GroupError> {
         let bytes = request.weight();
         let (answer, mut receiver) = oneshot::channel();
-        let waiting = Waiting { request, bytes, deadline, queued: Instant::now(), answer };
-        self.push(bytes, |queue| queue.add(Item::Write(waiting)))?;
+        let waiting = PendingWrite { request, bytes, deadline, queued: Instant::now(), answer };
+        self.push(bytes, |queue| queue.add(QueueItem::Write(waiting)))?;
         match tokio::time::timeout_at(deadline, &mut receiver).await {
             Ok(Ok(result)) => result,
             // The task replies to every write that it takes, unless it is dropped with entries in
             // flight.
             Ok(Err(_)) => Err(GroupError::Unknown("the group stopped".to_owned())),
-            Err(_) if Mutant::UnknownIsNotApplied.is_in() => Err(GroupError::Expired),
+            Err(_) if Mutant::UnknownIsNotApplied.enabled() => Err(GroupError::Expired),
             Err(_) => {
                 // If no entry can be proposed, as on a full disk, only this reports the write as
                 // not applied.
@@ -153,22 +155,22 @@ impl Proposer {
     }
 
     /// Proposes an internal command and waits until it is applied.
-    pub(crate) async fn own(&self, command: Command) -> Result<Replies, GroupError> {
-        self.own_above(0, command).await
+    pub(crate) async fn internal(&self, command: Command) -> Result<Replies, GroupError> {
+        self.internal_above(0, command).await
     }
 
-    /// Like `own`, but this and all later entries get timestamps above `version`. That holds even
+    /// Like `internal`, but this and all later entries get timestamps above `version`. That holds even
     /// before the local apply, when another replica may already have applied it.
-    pub(crate) async fn own_above(
+    pub(crate) async fn internal_above(
         &self,
         version: u64,
         command: Command,
     ) -> Result<Replies, GroupError> {
         let (answer, receiver) = oneshot::channel();
-        self.push(SMALL, |queue| {
+        self.push(ITEM_BYTES, |queue| {
             // Internal commands are not batched.
-            queue.enough = 0;
-            queue.add(Item::Own(command, version, answer));
+            queue.batch_target = 0;
+            queue.add(QueueItem::Internal(command, version, answer));
             true
         })?;
         receiver.await.unwrap_or(Err(GroupError::Stopped))
@@ -177,10 +179,10 @@ impl Proposer {
     /// Fixes a version for reads: every write proposed from now on gets a higher one, under any
     /// leader. Unless the reply has an index, the caller must wait for the current last log entry
     /// to be applied before reading.
-    pub(crate) async fn fix(&self, wanted: Wanted) -> Result<Stood, GroupError> {
+    pub(crate) async fn fix(&self, wanted: FixTarget) -> Result<FixReply, GroupError> {
         let (answer, receiver) = oneshot::channel();
-        self.push(SMALL, |queue| {
-            queue.fixes.push(Fix { wanted, answer });
+        self.push(ITEM_BYTES, |queue| {
+            queue.fixes.push(FixRequest { wanted, answer });
             queue.fixes.len() == 1
         })?;
         receiver.await.unwrap_or(Err(GroupError::Stopped))
@@ -212,23 +214,23 @@ impl Proposer {
 }
 
 /// The completion of an entry.
-struct Ended {
+struct Completion {
     is_applied: bool,
     /// Number of writes, whose callers may write again immediately.
     writes: usize,
     took: Duration,
 }
 
-impl Ended {
+impl Completion {
     /// Returns the completion of an entry without writes.
-    fn own(is_applied: bool) -> Ended {
-        Ended { is_applied, writes: 0, took: Duration::ZERO }
+    fn internal(is_applied: bool) -> Completion {
+        Completion { is_applied, writes: 0, took: Duration::ZERO }
     }
 }
 
 /// Bounds for the next leader timestamp. Reset in every term.
 #[derive(Default)]
-struct Stamps {
+struct Timestamps {
     term: u64,
     last: u64,
     /// The highest version that may have been read at, under this leader or another.
@@ -239,64 +241,64 @@ struct Stamps {
     ceiling: u64,
     /// Whether an entry of this term had an unknown outcome and may still be applied. If so, fixing
     /// a version must ask the Raft core for the last index, at a small cost.
-    doubtful: bool,
+    outcome_unknown: bool,
 }
 
-struct Task {
+struct ProposerTask {
     handle: Proposer,
     raft: Raft,
-    leadership: Leadership,
-    state: SharedState,
+    leadership: RaftStatus,
+    state: AppliedState,
     clock: Arc<dyn Clock>,
     observer: Arc<dyn Observer>,
-    environment: Arc<dyn Circumstances>,
-    stamps: Stamps,
+    context: Arc<dyn HostServices>,
+    timestamps: Timestamps,
     /// Dequeued requests whose versions exceed the committed version ceiling.
-    fixes: Vec<Fix>,
+    fixes: Vec<FixRequest>,
     /// Whether to raise the version ceiling before readers reach it.
-    raises: bool,
+    raise_ceiling: bool,
     /// When readers began waiting for the term's first entry.
     waits_since: Option<Instant>,
     /// End of the current batching delay.
-    gathers_until: Instant,
+    batch_deadline: Instant,
     /// Number of writes in the last entry.
     last_writes: usize,
     /// The clock at the last readiness check, as a version; the base of the next timestamps.
     now: u64,
 }
 
-impl Task {
+impl ProposerTask {
     async fn run(mut self, stop: CancellationToken) {
-        let mut under_way = FuturesUnordered::<BoxFuture<'static, Ended>>::new();
+        let mut in_flight = FuturesUnordered::<BoxFuture<'static, Completion>>::new();
         loop {
-            self.fix(under_way.is_empty()).await;
-            let (mut waits_for_room, mut fills_up) = (false, false);
-            while under_way.len() < ENTRIES_IN_FLIGHT_MAX {
+            self.fix(in_flight.is_empty()).await;
+            let (mut needs_space, mut is_batching) = (false, false);
+            while in_flight.len() < ENTRIES_IN_FLIGHT_MAX {
                 // Without log space, an entry would block the Raft core, including heartbeats.
-                if !self.environment.log_has_room() {
+                if !self.context.log_has_space() {
                     self.refuse_unless_leading();
                     // A disk may be full for days, so idle groups do not poll.
-                    waits_for_room = self.still_waits();
+                    needs_space = self.still_waits();
                     break;
                 }
-                let Some(entry) = self.step(under_way.is_empty()).await else {
-                    fills_up = self.handle.queue.lock().fills_up();
+                let Some(entry) = self.step(in_flight.is_empty()).await else {
+                    is_batching = self.handle.queue.lock().is_batching();
                     break;
                 };
-                under_way.push(entry);
-                if self.last_writes >= MANY || under_way.len() > 1 {
-                    self.gather(ENTRY_REQUESTS_MAX, GATHER_BEHIND_MAX);
+                in_flight.push(entry);
+                if self.last_writes >= BATCH_WRITES_MIN || in_flight.len() > 1 {
+                    self.delay_batch(ENTRY_REQUESTS_MAX, BATCH_DELAY_MAX);
                 }
             }
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                Some(ended) = under_way.next(), if !under_way.is_empty() => {
-                    self.ended(&ended, under_way.is_empty());
+                Some(ended) = in_flight.next(), if !in_flight.is_empty() => {
+                    self.ended(&ended, in_flight.is_empty());
                 }
-                () = tokio::time::sleep_until(self.gathers_until), if fills_up => {}
+                () = tokio::time::sleep_until(self.batch_deadline), if is_batching => {}
                 () = self.handle.wake.notified() => {}
-                () = tokio::time::sleep(ROOM_POLL), if waits_for_room => {}
+                () = tokio::time::sleep(SPACE_POLL), if needs_space => {}
             }
             // Writes arrive in bursts, from one client message or after one entry's replies. Yield
             // so that the rest of the burst joins the batch.
@@ -314,119 +316,123 @@ impl Task {
 
     /// Handles a completed entry, whose callers may write again. `idle` means that no other entry
     /// is in flight.
-    fn ended(&mut self, ended: &Ended, idle: bool) {
+    fn ended(&mut self, ended: &Completion, idle: bool) {
         if !ended.is_applied {
-            self.stamps.doubtful = true;
+            self.timestamps.outcome_unknown = true;
             // The version ceiling that readers wait for may never commit.
             self.refuse_fixes(&GroupError::NotLeader { leader: None });
         }
         let waiting = self.handle.queue.lock().items.len();
         let enough = (waiting + ended.writes).min(ENTRY_REQUESTS_MAX);
-        if ended.writes >= MANY {
-            self.gather(enough, (ended.took / 2).min(GATHER_AFTER_MAX));
-        } else if idle || self.last_writes < MANY {
-            self.gather(0, Duration::ZERO);
+        if ended.writes >= BATCH_WRITES_MIN {
+            self.delay_batch(enough, (ended.took / 2).min(LINGER_MAX));
+        } else if idle || self.last_writes < BATCH_WRITES_MIN {
+            self.delay_batch(0, Duration::ZERO);
         }
     }
 
-    /// Delays the next entry until `enough` writes are queued or `at_most` has passed.
-    fn gather(&mut self, enough: usize, at_most: Duration) {
+    /// Delays the next entry until `batch_target` writes are queued or `at_most` has passed.
+    fn delay_batch(&mut self, enough: usize, at_most: Duration) {
         // Timers have millisecond resolution.
         let is_worth_it = at_most >= Duration::from_millis(1);
-        self.handle.queue.lock().enough = if is_worth_it { enough } else { 0 };
-        self.gathers_until = Instant::now() + at_most;
+        self.handle.queue.lock().batch_target = if is_worth_it { enough } else { 0 };
+        self.batch_deadline = Instant::now() + at_most;
     }
 
     /// Returns whether the queued writes should wait for more.
     fn waits_for_more(&self) -> bool {
         let mut queue = self.handle.queue.lock();
-        if queue.is_enough() || Instant::now() >= self.gathers_until {
-            queue.enough = 0;
+        if queue.is_batch_full() || Instant::now() >= self.batch_deadline {
+            queue.batch_target = 0;
         }
-        queue.fills_up()
+        queue.is_batching()
     }
 
     /// Proposes the next entry. The returned future replies to its callers and yields its
     /// completion. `idle` means that no entry is in flight.
-    async fn step(&mut self, idle: bool) -> Option<BoxFuture<'static, Ended>> {
+    async fn step(&mut self, idle: bool) -> Option<BoxFuture<'static, Completion>> {
         let highest = self.highest_fix();
         // An entry in flight may already raise the version ceiling enough.
-        let waits = highest > self.stamps.ceiling || (idle && highest > 0);
-        if !waits && !self.raises && self.waits_for_more() {
+        let waits = highest > self.timestamps.ceiling || (idle && highest > 0);
+        if !waits && !self.raise_ceiling && self.waits_for_more() {
             return None;
         }
         let items = self.handle.queue.lock().take();
-        if items.is_empty() && !waits && !self.raises {
+        if items.is_empty() && !waits && !self.raise_ceiling {
             return None;
         }
         let term = match self.ready().await {
             Ok(term) => term,
             Err(error) => {
                 items.into_iter().for_each(|item| refuse(item, &error));
-                self.raises = false;
-                return Some(Box::pin(std::future::ready(Ended::own(true))));
+                self.raise_ceiling = false;
+                return Some(Box::pin(std::future::ready(Completion::internal(true))));
             }
         };
-        self.raises = false;
+        self.raise_ceiling = false;
         if items.is_empty() {
             let raised = self.propose(term, Command::Advance, highest).await;
             // A frozen group commits the entry but refuses it in apply.
             return Some(Box::pin(async move {
-                Ended::own(applied(raised).await.is_ok_and(|replies| replies.0.is_empty()))
+                Completion::internal(
+                    wait_applied(raised).await.is_ok_and(|replies| replies.0.is_empty()),
+                )
             }));
         }
         let mut answers = Vec::with_capacity(items.len());
         let mut requests = Vec::with_capacity(items.len());
-        let mut own = None;
+        let mut internal = None;
         let now = Instant::now();
         for item in items {
             match item {
-                Item::Write(waiting) if waiting.deadline <= now => {
+                QueueItem::Write(waiting) if waiting.deadline <= now => {
                     let _ = waiting.answer.send(Err(GroupError::Expired));
                 }
-                Item::Write(waiting) => {
+                QueueItem::Write(waiting) => {
                     let queued = now.duration_since(waiting.queued);
                     self.observer.stage(Stage::Queue, queued);
                     requests.push(waiting.request);
                     answers.push((waiting.answer, queued));
                 }
-                Item::Own(command, above, answer) => own = Some((command, above, answer)),
+                QueueItem::Internal(command, above, answer) => {
+                    internal = Some((command, above, answer))
+                }
             }
         }
-        if let Some((command, above, answer)) = own {
-            self.stamps.last = self.stamps.last.max(above);
+        if let Some((command, above, answer)) = internal {
+            self.timestamps.last = self.timestamps.last.max(above);
             let result = self.propose(term, command, highest).await;
             return Some(Box::pin(async move {
-                let result = applied(result).await;
+                let result = wait_applied(result).await;
                 let is_applied = result.is_ok();
                 let _ = answer.send(result);
-                Ended::own(is_applied)
+                Completion::internal(is_applied)
             }));
         }
         if requests.is_empty() {
-            return Some(Box::pin(std::future::ready(Ended::own(true))));
+            return Some(Box::pin(std::future::ready(Completion::internal(true))));
         }
         self.last_writes = requests.len();
         let result = self.propose(term, Command::Requests(requests), highest).await;
         // Each write gets its own version.
-        self.stamps.last += self.last_writes as u64 - 1;
+        self.timestamps.last += self.last_writes as u64 - 1;
         self.observer.stage(Stage::Propose, now.elapsed());
         let observer = self.observer.clone();
         Some(Box::pin(async move {
-            let result = applied(result).await;
+            let result = wait_applied(result).await;
             let replicated = now.elapsed();
             observer.stage(Stage::Replicate, replicated);
             let (is_applied, writes) = (result.is_ok(), answers.len());
-            answer_all(answers, result, replicated);
-            Ended { is_applied, writes, took: replicated }
+            reply_all(answers, result, replicated);
+            Completion { is_applied, writes, took: replicated }
         }))
     }
 
     /// Returns the highest version that a reader waits for; 0 if there is none.
     fn highest_fix(&self) -> u64 {
-        let Some(highest) = self.fixes.iter().map(Fix::at_least).max() else { return 0 };
+        let Some(highest) = self.fixes.iter().map(FixRequest::at_least).max() else { return 0 };
         // Requests that arrived before the leader was ready are not validated yet.
-        highest.min(self.furthest(HybridTime::at_ms(self.clock.now_ms()).0))
+        highest.min(self.max_fixable(HybridTime::at_ms(self.clock.now_ms()).0))
     }
 
     /// Expires overdue writes and returns whether anything still waits for an entry.
@@ -467,27 +473,27 @@ impl Task {
         if !self.leadership.has_majority_on(|node| self.clock.knows(node)) {
             return Err(GroupError::NotLeader { leader: None });
         }
-        if self.stamps.term != term {
+        if self.timestamps.term != term {
             let group = self.state.clock_and_ceiling();
-            self.clock.reached(HybridTime(group.clock).ms());
-            self.stamps = Stamps {
+            self.clock.observe(HybridTime(group.clock).ms());
+            self.timestamps = Timestamps {
                 term,
-                last: match Mutant::IgnoresCeilings.is_in() {
+                last: match Mutant::IgnoresCeilings.enabled() {
                     true => group.clock,
                     false => group.clock.max(group.ceiling),
                 },
                 read: group.ceiling,
                 committed_ceiling: group.ceiling,
                 ceiling: group.ceiling,
-                doubtful: false,
+                outcome_unknown: false,
             };
         }
-        self.now = HybridTime::at_ms(self.clock.stamp_ms()?).0;
+        self.now = HybridTime::at_ms(self.clock.timestamp_ms()?).0;
         Ok(term)
     }
 
     fn leads(&self) -> Result<u64, GroupError> {
-        if !self.environment.healthy() {
+        if !self.context.healthy() {
             // Entries would renew the followers' leases and queue up for the stalled disk.
             // Leadership should move to a healthy node.
             return Err(GroupError::NotLeader { leader: None });
@@ -497,8 +503,8 @@ impl Task {
 
     /// Returns the highest version that readers may fix. It is relative to this node's clock, so
     /// repeated requests cannot push the group clock further and further ahead.
-    fn furthest(&self, now: u64) -> u64 {
-        self.stamps.last.max(now + HybridTime::BOUND)
+    fn max_fixable(&self, now: u64) -> u64 {
+        self.timestamps.last.max(now + HybridTime::BOUND)
     }
 
     async fn propose(
@@ -508,17 +514,17 @@ impl Task {
         ceiling_min: u64,
     ) -> Result<Proposed, GroupError> {
         let now = self.now;
-        let stamp = now.max(self.stamps.last + 1);
-        let ceiling = (now + CEILING_AHEAD).max(stamp + CEILING_AHEAD_OF_STAMP).max(ceiling_min);
-        self.stamps.last = stamp;
-        self.stamps.ceiling = self.stamps.ceiling.max(ceiling);
-        let proposal = Proposal(Stamped { stamp, ceiling, command }.encode());
+        let timestamp = now.max(self.timestamps.last + 1);
+        let ceiling = (now + CEILING_AHEAD).max(timestamp + CEILING_AHEAD_MIN).max(ceiling_min);
+        self.timestamps.last = timestamp;
+        self.timestamps.ceiling = self.timestamps.ceiling.max(ceiling);
+        let proposal = EncodedCommand(TimestampedCommand { timestamp, ceiling, command }.encode());
         let (responder, receiver) = ProgressResponder::complete_only();
         let leader = log_id(Position { term, index: 0 }).leader_id;
         // The timestamps are valid only in this term.
         let sent = self.raft.write(proposal).with_leader(leader).responder(responder).await;
         sent.map_err(|fatal| GroupError::Unknown(fatal.to_string()))?;
-        let lease = self.environment.timing().lease();
+        let lease = self.context.timing().lease();
         Ok(Proposed { receiver, leadership: self.leadership.clone(), lease })
     }
 
@@ -537,7 +543,7 @@ impl Task {
                 // in case it cannot commit.
                 let since = *self.waits_since.get_or_insert_with(Instant::now);
                 let begins = self.leads().is_ok_and(|term| self.state.applied().term < term);
-                match begins && since.elapsed() < self.environment.timing().lease() {
+                match begins && since.elapsed() < self.context.timing().lease() {
                     true => self.handle.wake.notify_one(),
                     false => self.refuse_fixes(&error),
                 }
@@ -550,52 +556,53 @@ impl Task {
             // The ceiling is from another leader, whose timestamps may be below it.
             return self.refuse_fixes(&GroupError::NotLeader { leader: None });
         }
-        self.stamps.committed_ceiling = self.stamps.committed_ceiling.max(group.ceiling);
-        let settled = (idle && !self.stamps.doubtful).then(|| self.state.applied().index);
+        self.timestamps.committed_ceiling = self.timestamps.committed_ceiling.max(group.ceiling);
+        let settled =
+            (idle && !self.timestamps.outcome_unknown).then(|| self.state.applied().index);
         let fixes = std::mem::take(&mut self.fixes);
         let taken = fixes.len();
         for fix in fixes {
-            let newest = now.max(self.stamps.last).max(group.clock);
+            let newest = now.max(self.timestamps.last).max(group.clock);
             let version = match fix.wanted {
-                Wanted::At(version) => version,
-                Wanted::Newest => newest,
+                FixTarget::At(version) => version,
+                FixTarget::Newest => newest,
                 // A version from a faster clock would need an entry and push all timestamps ahead.
                 // An old one may soon fall below the GC threshold.
-                Wanted::From(version)
+                FixTarget::From(version)
                     if version > now + CEILING_AHEAD / 2
                         || version + 2 * HybridTime::BOUND < now =>
                 {
                     newest
                 }
                 // Acknowledged writes are applied here, so the group clock covers them.
-                Wanted::From(version) => version.max(group.clock).max(self.stamps.read),
+                FixTarget::From(version) => version.max(group.clock).max(self.timestamps.read),
             };
-            if version > newest.max(self.furthest(now)) {
+            if version > newest.max(self.max_fixable(now)) {
                 let _ = fix.answer.send(Err(GroupError::ClockOutOfBound));
                 continue;
             }
-            if !Mutant::FixesNothing.is_in() {
-                self.stamps.last = self.stamps.last.max(version);
+            if !Mutant::FixesNothing.enabled() {
+                self.timestamps.last = self.timestamps.last.max(version);
             }
             // Raise early, or readers would keep reaching the ceiling and waiting for an entry.
-            let is_near = version.min(now) + CEILING_AHEAD / 2 > self.stamps.ceiling;
-            self.raises |= is_near && !group.frozen;
-            if version <= self.stamps.committed_ceiling {
-                self.stamps.read = self.stamps.read.max(version);
-                let _ = fix.answer.send(Ok(Stood { version, settled }));
+            let is_near = version.min(now) + CEILING_AHEAD / 2 > self.timestamps.ceiling;
+            self.raise_ceiling |= is_near && !group.frozen;
+            if version <= self.timestamps.committed_ceiling {
+                self.timestamps.read = self.timestamps.read.max(version);
+                let _ = fix.answer.send(Ok(FixReply { version, settled }));
             } else if group.frozen {
                 // A frozen group cannot raise the ceiling that binds the next leader.
                 let _ = fix.answer.send(Err(GroupError::NotLeader { leader: None }));
             } else if !fix.answer.is_closed() {
-                self.fixes.push(Fix { wanted: Wanted::At(version), ..fix });
+                self.fixes.push(FixRequest { wanted: FixTarget::At(version), ..fix });
             }
         }
-        self.handle.queue.lock().bytes -= SMALL * (taken - self.fixes.len());
+        self.handle.queue.lock().bytes -= ITEM_BYTES * (taken - self.fixes.len());
     }
 
     fn refuse_fixes(&mut self, error: &GroupError) {
         self.waits_since = None;
-        self.handle.queue.lock().bytes -= SMALL * self.fixes.len();
+        self.handle.queue.lock().bytes -= ITEM_BYTES * self.fixes.len();
         for fix in self.fixes.drain(..) {
             let _ = fix.answer.send(Err(error.clone()));
         }

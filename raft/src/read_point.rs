@@ -18,30 +18,30 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_storage::{Mutant, Point, ReplicaId};
+use coracle_storage::{Failpoint, Mutant, ReplicaId};
 use openraft::LinearizerOption;
 use openraft::errors::{LinearizableReadError, RaftError};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::clock::Circumstances;
+use crate::clock::HostServices;
 use crate::error::GroupError;
-use crate::leadership::{Leadership, Raft};
-use crate::message::{Answer, Question, Refused};
-use crate::observer::ReadWay;
-use crate::proposer::{Proposer, Wanted};
+use crate::leadership::{Raft, RaftStatus};
+use crate::message::{PeerRequest, PeerResponse, Refused};
+use crate::observer::ReadPath;
+use crate::proposer::{FixTarget, Proposer};
 use crate::transport::{Address, Lane, Transport};
 use crate::types::{NodeId, ShardId, TypeConfig};
 
 /// Concurrent requests to the leader to fix a version, per replica. Further ones fail with
 /// `Overloaded`.
-const FIXES_ASKED_MAX: usize = 256;
+const REMOTE_FIXES_MAX: usize = 256;
 /// Timeout for fixing a version, in leases. The leader may need to commit an entry.
 const FIX_LEASES: u32 = 2;
 /// Read indexes that a lagging replica tracks before applying them. Beyond it a new one replaces
 /// the newest, keeping both the next to be reached and the freshest.
-const NOTES_MAX: usize = 64;
+const SAMPLES_MAX: usize = 64;
 /// Divisor for the safety margin on staleness, which covers clock drift.
 const RATE_MARGIN: u32 = 100;
 /// Retry delay after `Overloaded`.
@@ -49,7 +49,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// A version that is fixed for reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fixed {
+pub struct FixedVersion {
     /// No later write gets a version at or below it, under any leader.
     pub version: u64,
     /// A log index that covers all writes up to the version.
@@ -58,48 +58,48 @@ pub struct Fixed {
 
 /// A group's source of read indexes. Clones share state.
 #[derive(Clone)]
-pub(crate) struct ReadPoints(Arc<Inner>);
+pub(crate) struct ReadIndex(Arc<Inner>);
 
 struct Inner {
     shard: ShardId,
     raft: Raft,
-    leadership: Leadership,
+    leadership: RaftStatus,
     proposer: Proposer,
     transport: Arc<dyn Transport>,
-    environment: Arc<dyn Circumstances>,
-    notes: Mutex<Notes>,
-    fixes_asked: Semaphore,
+    context: Arc<dyn HostServices>,
+    samples: Mutex<FreshnessLog>,
+    remote_fixes: Semaphore,
 }
 
-impl ReadPoints {
+impl ReadIndex {
     pub(crate) fn new(
         shard: ShardId,
         raft: Raft,
-        leadership: Leadership,
+        leadership: RaftStatus,
         proposer: Proposer,
         transport: Arc<dyn Transport>,
-        environment: Arc<dyn Circumstances>,
+        context: Arc<dyn HostServices>,
     ) -> Self {
-        let (notes, fixes_asked) = (Mutex::default(), Semaphore::new(FIXES_ASKED_MAX));
+        let (samples, remote_fixes) = (Mutex::default(), Semaphore::new(REMOTE_FIXES_MAX));
         Self(Arc::new(Inner {
             shard,
             raft,
             leadership,
             proposer,
             transport,
-            environment,
-            notes,
-            fixes_asked,
+            context,
+            samples,
+            remote_fixes,
         }))
     }
 
-    pub(crate) fn environment(&self) -> &dyn Circumstances {
-        &*self.0.environment
+    pub(crate) fn context(&self) -> &dyn HostServices {
+        &*self.0.context
     }
 
     /// Returns the number of in-flight requests to fix a version.
     pub(crate) fn fixing(&self) -> usize {
-        FIXES_ASKED_MAX - self.0.fixes_asked.available_permits()
+        REMOTE_FIXES_MAX - self.0.remote_fixes.available_permits()
     }
 
     /// Returns whether this replica believes it is the leader. Only a hint for which path to try
@@ -109,37 +109,41 @@ impl ReadPoints {
     }
 
     /// Confirms leadership and returns the read index. A non-leader fails with the known leader.
-    pub(crate) async fn confirmed(&self) -> Result<(u64, ReadWay), GroupError> {
+    pub(crate) async fn confirmed(&self) -> Result<(u64, ReadPath), GroupError> {
         self.0.leadership.leads()?;
-        self.0.environment.exec().reach(Point::ReadAsked, self.0.leadership.own()).await;
-        if Mutant::SkipsReadIndex.is_in() {
-            return Ok((0, ReadWay::Lease));
+        self.0.context.exec().failpoint(Failpoint::ReadAsked, self.0.leadership.replica_id()).await;
+        if Mutant::SkipsReadIndex.enabled() {
+            return Ok((0, ReadPath::Lease));
         }
-        let (timing, asked) = (self.0.environment.timing(), Instant::now());
+        let (timing, asked) = (self.0.context.timing(), Instant::now());
         let under_lease = LinearizerOption::new(Some(timing.read_lease()), false)
             .with_wait_timeout(Duration::ZERO);
-        let (checked, way) = match self.0.raft.get_read_linearizer(under_lease).await {
+        let (checked, path) = match self.0.raft.get_read_linearizer(under_lease).await {
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                if let Some(committed) = self.trusted_too_long().await {
-                    return Ok((committed, ReadWay::Lease));
+                if let Some(committed) = self.mutant_read_index().await {
+                    return Ok((committed, ReadPath::Lease));
                 }
                 let by_heartbeats = LinearizerOption::new(Some(timing.read_lease()), true)
                     .with_wait_timeout(timing.lease());
-                (self.0.raft.get_read_linearizer(by_heartbeats).await, ReadWay::Quorum)
+                (self.0.raft.get_read_linearizer(by_heartbeats).await, ReadPath::Quorum)
             }
-            checked => (checked, ReadWay::Lease),
+            checked => (checked, ReadPath::Lease),
         };
         let index = checked.map_err(refusal)?.read_log_id().index();
-        self.0.environment.exec().reach(Point::ReadChecked, self.0.leadership.own()).await;
-        self.note(asked, index);
-        Ok((if Mutant::LeadsBehind.is_in() { 0 } else { index }, way))
+        self.0
+            .context
+            .exec()
+            .failpoint(Failpoint::ReadChecked, self.0.leadership.replica_id())
+            .await;
+        self.sample(asked, index);
+        Ok((if Mutant::LeadsBehind.enabled() { 0 } else { index }, path))
     }
 
     /// Returns the commit index despite an expired lease, under `Mutant::LeaseTooLong`. Passing a
     /// longer lease would not work, because openraft caps it at the followers' lease.
-    async fn trusted_too_long(&self) -> Option<u64> {
-        let trust = self.0.environment.timing().lease() * 20;
-        let is_trusted = Mutant::LeaseTooLong.is_in() && self.age(u64::MAX)?.0 < trust;
+    async fn mutant_read_index(&self) -> Option<u64> {
+        let trust = self.0.context.timing().lease() * 20;
+        let is_trusted = Mutant::LeaseTooLong.enabled() && self.age(u64::MAX)?.0 < trust;
         if !is_trusted {
             return None;
         }
@@ -150,11 +154,11 @@ impl ReadPoints {
     }
 
     /// Requests a read index from the leader, following leader changes for up to one lease.
-    pub(crate) async fn asked(&self) -> Result<u64, GroupError> {
-        if Mutant::FollowersDoNotAsk.is_in() {
+    pub(crate) async fn ask_leader(&self) -> Result<u64, GroupError> {
+        if Mutant::FollowersDoNotAsk.enabled() {
             return Ok(0);
         }
-        let until = Instant::now() + self.0.environment.timing().lease();
+        let until = Instant::now() + self.0.context.timing().lease();
         loop {
             let leader = self.0.leadership.other_leader();
             let leader = leader.ok_or(GroupError::NotLeader { leader: None })?;
@@ -165,12 +169,12 @@ impl ReadPoints {
             }
             let answer = tokio::select! {
                 biased;
-                answer = self.ask(leader, Question::ReadPoint, left) => answer?,
-                () = self.leadership_leaves(leader) => continue,
+                answer = self.ask(leader, PeerRequest::ReadIndex, left) => answer?,
+                () = self.leader_changed(leader) => continue,
             };
             return match answer {
-                Answer::ReadPoint { index } => {
-                    self.note(asked, index);
+                PeerResponse::ReadIndex { index } => {
+                    self.sample(asked, index);
                     Ok(index)
                 }
                 other => Err(refused(other)),
@@ -181,23 +185,23 @@ impl ReadPoints {
     /// Fixes a version on the leader. If the leader chooses the version, the caller must have
     /// confirmed leadership after the request arrived, so that no other leader can have
     /// acknowledged a higher one.
-    pub(crate) async fn fix(&self, wanted: Wanted) -> Result<Fixed, GroupError> {
+    pub(crate) async fn fix(&self, wanted: FixTarget) -> Result<FixedVersion, GroupError> {
         let term = self.0.leadership.leads()?;
-        let stood = self.0.proposer.fix(wanted).await.map_err(|error| match error {
+        let reply = self.0.proposer.fix(wanted).await.map_err(|error| match error {
             // This concerns the entry that raises the ceiling. No data was written, so the reader
             // can retry elsewhere.
             GroupError::Unknown(_) => GroupError::NotLeader { leader: None },
             error => error,
         })?;
-        let version = stood.version;
-        if let Some(index) = stood.settled {
+        let version = reply.version;
+        if let Some(index) = reply.settled {
             // Any later leader's timestamps exceed the ceiling, and thus this version.
-            return Ok(Fixed { version, index });
+            return Ok(FixedVersion { version, index });
         }
         // The Raft core handles messages in order, so it has appended every entry timestamped so
         // far. Require unbroken leadership in this term: another leader may have truncated entries
         // here that a third later commits.
-        let own = self.0.leadership.own();
+        let own = self.0.leadership.replica_id();
         let last = self.0.raft.with_raft_state(move |state| {
             let vote = state.vote_ref();
             let by_own = vote.leader_id.term == term && vote.leader_id.voted_for == own;
@@ -205,28 +209,31 @@ impl ReadPoints {
         });
         let index = last.await.map_err(|_| GroupError::Stopped)?;
         let index = index.ok_or(GroupError::NotLeader { leader: None })?;
-        Ok(Fixed { version, index })
+        Ok(FixedVersion { version, index })
     }
 
     /// Asks the leader to fix a version.
-    pub(crate) async fn fix_asked(&self, version: Option<u64>) -> Result<Fixed, GroupError> {
+    pub(crate) async fn fix_on_leader(
+        &self,
+        version: Option<u64>,
+    ) -> Result<FixedVersion, GroupError> {
         let leader = self.0.leadership.other_leader();
         let leader = leader.ok_or(GroupError::NotLeader { leader: None })?;
-        let permit = self.0.fixes_asked.try_acquire();
+        let permit = self.0.remote_fixes.try_acquire();
         let permit = permit.map_err(|_| GroupError::Overloaded { retry_after: RETRY_AFTER })?;
-        let timeout = self.0.environment.timing().lease() * FIX_LEASES;
+        let timeout = self.0.context.timing().lease() * FIX_LEASES;
         let answer = tokio::select! {
             biased;
-            answer = self.ask(leader, Question::Fix { version }, timeout) => answer?,
-            () = self.leadership_leaves(leader) => {
-                if Mutant::LosesPermits.is_in() {
+            answer = self.ask(leader, PeerRequest::Fix { version }, timeout) => answer?,
+            () = self.leader_changed(leader) => {
+                if Mutant::LosesPermits.enabled() {
                     permit.forget();
                 }
                 return Err(GroupError::NotLeader { leader: None });
             }
         };
         match answer {
-            Answer::Fixed { version, index } => Ok(Fixed { version, index }),
+            PeerResponse::Fixed { version, index } => Ok(FixedVersion { version, index }),
             other => Err(refused(other)),
         }
     }
@@ -234,18 +241,18 @@ impl ReadPoints {
     async fn ask(
         &self,
         (replica, node): (u64, NodeId),
-        question: Question,
+        request: PeerRequest,
         timeout: Duration,
-    ) -> Result<Answer, GroupError> {
+    ) -> Result<PeerResponse, GroupError> {
         let to = Address { node, shard: self.0.shard, replica: ReplicaId(replica) };
-        let answer = self.0.transport.ask(to, Lane::Control, question.encode(), timeout).await;
-        let answer = answer.ok().and_then(|bytes| Answer::decode(bytes).ok());
+        let answer = self.0.transport.ask(to, Lane::Control, request.encode(), timeout).await;
+        let answer = answer.ok().and_then(|bytes| PeerResponse::decode(bytes).ok());
         // Without a response, the current leader is unknown.
         answer.ok_or(GroupError::NotLeader { leader: None })
     }
 
     /// Waits until `leader` is no longer the known leader.
-    async fn leadership_leaves(&self, leader: (u64, NodeId)) {
+    async fn leader_changed(&self, leader: (u64, NodeId)) {
         let mut leadership = self.0.leadership.clone();
         while leadership.other_leader() == Some(leader) {
             if !leadership.changed().await {
@@ -255,30 +262,30 @@ impl ReadPoints {
         }
     }
 
-    fn note(&self, asked: Instant, index: u64) {
-        let asked = if Mutant::AgesFromTheAnswer.is_in() { Instant::now() } else { asked };
-        self.0.notes.lock().take_down(asked, index);
+    fn sample(&self, asked: Instant, index: u64) {
+        let asked = if Mutant::AgesFromTheAnswer.enabled() { Instant::now() } else { asked };
+        self.0.samples.lock().record(asked, index);
     }
 
     /// Returns the maximum staleness of a state applied up to `applied`.
-    pub(crate) fn age(&self, applied: u64) -> Option<Age> {
-        let fresh = self.0.notes.lock().fresh(applied)?;
-        Some(Age(fresh.elapsed()))
+    pub(crate) fn age(&self, applied: u64) -> Option<Staleness> {
+        let fresh = self.0.samples.lock().fresh(applied)?;
+        Some(Staleness(fresh.elapsed()))
     }
 }
 
 /// A state's maximum staleness, by this node's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Age(Duration);
+pub(crate) struct Staleness(Duration);
 
-impl Age {
+impl Staleness {
     /// Returns whether the staleness is within `bound`, allowing for clock drift.
     pub(crate) fn is_within(self, bound: Duration) -> bool {
-        self.told() <= bound || Mutant::IgnoresBounds.is_in()
+        self.with_margin() <= bound || Mutant::IgnoresBounds.enabled()
     }
 
     /// Returns the staleness to report, including the drift margin.
-    pub(crate) fn told(self) -> Duration {
+    pub(crate) fn with_margin(self) -> Duration {
         self.0 + self.0 / RATE_MARGIN
     }
 }
@@ -286,34 +293,34 @@ impl Age {
 /// Request times and their read indexes, ascending in both. A sample counts only once its index is
 /// applied.
 #[derive(Debug, Default)]
-struct Notes(VecDeque<(Instant, u64)>);
+struct FreshnessLog(VecDeque<(Instant, u64)>);
 
-impl Notes {
-    fn take_down(&mut self, asked: Instant, index: u64) {
+impl FreshnessLog {
+    fn record(&mut self, asked: Instant, index: u64) {
         // A sample with a later time and no higher index supersedes this one.
-        let says_more = |note: &&(Instant, u64)| note.0 >= asked && note.1 <= index;
-        if self.0.iter().any(|note| says_more(&note)) {
+        let supersedes = |sample: &&(Instant, u64)| sample.0 >= asked && sample.1 <= index;
+        if self.0.iter().any(|sample| supersedes(&sample)) {
             return;
         }
-        self.0.retain(|note| !(note.0 <= asked && note.1 >= index));
-        if self.0.len() == NOTES_MAX {
+        self.0.retain(|sample| !(sample.0 <= asked && sample.1 >= index));
+        if self.0.len() == SAMPLES_MAX {
             self.0.pop_back();
         }
-        let place = self.0.partition_point(|note| note.0 <= asked);
+        let place = self.0.partition_point(|sample| sample.0 <= asked);
         self.0.insert(place, (asked, index));
     }
 
     /// Returns the latest request time whose read index is applied, and drops older samples.
     fn fresh(&mut self, applied: u64) -> Option<Instant> {
-        let reached = self.0.partition_point(|note| note.1 <= applied);
+        let reached = self.0.partition_point(|sample| sample.1 <= applied);
         self.0.drain(..reached.saturating_sub(1));
-        self.0.front().filter(|note| note.1 <= applied).map(|note| note.0)
+        self.0.front().filter(|sample| sample.1 <= applied).map(|sample| sample.0)
     }
 }
 
 /// Converts an error to a response for a peer.
-pub(crate) fn refusal_of(error: &GroupError) -> Answer {
-    Answer::Refused(match error {
+pub(crate) fn refusal_of(error: &GroupError) -> PeerResponse {
+    PeerResponse::Refused(match error {
         GroupError::NotLeader { leader } => Refused::NotLeader(*leader),
         GroupError::Overloaded { retry_after } => {
             Refused::Overloaded(retry_after.as_millis() as u64)
@@ -324,13 +331,13 @@ pub(crate) fn refusal_of(error: &GroupError) -> Answer {
     })
 }
 
-fn refused(answer: Answer) -> GroupError {
+fn refused(answer: PeerResponse) -> GroupError {
     match answer {
-        Answer::Refused(Refused::NotLeader(leader)) => GroupError::NotLeader { leader },
-        Answer::Refused(Refused::Overloaded(ms)) => {
+        PeerResponse::Refused(Refused::NotLeader(leader)) => GroupError::NotLeader { leader },
+        PeerResponse::Refused(Refused::Overloaded(ms)) => {
             GroupError::Overloaded { retry_after: Duration::from_millis(ms) }
         }
-        Answer::Refused(Refused::ClockOutOfBound) => GroupError::ClockOutOfBound,
+        PeerResponse::Refused(Refused::ClockOutOfBound) => GroupError::ClockOutOfBound,
         // A response of the wrong kind.
         _ => GroupError::NotLeader { leader: None },
     }
@@ -353,44 +360,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_applied_says_how_fresh_a_state_is() {
+    fn only_applied_samples_prove_freshness() {
         let began = Instant::now();
         let at = |ms| began + Duration::from_millis(ms);
-        let mut notes = Notes::default();
-        assert_eq!(notes.fresh(u64::MAX), None);
-        notes.take_down(at(10), 5);
-        notes.take_down(at(30), 9);
+        let mut samples = FreshnessLog::default();
+        assert_eq!(samples.fresh(u64::MAX), None);
+        samples.record(at(10), 5);
+        samples.record(at(30), 9);
         // A late, out-of-order response.
-        notes.take_down(at(20), 7);
-        assert_eq!(notes.fresh(4), None);
-        assert_eq!(notes.fresh(5), Some(at(10)));
-        assert_eq!(notes.fresh(8), Some(at(20)));
-        assert_eq!(notes.fresh(8), Some(at(20)), "unchanged until more is applied");
-        notes.take_down(at(25), 9);
-        assert_eq!(notes.0.len(), 2, "a later sample with the same index supersedes it");
-        assert_eq!(notes.fresh(9), Some(at(30)));
-        notes.take_down(at(40), 9);
-        assert_eq!(notes.fresh(9), Some(at(40)), "an idle group stays fresh");
-        assert_eq!(notes.0.len(), 1);
+        samples.record(at(20), 7);
+        assert_eq!(samples.fresh(4), None);
+        assert_eq!(samples.fresh(5), Some(at(10)));
+        assert_eq!(samples.fresh(8), Some(at(20)));
+        assert_eq!(samples.fresh(8), Some(at(20)), "unchanged until more is applied");
+        samples.record(at(25), 9);
+        assert_eq!(samples.0.len(), 2, "a later sample with the same index supersedes it");
+        assert_eq!(samples.fresh(9), Some(at(30)));
+        samples.record(at(40), 9);
+        assert_eq!(samples.fresh(9), Some(at(40)), "an idle group stays fresh");
+        assert_eq!(samples.0.len(), 1);
     }
 
     #[test]
-    fn a_replica_that_lags_keeps_the_next_note_and_the_newest() {
+    fn lagging_replica_keeps_oldest_and_newest_samples() {
         let began = Instant::now();
         let at = |ms| began + Duration::from_millis(ms);
-        let mut notes = Notes::default();
-        (1..=1_000).for_each(|n| notes.take_down(at(n), n));
-        assert_eq!(notes.0.len(), NOTES_MAX);
-        assert_eq!(notes.fresh(1), Some(at(1)));
-        assert_eq!(notes.fresh(999), Some(at(NOTES_MAX as u64 - 1)));
-        assert_eq!(notes.fresh(1_000), Some(at(1_000)));
+        let mut samples = FreshnessLog::default();
+        (1..=1_000).for_each(|n| samples.record(at(n), n));
+        assert_eq!(samples.0.len(), SAMPLES_MAX);
+        assert_eq!(samples.fresh(1), Some(at(1)));
+        assert_eq!(samples.fresh(999), Some(at(SAMPLES_MAX as u64 - 1)));
+        assert_eq!(samples.fresh(1_000), Some(at(1_000)));
     }
 
     #[test]
-    fn a_bound_keeps_a_margin_for_rates() {
+    fn staleness_bound_allows_for_clock_drift() {
         let bound = Duration::from_millis(100);
-        assert!(Age(Duration::from_millis(99)).is_within(bound));
-        assert!(!Age(Duration::from_micros(99_500)).is_within(bound));
-        assert!(Age(Duration::from_millis(99)).told() > Duration::from_micros(99_900));
+        assert!(Staleness(Duration::from_millis(99)).is_within(bound));
+        assert!(!Staleness(Duration::from_micros(99_500)).is_within(bound));
+        assert!(Staleness(Duration::from_millis(99)).with_margin() > Duration::from_micros(99_900));
     }
 }

@@ -17,56 +17,56 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::GroupError;
-use crate::looks::{self, Look, Looks};
-use crate::message::Answer;
-use crate::observer::ReadWay;
-use crate::proposer::Wanted;
-use crate::read_point::{Age, Fixed, ReadPoints, refusal_of};
-use crate::state_machine::{ReadState, SharedState};
+use crate::looks::{self, ReadFn, ReadPool};
+use crate::message::PeerResponse;
+use crate::observer::ReadPath;
+use crate::proposer::FixTarget;
+use crate::read_point::{FixedVersion, ReadIndex, Staleness, refusal_of};
+use crate::state_machine::{AppliedState, ReadView};
 
 /// Queued reads and peer requests per group; each holds a closure of about 1 KB. Further ones fail
 /// with `Overloaded`.
 const READS_WAITING_MAX: usize = 8_192;
 /// Concurrent batches, so that a batch need not wait for the previous one's heartbeat round.
-const BATCHES_UNDER_WAY_MAX: usize = 4;
+const BATCHES_IN_FLIGHT_MAX: usize = 4;
 /// Time for a non-leader to apply the read index: a few heartbeats, which carry the commit index.
 /// After it the read fails with `TooStale` and can go to the leader.
 const CATCH_UP_MAX: Duration = Duration::from_millis(250);
 
 /// Batches waiting for a fixed version, which pile up on a leader that cannot commit. Further ones
 /// fail with `Overloaded`.
-const FIXES_UNDER_WAY_MAX: usize = 64;
+const FIXES_IN_FLIGHT_MAX: usize = 64;
 /// Retry delay after `Overloaded`.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// Time for which reads fail fast after one timed out catching up, unless its index is applied
 /// first. Keeps a lagging replica from delaying every read.
-const LAG_KNOWN: Duration = Duration::from_secs(1);
+const LAG_FAIL_FAST: Duration = Duration::from_secs(1);
 
 type Sender<T> = oneshot::Sender<Result<T, GroupError>>;
 
-struct Waiting {
+struct PendingRead {
     deadline: Instant,
-    look: Look,
+    read_fn: ReadFn,
 }
 
-enum Item {
-    Read(Waiting),
+enum ReadItem {
+    Read(PendingRead),
     /// Fixes the newest version for a local read.
-    Fix(Sender<Fixed>),
+    Fix(Sender<FixedVersion>),
     /// Fixes a version at or above this one. Leader only.
-    FixFrom(u64, Sender<Fixed>),
+    FixFrom(u64, Sender<FixedVersion>),
     /// Fixes the newest version for a peer. Never forwarded.
-    FixForPeer(Sender<Fixed>),
+    FixForPeer(Sender<FixedVersion>),
     /// Gets a read index for a peer.
-    PointForPeer(Sender<u64>),
+    IndexForPeer(Sender<u64>),
     /// Gets a read index for future bounded reads.
     Refresh,
 }
 
 #[derive(Default)]
 struct Queue {
-    waiting: Vec<Item>,
+    waiting: Vec<ReadItem>,
     /// Whether a refresh is queued or in flight.
     refreshing: bool,
     closed: bool,
@@ -77,10 +77,10 @@ struct Queue {
 pub(crate) struct Reads {
     queue: Arc<Mutex<Queue>>,
     wake: Arc<Notify>,
-    state: SharedState,
+    state: AppliedState,
     exec: Arc<dyn Exec>,
-    looks: Looks,
-    points: ReadPoints,
+    pool: ReadPool,
+    read_index: ReadIndex,
     fixing: Arc<Semaphore>,
     /// The index that was not applied in time, and the time until which reads fail fast.
     lag: Arc<Mutex<Option<(u64, Instant)>>>,
@@ -89,33 +89,33 @@ pub(crate) struct Reads {
 impl Reads {
     /// Returns the handle and the task to spawn.
     pub(crate) fn new(
-        points: ReadPoints,
-        state: SharedState,
+        read_index: ReadIndex,
+        state: AppliedState,
         stop: CancellationToken,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let exec = points.environment().exec();
-        let fixing = Arc::new(Semaphore::new(FIXES_UNDER_WAY_MAX));
+        let exec = read_index.context().exec();
+        let fixing = Arc::new(Semaphore::new(FIXES_IN_FLIGHT_MAX));
         let (queue, wake) = (Arc::default(), Arc::default());
         let lag = Arc::default();
-        let looks = Looks::new(state.clone(), exec.clone());
-        let handle = Self { queue, wake, state, exec, looks, points, fixing, lag };
+        let pool = ReadPool::new(state.clone(), exec.clone());
+        let handle = Self { queue, wake, state, exec, pool, read_index, fixing, lag };
         (handle.clone(), run(handle, stop))
     }
 
     /// Returns the number of queued reads and of versions being fixed.
     pub(crate) fn waiting(&self) -> [u64; 2] {
-        let fixing = FIXES_UNDER_WAY_MAX - self.fixing.available_permits();
-        [self.queue.lock().waiting.len() as u64, (fixing + self.points.fixing()) as u64]
+        let fixing = FIXES_IN_FLIGHT_MAX - self.fixing.available_permits();
+        [self.queue.lock().waiting.len() as u64, (fixing + self.read_index.fixing()) as u64]
     }
 
     /// Reads a state that includes every write acknowledged before the call.
     pub(crate) async fn linearizable<T: Send + 'static>(
         &self,
         deadline: Instant,
-        look: impl FnOnce(&ReadState) -> T + Send + 'static,
+        read_fn: impl FnOnce(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
         let (answer, receiver) = oneshot::channel();
-        self.ask_to_look(deadline, looks::look(answer, look), receiver).await
+        self.submit(deadline, looks::read_fn(answer, read_fn), receiver).await
     }
 
     /// Like `linearizable`, for point lookups. Tries a cached read and calls the closure again on a
@@ -123,19 +123,19 @@ impl Reads {
     pub(crate) async fn linearizable_at_keys<T: Send + 'static>(
         &self,
         deadline: Instant,
-        look: impl Fn(&ReadState) -> T + Send + 'static,
+        read_fn: impl Fn(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
         let (answer, receiver) = oneshot::channel();
-        self.ask_to_look(deadline, looks::look_at_keys(answer, look), receiver).await
+        self.submit(deadline, looks::cached_read_fn(answer, read_fn), receiver).await
     }
 
-    async fn ask_to_look<T>(
+    async fn submit<T>(
         &self,
         deadline: Instant,
-        look: Look,
+        read_fn: ReadFn,
         answer: oneshot::Receiver<Result<T, GroupError>>,
     ) -> Result<T, GroupError> {
-        self.push(Item::Read(Waiting { deadline, look }))?;
+        self.push(ReadItem::Read(PendingRead { deadline, read_fn }))?;
         match tokio::time::timeout_at(deadline, answer).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(GroupError::Stopped),
@@ -149,20 +149,20 @@ impl Reads {
         &self,
         bound: Duration,
         deadline: Instant,
-        look: impl FnOnce(&ReadState) -> T + Send + 'static,
+        read_fn: impl FnOnce(&ReadView) -> T + Send + 'static,
     ) -> Result<(T, Duration), GroupError> {
-        if self.points.leads() {
+        if self.read_index.leads() {
             // Staleness counts from the leadership check, so a pause before the read ages the view
             // on a leader too.
-            let read = self.linearizable(deadline, self.judged(bound, look)).await?;
+            let read = self.linearizable(deadline, self.within_bound(bound, read_fn)).await?;
             return read.map_err(|_| GroupError::TooStale);
         }
-        let look = match self.at_hand(bound, look).await? {
+        let read_fn = match self.read_if_fresh(bound, read_fn).await? {
             Ok(read) => return Ok(read),
-            Err(look) => look,
+            Err(read_fn) => read_fn,
         };
         let until = Instant::now().checked_add(bound).map_or(deadline, |end| deadline.min(end));
-        let asked = self.linearizable(until, self.judged(bound, look)).await;
+        let asked = self.linearizable(until, self.within_bound(bound, read_fn)).await;
         match asked {
             Ok(Ok(read)) => Ok(read),
             Err(GroupError::Expired) if until == deadline => Err(GroupError::Expired),
@@ -176,48 +176,48 @@ impl Reads {
 
     /// Reads immediately if an earlier read index proves the state fresh enough; otherwise returns
     /// the closure.
-    async fn at_hand<T, L>(
+    async fn read_if_fresh<T, L>(
         &self,
         bound: Duration,
-        look: L,
+        read_fn: L,
     ) -> Result<Result<(T, Duration), L>, GroupError>
     where
         T: Send + 'static,
-        L: FnOnce(&ReadState) -> T + Send + 'static,
+        L: FnOnce(&ReadView) -> T + Send + 'static,
     {
-        let age = self.points.age(self.state.applied().index);
+        let age = self.read_index.age(self.state.applied().index);
         let Some(age) = age.filter(|age| age.is_within(bound)) else {
-            return Ok(Err(look));
+            return Ok(Err(read_fn));
         };
         if !age.is_within(bound / 2) {
             self.refresh();
         }
         let (answer, receiver) = oneshot::channel();
-        self.looks.push([looks::look(answer, self.judged(bound, look))]);
+        self.pool.push([looks::read_fn(answer, self.within_bound(bound, read_fn))]);
         let read = receiver.await.unwrap_or(Err(GroupError::Stopped))?;
         if read.is_ok() {
-            self.points.environment().observer().read_points(ReadWay::Known, 1);
+            self.read_index.context().observer().read_indexes(ReadPath::Known, 1);
         }
         Ok(read)
     }
 
     /// Wraps a closure to check the staleness of the actual view. Returns the closure unused if the
     /// view is too old.
-    fn judged<T, L>(
+    fn within_bound<T, L>(
         &self,
         bound: Duration,
-        look: L,
-    ) -> impl FnOnce(&ReadState) -> Result<(T, Duration), L> + Send + 'static
+        read_fn: L,
+    ) -> impl FnOnce(&ReadView) -> Result<(T, Duration), L> + Send + 'static
     where
         T: Send + 'static,
-        L: FnOnce(&ReadState) -> T + Send + 'static,
+        L: FnOnce(&ReadView) -> T + Send + 'static,
     {
-        let points = self.points.clone();
+        let read_index = self.read_index.clone();
         move |state| {
-            let age = points.age(state.position.index).filter(|age| age.is_within(bound));
-            match age.map(Age::told) {
-                Some(told) => Ok((look(state), told)),
-                None => Err(look),
+            let age = read_index.age(state.position.index).filter(|age| age.is_within(bound));
+            match age.map(Staleness::with_margin) {
+                Some(staleness) => Ok((read_fn(state), staleness)),
+                None => Err(read_fn),
             }
         }
     }
@@ -227,11 +227,11 @@ impl Reads {
         &self,
         index: u64,
         deadline: Instant,
-        look: impl FnOnce(&ReadState) -> T + Send + 'static,
+        read_fn: impl FnOnce(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
         self.reached(index, deadline).await?;
         let (answer, receiver) = oneshot::channel();
-        self.looks.push([looks::look(answer, look)]);
+        self.pool.push([looks::read_fn(answer, read_fn)]);
         receiver.await.unwrap_or(Err(GroupError::Stopped))
     }
 
@@ -241,39 +241,43 @@ impl Reads {
         applied.map_err(|_| GroupError::TooStale)
     }
 
-    /// Waits until an index from the leader is applied. See [`Reads::caught_up`].
-    pub(crate) async fn catches_up(&self, index: u64, deadline: Instant) -> Result<(), GroupError> {
-        self.reached(index, self.catch_up(deadline)).await
-    }
-
-    /// Reads once an index from the leader is applied. A non-leader waits only briefly.
-    pub(crate) async fn caught_up<T: Send + 'static>(
+    /// Waits until an index from the leader is applied. See [`Reads::read_after`].
+    pub(crate) async fn wait_for_index(
         &self,
         index: u64,
         deadline: Instant,
-        look: impl FnOnce(&ReadState) -> T + Send + 'static,
-    ) -> Result<T, GroupError> {
-        self.local(index, self.catch_up(deadline), look).await
+    ) -> Result<(), GroupError> {
+        self.reached(index, self.catch_up_deadline(deadline)).await
     }
 
-    fn catch_up(&self, deadline: Instant) -> Instant {
-        if self.points.leads() { deadline } else { deadline.min(Instant::now() + CATCH_UP_MAX) }
+    /// Reads once an index from the leader is applied. A non-leader waits only briefly.
+    pub(crate) async fn read_after<T: Send + 'static>(
+        &self,
+        index: u64,
+        deadline: Instant,
+        read_fn: impl FnOnce(&ReadView) -> T + Send + 'static,
+    ) -> Result<T, GroupError> {
+        self.local(index, self.catch_up_deadline(deadline), read_fn).await
+    }
+
+    fn catch_up_deadline(&self, deadline: Instant) -> Instant {
+        if self.read_index.leads() { deadline } else { deadline.min(Instant::now() + CATCH_UP_MAX) }
     }
 
     /// Fixes a version for reads. `None` fixes the newest, which covers every write acknowledged
     /// before the call.
-    pub(crate) async fn fix(&self, version: Option<u64>) -> Result<Fixed, GroupError> {
+    pub(crate) async fn fix(&self, version: Option<u64>) -> Result<FixedVersion, GroupError> {
         match version {
-            Some(at) if self.points.leads() => self.points.fix(Wanted::At(at)).await,
-            Some(_) => self.points.fix_asked(version).await,
-            None => self.ask(Item::Fix).await,
+            Some(at) if self.read_index.leads() => self.read_index.fix(FixTarget::At(at)).await,
+            Some(_) => self.read_index.fix_on_leader(version).await,
+            None => self.ask(ReadItem::Fix).await,
         }
     }
 
     /// Fixes the lowest version at or above `version` that covers every write acknowledged before
     /// the call. Leader only.
-    pub(crate) async fn fix_from(&self, version: u64) -> Result<Fixed, GroupError> {
-        self.ask(|answer| Item::FixFrom(version, answer)).await
+    pub(crate) async fn fix_from(&self, version: u64) -> Result<FixedVersion, GroupError> {
+        self.ask(|answer| ReadItem::FixFrom(version, answer)).await
     }
 
     /// Returns whether a read recently timed out on an index that is still not applied.
@@ -285,26 +289,26 @@ impl Reads {
     }
 
     /// Handles a peer's read index request.
-    pub(crate) async fn point_for_peer(&self) -> Answer {
-        match self.ask(Item::PointForPeer).await {
-            Ok(index) => Answer::ReadPoint { index },
+    pub(crate) async fn read_index_for_peer(&self) -> PeerResponse {
+        match self.ask(ReadItem::IndexForPeer).await {
+            Ok(index) => PeerResponse::ReadIndex { index },
             Err(error) => refusal_of(&error),
         }
     }
 
     /// Handles a peer's request to fix a version.
-    pub(crate) async fn fix_for_peer(&self, version: Option<u64>) -> Answer {
+    pub(crate) async fn fix_for_peer(&self, version: Option<u64>) -> PeerResponse {
         let fixed = match version {
-            Some(at) => self.points.fix(Wanted::At(at)).await,
-            None => self.ask(Item::FixForPeer).await,
+            Some(at) => self.read_index.fix(FixTarget::At(at)).await,
+            None => self.ask(ReadItem::FixForPeer).await,
         };
         match fixed {
-            Ok(Fixed { version, index }) => Answer::Fixed { version, index },
+            Ok(FixedVersion { version, index }) => PeerResponse::Fixed { version, index },
             Err(error) => refusal_of(&error),
         }
     }
 
-    async fn ask<T>(&self, item: impl FnOnce(Sender<T>) -> Item) -> Result<T, GroupError> {
+    async fn ask<T>(&self, item: impl FnOnce(Sender<T>) -> ReadItem) -> Result<T, GroupError> {
         let (answer, receiver) = oneshot::channel();
         self.push(item(answer))?;
         receiver.await.unwrap_or(Err(GroupError::Stopped))
@@ -316,12 +320,12 @@ impl Reads {
         if queue.closed || std::mem::replace(&mut queue.refreshing, true) {
             return;
         }
-        queue.waiting.push(Item::Refresh);
+        queue.waiting.push(ReadItem::Refresh);
         drop(queue);
         self.wake.notify_one();
     }
 
-    fn push(&self, item: Item) -> Result<(), GroupError> {
+    fn push(&self, item: ReadItem) -> Result<(), GroupError> {
         let mut queue = self.queue.lock();
         if queue.closed {
             return Err(GroupError::Stopped);
@@ -337,19 +341,19 @@ impl Reads {
 }
 
 async fn run(reads: Reads, stop: CancellationToken) {
-    let mut under_way = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     loop {
-        let room = under_way.len() < BATCHES_UNDER_WAY_MAX;
+        let has_capacity = in_flight.len() < BATCHES_IN_FLIGHT_MAX;
         tokio::select! {
             biased;
             () = stop.cancelled() => break,
-            Some(()) = under_way.next(), if !under_way.is_empty() => {}
-            () = reads.wake.notified(), if room => {}
+            Some(()) = in_flight.next(), if !in_flight.is_empty() => {}
+            () = reads.wake.notified(), if has_capacity => {}
         }
-        if under_way.len() < BATCHES_UNDER_WAY_MAX {
+        if in_flight.len() < BATCHES_IN_FLIGHT_MAX {
             let items = std::mem::take(&mut reads.queue.lock().waiting);
             if !items.is_empty() {
-                under_way.push(serve(Batch::of(items), &reads));
+                in_flight.push(serve(ReadBatch::of(items), &reads));
             }
         }
     }
@@ -358,31 +362,31 @@ async fn run(reads: Reads, stop: CancellationToken) {
         queue.closed = true;
         std::mem::take(&mut queue.waiting)
     };
-    Batch::of(waiting).refuse(&GroupError::Stopped);
+    ReadBatch::of(waiting).refuse(&GroupError::Stopped);
 }
 
 /// Requests that all arrived before their read index is requested.
 #[derive(Default)]
-struct Batch {
-    reads: Vec<Waiting>,
-    fixes: Vec<Sender<Fixed>>,
-    fixes_from: Vec<(u64, Sender<Fixed>)>,
-    peers_fixes: Vec<Sender<Fixed>>,
-    peers_points: Vec<Sender<u64>>,
+struct ReadBatch {
+    reads: Vec<PendingRead>,
+    fixes: Vec<Sender<FixedVersion>>,
+    fixes_from: Vec<(u64, Sender<FixedVersion>)>,
+    peer_fixes: Vec<Sender<FixedVersion>>,
+    peer_indexes: Vec<Sender<u64>>,
     refreshes: bool,
 }
 
-impl Batch {
-    fn of(items: Vec<Item>) -> Self {
+impl ReadBatch {
+    fn of(items: Vec<ReadItem>) -> Self {
         let mut batch = Self::default();
         for item in items {
             match item {
-                Item::Read(waiting) => batch.reads.push(waiting),
-                Item::Fix(answer) => batch.fixes.push(answer),
-                Item::FixFrom(version, answer) => batch.fixes_from.push((version, answer)),
-                Item::FixForPeer(answer) => batch.peers_fixes.push(answer),
-                Item::PointForPeer(answer) => batch.peers_points.push(answer),
-                Item::Refresh => batch.refreshes = true,
+                ReadItem::Read(waiting) => batch.reads.push(waiting),
+                ReadItem::Fix(answer) => batch.fixes.push(answer),
+                ReadItem::FixFrom(version, answer) => batch.fixes_from.push((version, answer)),
+                ReadItem::FixForPeer(answer) => batch.peer_fixes.push(answer),
+                ReadItem::IndexForPeer(answer) => batch.peer_indexes.push(answer),
+                ReadItem::Refresh => batch.refreshes = true,
             }
         }
         batch
@@ -397,16 +401,16 @@ impl Batch {
 
     /// Refuses the requests that only a leader can serve.
     fn refuse_for_leader(&mut self, error: &GroupError) {
-        refuse_all(std::mem::take(&mut self.peers_fixes), error);
+        refuse_all(std::mem::take(&mut self.peer_fixes), error);
         let from = std::mem::take(&mut self.fixes_from);
         refuse_all(from.into_iter().map(|(_, answer)| answer).collect(), error);
-        refuse_all(std::mem::take(&mut self.peers_points), error);
+        refuse_all(std::mem::take(&mut self.peer_indexes), error);
     }
 }
 
-fn refuse_reads(reads: Vec<Waiting>, error: &GroupError) {
+fn refuse_reads(reads: Vec<PendingRead>, error: &GroupError) {
     for mut read in reads {
-        (read.look)(Err(error.clone()));
+        (read.read_fn)(Err(error.clone()));
     }
 }
 
@@ -419,14 +423,14 @@ fn answer_all<T: Clone>(answers: Vec<Sender<T>>, result: &Result<T, GroupError>)
     answers.into_iter().for_each(|answer| drop(answer.send(result.clone())));
 }
 
-async fn serve(mut batch: Batch, reads: &Reads) {
+async fn serve(mut batch: ReadBatch, reads: &Reads) {
     let refreshes = batch.refreshes;
-    if !reads.points.environment().healthy() {
+    if !reads.read_index.context().healthy() {
         // Renewing the lease needs heartbeats, which a node with a stalled disk must not send.
         batch.refuse(&GroupError::NotLeader { leader: None });
     } else {
-        match reads.points.confirmed().await {
-            Ok((index, way)) => serve_leading(batch, reads, index, way).await,
+        match reads.read_index.confirmed().await {
+            Ok((index, path)) => serve_leading(batch, reads, index, path).await,
             Err(error @ GroupError::NotLeader { .. }) => {
                 // Peer requests are never forwarded; the sender retries on the current leader.
                 batch.refuse_for_leader(&error);
@@ -441,34 +445,38 @@ async fn serve(mut batch: Batch, reads: &Reads) {
 }
 
 /// Serves a batch on the leader, which confirmed its leadership after all requests arrived.
-async fn serve_leading(mut batch: Batch, reads: &Reads, index: u64, way: ReadWay) {
-    answer_all(batch.peers_points, &Ok(index));
-    batch.fixes.append(&mut batch.peers_fixes);
+async fn serve_leading(mut batch: ReadBatch, reads: &Reads, index: u64, path: ReadPath) {
+    answer_all(batch.peer_indexes, &Ok(index));
+    batch.fixes.append(&mut batch.peer_fixes);
     let from = batch.fixes_from.into_iter();
-    let from = from.map(|(version, answer)| (Wanted::From(version), vec![answer]));
-    let newest = (Wanted::Newest, batch.fixes);
+    let from = from.map(|(version, answer)| (FixTarget::From(version), vec![answer]));
+    let newest = (FixTarget::Newest, batch.fixes);
     fix_all([newest].into_iter().chain(from).collect(), reads, Some(index));
-    look_all(batch.reads, reads, index, way).await;
+    run_reads(batch.reads, reads, index, path).await;
 }
 
-async fn serve_following(batch: Batch, reads: &Reads) {
-    fix_all(vec![(Wanted::Newest, batch.fixes)], reads, None);
+async fn serve_following(batch: ReadBatch, reads: &Reads) {
+    fix_all(vec![(FixTarget::Newest, batch.fixes)], reads, None);
     if batch.reads.is_empty() && !batch.refreshes {
         return;
     }
     if reads.lags() {
         return refuse_reads(batch.reads, &GroupError::TooStale);
     }
-    match reads.points.asked().await {
-        Ok(index) => look_all(batch.reads, reads, index, ReadWay::Asked).await,
+    match reads.read_index.ask_leader().await {
+        Ok(index) => run_reads(batch.reads, reads, index, ReadPath::Asked).await,
         Err(error) => refuse_reads(batch.reads, &error),
     }
 }
 
-/// Fixes the requested versions. `point` is the leader's read index; a non-leader passes `None` and
+/// Fixes the requested versions. `index` is the leader's read index; a non-leader passes `None` and
 /// fixes the newest version. Runs in its own task, because it may need an entry and must not delay
 /// reads.
-fn fix_all(mut wanted: Vec<(Wanted, Vec<Sender<Fixed>>)>, reads: &Reads, point: Option<u64>) {
+fn fix_all(
+    mut wanted: Vec<(FixTarget, Vec<Sender<FixedVersion>>)>,
+    reads: &Reads,
+    index: Option<u64>,
+) {
     wanted.retain(|(_, answers)| !answers.is_empty());
     if wanted.is_empty() {
         return;
@@ -480,19 +488,19 @@ fn fix_all(mut wanted: Vec<(Wanted, Vec<Sender<Fixed>>)>, reads: &Reads, point: 
     let own = reads.clone();
     let fix = async move {
         let reads = &own;
-        let fix = |(wanted, mut answers): (Wanted, Vec<Sender<Fixed>>)| async move {
-            if let (Some(point), Wanted::From(_)) = (point, wanted) {
+        let fix = |(wanted, mut answers): (FixTarget, Vec<Sender<FixedVersion>>)| async move {
+            if let (Some(index), FixTarget::From(_)) = (index, wanted) {
                 // Another replica may already have served committed writes that are not applied
                 // here.
                 let given_up = join_all(answers.iter_mut().map(Sender::closed));
                 tokio::select! {
-                    () = reads.state.wait_for_index(point) => {}
+                    () = reads.state.wait_for_index(index) => {}
                     _ = given_up => return,
                 }
             }
-            let fixed = match point {
-                Some(_) => reads.points.fix(wanted).await,
-                None => reads.points.fix_asked(None).await,
+            let fixed = match index {
+                Some(_) => reads.read_index.fix(wanted).await,
+                None => reads.read_index.fix_on_leader(None).await,
             };
             answer_all(answers, &fixed);
         };
@@ -503,19 +511,19 @@ fn fix_all(mut wanted: Vec<(Wanted, Vec<Sender<Fixed>>)>, reads: &Reads, point: 
 }
 
 /// Runs the reads once the read index is applied.
-async fn look_all(batch: Vec<Waiting>, reads: &Reads, point: u64, way: ReadWay) {
+async fn run_reads(batch: Vec<PendingRead>, reads: &Reads, index: u64, path: ReadPath) {
     let Some(last_deadline) = batch.iter().map(|read| read.deadline).max() else { return };
-    reads.points.environment().observer().read_points(way, batch.len());
-    let deadline = match way {
-        ReadWay::Asked => last_deadline.min(Instant::now() + CATCH_UP_MAX),
+    reads.read_index.context().observer().read_indexes(path, batch.len());
+    let deadline = match path {
+        ReadPath::Asked => last_deadline.min(Instant::now() + CATCH_UP_MAX),
         _ => last_deadline,
     };
-    let applied = reads.state.wait_for_index(point);
+    let applied = reads.state.wait_for_index(index);
     if tokio::time::timeout_at(deadline, applied).await.is_err() {
         if deadline < last_deadline {
-            *reads.lag.lock() = Some((point, Instant::now() + LAG_KNOWN));
+            *reads.lag.lock() = Some((index, Instant::now() + LAG_FAIL_FAST));
         }
         return refuse_reads(batch, &GroupError::TooStale);
     }
-    reads.looks.at_hand_or_push(batch.into_iter().map(|read| read.look).collect());
+    reads.pool.run_cached_or_push(batch.into_iter().map(|read| read.read_fn).collect());
 }

@@ -22,21 +22,21 @@ const RULE_PREFIX: u8 = 3;
 
 /// The entity rules of keyspaces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rules {
+pub struct EntityRules {
     /// The cluster's hash seed.
     pub hash_seed: u64,
     /// Rules by keyspace, excluding the system keyspace.
     pub keyspaces: BTreeMap<u32, EntityRule>,
 }
 
-impl Rules {
+impl EntityRules {
     /// Returns the rules of all keyspaces in a shard map. The controller must read the map *after*
     /// the epoch that it plans for, so that it includes every keyspace that may have out-of-range
     /// keys.
-    pub fn of(map: &ShardMap) -> Rules {
+    pub fn of(map: &ShardMap) -> EntityRules {
         let ours = map.keyspaces().filter(|keyspace| keyspace.id != SYSTEM_KEYSPACE);
         let keyspaces = ours.map(|keyspace| (keyspace.id.0, keyspace.rule)).collect();
-        Rules { hash_seed: map.hash_seed(), keyspaces }
+        EntityRules { hash_seed: map.hash_seed(), keyspaces }
     }
 
     /// Returns a key's ring position; `None` if the keyspace's rule is unknown.
@@ -47,7 +47,7 @@ impl Rules {
 
     /// Adds the rules of `others`. The seed is cluster-wide, but that of an empty rule set is
     /// ignored.
-    pub(crate) fn learn(&mut self, others: &Rules) {
+    pub(crate) fn extend(&mut self, others: &EntityRules) {
         if others.keyspaces.is_empty() {
             return;
         }
@@ -71,7 +71,7 @@ impl Rules {
         }
     }
 
-    pub(crate) fn get(reader: &mut Reader) -> Result<Rules, Malformed> {
+    pub(crate) fn get(reader: &mut Reader) -> Result<EntityRules, Malformed> {
         if reader.u8()? != FORMAT_VERSION {
             return Err(Malformed("unknown entity rules format version"));
         }
@@ -81,7 +81,7 @@ impl Rules {
             let keyspace = reader.u32()?;
             keyspaces.insert(keyspace, get_rule(reader)?);
         }
-        Ok(Rules { hash_seed, keyspaces })
+        Ok(EntityRules { hash_seed, keyspaces })
     }
 }
 

@@ -29,7 +29,7 @@ tokio::task_local! {
 
 /// Number of openraft ticks coalesced into one. A heartbeat is sent on the first tick after its
 /// interval: by default openraft's sixth, which coincides with our second.
-const TICKS_IN_ONE: u32 = 3;
+const TICKS_COALESCED: u32 = 3;
 
 /// The tick schedule shared by a node's replicas, so that a hundred idle groups wake the node once
 /// and their messages are batched.
@@ -44,13 +44,13 @@ impl Ticks {
     pub(crate) fn new(heartbeat: Duration) -> Ticks {
         // openraft's tick interval. A mismatch would only misalign the ticks.
         let openrafts = Duration::from_millis((heartbeat.as_millis() as u64 * 13 / 64).max(1));
-        let every = openrafts * TICKS_IN_ONE;
+        let every = openrafts * TICKS_COALESCED;
         let phase = Runtime::thread_rng().random_range(Duration::ZERO..every);
         Ticks { first: TokioInstant::now() + phase, every }
     }
 
     /// Runs a future that starts a Raft core, which then uses this schedule.
-    pub(crate) async fn over<F: Future>(self, start: F) -> F::Output {
+    pub(crate) async fn scope<F: Future>(self, start: F) -> F::Output {
         TICKS.scope(self, start).await
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_storage::exec::{Exec, RealExec};
-use coracle_storage::fs::faulty::{FaultyFs, Loss, Op};
+use coracle_storage::fs::faulty::{FaultyFs, FsOp, Loss};
 use coracle_storage::fs::{Fs, OpenMode, RealFs};
 use coracle_storage::log::Log;
 use coracle_storage::state::{
@@ -25,18 +25,18 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::log_store::LogStore;
-use crate::message::{Answer, Question};
+use crate::message::{PeerRequest, PeerResponse};
 use crate::observer::{Observer, Stage};
 use crate::snapshot::{CheckpointDir, Snapshot, SnapshotData, SnapshotSlots, Snapshots};
-use crate::state_machine::{Parts, SharedState, Starting, StateMachine};
-use crate::transport::{Address, Answering, Lane, Transport, TransportError};
+use crate::state_machine::{AppliedState, MachineParts, Startup, StateMachine};
+use crate::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use crate::types::{
-    Entry, NodeId, Position, Proposal, ShardId, SnapshotMeta, TypeConfig, Vote, log_id,
+    EncodedCommand, Entry, NodeId, Position, ShardId, SnapshotMeta, TypeConfig, Vote, log_id,
 };
 
-struct Deaf;
+struct NoopObserver;
 
-impl Observer for Deaf {
+impl Observer for NoopObserver {
     fn stage(&self, _: Stage, _: Duration) {}
 
     fn elected(&self) {}
@@ -49,20 +49,20 @@ fn exec() -> Arc<dyn Exec> {
 fn machine(engines: &Arc<dyn Engines>, live: &Path, is_serving: bool) -> StateMachine {
     let create = !engines.fs().exists(live);
     let store = ReplicaState::open(&**engines, live, OpenState { create });
-    let shared = SharedState::open(store.expect("a store")).expect("a readable state");
-    let starting = Arc::new(Starting::default());
+    let shared = AppliedState::open(store.expect("a store")).expect("a readable state");
+    let starting = Arc::new(Startup::default());
     if is_serving {
         starting.end();
     }
-    StateMachine::new(Parts {
+    StateMachine::new(MachineParts {
         shared,
         exec: exec(),
         engines: engines.clone(),
         live: live.into(),
-        starting,
-        observer: Arc::new(Deaf),
+        startup: starting,
+        observer: Arc::new(NoopObserver),
         replica: ReplicaId(1),
-        births: Arc::default(),
+        local_groups: Arc::default(),
         stop: CancellationToken::new(),
     })
 }
@@ -119,7 +119,7 @@ async fn a_position_up_to_which_the_log_may_be_purged_survives_a_crash() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_is_not_replaced_while_anybody_reads_or_flushes_it() {
+async fn store_swap_waits_for_reads_and_flushes() {
     let dir = tempfile::tempdir().expect("a scratch directory");
     let engines = RocksEngines::on_disk(&StateOptions::test_min(), Arc::new(|_| {}));
     let engines: Arc<dyn Engines> = Arc::new(engines.expect("valid options"));
@@ -137,15 +137,15 @@ async fn a_store_is_not_replaced_while_anybody_reads_or_flushes_it() {
 
     let mut follower = machine(&engines, &live, true);
     apply(&mut follower, 1..=3).await;
-    let look = follower.shared().read().expect("readable");
+    let view = follower.shared().read().expect("readable");
     let mut builder = follower.get_snapshot_builder().await;
     {
         let mut install = pin!(follower.install_snapshot(&sent.meta, received));
         let moment = Duration::from_millis(100);
         assert!(tokio::time::timeout(moment, &mut install).await.is_err(), "a read is open");
         assert!(RealFs.exists(&incoming), "the swap has not begun");
-        assert_eq!(look.position.index, 3);
-        drop(look);
+        assert_eq!(view.position.index, 3);
+        drop(view);
         assert!(tokio::time::timeout(moment, &mut install).await.is_err(), "a flush is pending");
         assert!(RealFs.exists(&incoming), "the swap has not begun");
         let built = builder.build_snapshot().await.expect("the old store is still open");
@@ -158,7 +158,7 @@ async fn a_store_is_not_replaced_while_anybody_reads_or_flushes_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_append_that_finds_no_room_in_the_log_waits() {
+async fn append_waits_while_the_log_queue_is_full() {
     let fs = FaultyFs::new(1);
     let options = LogOptions::test_min();
     let room = options.queue_bytes;
@@ -171,14 +171,14 @@ async fn an_append_that_finds_no_room_in_the_log_waits() {
     let stalled = Arc::new(AtomicBool::new(true));
     let stall = stalled.clone();
     fs.set_hook(Some(Arc::new(move |op, _| {
-        while op == Op::Sync && stall.load(Ordering::SeqCst) {
+        while op == FsOp::Sync && stall.load(Ordering::SeqCst) {
             std::thread::sleep(Duration::from_millis(1));
         }
     })));
     let mut store = LogStore::new(log.clone(), ReplicaId(1), exec());
     let (mut flushed, mut waited) = (Vec::new(), false);
     for index in 1..=3 * room / 10_000 {
-        let payload = EntryPayload::Normal(Proposal(Bytes::from(vec![1; 10_000])));
+        let payload = EntryPayload::Normal(EncodedCommand(Bytes::from(vec![1; 10_000])));
         let entry = Entry { log_id: log_id(Position { term: 1, index }), payload };
         let (sender, receiver) = TypeConfig::oneshot();
         flushed.push(receiver);
@@ -271,7 +271,7 @@ async fn transfers_do_not_touch_each_others_files() {
 }
 
 #[tokio::test]
-async fn a_transfer_of_which_nothing_is_heard_gives_its_slot_back() {
+async fn idle_transfer_releases_its_slot() {
     let receiver = Receiver::new();
     let free = || receiver.slots.receive.available_permits();
     let all = free();
@@ -288,21 +288,21 @@ async fn a_transfer_of_which_nothing_is_heard_gives_its_slot_back() {
 
 /// A follower that stalls snapshot chunks.
 #[derive(Default)]
-struct Slow {
-    goes_on: Arc<Notify>,
+struct SlowFollower {
+    resume: Arc<Notify>,
 }
 
-impl Transport for Slow {
-    fn ask(&self, _: Address, _: Lane, question: Bytes, _: Duration) -> Answering {
-        let (question, goes_on) = (Question::decode(question), self.goes_on.clone());
+impl Transport for SlowFollower {
+    fn ask(&self, _: Address, _: Lane, request: Bytes, _: Duration) -> ResponseFuture {
+        let (request, resume) = (PeerRequest::decode(request), self.resume.clone());
         Box::pin(async move {
-            let answer = match question.expect("a valid request") {
-                Question::SnapshotChunk { .. } => {
-                    goes_on.notified().await;
-                    Answer::SnapshotTaken
+            let answer = match request.expect("a valid request") {
+                PeerRequest::SnapshotChunk { .. } => {
+                    resume.notified().await;
+                    PeerResponse::SnapshotAccepted
                 }
-                Question::SnapshotEnd { vote, .. } => Answer::SnapshotInstalled(vote),
-                _ => Answer::SnapshotTaken,
+                PeerRequest::SnapshotEnd { vote, .. } => PeerResponse::SnapshotInstalled(vote),
+                _ => PeerResponse::SnapshotAccepted,
             };
             Ok(answer.encode())
         })
@@ -310,53 +310,53 @@ impl Transport for Slow {
 }
 
 #[tokio::test]
-async fn the_log_behind_a_snapshot_is_kept_while_it_is_sent_and_a_little_longer() {
+async fn log_is_retained_during_and_after_a_snapshot() {
     let Receiver { fs, snapshots, .. } = Receiver::new();
-    let (follower, vote) = (Slow::default(), Vote::new_committed(1, 7));
+    let (follower, vote) = (SlowFollower::default(), Vote::new_committed(1, 7));
     let to = Address { node: NodeId(2), shard: ShardId(1), replica: ReplicaId(2) };
     let dir = CheckpointDir::new(fs, exec(), "/source".into(), None);
     let last_log_id = Some(log_id(Position { term: 1, index: 7 }));
     let meta = SnapshotMeta { last_log_id, ..SnapshotMeta::default() };
     let snapshot = Snapshot { meta, snapshot: SnapshotData::Checkpoint(Arc::new(dir)) };
-    assert_eq!(snapshots.followed(0), None);
+    assert_eq!(snapshots.retained(0), None);
     let mut sending = pin!(snapshots.send(&follower, to, vote, snapshot));
     let waits = tokio::time::timeout(Duration::from_millis(50), &mut sending).await;
     assert!(waits.is_err(), "the follower is slow");
-    assert_eq!(snapshots.followed(7), Some(7));
-    assert_eq!(snapshots.followed(8), None, "it needs another snapshot anyway");
-    assert_eq!([1, 2].map(|replica| snapshots.is_followed_by(replica)), [false, true]);
-    follower.goes_on.notify_one();
+    assert_eq!(snapshots.retained(7), Some(7));
+    assert_eq!(snapshots.retained(8), None, "it needs another snapshot anyway");
+    assert_eq!([1, 2].map(|replica| snapshots.is_recipient(replica)), [false, true]);
+    follower.resume.notify_one();
     assert_eq!(sending.await, Ok(vote));
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(9)).await;
     snapshots.forget_idle();
-    assert_eq!(snapshots.followed(0), Some(7), "it still needs the later entries");
-    assert!(snapshots.is_followed_by(2), "its lag must not trigger another snapshot");
+    assert_eq!(snapshots.retained(0), Some(7), "it still needs the later entries");
+    assert!(snapshots.is_recipient(2), "its lag must not trigger another snapshot");
     tokio::time::advance(Duration::from_secs(2)).await;
     snapshots.forget_idle();
-    assert_eq!(snapshots.followed(0), None);
-    assert!(!snapshots.is_followed_by(2));
+    assert_eq!(snapshots.retained(0), None);
+    assert!(!snapshots.is_recipient(2));
 }
 
 /// A follower that starts offline.
 #[derive(Default)]
-struct Away {
+struct OfflineFollower {
     is_back: AtomicBool,
     /// Whether it received anything but snapshot offers and liveness probes.
-    bothered: AtomicBool,
+    got_data: AtomicBool,
 }
 
-impl Transport for Away {
-    fn ask(&self, _: Address, _: Lane, question: Bytes, _: Duration) -> Answering {
-        let question = Question::decode(question).expect("a valid request");
-        let is_small = matches!(question, Question::SnapshotOffer { .. } | Question::MayLead);
-        self.bothered.fetch_or(!is_small, Ordering::SeqCst);
-        let answer = match (self.is_back.load(Ordering::SeqCst), question) {
+impl Transport for OfflineFollower {
+    fn ask(&self, _: Address, _: Lane, request: Bytes, _: Duration) -> ResponseFuture {
+        let request = PeerRequest::decode(request).expect("a valid request");
+        let is_small = matches!(request, PeerRequest::SnapshotOffer { .. } | PeerRequest::MayLead);
+        self.got_data.fetch_or(!is_small, Ordering::SeqCst);
+        let answer = match (self.is_back.load(Ordering::SeqCst), request) {
             (false, _) => Err(TransportError::Unreachable("away".to_owned())),
-            (true, Question::SnapshotEnd { vote, .. }) => {
-                Ok(Answer::SnapshotInstalled(vote).encode())
+            (true, PeerRequest::SnapshotEnd { vote, .. }) => {
+                Ok(PeerResponse::SnapshotInstalled(vote).encode())
             }
-            (true, _) => Ok(Answer::SnapshotTaken.encode()),
+            (true, _) => Ok(PeerResponse::SnapshotAccepted.encode()),
         };
         Box::pin(std::future::ready(answer))
     }
@@ -365,7 +365,7 @@ impl Transport for Away {
 #[tokio::test]
 async fn a_snapshot_for_a_dead_follower_is_neither_read_nor_kept_and_takes_no_slot() {
     let Receiver { fs, slots, snapshots, .. } = Receiver::new();
-    let (follower, vote) = (Away::default(), Vote::new_committed(1, 7));
+    let (follower, vote) = (OfflineFollower::default(), Vote::new_committed(1, 7));
     let to = Address { node: NodeId(2), shard: ShardId(1), replica: ReplicaId(2) };
     // The executor must stay alive to remove the directory.
     let exec = exec();
@@ -375,7 +375,7 @@ async fn a_snapshot_for_a_dead_follower_is_neither_read_nor_kept_and_takes_no_sl
     let reads = Arc::new(AtomicUsize::new(0));
     let counted = reads.clone();
     fs.set_hook(Some(Arc::new(move |op, _| {
-        counted.fetch_add(usize::from(op == Op::Read), Ordering::SeqCst);
+        counted.fetch_add(usize::from(op == FsOp::Read), Ordering::SeqCst);
     })));
     let all = slots.send.available_permits();
     let mut sending = pin!(snapshots.send(&follower, to, vote, snapshot));
@@ -387,19 +387,19 @@ async fn a_snapshot_for_a_dead_follower_is_neither_read_nor_kept_and_takes_no_sl
     follower.is_back.store(true, Ordering::SeqCst);
     let again = tokio::time::timeout(Duration::from_secs(20), sending).await.expect("back online");
     assert!(again.is_err(), "openraft asks for a new checkpoint: {again:?}");
-    assert!(!follower.bothered.load(Ordering::SeqCst));
+    assert!(!follower.got_data.load(Ordering::SeqCst));
 }
 
 #[tokio::test]
-async fn a_snapshot_for_which_the_log_grows_does_not_keep_to_its_pace() {
+async fn snapshot_is_unthrottled_under_log_pressure() {
     let Receiver { fs, .. } = Receiver::new();
     let second = fs.open(Path::new("/source/second"), OpenMode::CreateNew);
     second.and_then(|file| file.write_at(CONTENT, 0)).expect("a healthy disk");
     // One byte per second.
     let slots = Arc::new(SnapshotSlots { rate: 1, ..SnapshotSlots::default() });
-    slots.hurries.store(true, Ordering::SeqCst);
+    slots.unthrottled.store(true, Ordering::SeqCst);
     let snapshots = Snapshots::new(fs.clone(), exec(), slots, Path::new("/shards/1"), 0);
-    let follower = Away { is_back: AtomicBool::new(true), ..Away::default() };
+    let follower = OfflineFollower { is_back: AtomicBool::new(true), ..OfflineFollower::default() };
     let to = Address { node: NodeId(2), shard: ShardId(1), replica: ReplicaId(2) };
     let dir = CheckpointDir::new(fs, exec(), "/source".into(), None);
     let (meta, vote) = (SnapshotMeta::default(), Vote::new_committed(1, 7));
@@ -410,17 +410,17 @@ async fn a_snapshot_for_which_the_log_grows_does_not_keep_to_its_pace() {
 }
 
 #[tokio::test]
-async fn a_snapshot_for_which_there_is_no_room_is_refused_before_it_is_sent() {
+async fn full_disk_refuses_a_snapshot_offer() {
     let receiver = Receiver::new();
     let (vote, bytes) = (Vote::new_committed(1, 7), CONTENT.len() as u64);
-    receiver.snapshots.would_take(vote, bytes).await.expect("an empty disk");
+    receiver.snapshots.check_offer(vote, bytes).await.expect("an empty disk");
     let used = receiver.fs.used_bytes();
     receiver.fs.set_capacity(used + bytes);
-    let refused = receiver.snapshots.would_take(vote, bytes).await.expect_err("a full disk");
+    let refused = receiver.snapshots.check_offer(vote, bytes).await.expect_err("a full disk");
     assert!(refused.contains("no space left"), "{refused}");
     receiver.begin(1, 1).await.expect_err("a full disk");
     assert_eq!(receiver.fs.used_bytes(), used, "nothing was reserved");
     receiver.fs.set_capacity(1 << 30);
     receiver.begin(1, 2).await.expect("enough space");
-    receiver.snapshots.would_take(vote, bytes).await.expect("it replaces the previous transfer");
+    receiver.snapshots.check_offer(vote, bytes).await.expect("it replaces the previous transfer");
 }

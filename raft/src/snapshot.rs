@@ -12,15 +12,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_storage::exec::{Exec, Job};
 use coracle_storage::fs::{Fs, OpenMode, read_exact_at};
-use coracle_storage::state::{Engine, Incoming, Manifest};
-use coracle_storage::{Point, ReplicaId};
+use coracle_storage::state::{Engine, IncomingCheckpoint, Manifest};
+use coracle_storage::{Failpoint, ReplicaId};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
-use crate::message::{Answer, Question};
+use crate::message::{PeerRequest, PeerResponse};
 use crate::transport::{Address, Lane, Transport, TransportError};
 use crate::types::{SnapshotMeta, TypeConfig, Vote};
 
@@ -39,14 +39,14 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// polled again indefinitely, because a new transfer would take as long.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum delay that a throttled transfer makes up by bursting.
-const PACE_BEHIND_MAX: Duration = Duration::from_secs(1);
+const BURST_MAX: Duration = Duration::from_secs(1);
 /// Idle time after which the receiver drops a transfer and frees its slot. The sender retries an
 /// unreachable receiver for as long.
 const TRANSFER_IDLE_MAX: Duration = Duration::from_secs(30);
 /// Poll interval while waiting for chunk writes to finish.
 const WRITTEN_POLL: Duration = Duration::from_millis(2);
 /// Time for which the entries after a snapshot are retained once it is installed.
-const FOLLOWED_MAX: Duration = Duration::from_secs(10);
+const RETAIN_AFTER: Duration = Duration::from_secs(10);
 /// Time for which a checkpoint is reused. A refused snapshot is retried ten times a second.
 pub(crate) const CHECKPOINT_FRESH: Duration = Duration::from_secs(10);
 
@@ -62,7 +62,7 @@ pub(crate) struct SnapshotSlots {
     /// Bytes per second per throttled transfer.
     pub(crate) rate: u64,
     /// Disables throttling while the log is far over budget and growing for snapshot receivers.
-    pub(crate) hurries: AtomicBool,
+    pub(crate) unthrottled: AtomicBool,
     /// Chunk bytes acknowledged since the node started.
     pub(crate) sent_bytes: AtomicU64,
 }
@@ -80,7 +80,7 @@ impl Default for SnapshotSlots {
             send: Arc::new(Semaphore::new(SLOTS)),
             receive: Arc::new(Semaphore::new(SLOTS)),
             rate: 64 << 20,
-            hurries: AtomicBool::new(false),
+            unthrottled: AtomicBool::new(false),
             sent_bytes: AtomicU64::new(0),
         }
     }
@@ -182,7 +182,7 @@ pub(crate) struct Snapshots {
     received: AtomicU64,
     transfers: AtomicU64,
     receiving: Mutex<Option<Receiving>>,
-    followed: Mutex<Followed>,
+    retained: Mutex<Receivers>,
     /// See [`Snapshots::abandon`].
     abandoned: Mutex<BTreeMap<u64, u64>>,
     /// The last checkpoint sent and its send time, cached for retries.
@@ -193,52 +193,54 @@ struct Receiving {
     vote: Vote,
     transfer: u64,
     meta: SnapshotMeta,
-    incoming: Arc<Incoming>,
+    incoming: Arc<IncomingCheckpoint>,
     dir: Arc<CheckpointDir>,
-    heard: Instant,
+    last_contact: Instant,
     _slot: OwnedSemaphorePermit,
 }
 
 /// Snapshot receivers, by transfer id.
-type Followed = BTreeMap<u64, Follower>;
+type Receivers = BTreeMap<u64, Recipient>;
 
 /// A current or recent snapshot receiver.
-struct Follower {
+struct Recipient {
     replica: u64,
     /// The snapshot's last index.
     index: u64,
     /// When installation completed.
-    had: Option<Instant>,
+    installed_at: Option<Instant>,
 }
 
 /// A guard that retains the entries after a snapshot during its transfer, and briefly after a
 /// successful one.
-struct Follows<'a> {
-    followed: &'a Mutex<Followed>,
+struct RetainGuard<'a> {
+    retained: &'a Mutex<Receivers>,
     transfer: u64,
-    has_it: bool,
+    installed: bool,
 }
 
-impl<'a> Follows<'a> {
+impl<'a> RetainGuard<'a> {
     fn new(
-        followed: &'a Mutex<Followed>,
+        retained: &'a Mutex<Receivers>,
         transfer: u64,
         replica: ReplicaId,
         meta: &SnapshotMeta,
     ) -> Self {
         let index = meta.last_log_id.map_or(0, |id| id.index());
-        followed.lock().insert(transfer, Follower { replica: replica.0, index, had: None });
-        Self { followed, transfer, has_it: false }
+        retained
+            .lock()
+            .insert(transfer, Recipient { replica: replica.0, index, installed_at: None });
+        Self { retained, transfer, installed: false }
     }
 }
 
-impl Drop for Follows<'_> {
+impl Drop for RetainGuard<'_> {
     fn drop(&mut self) {
-        let mut followed = self.followed.lock();
-        let ended = self.has_it.then(Instant::now);
-        match followed.get_mut(&self.transfer) {
-            Some(follower) if self.has_it => follower.had = ended,
-            _ => drop(followed.remove(&self.transfer)),
+        let mut retained = self.retained.lock();
+        let ended = self.installed.then(Instant::now);
+        match retained.get_mut(&self.transfer) {
+            Some(follower) if self.installed => follower.installed_at = ended,
+            _ => drop(retained.remove(&self.transfer)),
         }
     }
 }
@@ -259,7 +261,7 @@ impl Snapshots {
             received: AtomicU64::new(0),
             transfers: AtomicU64::new(first_transfer),
             receiving: Mutex::default(),
-            followed: Mutex::default(),
+            retained: Mutex::default(),
             abandoned: Mutex::default(),
             kept: Mutex::default(),
         }
@@ -283,7 +285,7 @@ impl Snapshots {
         let source = checkpoint.clone();
         let bytes = blocking(&*self.exec, move || source.bytes()).await?;
         let bytes = bytes.map_err(|error| error.to_string())?;
-        let slot = match self.find_place(transport, to, vote, bytes).await {
+        let slot = match self.acquire_slot(transport, to, vote, bytes).await {
             Ok(slot) => slot,
             Err(why) => {
                 tracing::info!(node = to.node.0, shard = %to.shard, %why, "snapshot transfer postponed");
@@ -291,7 +293,7 @@ impl Snapshots {
                 let mut pause = OFFER_PAUSE;
                 loop {
                     tokio::time::sleep(pause).await;
-                    if self.find_place(transport, to, vote, bytes).await.is_ok() {
+                    if self.acquire_slot(transport, to, vote, bytes).await.is_ok() {
                         return Err(format!("{why}; ready to retry"));
                     }
                     pause = (pause * 2).min(OFFER_PAUSE_MAX);
@@ -300,7 +302,7 @@ impl Snapshots {
         };
         *self.kept.lock() = Some((Instant::now(), checkpoint.clone()));
         let transfer = self.transfers.fetch_add(1, Ordering::Relaxed);
-        let mut follows = Follows::new(&self.followed, transfer, to.replica, &snapshot.meta);
+        let mut guard = RetainGuard::new(&self.retained, transfer, to.replica, &snapshot.meta);
         let (source, began) = (checkpoint.clone(), Instant::now());
         let manifest = blocking(&*self.exec, move || source.manifest())
             .await?
@@ -310,10 +312,10 @@ impl Snapshots {
         let until = Instant::now() + began.elapsed();
         loop {
             let (meta, manifest) = (snapshot.meta.clone(), manifest.encode().into());
-            let begin = Question::SnapshotBegin { vote, transfer, meta, manifest };
+            let begin = PeerRequest::SnapshotBegin { vote, transfer, meta, manifest };
             match ask(transport, to, begin, INSTALL_TIMEOUT).await? {
-                Answer::SnapshotTaken => break,
-                Answer::SnapshotRefused(_) if Instant::now() < until => {
+                PeerResponse::SnapshotAccepted => break,
+                PeerResponse::SnapshotRefused(_) if Instant::now() < until => {
                     tokio::time::sleep(OFFER_PAUSE_MAX).await;
                 }
                 other => return Err(refused(other)),
@@ -322,10 +324,10 @@ impl Snapshots {
         self.send_files(transport, to, transfer, &checkpoint, &manifest).await?;
         // Only the receiver has work left, so free the slot for another follower.
         drop(slot);
-        let end = Question::SnapshotEnd { vote, transfer };
-        match ask_until_answered(transport, to, end, INSTALL_TIMEOUT).await? {
-            Answer::SnapshotInstalled(vote) => {
-                follows.has_it = true;
+        let end = PeerRequest::SnapshotEnd { vote, transfer };
+        match ask_with_retry(transport, to, end, INSTALL_TIMEOUT).await? {
+            PeerResponse::SnapshotInstalled(vote) => {
+                guard.installed = true;
                 Ok(vote)
             }
             other => Err(refused(other)),
@@ -342,35 +344,35 @@ impl Snapshots {
         manifest: &Manifest,
     ) -> Result<(), String> {
         let mut due = Instant::now();
-        let mut under_way = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         for (file, entry) in manifest.files.iter().enumerate() {
             for chunk in 0..entry.chunk_crcs.len() {
-                if under_way.len() == CHUNKS_IN_FLIGHT {
-                    under_way.next().await.expect("chunks are in flight")?;
+                if in_flight.len() == CHUNKS_IN_FLIGHT {
+                    in_flight.next().await.expect("chunks are in flight")?;
                 }
                 let (offset, len) = entry.chunk(chunk).expect("a chunk that the manifest lists");
                 // The bytes already sent determine when this chunk is due.
-                if !self.slots.hurries.load(Ordering::Relaxed) {
+                if !self.slots.unthrottled.load(Ordering::Relaxed) {
                     tokio::time::sleep_until(due).await;
                 }
-                let earliest = Instant::now().checked_sub(PACE_BEHIND_MAX).unwrap_or(due);
+                let earliest = Instant::now().checked_sub(BURST_MAX).unwrap_or(due);
                 let takes = Duration::from_micros(len as u64 * 1_000_000 / self.slots.rate);
                 due = due.max(earliest) + takes;
                 let source = source.clone();
                 let path = source.path.join(&entry.name);
                 let read = move || read_chunk(&*source.fs, &path, offset, len);
                 let (file, chunk) = (file as u32, chunk as u32);
-                under_way.push(self.send_chunk(transport, to, (transfer, file, chunk), read));
+                in_flight.push(self.send_chunk(transport, to, (transfer, file, chunk), read));
             }
         }
-        while let Some(result) = under_way.next().await {
+        while let Some(result) = in_flight.next().await {
             result?;
         }
         Ok(())
     }
 
     /// Checks that the receiver accepts a snapshot and acquires a send slot.
-    async fn find_place(
+    async fn acquire_slot(
         &self,
         transport: &dyn Transport,
         to: Address,
@@ -378,14 +380,14 @@ impl Snapshots {
         bytes: u64,
     ) -> Result<SemaphorePermit<'_>, String> {
         if self.slots.send.available_permits() > 0 {
-            let offer = Question::SnapshotOffer { vote, bytes };
+            let offer = PeerRequest::SnapshotOffer { vote, bytes };
             match ask(transport, to, offer, OFFER_TIMEOUT).await {
-                Ok(Answer::SnapshotTaken) => {}
+                Ok(PeerResponse::SnapshotAccepted) => {}
                 Ok(other) => return Err(refused(other)),
                 // Older releases do not understand offers. Probe liveness with a request that they
                 // support.
                 Err(why) => {
-                    let is_there = ask(transport, to, Question::MayLead, OFFER_TIMEOUT).await;
+                    let is_there = ask(transport, to, PeerRequest::MayLead, OFFER_TIMEOUT).await;
                     is_there.map_err(|_| why)?;
                 }
             }
@@ -402,9 +404,9 @@ impl Snapshots {
     ) -> Result<(), String> {
         let data = blocking(&*self.exec, read).await?.map_err(|error| error.to_string())?;
         let bytes = data.len() as u64;
-        let question = Question::SnapshotChunk { transfer, file, chunk, data };
-        match ask_until_answered(transport, to, question, CHUNK_TIMEOUT).await? {
-            Answer::SnapshotTaken => {
+        let request = PeerRequest::SnapshotChunk { transfer, file, chunk, data };
+        match ask_with_retry(transport, to, request, CHUNK_TIMEOUT).await? {
+            PeerResponse::SnapshotAccepted => {
                 self.slots.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
                 Ok(())
             }
@@ -414,15 +416,15 @@ impl Snapshots {
 
     /// Returns the lowest index after which current or recent snapshot receivers need the log.
     /// Ignores those below `purged`, which need another snapshot anyway.
-    pub(crate) fn followed(&self, purged: u64) -> Option<u64> {
-        let followed = self.followed.lock();
-        followed.values().map(|follower| follower.index).filter(|index| *index >= purged).min()
+    pub(crate) fn retained(&self, purged: u64) -> Option<u64> {
+        let retained = self.retained.lock();
+        retained.values().map(|follower| follower.index).filter(|index| *index >= purged).min()
     }
 
     /// Returns whether a replica is a current or recent snapshot receiver, whose lag is not
     /// meaningful yet.
-    pub(crate) fn is_followed_by(&self, replica: u64) -> bool {
-        self.followed.lock().values().any(|follower| follower.replica == replica)
+    pub(crate) fn is_recipient(&self, replica: u64) -> bool {
+        self.retained.lock().values().any(|follower| follower.replica == replica)
     }
 
     /// Marks entries up to `upto` for purging regardless of this replica. If it lacks them, it gets
@@ -437,18 +439,20 @@ impl Snapshots {
     }
 
     /// Checks whether a snapshot of this size would be accepted now.
-    pub(crate) async fn would_take(&self, vote: Vote, bytes: u64) -> Result<(), String> {
+    pub(crate) async fn check_offer(&self, vote: Vote, bytes: u64) -> Result<(), String> {
         let is_free = match &*self.receiving.lock() {
             // Preempting the current transfer frees its slot.
-            Some(other) => gives_way(other, &vote)?,
+            Some(other) => can_preempt(other, &vote)?,
             None => false,
         };
         if !is_free && self.slots.receive.available_permits() == 0 {
             return Err(NO_RECEIVE_SLOT.to_owned());
         }
         let (fs, live) = (self.fs.clone(), self.live.clone());
-        let room = blocking(&*self.exec, move || Incoming::check_room(&*fs, &live, bytes)).await?;
-        room.map_err(|error| error.to_string())
+        let space =
+            blocking(&*self.exec, move || IncomingCheckpoint::check_space(&*fs, &live, bytes))
+                .await?;
+        space.map_err(|error| error.to_string())
     }
 
     /// Starts receiving. Preempts a transfer from the same or an older leader: a leader sends one
@@ -463,7 +467,7 @@ impl Snapshots {
         let slot = {
             let mut receiving = self.receiving.lock();
             if let Some(other) = &*receiving {
-                gives_way(other, &vote)?;
+                can_preempt(other, &vote)?;
             }
             *receiving = None;
             self.slots.receive.clone().try_acquire_owned()
@@ -476,10 +480,10 @@ impl Snapshots {
         let (fs, into) = (self.fs.clone(), dir.clone());
         let incoming = blocking(&*self.exec, move || {
             let manifest = Manifest::decode(&into.path, &manifest)?;
-            Incoming::begin(fs, &into.path, manifest)
+            IncomingCheckpoint::begin(fs, &into.path, manifest)
         });
         let incoming = incoming.await?.map_err(|error| error.to_string())?;
-        let begun = self.exec.attempt(Point::SnapshotBegun, 0).await;
+        let begun = self.exec.try_failpoint(Failpoint::SnapshotBegun, 0).await;
         begun.map_err(|error| error.to_string())?;
         *self.receiving.lock() = Some(Receiving {
             vote,
@@ -487,7 +491,7 @@ impl Snapshots {
             meta,
             incoming: Arc::new(incoming),
             dir,
-            heard: Instant::now(),
+            last_contact: Instant::now(),
             _slot: slot,
         });
         Ok(())
@@ -510,7 +514,7 @@ impl Snapshots {
             let mut receiving = self.receiving.lock();
             let receiving = receiving.as_mut().filter(|receiving| receiving.transfer == transfer);
             let receiving = receiving.ok_or("unknown snapshot transfer")?;
-            receiving.heard = Instant::now();
+            receiving.last_contact = Instant::now();
             receiving.incoming.clone()
         };
         let written =
@@ -535,7 +539,7 @@ impl Snapshots {
         let incoming = Arc::into_inner(incoming).ok_or("chunks are still being written")?;
         let finished = blocking(&*self.exec, move || incoming.finish()).await?;
         finished.map_err(|error| error.to_string())?;
-        let received = self.exec.attempt(Point::SnapshotReceived, 0).await;
+        let received = self.exec.try_failpoint(Failpoint::SnapshotReceived, 0).await;
         received.map_err(|error| error.to_string())?;
         Ok(Snapshot { meta, snapshot: SnapshotData::Received(dir) })
     }
@@ -547,17 +551,20 @@ impl Snapshots {
             *kept = None;
         }
         drop(kept);
-        let is_new = |had: Option<Instant>| had.is_none_or(|at| at.elapsed() < FOLLOWED_MAX);
-        self.followed.lock().retain(|_, follower| is_new(follower.had));
+        let is_new = |installed_at: Option<Instant>| {
+            installed_at.is_none_or(|at| at.elapsed() < RETAIN_AFTER)
+        };
+        self.retained.lock().retain(|_, follower| is_new(follower.installed_at));
         let mut receiving = self.receiving.lock();
-        if receiving.as_ref().is_some_and(|other| other.heard.elapsed() >= TRANSFER_IDLE_MAX) {
+        if receiving.as_ref().is_some_and(|other| other.last_contact.elapsed() >= TRANSFER_IDLE_MAX)
+        {
             *receiving = None;
         }
     }
 }
 
 /// Checks that a leader with `vote` may preempt the current transfer.
-fn gives_way(other: &Receiving, vote: &Vote) -> Result<bool, String> {
+fn can_preempt(other: &Receiving, vote: &Vote) -> Result<bool, String> {
     match vote.partial_cmp(&other.vote) {
         Some(std::cmp::Ordering::Greater | std::cmp::Ordering::Equal) => Ok(true),
         _ => Err("another snapshot is being received".to_owned()),
@@ -567,26 +574,27 @@ fn gives_way(other: &Receiving, vote: &Vote) -> Result<bool, String> {
 async fn ask(
     transport: &dyn Transport,
     to: Address,
-    question: Question,
+    request: PeerRequest,
     timeout: Duration,
-) -> Result<Answer, String> {
-    let answer = transport.ask(to, Lane::Bulk, question.encode(), timeout).await;
-    Answer::decode(answer.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
+) -> Result<PeerResponse, String> {
+    let answer = transport.ask(to, Lane::Bulk, request.encode(), timeout).await;
+    PeerResponse::decode(answer.map_err(|error| error.to_string())?)
+        .map_err(|error| error.to_string())
 }
 
 /// Like [`ask`], but retries while the receiver is slow or briefly unreachable. The requests are
 /// idempotent; a receiver that restarted or dropped the transfer refuses them.
-async fn ask_until_answered(
+async fn ask_with_retry(
     transport: &dyn Transport,
     to: Address,
-    question: Question,
+    request: PeerRequest,
     timeout: Duration,
-) -> Result<Answer, String> {
-    let question = question.encode();
+) -> Result<PeerResponse, String> {
+    let request = request.encode();
     let mut away: Option<Instant> = None;
     loop {
-        match transport.ask(to, Lane::Bulk, question.clone(), timeout).await {
-            Ok(answer) => return Answer::decode(answer).map_err(|error| error.to_string()),
+        match transport.ask(to, Lane::Bulk, request.clone(), timeout).await {
+            Ok(answer) => return PeerResponse::decode(answer).map_err(|error| error.to_string()),
             Err(TransportError::Timeout(_)) => away = None,
             Err(error) => {
                 let since = *away.get_or_insert_with(Instant::now);
@@ -599,9 +607,9 @@ async fn ask_until_answered(
     }
 }
 
-fn refused(answer: Answer) -> String {
+fn refused(answer: PeerResponse) -> String {
     match answer {
-        Answer::SnapshotRefused(why) => why,
+        PeerResponse::SnapshotRefused(why) => why,
         other => format!("unexpected response: {other:?}"),
     }
 }
@@ -617,7 +625,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     exec: &dyn Exec,
     job: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, String> {
-    answered(job, |job| exec.blocking(job)).await
+    run_job(job, |job| exec.blocking(job)).await
 }
 
 /// Like `blocking`, for background work that no request waits for.
@@ -625,10 +633,10 @@ pub(crate) async fn background<T: Send + 'static>(
     exec: &dyn Exec,
     job: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, String> {
-    answered(job, |job| exec.background(job)).await
+    run_job(job, |job| exec.background(job)).await
 }
 
-async fn answered<T: Send + 'static>(
+async fn run_job<T: Send + 'static>(
     job: impl FnOnce() -> T + Send + 'static,
     run: impl FnOnce(Job),
 ) -> Result<T, String> {

@@ -13,15 +13,15 @@ use std::time::Duration;
 use coracle_storage::exec::Exec;
 use coracle_storage::fs::Fs;
 use coracle_storage::state::{Engines, FilterState, OpenState, ReplicaState, checkpoint};
-use coracle_storage::{Mutant, Point, ReplicaId};
+use coracle_storage::{Failpoint, Mutant, ReplicaId};
 use futures_util::{FutureExt, Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::apply::{BIRTH, Child};
-use crate::birth::{Birth, Births, Start};
+use crate::apply::{CHILD_START, SplitChild};
+use crate::birth::{ChildSpec, LocalGroupsRef, StartChild};
 use crate::command::AbsorbShard;
 use crate::observer::{Observer, Stage};
 use crate::snapshot::{CHECKPOINT_FRESH, CheckpointDir, SnapshotData, blocking};
@@ -35,17 +35,17 @@ type Responder = ApplyResponder<TypeConfig>;
 /// Entry bytes per batch. Bounds its memory and the time that it blocks reads.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Retry interval for work that is blocked on disk space.
-const ROOM_INTERVAL: Duration = Duration::from_secs(1);
+const SPACE_POLL: Duration = Duration::from_secs(1);
 
 mod shared;
 
-pub use shared::ReadState;
-use shared::{Busy, Current, Prepared, Sealing, Wait};
-pub(crate) use shared::{SharedState, applied_bytes};
+pub use shared::ReadView;
+pub(crate) use shared::{AppliedState, applied_bytes};
+use shared::{BusyGuard, ExtraStep, LiveState, PendingFlush, PreparedBatch};
 
 /// One replica's state machine.
 pub struct StateMachine {
-    parts: Parts,
+    parts: MachineParts,
     fs: Arc<dyn Fs>,
     /// Counter for naming checkpoints.
     checkpoints: u64,
@@ -55,31 +55,31 @@ pub struct StateMachine {
 }
 
 /// A state machine's dependencies.
-pub(crate) struct Parts {
-    pub(crate) shared: SharedState,
+pub(crate) struct MachineParts {
+    pub(crate) shared: AppliedState,
     pub(crate) exec: Arc<dyn Exec>,
     pub(crate) engines: Arc<dyn Engines>,
     pub(crate) live: PathBuf,
-    pub(crate) starting: Arc<Starting>,
+    pub(crate) startup: Arc<Startup>,
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) replica: ReplicaId,
-    pub(crate) births: Arc<Births>,
+    pub(crate) local_groups: Arc<LocalGroupsRef>,
     /// Cancelled when the group stops.
     pub(crate) stop: CancellationToken,
 }
 
 /// Startup state shared between a state machine and the code that starts it.
 #[derive(Default)]
-pub(crate) struct Starting {
+pub(crate) struct Startup {
     /// Whether openraft has finished recovery. No snapshot is sent before that.
     ended: AtomicBool,
     /// Whether replay reached an entry that waits for another group or for disk space.
-    put_off: AtomicBool,
+    defer: AtomicBool,
     /// The position at which the store was opened, which is durable.
     durable: OnceLock<SnapshotMeta>,
 }
 
-impl Starting {
+impl Startup {
     /// Returns the state for another attempt on the same store.
     pub(crate) fn again(&self) -> Self {
         Self { durable: self.durable.clone(), ..Self::default() }
@@ -93,24 +93,24 @@ impl Starting {
         self.ended.load(Ordering::Acquire)
     }
 
-    fn put_off(&self) {
-        self.put_off.store(true, Ordering::Release);
+    fn defer(&self) {
+        self.defer.store(true, Ordering::Release);
     }
 
-    pub(crate) fn has_put_off(&self) -> bool {
-        self.put_off.load(Ordering::Acquire)
+    pub(crate) fn has_deferred(&self) -> bool {
+        self.defer.load(Ordering::Acquire)
     }
 }
 
 impl StateMachine {
-    pub(crate) fn new(parts: Parts) -> Self {
+    pub(crate) fn new(parts: MachineParts) -> Self {
         let machine = Self { fs: parts.engines.fs(), parts, checkpoints: 0, recent: None };
-        machine.parts.starting.durable.get_or_init(|| machine.meta());
+        machine.parts.startup.durable.get_or_init(|| machine.meta());
         machine
     }
 
     #[cfg(test)]
-    pub(crate) fn shared(&self) -> &SharedState {
+    pub(crate) fn shared(&self) -> &AppliedState {
         &self.parts.shared
     }
 
@@ -122,8 +122,8 @@ impl StateMachine {
         }
     }
 
-    async fn reach(&self, point: Point) {
-        self.parts.exec.reach(point, self.parts.replica.0).await;
+    async fn reach(&self, point: Failpoint) {
+        self.parts.exec.failpoint(point, self.parts.replica.0).await;
     }
 
     async fn run<T: Send + 'static>(
@@ -134,14 +134,14 @@ impl StateMachine {
     }
 
     /// Runs a mandatory job, blocking the group and retrying while the disk is full.
-    async fn run_with_room<T: Send + 'static>(
+    async fn run_with_space<T: Send + 'static>(
         &self,
-        job: impl Fn(&SharedState) -> io::Result<T> + Clone + Send + 'static,
+        job: impl Fn(&AppliedState) -> io::Result<T> + Clone + Send + 'static,
     ) -> io::Result<T> {
         loop {
             let (shared, job) = (self.parts.shared.clone(), job.clone());
             match self.run(move || job(&shared)).await {
-                Err(error) if lacks_room(&error) => self.wait_for_room(error).await?,
+                Err(error) if is_disk_full(&error) => self.wait_for_space(error).await?,
                 done => return done,
             }
         }
@@ -149,21 +149,21 @@ impl StateMachine {
 
     /// Pauses before a retry on a full disk. Startup must not block, so there it defers the entry
     /// and fails.
-    async fn wait_for_room(&self, error: io::Error) -> io::Result<()> {
+    async fn wait_for_space(&self, error: io::Error) -> io::Result<()> {
         tracing::warn!(live = %self.parts.live.display(), %error, "waiting for disk space");
-        if !self.parts.starting.has_ended() {
-            self.parts.starting.put_off();
+        if !self.parts.startup.has_ended() {
+            self.parts.startup.defer();
             return Err(error);
         }
         tokio::select! {
             () = self.parts.stop.cancelled() => Err(error),
-            () = tokio::time::sleep(ROOM_INTERVAL) => Ok(()),
+            () = tokio::time::sleep(SPACE_POLL) => Ok(()),
         }
     }
 
     /// Returns a current or recent checkpoint. Called between batches, so files and position agree.
     async fn checkpoint(&mut self) -> io::Result<(SnapshotMeta, Arc<CheckpointDir>)> {
-        if Mutant::SnapshotBehindIndex.is_in()
+        if Mutant::SnapshotBehindIndex.enabled()
             && let Some(dir) = self.recent.as_ref().and_then(|(_, _, dir)| dir.upgrade())
         {
             return Ok((self.meta(), dir));
@@ -192,7 +192,7 @@ impl StateMachine {
             store.engine().checkpoint(&target).map_err(io::Error::other)
         })
         .await?;
-        self.reach(Point::SnapshotMade).await;
+        self.reach(Failpoint::SnapshotMade).await;
         self.recent = Some((Instant::now(), meta.clone(), Arc::downgrade(&dir)));
         Ok((meta, dir))
     }
@@ -212,15 +212,15 @@ impl StateMachine {
             }
         };
         let (entries, mut applied) = (Arc::new(entries), 0);
-        self.reach(Point::Apply).await;
+        self.reach(Failpoint::Apply).await;
         while applied < entries.len() {
             let (shared, rest) = (self.parts.shared.clone(), entries.clone());
             let apply = move || shared.apply_batch(&rest[applied..]);
             let (replies, waiting) = self.run(apply).await?;
             if replies.iter().zip(&entries[applied..]).any(repeats_an_earlier_term) {
-                self.reach(Point::RetryKnown).await;
+                self.reach(Failpoint::RetryKnown).await;
             }
-            self.reach(Point::Applied).await;
+            self.reach(Failpoint::Applied).await;
             applied += replies.len();
             answer(replies);
             if let Some(prepared) = waiting {
@@ -233,29 +233,33 @@ impl StateMachine {
     }
 
     /// Performs the extra steps of a split, freeze or absorb entry and writes its batch.
-    async fn reshape(&mut self, mut prepared: Prepared, entry: &Entry) -> io::Result<Vec<Replies>> {
+    async fn reshape(
+        &mut self,
+        mut prepared: PreparedBatch,
+        entry: &Entry,
+    ) -> io::Result<Vec<Replies>> {
         match prepared.wait.take() {
-            Some(Wait::Child(child)) => {
-                let _busy = Busy::new(&self.parts.shared);
+            Some(ExtraStep::Child(child)) => {
+                let _busy = BusyGuard::new(&self.parts.shared);
                 self.split(prepared, *child).await
             }
-            Some(Wait::Neighbour(plan)) => {
+            Some(ExtraStep::Neighbour(plan)) => {
                 drop(prepared);
-                if !self.parts.starting.has_ended() {
-                    self.parts.starting.put_off();
+                if !self.parts.startup.has_ended() {
+                    self.parts.startup.defer();
                     return Err(io::Error::other(
                         "absorbing a neighbour is deferred until after startup",
                     ));
                 }
-                let _busy = Busy::new(&self.parts.shared);
+                let _busy = BusyGuard::new(&self.parts.shared);
                 self.absorb(&plan, entry.clone()).await
             }
-            Some(Wait::Seal) | None => {
+            Some(ExtraStep::Flush) | None => {
                 let shared = self.parts.shared.clone();
                 let replies = self.run(move || shared.commit(prepared)).await?;
-                self.reach(Point::FreezeWritten).await;
-                self.run_with_room(SharedState::seal).await?;
-                self.reach(Point::FreezeSealed).await;
+                self.reach(Failpoint::FreezeWritten).await;
+                self.run_with_space(AppliedState::flush).await?;
+                self.reach(Failpoint::FreezeSealed).await;
                 Ok(replies)
             }
         }
@@ -268,51 +272,51 @@ impl StateMachine {
     async fn absorb(&mut self, plan: &AbsorbShard, entry: Entry) -> io::Result<Vec<Replies>> {
         // Never send an older checkpoint: its receiver would have to apply this entry.
         self.recent = None;
-        let (births, own) = (&self.parts.births, self.parts.replica);
+        let (local_groups, own) = (&self.parts.local_groups, self.parts.replica);
         let other = plan.replicas.get(&own.0).copied().map(ReplicaId).ok_or_else(|| {
             io::Error::other("this replica is not a member of the absorbing group")
         })?;
-        let sealed = tokio::select! {
+        let frozen = tokio::select! {
             // The neighbour may never freeze, so shutdown must interrupt the wait.
             () = self.parts.stop.cancelled() => return Err(io::Error::other("the replica is stopped")),
-            sealed = births.sealed(ShardId(plan.other.shard), other, plan.merge) => sealed,
+            frozen = local_groups.wait_frozen(ShardId(plan.other.shard), other, plan.merge) => frozen,
         };
-        let sealed = Arc::new(sealed.map_err(io::Error::other)?);
-        self.reach(Point::NeighbourFound).await;
-        if self.parts.shared.merge_status().foreign_free.is_none() {
+        let frozen = Arc::new(frozen.map_err(io::Error::other)?);
+        self.reach(Failpoint::NeighbourFound).await;
+        if self.parts.shared.merge_status().clean_epoch.is_none() {
             // Stale keys that an earlier split left in the neighbour's arc would reappear.
-            if !self.run_with_room(SharedState::drop_foreign).await? {
+            if !self.run_with_space(AppliedState::drop_out_of_range).await? {
                 return Err(io::Error::other("failed to drop out-of-range keys"));
             }
         }
-        self.reach(Point::ForeignDropped).await;
-        let (from, ingested) = (sealed.clone(), plan.clone());
-        self.run_with_room(move |shared| {
+        self.reach(Failpoint::ForeignDropped).await;
+        let (from, ingested) = (frozen.clone(), plan.clone());
+        self.run_with_space(move |shared| {
             // Check before pausing compaction, which frees space.
-            shared.check_room_for(&from)?;
-            shared.hold_compaction()?;
+            shared.check_space_for(&from)?;
+            shared.pause_compaction()?;
             shared.ingest(&from, &ingested)
         })
         .await?;
-        self.reach(Point::NeighbourIngested).await;
+        self.reach(Failpoint::NeighbourIngested).await;
         let shared = self.parts.shared.clone();
-        let replies = self.run(move || shared.absorb(&entry, &sealed)).await?;
-        self.reach(Point::NeighbourAbsorbed).await;
+        let replies = self.run(move || shared.absorb(&entry, &frozen)).await?;
+        self.reach(Failpoint::NeighbourAbsorbed).await;
         Ok(replies)
     }
 
     /// Creates this replica's child, then writes the split's batch.
-    async fn split(&self, prepared: Prepared, child: Child) -> io::Result<Vec<Replies>> {
-        self.reach(Point::SplitJudged).await;
+    async fn split(&self, prepared: PreparedBatch, child: SplitChild) -> io::Result<Vec<Replies>> {
+        self.reach(Failpoint::SplitJudged).await;
         // A removed member gets no child: its peers would not know of it.
         let start = match child.replicas.get(&self.parts.replica.0) {
-            Some(replica) => self.bear(&prepared, &child, ReplicaId(*replica)).await?,
+            Some(replica) => self.create_child(&prepared, &child, ReplicaId(*replica)).await?,
             None => None,
         };
         let shared = self.parts.shared.clone();
         let replies = self.run(move || shared.commit(prepared)).await;
         if replies.is_ok() {
-            self.reach(Point::SplitApplied).await;
+            self.reach(Failpoint::SplitApplied).await;
         }
         // Start the child even if the parent is stopping and failed to write its batch: the child
         // is already durable.
@@ -323,25 +327,25 @@ impl StateMachine {
     }
 
     /// Creates this replica's child, blocking the group while the disk is full.
-    async fn bear(
+    async fn create_child(
         &self,
-        prepared: &Prepared,
-        child: &Child,
+        prepared: &PreparedBatch,
+        child: &SplitChild,
         replica: ReplicaId,
-    ) -> io::Result<Option<Start>> {
+    ) -> io::Result<Option<StartChild>> {
         let membership = child_membership(&prepared.membership, &child.replicas)?;
         loop {
-            let birth = Birth {
+            let spec = ChildSpec {
                 descriptor: child.state.descriptor.clone().expect("a child has a descriptor"),
                 replica,
                 membership: membership.clone(),
                 state: child.state.clone(),
-                of: self.parts.replica,
+                parent: self.parts.replica,
                 store: prepared.store.clone(),
             };
-            match self.parts.births.bear(birth).await.map_err(io::Error::other) {
-                Err(error) if lacks_room(&error) => self.wait_for_room(error).await?,
-                born => return born,
+            match self.parts.local_groups.create_child(spec).await.map_err(io::Error::other) {
+                Err(error) if is_disk_full(&error) => self.wait_for_space(error).await?,
+                created => return created,
             }
         }
     }
@@ -351,7 +355,7 @@ impl StateMachine {
         let Some(store) = self.parts.shared.take_store() else { return };
         let open = store.engine().open_marker();
         // Skipped if the node is stopping, when nothing waits for it.
-        let _ = blocking(&*self.parts.exec, move || store.engine().end_compactions()).await;
+        let _ = blocking(&*self.parts.exec, move || store.engine().cancel_compactions()).await;
         // Only reads and flushes still hold it, and they finish.
         while open.strong_count() > 0 {
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -385,7 +389,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 batch.push(entry);
                 responders.push_back(responder);
             }
-            if Mutant::AppliesOutOfOrder.is_in()
+            if Mutant::AppliesOutOfOrder.enabled()
                 && let [first, second, ..] = &mut batch[..]
             {
                 std::mem::swap(&mut first.payload, &mut second.payload);
@@ -409,7 +413,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         DurableBuilder {
             meta: self.meta(),
             // Captured between batches; the later flush includes at least this state.
-            sealing: self.parts.shared.sealing(),
+            pending_flush: self.parts.shared.pending_flush(),
             exec,
             replica: self.parts.replica,
         }
@@ -425,14 +429,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         };
         self.recent = None;
         self.close_store().await;
-        self.reach(Point::SnapshotSwap).await;
+        self.reach(Failpoint::SnapshotSwap).await;
         let (engines, fs, live) =
             (self.parts.engines.clone(), self.fs.clone(), self.parts.live.clone());
         let (received, named) = (received.clone(), meta.last_log_id);
         let open = move || {
             checkpoint::swap_in(&*fs, &received.path, &live).map_err(io::Error::other)?;
             let store = ReplicaState::open(&*engines, &live, OpenState { create: false });
-            let current = Current::load(store.map_err(io::Error::other)?)?;
+            let current = LiveState::load(store.map_err(io::Error::other)?)?;
             assert_eq!(
                 current.last_applied, named,
                 "a snapshot's files must match its log position"
@@ -441,7 +445,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         };
         let shared = self.parts.shared.clone();
         self.run(move || shared.swap(open)).await?;
-        self.reach(Point::SnapshotInstalled).await;
+        self.reach(Failpoint::SnapshotInstalled).await;
         Ok(())
     }
 
@@ -451,11 +455,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if self.meta().last_log_id.is_none() {
             return Ok(None);
         }
-        if !self.parts.starting.has_ended() {
+        if !self.parts.startup.has_ended() {
             // At startup openraft needs only the position, and may purge up to it. The entries just
             // replayed are not durable, and flushing them needs time and space that a full disk
             // lacks.
-            let meta = self.parts.starting.durable.get().expect("set by the constructor").clone();
+            let meta = self.parts.startup.durable.get().expect("set by the constructor").clone();
             let snapshot = SnapshotData::Durable;
             let is_some = meta.last_log_id.is_some();
             return Ok(is_some.then_some(openraft::Snapshot { meta, snapshot }));
@@ -483,7 +487,7 @@ fn child_membership(
     let voters = membership.voter_ids().map(|id| child(&id)).collect();
     let nodes = membership.nodes().map(|(id, place)| (child(id), *place));
     let members = Membership::new(vec![voters], nodes.collect::<BTreeMap<_, _>>());
-    Ok(StoredMembership::new(Some(log_id(BIRTH)), members.map_err(io::Error::other)?))
+    Ok(StoredMembership::new(Some(log_id(CHILD_START)), members.map_err(io::Error::other)?))
 }
 
 /// Returns whether an entry has a duplicate of a write from an earlier term.
@@ -504,7 +508,7 @@ fn entry_bytes(entry: &Entry) -> usize {
 pub struct DurableBuilder {
     meta: SnapshotMeta,
     /// Captured between batches. A later store swap waits for it.
-    sealing: io::Result<Sealing>,
+    pending_flush: io::Result<PendingFlush>,
     exec: Arc<dyn Exec>,
     replica: ReplicaId,
 }
@@ -516,22 +520,23 @@ impl RaftSnapshotBuilder<TypeConfig> for DurableBuilder {
         &mut self,
     ) -> Result<openraft::alias::SnapshotOf<TypeConfig, SnapshotData>, io::Error> {
         let closed = || Err(io::Error::other("snapshot already built"));
-        let sealing = std::mem::replace(&mut self.sealing, closed())?;
-        self.exec.reach(Point::Flush, self.replica.0).await;
-        let ended = blocking(&*self.exec, move || sealing.end()).await.map_err(io::Error::other)?;
+        let pending_flush = std::mem::replace(&mut self.pending_flush, closed())?;
+        self.exec.failpoint(Failpoint::Flush, self.replica.0).await;
+        let ended =
+            blocking(&*self.exec, move || pending_flush.run()).await.map_err(io::Error::other)?;
         let absorbed = match ended {
             // An error would stop the group. An empty snapshot has no effect, and the flush is
             // retried.
-            Err(error) if lacks_room(&error) => {
+            Err(error) if is_disk_full(&error) => {
                 tracing::warn!(replica = self.replica.0, %error, "failed to flush the state");
                 let (meta, snapshot) = (SnapshotMeta::default(), SnapshotData::Durable);
                 return Ok(openraft::Snapshot { meta, snapshot });
             }
             ended => ended?,
         };
-        self.exec.reach(Point::Flushed, self.replica.0).await;
+        self.exec.failpoint(Failpoint::Flushed, self.replica.0).await;
         if absorbed {
-            self.exec.reach(Point::NeighbourFlushed, self.replica.0).await;
+            self.exec.failpoint(Failpoint::NeighbourFlushed, self.replica.0).await;
         }
         let (meta, snapshot) = (self.meta.clone(), SnapshotData::Durable);
         Ok(openraft::Snapshot { meta, snapshot })
@@ -539,14 +544,14 @@ impl RaftSnapshotBuilder<TypeConfig> for DurableBuilder {
 }
 
 /// Returns whether an error is due to a full disk and can be retried.
-fn lacks_room(error: &io::Error) -> bool {
+fn is_disk_full(error: &io::Error) -> bool {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<coracle_storage::Error>());
     matches!(inner, Some(coracle_storage::Error::Full { .. }))
 }
 
 /// Flushes the state, then installs the compaction `filter` captured before the flush.
 fn flush(store: &ReplicaState, filter: FilterState) -> Result<(), coracle_storage::Error> {
-    if !Mutant::PurgesBeyondFlush.is_in() {
+    if !Mutant::PurgesBeyondFlush.enabled() {
         store.flush()?;
     }
     // Only durable state may drive compaction: replay after a crash must evaluate every condition

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_storage::ReplicaId;
 
-use crate::message::Question;
+use crate::message::PeerRequest;
 use crate::types::{NodeId, ShardId, position};
 
 /// The connection that a message uses. Separate lanes keep snapshots from delaying heartbeats.
@@ -52,9 +52,9 @@ pub enum TransportError {
 }
 
 /// Returns the leader's commit index from an encoded append; `None` for other requests.
-pub fn append_committed(question: &Bytes) -> Option<u64> {
-    match Question::decode(question.clone()) {
-        Ok(Question::Append { request, .. }) => {
+pub fn append_committed(message: &Bytes) -> Option<u64> {
+    match PeerRequest::decode(message.clone()) {
+        Ok(PeerRequest::Append { request, .. }) => {
             Some(request.leader_commit.map_or(0, |committed| position(&committed).index))
         }
         _ => None,
@@ -62,7 +62,7 @@ pub fn append_committed(question: &Bytes) -> Option<u64> {
 }
 
 /// A future for an encoded response.
-pub type Answering = Pin<Box<dyn Future<Output = Result<Bytes, TransportError>> + Send>>;
+pub type ResponseFuture = Pin<Box<dyn Future<Output = Result<Bytes, TransportError>> + Send>>;
 
 /// A carrier of encoded requests to other nodes.
 ///
@@ -71,5 +71,5 @@ pub type Answering = Pin<Box<dyn Future<Output = Result<Bytes, TransportError>> 
 /// bytes are bounded per lane, and requests beyond the bound fail immediately.
 pub trait Transport: Send + Sync + 'static {
     /// Sends a request and returns a future for its response.
-    fn ask(&self, to: Address, lane: Lane, question: Bytes, timeout: Duration) -> Answering;
+    fn ask(&self, to: Address, lane: Lane, message: Bytes, timeout: Duration) -> ResponseFuture;
 }

@@ -10,34 +10,34 @@ use tokio::sync::OwnedMutexGuard;
 
 /// Locks by key. Callers that need several must take them in a consistent order.
 #[derive(Debug)]
-pub(crate) struct Turns<K: Ord>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);
+pub(crate) struct KeyedLock<K: Ord>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);
 
 /// A guard that holds a key's lock until dropped.
-pub(crate) type Turn = OwnedMutexGuard<()>;
+pub(crate) type KeyGuard = OwnedMutexGuard<()>;
 
-impl<K: Ord> Default for Turns<K> {
+impl<K: Ord> Default for KeyedLock<K> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-impl<K: Ord> Turns<K> {
+impl<K: Ord> KeyedLock<K> {
     /// Acquires a key's lock, in FIFO order.
-    pub(crate) async fn take(&self, name: K) -> Turn {
-        let turn = {
-            let mut turns = self.0.lock();
+    pub(crate) async fn lock(&self, key: K) -> KeyGuard {
+        let lock = {
+            let mut locks = self.0.lock();
             // Remove unused locks to bound the map.
-            turns.retain(|_, turn| turn.strong_count() > 0);
-            match turns.get(&name).and_then(Weak::upgrade) {
-                Some(turn) => turn,
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            match locks.get(&key).and_then(Weak::upgrade) {
+                Some(lock) => lock,
                 None => {
-                    let turn = Arc::new(tokio::sync::Mutex::new(()));
-                    turns.insert(name, Arc::downgrade(&turn));
-                    turn
+                    let lock = Arc::new(tokio::sync::Mutex::new(()));
+                    locks.insert(key, Arc::downgrade(&lock));
+                    lock
                 }
             }
         };
-        turn.lock_owned().await
+        lock.lock_owned().await
     }
 }
 
@@ -48,16 +48,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_name_waits_and_others_do_not() {
-        let turns = Turns::default();
-        let first = turns.take(1).now_or_never().expect("the lock is free");
-        assert!(turns.take(1).now_or_never().is_none());
-        let other = turns.take(2).now_or_never().expect("a different key");
+    fn only_the_same_key_blocks() {
+        let locks = KeyedLock::default();
+        let first = locks.lock(1).now_or_never().expect("the lock is free");
+        assert!(locks.lock(1).now_or_never().is_none());
+        let other = locks.lock(2).now_or_never().expect("a different key");
         drop(first);
-        let second = turns.take(1).now_or_never().expect("the lock was released");
-        assert_eq!(turns.0.lock().len(), 2);
+        let second = locks.lock(1).now_or_never().expect("the lock was released");
+        assert_eq!(locks.0.lock().len(), 2);
         drop((second, other));
-        drop(turns.take(3).now_or_never());
-        assert!(turns.0.lock().len() <= 1, "unused locks are removed");
+        drop(locks.lock(3).now_or_never());
+        assert!(locks.0.lock().len() <= 1, "unused locks are removed");
     }
 }

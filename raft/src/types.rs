@@ -24,36 +24,36 @@ pub enum Role {
 /// A member's location, used as openraft's `Node`. It has no address, so a cluster can restart at
 /// new addresses without a membership change.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct MemberNode {
     /// The node that holds the replica.
     pub node: NodeId,
 }
 
 /// A placeholder that openraft requires; we never use it.
-impl Default for Place {
+impl Default for MemberNode {
     fn default() -> Self {
         Self { node: NodeId(0) }
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for MemberNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.node.fmt(f)
     }
 }
 
-/// An encoded `Stamped` command: encoded once, by the proposer; the log, the network and apply
+/// An encoded `TimestampedCommand` command: encoded once, by the proposer; the log, the network and apply
 /// share its bytes.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Proposal(pub Bytes);
+pub struct EncodedCommand(pub Bytes);
 
-impl fmt::Debug for Proposal {
+impl fmt::Debug for EncodedCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "proposal of {} bytes", self.0.len())
     }
 }
 
-impl fmt::Display for Proposal {
+impl fmt::Display for EncodedCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
@@ -72,10 +72,10 @@ impl fmt::Display for Replies {
 openraft::declare_raft_types!(
     /// One leader per term (`leader_id_std`); node ids of openraft are our replica ids.
     pub(crate) TypeConfig:
-        D = Proposal,
+        D = EncodedCommand,
         R = Replies,
         NodeId = u64,
-        Node = Place,
+        Node = MemberNode,
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
         AsyncRuntime = Runtime,
 );
@@ -83,7 +83,7 @@ openraft::declare_raft_types!(
 pub(crate) type LogId = openraft::alias::LogIdOf<TypeConfig>;
 pub(crate) type Vote = openraft::alias::VoteOf<TypeConfig>;
 pub(crate) type Entry = openraft::alias::EntryOf<TypeConfig>;
-pub(crate) type Membership = openraft::Membership<u64, Place>;
+pub(crate) type Membership = openraft::Membership<u64, MemberNode>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 

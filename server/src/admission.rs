@@ -18,7 +18,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Time reserved for the response, capped at a tenth of the timeout. At `grpc-timeout` tonic drops
 /// the request with `CANCELLED`, which gives no outcome for a write, and a pipeline client gives up
 /// at the same time. Ending earlier lets the caller learn whether the write may have been applied.
-const ANSWER_MARGIN: Duration = Duration::from_millis(20);
+const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 /// Maximum number of open scans per node, active or idle: each holds a task and a stream. Further
 /// scans get `OVERLOADED`.
 const SCANS_OPEN_MAX: usize = 256;
@@ -41,11 +41,11 @@ pub enum Origin {
 
 /// Deadline, origin and routing options of a request.
 #[derive(Clone, Copy, Debug)]
-pub struct Call {
+pub struct RequestContext {
     /// Time at which the caller or the node gives up.
     pub deadline: Instant,
     /// The caller's overall deadline, if it set one. A scan can span many per-page deadlines.
-    pub ends: Option<Instant>,
+    pub caller_deadline: Option<Instant>,
     /// Source of the request.
     pub origin: Origin,
     /// Whether the request may be forwarded to the shard's leader.
@@ -54,9 +54,9 @@ pub struct Call {
     pub needs: u64,
 }
 
-impl Call {
+impl RequestContext {
     /// Builds the context of a client request from its gRPC metadata.
-    pub fn from_metadata(metadata: &MetadataMap) -> Result<Call, Fault> {
+    pub fn from_metadata(metadata: &MetadataMap) -> Result<RequestContext, Fault> {
         let asked = match metadata.get("grpc-timeout") {
             Some(text) => Some(text.to_str().ok().and_then(parse_timeout).ok_or_else(|| {
                 Fault::invalid(
@@ -80,59 +80,68 @@ impl Call {
         };
         features::check(needs)?;
         let may_forward = metadata.get(NO_FORWARD).is_none();
-        Ok(Call { may_forward, needs, ..Call::client(asked) })
+        Ok(RequestContext { may_forward, needs, ..RequestContext::client(asked) })
     }
 
     /// Builds the context of a client request. `None` selects the maximum timeout.
-    pub fn client(asked: Option<Duration>) -> Call {
+    pub fn client(asked: Option<Duration>) -> RequestContext {
         let now = Instant::now();
         // A timeout that overflows counts as none.
         let ends = asked.and_then(|asked| now.checked_add(asked));
         let deadline = now + limits::deadline(asked);
-        Call { deadline, ends, origin: Origin::Client, may_forward: true, needs: 0 }
+        RequestContext {
+            deadline,
+            caller_deadline: ends,
+            origin: Origin::Client,
+            may_forward: true,
+            needs: 0,
+        }
     }
 
     /// Returns the context for a scan's next page, which has its own deadline.
-    pub fn next_page(self) -> Call {
+    pub fn next_page(self) -> RequestContext {
         let capped = Instant::now() + limits::DEADLINE_MAX;
-        Call { deadline: self.ends.map_or(capped, |ends| ends.min(capped)), ..self }
+        RequestContext {
+            deadline: self.caller_deadline.map_or(capped, |ends| ends.min(capped)),
+            ..self
+        }
     }
 
     /// Returns the context for one pipelined operation. 0 selects the maximum timeout.
-    pub fn pipelined(self, timeout_ms: u64) -> Call {
+    pub fn pipelined(self, timeout_ms: u64) -> RequestContext {
         let asked = (timeout_ms > 0).then(|| with_margin(Duration::from_millis(timeout_ms)));
-        let Call { origin, may_forward, needs, .. } = self;
-        Call { origin, may_forward, needs, ..Call::client(asked) }
+        let RequestContext { origin, may_forward, needs, .. } = self;
+        RequestContext { origin, may_forward, needs, ..RequestContext::client(asked) }
     }
 
     /// Adds the operation's required features to those of its stream.
-    pub fn needing(self, needs: u64) -> Call {
-        Call { needs: self.needs | needs, ..self }
+    pub fn with_features(self, needs: u64) -> RequestContext {
+        RequestContext { needs: self.needs | needs, ..self }
     }
 
     /// Builds the context of a request forwarded by another node.
-    pub fn forwarded(timeout_ms: u64) -> Call {
-        Call {
+    pub fn forwarded(timeout_ms: u64) -> RequestContext {
+        RequestContext {
             origin: Origin::Peer,
             may_forward: false,
-            ..Call::client(None).pipelined(timeout_ms)
+            ..RequestContext::client(None).pipelined(timeout_ms)
         }
     }
 
     /// Builds the context of an internal request.
-    pub fn own(timeout: Duration) -> Call {
-        Call { origin: Origin::Node, ..Call::client(Some(timeout)) }
+    pub fn internal(timeout: Duration) -> RequestContext {
+        RequestContext { origin: Origin::Node, ..RequestContext::client(Some(timeout)) }
     }
 
     /// Returns the time left until the deadline.
-    pub fn left(&self) -> Duration {
+    pub fn remaining(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 }
 
 /// Subtracts the time reserved for the response.
 fn with_margin(asked: Duration) -> Duration {
-    asked - (asked / 10).min(ANSWER_MARGIN)
+    asked - (asked / 10).min(RESPONSE_MARGIN)
 }
 
 /// Parses `grpc-timeout`: at most eight digits and a unit.
@@ -216,14 +225,14 @@ impl Admission {
         let add = |now: usize| Some(now + requests).filter(|sum| *sum <= self.requests_max);
         let added = self.requests.fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
         added.map_err(|_| overloaded("limits.requests_in_flight"))?;
-        let mut permit = Permit { requests, charge: self.hold(0) };
+        let mut permit = Permit { requests, charge: self.account(0) };
         permit.charge(bytes)?;
         Ok(permit)
     }
 
     /// Reserves a scan slot until the guard is dropped. A node that is still catching up rejects
     /// client scans, which another node can serve immediately.
-    pub fn open_scan(self: &Arc<Self>, origin: Origin) -> Result<Seat, Fault> {
+    pub fn open_scan(self: &Arc<Self>, origin: Origin) -> Result<ScanSlot, Fault> {
         if origin == Origin::Client && self.is_starting() {
             let message = "this node has just started and has not caught up yet: try another node";
             return Err(Fault::new(Reason::TooStale, message));
@@ -232,14 +241,14 @@ impl Admission {
             self.scans.fetch_sub(1, Ordering::AcqRel);
             return Err(overloaded(&format!("{} open scans", self.scans_max)));
         }
-        Ok(Seat { admission: self.clone() })
+        Ok(ScanSlot { admission: self.clone() })
     }
 
     /// Accounts for bytes that are already allocated, even over the limit. New requests get
     /// correspondingly less.
-    pub fn hold(self: &Arc<Self>, bytes: u64) -> Charge {
+    pub fn account(self: &Arc<Self>, bytes: u64) -> Reservation {
         self.bytes.fetch_add(bytes, Ordering::AcqRel);
-        Charge { admission: self.clone(), bytes }
+        Reservation { admission: self.clone(), bytes }
     }
 
     /// Returns the requests and bytes in flight.
@@ -264,12 +273,12 @@ impl Admission {
 }
 
 /// Reservation in the byte budget, released on drop.
-pub struct Charge {
+pub struct Reservation {
     admission: Arc<Admission>,
     bytes: u64,
 }
 
-impl Charge {
+impl Reservation {
     /// Resizes the reservation. Shrinking always succeeds.
     pub fn set(&mut self, bytes: u64) -> Result<(), Fault> {
         let Some(more) = bytes.checked_sub(self.bytes) else {
@@ -286,7 +295,7 @@ impl Charge {
     }
 }
 
-impl Drop for Charge {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.admission.bytes.fetch_sub(self.bytes, Ordering::AcqRel);
     }
@@ -295,7 +304,7 @@ impl Drop for Charge {
 /// Admission of one request or batch, released on drop.
 pub struct Permit {
     requests: usize,
-    charge: Charge,
+    charge: Reservation,
 }
 
 impl Permit {
@@ -305,8 +314,8 @@ impl Permit {
     }
 
     /// Ends the request, and reserves `answer_bytes` until the response is consumed.
-    pub fn end(self, answer_bytes: u64) -> Charge {
-        self.charge.admission.hold(answer_bytes)
+    pub fn end(self, answer_bytes: u64) -> Reservation {
+        self.charge.admission.account(answer_bytes)
     }
 }
 
@@ -317,11 +326,11 @@ impl Drop for Permit {
 }
 
 /// Slot of one open scan, released on drop.
-pub struct Seat {
+pub struct ScanSlot {
     admission: Arc<Admission>,
 }
 
-impl Drop for Seat {
+impl Drop for ScanSlot {
     fn drop(&mut self) {
         self.admission.scans.fetch_sub(1, Ordering::AcqRel);
     }
@@ -338,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_are_parsed_as_grpc_says() {
+    fn parses_grpc_timeouts() {
         let cases = [
             ("1H", Some(3_600_000_000)),
             ("2M", Some(120_000_000)),
@@ -365,25 +374,25 @@ mod tests {
         let call = |timeout: &'static str| {
             let mut metadata = MetadataMap::new();
             metadata.insert("grpc-timeout", timeout.parse().unwrap());
-            Call::from_metadata(&metadata)
+            RequestContext::from_metadata(&metadata)
         };
-        assert_eq!(call("1S").unwrap().left(), Duration::from_millis(980));
-        assert_eq!(call("100m").unwrap().left(), Duration::from_millis(90));
+        assert_eq!(call("1S").unwrap().remaining(), Duration::from_millis(980));
+        assert_eq!(call("100m").unwrap().remaining(), Duration::from_millis(90));
         let long = call("1H").unwrap();
-        assert_eq!(long.left(), limits::DEADLINE_MAX);
+        assert_eq!(long.remaining(), limits::DEADLINE_MAX);
         tokio::time::advance(Duration::from_secs(3_590)).await;
-        assert_eq!(long.next_page().left(), Duration::from_secs(10) - ANSWER_MARGIN);
+        assert_eq!(long.next_page().remaining(), Duration::from_secs(10) - RESPONSE_MARGIN);
         assert_eq!(call("soon").unwrap_err().reason, Reason::InvalidArgument);
-        let none = Call::from_metadata(&MetadataMap::new()).unwrap();
-        assert_eq!((none.left(), none.may_forward), (limits::DEADLINE_MAX, true));
+        let none = RequestContext::from_metadata(&MetadataMap::new()).unwrap();
+        assert_eq!((none.remaining(), none.may_forward), (limits::DEADLINE_MAX, true));
         let mut metadata = MetadataMap::new();
         metadata.insert(NO_FORWARD, "1".parse().unwrap());
-        assert!(!Call::from_metadata(&metadata).unwrap().may_forward);
-        assert_eq!(Call::forwarded(10).left(), Duration::from_millis(9));
+        assert!(!RequestContext::from_metadata(&metadata).unwrap().may_forward);
+        assert_eq!(RequestContext::forwarded(10).remaining(), Duration::from_millis(9));
     }
 
     #[test]
-    fn limits_hold_and_permits_give_back() {
+    fn limits_are_enforced_and_permits_are_released() {
         let ending = CancellationToken::new();
         let admission = Admission::new(2, 100, ending.clone());
         let mut first = admission.admit(60).unwrap();
@@ -400,7 +409,7 @@ mod tests {
         assert_eq!(admission.in_flight(), (0, 0));
         let answer = admission.admit(30).unwrap().end(7);
         assert_eq!(admission.in_flight(), (0, 7));
-        let mut held = admission.hold(200);
+        let mut held = admission.account(200);
         assert_eq!(admission.in_flight(), (0, 207), "allocated bytes count even over the limit");
         assert!(admission.admit(0).is_ok() && held.set(201).is_err());
         held.set(90).unwrap();
@@ -418,13 +427,13 @@ mod tests {
     fn open_scans_are_bounded_by_number_and_by_the_byte_budget() {
         let open = |bytes_max| {
             let admission = Admission::new(9, bytes_max, CancellationToken::new());
-            let seats: Vec<_> =
+            let slots: Vec<_> =
                 std::iter::from_fn(|| admission.open_scan(Origin::Client).ok()).collect();
-            assert_eq!(admission.scans_open(), seats.len());
+            assert_eq!(admission.scans_open(), slots.len());
             let refused = admission.open_scan(Origin::Client).err().unwrap();
             assert_eq!(refused.reason, Reason::Overloaded);
-            let opened = seats.len();
-            drop(seats);
+            let opened = slots.len();
+            drop(slots);
             assert_eq!(admission.scans_open(), 0);
             opened
         };

@@ -15,7 +15,7 @@ mod carried;
 #[cfg(test)]
 mod tests;
 
-use carried::{Carried, millis};
+use carried::{ClusterTime, millis};
 
 /// Source of wall time. In simulation it can jump, drift or stop.
 pub trait Clock: Send + Sync + 'static {
@@ -42,7 +42,7 @@ const SAMPLES_MAX: usize = 8;
 
 /// Window within which the sample with the latest time wins. Network and scheduling delays make a
 /// clock look behind. A clock that really was set back shows after this window.
-const SAMPLE_BEST: Duration = Duration::from_secs(1);
+const SAMPLE_WINDOW: Duration = Duration::from_secs(1);
 
 /// Lifetime of a sample. Orders of magnitude above the heartbeat interval, yet short enough that a
 /// dead peer soon stops counting and drift (50 ppm) stays below a millisecond.
@@ -58,7 +58,7 @@ const DRIFT: u32 = 10_000;
 /// Lead over this node's time from which a shard's clock advances cluster time. Two leaders differ
 /// by at most two bounds, and a reader can push a shard one bound further; that must not accumulate
 /// from leader to leader.
-const CARRIED_FROM_MS: u64 = 4 * CLOCK_BOUND.as_millis() as u64;
+const ADOPT_LEAD_MS: u64 = 4 * CLOCK_BOUND.as_millis() as u64;
 
 /// Samples of the peers' wall clocks, from which this node's offset and cluster time are derived.
 ///
@@ -72,8 +72,8 @@ const CARRIED_FROM_MS: u64 = 4 * CLOCK_BOUND.as_millis() as u64;
 /// apart.
 ///
 /// Once the shard map is known, only clocks of nodes with a voter count
-/// ([`PeerClocks::set_judges`]). No number of new nodes can then stop a cluster, and none gets a
-/// voter while that could tip the median ([`PeerClocks::may_judge`]).
+/// ([`PeerClocks::set_voters`]). No number of new nodes can then stop a cluster, and none gets a
+/// voter while that could tip the median ([`PeerClocks::may_vote`]).
 ///
 /// A node without recent samples accepts writes. If it never had a sample, its own clock counts as
 /// the agreed time, so a second node that disagrees is the wrong one. If it was partitioned away
@@ -83,14 +83,14 @@ const CARRIED_FROM_MS: u64 = 4 * CLOCK_BOUND.as_millis() as u64;
 /// have (DECISIONS.md, "Sick nodes"). It keeps advancing when the wall clock is set back.
 pub struct PeerClocks {
     clock: Arc<dyn Clock>,
-    known: Mutex<Known>,
+    state: Mutex<ClockState>,
 }
 
 #[derive(Default, Debug)]
-struct Known {
+struct ClockState {
     peers: BTreeMap<NodeId, Vec<Sample>>,
     /// `None`: all clocks count.
-    judges: Option<Judges>,
+    voting: Option<VotingClocks>,
     median: Option<Median>,
     /// Last conclusive median. On a node that assigns timestamps and never had a peer sample, its
     /// own time.
@@ -98,13 +98,13 @@ struct Known {
     /// When this node first needed a leader timestamp.
     began: Option<Instant>,
     /// Highest leader timestamp observed on any shard, and when it was observed.
-    stamped: Option<(Instant, u64)>,
-    carried: Carried,
+    last_timestamp: Option<(Instant, u64)>,
+    cluster_time: ClusterTime,
 }
 
 /// The nodes whose clocks count.
 #[derive(Debug)]
-struct Judges {
+struct VotingClocks {
     /// Epoch of the shard map that this set comes from.
     epoch: u64,
     /// Whether this node is one of them.
@@ -126,7 +126,7 @@ struct Median {
     at: Instant,
     wall_ms: u64,
     /// False if it is only the midpoint between two halves that disagree.
-    decides: bool,
+    conclusive: bool,
 }
 
 /// This node's clock is too far from the others'.
@@ -146,7 +146,7 @@ pub struct OutOfBound {
 impl PeerClocks {
     /// Creates a tracker without samples.
     pub fn new(clock: Arc<dyn Clock>) -> PeerClocks {
-        PeerClocks { clock, known: Mutex::default() }
+        PeerClocks { clock, state: Mutex::default() }
     }
 
     /// Returns this node's wall time.
@@ -160,80 +160,80 @@ impl PeerClocks {
     }
 
     fn record_at(&self, at: Instant, peer: NodeId, wall_ms: u64) {
-        let mut known = self.known.lock();
-        let samples = known.peers.entry(peer).or_default();
+        let mut state = self.state.lock();
+        let samples = state.peers.entry(peer).or_default();
         let is_new = samples.last().is_none_or(|last| last.age(at) > SAMPLE_AGE_MAX);
         // Keeps the samples in arrival order with decreasing extrapolated times.
-        samples.retain(|old| old.age(at) <= SAMPLE_BEST && old.shows_ms(at) > wall_ms);
+        samples.retain(|old| old.age(at) <= SAMPLE_WINDOW && old.estimate_ms(at) > wall_ms);
         samples.truncate(SAMPLES_MAX - 1);
         samples.push(Sample { at, wall_ms });
         if is_new {
-            known.median = None;
+            state.median = None;
         }
     }
 
     /// Restricts the median to the nodes that hold a voter in the shard map of `epoch`. Does
     /// nothing for a known epoch.
-    pub fn set_judges(&self, epoch: u64, own: NodeId, voters: impl FnOnce() -> BTreeSet<NodeId>) {
-        let mut known = self.known.lock();
-        if known.judges.as_ref().is_some_and(|judges| judges.epoch >= epoch) {
+    pub fn set_voters(&self, epoch: u64, own: NodeId, voters: impl FnOnce() -> BTreeSet<NodeId>) {
+        let mut state = self.state.lock();
+        if state.voting.as_ref().is_some_and(|voting| voting.epoch >= epoch) {
             return;
         }
         let mut others = voters();
-        known.judges = Some(Judges { epoch, own: others.remove(&own), others });
-        known.median = None;
+        state.voting = Some(VotingClocks { epoch, own: others.remove(&own), others });
+        state.median = None;
     }
 
     /// Returns whether `node` may get its first voter, which makes its clock count. False if half
     /// or more of the clocks would then disagree with the median: they could stop the cluster or
     /// impose their time.
-    pub fn may_judge(&self, node: NodeId) -> bool {
-        self.may_judge_at(Instant::now(), node)
+    pub fn may_vote(&self, node: NodeId) -> bool {
+        self.may_vote_at(Instant::now(), node)
     }
 
-    fn may_judge_at(&self, now: Instant, node: NodeId) -> bool {
-        let (mut known, wall_ms) = (self.known.lock(), self.clock.now_ms());
-        if known.counts(node) {
+    fn may_vote_at(&self, now: Instant, node: NodeId) -> bool {
+        let (mut state, wall_ms) = (self.state.lock(), self.clock.now_ms());
+        if state.counts(node) {
             return true;
         }
-        let own = known.offset(now, wall_ms).0;
+        let own = state.offset(now, wall_ms).0;
         let agrees = |ahead: i64| within(own.saturating_add(ahead), CLOCK_BOUND).is_ok();
-        let heard: BTreeMap<NodeId, i64> = known.offsets(now, wall_ms).collect();
-        if heard.get(&node).is_none_or(|ahead| agrees(*ahead)) {
+        let offsets: BTreeMap<NodeId, i64> = state.offsets(now, wall_ms).collect();
+        if offsets.get(&node).is_none_or(|ahead| agrees(*ahead)) {
             return true;
         }
-        let others = heard.iter().filter(|(peer, _)| known.counts(**peer));
-        let mut judges: Vec<i64> = others.map(|(_, ahead)| *ahead).collect();
-        judges.extend(known.own_counts().then_some(0));
-        2 * judges.iter().filter(|ahead| agrees(**ahead)).count() > judges.len() + 1
+        let others = offsets.iter().filter(|(peer, _)| state.counts(**peer));
+        let mut voting: Vec<i64> = others.map(|(_, ahead)| *ahead).collect();
+        voting.extend(state.own_counts().then_some(0));
+        2 * voting.iter().filter(|ahead| agrees(**ahead)).count() > voting.len() + 1
     }
 
     /// Drops the samples of a peer that left the cluster.
     pub fn forget(&self, peer: NodeId) {
-        let mut known = self.known.lock();
-        known.peers.remove(&peer);
-        known.median = None;
+        let mut state = self.state.lock();
+        state.peers.remove(&peer);
+        state.median = None;
     }
 
     /// Returns whether this peer has a sample that stays valid for some time yet.
     pub fn knows(&self, peer: NodeId) -> bool {
-        let (now, known) = (Instant::now(), self.known.lock());
-        let last = known.peers.get(&peer).and_then(|samples| samples.last());
+        let (now, state) = (Instant::now(), self.state.lock());
+        let last = state.peers.get(&peer).and_then(|samples| samples.last());
         last.is_some_and(|last| last.age(now) <= SAMPLE_AGE_MAX / 2)
     }
 
     /// Returns whether this node only recently began to need timestamps and has no peer sample yet.
     /// In a multi-node cluster it must not trust its clock then. The wait starts at the first call,
     /// because the node may have run for long without leading.
-    pub fn is_new_and_alone(&self) -> bool {
-        self.is_new_and_alone_at(Instant::now())
+    pub fn awaits_first_sample(&self) -> bool {
+        self.awaits_first_sample_at(Instant::now())
     }
 
-    fn is_new_and_alone_at(&self, now: Instant) -> bool {
-        let mut known = self.known.lock();
-        let began = *known.began.get_or_insert(now);
-        let has_others = known.judges.as_ref().is_none_or(|judges| !judges.others.is_empty());
-        has_others && known.is_alone() && now.saturating_duration_since(began) < SAMPLE_AGE_MAX
+    fn awaits_first_sample_at(&self, now: Instant) -> bool {
+        let mut state = self.state.lock();
+        let began = *state.began.get_or_insert(now);
+        let has_others = state.voting.as_ref().is_none_or(|voting| !voting.others.is_empty());
+        has_others && state.is_alone() && now.saturating_duration_since(began) < SAMPLE_AGE_MAX
     }
 
     /// Returns how many milliseconds each peer's clock is ahead of this node's. Omits peers without
@@ -243,7 +243,7 @@ impl PeerClocks {
     }
 
     fn offsets_at(&self, now: Instant) -> Vec<(NodeId, i64)> {
-        self.known.lock().offsets(now, self.clock.now_ms()).collect()
+        self.state.lock().offsets(now, self.clock.now_ms()).collect()
     }
 
     /// Returns how many milliseconds this node's clock is ahead of the median.
@@ -252,8 +252,8 @@ impl PeerClocks {
     }
 
     fn offset_ms_at(&self, now: Instant) -> i64 {
-        let (mut known, wall_ms) = (self.known.lock(), self.clock.now_ms());
-        known.offset(now, wall_ms).0
+        let (mut state, wall_ms) = (self.state.lock(), self.clock.now_ms());
+        state.offset(now, wall_ms).0
     }
 
     /// Fails if this node's clock is more than `bound` from the median.
@@ -262,33 +262,33 @@ impl PeerClocks {
     }
 
     /// Returns the best estimate of cluster time, even if the local clock is wrong.
-    pub fn shards_ms(&self) -> u64 {
-        self.shards_ms_at(Instant::now())
+    pub fn cluster_ms(&self) -> u64 {
+        self.cluster_ms_at(Instant::now())
     }
 
-    fn shards_ms_at(&self, now: Instant) -> u64 {
-        let (mut known, wall_ms) = (self.known.lock(), self.clock.now_ms());
-        known.shards_ms(now, wall_ms)
+    fn cluster_ms_at(&self, now: Instant) -> u64 {
+        let (mut state, wall_ms) = (self.state.lock(), self.clock.now_ms());
+        state.cluster_ms(now, wall_ms)
     }
 
     /// Returns cluster time for a leader timestamp. Fails like [`PeerClocks::check`], based on the
     /// same clock reading. Cluster time advances from this value even if the wall clock is set
     /// back.
-    pub fn stamp_ms(&self, bound: Duration) -> Result<u64, OutOfBound> {
-        self.stamp_ms_at(Instant::now(), bound)
+    pub fn timestamp_ms(&self, bound: Duration) -> Result<u64, OutOfBound> {
+        self.timestamp_ms_at(Instant::now(), bound)
     }
 
-    fn stamp_ms_at(&self, now: Instant, bound: Duration) -> Result<u64, OutOfBound> {
-        let (mut known, wall_ms) = (self.known.lock(), self.clock.now_ms());
-        within(known.offset(now, wall_ms).0, bound)?;
-        if known.is_alone() {
-            known.agreed = Some((now, wall_ms));
+    fn timestamp_ms_at(&self, now: Instant, bound: Duration) -> Result<u64, OutOfBound> {
+        let (mut state, wall_ms) = (self.state.lock(), self.clock.now_ms());
+        within(state.offset(now, wall_ms).0, bound)?;
+        if state.is_alone() {
+            state.agreed = Some((now, wall_ms));
         }
-        let clocks_ms = known.clocks_ms(now, wall_ms);
-        known.carried.raise(now, clocks_ms);
-        let stamp_ms = known.carried.ms_at(now);
-        known.saw_stamp(now, stamp_ms);
-        Ok(stamp_ms)
+        let clocks_ms = state.clocks_ms(now, wall_ms);
+        state.cluster_time.raise(now, clocks_ms);
+        let timestamp_ms = state.cluster_time.ms_at(now);
+        state.observe_timestamp(now, timestamp_ms);
+        Ok(timestamp_ms)
     }
 
     /// Records that a shard's clock has reached `ms`.
@@ -297,36 +297,36 @@ impl PeerClocks {
     }
 
     fn reached_at(&self, now: Instant, ms: u64) {
-        let (mut known, wall_ms) = (self.known.lock(), self.clock.now_ms());
-        known.saw_stamp(now, ms);
-        if ms > known.shards_ms(now, wall_ms).saturating_add(CARRIED_FROM_MS) {
-            known.carried.raise(now, ms);
+        let (mut state, wall_ms) = (self.state.lock(), self.clock.now_ms());
+        state.observe_timestamp(now, ms);
+        if ms > state.cluster_ms(now, wall_ms).saturating_add(ADOPT_LEAD_MS) {
+            state.cluster_time.raise(now, ms);
         }
     }
 
     /// Returns cluster time, for gossip, if it leads wall time by more than the clock bound;
     /// otherwise 0.
     pub fn ahead_ms(&self) -> u64 {
-        let (now, mut known) = (Instant::now(), self.known.lock());
-        let (carried_ms, wall_ms) = (known.carried.ms_at(now), self.clock.now_ms());
-        let clocks_ms = known.clocks_ms(now, wall_ms);
-        if carried_ms > clocks_ms.saturating_add(millis(CLOCK_BOUND)) { carried_ms } else { 0 }
+        let (now, mut state) = (Instant::now(), self.state.lock());
+        let (cluster_ms, wall_ms) = (state.cluster_time.ms_at(now), self.clock.now_ms());
+        let clocks_ms = state.clocks_ms(now, wall_ms);
+        if cluster_ms > clocks_ms.saturating_add(millis(CLOCK_BOUND)) { cluster_ms } else { 0 }
     }
 
     /// Records the cluster time that a peer gossiped.
-    pub fn heard_ahead(&self, ms: u64) {
-        self.known.lock().carried.raise(Instant::now(), ms);
+    pub fn observe_cluster_time(&self, ms: u64) {
+        self.state.lock().cluster_time.raise(Instant::now(), ms);
     }
 }
 
-impl Known {
+impl ClockState {
     /// Whether the clock of this peer counts.
     fn counts(&self, peer: NodeId) -> bool {
-        self.judges.as_ref().is_none_or(|judges| judges.others.contains(&peer))
+        self.voting.as_ref().is_none_or(|voting| voting.others.contains(&peer))
     }
 
     fn own_counts(&self) -> bool {
-        self.judges.as_ref().is_none_or(|judges| judges.own)
+        self.voting.as_ref().is_none_or(|voting| voting.own)
     }
 
     /// Returns whether no peer with a voting clock has ever been sampled.
@@ -337,8 +337,8 @@ impl Known {
     fn offsets(&self, now: Instant, own_ms: u64) -> impl Iterator<Item = (NodeId, i64)> {
         let offset = move |samples: &[Sample]| {
             let newest = samples.last().filter(|sample| sample.age(now) <= SAMPLE_AGE_MAX)?;
-            let best = samples.iter().find(|sample| sample.age(now) <= SAMPLE_BEST);
-            Some(difference(best.unwrap_or(newest).shows_ms(now), own_ms))
+            let best = samples.iter().find(|sample| sample.age(now) <= SAMPLE_WINDOW);
+            Some(difference(best.unwrap_or(newest).estimate_ms(now), own_ms))
         };
         self.peers.iter().filter_map(move |(peer, samples)| Some((*peer, offset(samples)?)))
     }
@@ -347,16 +347,16 @@ impl Known {
     fn offset(&mut self, now: Instant, own_ms: u64) -> (i64, bool) {
         let is_fresh = |median: &Median| now.saturating_duration_since(median.at) < MEDIAN_AGE_MAX;
         if !self.median.as_ref().is_some_and(is_fresh) {
-            self.median = self.judge(now, own_ms);
+            self.median = self.compute_median(now, own_ms);
         }
         self.median.map_or((0, false), |median| {
             let passed = millis(now.saturating_duration_since(median.at));
-            (difference(own_ms, median.wall_ms.saturating_add(passed)), median.decides)
+            (difference(own_ms, median.wall_ms.saturating_add(passed)), median.conclusive)
         })
     }
 
     /// Computes the median of the voting clocks. Returns `None` without a recent peer sample.
-    fn judge(&mut self, now: Instant, own_ms: u64) -> Option<Median> {
+    fn compute_median(&mut self, now: Instant, own_ms: u64) -> Option<Median> {
         let counted = self.offsets(now, own_ms).filter(|(peer, _)| self.counts(*peer));
         let mut offsets: Vec<i64> = counted.map(|(_, offset)| offset).collect();
         if offsets.is_empty() {
@@ -385,24 +385,24 @@ impl Known {
             // the result inconclusive.
             self.agreed = Some((now, wall_ms));
         }
-        Some(Median { at: now, wall_ms, decides: agree || right.is_some() })
+        Some(Median { at: now, wall_ms, conclusive: agree || right.is_some() })
     }
 
     /// Returns the best estimate of wall time: the local clock, unless it is outvoted or has jumped
     /// during a partition.
     fn clocks_ms(&mut self, now: Instant, own_ms: u64) -> u64 {
-        let (offset, decides) = self.offset(now, own_ms);
+        let (offset, conclusive) = self.offset(now, own_ms);
         if self.median.is_none() {
-            return self.cut_off_ms(now, own_ms).unwrap_or(own_ms);
+            return self.partitioned_ms(now, own_ms).unwrap_or(own_ms);
         }
-        if !decides || within(offset, CLOCK_BOUND).is_ok() {
+        if !conclusive || within(offset, CLOCK_BOUND).is_ok() {
             return own_ms;
         }
         let median_ms = own_ms.saturating_add_signed(offset.saturating_neg());
         if self.is_in_use(now, median_ms) {
             // Other leaders use this time, and their clocks may be corrected before this node
             // notices.
-            self.carried.raise(now, median_ms);
+            self.cluster_time.raise(now, median_ms);
         }
         median_ms
     }
@@ -410,7 +410,7 @@ impl Known {
     /// Returns the last agreed time, extrapolated, if this node is partitioned and its clock has
     /// jumped since. It may lead single-voter shards, whose timestamps affect the whole cluster
     /// once it reconnects.
-    fn cut_off_ms(&self, now: Instant, own_ms: u64) -> Option<u64> {
+    fn partitioned_ms(&self, now: Instant, own_ms: u64) -> Option<u64> {
         let (since, agreed_ms) = self.agreed.filter(|_| !self.is_alone())?;
         let passed = now.saturating_duration_since(since);
         let agreed_ms = agreed_ms.saturating_add(millis(passed));
@@ -419,31 +419,31 @@ impl Known {
         (differs && counts).then_some(agreed_ms)
     }
 
-    fn saw_stamp(&mut self, now: Instant, ms: u64) {
-        if ms > self.stamped_ms(now) {
-            self.stamped = Some((now, ms));
+    fn observe_timestamp(&mut self, now: Instant, ms: u64) {
+        if ms > self.last_timestamp_ms(now) {
+            self.last_timestamp = Some((now, ms));
         }
     }
 
     /// Extrapolates the highest observed leader timestamp to `now`.
-    fn stamped_ms(&self, now: Instant) -> u64 {
+    fn last_timestamp_ms(&self, now: Instant) -> u64 {
         let passed = |since| millis(now.saturating_duration_since(since));
-        self.stamped.map_or(0, |(since, ms)| ms.saturating_add(passed(since)))
+        self.last_timestamp.map_or(0, |(since, ms)| ms.saturating_add(passed(since)))
     }
 
     /// Returns whether shards may already be using the time `ms`. If only new nodes' clocks show
     /// it, it is reported but not adopted: that would expire keys with a TTL early.
     fn is_in_use(&self, now: Instant, ms: u64) -> bool {
-        ms <= self.stamped_ms(now).saturating_add(CARRIED_FROM_MS)
+        ms <= self.last_timestamp_ms(now).saturating_add(ADOPT_LEAD_MS)
     }
 
-    fn shards_ms(&mut self, now: Instant, own_ms: u64) -> u64 {
-        self.clocks_ms(now, own_ms).max(self.carried.ms_at(now))
+    fn cluster_ms(&mut self, now: Instant, own_ms: u64) -> u64 {
+        self.clocks_ms(now, own_ms).max(self.cluster_time.ms_at(now))
     }
 }
 
 fn within(offset_ms: i64, bound: Duration) -> Result<(), OutOfBound> {
-    if Mutant::TrustsItsClock.is_in() {
+    if Mutant::TrustsItsClock.enabled() {
         return Ok(());
     }
     match u128::from(offset_ms.unsigned_abs()) > bound.as_millis() {
@@ -454,7 +454,7 @@ fn within(offset_ms: i64, bound: Duration) -> Result<(), OutOfBound> {
 
 impl std::fmt::Debug for PeerClocks {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PeerClocks").field("known", &self.known).finish_non_exhaustive()
+        f.debug_struct("PeerClocks").field("known", &self.state).finish_non_exhaustive()
     }
 }
 
@@ -464,7 +464,7 @@ impl Sample {
     }
 
     /// Returns a lower bound of the peer's current wall time.
-    fn shows_ms(&self, now: Instant) -> u64 {
+    fn estimate_ms(&self, now: Instant) -> u64 {
         self.wall_ms.saturating_add(millis(self.age(now)))
     }
 }

@@ -38,7 +38,7 @@ use coracle_proto::shard_map::{DEFAULT_KEYSPACE, META_SHARD, NodeId};
 use coracle_proto::{peer, v1};
 use coracle_raft::descriptor::Descriptor;
 use coracle_raft::host::Host;
-use coracle_raft::leadership::Standing;
+use coracle_raft::leadership::RaftRole;
 use coracle_storage::ReplicaId;
 use coracle_storage::fs::Space;
 use futures_util::future::BoxFuture;
@@ -61,19 +61,19 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time without a new initial replica after which a shard forms with just a majority. A node that
 /// dies during init may never return; its replicas are then repaired like any lost replica.
-const FORMING_PAUSE_MAX: Duration = Duration::from_secs(10);
+const FORMING_STALL_MAX: Duration = Duration::from_secs(10);
 /// Interval between checks for replicas to create and maps to send.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
 /// A command that takes this long to fail indicates a stalled node. A faster failure may concern one shard only.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 
-pub use found::{InitError, InitOptions, gather, join_when_alone};
-pub use knowledge::{BalancingSet, Knowledge};
-pub use points::{Holding, Point};
+pub use found::{InitError, InitOptions, join_cluster, plan_and_adopt};
+pub use knowledge::{BalancerSettings, ObservedState};
+pub use points::{Failpoint, Failpoints};
 
 /// Recipient of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Target {
+pub enum CommandTarget {
     /// A cluster member.
     Node(NodeId),
     /// The peer address of a node that has no id yet.
@@ -83,7 +83,7 @@ pub enum Target {
 /// Transport failure of a command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
-pub struct NotAnswered {
+pub struct CommandError {
     /// Human-readable cause.
     pub why: String,
     /// True if the peer may have received and executed the command; false if it never left this
@@ -91,22 +91,22 @@ pub struct NotAnswered {
     pub was_sent: bool,
 }
 
-impl From<NotAnswered> for String {
-    fn from(lost: NotAnswered) -> String {
+impl From<CommandError> for String {
+    fn from(lost: CommandError) -> String {
         lost.why
     }
 }
 
 /// The part of the peer transport that cluster commands need.
-pub trait Commands: Send + Sync + 'static {
+pub trait PeerCommands: Send + Sync + 'static {
     /// Sends a command and waits for the reply. `Err` is a transport failure, not the peer's
     /// refusal.
     fn command(
         &self,
-        to: Target,
+        to: CommandTarget,
         command: Kind,
         timeout: Duration,
-    ) -> BoxFuture<'static, Result<peer::CommandDone, NotAnswered>>;
+    ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>>;
 
     /// Returns this node's handshake details.
     fn own(&self) -> peer::KnownNode;
@@ -115,20 +115,20 @@ pub trait Commands: Send + Sync + 'static {
     fn known(&self) -> Vec<peer::KnownNode>;
 
     /// Returns the time since the last contact: zero for this node, `None` if there was none yet.
-    fn silence(&self, node: NodeId) -> Option<Duration>;
+    fn since_contact(&self, node: NodeId) -> Option<Duration>;
 
     /// Permanently disconnects a node that was removed from the cluster.
     fn forget(&self, node: NodeId);
 
     /// Returns the known nodes without a cluster, including this node while it has none.
-    fn strangers(&self) -> Vec<peer::KnownNode>;
+    fn unjoined_nodes(&self) -> Vec<peer::KnownNode>;
 
     /// Returns the members of any cluster that this node has discovered while it has none itself.
-    fn hosts(&self) -> Vec<peer::KnownNode>;
+    fn seed_members(&self) -> Vec<peer::KnownNode>;
 }
 
 /// Cluster identity and init plan of this node, stored in its data directory.
-pub trait Membership: Send + Sync + 'static {
+pub trait IdentityStore: Send + Sync + 'static {
     /// Returns the cluster id and node id once the node has joined.
     fn identity(&self) -> Option<(String, NodeId)>;
     /// Durably makes the node a cluster member. Idempotent for the same values.
@@ -136,13 +136,13 @@ pub trait Membership: Send + Sync + 'static {
     /// Returns the stored plan of an init that this node started, if any.
     fn plan(&self) -> Option<Bytes>;
     /// Durably stores an init plan.
-    fn keep_plan(&self, plan: &[u8]) -> Result<(), String>;
+    fn store_plan(&self, plan: &[u8]) -> Result<(), String>;
     /// Deletes the plan, because its init has finished or lost to another one.
     fn drop_plan(&self);
 }
 
 /// Control plane of one node. Its control loops act only while the node leads the meta group.
-pub struct Cluster {
+pub struct Controller {
     /// Creates and hosts replicas.
     pub host: Arc<Host>,
     /// The meta group's records.
@@ -150,17 +150,17 @@ pub struct Cluster {
     /// The cached map.
     pub map: Arc<MapCache>,
     /// Transport to other nodes.
-    pub commands: Arc<dyn Commands>,
+    pub commands: Arc<dyn PeerCommands>,
     /// This node's cluster identity.
-    pub membership: Arc<dyn Membership>,
+    pub membership: Arc<dyn IdentityStore>,
     /// Initial replicas created so far. Cleared when this node loses meta leadership.
-    pub made: Mutex<BTreeSet<u64>>,
+    pub created: Mutex<BTreeSet<u64>>,
     /// Start count and map epoch that each node last acknowledged. Cleared likewise.
-    pub told: Mutex<BTreeMap<u64, (u64, u64)>>,
+    pub acked_maps: Mutex<BTreeMap<u64, (u64, u64)>>,
     /// Observed state of nodes and shards. Cleared likewise.
-    pub knowledge: Mutex<Knowledge>,
+    pub observed: Mutex<ObservedState>,
     /// Failpoints between control plane steps.
-    pub holding: Holding,
+    pub failpoints: Failpoints,
     /// Start time of this node.
     pub started: Instant,
     /// Request rates of the local replicas.
@@ -171,8 +171,8 @@ pub struct Cluster {
     pub disk_reserve: u64,
 }
 
-impl Cluster {
-    async fn take_first_map(&self, bytes: Bytes) -> Result<(), RecordsError> {
+impl Controller {
+    async fn handle_first_map(&self, bytes: Bytes) -> Result<(), RecordsError> {
         let map = v1::ShardMap::decode(bytes)
             .map_err(|error| RecordsError::Refused(format!("not a shard map: {error}")))?;
         let next = |ids: &mut dyn Iterator<Item = u64>| ids.max().unwrap_or(0) + 1;
@@ -188,26 +188,26 @@ impl Cluster {
     }
 
     /// Handles a command from another node.
-    pub async fn answer(&self, command: Kind) -> peer::CommandDone {
+    pub async fn handle_command(&self, command: Kind) -> peer::CommandDone {
         let result = match command {
             Kind::Adopt(adopt) => self.membership.adopt(&adopt).map(|()| Bytes::new()),
             Kind::Create(create) => self.create(create).await.map(|()| Bytes::new()),
-            Kind::Map(bytes) => self.take_map(bytes).map(|()| Bytes::new()),
-            Kind::FirstMap(bytes) => return done(self.take_first_map(bytes).await, self),
+            Kind::Map(bytes) => self.handle_map(bytes).map(|()| Bytes::new()),
+            Kind::FirstMap(bytes) => return done(self.handle_first_map(bytes).await, self),
             Kind::Join(join) => return self.join(join).await,
-            Kind::CreateKeyspace(bytes) => return self.create_keyspace_here(bytes).await,
-            Kind::UpdateKeyspace(bytes) => return self.update_keyspace_here(bytes).await,
-            Kind::DeleteKeyspace(bytes) => return self.delete_keyspace_here(bytes).await,
+            Kind::CreateKeyspace(bytes) => return self.handle_create_keyspace(bytes).await,
+            Kind::UpdateKeyspace(bytes) => return self.handle_update_keyspace(bytes).await,
+            Kind::DeleteKeyspace(bytes) => return self.handle_delete_keyspace(bytes).await,
             Kind::SetReadReplicas(bytes) => match v1::SetReadReplicasRequest::decode(bytes) {
-                Ok(request) => return self.set_read_replicas_here(request).await,
+                Ok(request) => return self.handle_set_read_replicas(request).await,
                 Err(error) => Err(format!("not a request: {error}")),
             },
             Kind::ChangeMembers(asked) => return self.change_members(asked).await,
-            Kind::DestroyReplica(asked) => self.destroy_here(asked).await.map(|()| Bytes::new()),
-            Kind::HandOver(asked) => self.hand_over_here(asked).await.map(|()| Bytes::new()),
-            Kind::Elastic(asked) => return self.answer_elastic(asked).await,
-            Kind::Probe(probe) => return self.answer_probe(probe),
-            Kind::Reshape(asked) => return self.reshape_here(asked).await,
+            Kind::DestroyReplica(asked) => self.handle_destroy(asked).await.map(|()| Bytes::new()),
+            Kind::HandOver(asked) => self.handle_transfer(asked).await.map(|()| Bytes::new()),
+            Kind::Elastic(asked) => return self.handle_admin(asked).await,
+            Kind::Probe(probe) => return self.handle_probe(probe),
+            Kind::Reshape(asked) => return self.handle_reshape(asked).await,
             Kind::Done(_) => Err("expected a command, got a reply".to_owned()),
         };
         match result {
@@ -235,7 +235,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn take_map(&self, bytes: Bytes) -> Result<(), String> {
+    fn handle_map(&self, bytes: Bytes) -> Result<(), String> {
         let map = v1::ShardMap::decode(bytes).map_err(|error| error.to_string())?;
         self.map.update_from_proto(&map).map_err(|error| error.to_string())
     }
@@ -281,7 +281,7 @@ impl Cluster {
     /// Refreshes the cached map from the local meta replica. On the controller, also creates
     /// initial replicas and distributes the map.
     pub async fn reconcile(&self, stop: CancellationToken) {
-        let (mut telling, mut on_the_way) = (FuturesUnordered::new(), BTreeSet::new());
+        let (mut sending, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
         // Number of replicas created, and when it last changed.
         let mut made = (0, Instant::now());
         loop {
@@ -290,13 +290,13 @@ impl Cluster {
                 tokio::select! {
                     () = stop.cancelled() => return,
                     () = &mut pause => break,
-                    Some(node) = telling.next(), if !telling.is_empty() => {
-                        on_the_way.remove(&node);
+                    Some(node) = sending.next(), if !sending.is_empty() => {
+                        in_flight.remove(&node);
                     }
                 }
             }
             self.learn_leaders();
-            self.forget_past();
+            self.forget_pruned();
             let Some(snapshot) = self.records.local().await else {
                 continue;
             };
@@ -305,23 +305,23 @@ impl Cluster {
                 continue;
             }
             let group = self.host.group(META_SHARD);
-            if group.is_none_or(|group| group.status().state != Standing::Leader) {
-                self.made.lock().clear();
-                self.told.lock().clear();
+            if group.is_none_or(|group| group.status().state != RaftRole::Leader) {
+                self.created.lock().clear();
+                self.acked_maps.lock().clear();
                 made = (0, Instant::now());
                 continue;
             }
-            let count = self.made.lock().len();
+            let count = self.created.lock().len();
             if made.0 != count {
                 made = (count, Instant::now());
             }
-            self.make_replicas(&snapshot.map, made.1.elapsed() >= FORMING_PAUSE_MAX).await;
+            self.form_shards(&snapshot.map, made.1.elapsed() >= FORMING_STALL_MAX).await;
             self.refresh_addresses(&snapshot.map).await;
             // At most one map in flight per node, so that a distant or hung node gets no
             // duplicates.
-            let behind = self.behind(&snapshot.map).into_iter();
-            let behind: Vec<_> = behind.filter(|(node, _)| on_the_way.insert(*node)).collect();
-            telling.extend(self.tell(&snapshot.map, behind, COMMAND_TIMEOUT));
+            let behind = self.stale_nodes(&snapshot.map).into_iter();
+            let behind: Vec<_> = behind.filter(|(node, _)| in_flight.insert(*node)).collect();
+            sending.extend(self.send_map(&snapshot.map, behind, COMMAND_TIMEOUT));
         }
     }
 
@@ -334,11 +334,11 @@ impl Cluster {
         }
     }
 
-    /// Creates the initial replicas of forming shards; see [`Cluster::make_first`].
-    async fn make_replicas(&self, map: &v1::ShardMap, is_late: bool) {
+    /// Creates the initial replicas of forming shards; see [`Controller::form_shard`].
+    async fn form_shards(&self, map: &v1::ShardMap, is_late: bool) {
         let (mut whole, mut stalled) = (BTreeSet::new(), BTreeSet::new());
         for shard in map.shards.iter().filter(|shard| shard.forming) {
-            match self.make_first(shard, is_late, &mut stalled).await {
+            match self.form_shard(shard, is_late, &mut stalled).await {
                 Ok(()) => drop(whole.insert(shard.id)),
                 Err(why) => {
                     tracing::info!(shard = shard.id, why, "initial replicas not created yet")
@@ -362,7 +362,7 @@ impl Cluster {
 
     /// Creates a shard's initial replicas and initializes its group. The error lists missing
     /// replicas. If `is_late`, a majority suffices.
-    async fn make_first(
+    async fn form_shard(
         &self,
         shard: &v1::Shard,
         is_late: bool,
@@ -372,13 +372,13 @@ impl Cluster {
         let (mut there, mut missing) = (Vec::new(), Vec::new());
         // The initializing replica comes last, so that the others can already vote.
         for replica in shard.replicas[1..].iter().chain([first]) {
-            if !self.made.lock().contains(&replica.id) {
+            if !self.created.lock().contains(&replica.id) {
                 let create = create_command(shard, replica, replica.id == first.id);
                 if let Err(why) = self.try_create(replica.node, create, stalled).await {
                     missing.push(format!("n{}: {why}", replica.node));
                     continue;
                 }
-                self.made.lock().insert(replica.id);
+                self.created.lock().insert(replica.id);
             }
             there.push(replica);
         }
@@ -404,18 +404,18 @@ impl Cluster {
             return Err("skipped after a timeout on another shard".to_owned());
         }
         let started = Instant::now();
-        let created = self.tell_create(node, create).await;
+        let created = self.send_create(node, create).await;
         if created.is_err() && started.elapsed() >= STALLED_AFTER {
             stalled.insert(node);
         }
         created
     }
 
-    async fn tell_create(&self, node: u64, create: peer::CreateReplica) -> Result<(), String> {
+    async fn send_create(&self, node: u64, create: peer::CreateReplica) -> Result<(), String> {
         if self.membership.identity().is_some_and(|(_, own)| own.0 == node) {
             return self.create(create).await;
         }
-        let target = Target::Node(NodeId(node));
+        let target = CommandTarget::Node(NodeId(node));
         let answer = self.commands.command(target, Kind::Create(create), COMMAND_TIMEOUT).await?;
         if answer.error.is_empty() { Ok(()) } else { Err(answer.error) }
     }
@@ -458,28 +458,28 @@ impl Cluster {
         if let Err(error) = self.map.update_from_proto(map) {
             tracing::error!(%error, "recorded shard map is invalid");
         }
-        self.tell_map(map, PUBLISH_TIMEOUT).await;
+        self.broadcast_map(map, PUBLISH_TIMEOUT).await;
     }
 
     /// Sends the map to every node that lacks it.
-    async fn tell_map(&self, map: &v1::ShardMap, within: Duration) {
-        futures_util::future::join_all(self.tell(map, self.behind(map), within)).await;
+    async fn broadcast_map(&self, map: &v1::ShardMap, within: Duration) {
+        futures_util::future::join_all(self.send_map(map, self.stale_nodes(map), within)).await;
     }
 
     /// Returns id and start count of the nodes that have not acknowledged this epoch since they
     /// started. A node may have lost a map that it received just before stopping.
-    fn behind(&self, map: &v1::ShardMap) -> Vec<(u64, u64)> {
+    fn stale_nodes(&self, map: &v1::ShardMap) -> Vec<(u64, u64)> {
         let own = self.membership.identity().map(|(_, node)| node.0);
         let known = self.commands.known().into_iter();
         let starts: BTreeMap<u64, u64> = known.map(|node| (node.node, node.start_count)).collect();
-        let told = self.told.lock();
+        let acked_maps = self.acked_maps.lock();
         let nodes = map.nodes.iter().map(|node| node.id).filter(|id| Some(*id) != own);
         let nodes = nodes.filter_map(|id| Some((id, *starts.get(&id)?)));
-        nodes.filter(|(id, start)| told.get(id) != Some(&(*start, map.epoch))).collect()
+        nodes.filter(|(id, start)| acked_maps.get(id) != Some(&(*start, map.epoch))).collect()
     }
 
     /// Sends the map to `nodes`. Each future yields its node id, even on failure.
-    fn tell<'a>(
+    fn send_map<'a>(
         &'a self,
         map: &v1::ShardMap,
         nodes: Vec<(u64, u64)>,
@@ -489,21 +489,21 @@ impl Cluster {
             return Vec::new();
         }
         let (epoch, bytes) = (map.epoch, Bytes::from(map.encode_to_vec()));
-        let tell = nodes.into_iter().map(|(id, start)| {
+        let send_map = nodes.into_iter().map(|(id, start)| {
             let kind = Kind::Map(bytes.clone());
-            let asked = self.commands.command(Target::Node(NodeId(id)), kind, within);
+            let asked = self.commands.command(CommandTarget::Node(NodeId(id)), kind, within);
             async move {
                 if asked.await.is_ok_and(|done| done.error.is_empty()) {
-                    let mut told = self.told.lock();
+                    let mut acked_maps = self.acked_maps.lock();
                     // An older map may still be in flight.
-                    let known = told.entry(id).or_default();
+                    let known = acked_maps.entry(id).or_default();
                     *known = (start, epoch).max(*known);
                 }
                 id
             }
             .boxed()
         });
-        tell.collect()
+        send_map.collect()
     }
 }
 
@@ -511,7 +511,7 @@ fn refused(error: String) -> peer::CommandDone {
     peer::CommandDone { error, ..Default::default() }
 }
 
-fn done(result: Result<(), RecordsError>, cluster: &Cluster) -> peer::CommandDone {
+fn done(result: Result<(), RecordsError>, cluster: &Controller) -> peer::CommandDone {
     match result {
         Ok(()) => peer::CommandDone::default(),
         Err(error) => peer::CommandDone {

@@ -17,13 +17,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use handles::{Handles, handles};
+pub use handles::{FdUsage, handles};
 pub use memory::{memory_bytes, resident_bytes};
 pub use problem::{Code, Excerpt, Origin, Problem};
 pub use source::{Flag, SourceFile, Sources};
 pub use value::Address;
 
-use source::{Found, Layers};
+use source::{Layers, Setting};
 use value::Value;
 
 /// A node's settings, validated individually and against each other.
@@ -45,7 +45,7 @@ pub struct Config {
     pub observability: Observability,
     /// `[test]`
     pub test: Test,
-    found: BTreeMap<&'static str, Found>,
+    found: BTreeMap<&'static str, Setting>,
     memory_bytes: Option<u64>,
 }
 
@@ -175,13 +175,13 @@ impl Config {
     /// the list is never empty.
     pub fn load(sources: &Sources) -> Result<Config, Vec<Problem>> {
         let mut layers = Layers::read(sources);
-        let unfit = check::check(&layers, sources.memory_bytes);
-        layers.problems.extend(unfit);
+        let conflicts = check::check(&layers, sources.memory_bytes);
+        layers.problems.extend(conflicts);
         if !layers.problems.is_empty() {
             return Err(layers.problems);
         }
         let found = layers.into_found();
-        let take = Take(&found);
+        let take = TypedValues(&found);
         Ok(Config {
             node: Node {
                 data_dir: take.text("node.data_dir").into(),
@@ -281,16 +281,16 @@ pub fn split_set(text: &str) -> Result<(String, String), Box<Problem>> {
             origin: Origin::Flag { flag: "--set".to_owned() },
             excerpt: None,
             allowed: "key=value".to_owned(),
-            mend: "write for example --set raft.heartbeat_interval=80ms".to_owned(),
+            fix: "write for example --set raft.heartbeat_interval=80ms".to_owned(),
         })),
     }
 }
 
 /// Typed access to validated values. A type mismatch is a bug in the key table and panics on every
 /// load.
-struct Take<'a>(&'a BTreeMap<&'static str, Found>);
+struct TypedValues<'a>(&'a BTreeMap<&'static str, Setting>);
 
-impl Take<'_> {
+impl TypedValues<'_> {
     fn text(&self, name: &str) -> String {
         match &self.0[name].value {
             Value::Text(text) => text.clone(),

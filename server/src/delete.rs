@@ -20,7 +20,7 @@
 //! writes survive, including those between an interrupted call and its resumption.
 //!
 //! **Slow readers.** A round runs, and counts as a request in flight, only while the caller waits
-//! for it. An idle delete-range releases its request ids ([`DeleteRange::rest`]).
+//! for it. An idle delete-range releases its request ids ([`DeleteRange::release_ids`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,18 +38,18 @@ use coracle_raft::clock::HybridTime;
 use futures_util::stream::{self, StreamExt};
 use prost::Message;
 
-use crate::admission::Call;
+use crate::admission::RequestContext;
 use crate::fault;
-use crate::router::{Issued, Router, mismatched, open_keyspace};
+use crate::router::{IssuedId, Router, mismatched, open_keyspace};
 
 mod fence;
 mod rounds;
 
-pub use rounds::{IDLE_MAX, REST_AFTER, Rounds, open};
+pub use rounds::{DeleteStream, IDLE_MAX, RELEASE_AFTER, open};
 
 /// Maximum arcs that one delete-range processes concurrently, so that one caller cannot saturate
 /// all leaders' disks. The rest follow in ring order.
-const LANES_AT_A_TIME: usize = 16;
+const LANE_CONCURRENCY: usize = 16;
 /// Maximum lead of a token's version over this node's clock. A leader fixes versions at most a
 /// quarter of this ahead of its own clock, and two clocks differ by at most half of it.
 const VERSION_AHEAD_MS: u64 = 4 * limits::CLOCK_BOUND.as_millis() as u64;
@@ -60,11 +60,11 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub struct DeleteRange {
     router: Arc<Router>,
     request: v1::DeleteRangeRequest,
-    call: Call,
+    call: RequestContext,
     token: DeleteToken,
     /// Steps that may have been applied, with the lane as sent. Only an identical step may reuse a
     /// request id.
-    open: BTreeMap<u64, (Lane, Issued)>,
+    open: BTreeMap<u64, (Lane, IssuedId)>,
     deleted: u64,
     /// Version of the last applied step.
     version: u64,
@@ -81,7 +81,7 @@ impl DeleteRange {
     pub async fn begin(
         router: Arc<Router>,
         request: v1::DeleteRangeRequest,
-        call: Call,
+        call: RequestContext,
     ) -> Result<DeleteRange, Fault> {
         if !request.atomic && request.request_id.is_some() {
             let message =
@@ -90,10 +90,10 @@ impl DeleteRange {
         }
         // A node that is shutting down would not reach the second step.
         router.admission().admit_part(request.encoded_len() as u64, call.origin)?;
-        let token = match begun(&router, &request, &call) {
+        let token = match initial_token(&router, &request, &call) {
             Err(Fault { reason: Reason::UnknownKeyspace | Reason::StaleRoute, .. }) => {
                 router.refresh(call.deadline).await;
-                begun(&router, &request, &call)?
+                initial_token(&router, &request, &call)?
             }
             token => token?,
         };
@@ -157,7 +157,7 @@ impl DeleteRange {
             let Some(failed) = round else { break };
             let asked = Duration::from_millis(failed.retry_after_ms);
             let pause = if asked.is_zero() { PAUSE } else { asked };
-            if pause >= call.left() {
+            if pause >= call.remaining() {
                 return Err(failed);
             }
             tokio::time::sleep(pause).await;
@@ -167,7 +167,7 @@ impl DeleteRange {
 
     /// Releases the request ids held between rounds. A step that may have been applied is repeated
     /// under a new id, which affects only the count.
-    pub fn rest(&mut self) {
+    pub fn release_ids(&mut self) {
         self.open.clear();
     }
 
@@ -190,10 +190,10 @@ impl DeleteRange {
     }
 
     /// Runs one step on each active arc. Returns the last error if no step was applied.
-    async fn round(&mut self, call: &Call) -> Result<Option<Fault>, Fault> {
+    async fn round(&mut self, call: &RequestContext) -> Result<Option<Fault>, Fault> {
         let token = &mut self.token;
         let map = self.router.current_map()?;
-        while token.lanes.len() < LANES_AT_A_TIME
+        while token.lanes.len() < LANE_CONCURRENCY
             && let Some(rest) = token.rest
         {
             let arc = map.locate(Position(rest)).arc;
@@ -228,7 +228,7 @@ impl DeleteRange {
             (start, router.execute(Operation::DeleteRange(request), call).await)
         };
         let answers: Vec<_> = stream::iter(steps.into_iter().map(ask))
-            .buffer_unordered(LANES_AT_A_TIME)
+            .buffer_unordered(LANE_CONCURRENCY)
             .collect()
             .await;
         // Check all steps first: a permanent error returns before the remaining responses are handled.
@@ -239,18 +239,18 @@ impl DeleteRange {
         for (start, answer) in answers {
             match answer {
                 Ok(Answer::DeleteRange(step)) => {
-                    self.take(start, step)?;
+                    self.record_step(start, step)?;
                     applied = true;
                 }
                 Ok(_) => return Err(mismatched()),
-                Err(fault) => failed = Some(self.tolerate(start, fault)?),
+                Err(fault) => failed = Some(self.check_retryable(start, fault)?),
             }
         }
         Ok(failed.filter(|_| !applied))
     }
 
     /// Advances a lane past an applied step.
-    fn take(&mut self, start: u64, step: v1::DeleteRangeResponse) -> Result<(), Fault> {
+    fn record_step(&mut self, start: u64, step: v1::DeleteRangeResponse) -> Result<(), Fault> {
         let left = DeleteToken::decode(&step.resume_token).map_err(|_| mismatched())?;
         let sent = self.open.remove(&start).map(|(lane, _)| lane);
         self.deleted += step.deleted;
@@ -265,7 +265,7 @@ impl DeleteRange {
     }
 
     /// Returns `Ok` if a failed step can be retried, in this round or through the token.
-    fn tolerate(&mut self, start: u64, fault: Fault) -> Result<Fault, Fault> {
+    fn check_retryable(&mut self, start: u64, fault: Fault) -> Result<Fault, Fault> {
         if fault.reason == Reason::RetryWindowPassed {
             // Whatever the outcome, the remaining keys are deleted under a new id.
             self.open.remove(&start);
@@ -280,10 +280,10 @@ impl DeleteRange {
 
 /// Returns the request's token, or an initial one. For an atomic request it only indicates whether
 /// the range is empty.
-fn begun(
+fn initial_token(
     router: &Router,
     request: &v1::DeleteRangeRequest,
-    call: &Call,
+    call: &RequestContext,
 ) -> Result<DeleteToken, Fault> {
     let map = router.current_map()?;
     let keyspace = open_keyspace(&map, &request.keyspace, call.origin)?;

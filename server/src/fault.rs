@@ -17,7 +17,7 @@ const CLOCK_RETRY: Duration = Duration::from_millis(250);
 
 /// A leader hint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Leader {
+pub struct LeaderHint {
     /// Its node.
     pub node: NodeId,
     /// The term in which it leads.
@@ -25,9 +25,9 @@ pub struct Leader {
 }
 
 /// Builds a `NOT_LEADER` error, with the leader and its address if known.
-pub fn not_leader(map: Option<&ShardMap>, shard: ShardId, leader: Option<Leader>) -> Fault {
+pub fn not_leader(map: Option<&ShardMap>, shard: ShardId, leader: Option<LeaderHint>) -> Fault {
     let fault =
-        about(Fault::new(Reason::NotLeader, "this node does not lead the shard"), map, shard);
+        with_shard(Fault::new(Reason::NotLeader, "this node does not lead the shard"), map, shard);
     let Some(leader) = leader else { return fault };
     let fault =
         fault.with(metadata::LEADER_NODE, leader.node).with(metadata::LEADER_TERM, leader.term);
@@ -39,15 +39,15 @@ pub fn not_leader(map: Option<&ShardMap>, shard: ShardId, leader: Option<Leader>
 }
 
 /// Extracts the leader hint from a `NOT_LEADER` error.
-pub fn leader_of(fault: &Fault) -> Option<Leader> {
+pub fn leader_of(fault: &Fault) -> Option<LeaderHint> {
     let node = NodeId(fault.number(metadata::LEADER_NODE)?);
-    Some(Leader { node, term: fault.number(metadata::LEADER_TERM)? })
+    Some(LeaderHint { node, term: fault.number(metadata::LEADER_TERM)? })
 }
 
 /// Builds the error for a shard whose leader cannot be found.
 pub fn no_quorum(map: Option<&ShardMap>, shard: ShardId) -> Fault {
     let message = "the shard has no leader, or its leader cannot reach a majority";
-    about(Fault::new(Reason::NoQuorum, message), map, shard).with_retry_after(NO_QUORUM_RETRY)
+    with_shard(Fault::new(Reason::NoQuorum, message), map, shard).with_retry_after(NO_QUORUM_RETRY)
 }
 
 /// Builds a `STALE_ROUTE` error. The epoch comes from the local replica's `descriptor` if given,
@@ -58,7 +58,7 @@ pub fn stale_route(
     descriptor: Option<&Descriptor>,
 ) -> Fault {
     let message = "the route's epoch does not match, or the shard does not own the key";
-    let fault = about(Fault::new(Reason::StaleRoute, message), map, shard);
+    let fault = with_shard(Fault::new(Reason::StaleRoute, message), map, shard);
     match descriptor {
         Some(descriptor) => fault.with(metadata::EPOCH, descriptor.epoch),
         None => fault,
@@ -79,13 +79,13 @@ pub fn unknown(why: impl std::fmt::Display) -> Fault {
 
 /// Converts a local group's error. The node and term in `leader` must come from one status reading:
 /// all nodes would trust a mismatched pair for a whole term.
-pub fn of_group(
+pub fn from_group(
     map: Option<&ShardMap>,
     shard: ShardId,
-    leader: Option<Leader>,
+    leader: Option<LeaderHint>,
     error: GroupError,
 ) -> Fault {
-    let new = |reason| about(Fault::new(reason, error.to_string()), map, shard);
+    let new = |reason| with_shard(Fault::new(reason, error.to_string()), map, shard);
     match &error {
         GroupError::NotLeader { .. } => not_leader(map, shard, leader),
         GroupError::Stopped => not_leader(map, shard, None),
@@ -93,7 +93,7 @@ pub fn of_group(
             new(Reason::Overloaded).with_retry_after(*retry_after)
         }
         GroupError::Expired => expired(),
-        GroupError::Unknown(why) => about(unknown(why), map, shard),
+        GroupError::Unknown(why) => with_shard(unknown(why), map, shard),
         GroupError::ClockOutOfBound => new(Reason::ClockOutOfBound).with_retry_after(CLOCK_RETRY),
         GroupError::TooStale => new(Reason::TooStale),
         GroupError::DiskFull => new(Reason::DiskFull),
@@ -103,7 +103,7 @@ pub fn of_group(
 
 /// Reason why a local replica could not serve a request.
 #[derive(Debug)]
-pub(crate) enum Refusal {
+pub(crate) enum ServeError {
     /// The group returned an error.
     Group(GroupError),
     /// The view does not own the key, or is at a different epoch.
@@ -111,49 +111,49 @@ pub(crate) enum Refusal {
     /// Versions below `oldest` may have been garbage-collected.
     Gone { oldest: u64 },
     /// A concurrent compaction may have dropped the version that was newest when the read began.
-    Overtaken,
+    CompactionRace,
     /// An error unrelated to the group.
-    Told(Box<Fault>),
+    Other(Box<Fault>),
 }
 
-impl Refusal {
+impl ServeError {
     /// Converts this into an API error.
     pub(crate) fn fault(
         self,
         map: Option<&ShardMap>,
         shard: ShardId,
-        leader: Option<Leader>,
+        leader: Option<LeaderHint>,
     ) -> Fault {
         match self {
-            Refusal::Group(error) => of_group(map, shard, leader, error),
-            Refusal::Stale(descriptor) => stale_route(map, shard, descriptor.as_ref()),
-            Refusal::Overtaken => of_group(map, shard, leader, GroupError::TooStale),
-            Refusal::Gone { oldest } => {
+            ServeError::Group(error) => from_group(map, shard, leader, error),
+            ServeError::Stale(descriptor) => stale_route(map, shard, descriptor.as_ref()),
+            ServeError::CompactionRace => from_group(map, shard, leader, GroupError::TooStale),
+            ServeError::Gone { oldest } => {
                 let message = format!(
                     "the version is older than the keyspace's history; the oldest is {oldest}"
                 );
-                about(Fault::new(Reason::VersionGone, message), map, shard)
+                with_shard(Fault::new(Reason::VersionGone, message), map, shard)
                     .with(metadata::OLDEST_VERSION, oldest)
             }
-            Refusal::Told(fault) => about(*fault, map, shard),
+            ServeError::Other(fault) => with_shard(*fault, map, shard),
         }
     }
 }
 
-impl From<GroupError> for Refusal {
-    fn from(error: GroupError) -> Refusal {
-        Refusal::Group(error)
+impl From<GroupError> for ServeError {
+    fn from(error: GroupError) -> ServeError {
+        ServeError::Group(error)
     }
 }
 
-impl From<Fault> for Refusal {
-    fn from(fault: Fault) -> Refusal {
-        Refusal::Told(Box::new(fault))
+impl From<Fault> for ServeError {
+    fn from(fault: Fault) -> ServeError {
+        ServeError::Other(Box::new(fault))
     }
 }
 
-impl From<StorageError> for Refusal {
-    fn from(error: StorageError) -> Refusal {
+impl From<StorageError> for ServeError {
+    fn from(error: StorageError) -> ServeError {
         let fault = match &error {
             StorageError::Corruption { file, offset, .. } => {
                 Fault::new(Reason::Corruption, error.to_string())
@@ -162,12 +162,12 @@ impl From<StorageError> for Refusal {
             }
             _ => Fault::new(Reason::Internal, format!("the state could not be read: {error}")),
         };
-        Refusal::from(fault)
+        ServeError::from(fault)
     }
 }
 
 /// Attaches the shard id and epochs.
-fn about(fault: Fault, map: Option<&ShardMap>, shard: ShardId) -> Fault {
+fn with_shard(fault: Fault, map: Option<&ShardMap>, shard: ShardId) -> Fault {
     let fault = fault.with(metadata::SHARD, shard);
     let Some(map) = map else { return fault };
     let fault = fault.with(metadata::MAP_EPOCH, map.epoch());
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_refusal_but_the_unknown_says_not_applied() {
+    fn only_unknown_group_errors_have_an_unknown_outcome() {
         let refusals = [
             GroupError::NotLeader { leader: None },
             GroupError::Overloaded { retry_after: Duration::from_millis(7) },
@@ -194,17 +194,17 @@ mod tests {
             GroupError::Stopped,
         ];
         for refusal in refusals {
-            let fault = of_group(None, ShardId(3), None, refusal);
+            let fault = from_group(None, ShardId(3), None, refusal);
             assert_eq!(fault.outcome, Outcome::NotApplied, "{fault}");
         }
-        let fault = of_group(None, ShardId(3), None, GroupError::Unknown("gone".into()));
+        let fault = from_group(None, ShardId(3), None, GroupError::Unknown("gone".into()));
         assert_eq!((fault.reason, fault.outcome), (Reason::OutcomeUnknown, Outcome::Unknown));
         assert_eq!(fault.number(metadata::SHARD), Some(3));
     }
 
     #[test]
-    fn named_leader_comes_back() {
-        let leader = Leader { node: NodeId(4), term: 9 };
+    fn leader_hint_round_trips() {
+        let leader = LeaderHint { node: NodeId(4), term: 9 };
         assert_eq!(leader_of(&not_leader(None, ShardId(1), Some(leader))), Some(leader));
         assert_eq!(leader_of(&not_leader(None, ShardId(1), None)), None);
     }

@@ -21,15 +21,15 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 
-use crate::cluster::Membership;
+use crate::cluster::IdentityStore;
 use crate::identity::{
-    ClusterId, Error, Fresh, Identity, Locking, Opened, Peer, Peers, RolledBack, Seen, Start,
-    Starts,
+    ClusterId, Error, FreshDir, Identity, Locking, OpenedDir, Peer, PeerStarts, Peers, RolledBack,
+    Start, StartHistory,
 };
 
 /// Identity of this node within its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Own {
+pub struct NodeIdentity {
     /// The cluster.
     pub cluster_id: String,
     /// The node.
@@ -41,37 +41,37 @@ pub struct Own {
 }
 
 /// The data directory.
-pub struct Home {
+pub struct DataDir {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
-    fresh: Mutex<Option<Fresh>>,
+    fresh: Mutex<Option<FreshDir>>,
     /// Keeps the directory's lock.
     identity: Mutex<Option<Identity>>,
     peers: Mutex<Peers>,
-    own: watch::Sender<Option<Own>>,
+    own: watch::Sender<Option<NodeIdentity>>,
     /// Replicas found at startup.
     found: Mutex<Vec<ReplicaId>>,
-    seen: Mutex<Seen>,
+    peer_starts: Mutex<PeerStarts>,
     /// Copy of the identity's start history, so that readers never wait for disk I/O.
-    starts: Mutex<Starts>,
+    starts: Mutex<StartHistory>,
     /// Lost replicas, including those not yet persisted as lost.
     lost: Mutex<BTreeSet<ReplicaId>>,
     /// Epoch of the shard map found at startup; 0 if there was none.
     found_epoch: u64,
 }
 
-impl Home {
+impl DataDir {
     /// Opens the directory. For an existing node, increments and syncs the start count.
     pub fn open(fs: Arc<dyn Fs>, dir: &Path, locking: Locking) -> Result<Arc<Self>, Error> {
         let (fresh, identity) = match Identity::open(fs.clone(), dir, locking)? {
-            Opened::Fresh(fresh) => (Some(fresh), None),
-            Opened::Existing(identity) => (None, Some(identity)),
+            OpenedDir::FreshDir(fresh) => (Some(fresh), None),
+            OpenedDir::Existing(identity) => (None, Some(identity)),
         };
         let peers = Peers::load(&*fs, dir)?;
-        let seen = Seen::load(&*fs, dir);
+        let seen = PeerStarts::load(&*fs, dir);
         let own = watch::Sender::new(identity.as_ref().map(own_of));
         let starts = identity.as_ref().map(|own| own.starts().clone()).unwrap_or_default();
-        let mut home = Self {
+        let mut data_dir = Self {
             fs,
             dir: dir.to_owned(),
             fresh: Mutex::new(fresh),
@@ -79,13 +79,13 @@ impl Home {
             peers: Mutex::new(peers),
             own,
             found: Mutex::default(),
-            seen: Mutex::new(seen),
+            peer_starts: Mutex::new(seen),
             starts: Mutex::new(starts),
             lost: Mutex::default(),
             found_epoch: 0,
         };
-        home.found_epoch = home.map().map_or(0, |map| map.epoch);
-        Ok(Arc::new(home))
+        data_dir.found_epoch = data_dir.map().map_or(0, |map| map.epoch);
+        Ok(Arc::new(data_dir))
     }
 
     /// The directory.
@@ -94,17 +94,17 @@ impl Home {
     }
 
     /// Returns this node's identity; `None` before bootstrap or join.
-    pub fn own(&self) -> Option<Own> {
+    pub fn own(&self) -> Option<NodeIdentity> {
         self.own.borrow().clone()
     }
 
     /// Subscribes to identity changes: joining a cluster, or a jump of the start count.
-    pub fn watch_own(&self) -> watch::Receiver<Option<Own>> {
+    pub fn watch_own(&self) -> watch::Receiver<Option<NodeIdentity>> {
         self.own.subscribe()
     }
 
     /// Waits until the node is in a cluster.
-    pub async fn joined(&self) -> Own {
+    pub async fn joined(&self) -> NodeIdentity {
         let mut own = self.own.subscribe();
         let joined = own.wait_for(Option::is_some).await;
         joined.expect("the sender lives in self").clone().expect("checked by wait_for")
@@ -131,7 +131,7 @@ impl Home {
     }
 
     /// Returns this node's start history.
-    pub fn starts(&self) -> Starts {
+    pub fn starts(&self) -> StartHistory {
         let mut starts = self.starts.lock().clone();
         let lost = self.lost.lock();
         if !lost.is_empty() {
@@ -143,36 +143,36 @@ impl Home {
         starts
     }
 
-    /// Marks replicas as lost in memory, so that they are not opened while [`lose`](Self::lose)
+    /// Marks replicas as lost in memory, so that they are not opened while [`record_rollback`](Self::record_rollback)
     /// waits for the disk to persist that.
-    pub fn begin_to_lose(&self, replicas: &[ReplicaId]) {
+    pub fn mark_lost(&self, replicas: &[ReplicaId]) {
         self.lost.lock().extend(replicas);
     }
 
     /// Checks for a rollback against a peer's record of this node's starts.
-    pub fn judge(&self, remembered: &[Start]) -> Option<RolledBack> {
-        self.starts.lock().judge(remembered)
+    pub fn detect_rollback(&self, remembered: &[Start]) -> Option<RolledBack> {
+        self.starts.lock().detect_rollback(remembered)
     }
 
     /// Returns whether the directory is a copy that is not yet verified as complete.
-    pub fn is_doubtful(&self) -> bool {
-        self.starts.lock().is_doubtful
+    pub fn is_unverified(&self) -> bool {
+        self.starts.lock().is_unverified
     }
 
     /// Records that the copy is complete. Blocks on disk I/O.
-    pub fn clear_doubt(&self) -> Result<(), Error> {
-        let was_doubtful = self.is_doubtful();
-        self.change(Identity::clear_doubt)?;
-        if was_doubtful {
+    pub fn mark_verified(&self) -> Result<(), Error> {
+        let was_unverified = self.is_unverified();
+        self.change(Identity::mark_verified)?;
+        if was_unverified {
             self.save(&self.peers.lock());
         }
         Ok(())
     }
 
     /// Records that the directory was rolled back and `replicas` are lost. Blocks on disk I/O.
-    pub fn lose(&self, newest: u64, replicas: &[ReplicaId]) -> Result<(), Error> {
+    pub fn record_rollback(&self, newest: u64, replicas: &[ReplicaId]) -> Result<(), Error> {
         self.change(|identity| {
-            identity.lose(newest, replicas, self.found_epoch)?;
+            identity.record_rollback(newest, replicas, self.found_epoch)?;
             self.own.send_replace(Some(own_of(identity)));
             Ok(())
         })?;
@@ -182,14 +182,14 @@ impl Home {
 
     /// Prevents further starts from this directory, because another process has its identity.
     /// Blocks on disk I/O.
-    pub fn refuse(&self, why: &str) -> Result<(), Error> {
-        self.identity.lock().as_ref().map_or(Ok(()), |own| own.refuse(why))
+    pub fn mark_duplicate(&self, why: &str) -> Result<(), Error> {
+        self.identity.lock().as_ref().map_or(Ok(()), |own| own.mark_duplicate(why))
     }
 
     /// Records a clean shutdown, after which a copy of the directory is equivalent to it. Blocks on
     /// disk I/O.
-    pub fn note_stop(&self) {
-        if let Err(error) = self.change(Identity::note_stop) {
+    pub fn record_stop(&self) {
+        if let Err(error) = self.change(Identity::record_stop) {
             // The only consequence is that a copy made now needs verification by the peers.
             tracing::warn!(%error, "failed to record the clean shutdown");
         }
@@ -212,13 +212,13 @@ impl Home {
     }
 
     /// Returns the recorded start histories of the other nodes.
-    pub fn seen(&self) -> Seen {
-        self.seen.lock().clone()
+    pub fn peer_starts(&self) -> PeerStarts {
+        self.peer_starts.lock().clone()
     }
 
     /// Persists the other nodes' start histories. Blocks on disk I/O.
-    pub fn keep_seen(&self, seen: Seen) {
-        let mut kept = self.seen.lock();
+    pub fn save_peer_starts(&self, seen: PeerStarts) {
+        let mut kept = self.peer_starts.lock();
         if *kept == seen {
             return;
         }
@@ -254,7 +254,7 @@ impl Home {
             start_count: known.start_count,
         };
         let mut peers = self.peers.lock();
-        if peers.hear(NodeId(known.node), peer) {
+        if peers.update(NodeId(known.node), peer) {
             self.save(&peers);
         }
     }
@@ -269,7 +269,7 @@ impl Home {
     }
 
     fn save(&self, peers: &Peers) {
-        if self.is_doubtful() {
+        if self.is_unverified() {
             // Keep the start counts from the time of the copy, across restarts too: they show which
             // peers have restarted since.
             return;
@@ -286,12 +286,12 @@ impl Home {
     }
 
     /// Persists a shard map for the next start. Blocks on disk I/O.
-    pub fn keep_map(&self, map: &v1::ShardMap) {
+    pub fn save_map(&self, map: &v1::ShardMap) {
         if let Err(error) = self.write("MAP", &map.encode_to_vec()) {
             tracing::warn!(error, "failed to persist the shard map");
             return;
         }
-        if stands(map) {
+        if is_bootstrapped(map) {
             self.drop_plan();
         }
     }
@@ -357,12 +357,12 @@ impl Home {
 
 /// Returns whether bootstrap is complete. The plan must then be dropped: a new process at one of
 /// its addresses would get the original node's identity without its Raft state.
-fn stands(map: &v1::ShardMap) -> bool {
+fn is_bootstrapped(map: &v1::ShardMap) -> bool {
     map.epoch > 1 && map.shards.iter().all(|shard| !shard.forming)
 }
 
-fn own_of(identity: &Identity) -> Own {
-    Own {
+fn own_of(identity: &Identity) -> NodeIdentity {
+    NodeIdentity {
         cluster_id: identity.cluster_id().as_str().to_owned(),
         node: identity.node_id(),
         hash_seed: identity.hash_seed(),
@@ -370,7 +370,7 @@ fn own_of(identity: &Identity) -> Own {
     }
 }
 
-impl Membership for Home {
+impl IdentityStore for DataDir {
     fn identity(&self) -> Option<(String, NodeId)> {
         self.own.borrow().as_ref().map(|own| (own.cluster_id.clone(), own.node))
     }
@@ -399,11 +399,11 @@ impl Membership for Home {
     fn plan(&self) -> Option<Bytes> {
         let plan = self.read("INIT")?;
         // The first release never removed the file.
-        let is_over = self.map().is_some_and(|map| stands(&map));
+        let is_over = self.map().is_some_and(|map| is_bootstrapped(&map));
         (!is_over).then(|| plan.into())
     }
 
-    fn keep_plan(&self, plan: &[u8]) -> Result<(), String> {
+    fn store_plan(&self, plan: &[u8]) -> Result<(), String> {
         self.write("INIT", plan)
     }
 

@@ -16,9 +16,9 @@ use coracle_storage::{Fs, OpenMode};
 use rand::{Rng, RngExt};
 
 pub use peers::{Peer, Peers};
-pub use starts::{Origin, RolledBack, Seen, Start, Starts};
+pub use starts::{Fingerprint, PeerStarts, RolledBack, Start, StartHistory};
 
-use file::{Fields, Reader};
+use file::{FieldReader, FieldWriter};
 
 const IDENTITY: &str = "IDENTITY";
 const LOCK: &str = "LOCK";
@@ -28,7 +28,7 @@ pub const FORMAT: u32 = 1;
 
 /// Files allowed in a directory without an identity: leftovers of an interrupted start, the
 /// bootstrap plan and join nonce (both precede the identity), and what `mkfs` creates.
-const HARMLESS: [&str; 10] = [
+const PRE_IDENTITY_FILES: [&str; 10] = [
     LOCK,
     PROBE,
     "IDENTITY.new",
@@ -45,7 +45,7 @@ const HARMLESS: [&str; 10] = [
 const PROBE: &str = "PROBE";
 
 /// Files that only a node with an identity creates.
-const GROWN: [&str; 7] = ["log", "shards", "MAP", "SALT", "STARTS", "SEEN", "REFUSED"];
+const MEMBER_FILES: [&str; 7] = ["log", "shards", "MAP", "SALT", "STARTS", "SEEN", "REFUSED"];
 
 /// Unique id of a cluster: 128 random bits, formatted as a UUID.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -94,7 +94,7 @@ pub enum Error {
         "{} is not a data directory of Coracle: it holds {found}, and no IDENTITY; \
          name an empty or new directory with --data-dir", dir.display()
     )]
-    NotOurs {
+    NotDataDir {
         /// The directory.
         dir: PathBuf,
         /// Some of the file names.
@@ -106,7 +106,7 @@ pub enum Error {
          original directory, or start this node empty in a new directory: its cluster \
          rebuilds its replicas", dir.display()
     )]
-    Beheaded {
+    MissingIdentity {
         /// The directory.
         dir: PathBuf,
         /// Names of the files found.
@@ -238,17 +238,17 @@ pub enum Locking {
 
 /// Result of opening a data directory.
 #[derive(Debug)]
-pub enum Opened {
+pub enum OpenedDir {
     /// The directory has no identity yet.
-    Fresh(Fresh),
+    FreshDir(FreshDir),
     /// The directory has an identity, whose start count was just incremented.
     Existing(Identity),
 }
 
 /// A writable, locked directory without an identity.
 #[derive(Debug)]
-pub struct Fresh {
-    home: Home,
+pub struct FreshDir {
+    locked: LockedDir,
 }
 
 /// The node's persistent identity. Holds the directory's lock.
@@ -257,23 +257,23 @@ pub struct Fresh {
 /// one directory never share a count. `starts` detects copied directories.
 #[derive(Debug)]
 pub struct Identity {
-    home: Home,
+    locked: LockedDir,
     cluster_id: ClusterId,
     node_id: NodeId,
     hash_seed: u64,
     start_count: u64,
-    starts: Starts,
+    starts: StartHistory,
 }
 
 /// A directory and its lock.
-struct Home {
+struct LockedDir {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     /// Unlocked when it is dropped.
     lock: Option<std::fs::File>,
 }
 
-impl fmt::Debug for Home {
+impl fmt::Debug for LockedDir {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.dir.fmt(f)
     }
@@ -282,7 +282,7 @@ impl fmt::Debug for Home {
 impl Identity {
     /// Opens or creates a data directory. For an existing node, first increments and syncs the
     /// start count.
-    pub fn open(fs: Arc<dyn Fs>, dir: &Path, locking: Locking) -> Result<Opened, Error> {
+    pub fn open(fs: Arc<dyn Fs>, dir: &Path, locking: Locking) -> Result<OpenedDir, Error> {
         make_dir(&*fs, dir).map_err(|error| Error::io(dir, error))?;
         let names = fs.read_dir(dir).map_err(|error| Error::io(dir, error))?;
         // Check before creating any file, to leave an unrelated directory untouched.
@@ -294,30 +294,30 @@ impl Identity {
             Locking::Process => Some(lock(dir)?),
             Locking::None => None,
         };
-        let home = Home { fs, dir: dir.to_owned(), lock };
+        let locked = LockedDir { fs, dir: dir.to_owned(), lock };
         // Check again under the lock: another process may just have written an identity.
-        if !is_there(&*home.fs, &dir.join(IDENTITY))? {
-            home.probe()?;
-            return Ok(Opened::Fresh(Fresh { home }));
+        if !exists(&*locked.fs, &dir.join(IDENTITY))? {
+            locked.probe()?;
+            return Ok(OpenedDir::FreshDir(FreshDir { locked }));
         }
-        home.check_refused()?;
-        let mut identity = Identity::read(home)?;
-        if identity.starts.tell_a_copy(identity.start_count, identity.home.origin()) {
-            identity.starts.is_doubtful = true;
+        locked.check_refused()?;
+        let mut identity = Identity::read(locked)?;
+        if identity.starts.is_copy(identity.start_count, identity.locked.origin()) {
+            identity.starts.is_unverified = true;
             // Persist this first: rewriting IDENTITY erases the evidence of the copy.
-            identity.starts.save(&*identity.home.fs, dir)?;
+            identity.starts.save(&*identity.locked.fs, dir)?;
         }
         identity.start_count = identity.start_count.max(identity.starts.own.start_count) + 1;
         identity.write()?;
-        Ok(Opened::Existing(identity))
+        Ok(OpenedDir::Existing(identity))
     }
 
-    fn read(home: Home) -> Result<Identity, Error> {
-        let path = home.dir.join(IDENTITY);
-        let bytes = read_file(&*home.fs, &path).map_err(|error| Error::io(&path, error))?;
-        let mut reader = Reader::new(&path, &bytes)?;
+    fn read(locked: LockedDir) -> Result<Identity, Error> {
+        let path = locked.dir.join(IDENTITY);
+        let bytes = read_file(&*locked.fs, &path).map_err(|error| Error::io(&path, error))?;
+        let mut reader = FieldReader::new(&path, &bytes)?;
         let cluster = reader.take("cluster")?;
-        let starts = Starts::load(&*home.fs, &home.dir)?;
+        let starts = StartHistory::load(&*locked.fs, &locked.dir)?;
         let identity = Identity {
             starts,
             cluster_id: ClusterId::parse(cluster)
@@ -325,22 +325,22 @@ impl Identity {
             node_id: NodeId(reader.take_number("node")?),
             hash_seed: reader.take_number("hash_seed")?,
             start_count: reader.take_number("start_count")?,
-            home,
+            locked,
         };
         reader.end()?;
         Ok(identity)
     }
 
     fn write(&self) -> Result<(), Error> {
-        let mut fields = Fields::new(
+        let mut fields = FieldWriter::new(
             "Who this node is. Written by the node at every start; never copy or edit it.",
         );
         fields.put("cluster", &self.cluster_id);
         fields.put("node", self.node_id.0);
         fields.put("hash_seed", self.hash_seed);
         fields.put("start_count", self.start_count);
-        let path = self.home.dir.join(IDENTITY);
-        write_file_atomic(&*self.home.fs, &path, &fields.finish())
+        let path = self.locked.dir.join(IDENTITY);
+        write_file_atomic(&*self.locked.fs, &path, &fields.finish())
             .map_err(|error| Error::io(&path, error))
     }
 
@@ -366,12 +366,12 @@ impl Identity {
 
     /// The data directory.
     pub fn dir(&self) -> &Path {
-        &self.home.dir
+        &self.locked.dir
     }
 
     /// Checks that the directory belongs to the given cluster and node; `None` matches any.
     pub fn expect(&self, cluster: Option<&ClusterId>, node: Option<NodeId>) -> Result<(), Error> {
-        let dir = &self.home.dir;
+        let dir = &self.locked.dir;
         if let Some(wanted) = cluster.filter(|wanted| **wanted != self.cluster_id) {
             let (found, wanted) = (self.cluster_id.clone(), wanted.clone());
             return Err(Error::OtherCluster { dir: dir.clone(), found, wanted });
@@ -383,7 +383,7 @@ impl Identity {
     }
 }
 
-impl Fresh {
+impl FreshDir {
     /// Assigns an identity to the directory. Durable when it returns.
     pub fn adopt(
         self,
@@ -392,14 +392,14 @@ impl Fresh {
         hash_seed: u64,
     ) -> Result<Identity, Error> {
         assert!(node_id.0 != 0, "node id 0 means no identity");
-        let (home, starts) = (self.home, Starts::default());
-        let identity = Identity { home, cluster_id, node_id, hash_seed, start_count: 1, starts };
+        let (locked, starts) = (self.locked, StartHistory::default());
+        let identity = Identity { locked, cluster_id, node_id, hash_seed, start_count: 1, starts };
         identity.write()?;
         Ok(identity)
     }
 }
 
-impl Home {
+impl LockedDir {
     /// Checks that the directory is writable before the node requests an identity.
     fn probe(&self) -> Result<(), Error> {
         let path = self.dir.join(PROBE);
@@ -432,13 +432,16 @@ fn make_dir(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
 
 /// Returns whether `path` exists. An I/O error must not count as "missing", which would
 /// reinitialize state.
-fn is_there(fs: &dyn Fs, path: &Path) -> Result<bool, Error> {
+fn exists(fs: &dyn Fs, path: &Path) -> Result<bool, Error> {
     fs.try_exists(path).map_err(|error| Error::io(path, error))
 }
 
 fn refuse_foreign(dir: &Path, names: &[String]) -> Result<(), Error> {
-    let foreign: Vec<&str> =
-        names.iter().map(String::as_str).filter(|name| !HARMLESS.contains(name)).collect();
+    let foreign: Vec<&str> = names
+        .iter()
+        .map(String::as_str)
+        .filter(|name| !PRE_IDENTITY_FILES.contains(name))
+        .collect();
     let dir = dir.to_owned();
     if foreign.is_empty() {
         return Ok(());
@@ -447,9 +450,9 @@ fn refuse_foreign(dir: &Path, names: &[String]) -> Result<(), Error> {
         0..=3 => foreign.join(", "),
         more => format!("{} and {} more", foreign[..3].join(", "), more - 3),
     };
-    match foreign.iter().all(|name| GROWN.contains(name)) {
-        true => Err(Error::Beheaded { dir, found }),
-        false => Err(Error::NotOurs { dir, found }),
+    match foreign.iter().all(|name| MEMBER_FILES.contains(name)) {
+        true => Err(Error::MissingIdentity { dir, found }),
+        false => Err(Error::NotDataDir { dir, found }),
     }
 }
 

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 /// Time constant of the exponential decay. A burst barely moves the rate; a minute of load does.
 const DECAY: Duration = Duration::from_secs(30);
 /// Minimum interval between rate updates.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Rates in keys per second.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -36,11 +36,11 @@ pub struct Loads {
 struct Load {
     reads: AtomicU64,
     writes: AtomicU64,
-    past: Mutex<Past>,
+    last: Mutex<RateSample>,
 }
 
 #[derive(Debug)]
-struct Past {
+struct RateSample {
     at: Instant,
     reads: u64,
     writes: u64,
@@ -77,27 +77,27 @@ impl Loads {
 
 impl Default for Load {
     fn default() -> Self {
-        let past = Past { at: Instant::now(), reads: 0, writes: 0, rates: (0.0, 0.0) };
-        Self { reads: AtomicU64::new(0), writes: AtomicU64::new(0), past: Mutex::new(past) }
+        let last = RateSample { at: Instant::now(), reads: 0, writes: 0, rates: (0.0, 0.0) };
+        Self { reads: AtomicU64::new(0), writes: AtomicU64::new(0), last: Mutex::new(last) }
     }
 }
 
 impl Load {
     fn rates(&self, now: Instant) -> Rates {
-        let mut past = self.past.lock();
-        let since = now.saturating_duration_since(past.at);
-        if since >= LOOK_INTERVAL {
+        let mut last = self.last.lock();
+        let since = now.saturating_duration_since(last.at);
+        if since >= UPDATE_INTERVAL {
             let reads = self.reads.load(Ordering::Relaxed);
             let writes = self.writes.load(Ordering::Relaxed);
             let kept = (-since.as_secs_f64() / DECAY.as_secs_f64()).exp();
             let next = |rate: f64, count: u64| {
                 rate * kept + (1.0 - kept) * count as f64 / since.as_secs_f64()
             };
-            let (read, written) = past.rates;
-            let rates = (next(read, reads - past.reads), next(written, writes - past.writes));
-            *past = Past { at: now, reads, writes, rates };
+            let (read, written) = last.rates;
+            let rates = (next(read, reads - last.reads), next(written, writes - last.writes));
+            *last = RateSample { at: now, reads, writes, rates };
         }
-        let (reads, writes) = past.rates;
+        let (reads, writes) = last.rates;
         Rates { reads: reads.round() as u64, writes: writes.round() as u64 }
     }
 }
@@ -110,7 +110,7 @@ mod tests {
     const SHARD: ShardId = ShardId(7);
 
     #[tokio::test(start_paused = true)]
-    async fn a_steady_load_is_told_after_a_while_and_forgotten_after_another() {
+    async fn steady_load_converges_and_then_decays() {
         let loads = Loads::new();
         for _ in 0..240 {
             loads.count(SHARD, 300, 20);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn how_often_it_is_looked_at_does_not_matter_and_a_change_of_leaders_keeps_the_sum() {
+    async fn rate_sum_is_independent_of_sampling_and_leader_changes() {
         let (old, new, seldom) = (Loads::new(), Loads::new(), Loads::new());
         for second in 0..300_u64 {
             let leads = if second < 200 { &old } else { &new };

@@ -15,10 +15,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// How long a node gossips a leader change: several heartbeats, since one may be lost.
-const NEWS_FRESH: Duration = Duration::from_secs(1);
+const GOSSIP_TTL: Duration = Duration::from_secs(1);
 /// Maximum leader changes gossiped at once, a few bytes each: more shards than one node leads.
 /// Nodes learn the rest from redirects.
-const NEWS_MAX: usize = 1_024;
+const GOSSIP_MAX: usize = 1_024;
 
 /// Source of newer shard maps.
 pub trait MapSource: Send + Sync + 'static {
@@ -40,7 +40,7 @@ pub struct MapCache {
     changing: Mutex<()>,
     changes: watch::Sender<u64>,
     /// Recent leader changes, newest first.
-    news: Mutex<VecDeque<(Instant, Elected)>>,
+    recent: Mutex<VecDeque<(Instant, Elected)>>,
 }
 
 impl MapCache {
@@ -99,12 +99,12 @@ impl MapCache {
         let learned = leaders
             .iter()
             .filter(|hint| hinted.learn_leader(ShardId(hint.shard), NodeId(hint.node), hint.term));
-        let (now, mut news) = (Instant::now(), self.news.lock());
-        let before = news.len();
-        learned.for_each(|hint| news.push_front((now, *hint)));
-        let is_changed = news.len() > before;
-        news.truncate(NEWS_MAX);
-        drop(news);
+        let (now, mut recent) = (Instant::now(), self.recent.lock());
+        let before = recent.len();
+        learned.for_each(|hint| recent.push_front((now, *hint)));
+        let is_changed = recent.len() > before;
+        recent.truncate(GOSSIP_MAX);
+        drop(recent);
         if is_changed {
             self.put(hinted);
         }
@@ -113,12 +113,12 @@ impl MapCache {
 
     /// Returns the recent leader changes. Heartbeats carry them, so nodes without a replica of the
     /// shard, and their clients, learn of them quickly.
-    pub fn leader_news(&self) -> Vec<Elected> {
-        let mut news = self.news.lock();
-        while news.back().is_some_and(|(at, _)| at.elapsed() >= NEWS_FRESH) {
-            news.pop_back();
+    pub fn leader_changes(&self) -> Vec<Elected> {
+        let mut recent = self.recent.lock();
+        while recent.back().is_some_and(|(at, _)| at.elapsed() >= GOSSIP_TTL) {
+            recent.pop_back();
         }
-        news.iter().map(|(_, elected)| *elected).collect()
+        recent.iter().map(|(_, elected)| *elected).collect()
     }
 
     /// The map's epoch; 0 before init.
@@ -127,7 +127,7 @@ impl MapCache {
     }
 
     /// Waits up to `at_most` for a map with an epoch above `epoch`.
-    pub async fn wait_beyond(&self, epoch: u64, at_most: Duration) {
+    pub async fn wait_for_newer(&self, epoch: u64, at_most: Duration) {
         let mut changes = self.watch();
         // The sender lives in `self`.
         let newer = async { while self.epoch() <= epoch && changes.changed().await.is_ok() {} };
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_of_the_higher_term_stands_over_every_map() {
+    fn leader_with_the_higher_term_survives_map_updates() {
         let cache = MapCache::new();
         assert!(!cache.observe_leader(ShardId(1), 5, NodeId(2)), "no map yet");
         cache.update(map(2, 1, 3)).unwrap();
@@ -201,19 +201,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_leader_is_passed_on_by_all_for_a_while() {
+    async fn leader_change_is_gossiped_until_it_expires() {
         let [first, second] = [MapCache::new(), MapCache::new()];
         for cache in [&first, &second] {
             cache.update(map(2, 1, 3)).unwrap();
         }
-        assert_eq!(first.leader_news(), [], "leaders in the map are not gossiped");
+        assert_eq!(first.leader_changes(), [], "leaders in the map are not gossiped");
         first.observe_leader(ShardId(1), 5, NodeId(2));
-        assert!(second.observe_leaders(&first.leader_news()));
-        assert_eq!(second.leader_news(), [Elected { shard: 1, term: 5, node: 2 }]);
-        tokio::time::advance(NEWS_FRESH / 2).await;
-        assert!(!second.observe_leaders(&first.leader_news()), "already known");
-        tokio::time::advance(NEWS_FRESH / 2).await;
-        assert_eq!((first.leader_news(), second.leader_news()), (vec![], vec![]));
+        assert!(second.observe_leaders(&first.leader_changes()));
+        assert_eq!(second.leader_changes(), [Elected { shard: 1, term: 5, node: 2 }]);
+        tokio::time::advance(GOSSIP_TTL / 2).await;
+        assert!(!second.observe_leaders(&first.leader_changes()), "already known");
+        tokio::time::advance(GOSSIP_TTL / 2).await;
+        assert_eq!((first.leader_changes(), second.leader_changes()), (vec![], vec![]));
     }
 
     #[test]

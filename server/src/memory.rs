@@ -17,7 +17,7 @@ const LOG_INDEX_BYTES_MAX: u64 = 128 << 20;
 
 /// How `storage.memory_budget` is divided.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Shares {
+pub(crate) struct MemoryShares {
     /// Rows, blocks, indexes, filters and write buffers of all state stores.
     pub(crate) state_bytes: u64,
     /// Payloads of the log's newest entries.
@@ -26,13 +26,13 @@ pub(crate) struct Shares {
     pub(crate) log_index_bytes: u64,
 }
 
-impl Shares {
+impl MemoryShares {
     /// Splits `budget` into shares that add up to it.
-    pub(crate) fn of(budget: u64) -> Shares {
+    pub(crate) fn of(budget: u64) -> MemoryShares {
         let log_cache_bytes = (budget / 8).min(LOG_CACHE_BYTES_MAX);
         let log_index_bytes = (budget / 8).min(LOG_INDEX_BYTES_MAX);
         let state_bytes = budget - log_cache_bytes - log_index_bytes;
-        Shares { state_bytes, log_cache_bytes, log_index_bytes }
+        MemoryShares { state_bytes, log_cache_bytes, log_index_bytes }
     }
 }
 
@@ -67,9 +67,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_the_budget() {
+    fn shares_add_up_to_the_budget() {
         for budget in [64 << 20, 512 << 20, 6 << 30, 1 << 40] {
-            let Shares { state_bytes, log_cache_bytes, log_index_bytes } = Shares::of(budget);
+            let MemoryShares { state_bytes, log_cache_bytes, log_index_bytes } =
+                MemoryShares::of(budget);
             assert_eq!(state_bytes + log_cache_bytes + log_index_bytes, budget);
             assert!(state_bytes >= budget / 2);
         }

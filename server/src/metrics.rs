@@ -368,9 +368,9 @@ impl ReadServed {
 
 /// The handles of the counters of reads.
 #[derive(Clone, Debug)]
-pub struct Reads([Counter; ReadServed::ALL.len()]);
+pub struct ReadCounters([Counter; ReadServed::ALL.len()]);
 
-impl Reads {
+impl ReadCounters {
     /// Counts `reads` served in the way `how`.
     pub fn count(&self, how: ReadServed, reads: u64) {
         self.0[how as usize].inc_by(reads);
@@ -435,7 +435,7 @@ impl Metrics {
     pub fn method(&self, method: &'static str) -> Method {
         Method {
             ok: self.requests.with([method, "OK", ""]),
-            durations: Consistency::ALL.map(|consistency| OnFirstUse {
+            durations: Consistency::ALL.map(|consistency| LazyHistogram {
                 family: self.request_duration_seconds.clone(),
                 labels: [method, consistency.as_str()],
                 handle: Arc::default(),
@@ -447,13 +447,13 @@ impl Metrics {
     }
 
     /// Returns the handles of the read counters, for the caller to keep.
-    pub fn reads(&self) -> Reads {
-        Reads(ReadServed::ALL.map(|how| self.reads.with([how.as_str()])))
+    pub fn reads(&self) -> ReadCounters {
+        ReadCounters(ReadServed::ALL.map(|how| self.reads.with([how.as_str()])))
     }
 
     /// Returns the handles of all stages, for the caller to keep.
     pub fn stages(&self) -> Stages {
-        Stages(Stage::ALL.map(|stage| Timed {
+        Stages(Stage::ALL.map(|stage| StageMetrics {
             duration: self.stage_duration_seconds.with([stage.as_str()]),
             dropped: self.deadline_dropped.with([stage.as_str()]),
         }))
@@ -481,19 +481,19 @@ pub struct Method {
     method: &'static str,
     ok: Counter,
     requests: Family<Counter, 3>,
-    durations: [OnFirstUse; Consistency::ALL.len()],
+    durations: [LazyHistogram; Consistency::ALL.len()],
     in_flight: Gauge,
 }
 
 /// A series created on first use, so that `Put`, for example, has none per consistency level.
 #[derive(Clone, Debug)]
-struct OnFirstUse {
+struct LazyHistogram {
     family: Family<Histogram, 2>,
     labels: [&'static str; 2],
     handle: Arc<std::sync::OnceLock<Histogram>>,
 }
 
-impl OnFirstUse {
+impl LazyHistogram {
     fn get(&self) -> &Histogram {
         self.handle.get_or_init(|| self.family.with(self.labels))
     }
@@ -540,10 +540,10 @@ impl Drop for InFlight {
 
 /// The handles of all stages.
 #[derive(Clone, Debug)]
-pub struct Stages([Timed; Stage::ALL.len()]);
+pub struct Stages([StageMetrics; Stage::ALL.len()]);
 
 #[derive(Clone, Debug)]
-struct Timed {
+struct StageMetrics {
     duration: Histogram,
     dropped: Counter,
 }

@@ -43,27 +43,27 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use crate::clock::{Clock, PeerClocks};
-use crate::cluster::{self, Commands, InitError, InitOptions};
+use crate::cluster::{self, InitError, InitOptions, PeerCommands};
 use crate::config::Config;
-use crate::home::Home;
+use crate::home::DataDir;
 use crate::http::Probe;
 use crate::identity::{self, ClusterId, Locking};
 use crate::map::MapCache;
 use crate::metrics::{Build, Metrics};
 use crate::net::{Listener, Net};
-use crate::peers::Neighbours;
+use crate::peers::Gossip;
 use crate::service::admin::{Admin, Operator, not_initialized};
-use crate::service::cluster::ClusterFacts;
+use crate::service::cluster::ClusterApi;
 use crate::service::health::{Health, reflection};
 use crate::service::kv::Kv;
 use crate::service::{own_cluster, unsent};
 use crate::transport::{PeerTransport, Settings};
-use front::{Front, Room};
+use front::{ClientListener, ConnectionLimiter};
 use health::NodeHealth;
-use member::{Answers, CommandsOverTransport, KeyspacesOfCluster, Member, OpenLog};
+use member::{CommandsOverTransport, KeyspacesOfCluster, Member, OpenLog, PeerHandler};
 
 /// The env and settings from which a node is built.
-pub struct Parts {
+pub struct NodeParts {
     /// Validated settings.
     pub config: Config,
     /// Sockets.
@@ -96,12 +96,12 @@ pub struct Addresses {
 }
 
 /// State shared by all parts of a node.
-pub struct Shared {
-    pub(crate) parts: Parts,
-    pub(crate) home: Arc<Home>,
+pub struct NodeContext {
+    pub(crate) parts: NodeParts,
+    pub(crate) data_dir: Arc<DataDir>,
     pub(crate) map: Arc<MapCache>,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) neighbours: Arc<Neighbours>,
+    pub(crate) gossip: Arc<Gossip>,
     pub(crate) transport: PeerTransport,
     /// Cancelled on a stop request: the node reports not ready and transfers its leaderships.
     pub(crate) leaving: CancellationToken,
@@ -114,44 +114,44 @@ pub struct Shared {
     pub(crate) stop: CancellationToken,
     member: watch::Sender<Option<Arc<Member>>>,
     /// Log of a copied data directory, parked until the copy is verified.
-    doubtful: Mutex<Option<OpenLog>>,
+    unverified_log: Mutex<Option<OpenLog>>,
     rng: Mutex<StdRng>,
     began: Instant,
     /// Serializes bootstraps; concurrent ones would write two plans.
     init: tokio::sync::Mutex<()>,
 }
 
-impl Shared {
-    fn new(parts: Parts, home: Arc<Home>, addresses: &Addresses) -> Arc<Self> {
+impl NodeContext {
+    fn new(parts: NodeParts, data_dir: Arc<DataDir>, addresses: &Addresses) -> Arc<Self> {
         let stop = CancellationToken::new();
         let ending = stop.child_token();
         let mut rng = StdRng::seed_from_u64(parts.seed);
         let in_memory = parts.config.test.in_memory;
         let map = MapCache::new();
-        if let Some(kept) = home.map()
+        if let Some(kept) = data_dir.map()
             && let Err(error) = map.update_from_proto(&kept)
         {
             tracing::warn!(%error, "ignoring the persisted shard map");
         }
         let clocks = Arc::new(PeerClocks::new(parts.clock.clone()));
-        let neighbours = Neighbours::new(
+        let gossip = Gossip::new(
             (parts.fs.clone(), parts.exec.clone()),
             parts.config.storage.disk_reserve_bytes,
             clocks,
             map.clone(),
-            home.clone(),
+            data_dir.clone(),
             parts.on_fatal.clone(),
         );
         let transport = PeerTransport::new(
-            settings(&home, &parts.config, addresses, &mut rng),
+            settings(&data_dir, &parts.config, addresses, &mut rng),
             parts.net.clone(),
             parts.exec.clone(),
             stop.clone(),
         );
-        transport.remember(keeping::from_disk(&home.seen()));
-        Arc::new(Shared {
+        transport.restore_starts(keeping::from_disk(&data_dir.peer_starts()));
+        Arc::new(NodeContext {
             parts,
-            home,
+            data_dir,
             map,
             metrics: Metrics::new(&Build {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -160,14 +160,14 @@ impl Shared {
                 git: option_env!("CORACLE_GIT").unwrap_or_default().to_owned(),
                 rocksdb: coracle_storage::state::ROCKSDB_VERSION.to_owned(),
             }),
-            neighbours,
+            gossip,
             transport,
             leaving: ending.child_token(),
             ending,
             yielding: stop.child_token(),
             stop,
             member: watch::Sender::new(None),
-            doubtful: Mutex::default(),
+            unverified_log: Mutex::default(),
             rng: Mutex::new(rng),
             began: Instant::now(),
             init: tokio::sync::Mutex::default(),
@@ -185,18 +185,18 @@ impl Shared {
         started.expect("the sender lives in self").clone().expect("checked by wait_for")
     }
 
-    pub(crate) fn commands(&self) -> Arc<dyn Commands> {
+    pub(crate) fn commands(&self) -> Arc<dyn PeerCommands> {
         Arc::new(CommandsOverTransport(self.transport.clone()))
     }
 
     /// Lists the nodes that `init` would bootstrap a cluster with; they have no ids yet. Empty once
     /// this node is in a cluster.
-    fn strangers(&self) -> Vec<v1::PeerStatus> {
-        if self.home.own().is_some() {
+    fn unjoined_peers(&self) -> Vec<v1::PeerStatus> {
+        if self.data_dir.own().is_some() {
             return Vec::new();
         }
         let own = self.transport.own().peer_address;
-        let others = self.transport.strangers().into_iter().map(|known| known.peer_address);
+        let others = self.transport.unjoined().into_iter().map(|known| known.peer_address);
         let others: BTreeSet<String> = others.filter(|address| *address != own).collect();
         let status = |address| v1::PeerStatus { address, connected: true, ..Default::default() };
         others.into_iter().map(status).collect()
@@ -211,7 +211,7 @@ impl Shared {
 }
 
 #[tonic::async_trait]
-impl Operator for Shared {
+impl Operator for NodeContext {
     async fn init(
         &self,
         options: InitOptions,
@@ -221,7 +221,7 @@ impl Operator for Shared {
         // A map past its first epoch means that the cluster exists, even if a plan remains.
         if let Some(map) = self.map.current().filter(|map| map.epoch().0 > 1) {
             if map.all_shards().all(|shard| !shard.forming) {
-                cluster::Membership::drop_plan(&*self.home);
+                cluster::IdentityStore::drop_plan(&*self.data_dir);
             }
             return Err(InitError::Already);
         }
@@ -230,11 +230,12 @@ impl Operator for Shared {
             (ClusterId::generate(&mut *rng).as_str().to_owned(), rng.random())
         };
         let commands = self.commands();
-        let plan = cluster::gather(&*commands, &*self.home, options, random, deadline).await?;
+        let plan =
+            cluster::plan_and_adopt(&*commands, &*self.data_dir, options, random, deadline).await?;
         let member = tokio::time::timeout_at(deadline, self.started()).await;
         let member =
             member.map_err(|_| InitError::TimedOut("for this node to start".to_owned()))?;
-        member.cluster.found(&plan, options, deadline).await
+        member.cluster.bootstrap(&plan, options, deadline).await
     }
 
     async fn set_read_replicas(
@@ -252,7 +253,7 @@ impl Operator for Shared {
 
     async fn elastic(&self, asked: peer::elastic::Kind, deadline: Instant) -> Result<Bytes, Fault> {
         let member = self.member().ok_or_else(not_initialized)?;
-        let answered = member.cluster.elastic(asked, deadline).await;
+        let answered = member.cluster.admin_request(asked, deadline).await;
         answered.map_err(|done| {
             let reason = Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum);
             Fault::new(reason, done.error)
@@ -269,7 +270,7 @@ impl Operator for Shared {
 
     fn status(&self) -> v1::NodeStatusResponse {
         let known = self.transport.own();
-        let space = self.neighbours.space();
+        let space = self.gossip.space();
         let member = self.member();
         v1::NodeStatusResponse {
             node: Some(v1::Node {
@@ -283,21 +284,21 @@ impl Operator for Shared {
                 join_nonce: 0,
                 weight: 0,
             }),
-            cluster_id: self.home.own().map(|own| own.cluster_id).unwrap_or_default(),
-            start_count: self.home.own().map_or(known.start_count, |own| own.start_count),
+            cluster_id: self.data_dir.own().map(|own| own.cluster_id).unwrap_or_default(),
+            start_count: self.data_dir.own().map_or(known.start_count, |own| own.start_count),
             groups: member
                 .iter()
                 .flat_map(|member| member.cluster.replica_statuses(true))
                 .collect(),
             peers: {
                 let peers = self.transport.status().into_iter().map(peer_status);
-                peers.chain(self.strangers()).collect()
+                peers.chain(self.unjoined_peers()).collect()
             },
             disk_free_bytes: space.map_or(0, |space| space.free_bytes),
             disk_total_bytes: space.map_or(0, |space| space.total_bytes),
             log_bytes: member.as_ref().map_or(0, |member| member.log.stats().bytes_on_disk),
             recovering: {
-                let trouble = self.neighbours.doubts().trouble().into_iter();
+                let trouble = self.gossip.rollback().wait_reason().into_iter();
                 trouble.chain(member.iter().flat_map(|member| damages(member))).collect()
             },
             uptime_ms: self.began.elapsed().as_millis() as u64,
@@ -331,27 +332,27 @@ fn peer_status(status: crate::transport::PeerStatus) -> v1::PeerStatus {
 
 /// A running node.
 pub struct Node {
-    shared: Arc<Shared>,
-    front: Arc<Front>,
+    ctx: Arc<NodeContext>,
+    front: Arc<ClientListener>,
     addresses: Addresses,
 }
 
 impl Node {
     /// Starts a node. Returns once it listens; the health checks report when it serves.
-    pub async fn start(parts: Parts) -> Result<Node, String> {
+    pub async fn start(parts: NodeParts) -> Result<Node, String> {
         let config = parts.config.clone();
         let dir: &Path = &config.node.data_dir;
-        let open = || Home::open(parts.fs.clone(), dir, parts.locking);
-        let home = match open() {
+        let open = || DataDir::open(parts.fs.clone(), dir, parts.locking);
+        let data_dir = match open() {
             // Even startup needs some free space.
             Err(identity::Error::Full { .. })
-                if Log::yield_to_start(&*parts.fs, &dir.join("log")) =>
+                if Log::release_spare(&*parts.fs, &dir.join("log")) =>
             {
                 open()
             }
-            home => home,
+            data_dir => data_dir,
         };
-        let home = home.map_err(|error| error.to_string())?;
+        let data_dir = data_dir.map_err(|error| error.to_string())?;
         let client = listen(&*parts.net, &config.listen.client, "listen.client").await?;
         let peer = listen(&*parts.net, &config.listen.peer, "listen.peer").await?;
         let http = listen(&*parts.net, &config.listen.http, "listen.http").await?;
@@ -360,49 +361,49 @@ impl Node {
             peer: advertised(&peer.local_address(), &config.listen.advertise_peer),
             http: http.local_address(),
         };
-        let shared = Shared::new(parts, home, &addresses);
-        let exec = shared.parts.exec.clone();
-        let stop = shared.stop.clone();
+        let ctx = NodeContext::new(parts, data_dir, &addresses);
+        let exec = ctx.parts.exec.clone();
+        let stop = ctx.stop.clone();
         let (health, health_server) = Health::new().await;
         let (v1, v1alpha) = reflection();
         let common = Routes::new(health_server).add_service(v1).add_service(v1alpha);
-        let age = config.limits.connection_age.map(|age| (age, shared.draw("connection ages")));
-        let room = Room::new(config.limits.connections, shared.parts.fs.clone());
-        let settings = front::Settings { room, age, ending: shared.ending.clone() };
+        let age = config.limits.connection_age.map(|age| (age, ctx.draw("connection ages")));
+        let limiter = ConnectionLimiter::new(config.limits.connections, ctx.parts.fs.clone());
+        let settings = front::Settings { limiter, age, ending: ctx.ending.clone() };
         let starting = refusing(common.clone(), still_starting);
-        let (front, accept) = Front::new(client, settings, exec.clone(), starting);
+        let (front, accept) = ClientListener::new(client, settings, exec.clone(), starting);
         let front = Arc::new(front);
         exec.spawn("client listener", Box::pin(accept));
-        let probe = Arc::new(NodeHealth(shared.clone()));
+        let probe = Arc::new(NodeHealth(ctx.clone()));
         let metrics = crate::http::serve(http, probe.clone(), exec.clone(), stop);
         exec.spawn("http listener", Box::pin(metrics));
-        exec.spawn("health", Box::pin(async move { probe.tell(health).await }));
-        let own = shared.home.own();
-        let log = own.map(|own| member::open_log(own.start_count, &shared)).transpose();
-        let log = log.inspect_err(|_| shared.stop.cancel())?;
+        exec.spawn("health", Box::pin(async move { probe.publish(health).await }));
+        let own = ctx.data_dir.own();
+        let log = own.map(|own| member::open_log(own.start_count, &ctx)).transpose();
+        let log = log.inspect_err(|_| ctx.stop.cancel())?;
         // Connect before any replica runs, so that peers can report a rollback before the replicas
         // vote.
-        let answers = Arc::new(Answers(shared.clone()));
-        shared.transport.start(peer, answers, shared.neighbours.clone());
-        exec.spawn("count on", Box::pin(shared.clone().count_on()));
-        if shared.home.is_doubtful() && !shared.home.others().is_empty() {
+        let answers = Arc::new(PeerHandler(ctx.clone()));
+        ctx.transport.start(peer, answers, ctx.gossip.clone());
+        exec.spawn("count on", Box::pin(ctx.clone().publish_start_count()));
+        if ctx.data_dir.is_unverified() && !ctx.data_dir.others().is_empty() {
             // The peers must verify the copy first.
-            *shared.doubtful.lock() = log;
+            *ctx.unverified_log.lock() = log;
         } else if let Some(log) = log {
-            let begun = Member::resume(log, &shared).await;
-            let member = begun.inspect_err(|_| shared.stop.cancel())?;
-            shared.enter(member, &front, common.clone());
+            let begun = Member::resume(log, &ctx).await;
+            let member = begun.inspect_err(|_| ctx.stop.cancel())?;
+            ctx.activate(member, &front, common.clone());
         }
         for seed in &config.cluster.join {
             let seed = seed.to_string();
             if seed != addresses.peer {
-                shared.transport.dial_seed(&seed);
+                ctx.transport.dial_seed(&seed);
             }
         }
-        let serving = shared.clone();
+        let serving = ctx.clone();
         let to_clients = front.clone();
-        exec.spawn("node", Box::pin(async move { serving.live(&to_clients, common).await }));
-        Ok(Node { shared, front, addresses })
+        exec.spawn("node", Box::pin(async move { serving.run(&to_clients, common).await }));
+        Ok(Node { ctx, front, addresses })
     }
 
     /// Returns the listeners' addresses.
@@ -412,46 +413,46 @@ impl Node {
 
     /// Returns the node's membership and status.
     pub fn status(&self) -> v1::NodeStatusResponse {
-        self.shared.status()
+        self.ctx.status()
     }
 
     /// Waits up to 30 s until the replicas have caught up after a restart and can be elected.
     /// Returns immediately if the node is not in a cluster.
     pub async fn ready(&self) {
-        if let Some(member) = self.shared.member() {
+        if let Some(member) = self.ctx.member() {
             member.starting.done().await;
         }
     }
 
     /// Checks liveness, as `/livez` does. The error describes the failure.
     pub fn live(&self) -> Result<(), String> {
-        NodeHealth(self.shared.clone()).live()
+        NodeHealth(self.ctx.clone()).live()
     }
 
     /// Returns the node's groups once it is in a cluster. For test harnesses.
     pub fn host(&self) -> Option<Arc<Host>> {
-        self.shared.member().map(|member| member.host.clone())
+        self.ctx.member().map(|member| member.host.clone())
     }
 
     /// Returns the cached shard map. For test harnesses.
     pub fn map(&self) -> Option<Arc<ShardMap>> {
-        self.shared.member().and_then(|member| member.cluster.map.current())
+        self.ctx.member().and_then(|member| member.cluster.map.current())
     }
 
     /// Stops immediately. Acknowledged writes are safe in the log.
     pub async fn stop(&self) {
-        self.shared.stop.cancel();
-        if let Some(member) = self.shared.member.send_replace(None) {
+        self.ctx.stop.cancel();
+        if let Some(member) = self.ctx.member.send_replace(None) {
             member.host.shutdown().await;
             member.log.close();
         }
-        self.shared.transport.stopped().await;
-        if let Some((log, _)) = self.shared.doubtful.lock().take() {
+        self.ctx.transport.stopped().await;
+        if let Some((log, _)) = self.ctx.unverified_log.lock().take() {
             log.close();
         }
         // The node acknowledges nothing from here on, so a copy of the directory is complete.
-        self.shared.keep_starts();
-        self.shared.home.note_stop();
+        self.ctx.save_peer_starts();
+        self.ctx.data_dir.record_stop();
     }
 }
 
@@ -472,8 +473,13 @@ fn advertised(bound: &str, advertise: &Option<crate::config::Address>) -> String
     advertise.as_ref().map_or_else(|| bound.to_owned(), ToString::to_string)
 }
 
-fn settings(home: &Home, config: &Config, addresses: &Addresses, rng: &mut StdRng) -> Settings {
-    let own = home.own();
+fn settings(
+    data_dir: &DataDir,
+    config: &Config,
+    addresses: &Addresses,
+    rng: &mut StdRng,
+) -> Settings {
+    let own = data_dir.own();
     Settings {
         cluster_id: own.as_ref().map(|own| own.cluster_id.clone()).unwrap_or_default(),
         own: KnownNode {
@@ -485,7 +491,7 @@ fn settings(home: &Home, config: &Config, addresses: &Addresses, rng: &mut StdRn
             http_address: addresses.http.clone(),
             incarnation: rng.random_range(1..u64::MAX),
         },
-        known: home.known(),
+        known: data_dir.known(),
         seed: rng.random(),
         fault_injection: config.test.fault_injection,
     }
@@ -506,26 +512,26 @@ fn refusing(routes: Routes, why: fn() -> Fault) -> Routes {
     Routes::from(routes.into_axum_router().fallback(refuse))
 }
 
-impl Shared {
+impl NodeContext {
     /// Runs the node: waits until it is in a cluster, then acts as a member until it stops. The
     /// `common` routes are served in both phases.
-    async fn live(self: Arc<Self>, front: &Front, common: Routes) {
+    async fn run(self: Arc<Self>, front: &ClientListener, common: Routes) {
         let member = match self.member() {
             Some(member) => member,
-            None => match self.clone().live_alone(front, common).await {
+            None => match self.clone().wait_for_cluster(front, common).await {
                 Some(member) => member,
                 None => return,
             },
         };
         self.metrics.identify(&member.own.node.to_string(), &self.parts.config.node.zone);
         let keeping = self.clone();
-        self.parts.exec.spawn("keep map", Box::pin(async move { keeping.keep_maps().await }));
-        self.remember_starts().await;
+        self.parts.exec.spawn("keep map", Box::pin(async move { keeping.persist_maps().await }));
+        self.persist_peer_starts().await;
     }
 
     /// Activates membership. Installs the client routes first, so that any client that learns of
     /// the node is served.
-    fn enter(self: &Arc<Self>, member: Arc<Member>, front: &Front, common: Routes) {
+    fn activate(self: &Arc<Self>, member: Arc<Member>, front: &ClientListener, common: Routes) {
         let keyspaces = Arc::new(KeyspacesOfCluster(member.cluster.clone()));
         let limit = MESSAGE_BYTES_MAX;
         let routes = common
@@ -535,7 +541,7 @@ impl Shared {
                     .max_encoding_message_size(limit),
             )
             .add_service(
-                ClusterServiceServer::new(ClusterFacts::new(member.router.clone(), keyspaces))
+                ClusterServiceServer::new(ClusterApi::new(member.router.clone(), keyspaces))
                     .max_encoding_message_size(limit),
             )
             .add_service(AdminServiceServer::new(Admin(self.clone())));
@@ -545,23 +551,28 @@ impl Shared {
     }
 
     /// Serves operators and other nodes until this node is in a cluster.
-    async fn live_alone(self: Arc<Self>, front: &Front, common: Routes) -> Option<Arc<Member>> {
+    async fn wait_for_cluster(
+        self: Arc<Self>,
+        front: &ClientListener,
+        common: Routes,
+    ) -> Option<Arc<Member>> {
         let admin = AdminServiceServer::new(Admin(self.clone()));
         // A node on a copied directory has a cluster, but waits for the copy to be verified.
-        let why = if self.home.own().is_some() { still_starting } else { not_initialized };
+        let why = if self.data_dir.own().is_some() { still_starting } else { not_initialized };
         front.serve(refusing(common.clone().add_service(admin), why));
         let ended = self.stop.child_token();
         let (joining, stop) = (self.clone(), ended.clone());
         let join = async move {
             let fresh = joining.draw("join nonce") | 1;
-            let (home, (answer, kept)) = (joining.home.clone(), tokio::sync::oneshot::channel());
+            let (data_dir, (answer, kept)) =
+                (joining.data_dir.clone(), tokio::sync::oneshot::channel());
             joining.parts.exec.blocking(Box::new(move || {
-                let _ = answer.send(home.join_nonce(fresh));
+                let _ = answer.send(data_dir.join_nonce(fresh));
             }));
             let commands = joining.commands();
             match kept.await {
                 Ok(Ok(nonce)) => {
-                    cluster::join_when_alone(&*commands, &*joining.home, nonce, stop).await;
+                    cluster::join_cluster(&*commands, &*joining.data_dir, nonce, stop).await;
                 }
                 Ok(Err(error)) => tracing::error!(error, "this node cannot join automatically"),
                 Err(_) => {}
@@ -570,7 +581,7 @@ impl Shared {
         self.parts.exec.spawn("join", Box::pin(join));
         let own = tokio::select! {
             () = self.stop.cancelled() => return None,
-            own = self.home.joined() => own,
+            own = self.data_dir.joined() => own,
         };
         let member = match Member::begin(own.clone(), &self).await {
             Ok(member) => member,
@@ -581,7 +592,7 @@ impl Shared {
             }
         };
         self.transport.set_identity(&own.cluster_id, own.node);
-        self.enter(member.clone(), front, common);
+        self.activate(member.clone(), front, common);
         ended.cancel();
         Some(member)
     }

@@ -31,25 +31,25 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::room::Disk;
-use self::stalled::Stalled;
+use self::stalled::StalledShards;
 use crate::clock::{OutOfBound, PeerClocks};
-use crate::home::Home;
+use crate::home::DataDir;
 use crate::map::MapCache;
 use crate::router::WriteGate;
 use crate::transport::PeerEvents;
-use doubts::Doubts;
+use doubts::RollbackDetector;
 
 /// How long a free-space reading is cached.
-const SPACE_FRESH: Duration = Duration::from_secs(1);
+const SPACE_TTL: Duration = Duration::from_secs(1);
 /// Interval at which a node with a nearly full disk checks for leaderships to transfer.
 const YIELD_INTERVAL: Duration = Duration::from_secs(1);
 /// Intervals to wait first for the controller, which can choose better leaders.
 const YIELD_AFTER: usize = 5;
 /// Maximum concurrent leadership transfers.
-const YIELD_AT_A_TIME: usize = 32;
+const YIELD_CONCURRENCY: usize = 32;
 
 /// Disk, clock and rollback state shared between this node and its peers.
-pub struct Neighbours {
+pub struct Gossip {
     fs: Arc<dyn Fs>,
     exec: Arc<dyn Exec>,
     dir: PathBuf,
@@ -57,27 +57,28 @@ pub struct Neighbours {
     /// Clock samples of all nodes.
     pub clocks: Arc<PeerClocks>,
     map: Arc<MapCache>,
-    home: Arc<Home>,
+    data_dir: Arc<DataDir>,
     host: OnceCell<Arc<Host>>,
     space: Mutex<Option<(Instant, Space)>>,
     full: Mutex<BTreeMap<NodeId, bool>>,
-    stalled: Mutex<Stalled>,
-    doubts: Arc<Doubts>,
+    stalled: Mutex<StalledShards>,
+    rollback: Arc<RollbackDetector>,
     started: Instant,
 }
 
-impl Neighbours {
+impl Gossip {
     /// Creates the state. `on_superseded` stops the node if another process has its identity.
     pub fn new(
         (fs, exec): (Arc<dyn Fs>, Arc<dyn Exec>),
         reserve_bytes: u64,
         clocks: Arc<PeerClocks>,
         map: Arc<MapCache>,
-        home: Arc<Home>,
+        data_dir: Arc<DataDir>,
         on_superseded: Arc<dyn Fn(String) + Send + Sync>,
     ) -> Arc<Self> {
-        let dir = home.dir().to_owned();
-        let doubts = Doubts::new(home.clone(), exec.clone(), map.clone(), on_superseded);
+        let dir = data_dir.dir().to_owned();
+        let rollback =
+            RollbackDetector::new(data_dir.clone(), exec.clone(), map.clone(), on_superseded);
         Arc::new(Self {
             fs,
             exec,
@@ -85,12 +86,12 @@ impl Neighbours {
             reserve_bytes,
             clocks,
             map,
-            home,
+            data_dir,
             host: OnceCell::new(),
             space: Mutex::default(),
             full: Mutex::default(),
             stalled: Mutex::default(),
-            doubts,
+            rollback,
             started: Instant::now(),
         })
     }
@@ -102,15 +103,15 @@ impl Neighbours {
     }
 
     /// Returns the rollback detector.
-    pub(crate) fn doubts(&self) -> &Arc<Doubts> {
-        &self.doubts
+    pub(crate) fn rollback(&self) -> &Arc<RollbackDetector> {
+        &self.rollback
     }
 
     /// Returns the cached space reading of the data directory's file system.
     pub fn space(&self) -> Option<Space> {
         let mut space = self.space.lock();
         if let Some((at, known)) = *space
-            && at.elapsed() < SPACE_FRESH
+            && at.elapsed() < SPACE_TTL
         {
             return Some(known);
         }
@@ -136,14 +137,14 @@ impl Neighbours {
 
     /// Returns the disk state of each voter of `shard`.
     fn disks(&self, shard: ShardId) -> Vec<(NodeId, Disk)> {
-        let own = self.home.own().map(|own| own.node);
+        let own = self.data_dir.own().map(|own| own.node);
         let full = self.full.lock();
         let disk = |node: NodeId| {
             let is_full =
                 if Some(node) == own { Some(self.disk_full()) } else { full.get(&node).copied() };
             match is_full {
                 Some(true) => Disk::Full,
-                Some(false) => Disk::HasRoom,
+                Some(false) => Disk::HasSpace,
                 None => Disk::Unknown,
             }
         };
@@ -154,7 +155,7 @@ impl Neighbours {
 
     /// Returns whether disk space allows the local replica to accept a message. A nearly full node
     /// rejects entries that its group can commit without it.
-    pub fn takes(&self, shard: ShardId, question: &Bytes) -> bool {
+    pub fn accepts(&self, shard: ShardId, question: &Bytes) -> bool {
         if !self.is_nearly_full() {
             return true;
         }
@@ -162,8 +163,8 @@ impl Neighbours {
         let disks: Vec<Disk> = self.disks(shard).into_iter().map(|(_, disk)| disk).collect();
         let group = self.host.get().and_then(|host| host.group(shard));
         let last = group.and_then(|group| group.status().last_index).unwrap_or(0);
-        !room::takes_all(&disks)
-            || room::takes_entries(committed, last, self.started.elapsed())
+        !room::accepts_writes(&disks)
+            || room::accepts_entries(committed, last, self.started.elapsed())
             || self.stalled.lock().stalls(Instant::now(), shard)
     }
 
@@ -185,7 +186,7 @@ impl Neighbours {
     }
 }
 
-impl PeerEvents for Neighbours {
+impl PeerEvents for Gossip {
     fn lost(&self, node: NodeId) {
         // Its disk status is now stale, and a majority may exist without it.
         self.full.lock().remove(&node);
@@ -195,15 +196,15 @@ impl PeerEvents for Neighbours {
     }
 
     fn known(&self, node: &KnownNode) {
-        let (home, node) = (self.home.clone(), node.clone());
-        self.exec.blocking(Box::new(move || home.remember(&node)));
+        let (data_dir, node) = (self.data_dir.clone(), node.clone());
+        self.exec.blocking(Box::new(move || data_dir.remember(&node)));
     }
 
     fn forgotten(&self, node: NodeId) {
         self.full.lock().remove(&node);
         self.clocks.forget(node);
-        let home = self.home.clone();
-        self.exec.blocking(Box::new(move || home.forget(node)));
+        let data_dir = self.data_dir.clone();
+        self.exec.blocking(Box::new(move || data_dir.forget(node)));
     }
 
     fn facts(&self) -> NodeFacts {
@@ -212,21 +213,21 @@ impl PeerEvents for Neighbours {
             disk_free_bytes: self.space().map_or(0, |space| space.free_bytes),
             disk_full: self.disk_full(),
             map_epoch: self.map.current().map_or(0, |map| map.epoch().0),
-            elected: self.map.leader_news(),
+            elected: self.map.leader_changes(),
             shards_ms: self.clocks.ahead_ms(),
             stalled: self.stalled(),
         }
     }
 
-    fn heard_facts(&self, node: NodeId, facts: NodeFacts, at: Instant) {
-        if let (Some(map), Some(own)) = (self.map.current(), self.home.own()) {
+    fn on_facts(&self, node: NodeId, facts: NodeFacts, at: Instant) {
+        if let (Some(map), Some(own)) = (self.map.current(), self.data_dir.own()) {
             let voters = || map.all_shards().flat_map(|shard| shard.voters()).map(|it| it.node);
-            self.clocks.set_judges(map.epoch().0, own.node, || voters().collect());
+            self.clocks.set_voters(map.epoch().0, own.node, || voters().collect());
         }
         self.clocks.record(node, facts.wall_ms);
-        self.clocks.heard_ahead(facts.shards_ms);
+        self.clocks.observe_cluster_time(facts.shards_ms);
         self.full.lock().insert(node, facts.disk_full);
-        self.stalled.lock().hear(at, &facts.stalled);
+        self.stalled.lock().record(at, &facts.stalled);
         self.map.observe_leaders(&facts.elected);
     }
 
@@ -235,26 +236,26 @@ impl PeerEvents for Neighbours {
     }
 
     fn is_copy(&self) -> bool {
-        self.home.is_doubtful()
+        self.data_dir.is_unverified()
     }
 
-    fn remembered(&self, by: NodeId, memory: &Memory) {
-        self.doubts.hear(by, memory);
+    fn on_start_history(&self, by: NodeId, memory: &Memory) {
+        self.rollback.on_report(by, memory);
     }
 
     fn superseded(&self, by: &KnownNode) {
-        self.doubts.hear_of_another(by);
+        self.rollback.on_superseded(by);
     }
 }
 
-impl WriteGate for Neighbours {
+impl WriteGate for Gossip {
     fn check(&self, shard: ShardId, only_deletes: bool) -> Result<(), Fault> {
         if only_deletes {
             return Ok(());
         }
         let voters = self.disks(shard);
         let disks: Vec<Disk> = voters.iter().map(|(_, disk)| *disk).collect();
-        if room::takes_all(&disks) {
+        if room::accepts_writes(&disks) {
             return self.check_own(shard);
         }
         let full = voters.iter().filter(|(_, disk)| *disk == Disk::Full);
@@ -271,9 +272,9 @@ impl WriteGate for Neighbours {
     }
 }
 
-impl Neighbours {
+impl Gossip {
     /// Refuses writes on a leader with a nearly full disk, since a leader must store every entry.
-    /// The controller or `yield_leads` will soon transfer the leadership.
+    /// The controller or `shed_leaderships` will soon transfer the leadership.
     fn check_own(&self, shard: ShardId) -> Result<(), Fault> {
         let leads = || self.host.get()?.group(shard).map(|group| group.leads());
         if !self.is_nearly_full() || leads() != Some(true) {
@@ -285,7 +286,7 @@ impl Neighbours {
 
     /// Transfers remaining leaderships once the disk has been nearly full for a while. The meta
     /// group may have no leader, or a first-release one that ignores disk space.
-    pub(crate) async fn yield_leads(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn shed_leaderships(self: Arc<Self>, stop: CancellationToken) {
         let mut rounds = 0;
         loop {
             tokio::select! {
@@ -296,11 +297,14 @@ impl Neighbours {
             let Some(host) = self.host.get().filter(|_| rounds > YIELD_AFTER) else { continue };
             let led = host.groups().into_iter().filter(|group| group.leads());
             let deadline = Instant::now() + YIELD_INTERVAL;
-            let hand_over = led.take(YIELD_AT_A_TIME).filter_map(|group| {
-                let to = room::heir(&self.disks(group.shard()), rounds)?;
-                Some(async move { (group.shard(), group.hand_over(Some(to), deadline).await) })
-            });
-            for (shard, handed) in futures_util::future::join_all(hand_over).await {
+            let transfers =
+                led.take(YIELD_CONCURRENCY).filter_map(|group| {
+                    let to = room::successor(&self.disks(group.shard()), rounds)?;
+                    Some(async move {
+                        (group.shard(), group.transfer_leadership(Some(to), deadline).await)
+                    })
+                });
+            for (shard, handed) in futures_util::future::join_all(transfers).await {
                 if let Err(error) = handed {
                     tracing::info!(%shard, %error, "disk nearly full and leadership transfer failed");
                 }
@@ -310,21 +314,21 @@ impl Neighbours {
 }
 
 /// Source of leader timestamps; fails while this node's clock is out of bounds.
-pub struct StampClock {
-    neighbours: Arc<Neighbours>,
+pub struct LeaderClock {
+    gossip: Arc<Gossip>,
     /// Last logged state, so that only changes are logged.
-    strays: AtomicBool,
+    out_of_bounds: AtomicBool,
 }
 
-impl StampClock {
+impl LeaderClock {
     /// Creates the clock, initially assumed to be within bounds.
-    pub fn new(neighbours: Arc<Neighbours>) -> StampClock {
-        StampClock { neighbours, strays: AtomicBool::new(false) }
+    pub fn new(gossip: Arc<Gossip>) -> LeaderClock {
+        LeaderClock { gossip, out_of_bounds: AtomicBool::new(false) }
     }
 
-    fn judged<T>(&self, judged: Result<T, OutOfBound>) -> Result<T, GroupError> {
-        let strayed = self.strays.swap(judged.is_err(), Ordering::Relaxed);
-        match (&judged, strayed) {
+    fn log_transition<T>(&self, judged: Result<T, OutOfBound>) -> Result<T, GroupError> {
+        let was_out = self.out_of_bounds.swap(judged.is_err(), Ordering::Relaxed);
+        match (&judged, was_out) {
             (Err(out), false) => tracing::warn!(%out, "writes are refused"),
             (Ok(_), true) => tracing::info!("the clock is within bounds again: accepting writes"),
             _ => {}
@@ -333,42 +337,42 @@ impl StampClock {
     }
 }
 
-impl coracle_raft::clock::Clock for StampClock {
+impl coracle_raft::clock::Clock for LeaderClock {
     fn now_ms(&self) -> u64 {
-        self.neighbours.clocks.shards_ms()
+        self.gossip.clocks.cluster_ms()
     }
 
     fn check(&self) -> Result<(), GroupError> {
-        self.judged(self.neighbours.clocks.check(CLOCK_BOUND))
+        self.log_transition(self.gossip.clocks.check(CLOCK_BOUND))
     }
 
-    fn stamp_ms(&self) -> Result<u64, GroupError> {
-        let Neighbours { clocks, map, home, .. } = &*self.neighbours;
+    fn timestamp_ms(&self) -> Result<u64, GroupError> {
+        let Gossip { clocks, map, data_dir, .. } = &*self.gossip;
         let has_others = || match map.current() {
             Some(map) => has_others(&map),
-            None => !home.known().is_empty(),
+            None => !data_dir.known().is_empty(),
         };
-        if clocks.is_new_and_alone() && has_others() {
+        if clocks.awaits_first_sample() && has_others() {
             // A single-voter shard could be led by the one node whose clock is wrong.
             return Err(GroupError::NotLeader { leader: None });
         }
-        self.judged(clocks.stamp_ms(CLOCK_BOUND))
+        self.log_transition(clocks.timestamp_ms(CLOCK_BOUND))
     }
 
-    fn reached(&self, ms: u64) {
-        self.neighbours.clocks.reached(ms);
+    fn observe(&self, ms: u64) {
+        self.gossip.clocks.reached(ms);
     }
 
     fn is_ahead(&self) -> bool {
-        self.neighbours.clocks.ahead_ms() > 0
+        self.gossip.clocks.ahead_ms() > 0
     }
 
     fn knows(&self, node: NodeId) -> bool {
-        self.neighbours.clocks.knows(node)
+        self.gossip.clocks.knows(node)
     }
 
     fn may_vote(&self, node: NodeId) -> bool {
-        self.neighbours.clocks.may_judge(node)
+        self.gossip.clocks.may_vote(node)
     }
 }
 
@@ -386,7 +390,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_left_alone_waits_for_nobodys_clock() {
+    fn last_remaining_node_needs_no_peer_clock() {
         let shard = |id| {
             let replicas = vec![v1::Replica { id: id + 1, node: 1, role: 1, ..Default::default() }];
             v1::Shard { id, epoch: 1, replicas, ..Default::default() }

@@ -31,8 +31,8 @@ pub mod check;
 
 use coracle_proto::shard_map::{Epoch, NodeId, ShardId};
 
-use self::model::{Duty, NodeView, Settings, ShardView, View, WEIGHT_ONE};
-pub use self::plan::{cut, plan, plan_leaders, plan_towards};
+use self::model::{ClusterView, NodeRole, NodeView, PlanSettings, ShardView, WEIGHT_ONE};
+pub use self::plan::{plan, plan_leaders, plan_towards, truncate_plan};
 
 /// A node that can take replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub fn place(candidates: &[Candidate], shards: usize, replicas: usize) -> Vec<Ve
         id: candidate.node,
         zone: candidate.zone.clone(),
         weight: WEIGHT_ONE,
-        duty: Duty::Serves,
+        role: NodeRole::Serves,
         disk: None,
     };
     let shard = |id: usize| ShardView {
@@ -62,12 +62,12 @@ pub fn place(candidates: &[Candidate], shards: usize, replicas: usize) -> Vec<Ve
         bytes: 0,
         load: 0,
     };
-    let view = View {
+    let view = ClusterView {
         epoch: Epoch(0),
         nodes: candidates.iter().map(node).collect(),
         shards: (0..shards).map(shard).collect(),
     };
-    let plan = plan(&view, &Settings { replicas, ..Settings::default() });
+    let plan = plan(&view, &PlanSettings { replicas, ..PlanSettings::default() });
     let placed = plan.wanted.into_values().map(|placed| {
         let mut voters = placed.voters;
         voters.sort_by_key(|node| (Some(*node) != placed.leader, *node));

@@ -24,12 +24,12 @@ use coracle_proto::shard_map::{META_SHARD, SYSTEM_KEYSPACE, ShardMap};
 use coracle_proto::{peer, v1};
 use coracle_raft::apply::Outcome;
 use coracle_raft::clock::Clock;
-use coracle_raft::command::{Change, Condition, Operation, Request, RequestId};
+use coracle_raft::command::{Change, Condition, Operation, RequestId, Write};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::host::Host;
-use coracle_raft::leadership::Standing;
-use coracle_raft::state_machine::ReadState;
+use coracle_raft::leadership::RaftRole;
+use coracle_raft::state_machine::ReadView;
 use prost::Message;
 use tokio::time::Instant;
 
@@ -49,7 +49,7 @@ const OPERATIONS: &[u8] = b"operations";
 
 /// The records, as read at one version.
 #[derive(Debug, Clone)]
-pub struct Snapshot {
+pub struct RecordSet {
     /// Shards, nodes, keyspaces.
     pub map: v1::ShardMap,
     /// The next ids.
@@ -61,13 +61,13 @@ pub struct Snapshot {
     pub(crate) version: u64,
 }
 
-impl Snapshot {
+impl RecordSet {
     /// Returns the lowest shard id that may still appear: that of a pending split's child, or the
     /// next unassigned one.
     fn first_new_shard(&self) -> u64 {
         let splits = self.operations.active().filter_map(|operation| operation.split.as_ref());
-        let under_way = splits.filter(|split| split.step() == v1::SplitStep::Split);
-        under_way.map(|split| split.child).fold(self.ids.next_shard, u64::min)
+        let in_progress = splits.filter(|split| split.step() == v1::SplitStep::Split);
+        in_progress.map(|split| split.child).fold(self.ids.next_shard, u64::min)
     }
 }
 
@@ -124,17 +124,17 @@ impl Records {
     }
 
     /// Reads the possibly stale local records. Returns `None` without a meta replica or a map.
-    pub async fn local(&self) -> Option<Snapshot> {
+    pub async fn local(&self) -> Option<RecordSet> {
         let group = self.group().ok()?;
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         group.read_local(0, deadline, read).await.ok()?.ok()
     }
 
     /// Reads the latest records. Works only on the meta group's leader.
-    pub async fn load(&self) -> Result<Snapshot, RecordsError> {
+    pub async fn load(&self) -> Result<RecordSet, RecordsError> {
         let group = self.group()?;
         // Only the leader may act on the latest records; other nodes redirect to it.
-        if group.status().state != Standing::Leader {
+        if group.status().state != RaftRole::Leader {
             return Err(RecordsError::NotLeader);
         }
         let deadline = Instant::now() + CHANGE_TIMEOUT;
@@ -146,15 +146,15 @@ impl Records {
     pub async fn change(
         &self,
         mut change: impl FnMut(&mut v1::ShardMap, &mut peer::IdCounters) -> Result<bool, String> + Send,
-    ) -> Result<Snapshot, RecordsError> {
+    ) -> Result<RecordSet, RecordsError> {
         self.change_all(|snapshot| change(&mut snapshot.map, &mut snapshot.ids)).await
     }
 
     /// Like [`Records::change`], with access to all records.
     pub async fn change_all(
         &self,
-        mut change: impl FnMut(&mut Snapshot) -> Result<bool, String> + Send,
-    ) -> Result<Snapshot, RecordsError> {
+        mut change: impl FnMut(&mut RecordSet) -> Result<bool, String> + Send,
+    ) -> Result<RecordSet, RecordsError> {
         for _ in 0..CONFLICTS_MAX {
             let mut snapshot = self.load().await?;
             let condition = Condition::IfVersion(snapshot.version);
@@ -182,13 +182,17 @@ impl Records {
     ) -> Result<(), RecordsError> {
         let shards_asked = map.shards.iter().filter(|shard| shard.id != META_SHARD.0).count();
         let operations = Operations { shards_asked: shards_asked as u64, ..Operations::default() };
-        let snapshot = Snapshot { map, ids, leaving: Vec::new(), operations, version: 0 };
+        let snapshot = RecordSet { map, ids, leaving: Vec::new(), operations, version: 0 };
         self.write(&snapshot, Condition::IfAbsent).await.map(drop)
     }
 
     /// Writes all records; returns false if the condition failed. Retries reuse the request id, so
     /// they are deduplicated.
-    async fn write(&self, snapshot: &Snapshot, condition: Condition) -> Result<bool, RecordsError> {
+    async fn write(
+        &self,
+        snapshot: &RecordSet,
+        condition: Condition,
+    ) -> Result<bool, RecordsError> {
         let put = |key: &'static [u8], value: Vec<u8>, condition| Operation {
             key: Bytes::from_static(key),
             condition,
@@ -196,11 +200,11 @@ impl Records {
         };
         let leaving = peer::LeavingReplicas { replicas: snapshot.leaving.clone() };
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
-        let request = Request {
+        let request = Write {
             id: RequestId {
                 client: self.client,
                 sequence,
-                birth_ms: self.clock.now_ms(),
+                created_ms: self.clock.now_ms(),
                 lowest_unanswered: 0,
             },
             keyspace: SYSTEM_KEYSPACE.0,
@@ -249,7 +253,7 @@ fn unavailable(error: GroupError) -> RecordsError {
     }
 }
 
-fn read(state: &ReadState) -> Result<Snapshot, RecordsError> {
+fn read(state: &ReadView) -> Result<RecordSet, RecordsError> {
     let unreadable = |error: &dyn std::fmt::Display| RecordsError::Unavailable(error.to_string());
     let find = |key: &[u8]| {
         let found = state.reader.get_at(SYSTEM_KEYSPACE.0, key, u64::MAX);
@@ -261,7 +265,7 @@ fn read(state: &ReadState) -> Result<Snapshot, RecordsError> {
     let leaving = leaving.transpose().map_err(|error| unreadable(&error))?;
     let operations = find(OPERATIONS)?.map(|found| peer::Operations::decode(found.value));
     let operations = operations.transpose().map_err(|error| unreadable(&error))?;
-    Ok(Snapshot {
+    Ok(RecordSet {
         map: v1::ShardMap::decode(map.value).map_err(|error| unreadable(&error))?,
         ids: peer::IdCounters::decode(ids.value).map_err(|error| unreadable(&error))?,
         leaving: leaving.unwrap_or_default().replicas,
@@ -278,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_may_still_come_while_it_is_being_split_off() {
+    fn child_of_a_running_split_may_still_appear() {
         let first = |state: OperationState, step: SplitStep| {
             let split = v1::ShardSplit { child: 7, step: step.into(), ..Default::default() };
             let split = v1::ClusterOperation {
@@ -286,7 +290,7 @@ mod tests {
                 split: Some(split),
                 ..Default::default()
             };
-            let snapshot = Snapshot {
+            let snapshot = RecordSet {
                 map: v1::ShardMap::default(),
                 ids: peer::IdCounters { next_shard: 9, ..Default::default() },
                 leaving: Vec::new(),

@@ -25,11 +25,11 @@ use futures_util::stream::{self, StreamExt};
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::admission::{Admission, Call, Origin, Permit};
-use crate::fault::{self, Leader};
+use crate::admission::{Admission, Origin, Permit, RequestContext};
+use crate::fault::{self, LeaderHint};
 use crate::load::Loads;
 use crate::map::{MapCache, MapSource};
-use crate::metrics::{Metrics, Reads, Stage, Stages};
+use crate::metrics::{Metrics, ReadCounters, Stage, Stages};
 
 mod answer;
 mod attempts;
@@ -50,23 +50,23 @@ mod whom;
 pub use ids::RequestIds;
 
 pub(crate) use answer::{bytes as answer_bytes, pipelined, value_bytes};
-use attempts::{Attempts, Next};
-use held::Held;
-pub(crate) use ids::Issued;
+use attempts::{RetryAction, RetryState};
+use held::NewerOwner;
+pub(crate) use ids::IssuedId;
 pub(crate) use page::{PAGE_BYTES_MIN, PageSpec, entry_bytes, page_entries};
-use plan::Plan;
+use plan::ShardRequest;
 pub(crate) use plan::keyspace as open_keyspace;
 use slow::SlowLog;
-use steps::{Step, Steps};
-pub(crate) use together::Gets;
-use whom::{Trail, Whom, leader_in, leads, reads_here, whom};
+use steps::{RequestTrace, TraceStep};
+pub(crate) use together::GetBatch;
+use whom::{AttemptHistory, RouteTarget, choose_target, leader_in, leads, reads_locally};
 
 /// Timeout for refreshing the shard map.
 const REFRESH_MAX: Duration = Duration::from_secs(1);
 /// Maximum shards that one `BatchGet` reads concurrently.
-const PARTS_AT_A_TIME: usize = 32;
+const SHARD_CONCURRENCY: usize = 32;
 /// Maximum times that a `BatchGet` is partitioned by shard while ownership keeps changing.
-const DIVISIONS_MAX: usize = 3;
+const PARTITIONINGS_MAX: usize = 3;
 
 /// Maximum lead of a read's version over this node's time. Two clocks differ by at most two bounds,
 /// and a reader can push a leader one bound further.
@@ -100,7 +100,7 @@ pub trait WriteGate: Send + Sync + 'static {
 }
 
 /// Dependencies of a router.
-pub struct Parts {
+pub struct RouterParts {
     /// This node.
     pub node: NodeId,
     /// The cached map.
@@ -129,9 +129,9 @@ pub struct Parts {
 
 /// Entry point of a node's data plane.
 pub struct Router {
-    parts: Parts,
+    parts: RouterParts,
     stages: Stages,
-    reads: Reads,
+    reads: ReadCounters,
     slow_log: SlowLog,
     /// Serializes shard map refreshes; holds the start time of the last one.
     refreshing: tokio::sync::Mutex<Option<Instant>>,
@@ -139,7 +139,7 @@ pub struct Router {
 
 impl Router {
     /// Creates a router.
-    pub fn new(parts: Parts) -> Arc<Router> {
+    pub fn new(parts: RouterParts) -> Arc<Router> {
         let (stages, reads) = (parts.metrics.stages(), parts.metrics.reads());
         let (slow_log, refreshing) = (SlowLog::default(), tokio::sync::Mutex::default());
         Arc::new(Router { parts, stages, reads, slow_log, refreshing })
@@ -177,7 +177,7 @@ impl Router {
 
     /// Rejects a read at a version that no shard can have assigned yet. If this node's clock is out
     /// of bounds, the check is left to the shard's leader.
-    pub fn check_past(&self, read: &v1::ReadOptions) -> Result<(), Fault> {
+    pub fn check_read_version(&self, read: &v1::ReadOptions) -> Result<(), Fault> {
         let version_ms = HybridTime(read.at_version).ms();
         let ahead_ms = version_ms.saturating_sub(self.now_ms());
         if ahead_ms <= VERSION_AHEAD_MS || self.parts.clock.check().is_err() {
@@ -198,13 +198,17 @@ impl Router {
     ///
     /// Rare paths are boxed, here and in the callees. A future is as large as its largest state,
     /// and one is created, moved and freed per operation.
-    pub async fn execute(&self, mut operation: Operation, call: &Call) -> Result<Answer, Fault> {
+    pub async fn execute(
+        &self,
+        mut operation: Operation,
+        call: &RequestContext,
+    ) -> Result<Answer, Fault> {
         let (began, name) = (Instant::now(), name_of(&operation));
-        let mut steps = Steps::default();
+        let mut trace = RequestTrace::default();
         match &operation {
             Operation::Get(v1::GetRequest { read: Some(read), .. })
             | Operation::BatchGet(v1::BatchGetRequest { read: Some(read), .. }) => {
-                self.check_past(read)?;
+                self.check_read_version(read)?;
             }
             _ => {}
         }
@@ -212,21 +216,21 @@ impl Router {
         let key_bytes = plan::first_key(&operation).map_or(0, |(_, key)| key.len());
         let result = match &mut operation {
             Operation::BatchGet(request) => {
-                Box::pin(self.batch_get(request, call, &mut steps)).await
+                Box::pin(self.batch_get(request, call, &mut trace)).await
             }
             _ => {
                 // Held until the write completes, so that the client watermark cannot pass it.
                 let issued = self.with_id(&mut operation);
-                self.on_shard(&operation, call, issued.is_some(), &mut steps).await
+                self.on_shard(&operation, call, issued.is_some(), &mut trace).await
             }
         };
         let reason = result.as_ref().err().map(|fault| fault.reason);
-        self.note_slow(name, began, reason, key_bytes, call, &steps);
+        self.log_if_slow(name, began, reason, key_bytes, call, &trace);
         result
     }
 
     /// Assigns a request id to a write that has none.
-    fn with_id(&self, operation: &mut Operation) -> Option<Issued> {
+    fn with_id(&self, operation: &mut Operation) -> Option<IssuedId> {
         plan::request_id(operation).filter(|id| id.is_none())?;
         let map = self.parts.map.current();
         let shard = map.and_then(|map| plan::shard_of_first_key(&map, operation));
@@ -236,14 +240,14 @@ impl Router {
     }
 
     /// Logs the request if it was slow.
-    fn note_slow(
+    fn log_if_slow(
         &self,
         name: &str,
         began: Instant,
         failed: Option<Reason>,
         key_bytes: usize,
-        call: &Call,
-        steps: &Steps,
+        call: &RequestContext,
+        trace: &RequestTrace,
     ) {
         let took = began.elapsed();
         if took >= self.parts.slow {
@@ -251,7 +255,7 @@ impl Router {
             let Some(left_out) = self.slow_log.take_line(Instant::now()) else { return };
             let (reason, origin) = (failed.map(|reason| reason.as_str()), call.origin);
             tracing::warn!(
-                name, ?took, reason, key_bytes, ?origin, %steps, left_out, "slow request"
+                name, ?took, reason, key_bytes, ?origin, steps = %trace, left_out, "slow request"
             );
         }
     }
@@ -268,8 +272,8 @@ impl Router {
             let request = v1::PipelineRequest::decode(body);
             let request =
                 request.map_err(|error| format!("invalid request from node {from}: {error}"))?;
-            let call = Call::forwarded(request.timeout_ms).needing(request.needs);
-            let served = router.admitted(size, request.operation, &call).await;
+            let call = RequestContext::forwarded(request.timeout_ms).with_features(request.needs);
+            let served = router.admit_and_execute(size, request.operation, &call).await;
             let result = served.map(|(answer, _permit)| answer);
             Ok(answer::pipelined(request.id, result).encode_to_vec().into())
         })
@@ -277,11 +281,11 @@ impl Router {
 
     /// Admits and serves an operation. The response's bytes count against the budget until the
     /// returned permit is dropped.
-    pub async fn admitted(
+    pub async fn admit_and_execute(
         &self,
         bytes: u64,
         operation: Option<Operation>,
-        call: &Call,
+        call: &RequestContext,
     ) -> Result<(Answer, Permit), Fault> {
         features::check(call.needs)?;
         let mut permit = self.parts.admission.admit(bytes)?;
@@ -323,14 +327,14 @@ impl Router {
     async fn batch_get(
         &self,
         request: &v1::BatchGetRequest,
-        call: &Call,
-        steps: &mut Steps,
+        call: &RequestContext,
+        trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
         limits::check_batch_get(&request.keys)?;
         // Invalid read options are invalid for every shard.
         plan::freshness(request.read.as_ref(), (META_SHARD, 0), None)?;
-        for _ in 1..DIVISIONS_MAX {
-            match self.batch_get_once(request, call, steps).await {
+        for _ in 1..PARTITIONINGS_MAX {
+            match self.batch_get_once(request, call, trace).await {
                 Err(fault) if fault.reason == Reason::StaleRoute && call.origin != Origin::Peer => {
                     self.refresh(call.deadline).await;
                 }
@@ -340,14 +344,14 @@ impl Router {
                 result => return result,
             }
         }
-        self.batch_get_once(request, call, steps).await
+        self.batch_get_once(request, call, trace).await
     }
 
     async fn batch_get_once(
         &self,
         request: &v1::BatchGetRequest,
-        call: &Call,
-        steps: &mut Steps,
+        call: &RequestContext,
+        trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
         let map = self.current_map()?;
         let keyspace = plan::keyspace(&map, &request.keyspace, call.origin)?;
@@ -360,18 +364,18 @@ impl Router {
             let keys = places.iter().map(|place| request.keys[*place].clone()).collect();
             let (keyspace, read) = (request.keyspace.clone(), request.read.clone());
             let part = Operation::BatchGet(v1::BatchGetRequest { keyspace, keys, read });
-            let mut steps = Steps::default();
-            let answer = self.on_shard(&part, call, false, &mut steps).await;
-            answer.map(|answer| (places, answer, steps))
+            let mut trace = RequestTrace::default();
+            let answer = self.on_shard(&part, call, false, &mut trace).await;
+            answer.map(|answer| (places, answer, trace))
         };
         let mut answers =
-            stream::iter(parts.into_iter().map(ask)).buffer_unordered(PARTS_AT_A_TIME);
+            stream::iter(parts.into_iter().map(ask)).buffer_unordered(SHARD_CONCURRENCY);
         let mut items = vec![v1::BatchGetItem::default(); request.keys.len()];
         let mut bytes = 0;
         while let Some(part) = answers.next().await {
-            let (places, answer, its_steps) = part?;
+            let (places, answer, part_trace) = part?;
             // Keep the trace of the slowest part.
-            *steps = its_steps;
+            *trace = part_trace;
             bytes += answer_bytes(&answer) as usize;
             limits::check_batch_get_answer(bytes)?;
             let Answer::BatchGet(found) = answer else {
@@ -389,31 +393,32 @@ impl Router {
     async fn on_shard(
         &self,
         operation: &Operation,
-        call: &Call,
+        call: &RequestContext,
         own_id: bool,
-        steps: &mut Steps,
+        trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
         let retries = call.origin != Origin::Peer && call.may_forward;
-        let route_named = plan::route_named(operation);
-        let mut attempts = Attempts::new(is_write(operation), own_id, retries, route_named);
-        let mut trail = Trail::default();
+        let route_named = plan::has_route(operation);
+        let mut attempts = RetryState::new(is_write(operation), own_id, retries, route_named);
+        let mut history = AttemptHistory::default();
         loop {
-            let fault = match self.attempt(operation, call, &trail, attempts.made(), steps).await {
+            let fault = match self.attempt(operation, call, &history, attempts.made(), trace).await
+            {
                 Ok(answer) => return Ok(answer),
                 Err(fault) => fault,
             };
             let shard = fault.number(metadata::SHARD).map(ShardId);
-            let learned = self.learn(&fault, &mut trail);
+            let learned = self.learn(&fault, &mut history);
             // A leader without a quorum fails fast, so that a routing client tries another replica
             // immediately.
-            let (retries, left) = match route_named && self.leads_in_vain(shard) {
+            let (retries, left) = match route_named && self.leads_without_quorum(shard) {
                 true => (false, Duration::ZERO),
-                false => (retries, call.left()),
+                false => (retries, call.remaining()),
             };
             let stale = fault.reason == Reason::StaleRoute;
             match attempts.failed(fault, learned, left) {
-                Next::Fail(fault) => return Err(self.told(fault, retries)),
-                Next::Again { pause } => {
+                RetryAction::Fail(fault) => return Err(self.final_error(fault, retries)),
+                RetryAction::Again { pause } => {
                     let began = Instant::now();
                     Box::pin(async {
                         if stale {
@@ -422,7 +427,7 @@ impl Router {
                         self.pause(shard, pause).await;
                     })
                     .await;
-                    steps.add(Step::Pause, began.elapsed());
+                    trace.add(TraceStep::Pause, began.elapsed());
                 }
             }
         }
@@ -430,22 +435,22 @@ impl Router {
 
     /// Updates the known leader and the node to avoid from an error. Returns whether the next
     /// attempt goes to a leader that is new to this request.
-    fn learn(&self, fault: &Fault, trail: &mut Trail) -> bool {
-        let in_vain =
+    fn learn(&self, fault: &Fault, history: &mut AttemptHistory) -> bool {
+        let unusable =
             matches!(fault.reason, Reason::Unreachable | Reason::Draining | Reason::NotLeader);
-        trail.avoid = fault.number(metadata::NODE).map(NodeId).filter(|_| in_vain);
-        trail.follow = None;
+        history.avoid = fault.number(metadata::NODE).map(NodeId).filter(|_| unusable);
+        history.follow = None;
         // The local replica lags too far or cannot get a read index, so go to the leader.
-        trail.behind |= matches!(fault.reason, Reason::TooStale | Reason::NotLeader);
+        history.behind |= matches!(fault.reason, Reason::TooStale | Reason::NotLeader);
         let Some(leader) = fault::leader_of(fault) else {
             return false;
         };
         if let Some(shard) = fault.number(metadata::SHARD) {
             self.parts.map.observe_leader(ShardId(shard), leader.term, leader.node);
         }
-        let news = leader.term > trail.term && leader.node != self.parts.node;
+        let news = leader.term > history.term && leader.node != self.parts.node;
         if news {
-            (trail.follow, trail.term) = (Some(leader.node), leader.term);
+            (history.follow, history.term) = (Some(leader.node), leader.term);
         }
         news
     }
@@ -461,15 +466,15 @@ impl Router {
         };
         let mut changes = self.parts.map.watch();
         let before = hint();
-        let told = async { while hint() == before && changes.changed().await.is_ok() {} };
+        let hinted = async { while hint() == before && changes.changed().await.is_ok() {} };
         let group = shard.and_then(|shard| self.parts.host.group(shard));
-        let heard = async {
+        let elected = async {
             match &group {
                 Some(group) => group.next_leader().await,
                 None => std::future::pending().await,
             }
         };
-        tokio::select! { () = told => {}, () = heard => {}, () = tokio::time::sleep(pause) => {} }
+        tokio::select! { () = hinted => {}, () = elected => {}, () = tokio::time::sleep(pause) => {} }
     }
 
     /// Tries the shard from the shard map, then the key's new owner if a local replica is ahead of
@@ -477,66 +482,67 @@ impl Router {
     async fn attempt(
         &self,
         operation: &Operation,
-        call: &Call,
-        trail: &Trail,
+        call: &RequestContext,
+        history: &AttemptHistory,
         number: u32,
-        steps: &mut Steps,
+        trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
-        let asked = self.attempt_at(None, operation, call, trail, number, steps).await;
+        let asked = self.attempt_at(None, operation, call, history, number, trace).await;
         let Err(Fault { reason: Reason::StaleRoute, .. }) = &asked else { return asked };
         Box::pin(self.refresh(call.deadline)).await;
-        match self.held(operation, call) {
+        match self.newer_owner(operation, call) {
             None => asked,
-            held => Box::pin(self.attempt_at(held, operation, call, trail, number, steps)).await,
+            held => Box::pin(self.attempt_at(held, operation, call, history, number, trace)).await,
         }
     }
 
     async fn attempt_at(
         &self,
-        held: Option<Held>,
+        held: Option<NewerOwner>,
         operation: &Operation,
-        call: &Call,
-        trail: &Trail,
+        call: &RequestContext,
+        history: &AttemptHistory,
         number: u32,
-        steps: &mut Steps,
+        trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
-        if call.left().is_zero() {
+        if call.remaining().is_zero() {
             self.stages.drop_late(Stage::Queue);
             return Err(fault::expired());
         }
         let (map, plan) = self.plan(held, operation, call).await?;
         let group = self.parts.host.group(plan.shard);
         // Fast path: most requests arrive at the leader, so skip reading the full group status.
-        if let Some(group) = group.as_deref().filter(|group| trail.term == 0 && group.leads()) {
-            return self.serve_here(&map, group, plan, call, steps).await;
+        if let Some(group) = group.as_deref().filter(|group| history.term == 0 && group.leads()) {
+            return self.serve_local(&map, group, plan, call, trace).await;
         }
         let status = group.as_deref().map(Group::status);
         // After a restart, a replica that has had no contact with its leader would only block the
         // read.
-        let waits = self.parts.admission.is_starting() && !plan.takes_anything();
+        let waits = self.parts.admission.is_starting() && !plan.accepts_stale();
         let is_known = map.shard(plan.shard).is_some();
         let passed_on = plan.is_for_leader() && call.may_forward && is_known;
-        let here = plan.any_replica() && !passed_on && reads_here(status.as_ref(), trail, waits);
-        let whom = match map.shard(plan.shard) {
-            _ if here => Whom::Here,
-            Some(shard) => whom(shard, self.parts.node, status.as_ref(), trail, number),
-            None if status.as_ref().is_some_and(leads) => Whom::Here,
-            None => Whom::Nobody,
+        let here =
+            plan.any_replica() && !passed_on && reads_locally(status.as_ref(), history, waits);
+        let target = match map.shard(plan.shard) {
+            _ if here => RouteTarget::Local,
+            Some(shard) => choose_target(shard, self.parts.node, status.as_ref(), history, number),
+            None if status.as_ref().is_some_and(leads) => RouteTarget::Local,
+            None => RouteTarget::Unknown,
         };
         let began = Instant::now();
-        match (whom, group) {
-            (Whom::Here, Some(group)) => {
-                Box::pin(self.serve_here(&map, &group, plan, call, steps)).await
+        match (target, group) {
+            (RouteTarget::Local, Some(group)) => {
+                Box::pin(self.serve_local(&map, &group, plan, call, trace)).await
             }
-            (Whom::Node(node), _) if call.may_forward => {
-                let operation = plan::named(operation, &plan);
+            (RouteTarget::Node(node), _) if call.may_forward => {
+                let operation = plan::with_route(operation, &plan);
                 let answer = Box::pin(self.forward(node, operation, plan.shard, call)).await;
-                steps.add(Step::Forward(node), began.elapsed());
+                trace.add(TraceStep::Forward(node), began.elapsed());
                 answer
             }
             (_, _) => {
                 let hinted = map.shard(plan.shard).and_then(|shard| {
-                    Some(Leader { node: shard.leader?, term: shard.leader_term })
+                    Some(LeaderHint { node: shard.leader?, term: shard.leader_term })
                 });
                 let leader = status.as_ref().and_then(leader_in).into_iter().chain(hinted);
                 let leader = leader.filter(|leader| leader.node != self.parts.node);
@@ -546,18 +552,18 @@ impl Router {
         }
     }
 
-    async fn serve_here(
+    async fn serve_local(
         &self,
         map: &ShardMap,
         group: &Group,
-        plan: Plan,
-        call: &Call,
-        steps: &mut Steps,
+        plan: ShardRequest,
+        call: &RequestContext,
+        trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
         let began = Instant::now();
-        let served = self.serve(map, group, plan, call, steps).await;
+        let served = self.serve(map, group, plan, call, trace).await;
         if served.is_err() {
-            steps.add(Step::Tried, began.elapsed());
+            trace.add(TraceStep::Tried, began.elapsed());
         }
         served
     }
@@ -566,12 +572,12 @@ impl Router {
     /// the keyspace is unknown or the route disagrees with it.
     async fn plan(
         &self,
-        held: Option<Held>,
+        held: Option<NewerOwner>,
         operation: &Operation,
-        call: &Call,
-    ) -> Result<(Arc<ShardMap>, Plan), Fault> {
+        call: &RequestContext,
+    ) -> Result<(Arc<ShardMap>, ShardRequest), Fault> {
         let planned = |map: Arc<ShardMap>| {
-            let plan = plan::plan(&map, operation, call.origin)?.of_held(held);
+            let plan = plan::plan(&map, operation, call.origin)?.with_owner(held);
             let descriptor = self.parts.host.group(plan.shard).and_then(|group| group.descriptor());
             let epoch = map.shard(plan.shard).map(|shard| shard.epoch.0);
             let epoch = descriptor.as_ref().map(|descriptor| descriptor.epoch).or(epoch);

@@ -19,9 +19,9 @@ use tokio::time::Instant;
 use crate::clock::RealClock;
 use crate::config::{self, Config};
 use crate::identity::Locking;
-use crate::memory::Shares;
+use crate::memory::MemoryShares;
 use crate::net::RealNet;
-use crate::node::{Addresses, Node, Parts};
+use crate::node::{Addresses, Node, NodeParts};
 
 /// Maximum concurrent blocking jobs (reads, applies, flushes). More would only queue at the disk.
 const BLOCKING_MAX: usize = 32;
@@ -31,7 +31,7 @@ const STORES_MIN: u64 = 32;
 /// RocksDB's minimum for open files.
 const STORE_FILES_MIN: u64 = 20;
 /// Time to report a fatal error before the process aborts, even if something hangs.
-const LAST_WORDS: Duration = Duration::from_secs(2);
+const ABORT_DELAY: Duration = Duration::from_secs(2);
 
 /// Why a node did not start.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ pub fn machine_memory_bytes() -> Option<u64> {
 
 /// Raises the soft file descriptor limit to the hard limit. Shells and some containers default to
 /// 1,024 for the sake of legacy programs.
-fn raise_handles() {
+fn raise_fd_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, ..limit };
     if limit.current == limit.maximum {
@@ -74,22 +74,22 @@ fn raise_handles() {
 
 /// Returns the open-file limit per store, so that all stores together use half of the process's
 /// limit.
-fn files_of_a_store(handles_max: u64, stores: u64) -> u32 {
+fn files_per_store(handles_max: u64, stores: u64) -> u32 {
     let each = handles_max / 2 / stores.max(STORES_MIN);
     each.clamp(STORE_FILES_MIN, u64::from(StateOptions::default().open_files_max)) as u32
 }
 
 /// Starts a node. Returns when it listens.
 pub async fn run(config: Config) -> Result<RunningNode, StartError> {
-    raise_handles();
+    raise_fd_limit();
     let (fatal_sender, fatal) = watch::channel(None);
     let on_fatal: Arc<dyn Fn(String) + Send + Sync> = Arc::new(move |why: String| {
         tracing::error!(why, "fatal error: stopping the node");
         fatal_sender.send_replace(Some(why));
-        std::mem::forget(end_process_after(LAST_WORDS));
+        std::mem::forget(abort_after(ABORT_DELAY));
     });
     let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), BLOCKING_MAX));
-    let shares = Shares::of(config.storage.memory_budget);
+    let shares = MemoryShares::of(config.storage.memory_budget);
     let store_fatal = on_fatal.clone();
     let store_fatal = Arc::new(move |error: &coracle_storage::Error| {
         store_fatal(error.to_string());
@@ -99,7 +99,7 @@ pub async fn run(config: Config) -> Result<RunningNode, StartError> {
     let memory_bytes = shares.state_bytes;
     let stores = RealFs.read_dir(&config.node.data_dir.join("shards")).map_or(0, |all| all.len());
     let handles_max = config::handles(&RealFs).map_or(u64::MAX, |handles| handles.max);
-    let open_files_max = files_of_a_store(handles_max, stores as u64);
+    let open_files_max = files_per_store(handles_max, stores as u64);
     let memory = StateOptions { memory_bytes, open_files_max, seed, ..StateOptions::default() };
     let (fs, engines): (Arc<dyn Fs>, _) = if config.test.in_memory {
         // Run the same code on an in-memory file system and RocksDB environment.
@@ -112,8 +112,8 @@ pub async fn run(config: Config) -> Result<RunningNode, StartError> {
         Arc::new(engines.map_err(|error| StartError(error.to_string()))?);
     let locking = if config.test.in_memory { Locking::None } else { Locking::Process };
     let (stop_delay, skip_drain) = (config.node.stop_delay, config.test.skip_drain);
-    put_in(&config.test.mutant)?;
-    let parts = Parts {
+    enable_mutant(&config.test.mutant)?;
+    let parts = NodeParts {
         config,
         net: Arc::new(RealNet),
         fs,
@@ -129,10 +129,10 @@ pub async fn run(config: Config) -> Result<RunningNode, StartError> {
 }
 
 /// Enables the named defect for the lifetime of the process.
-fn put_in(mutant: &str) -> Result<(), StartError> {
-    match Mutant::named(mutant) {
+fn enable_mutant(mutant: &str) -> Result<(), StartError> {
+    match Mutant::from_name(mutant) {
         _ if mutant == Mutant::None.name() => Ok(()),
-        Some(mutant) if mutant.choose() => {
+        Some(mutant) if mutant.enable() => {
             tracing::warn!(defect = mutant.name(), "running with an injected defect");
             Ok(())
         }
@@ -175,7 +175,7 @@ impl RunningNode {
     pub async fn drain_and_stop(&self, within: Duration) {
         let within = self.stop_delay + within;
         // A hung disk could block shutdown forever.
-        let _ends = end_process_after(within + LAST_WORDS);
+        let _ends = abort_after(within + ABORT_DELAY);
         if self.skip_drain {
             return;
         }
@@ -193,7 +193,7 @@ impl RunningNode {
 /// Aborts the process after `within` unless the returned guard is dropped first. Works even if the
 /// disk hangs.
 #[allow(clippy::disallowed_methods, reason = "the runtime itself may hang")]
-fn end_process_after(within: Duration) -> mpsc::Sender<()> {
+fn abort_after(within: Duration) -> mpsc::Sender<()> {
     let (alive, dropped) = mpsc::channel();
     let ended = std::thread::Builder::new().name("last words".to_owned()).spawn(move || {
         if dropped.recv_timeout(within) == Err(mpsc::RecvTimeoutError::Timeout) {
@@ -212,10 +212,10 @@ mod tests {
 
     #[test]
     fn stores_leave_half_of_the_handles_to_others() {
-        assert_eq!(files_of_a_store(1 << 20, 0), 128);
-        assert_eq!(files_of_a_store(u64::MAX, 4_096), 128);
-        assert_eq!(files_of_a_store(4_096, 8), 64);
-        assert_eq!(files_of_a_store(20_000, 160), 62);
-        assert_eq!(files_of_a_store(1_024, 8), 20);
+        assert_eq!(files_per_store(1 << 20, 0), 128);
+        assert_eq!(files_per_store(u64::MAX, 4_096), 128);
+        assert_eq!(files_per_store(4_096, 8), 64);
+        assert_eq!(files_per_store(20_000, 160), 62);
+        assert_eq!(files_per_store(1_024, 8), 20);
     }
 }

@@ -18,7 +18,7 @@
 //!
 //! **Slow readers.** A scan counts as a request in flight only while it builds a requested page, or
 //! prefetches one for a returning reader ([`Scan::read_ahead`]). Prefetched data counts against the
-//! byte budget; an idle scan drops it ([`Scan::rest`]) and rereads it later. No iterator or view
+//! byte budget; an idle scan drops it ([`Scan::release`]) and rereads it later. No iterator or view
 //! outlives a page, so a scan retains no file or log. After [`IDLE_MAX`] without a read the scan
 //! ends, and its token resumes it.
 //!
@@ -40,18 +40,18 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::admission::{Call, Charge, Seat};
+use crate::admission::{RequestContext, Reservation, ScanSlot};
 use crate::router::{
     PAGE_BYTES_MIN, PageSpec, Router, entry_bytes, mismatched, open_keyspace, page_entries,
 };
-use crate::versions::{self, ASKED_AT_A_TIME, Fixed};
+use crate::versions::{self, FAN_OUT_MAX, ShardVersion};
 
 mod merge;
 mod pages;
 mod pin;
 
-use merge::{ENTRY_OVERHEAD_BYTES, Merge, OutOfOrder};
-pub use pages::{IDLE_MAX, NewPins, Pages, Pins, REST_AFTER, open};
+use merge::{ENTRY_OVERHEAD_BYTES, OutOfOrder, ScanMerge};
+pub use pages::{IDLE_MAX, Pins, PinsFactory, RELEASE_AFTER, ScanStream, open};
 pub use pin::pins;
 
 /// Key and value bytes that a scan prefetches across all shards; up to 50 % more while pages
@@ -60,39 +60,39 @@ pub use pin::pins;
 const AHEAD_BYTES: usize = 2 << 20;
 /// Key limit up to which the first pages usually complete a scan. Such a scan refills only empty
 /// lanes; a longer one refills all low lanes together.
-const SHORT: u64 = 128;
+const SHORT_SCAN_KEYS: u64 = 128;
 /// Time after which a page ends, provided that every empty lane was read at least once. Far above
 /// the cost of a normal page, and well below a client's failover timeout, so any gap can be
 /// crossed.
 pub const PAGE_TIME: Duration = Duration::from_millis(250);
 /// How long one page retries after stale routes. The last error is then returned; the token stays
 /// valid.
-const LAYOUTS_TIME: Duration = Duration::from_secs(1);
+const REOPEN_TIME: Duration = Duration::from_secs(1);
 /// Backoff from the second stale route on, doubling up to the maximum. A newer shard map ends it
 /// early; a split takes a moment to reach the map.
-const LAYOUT_PAUSE_MIN: Duration = Duration::from_millis(10);
-const LAYOUT_PAUSE_MAX: Duration = Duration::from_millis(200);
+const REOPEN_PAUSE_MIN: Duration = Duration::from_millis(10);
+const REOPEN_PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// A scan in progress. It holds no iterator or pin, so dropping it is free.
 pub struct Scan {
     router: Arc<Router>,
     request: v1::ScanRequest,
-    call: Call,
+    call: RequestContext,
     /// Scan position after the last page built.
     token: ScanToken,
     /// The prefetched page, and the scan position before it.
-    made: Option<(v1::ScanResponse, ScanToken)>,
-    shape: Shape,
+    prefetched: Option<(v1::ScanResponse, ScanToken)>,
+    shape: ScanScope,
     page_bytes: usize,
     /// The scan's version, published as soon as it is fixed, before the first page completes.
     version: watch::Sender<Option<u64>>,
     /// Reservation for the lanes' buffers and the prefetched page.
-    ahead: Charge,
+    ahead: Reservation,
     done: bool,
-    _seat: Seat,
+    _slot: ScanSlot,
 }
 
-enum Shape {
+enum ScanScope {
     /// The range is on one shard, whose pages are returned unchanged.
     One,
     /// The range spans all shards; `None` until the lanes are opened.
@@ -100,7 +100,7 @@ enum Shape {
 }
 
 struct Lanes {
-    merge: Merge,
+    merge: ScanMerge,
     lanes: Vec<Lane>,
     page_bytes: u32,
     /// Whether so few keys remain that only empty lanes are refilled.
@@ -123,11 +123,11 @@ impl Scan {
     pub async fn begin(
         router: Arc<Router>,
         request: v1::ScanRequest,
-        call: Call,
+        call: RequestContext,
     ) -> Result<Scan, Fault> {
         limits::check_scan(&request)?;
         limits::check_read(request.read.as_ref())?;
-        request.read.iter().try_for_each(|read| router.check_past(read))?;
+        request.read.iter().try_for_each(|read| router.check_read_version(read))?;
         let plan = || {
             let map = router.current_map()?;
             let keyspace = open_keyspace(&map, &request.keyspace, call.origin)?;
@@ -150,21 +150,21 @@ impl Scan {
         };
         // A node that is shutting down would not reach the second page.
         router.admission().admit_part(0, call.origin)?;
-        let (seat, ahead) =
-            (router.admission().open_scan(call.origin)?, router.admission().hold(0));
+        let (slot, ahead) =
+            (router.admission().open_scan(call.origin)?, router.admission().account(0));
         let token = spec.token().clone();
         Ok(Scan {
             done: spec.is_over(),
             version: watch::Sender::new((token.version > 0).then_some(token.version)),
             token,
-            made: None,
-            shape: if one { Shape::One } else { Shape::All(None) },
+            prefetched: None,
+            shape: if one { ScanScope::One } else { ScanScope::All(None) },
             router,
             request,
             call,
             page_bytes,
             ahead,
-            _seat: seat,
+            _slot: slot,
         })
     }
 
@@ -174,7 +174,7 @@ impl Scan {
         if self.done {
             return Ok(None);
         }
-        let page = match self.made.take() {
+        let page = match self.prefetched.take() {
             Some((page, _)) => {
                 let held = self.held_by_lanes() as u64;
                 self.ahead.set(held).expect("shrinking always succeeds");
@@ -184,16 +184,16 @@ impl Scan {
         };
         self.done = page.as_ref().map_or(true, |page| page.done);
         if self.done {
-            self.rest();
+            self.release();
         }
         page.map(Some)
     }
 
     /// Prefetches the next page. Returns false on any failure, including an exhausted budget. After
-    /// failure or cancellation the caller must call [`Scan::rest`]; the page is then rebuilt on
+    /// failure or cancellation the caller must call [`Scan::release`]; the page is then rebuilt on
     /// demand.
     pub async fn read_ahead(&mut self) -> bool {
-        if self.done || self.made.is_some() {
+        if self.done || self.prefetched.is_some() {
             return true;
         }
         let before = self.token.clone();
@@ -202,23 +202,23 @@ impl Scan {
         };
         let held = page.entries.iter().map(|entry| entry_bytes(entry) + ENTRY_OVERHEAD_BYTES);
         let held = held.sum::<usize>() + self.held_by_lanes();
-        self.made = Some((page, before));
+        self.prefetched = Some((page, before));
         self.ahead.set(held as u64).is_ok()
     }
 
     fn held_by_lanes(&self) -> usize {
         match &self.shape {
-            Shape::All(Some(lanes)) => lanes.merge.held_bytes(),
+            ScanScope::All(Some(lanes)) => lanes.merge.held_bytes(),
             _ => 0,
         }
     }
 
     /// Drops prefetched data and releases its reservation. The next page rereads it.
-    pub fn rest(&mut self) {
-        if let Some((_, before)) = self.made.take() {
+    pub fn release(&mut self) {
+        if let Some((_, before)) = self.prefetched.take() {
             self.token = before;
         }
-        if let Shape::All(lanes) = &mut self.shape {
+        if let ScanScope::All(lanes) = &mut self.shape {
             *lanes = None;
         }
         self.ahead.set(0).expect("shrinking always succeeds");
@@ -231,52 +231,52 @@ impl Scan {
 
     /// Returns whether the version is pinned if the scan takes long. Single-shard scans never pin.
     fn pinnable(&self) -> bool {
-        matches!(self.shape, Shape::All(_))
+        matches!(self.shape, ScanScope::All(_))
     }
 
-    async fn admitted_page(&mut self, call: &Call) -> Result<v1::ScanResponse, Fault> {
+    async fn admitted_page(&mut self, call: &RequestContext) -> Result<v1::ScanResponse, Fault> {
         let room = self.page_bytes as u64;
         let _permit = self.router.admission().admit_part(room, call.origin)?;
         match self.shape {
-            Shape::One => self.page_of_one(call).await,
-            Shape::All(_) => self.page_of_all(call).await,
+            ScanScope::One => self.page_of_one(call).await,
+            ScanScope::All(_) => self.page_of_all(call).await,
         }
     }
 
-    async fn page_of_one(&mut self, call: &Call) -> Result<v1::ScanResponse, Fault> {
+    async fn page_of_one(&mut self, call: &RequestContext) -> Result<v1::ScanResponse, Fault> {
         let mut request =
             v1::ScanRequest { page_bytes: self.page_bytes as u32, ..self.request.clone() };
         if self.token.version > 0 {
             request.resume_token = self.token.encode();
         }
-        let page = ask_page(&self.router, request, call).await?;
+        let page = fetch_page(&self.router, request, call).await?;
         self.token = position_of(&page)?;
         Ok(page)
     }
 
-    async fn page_of_all(&mut self, call: &Call) -> Result<v1::ScanResponse, Fault> {
+    async fn page_of_all(&mut self, call: &RequestContext) -> Result<v1::ScanResponse, Fault> {
         let (began, mut pause) = (Instant::now(), Duration::ZERO);
         loop {
             let epoch = self.router.map().epoch();
             match self.merged_page(call).await {
                 Err(fault) if fault.reason == Reason::StaleRoute => {
-                    self.shape = Shape::All(None);
-                    if call.left() <= pause || began.elapsed() >= LAYOUTS_TIME {
+                    self.shape = ScanScope::All(None);
+                    if call.remaining() <= pause || began.elapsed() >= REOPEN_TIME {
                         return Err(fault);
                     }
                     self.router.refresh(call.deadline).await;
                     // The first retry does not wait: usually only a shard's membership changed, and
                     // its new epoch works.
-                    self.router.map().wait_beyond(epoch, pause).await;
-                    pause = (pause * 2).clamp(LAYOUT_PAUSE_MIN, LAYOUT_PAUSE_MAX);
+                    self.router.map().wait_for_newer(epoch, pause).await;
+                    pause = (pause * 2).clamp(REOPEN_PAUSE_MIN, REOPEN_PAUSE_MAX);
                 }
                 result => return result,
             }
         }
     }
 
-    async fn merged_page(&mut self, call: &Call) -> Result<v1::ScanResponse, Fault> {
-        let Shape::All(slot) = &mut self.shape else {
+    async fn merged_page(&mut self, call: &RequestContext) -> Result<v1::ScanResponse, Fault> {
+        let ScanScope::All(slot) = &mut self.shape else {
             unreachable!("only multi-shard scans merge")
         };
         let until = Instant::now() + PAGE_TIME;
@@ -287,7 +287,7 @@ impl Scan {
                 let (version, fixed) = fix(router, &self.token, request, call).await?;
                 self.token.version = version;
                 self.version.send_replace(Some(version));
-                let lanes = lay_out(router, &self.token, request, fixed, call).await?;
+                let lanes = open_lanes(router, &self.token, request, fixed, call).await?;
                 self.ahead.set(lanes.merge.held_bytes() as u64)?;
                 slot.insert(lanes)
             }
@@ -309,14 +309,14 @@ impl Scan {
             {
                 break true;
             } else {
-                lanes.feed(&self.router, &self.request, call).await?;
+                lanes.refill(&self.router, &self.request, call).await?;
                 self.ahead.set(lanes.merge.held_bytes() as u64)?;
             }
         };
         self.ahead.set(lanes.merge.held_bytes() as u64)?;
         // Entries still buffered in the merge come after the token.
-        let looked = lanes.merge.frontier().filter(|_| drained).cloned();
-        if let Some(last) = looked.or_else(|| entries.last().map(|last| last.key.clone())) {
+        let examined = lanes.merge.frontier().filter(|_| drained).cloned();
+        if let Some(last) = examined.or_else(|| entries.last().map(|last| last.key.clone())) {
             self.token = self.token.advance(last, entries.len() as u64);
         }
         Ok(v1::ScanResponse {
@@ -332,11 +332,11 @@ impl Scan {
 
 impl Lanes {
     /// Fetches the next page of each lane that is running low.
-    async fn feed(
+    async fn refill(
         &mut self,
         router: &Arc<Router>,
         request: &v1::ScanRequest,
-        call: &Call,
+        call: &RequestContext,
     ) -> Result<(), Fault> {
         let ask = |at: usize| {
             let lane = &self.lanes[at];
@@ -347,25 +347,25 @@ impl Lanes {
                 page_entries: lane.entries,
                 ..request.clone()
             };
-            async move { ask_page(router, request, call).await.map(|page| (at, page)) }
+            async move { fetch_page(router, request, call).await.map(|page| (at, page)) }
         };
         let low = if self.short { 0 } else { self.page_bytes as usize / 2 };
-        let hungry = self.merge.hungry(low);
-        let pages = stream::iter(hungry.into_iter().map(ask)).buffer_unordered(ASKED_AT_A_TIME);
+        let to_refill = self.merge.needs_refill(low);
+        let pages = stream::iter(to_refill.into_iter().map(ask)).buffer_unordered(FAN_OUT_MAX);
         let pages: Vec<_> = pages.try_collect().await?;
         for (at, page) in pages {
-            self.bring(at, page)?;
+            self.push_page(at, page)?;
         }
         Ok(())
     }
 
     /// Adds a lane's next page to the merge.
-    fn bring(&mut self, at: usize, page: v1::ScanResponse) -> Result<(), Fault> {
+    fn push_page(&mut self, at: usize, page: v1::ScanResponse) -> Result<(), Fault> {
         let lane = &mut self.lanes[at];
         (lane.token, lane.entries) = (position_of(&page)?, 0);
         self.steps.extend(page.served);
-        let looked = lane.token.last_key.clone();
-        self.merge.bring(at, page.entries, !page.done, looked).map_err(broken)
+        let examined = lane.token.last_key.clone();
+        self.merge.push_page(at, page.entries, !page.done, examined).map_err(broken)
     }
 }
 
@@ -375,8 +375,8 @@ async fn fix(
     router: &Arc<Router>,
     token: &ScanToken,
     request: &v1::ScanRequest,
-    call: &Call,
-) -> Result<(u64, Vec<Fixed>), Fault> {
+    call: &RequestContext,
+) -> Result<(u64, Vec<ShardVersion>), Fault> {
     let from = if token.version > 0 { 0 } else { router.newest_version() };
     let question = |map: &ShardMap, shard: &Shard| {
         let length = shard.arc.map_or(0, |arc| arc.end().wrapping_sub(arc.start().0));
@@ -389,19 +389,20 @@ async fn fix(
 }
 
 /// Opens one lane per shard, with its first page. `token` carries the fixed version.
-async fn lay_out(
+async fn open_lanes(
     router: &Arc<Router>,
     token: &ScanToken,
     request: &v1::ScanRequest,
-    fixed: Vec<Fixed>,
-    call: &Call,
+    fixed: Vec<ShardVersion>,
+    call: &RequestContext,
 ) -> Result<Lanes, Fault> {
     let (count, left, version) = (fixed.len(), token.remaining, token.version);
     // If one shard chose a higher version, the other shards' leaders read again. A follower would
     // first have to catch up with its leader.
     let is_read =
-        |(_, fixed): &Fixed| fixed.page.as_ref().is_some_and(|page| page.version == version);
-    let (mut read, others): (Vec<Fixed>, Vec<Fixed>) = fixed.into_iter().partition(is_read);
+        |(_, fixed): &ShardVersion| fixed.page.as_ref().is_some_and(|page| page.version == version);
+    let (mut read, others): (Vec<ShardVersion>, Vec<ShardVersion>) =
+        fixed.into_iter().partition(is_read);
     let again = others.into_iter().map(|(shard, fixed)| {
         let length = fixed.end.wrapping_sub(fixed.start);
         let page = Some(Box::new(first_page(token, request, count, length)));
@@ -412,10 +413,10 @@ async fn lay_out(
     read.sort_by_key(|(_, fixed)| fixed.start);
 
     let mut lanes = Lanes {
-        merge: Merge::new(count, request.reverse),
+        merge: ScanMerge::new(count, request.reverse),
         lanes: Vec::with_capacity(count),
         page_bytes: lane_page_bytes(count),
-        short: left.is_some_and(|left| left <= SHORT),
+        short: left.is_some_and(|left| left <= SHORT_SCAN_KEYS),
         steps: Vec::with_capacity(count),
     };
     for (at, (shard, fixed)) in read.into_iter().enumerate() {
@@ -426,7 +427,7 @@ async fn lay_out(
             entries: left.map_or(0, |left| share(left, fixed.end.wrapping_sub(fixed.start))),
         });
         if let Some(page) = fixed.page {
-            lanes.bring(at, *page)?;
+            lanes.push_page(at, *page)?;
         }
     }
     Ok(lanes)
@@ -452,7 +453,7 @@ fn lane_page_bytes(lanes: usize) -> u32 {
     (AHEAD_BYTES / lanes).clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES) as u32
 }
 
-/// Estimates a likely upper bound of how many of the next `left` keys fall in an arc, given that
+/// Estimates a likely upper bound of how many of the next `remaining` keys fall in an arc, given that
 /// entities are hashed uniformly. Later pages fetch clustered keys, such as those of one entity. A
 /// `length` of 0 is the whole ring.
 fn share(left: u64, length: u64) -> u32 {
@@ -461,10 +462,10 @@ fn share(left: u64, length: u64) -> u32 {
     (mean + 3.0 * mean.sqrt() + 3.0).ceil() as u32
 }
 
-async fn ask_page(
+async fn fetch_page(
     router: &Arc<Router>,
     request: v1::ScanRequest,
-    call: &Call,
+    call: &RequestContext,
 ) -> Result<v1::ScanResponse, Fault> {
     match router.execute(Operation::Scan(request), call).await? {
         Answer::Scan(page) => Ok(page),

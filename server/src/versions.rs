@@ -11,31 +11,31 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use crate::admission::Call;
+use crate::admission::RequestContext;
 use crate::fault;
 use crate::router::{Router, mismatched};
 
 /// Maximum concurrent shard requests.
-pub(crate) const ASKED_AT_A_TIME: usize = 32;
+pub(crate) const FAN_OUT_MAX: usize = 32;
 
 /// A shard's id and its response.
-pub(crate) type Fixed = (u64, v1::FixVersionResponse);
+pub(crate) type ShardVersion = (u64, v1::FixVersionResponse);
 
 /// Sends each request to its shard. Returns the responses in ring order.
 pub(crate) async fn fix(
     router: &Arc<Router>,
-    questions: Vec<v1::FixVersionRequest>,
-    call: &Call,
-) -> Result<Vec<Fixed>, Fault> {
-    let ask = |question: v1::FixVersionRequest| async move {
-        let shard = question.route.map_or(0, |route| route.shard);
-        match router.execute(Operation::FixVersion(question), call).await? {
+    requests: Vec<v1::FixVersionRequest>,
+    call: &RequestContext,
+) -> Result<Vec<ShardVersion>, Fault> {
+    let ask = |request: v1::FixVersionRequest| async move {
+        let shard = request.route.map_or(0, |route| route.shard);
+        match router.execute(Operation::FixVersion(request), call).await? {
             Answer::FixVersion(fixed) => Ok((shard, fixed)),
             _ => Err(mismatched()),
         }
     };
-    let asked = stream::iter(questions.into_iter().map(ask)).buffer_unordered(ASKED_AT_A_TIME);
-    let mut fixed: Vec<Fixed> = asked.try_collect().await?;
+    let asked = stream::iter(requests.into_iter().map(ask)).buffer_unordered(FAN_OUT_MAX);
+    let mut fixed: Vec<ShardVersion> = asked.try_collect().await?;
     fixed.sort_by_key(|(_, fixed)| fixed.start);
     Ok(fixed)
 }
@@ -44,12 +44,12 @@ pub(crate) async fn fix(
 /// ring.
 pub(crate) async fn fix_on_ring(
     router: &Arc<Router>,
-    question: impl Fn(&ShardMap, &Shard) -> v1::FixVersionRequest,
-    call: &Call,
-) -> Result<Vec<Fixed>, Fault> {
+    request: impl Fn(&ShardMap, &Shard) -> v1::FixVersionRequest,
+    call: &RequestContext,
+) -> Result<Vec<ShardVersion>, Fault> {
     let map = router.current_map()?;
     let route = |shard: &Shard| Some(v1::Route { shard: shard.id.0, shard_epoch: 0 });
-    let ask = |shard| v1::FixVersionRequest { route: route(shard), ..question(&map, shard) };
+    let ask = |shard| v1::FixVersionRequest { route: route(shard), ..request(&map, shard) };
     let fixed = fix(router, map.shards().iter().map(ask).collect(), call).await?;
     let arcs: Option<Vec<_>> =
         fixed.iter().map(|(_, fixed)| ring::Arc::new(fixed.start, fixed.end)).collect();

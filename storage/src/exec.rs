@@ -13,20 +13,20 @@ use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
-use crate::point::{Course, Point};
+use crate::point::{FailAction, Failpoint};
 
 /// A blocking job.
 pub type Job = Box<dyn FnOnce() + Send + 'static>;
 /// A spawned task.
 pub type Task = Pin<Box<dyn Future<Output = ()> + Send + 'static>>;
 /// One step of a worker.
-pub type Step = Box<dyn FnMut() -> Next + Send + 'static>;
+pub type WorkerStep = Box<dyn FnMut() -> NextStep + Send + 'static>;
 
 /// The time at which a worker runs its next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum NextStep {
     /// Immediately: the step left work unfinished.
-    AtOnce,
+    Immediately,
     /// After the next wakeup.
     AfterWake,
     /// Never: the worker exits.
@@ -40,7 +40,7 @@ pub trait Exec: Send + Sync + 'static {
     /// a time, off the async threads. Wakeups coalesce: a wakeup during a step causes one more
     /// step. The worker exits when `step` says so or every clone of the `Wake` is dropped, but
     /// never before a step that it requested immediately.
-    fn worker(&self, name: &str, step: Step) -> Wake;
+    fn worker(&self, name: &str, step: WorkerStep) -> Wake;
 
     /// Runs blocking work off the async threads, in a bounded pool.
     fn blocking(&self, job: Job);
@@ -54,49 +54,49 @@ pub trait Exec: Send + Sync + 'static {
     fn spawn(&self, name: &'static str, task: Task);
 
     /// Returns the action to take at a failpoint. Only test harnesses override it; product code
-    /// calls `reach` or `reach_now`.
-    fn course(&self, _point: Point, _of: u64) -> Course {
-        Course::GoOn
+    /// calls `failpoint` or `sync_failpoint`.
+    fn failpoint_action(&self, _point: Failpoint, _of: u64) -> FailAction {
+        FailAction::GoOn
     }
 }
 
 impl dyn Exec {
     /// Evaluates a failpoint. `of` is the replica id, the shard id for controller steps, or 0.
     /// Never returns if the failpoint kills the node.
-    pub async fn reach(&self, point: Point, of: u64) {
+    pub async fn failpoint(&self, point: Failpoint, of: u64) {
         // This step cannot fail, so an injected error is ignored.
-        let _ = self.attempt(point, of).await;
+        let _ = self.try_failpoint(point, of).await;
     }
 
     /// Evaluates a failpoint at which a disk error can be injected.
-    pub async fn attempt(&self, point: Point, of: u64) -> io::Result<()> {
+    pub async fn try_failpoint(&self, point: Failpoint, of: u64) -> io::Result<()> {
         if !cfg!(debug_assertions) {
             return Ok(());
         }
         tracing::trace!(?point, of, "reached");
-        match self.course(point, of) {
-            Course::GoOn => {}
-            Course::Wait(pause) => tokio::time::sleep(pause).await,
-            Course::Fail => return Err(refused(point)),
-            Course::End => std::future::pending().await,
+        match self.failpoint_action(point, of) {
+            FailAction::GoOn => {}
+            FailAction::Wait(pause) => tokio::time::sleep(pause).await,
+            FailAction::Fail => return Err(injected_error(point)),
+            FailAction::End => std::future::pending().await,
         }
         Ok(())
     }
 
     /// Evaluates a failpoint in synchronous code. Skips delays and reports a kill as an ordinary
     /// error.
-    pub fn reach_now(&self, point: Point, of: u64) -> io::Result<()> {
+    pub fn sync_failpoint(&self, point: Failpoint, of: u64) -> io::Result<()> {
         if !cfg!(debug_assertions) {
             return Ok(());
         }
-        match self.course(point, of) {
-            Course::GoOn | Course::Wait(_) => Ok(()),
-            Course::Fail | Course::End => Err(refused(point)),
+        match self.failpoint_action(point, of) {
+            FailAction::GoOn | FailAction::Wait(_) => Ok(()),
+            FailAction::Fail | FailAction::End => Err(injected_error(point)),
         }
     }
 }
 
-fn refused(point: Point) -> io::Error {
+fn injected_error(point: Failpoint) -> io::Error {
     io::Error::other(format!("failed at failpoint {} (injected)", point.name()))
 }
 
@@ -132,7 +132,7 @@ pub(crate) fn start_in_background<T: Send>(start: impl FnOnce() -> T + Send) -> 
     thread::scope(|scope| {
         let niceness = background_niceness();
         let started = scope.spawn(move || {
-            be_nice(niceness);
+            set_niceness(niceness);
             start()
         });
         started.join().unwrap_or_else(|panic| resume_unwind(panic))
@@ -146,7 +146,7 @@ fn background_niceness() -> i32 {
 }
 
 /// Sets the nice value of the calling thread.
-fn be_nice(niceness: i32) {
+fn set_niceness(niceness: i32) {
     // On failure the thread keeps its normal priority.
     let _ = rustix::process::setpriority_process(None, niceness);
 }
@@ -156,8 +156,8 @@ fn be_nice(niceness: i32) {
 /// It tracks everything it starts, so that [`RealExec::shutdown`] can stop and join it.
 pub struct RealExec {
     runtime: Handle,
-    pool: Arc<Pool>,
-    background: Arc<Pool>,
+    pool: Arc<ThreadPool>,
+    background: Arc<ThreadPool>,
     tasks: Mutex<JoinSet<()>>,
     workers: Mutex<Vec<thread::JoinHandle<()>>>,
 }
@@ -169,9 +169,9 @@ impl RealExec {
         assert!(blocking_max > 0, "a pool without a thread would never run a job");
         RealExec {
             runtime,
-            pool: Arc::new(Pool::new("blocking", blocking_max, None)),
+            pool: Arc::new(ThreadPool::new("blocking", blocking_max, None)),
             // Same size, so that a short job does not queue behind long ones.
-            background: Arc::new(Pool::new(
+            background: Arc::new(ThreadPool::new(
                 "background",
                 blocking_max,
                 Some(background_niceness()),
@@ -203,7 +203,7 @@ impl RealExec {
         }
     }
 
-    fn keep(&self, name: &'static str, task: Task) {
+    fn spawn_tracked(&self, name: &'static str, task: Task) {
         let mut tasks = self.tasks.lock();
         tasks.spawn_on(task, &self.runtime);
         // Reap finished tasks, so that the set does not grow without bound.
@@ -218,7 +218,7 @@ impl RealExec {
 }
 
 impl Exec for RealExec {
-    fn worker(&self, name: &str, mut step: Step) -> Wake {
+    fn worker(&self, name: &str, mut step: WorkerStep) -> Wake {
         // Capacity 1: if the channel is full, the pending step covers this wakeup too.
         let (sender, receiver) = mpsc::sync_channel::<()>(1);
         #[allow(clippy::disallowed_methods, reason = "this implements the env")]
@@ -228,11 +228,11 @@ impl Exec for RealExec {
                 while receiver.recv().is_ok() {
                     let next = loop {
                         match step() {
-                            Next::AtOnce => {}
+                            NextStep::Immediately => {}
                             next => break next,
                         }
                     };
-                    if next == Next::Never {
+                    if next == NextStep::Never {
                         return;
                     }
                 }
@@ -256,7 +256,7 @@ impl Exec for RealExec {
     }
 
     fn spawn(&self, name: &'static str, task: Task) {
-        self.keep(name, task);
+        self.spawn_tracked(name, task);
     }
 }
 
@@ -266,31 +266,31 @@ impl Exec for RealExec {
 /// While one thread is waking up, new jobs wake no other. That thread takes the first job and wakes
 /// the next thread if jobs remain. One or two threads thus handle a burst of short jobs, and a long
 /// job delays others by at most one thread wakeup.
-struct Pool {
+struct ThreadPool {
     /// Thread name.
     name: &'static str,
     max: usize,
     /// Nice value of the threads; `None` keeps the normal priority.
     niceness: Option<i32>,
-    state: Mutex<Jobs>,
-    came: Condvar,
+    state: Mutex<PoolState>,
+    job_ready: Condvar,
 }
 
 /// Invariant: while jobs are queued, a thread is waking up or all threads are busy.
 #[derive(Default)]
-struct Jobs {
-    waiting: VecDeque<Job>,
+struct PoolState {
+    queue: VecDeque<Job>,
     threads: Vec<thread::JoinHandle<()>>,
     /// Idle threads that have not been notified.
-    asleep: usize,
+    idle: usize,
     /// A thread was notified or spawned and is not running yet.
-    coming: bool,
+    waking: bool,
     closed: bool,
 }
 
-impl Pool {
-    fn new(name: &'static str, max: usize, niceness: Option<i32>) -> Pool {
-        Pool { name, max, niceness, state: Mutex::default(), came: Condvar::new() }
+impl ThreadPool {
+    fn new(name: &'static str, max: usize, niceness: Option<i32>) -> ThreadPool {
+        ThreadPool { name, max, niceness, state: Mutex::default(), job_ready: Condvar::new() }
     }
 
     fn push(self: &Arc<Self>, job: Job, runtime: &Handle) {
@@ -300,20 +300,20 @@ impl Pool {
             // Dropping the job closes its channels, which unblocks any waiter.
             return drop(job);
         }
-        state.waiting.push_back(job);
-        self.call(&mut state, runtime);
+        state.queue.push_back(job);
+        self.wake_thread(&mut state, runtime);
     }
 
     /// Wakes or spawns one thread, unless one is already waking up.
-    fn call(self: &Arc<Self>, state: &mut Jobs, runtime: &Handle) {
-        if state.coming {
+    fn wake_thread(self: &Arc<Self>, state: &mut PoolState, runtime: &Handle) {
+        if state.waking {
             return;
         }
-        if state.asleep > 0 {
-            (state.asleep, state.coming) = (state.asleep - 1, true);
-            self.came.notify_one();
+        if state.idle > 0 {
+            (state.idle, state.waking) = (state.idle - 1, true);
+            self.job_ready.notify_one();
         } else if state.threads.len() < self.max {
-            state.coming = true;
+            state.waking = true;
             let (pool, runtime) = (self.clone(), runtime.clone());
             #[allow(clippy::disallowed_methods, reason = "this implements the env")]
             let thread = thread::Builder::new()
@@ -327,15 +327,15 @@ impl Pool {
     /// Runs jobs until the pool is closed.
     fn work(self: &Arc<Self>, runtime: &Handle) {
         if let Some(niceness) = self.niceness {
-            be_nice(niceness);
+            set_niceness(niceness);
         }
         let _entered = runtime.enter();
         let mut state = self.state.lock();
-        state.coming = false;
+        state.waking = false;
         loop {
-            while let Some(job) = state.waiting.pop_front() {
-                if !state.waiting.is_empty() {
-                    self.call(&mut state, runtime);
+            while let Some(job) = state.queue.pop_front() {
+                if !state.queue.is_empty() {
+                    self.wake_thread(&mut state, runtime);
                 }
                 drop(state);
                 // A job whose panic must be fatal aborts the process itself.
@@ -347,12 +347,12 @@ impl Pool {
             if state.closed {
                 return;
             }
-            state.asleep += 1;
-            self.came.wait(&mut state);
+            state.idle += 1;
+            self.job_ready.wait(&mut state);
             if state.closed {
                 return;
             }
-            state.coming = false;
+            state.waking = false;
         }
     }
 
@@ -361,9 +361,9 @@ impl Pool {
         let (waiting, threads) = {
             let mut state = self.state.lock();
             state.closed = true;
-            (std::mem::take(&mut state.waiting), std::mem::take(&mut state.threads))
+            (std::mem::take(&mut state.queue), std::mem::take(&mut state.threads))
         };
-        self.came.notify_all();
+        self.job_ready.notify_all();
         // Outside the lock: dropping a job may submit another.
         drop(waiting);
         threads
@@ -399,7 +399,7 @@ mod tests {
             "test",
             Box::new(move || {
                 entered.send(()).expect("the test listens");
-                released.recv().map_or(Next::Never, |()| Next::AfterWake)
+                released.recv().map_or(NextStep::Never, |()| NextStep::AfterWake)
             }),
         );
         wake.wake();
@@ -423,8 +423,8 @@ mod tests {
         let wake = exec.worker(
             "test",
             Box::new(move || match counted.fetch_add(1, Ordering::SeqCst) {
-                0 => Next::AtOnce,
-                _ => Next::AfterWake,
+                0 => NextStep::Immediately,
+                _ => NextStep::AfterWake,
             }),
         );
         wake.wake();
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_job_holds_up_no_other() {
+    fn long_job_does_not_block_others() {
         let runtime = runtime();
         let exec = RealExec::new(runtime.handle().clone(), 3);
         let (release, released) = mpsc::channel::<()>();
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn work_in_the_background_yields_to_the_rest() {
+    fn background_jobs_have_lower_priority() {
         let runtime = runtime();
         let exec = RealExec::new(runtime.handle().clone(), 4);
         let (report, reports) = mpsc::channel();
@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn blocking_jobs_keep_to_their_bound_and_all_run() {
+    fn blocking_pool_limits_concurrency() {
         let runtime = runtime();
         let exec = RealExec::new(runtime.handle().clone(), 2);
         let running = Arc::new(AtomicUsize::new(0));

@@ -86,7 +86,7 @@ pub fn is_full(error: &io::Error) -> bool {
 
 /// Fails with `StorageFull` if using `bytes` would leave less than `left` free. Call it before a
 /// large preallocation: one that fails briefly takes all free space, which fails concurrent writes.
-pub fn check_room(fs: &dyn Fs, path: &Path, bytes: u64, left: u64) -> io::Result<()> {
+pub fn check_space(fs: &dyn Fs, path: &Path, bytes: u64, left: u64) -> io::Result<()> {
     let free = fs.space(path)?.free_bytes;
     if free >= bytes.saturating_add(left) {
         return Ok(());

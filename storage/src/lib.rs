@@ -14,7 +14,9 @@ pub mod state;
 pub use error::Error;
 pub use exec::{Exec, Job, RealExec, Task, Wake};
 pub use fs::{File, Fs, OpenMode, RealFs, Space};
-pub use log::{Damage, Done, Log, LogEntry, LogStats, Pin, Recovery, ReplicaId, ReplicaLogState};
+pub use log::{
+    Damage, Done, Log, LogEntry, LogStats, Recovery, ReplicaId, ReplicaLogState, SegmentPin,
+};
 pub use mutant::Mutant;
 pub use options::LogOptions;
-pub use point::Point;
+pub use point::Failpoint;

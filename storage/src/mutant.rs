@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU8, Ordering};
 
 /// The enabled mutant; 0 for none.
-static CHOSEN: AtomicU8 = AtomicU8::new(0);
+static ENABLED: AtomicU8 = AtomicU8::new(0);
 
 macro_rules! mutants {
     ($($(#[doc = $what:literal])+ $mutant:ident = $name:literal,)+) => {
@@ -32,7 +32,7 @@ macro_rules! mutants {
             }
 
             /// Returns a one-sentence description.
-            pub fn what(self) -> &'static str {
+            pub fn description(self) -> &'static str {
                 match self {
                     Mutant::None => "",
                     $(Mutant::$mutant => concat!($($what,)+).trim_ascii(),)+
@@ -120,25 +120,25 @@ mutants! {
 impl Mutant {
     /// Returns whether this mutant is enabled.
     #[inline]
-    pub fn is_in(self) -> bool {
-        cfg!(debug_assertions) && CHOSEN.load(Ordering::Relaxed) == self as u8
+    pub fn enabled(self) -> bool {
+        cfg!(debug_assertions) && ENABLED.load(Ordering::Relaxed) == self as u8
     }
 
     /// Enables this mutant for the rest of the process. Returns false in a release build, which has
     /// none.
-    pub fn choose(self) -> bool {
-        CHOSEN.store(self as u8, Ordering::Relaxed);
+    pub fn enable(self) -> bool {
+        ENABLED.store(self as u8, Ordering::Relaxed);
         cfg!(debug_assertions)
     }
 
     /// Returns whether the enabled mutant reapplies requests and so stores a result twice.
     pub fn repeats_requests() -> bool {
         use Mutant::{ForgetsAcrossShards, ForgetsBesideOlder, ForgetsRequestIds};
-        [ForgetsRequestIds, ForgetsBesideOlder, ForgetsAcrossShards].iter().any(|it| it.is_in())
+        [ForgetsRequestIds, ForgetsBesideOlder, ForgetsAcrossShards].iter().any(|it| it.enabled())
     }
 
     /// Looks up a mutant by name.
-    pub fn named(name: &str) -> Option<Mutant> {
+    pub fn from_name(name: &str) -> Option<Mutant> {
         Self::ALL.iter().copied().find(|mutant| mutant.name() == name)
     }
 }
@@ -150,13 +150,13 @@ mod tests {
     use super::Mutant;
 
     #[test]
-    fn each_has_a_name_of_its_own_and_none_is_in() {
+    fn mutants_have_unique_names_and_are_disabled() {
         let names: BTreeSet<&str> = Mutant::ALL.iter().map(|mutant| mutant.name()).collect();
         assert_eq!(names.len(), Mutant::ALL.len());
         for mutant in Mutant::ALL.iter().copied() {
-            assert_eq!(Mutant::named(mutant.name()), Some(mutant));
-            assert!(!mutant.is_in() && !mutant.what().is_empty(), "{mutant:?}");
+            assert_eq!(Mutant::from_name(mutant.name()), Some(mutant));
+            assert!(!mutant.enabled() && !mutant.description().is_empty(), "{mutant:?}");
         }
-        assert!(!Mutant::None.what().contains('.'));
+        assert!(!Mutant::None.description().contains('.'));
     }
 }

@@ -3,7 +3,7 @@
 //! They are defined here because every higher crate has some. A node reports each one to its
 //! [`Exec`](crate::exec::Exec), which picks the action, so nodes in one process are controlled
 //! separately. The production executor always continues. Real processes can also be paused at
-//! [`Point::WORK`] (`test.hold_steps`). Release builds compile the reports out.
+//! [`Failpoint::CONTROLLER`] (`test.hold_steps`). Release builds compile the reports out.
 
 use std::time::Duration;
 
@@ -13,18 +13,18 @@ macro_rules! points {
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[repr(u8)]
         #[non_exhaustive]
-        pub enum Point {
+        pub enum Failpoint {
             $($(#[doc = $what])+ $point,)+
         }
 
-        impl Point {
+        impl Failpoint {
             /// All failpoints.
-            pub const ALL: &'static [Point] = &[$(Point::$point,)+];
+            pub const ALL: &'static [Failpoint] = &[$(Failpoint::$point,)+];
 
             /// Returns a one-sentence description of the state at this failpoint.
-            pub fn what(self) -> &'static str {
+            pub fn description(self) -> &'static str {
                 match self {
-                    $(Point::$point => concat!($($what,)+).trim_ascii(),)+
+                    $(Failpoint::$point => concat!($($what,)+).trim_ascii(),)+
                 }
             }
         }
@@ -230,94 +230,94 @@ points! {
 
 /// Action at a failpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Course {
+pub enum FailAction {
     /// Continue.
     GoOn,
     /// Continue after this delay; immediately in synchronous code.
     Wait(Duration),
-    /// Fail the next step with a disk error. Only if [`Point::can_fail`].
+    /// Fail the next step with a disk error. Only if [`Failpoint::can_fail`].
     Fail,
     /// Kill the node.
     End,
 }
 
-impl Point {
+impl Failpoint {
     /// A replica's failpoints during a split, in order.
-    pub const SPLIT: [Point; 8] = [
-        Point::SplitExpected,
-        Point::SplitJudged,
-        Point::SplitCheckpointed,
-        Point::SplitRewritten,
-        Point::SplitMade,
-        Point::SplitCreated,
-        Point::SplitApplied,
-        Point::SplitStarted,
+    pub const SPLIT: [Failpoint; 8] = [
+        Failpoint::SplitExpected,
+        Failpoint::SplitJudged,
+        Failpoint::SplitCheckpointed,
+        Failpoint::SplitRewritten,
+        Failpoint::SplitMade,
+        Failpoint::SplitCreated,
+        Failpoint::SplitApplied,
+        Failpoint::SplitStarted,
     ];
 
     /// The replicas' failpoints during a merge, in order.
-    pub const MERGE: [Point; 7] = [
-        Point::FreezeWritten,
-        Point::FreezeSealed,
-        Point::NeighbourFound,
-        Point::ForeignDropped,
-        Point::NeighbourIngested,
-        Point::NeighbourAbsorbed,
-        Point::NeighbourFlushed,
+    pub const MERGE: [Failpoint; 7] = [
+        Failpoint::FreezeWritten,
+        Failpoint::FreezeSealed,
+        Failpoint::NeighbourFound,
+        Failpoint::ForeignDropped,
+        Failpoint::NeighbourIngested,
+        Failpoint::NeighbourAbsorbed,
+        Failpoint::NeighbourFlushed,
     ];
 
     /// The controller's failpoints, in order.
-    pub const WORK: [Point; 51] = [
-        Point::OperationRecorded,
-        Point::MoveBegun,
-        Point::Make,
-        Point::Made,
-        Point::Add,
-        Point::Added,
-        Point::EpochRecorded,
-        Point::Settle,
-        Point::Settled,
-        Point::Promote,
-        Point::Promoted,
-        Point::Retire,
-        Point::Retired,
-        Point::VotersRecorded,
-        Point::Withdraw,
-        Point::Withdrawn,
-        Point::Remove,
-        Point::Removed,
-        Point::Destroy,
-        Point::Destroyed,
-        Point::Forgotten,
-        Point::Finish,
-        Point::Finished,
-        Point::SplitPlanned,
-        Point::Split,
-        Point::SplitDone,
-        Point::SplitRecorded,
-        Point::SplitCancel,
-        Point::SplitCancelled,
-        Point::SplitTakenBack,
-        Point::GatherBegun,
-        Point::MergePlanned,
-        Point::Announce,
-        Point::Announced,
-        Point::FreezePlanned,
-        Point::Freeze,
-        Point::Frozen,
-        Point::AbsorbDecided,
-        Point::Absorb,
-        Point::Absorbed,
-        Point::MergeRecorded,
-        Point::MergeFlushed,
-        Point::EndMerge,
-        Point::MergeEnded,
-        Point::CancelDecided,
-        Point::Thaw,
-        Point::Thawed,
-        Point::Release,
-        Point::Released,
-        Point::MergeTakenBack,
-        Point::OperationEnded,
+    pub const CONTROLLER: [Failpoint; 51] = [
+        Failpoint::OperationRecorded,
+        Failpoint::MoveBegun,
+        Failpoint::Make,
+        Failpoint::Made,
+        Failpoint::Add,
+        Failpoint::Added,
+        Failpoint::EpochRecorded,
+        Failpoint::Settle,
+        Failpoint::Settled,
+        Failpoint::Promote,
+        Failpoint::Promoted,
+        Failpoint::Retire,
+        Failpoint::Retired,
+        Failpoint::VotersRecorded,
+        Failpoint::Withdraw,
+        Failpoint::Withdrawn,
+        Failpoint::Remove,
+        Failpoint::Removed,
+        Failpoint::Destroy,
+        Failpoint::Destroyed,
+        Failpoint::Forgotten,
+        Failpoint::Finish,
+        Failpoint::Finished,
+        Failpoint::SplitPlanned,
+        Failpoint::Split,
+        Failpoint::SplitDone,
+        Failpoint::SplitRecorded,
+        Failpoint::SplitCancel,
+        Failpoint::SplitCancelled,
+        Failpoint::SplitTakenBack,
+        Failpoint::GatherBegun,
+        Failpoint::MergePlanned,
+        Failpoint::Announce,
+        Failpoint::Announced,
+        Failpoint::FreezePlanned,
+        Failpoint::Freeze,
+        Failpoint::Frozen,
+        Failpoint::AbsorbDecided,
+        Failpoint::Absorb,
+        Failpoint::Absorbed,
+        Failpoint::MergeRecorded,
+        Failpoint::MergeFlushed,
+        Failpoint::EndMerge,
+        Failpoint::MergeEnded,
+        Failpoint::CancelDecided,
+        Failpoint::Thaw,
+        Failpoint::Thawed,
+        Failpoint::Release,
+        Failpoint::Released,
+        Failpoint::MergeTakenBack,
+        Failpoint::OperationEnded,
     ];
 
     /// Returns the name used in logs: `VotersRecorded` is `voters-recorded`.
@@ -336,7 +336,10 @@ impl Point {
     pub fn can_fail(self) -> bool {
         matches!(
             self,
-            Point::LogWrite | Point::LogSync | Point::SnapshotBegun | Point::SnapshotReceived
+            Failpoint::LogWrite
+                | Failpoint::LogSync
+                | Failpoint::SnapshotBegun
+                | Failpoint::SnapshotReceived
         )
     }
 }
@@ -348,15 +351,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_point_is_listed_once_and_has_a_name_of_its_own() {
-        let names: BTreeSet<String> = Point::ALL.iter().map(|point| point.name()).collect();
-        assert_eq!(names.len(), Point::ALL.len());
-        assert_eq!(Point::VotersRecorded.name(), "voters-recorded");
-        assert!(Point::ALL.iter().all(|point| point.what().ends_with('.')));
-        for part in [&Point::SPLIT[..], &Point::MERGE, &Point::WORK] {
+    fn failpoints_are_listed_once_with_unique_names() {
+        let names: BTreeSet<String> = Failpoint::ALL.iter().map(|point| point.name()).collect();
+        assert_eq!(names.len(), Failpoint::ALL.len());
+        assert_eq!(Failpoint::VotersRecorded.name(), "voters-recorded");
+        assert!(Failpoint::ALL.iter().all(|point| point.description().ends_with('.')));
+        for part in [&Failpoint::SPLIT[..], &Failpoint::MERGE, &Failpoint::CONTROLLER] {
             assert!(part.is_sorted_by(|a, b| *b as u8 == *a as u8 + 1), "{part:?}");
         }
         // A failpoint appended to the enum must also be added to the list.
-        assert_eq!(Point::WORK.last(), Point::ALL.last());
+        assert_eq!(Failpoint::CONTROLLER.last(), Failpoint::ALL.last());
     }
 }

@@ -21,7 +21,7 @@ const CACHE_BYTES: usize = 2 << 30;
 const LOAD_BATCH: u64 = 1_000;
 
 /// A preloaded database. Dropping it removes its files.
-pub struct Alone {
+pub struct PlainRocksDb {
     db: Arc<DB>,
     workload: Workload,
     _dir: TempDir,
@@ -45,13 +45,13 @@ fn synced() -> WriteOptions {
     options
 }
 
-impl Alone {
+impl PlainRocksDb {
     /// Creates a database that holds the workload's keys.
-    pub fn load(dir: &Path, workload: &Workload) -> Result<Alone, Failure> {
+    pub fn load(dir: &Path, workload: &Workload) -> Result<PlainRocksDb, Failure> {
         let dir = tempfile::Builder::new().prefix("coracle-bench-rocksdb-").tempdir_in(dir);
         let dir = dir.map_err(Failure::of("make a directory"))?;
         let db = DB::open(&options(), dir.path()).map_err(Failure::of("open RocksDB"))?;
-        let mut choices = workload.choices(0);
+        let mut choices = workload.generator(0);
         let mut number = 0;
         while number < workload.keys {
             let mut batch = WriteBatch::default();
@@ -63,16 +63,16 @@ impl Alone {
         }
         db.flush().map_err(Failure::of("flush RocksDB"))?;
         db.compact_range(None::<&[u8]>, None::<&[u8]>);
-        let alone = Alone { db: Arc::new(db), workload: workload.clone(), _dir: dir };
+        let plain = PlainRocksDb { db: Arc::new(db), workload: workload.clone(), _dir: dir };
         // Warm the cache, as for the other systems.
-        alone.scan()?;
-        Ok(alone)
+        plain.scan()?;
+        Ok(plain)
     }
 
     /// Reads keys from `threads` threads and returns their combined rate.
     pub fn gets(&self, threads: usize, window: Duration) -> Result<f64, Failure> {
         rate(threads, window, |thread| {
-            let (db, mut choices) = (self.db.clone(), self.workload.choices(thread));
+            let (db, mut choices) = (self.db.clone(), self.workload.generator(thread));
             move || {
                 let found = db.get_pinned(key(choices.number())).map_err(Failure::of("read"))?;
                 match found {
@@ -107,7 +107,7 @@ impl Alone {
 
 /// Models three replicas without overhead: three databases, each written by one thread in synced
 /// batches of `batch` puts. Returns puts per second per database.
-pub fn three(
+pub fn three_replicas(
     dir: &Path,
     workload: &Workload,
     batch: usize,
@@ -128,7 +128,7 @@ fn writer(
     thread: usize,
     puts: usize,
 ) -> impl FnMut() -> Result<u64, Failure> + use<> {
-    let (mut choices, options) = (workload.choices(thread), synced());
+    let (mut choices, options) = (workload.generator(thread), synced());
     move || {
         let mut batch = WriteBatch::default();
         for _ in 0..puts {
@@ -167,13 +167,13 @@ fn rate<F: FnMut() -> Result<u64, Failure> + Send>(
 }
 
 /// Measures the latency of a put without group commit: one thread, one sync per put.
-pub fn singly(alone: &Alone, window: Duration) -> Result<Tally, Failure> {
-    let mut write = writer(alone.db.clone(), &alone.workload, 0, 1);
+pub fn single_puts(plain: &PlainRocksDb, window: Duration) -> Result<Tally, Failure> {
+    let mut write = writer(plain.db.clone(), &plain.workload, 0, 1);
     let (began, mut tally) = (Instant::now(), Tally::default());
     while began.elapsed() < window {
         let one = Instant::now();
         write()?;
-        tally.note(one.elapsed(), None);
+        tally.record(one.elapsed(), None);
     }
     Ok(tally)
 }
@@ -184,17 +184,17 @@ mod tests {
     use crate::workload::{Distribution, Mix};
 
     #[test]
-    fn everything_is_measured_and_nothing_stays() {
+    fn all_benchmarks_run_and_clean_up() {
         let dir = tempfile::tempdir().unwrap();
         let workload = Workload::new(Mix::reads(0), Distribution::Uniform, 2_500, 64, 1).unwrap();
         let window = Duration::from_millis(20);
-        let alone = Alone::load(dir.path(), &workload).unwrap();
-        assert!(alone.gets(2, window).unwrap() > 0.0);
-        assert!(alone.puts(2, 10, window).unwrap() > 0.0);
-        assert_eq!(alone.scan().unwrap(), 2_500 * (16 + 64), "each key is scanned once");
-        assert!(singly(&alone, window).unwrap().ok > 0);
-        drop(alone);
-        assert!(three(dir.path(), &workload, 10, window).unwrap() > 0.0);
+        let plain = PlainRocksDb::load(dir.path(), &workload).unwrap();
+        assert!(plain.gets(2, window).unwrap() > 0.0);
+        assert!(plain.puts(2, 10, window).unwrap() > 0.0);
+        assert_eq!(plain.scan().unwrap(), 2_500 * (16 + 64), "each key is scanned once");
+        assert!(single_puts(&plain, window).unwrap().ok > 0);
+        drop(plain);
+        assert!(three_replicas(dir.path(), &workload, 10, window).unwrap() > 0.0);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

@@ -37,7 +37,7 @@ pub fn run(
     for thread in threads {
         let written = thread.join().map_err(|_| Failure::new("a writer panicked"))?;
         for latency in written.map_err(Failure::of("write and sync"))? {
-            tally.note(latency, None);
+            tally.record(latency, None);
         }
     }
     Ok(tally)
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_writer_syncs_and_nothing_stays() {
+    fn writers_sync_and_clean_up() {
         let dir = tempfile::tempdir().unwrap();
         let window = Duration::from_millis(50);
         let tally = run(dir.path(), 2, 4_096, window).unwrap();

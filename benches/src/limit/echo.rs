@@ -21,19 +21,19 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::failure::Failure;
 use crate::peer::etcd::dial;
 use crate::witness;
-use crate::workload::{Choices, Kind, Workload, key};
+use crate::workload::{Generator, OpKind, Workload, key};
 
 /// A server that returns empty responses.
-struct Nothing;
+struct EchoService;
 
 type Answer<T> = Result<Response<T>, Status>;
 
-fn no<T>() -> Answer<T> {
+fn unsupported<T>() -> Answer<T> {
     Err(Status::unimplemented("not supported by the echo server"))
 }
 
 #[tonic::async_trait]
-impl KvService for Nothing {
+impl KvService for EchoService {
     type DeleteRangeStream = BoxStream<'static, Result<v1::DeleteRangeResponse, Status>>;
     type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
     type PipelineStream = BoxStream<'static, Result<v1::PipelineResponses, Status>>;
@@ -47,41 +47,41 @@ impl KvService for Nothing {
     }
 
     async fn batch_get(&self, _: Request<v1::BatchGetRequest>) -> Answer<v1::BatchGetResponse> {
-        no()
+        unsupported()
     }
 
     async fn delete(&self, _: Request<v1::DeleteRequest>) -> Answer<v1::DeleteResponse> {
-        no()
+        unsupported()
     }
 
     async fn write(&self, _: Request<v1::WriteRequest>) -> Answer<v1::WriteResponse> {
-        no()
+        unsupported()
     }
 
     async fn delete_range(
         &self,
         _: Request<v1::DeleteRangeRequest>,
     ) -> Answer<Self::DeleteRangeStream> {
-        no()
+        unsupported()
     }
 
     async fn scan(&self, _: Request<v1::ScanRequest>) -> Answer<Self::ScanStream> {
-        no()
+        unsupported()
     }
 
     async fn pipeline(
         &self,
         request: Request<Streaming<v1::PipelineRequests>>,
     ) -> Answer<Self::PipelineStream> {
-        let echo = |together: v1::PipelineRequests| {
+        let echo = |batch: v1::PipelineRequests| {
             let nothing = |request: v1::PipelineRequest| v1::PipelineResponse {
                 id: request.id,
                 ..Default::default()
             };
-            let responses = together.requests.into_iter().map(nothing).collect();
+            let responses = batch.requests.into_iter().map(nothing).collect();
             v1::PipelineResponses { responses }
         };
-        let answers = request.into_inner().map(move |together| together.map(echo));
+        let answers = request.into_inner().map(move |batch| batch.map(echo));
         Ok(Response::new(answers.boxed()))
     }
 }
@@ -90,7 +90,7 @@ impl KvService for Nothing {
 pub async fn serve(address: SocketAddr) -> Result<(), Failure> {
     let listener = TcpListener::bind(address).await;
     let listener = listener.map_err(Failure::of(format!("listen on {address}")))?;
-    let service = KvServiceServer::new(Nothing).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let service = KvServiceServer::new(EchoService).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let served = Server::builder().tcp_nodelay(true).add_service(service);
     let served = served.serve_with_incoming(TcpListenerStream::new(listener)).await;
     served.map_err(Failure::of("serve"))
@@ -98,7 +98,7 @@ pub async fn serve(address: SocketAddr) -> Result<(), Failure> {
 
 /// Options for sending frames.
 #[derive(Clone, Copy, Debug)]
-pub struct Frames {
+pub struct FrameOptions {
     /// Number of streams. Each models one node and has its own connection.
     pub streams: usize,
     /// Frames in flight per stream.
@@ -106,7 +106,7 @@ pub struct Frames {
     /// Operations per frame.
     pub operations: usize,
     /// Operation type: get or put.
-    pub kind: Kind,
+    pub kind: OpKind,
     /// Measurement time.
     pub window: Duration,
 }
@@ -115,14 +115,14 @@ pub struct Frames {
 pub async fn frames(
     address: SocketAddr,
     workload: &Workload,
-    frames: Frames,
+    frames: FrameOptions,
 ) -> Result<f64, Failure> {
     let mut streams = JoinSet::new();
     let began = Instant::now();
     for at in 0..frames.streams {
         let client = KvServiceClient::new(dial(address)?);
         let client = client.max_decoding_message_size(MESSAGE_BYTES_MAX);
-        streams.spawn(stream_of(client, workload.choices(at), frames));
+        streams.spawn(run_stream(client, workload.generator(at), frames));
     }
     let mut done = 0;
     while let Some(stream) = streams.join_next().await {
@@ -132,10 +132,10 @@ pub async fn frames(
     Ok(done as f64 / began.elapsed().as_secs_f64())
 }
 
-async fn stream_of(
+async fn run_stream(
     mut client: KvServiceClient<tonic::transport::Channel>,
-    mut choices: Choices,
-    frames: Frames,
+    mut choices: Generator,
+    frames: FrameOptions,
 ) -> Result<u64, Status> {
     let (sender, receiver) = mpsc::unbounded_channel();
     let next = |mut receiver: mpsc::UnboundedReceiver<v1::PipelineRequests>| async {
@@ -147,20 +147,20 @@ async fn stream_of(
     let mut answers = client.pipeline(stream::unfold(receiver, next)).await?.into_inner();
     let (end, mut done) = (Instant::now() + frames.window, 0);
     while Instant::now() < end {
-        let Some(together) = answers.message().await? else { break };
-        done += together.responses.len() as u64;
+        let Some(batch) = answers.message().await? else { break };
+        done += batch.responses.len() as u64;
         let _ = sender.send(frame(&mut choices, frames));
     }
     Ok(done)
 }
 
 /// Builds a pipeline frame as the client would, with one buffer per key and value.
-fn frame(choices: &mut Choices, frames: Frames) -> v1::PipelineRequests {
+fn frame(choices: &mut Generator, frames: FrameOptions) -> v1::PipelineRequests {
     let request = |id| {
         let (number, keyspace) = (choices.number(), "default".to_owned());
         let route = Some(v1::Route { shard: 1 + number % 16, shard_epoch: 1 });
         let operation = match frames.kind {
-            Kind::Get => Operation::Get(v1::GetRequest {
+            OpKind::Get => Operation::Get(v1::GetRequest {
                 keyspace,
                 key: key(number),
                 route,
@@ -199,13 +199,13 @@ mod tests {
         let serving = tokio::spawn(serve(address));
         let workload = Workload::new(Mix::reads(0), Distribution::Uniform, 100, 64, 1).unwrap();
         let window = Duration::from_millis(50);
-        for kind in [Kind::Get, Kind::Put] {
-            let plan = Frames { streams: 2, in_flight: 2, operations: 10, kind, window };
-            let mut echoed = frames(address, &workload, plan).await;
+        for kind in [OpKind::Get, OpKind::Put] {
+            let opts = FrameOptions { streams: 2, in_flight: 2, operations: 10, kind, window };
+            let mut echoed = frames(address, &workload, opts).await;
             // The server may not be listening yet.
             while echoed.is_err() && !serving.is_finished() {
                 tokio::task::yield_now().await;
-                echoed = frames(address, &workload, plan).await;
+                echoed = frames(address, &workload, opts).await;
             }
             assert!(echoed.unwrap() > 10.0);
         }

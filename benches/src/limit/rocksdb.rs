@@ -13,7 +13,7 @@ use crate::workload::Workload;
 
 /// Result of a run.
 #[derive(Clone, Debug)]
-pub struct Written {
+pub struct WriteStats {
     /// Count and latencies of the write batches.
     pub batches: Tally,
     /// Puts per second of time spent in the store.
@@ -28,7 +28,7 @@ pub fn run(
     workload: &Workload,
     batch_puts: usize,
     window: Duration,
-) -> Result<Written, Failure> {
+) -> Result<WriteStats, Failure> {
     if batch_puts == 0 {
         return Err(Failure::new("a batch needs at least one put"));
     }
@@ -40,7 +40,7 @@ pub fn run(
     let engines = engines.map_err(Failure::of("prepare RocksDB"))?;
     let store = engines.open(&dir.path().join("state"), OpenState { create: true });
     let store = store.map_err(Failure::of("open a store"))?;
-    let (mut choices, mut batches) = (workload.choices(0), Tally::default());
+    let (mut choices, mut batches) = (workload.generator(0), Tally::default());
     let began = Instant::now();
     let (mut version, mut busy) = (0, Duration::ZERO);
     loop {
@@ -51,19 +51,19 @@ pub fn run(
             batch.put(key::data(1, &workload.key(number), version), choices.value(&head));
         }
         // Time only the write, not building the batch.
-        let handed_over = Instant::now();
-        if handed_over.duration_since(began) >= window {
+        let write_start = Instant::now();
+        if write_start.duration_since(began) >= window {
             break;
         }
         store.write(batch).map_err(Failure::of("write a batch"))?;
-        let took = handed_over.elapsed();
-        batches.note(took, None);
+        let took = write_start.elapsed();
+        batches.record(took, None);
         busy += took;
     }
     let puts_per_second = (batches.ok * batch_puts as u64) as f64 / busy.as_secs_f64().max(1e-9);
     let flushing = Instant::now();
     store.flush().map_err(Failure::of("flush"))?;
-    Ok(Written { batches, puts_per_second, flush: flushing.elapsed() })
+    Ok(WriteStats { batches, puts_per_second, flush: flushing.elapsed() })
 }
 
 #[cfg(test)]
@@ -72,7 +72,7 @@ mod tests {
     use crate::workload::{Distribution, Mix};
 
     #[test]
-    fn batches_are_written_and_nothing_stays() {
+    fn writes_batches_and_cleans_up() {
         let dir = tempfile::tempdir().unwrap();
         let workload = Workload::new(Mix::reads(0), Distribution::Uniform, 1_000, 100, 1).unwrap();
         let window = Duration::from_millis(50);

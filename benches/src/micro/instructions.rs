@@ -10,7 +10,7 @@ use crate::failure::Failure;
 
 /// Returns instructions per operation, or `None` if `valgrind` is not installed. `without` caches
 /// the count for a run with no operations.
-pub(super) async fn of(
+pub(super) async fn per_operation(
     dir: &Path,
     part: &str,
     operations: u64,
@@ -51,8 +51,8 @@ async fn run(dir: &Path, part: &str, operations: u64) -> Result<Option<(u64, u64
 }
 
 /// Parses valgrind's summary line: `==7== I   refs:      1,234`.
-fn instructions(said: &str) -> Option<u64> {
-    let refs = said.lines().find_map(|line| {
+fn instructions(summary: &str) -> Option<u64> {
+    let refs = summary.lines().find_map(|line| {
         let (name, count) = line.rsplit_once(" refs:")?;
         name.trim_end().ends_with(" I").then_some(count)
     });
@@ -64,9 +64,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instructions_are_what_valgrind_says() {
-        let said = "==7== Cachegrind\n==7== \n==7== I   refs:      1,234,567\n==7== D   refs:  8\n";
-        assert_eq!(instructions(said), Some(1_234_567));
+    fn parses_the_valgrind_summary() {
+        let summary =
+            "==7== Cachegrind\n==7== \n==7== I   refs:      1,234,567\n==7== D   refs:  8\n";
+        assert_eq!(instructions(summary), Some(1_234_567));
         assert_eq!(instructions("==7== I refs:        12\n"), Some(12));
         assert_eq!(instructions("==7== D   refs:  8\nterminate\n"), None);
     }

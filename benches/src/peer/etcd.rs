@@ -84,8 +84,8 @@ impl Etcd {
     }
 
     /// Returns the total CPU time of all nodes.
-    pub fn processor_time(&self) -> Duration {
-        self.nodes.iter().map(Process::processor_time).sum()
+    pub fn cpu_time(&self) -> Duration {
+        self.nodes.iter().map(Process::cpu_time).sum()
     }
 }
 

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_what_etcd_publishes() {
+    fn encoding_matches_etcd() {
         let put = PutRequest { key: "k".into(), value: "v".into() };
         assert_eq!(put.encode_to_vec(), b"\x0a\x01k\x12\x01v");
         let txn = TxnRequest { success: vec![RequestOp { op: Some(Op::Put(put)) }] };

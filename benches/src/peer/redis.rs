@@ -41,7 +41,8 @@ impl Redis {
         ];
         let args = args.into_iter().flatten().collect::<Vec<_>>();
         let mut process = Process::start(&program, &args, dir.path().join("log"))?;
-        let answers = || async move { Port::new(address).get(Bytes::from("ready")).await.is_ok() };
+        let answers =
+            || async move { Connection::new(address).get(Bytes::from("ready")).await.is_ok() };
         process.wait_for(Instant::now() + START_DEADLINE, answers).await?;
         Ok(Redis { process, address, _dir: dir })
     }
@@ -52,31 +53,31 @@ impl Redis {
     }
 
     /// Returns a client with its own connection.
-    pub fn port(&self) -> Port {
-        Port::new(self.address)
+    pub fn connection(&self) -> Connection {
+        Connection::new(self.address)
     }
 
     /// Returns the server's CPU time.
-    pub fn processor_time(&self) -> Duration {
-        self.process.processor_time()
+    pub fn cpu_time(&self) -> Duration {
+        self.process.cpu_time()
     }
 }
 
 /// A Redis client. Each clone opens its own connection on first use.
-pub struct Port {
+pub struct Connection {
     address: SocketAddr,
     stream: Option<BufStream<TcpStream>>,
 }
 
-impl Clone for Port {
-    fn clone(&self) -> Port {
-        Port::new(self.address)
+impl Clone for Connection {
+    fn clone(&self) -> Connection {
+        Connection::new(self.address)
     }
 }
 
-impl Port {
-    fn new(address: SocketAddr) -> Port {
-        Port { address, stream: None }
+impl Connection {
+    fn new(address: SocketAddr) -> Connection {
+        Connection { address, stream: None }
     }
 
     /// Sends `GET`.
@@ -158,10 +159,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn commands_and_answers_are_redis() {
+    async fn commands_and_replies_follow_the_redis_protocol() {
         assert_eq!(encode(&["GET".into(), "k".into()]), b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n");
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut port = Port::new(listener.local_addr().unwrap());
+        let mut port = Connection::new(listener.local_addr().unwrap());
         let server = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             for answer in ["$3\r\na\r\n\r\n", "$-1\r\n", "+OK\r\n", "-ERR no\r\n"] {

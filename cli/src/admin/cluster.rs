@@ -7,19 +7,19 @@ use coracle_client::{Client, Error, Outcome};
 use serde::Serialize;
 
 use crate::args::{self, Global};
-use crate::context::{Environment, TIMEOUT_DEFAULT, Target, resolve};
+use crate::context::{EnvVars, TIMEOUT_DEFAULT, Target, resolve};
 use crate::failure::{Exit, Failure, init_command};
 use crate::output::{Output, bytes};
 
 use super::health::{Health, silent};
 use super::operation::{OperationView, now_ms, plural, progress, view as operation_view};
-use super::{Picture, STATUS_TIMEOUT, client};
+use super::{ClusterState, STATUS_TIMEOUT, client};
 
 /// Delay between attempts to reach a server that is starting.
 const STARTING_PAUSE: Duration = Duration::from_millis(200);
 
 /// Delay before `init` reports what it is waiting for. If all nodes are up, it finishes sooner.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -32,44 +32,44 @@ struct InitView {
 
 /// Bootstraps a cluster.
 pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<(), Failure> {
-    let target = resolve(global, &Environment::read())?;
+    let target = resolve(global, &EnvVars::read())?;
     let client = target.client_lazy(global)?;
     let args::Init { nodes, shards, replicas } = init;
     let began = Instant::now();
     let until = began + global.timeout.unwrap_or(TIMEOUT_DEFAULT);
-    let making = async {
+    let attempt = async {
         loop {
-            let made = client.admin().init(Init { shards, replicas, nodes }).await;
-            match &made {
+            let result = client.admin().init(Init { shards, replicas, nodes }).await;
+            match &result {
                 Err(error) if is_starting(error) && Instant::now() < until => {
                     tokio::time::sleep(STARTING_PAUSE).await;
                 }
-                _ => break made,
+                _ => break result,
             }
         }
     };
-    let telling = async {
-        tokio::time::sleep(SILENCE_MAX).await;
-        output.note(&Delay::find(&client, &target, nodes).await.sentence());
+    let notice = async {
+        tokio::time::sleep(NOTICE_DELAY).await;
+        output.note(&InitBlocker::find(&client, &target, nodes).await.message());
         std::future::pending().await
     };
     // Without --timeout the call uses its own longer timeout, because nodes may still be starting.
-    let patience = global.timeout.unwrap_or(Duration::MAX);
-    let made = tokio::select! {
-        made = making => made,
-        made = telling => made,
-        () = tokio::time::sleep(patience) => {
-            return Err(Delay::find(&client, &target, nodes).await.failure(None, began.elapsed()));
+    let timeout = global.timeout.unwrap_or(Duration::MAX);
+    let result = tokio::select! {
+        result = attempt => result,
+        result = notice => result,
+        () = tokio::time::sleep(timeout) => {
+            return Err(InitBlocker::find(&client, &target, nodes).await.failure(None, began.elapsed()));
         }
     };
-    let made = match made {
-        Ok(made) => made,
+    let result = match result {
+        Ok(result) => result,
         Err(error) if error.reason() == Some("ALREADY_INITIALIZED") => {
             let failure = Failure::call("initialize the cluster", &error);
             return Err(failure.next("nothing to do: coracle status"));
         }
         Err(error) if error.outcome() == Outcome::Unknown => {
-            let delay = Delay::find(&client, &target, nodes).await;
+            let delay = InitBlocker::find(&client, &target, nodes).await;
             return Err(delay.failure(Some(&error), began.elapsed()));
         }
         Err(error) if is_starting(&error) => {
@@ -79,14 +79,14 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
         }
         Err(error) => return Err(Failure::call("initialize the cluster", &error)),
     };
-    for warning in &made.warnings {
+    for warning in &result.warnings {
         output.note(&format!("warning: {warning}"));
     }
     let view = InitView {
-        cluster_id: made.cluster_id,
-        shards: made.shards,
-        replicas: made.replicas,
-        warnings: made.warnings,
+        cluster_id: result.cluster_id,
+        shards: result.shards,
+        replicas: result.replicas,
+        warnings: result.warnings,
     };
     output.item("Cluster", &view, || {
         let InitView { cluster_id, shards, replicas, .. } = &view;
@@ -102,7 +102,7 @@ fn is_starting(error: &Error) -> bool {
 
 /// The reason why bootstrap has not finished.
 #[derive(Debug, Eq, PartialEq)]
-enum Delay {
+enum InitBlocker {
     /// No node responds.
     Silent { endpoints: String },
     /// The contacted node has discovered too few peers.
@@ -117,8 +117,8 @@ enum Delay {
     Leaders { endpoint: String },
 }
 
-impl Delay {
-    async fn find(client: &Client, target: &Target, wanted: u32) -> Delay {
+impl InitBlocker {
+    async fn find(client: &Client, target: &Target, wanted: u32) -> InitBlocker {
         let admin = client.admin();
         for endpoint in &target.endpoints {
             let status = admin.node_status(endpoint);
@@ -127,22 +127,24 @@ impl Delay {
             };
             let endpoint = endpoint.clone();
             return match status.cluster_id.is_empty() && wanted > 1 {
-                true => Delay::Nodes {
+                true => InitBlocker::Nodes {
                     wanted,
                     endpoint,
                     peer_address: status.node.peer_address,
                     others: status.peers.into_iter().map(|peer| peer.address).collect(),
                 },
-                false => Delay::Leaders { endpoint },
+                false => InitBlocker::Leaders { endpoint },
             };
         }
-        Delay::Silent { endpoints: target.describe() }
+        InitBlocker::Silent { endpoints: target.describe() }
     }
 
-    fn sentence(&self) -> String {
+    fn message(&self) -> String {
         match self {
-            Delay::Silent { endpoints } => format!("waiting for a node to respond at {endpoints}"),
-            Delay::Nodes { wanted, endpoint, peer_address, others } => {
+            InitBlocker::Silent { endpoints } => {
+                format!("waiting for a node to respond at {endpoints}")
+            }
+            InitBlocker::Nodes { wanted, endpoint, peer_address, others } => {
                 let known = match others.len() {
                     0 => format!(
                         "waiting for {endpoint} to discover {wanted} nodes, including itself"
@@ -155,7 +157,7 @@ impl Delay {
                 };
                 format!("{known}. Start the others with: coracle server --join {peer_address}")
             }
-            Delay::Leaders { endpoint } => {
+            InitBlocker::Leaders { endpoint } => {
                 format!(
                     "{endpoint} is initializing the cluster: waiting for all shards to elect \
                      a leader"
@@ -174,7 +176,7 @@ impl Delay {
             ),
         };
         match self {
-            Delay::Nodes { wanted, endpoint, peer_address, others } => {
+            InitBlocker::Nodes { wanted, endpoint, peer_address, others } => {
                 let known = match others.len() {
                     0 => format!("fewer than {wanted} nodes"),
                     count => format!("{} of {wanted} nodes", count + 1),
@@ -188,10 +190,10 @@ impl Delay {
                     init_command(&(others.len() + 1).to_string(), endpoint)
                 ))
             }
-            Delay::Leaders { endpoint } => call().next(format!(
+            InitBlocker::Leaders { endpoint } => call().next(format!(
                 "rerun the command against the same node to resume: --endpoints {endpoint}"
             )),
-            Delay::Silent { .. } => {
+            InitBlocker::Silent { .. } => {
                 call().next("check that the node is running, then rerun the command to resume")
             }
         }
@@ -228,18 +230,18 @@ struct StatusView {
 /// Prints the cluster's health. Exits with code 4 if there is any problem.
 pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     let (_, client) = client(global).await?;
-    let picture = Picture::take(&client).await?;
-    let health = Health::of(&picture);
+    let cluster = ClusterState::fetch(&client).await?;
+    let health = Health::of(&cluster);
     // This fails without the meta group. The rest of the status is still worth printing.
     let list = tokio::time::timeout(STATUS_TIMEOUT, client.admin().operations()).await;
     let list = list.ok().and_then(Result::ok);
     let balancing = list.as_ref().map(|list| list.balancing.clone());
     let outlook = balancing.as_ref().filter(|_| health.is_available());
-    let outlook = outlook.map(|balancing| silent::outlook(&picture, balancing.down_after));
+    let outlook = outlook.map(|balancing| silent::outlook(&cluster, balancing.down_after));
     let mut outlook = outlook.unwrap_or_default();
-    let returned = silent::returned(&picture);
+    let returned = silent::returned(&cluster);
     outlook.extend(returned.iter().cloned());
-    let Picture { map, nodes, .. } = picture;
+    let ClusterState { map, nodes, .. } = cluster;
     let open: Option<Vec<ClusterOperation>> = list.map(|list| {
         list.operations.into_iter().filter(|operation| !operation.has_ended()).collect()
     });
@@ -285,7 +287,7 @@ fn moving(open: &ClusterOperation, now: u64) -> String {
 
 fn text(view: &StatusView) -> String {
     let mut lines = vec![
-        view.health.sentence(),
+        view.health.summary(),
         String::new(),
         format!("cluster    {}  (map epoch {})", view.cluster_id, view.map_epoch),
         format!("nodes      {} of {} reachable", view.nodes_answering, view.nodes),
@@ -327,25 +329,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn init_says_what_it_waits_for_and_what_to_do() {
+    fn init_reports_its_blocker_and_a_remedy() {
         let (endpoint, peer_address) = ("n1:7400".to_owned(), "n1:7500".to_owned());
         let others = vec!["n2:7500".to_owned()];
-        let two = Delay::Nodes {
+        let two = InitBlocker::Nodes {
             wanted: 3,
             endpoint: endpoint.clone(),
             peer_address: peer_address.clone(),
             others,
         };
-        let said = two.sentence();
+        let message = two.message();
         assert!(
-            said.starts_with("2 of 3 nodes known: n1:7500, n2:7500. Start the others"),
-            "{said}"
+            message.starts_with("2 of 3 nodes known: n1:7500, n2:7500. Start the others"),
+            "{message}"
         );
         let next = two.failure(None, Duration::from_secs(3)).next.unwrap_or_default();
         assert!(next.contains("coracle init --nodes 2"), "{next}");
-        let delay = Delay::Nodes { wanted: 3, endpoint, peer_address, others: Vec::new() };
-        let sentence = delay.sentence();
-        assert!(sentence.contains("3 nodes") && sentence.contains("--join n1:7500"), "{sentence}");
+        let delay = InitBlocker::Nodes { wanted: 3, endpoint, peer_address, others: Vec::new() };
+        let message = delay.message();
+        assert!(message.contains("3 nodes") && message.contains("--join n1:7500"), "{message}");
         let error = Client::builder().connect_lazy().err().expect("there are no seeds");
         let failure = delay.failure(Some(&error), Duration::from_secs(30));
         assert_eq!(failure.exit, Exit::Unreachable, "nothing was written: the outcome is known");
@@ -355,8 +357,8 @@ mod tests {
             next.contains("--join n1:7500") && next.contains("coracle init --nodes 1"),
             "{next}"
         );
-        let leaders = Delay::Leaders { endpoint: "n1:7400".to_owned() };
-        assert!(leaders.sentence().contains("leader"), "{}", leaders.sentence());
+        let leaders = InitBlocker::Leaders { endpoint: "n1:7400".to_owned() };
+        assert!(leaders.message().contains("leader"), "{}", leaders.message());
     }
 
     #[test]

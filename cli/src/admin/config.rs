@@ -26,9 +26,9 @@ pub fn run(command: Config, output: &Output) -> Result<(), Failure> {
         Config::Explain { key } => match ServerConfig::explain(&key) {
             Ok(text) => output.data(text.as_bytes()),
             Err(mut problem) => {
-                let meant = abbreviated(&key, ServerConfig::keys());
-                if let Some(meant) = meant.filter(|_| !problem.mend.starts_with("did you mean")) {
-                    problem.mend = format!("did you mean {meant}?");
+                let meant = closest_setting(&key, ServerConfig::keys());
+                if let Some(meant) = meant.filter(|_| !problem.fix.starts_with("did you mean")) {
+                    problem.fix = format!("did you mean {meant}?");
                 }
                 Err(Failure::usage(problem.to_string()))
             }
@@ -38,16 +38,16 @@ pub fn run(command: Config, output: &Output) -> Result<(), Failure> {
 }
 
 /// Finds the setting that starts with `typed`, allowing one typo per six characters.
-fn abbreviated<'a>(typed: &str, keys: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+fn closest_setting<'a>(typed: &str, keys: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     // A bare section name would match all of its settings.
     typed.split_once('.').filter(|(_, name)| !name.is_empty())?;
-    let near = keys.map(|key| (distance_to_beginning(typed, key), key));
+    let near = keys.map(|key| (prefix_distance(typed, key), key));
     let nearest = near.min_by_key(|(distance, _)| *distance);
     nearest.filter(|(distance, _)| *distance <= typed.len() / 6).map(|(_, key)| key)
 }
 
 /// Returns the smallest Levenshtein distance between `typed` and any prefix of `key`.
-fn distance_to_beginning(typed: &str, key: &str) -> usize {
+fn prefix_distance(typed: &str, key: &str) -> usize {
     // One entry per prefix of the key, starting with the empty prefix.
     let mut row: Vec<usize> = (0..=key.len()).collect();
     for typed in typed.bytes() {
@@ -67,9 +67,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mistyped_beginning_finds_its_setting() {
+    fn mistyped_prefix_finds_its_setting() {
         let keys = ["raft.heartbeat_interval", "raft.election_timeout", "listen.client"];
-        let find = |typed| abbreviated(typed, keys.into_iter());
+        let find = |typed| closest_setting(typed, keys.into_iter());
         assert_eq!(find("raft.hearbeat"), Some("raft.heartbeat_interval"));
         assert_eq!(find("raft.heartbeat_intervall"), Some("raft.heartbeat_interval"));
         assert_eq!(find("raft.elction"), Some("raft.election_timeout"));

@@ -4,7 +4,7 @@
 use serde::Serialize;
 
 use crate::args::{Context, Global};
-use crate::context::{Contexts, Entry, Environment, addresses, resolve};
+use crate::context::{ContextEntry, Contexts, EnvVars, addresses, resolve};
 use crate::failure::Failure;
 use crate::output::{Column, Output};
 
@@ -38,7 +38,7 @@ const COLUMNS: &[Column<ContextView>] = &[
 
 /// Runs a `context` subcommand.
 pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Failure> {
-    let environment = Environment::read();
+    let environment = EnvVars::read();
     let path = environment.path()?;
     let mut contexts = Contexts::load(&path)?;
     match command {
@@ -68,14 +68,14 @@ pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Fai
                 })?,
                 _ => name,
             };
-            known(&contexts, &name)?;
+            check_exists(&contexts, &name)?;
             contexts.choose(&name);
             contexts.save(&path)?;
             output.line(&format!("switched to context {name}"))
         }
         Context::Add { name, nodes, keyspace } => {
             let endpoints = addresses(&nodes, "the command")?;
-            contexts.contexts.insert(name.clone(), Entry { endpoints, keyspace });
+            contexts.contexts.insert(name.clone(), ContextEntry { endpoints, keyspace });
             let is_first = contexts.current.is_none();
             if is_first {
                 contexts.choose(&name);
@@ -87,7 +87,7 @@ pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Fai
             })
         }
         Context::Rm { name } => {
-            known(&contexts, &name)?;
+            check_exists(&contexts, &name)?;
             contexts.remove(&name);
             contexts.save(&path)?;
             output.line(&format!("{name} removed"))
@@ -95,7 +95,7 @@ pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Fai
     }
 }
 
-fn known(contexts: &Contexts, name: &str) -> Result<(), Failure> {
+fn check_exists(contexts: &Contexts, name: &str) -> Result<(), Failure> {
     match contexts.contexts.contains_key(name) {
         true => Ok(()),
         false => {
@@ -107,7 +107,7 @@ fn known(contexts: &Contexts, name: &str) -> Result<(), Failure> {
 
 fn views(contexts: Contexts) -> Vec<ContextView> {
     let Contexts { current, contexts, .. } = contexts;
-    let view = |(name, entry): (String, Entry)| ContextView {
+    let view = |(name, entry): (String, ContextEntry)| ContextView {
         current: current.as_deref() == Some(&name),
         name,
         endpoints: entry.endpoints,

@@ -10,7 +10,7 @@ use coracle_client::topology::{NodeState, Shard};
 use coracle_client::{NodeId, ShardId};
 use serde::Serialize;
 
-use super::Picture;
+use super::ClusterState;
 pub use sick::SickNode;
 
 /// The health of a cluster.
@@ -48,39 +48,40 @@ pub struct Health {
 
 impl Health {
     /// Evaluates the cluster's health.
-    pub fn of(picture: &Picture) -> Health {
-        let Picture { map, nodes, .. } = picture;
+    pub fn of(cluster: &ClusterState) -> Health {
+        let ClusterState { map, nodes, .. } = cluster;
         let answers = |node: NodeId| nodes.contains_key(&node);
         // Removed nodes do not count as missing.
-        let stay = || map.nodes.iter().filter(|node| !node.state.has_left());
-        let silent = stay().filter(|node| !answers(node.id));
+        let members = || map.nodes.iter().filter(|node| !node.state.has_left());
+        let silent = members().filter(|node| !answers(node.id));
         let is = |state: NodeState| {
-            stay().filter(move |node| node.state == state).map(|node| node.id.0).collect()
+            members().filter(move |node| node.state == state).map(|node| node.id.0).collect()
         };
         let decommissioning: Vec<u64> = is(NodeState::Decommissioning);
-        let hosts = stay().count() - decommissioning.len();
+        let hosts = members().count() - decommissioning.len();
         let wanted = map.voters_wanted.min(hosts);
         let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
-        let sick_nodes = sick::find(picture);
+        let sick_nodes = sick::find(cluster);
         let helps =
-            |node: &NodeId| !sick_nodes.iter().any(|sick| sick.node == node.0 && !sick.counts());
+            |node: &NodeId| !sick_nodes.iter().any(|sick| sick.node == node.0 && !sick.can_write());
         let mut health = Health {
             nodes_to_lose: usize::MAX,
             zone_to_lose: true,
             silent_nodes: silent.map(|node| node.id.0).collect(),
-            recovering: sick::recovering(picture),
+            recovering: sick::recovering(cluster),
             draining_nodes: is(NodeState::Draining),
             decommissioning_nodes: decommissioning,
             joining_replicas: replicas.filter(|it| it.joining || it.becomes_voter).count(),
             nodes_missing: map.voters_wanted.saturating_sub(hosts),
             ..Health::default()
         };
-        let zones: BTreeSet<&str> = stay().map(|node| node.zone.as_str()).collect();
+        let zones: BTreeSet<&str> = members().map(|node| node.zone.as_str()).collect();
         for shard in &map.shards {
             let voters: Vec<NodeId> = voters(shard).collect();
             let majority = voters.len() / 2 + 1;
-            let votes =
-                |node: &NodeId| nodes.get(node).is_some_and(|status| !has_lost(status, shard.id));
+            let votes = |node: &NodeId| {
+                nodes.get(node).is_some_and(|status| !replica_is_down(status, shard.id))
+            };
             let live: Vec<NodeId> = voters.iter().copied().filter(votes).collect();
             let id = shard.id.0;
             if live.len() < majority {
@@ -103,7 +104,7 @@ impl Health {
         if map.shards.is_empty() {
             (health.nodes_to_lose, health.zone_to_lose) = (0, false);
         }
-        let refusing: BTreeSet<u64> = sick::refusing(picture).collect();
+        let refusing: BTreeSet<u64> = sick::refusing(cluster).collect();
         health.refusing_writes = refusing.into_iter().collect();
         health.sick_nodes = sick_nodes;
         health
@@ -115,7 +116,7 @@ impl Health {
     }
 
     /// Returns whether there are no problems.
-    pub fn is_well(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         self.is_available()
             && self.under_replicated.is_empty()
             && self.refusing_writes.is_empty()
@@ -131,7 +132,7 @@ impl Health {
             let next = "start the nodes that are down; see coracle node ls and coracle shard ls";
             return Some(("some keys are unavailable", next.to_owned()));
         }
-        let what = match (&*self.refusing_writes, self.is_well()) {
+        let what = match (&*self.refusing_writes, self.is_healthy()) {
             (_, true) => return None,
             ([], false) => "all keys are available, but the cluster is degraded",
             (_, false) => "some shards reject writes",
@@ -151,7 +152,7 @@ impl Health {
     }
 
     /// Returns the first line of the `status` output.
-    pub fn sentence(&self) -> String {
+    pub fn summary(&self) -> String {
         if !self.without_quorum.is_empty() {
             let shards = self.without_quorum.len();
             return format!(
@@ -193,7 +194,7 @@ impl Health {
             shards(&self.refusing_writes, "rejecting writes"),
             shards(&self.under_replicated, "under-replicated"),
         ];
-        let sick = self.sick_nodes.iter().map(SickNode::sentence);
+        let sick = self.sick_nodes.iter().map(SickNode::summary);
         let recovering = self.recovering.iter().map(|text| format!("recovering: {text}"));
         lists.into_iter().flatten().chain(sick).chain(recovering).collect()
     }
@@ -210,7 +211,7 @@ pub fn voters(shard: &Shard) -> impl Iterator<Item = NodeId> + '_ {
 
 /// Returns whether a node reports that its replica of `shard` is not running. A replica with
 /// damaged files still votes if it knows its term.
-fn has_lost(status: &NodeStatus, shard: ShardId) -> bool {
+fn replica_is_down(status: &NodeStatus, shard: ShardId) -> bool {
     let mut its = status.groups.iter().filter(|group| group.shard == shard).peekable();
     let is_out = |group: &GroupStatus| match group.role.as_str() {
         "absent" | "stopped" => true,
@@ -312,16 +313,16 @@ pub(super) mod tests {
 
     /// Evaluates a cluster whose nodes report no problems.
     fn of(map: &ClusterMap, nodes: &BTreeMap<NodeId, NodeStatus>) -> Health {
-        Health::of(&Picture { map: map.clone(), nodes: nodes.clone(), problems: Vec::new() })
+        Health::of(&ClusterState { map: map.clone(), nodes: nodes.clone(), problems: Vec::new() })
     }
 
     #[test]
-    fn all_well() {
+    fn healthy_cluster_has_no_problems() {
         let map = map();
         let health = of(&map, &statuses(&map, &[1, 2, 3, 4, 5], 1));
-        assert!(health.is_well() && health.zone_to_lose, "{health:?}");
+        assert!(health.is_healthy() && health.zone_to_lose, "{health:?}");
         assert_eq!(
-            health.sentence(),
+            health.summary(),
             "Fault tolerance: can lose any 1 node, or any 1 zone, without losing data or \
              availability"
         );
@@ -337,16 +338,16 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_last_one_that_may_go_has_gone() {
+    fn one_lost_voter_exhausts_fault_tolerance() {
         let map = map();
         let health = of(&map, &statuses(&map, &[1, 2, 4, 5], 1));
-        assert!(health.is_available() && !health.is_well() && !health.zone_to_lose);
-        assert!(health.sentence().contains("none"), "{}", health.sentence());
+        assert!(health.is_available() && !health.is_healthy() && !health.zone_to_lose);
+        assert!(health.summary().contains("none"), "{}", health.summary());
         assert_eq!(health.problems(), ["unreachable: n3", "under-replicated: shards 1"]);
     }
 
     #[test]
-    fn a_node_is_given_up_last_and_replaced_by_another() {
+    fn remedy_suggests_node_gone_last() {
         let mut map = map();
         (map.voters_wanted, map.nodes) = (3, map.nodes[..3].to_vec());
         let next = |map: &ClusterMap| {
@@ -362,38 +363,38 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn no_leader_and_no_quorum_are_told_apart() {
+    fn no_leader_differs_from_no_quorum() {
         let map = map();
         let headless = of(&map, &statuses(&map, &[2, 3, 4, 5], 1));
         assert_eq!((headless.without_leader, headless.without_quorum), (vec![1], vec![]));
         let lost = of(&map, &statuses(&map, &[3, 4, 5], 1));
-        assert!(lost.sentence().contains("1 shard has no quorum"), "{}", lost.sentence());
+        assert!(lost.summary().contains("1 shard has no quorum"), "{}", lost.summary());
         assert_eq!((lost.without_leader, lost.without_quorum), (vec![], vec![1]));
     }
 
     #[test]
-    fn two_replicas_in_a_zone_make_it_one_that_may_not_go() {
+    fn two_voters_in_one_zone_lose_zone_tolerance() {
         let mut map = map();
         map.shards[0].replicas[2].node = NodeId(4);
         let health = of(&map, &statuses(&map, &[1, 2, 3, 4, 5], 1));
         assert_eq!((health.nodes_to_lose, health.zone_to_lose), (1, false));
     }
     #[test]
-    fn who_has_left_is_not_missed_and_who_leaves_still_counts() {
+    fn removed_nodes_are_ignored_but_decommissioning_nodes_count() {
         let mut map = map();
         map.voters_wanted = 3;
         map.nodes[3].state = NodeState::Gone;
         map.nodes[4].state = NodeState::Decommissioned;
         let health = of(&map, &statuses(&map, &[1, 2, 3], 1));
-        assert!(health.is_well(), "{health:?}");
+        assert!(health.is_healthy(), "{health:?}");
         map.nodes[2].state = NodeState::Decommissioning;
         let health = of(&map, &statuses(&map, &[1, 2, 3], 1));
-        assert!(health.is_well(), "{health:?}");
+        assert!(health.is_healthy(), "{health:?}");
         assert_eq!((health.nodes_to_lose, health.decommissioning_nodes), (1, vec![3]));
     }
 
     #[test]
-    fn a_replica_that_does_not_run_is_no_voter_though_its_node_answers() {
+    fn stopped_replica_on_a_live_node_does_not_count() {
         let map = map();
         for (role, term, nodes_to_lose) in
             [("absent", 0, 0), ("stopped", 1, 0), ("recovering", 0, 0), ("recovering", 1, 1)]
@@ -408,7 +409,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_shard_with_fewer_voters_than_it_shall_have_lacks_one() {
+    fn shard_with_too_few_voters_is_under_replicated() {
         let mut map = map();
         map.voters_wanted = 3;
         map.shards[0].replicas.pop();
@@ -419,6 +420,6 @@ pub(super) mod tests {
         for node in &mut map.nodes[2..] {
             node.state = NodeState::Gone;
         }
-        assert!(of(&map, &statuses(&map, &[1, 2], 1)).is_well());
+        assert!(of(&map, &statuses(&map, &[1, 2], 1)).is_healthy());
     }
 }

@@ -54,7 +54,7 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             };
             if !yes && !dry_run {
                 let what = format!("this deletes keyspace {name} with all its keys");
-                ask::for_name(&name, &what, "pass --yes", output).await?;
+                ask::confirm_keyspace(&name, &what, "pass --yes", output).await?;
             }
             let what = format!("delete keyspace {name:?}");
             let deleted = admin.delete_keyspace(&keyspace, dry_run).await;
@@ -84,7 +84,7 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             let known = admin.keyspaces().await;
             let known = known.is_ok_and(|all| all.iter().any(|known| known.name == new.name));
             let made = admin.create_keyspace(new).await;
-            let view = view(made.map_err(|error| not_made(what, &error))?);
+            let view = view(made.map_err(|error| create_failure(what, &error))?);
             output.item("Keyspace", &view, || match dry_run {
                 _ if known => {
                     format!("keyspace {} already exists (entity {})", view.name, view.entity)
@@ -104,7 +104,7 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
 
 /// Builds the error for a failed create. The usual cause is an existing keyspace with a different
 /// entity rule.
-fn not_made(what: String, error: &Error) -> Failure {
+fn create_failure(what: String, error: &Error) -> Failure {
     let failure = Failure::call(what, error);
     match error.reason() {
         Some("KEYSPACE_EXISTS") => failure.next(
@@ -141,7 +141,7 @@ mod tests {
     use crate::args::parse_duration;
 
     #[test]
-    fn history_is_written_as_it_is_read() {
+    fn history_format_round_trips() {
         for text in ["0s", "1ms", "90s", "2m", "61m", "2h", "25h", "7d"] {
             let ms = parse_duration(text).expect("a duration").as_millis() as u64;
             assert_eq!(history(ms), text);

@@ -15,13 +15,13 @@ use crate::context::Target;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, bytes, duration};
 
-use super::operation::{OperationView, begin_failure, now_ms, plural, view};
-use super::wait::{Look, Words};
-use super::{Picture, STATUS_TIMEOUT, client, health, wait};
+use super::operation::{OperationView, now_ms, plural, start_failure, view};
+use super::wait::{WaitMessages, WaitState};
+use super::{ClusterState, STATUS_TIMEOUT, client, health, wait};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct LeaveView {
+struct LifecycleView {
     node: u64,
     state: String,
     /// The started operation. `None` if nothing had to move.
@@ -37,7 +37,7 @@ struct WeightView {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct HoldView {
+struct DryRunView {
     node: u64,
     state: String,
     leaders: usize,
@@ -54,9 +54,9 @@ pub async fn run(command: Node, global: &Global, output: &Output) -> Result<(), 
         Node::Add { address } => {
             let added = match client.admin().add_node(&address).await {
                 Ok(added) => added,
-                Err(error) => return Err(not_added(&client, &address, &error).await),
+                Err(error) => return Err(add_failure(&client, &address, &error).await),
             };
-            let view = leave_view(added.id, added.state, None);
+            let view = node_view(added.id, added.state, None);
             output.item("Node", &view, || {
                 format!("n{} is in the cluster. Next: coracle rebalance plan", added.id)
             })
@@ -64,7 +64,7 @@ pub async fn run(command: Node, global: &Global, output: &Output) -> Result<(), 
         Node::Weight { node, weight } => {
             let set = client.admin().set_node_weight(node, weight).await;
             let what = format!("set the weight of n{node}");
-            let set = set.map_err(|error| begin_failure(what, &error))?;
+            let set = set.map_err(|error| start_failure(what, &error))?;
             let view = WeightView { node: node.0, weight: f64::from(set.weight) / 1_000.0 };
             output.item("NodeWeight", &view, || {
                 format!("n{node} now has weight {}. Next: coracle rebalance plan", view.weight)
@@ -73,36 +73,36 @@ pub async fn run(command: Node, global: &Global, output: &Output) -> Result<(), 
         Node::Drain { node, wait } => drain(&client, node, wait, global, output).await,
         Node::Undrain { node } => {
             let set = client.admin().undrain(node).await;
-            let set = set.map_err(|error| begin_failure(format!("undrain n{node}"), &error))?;
-            output.item("Node", &leave_view(node, set.state, None), || {
+            let set = set.map_err(|error| start_failure(format!("undrain n{node}"), &error))?;
+            output.item("Node", &node_view(node, set.state, None), || {
                 format!("n{node} is {} again. Next: coracle rebalance plan", set.state)
             })
         }
         Node::Decommission { node, dry_run: true, .. } => {
-            would_leave(&Picture::take(&client).await?, node, output)
+            preview_decommission(&ClusterState::fetch(&client).await?, node, output)
         }
         Node::Decommission { node, wait, .. } => {
             let begun = client.admin().decommission(node).await;
             let what = format!("decommission n{node}");
-            let (set, operation) = begun.map_err(|error| begin_failure(what, &error))?;
+            let (set, operation) = begun.map_err(|error| start_failure(what, &error))?;
             leave(&client, (node, set.state, operation), wait, global, output).await
         }
         Node::Gone { node, yes_i_mean, wait } => {
-            let said = yes_i_mean.as_deref();
-            gone(&target, &client, node, said, wait, global, output).await
+            let confirmed = yes_i_mean.as_deref();
+            gone(&target, &client, node, confirmed, wait, global, output).await
         }
     }
 }
 
 /// Builds the error for a failed `node add`. The usual cause is passing the client address instead
 /// of the peer address.
-async fn not_added(client: &Client, address: &str, error: &Error) -> Failure {
+async fn add_failure(client: &Client, address: &str, error: &Error) -> Failure {
     if error.kind() != ErrorKind::Conflict {
-        return begin_failure(format!("add {address}"), error);
+        return start_failure(format!("add {address}"), error);
     }
     let status = tokio::time::timeout(STATUS_TIMEOUT, client.admin().node_status(address)).await;
     let Ok(Ok(status)) = status else {
-        return begin_failure(format!("add {address}"), error).next(
+        return start_failure(format!("add {address}"), error).next(
             "check that the node is running, is not in a cluster, and has this --peer-listen \
              address",
         );
@@ -116,9 +116,9 @@ async fn not_added(client: &Client, address: &str, error: &Error) -> Failure {
     })
 }
 
-fn leave_view(node: NodeId, state: NodeState, begun: Option<&ClusterOperation>) -> LeaveView {
+fn node_view(node: NodeId, state: NodeState, begun: Option<&ClusterOperation>) -> LifecycleView {
     let operation = begun.map(|begun| view(begun, now_ms()));
-    LeaveView { node: node.0, state: state.to_string(), operation }
+    LifecycleView { node: node.0, state: state.to_string(), operation }
 }
 
 async fn drain(
@@ -130,12 +130,12 @@ async fn drain(
 ) -> Result<(), Failure> {
     let began = Instant::now();
     let before = match wait {
-        true => led(&Picture::take(client).await?, node),
+        true => leader_count(&ClusterState::fetch(client).await?, node),
         false => 0,
     };
     let set = client.admin().drain(node).await;
-    let set = set.map_err(|error| begin_failure(format!("drain n{node}"), &error))?;
-    let view = leave_view(node, set.state, None);
+    let set = set.map_err(|error| start_failure(format!("drain n{node}"), &error))?;
+    let view = node_view(node, set.state, None);
     if !wait {
         return output.item("Node", &view, || {
             format!(
@@ -144,18 +144,18 @@ async fn drain(
             )
         });
     }
-    let words = Words {
+    let words = WaitMessages {
         what: format!("draining n{node}"),
-        back: format!(
+        hint: format!(
             "keep waiting with coracle node drain n{node} --wait, or cancel with coracle \
              node undrain n{node}"
         ),
     };
     wait::until(&words, global, output, async || {
-        let picture = Picture::take(client).await?;
-        Ok(match led(&picture, node) {
-            0 => Look::Done(()),
-            left => Look::NotYet(plural(left, "leader left", "leaders left")),
+        let cluster = ClusterState::fetch(client).await?;
+        Ok(match leader_count(&cluster, node) {
+            0 => WaitState::Done(()),
+            left => WaitState::Pending(plural(left, "leader left", "leaders left")),
         })
     })
     .await?;
@@ -166,30 +166,34 @@ async fn drain(
 }
 
 /// Counts the shards that a node leads, according to the nodes' reports.
-fn led(picture: &Picture, node: NodeId) -> usize {
+fn leader_count(cluster: &ClusterState, node: NodeId) -> usize {
     let leads = |shard: &&coracle_client::topology::Shard| {
-        health::leader(shard, &picture.nodes) == Some(node)
+        health::leader(shard, &cluster.nodes) == Some(node)
     };
-    picture.map.shards.iter().filter(leads).count()
+    cluster.map.shards.iter().filter(leads).count()
 }
 
-fn would_leave(picture: &Picture, node: NodeId, output: &Output) -> Result<(), Failure> {
-    let known = picture.map.node(node).ok_or_else(|| unknown(node))?;
-    let replicas = picture.map.shards.iter().flat_map(|shard| &shard.replicas);
+fn preview_decommission(
+    cluster: &ClusterState,
+    node: NodeId,
+    output: &Output,
+) -> Result<(), Failure> {
+    let known = cluster.map.node(node).ok_or_else(|| unknown(node))?;
+    let replicas = cluster.map.shards.iter().flat_map(|shard| &shard.replicas);
     let here = replicas.filter(|replica| replica.node == node).copied();
     let (voters, learners): (Vec<Replica>, Vec<Replica>) = here.partition(|replica| replica.voter);
-    let status = picture.nodes.get(&node);
+    let status = cluster.nodes.get(&node);
     let groups = status.map(|status| status.groups.as_slice()).unwrap_or_default();
-    let view = HoldView {
+    let view = DryRunView {
         node: node.0,
         state: known.state.to_string(),
-        leaders: led(picture, node),
+        leaders: leader_count(cluster, node),
         voters: voters.len(),
         learners: learners.len(),
         state_bytes: groups.iter().map(|group| group.state_bytes).sum(),
     };
     output.item("NodeHolds", &view, || {
-        let HoldView { leaders, voters, learners, state_bytes, .. } = &view;
+        let DryRunView { leaders, voters, learners, state_bytes, .. } = &view;
         format!(
             "n{node} would give up {voters} voters and {learners} read replicas ({}), and \
              the leadership of {leaders} shards",
@@ -210,10 +214,10 @@ async fn leave(
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
-    let view = leave_view(node, state, begun.as_ref());
+    let view = node_view(node, state, begun.as_ref());
     if !wait {
         return output.item("Node", &view, || match &begun {
-            _ if state == NodeState::Decommissioned => safe(node),
+            _ if state == NodeState::Decommissioned => safe_to_stop(node),
             Some(begun) => format!(
                 "n{node} is {state}: operation {} has {}. Next: coracle operation watch {}, and wait for it before you stop n{node}",
                 begun.id,
@@ -226,73 +230,73 @@ async fn leave(
     if let Some(begun) = &begun {
         wait::operation(client, begun.id, global, output, |_| Ok(())).await?;
     }
-    let words = Words {
+    let words = WaitMessages {
         what: format!("decommissioning n{node}"),
-        back: format!(
+        hint: format!(
             "keep waiting with coracle node decommission n{node} --wait, or cancel with \
              coracle node undrain n{node}"
         ),
     };
     wait::until(&words, global, output, async || {
-        let picture = Picture::take(client).await?;
-        let known = picture.map.node(node).ok_or_else(|| unknown(node))?;
+        let cluster = ClusterState::fetch(client).await?;
+        let known = cluster.map.node(node).ok_or_else(|| unknown(node))?;
         if known.state == NodeState::Active {
             let failure = Failure::new(Exit::Precondition, format!("n{node} is active again"));
             return Err(failure.next("the decommission was cancelled: coracle node ls"));
         }
-        Ok(match held(&picture, node) {
-            0 if known.state == NodeState::Decommissioned => Look::Done(()),
-            0 => Look::NotYet(format!("no replicas left, still {}", known.state)),
-            left => Look::NotYet(plural(left, "replica left", "replicas left")),
+        Ok(match replica_count(&cluster, node) {
+            0 if known.state == NodeState::Decommissioned => WaitState::Done(()),
+            0 => WaitState::Pending(format!("no replicas left, still {}", known.state)),
+            left => WaitState::Pending(plural(left, "replica left", "replicas left")),
         })
     })
     .await?;
-    let view = leave_view(node, NodeState::Decommissioned, None);
-    output.item("Node", &view, || safe(node))
+    let view = node_view(node, NodeState::Decommissioned, None);
+    output.item("Node", &view, || safe_to_stop(node))
 }
 
-fn safe(node: NodeId) -> String {
+fn safe_to_stop(node: NodeId) -> String {
     format!("n{node} holds no data; safe to stop")
 }
 
 /// Counts a node's replicas: the larger of the shard map's count and the node's own.
-fn held(picture: &Picture, node: NodeId) -> usize {
-    let replicas = picture.map.shards.iter().flat_map(|shard| &shard.replicas);
+fn replica_count(cluster: &ClusterState, node: NodeId) -> usize {
+    let replicas = cluster.map.shards.iter().flat_map(|shard| &shard.replicas);
     let mapped = replicas.filter(|replica| replica.node == node).count();
-    mapped.max(picture.nodes.get(&node).map_or(0, |status| status.groups.len()))
+    mapped.max(cluster.nodes.get(&node).map_or(0, |status| status.groups.len()))
 }
 
 async fn gone(
     target: &Target,
     client: &Client,
     node: NodeId,
-    said: Option<&str>,
+    confirmed: Option<&str>,
     wait: bool,
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
-    let picture = Picture::take(client).await?;
-    if picture.map.node(node).is_none() {
+    let cluster = ClusterState::fetch(client).await?;
+    if cluster.map.node(node).is_none() {
         return Err(unknown(node));
     }
-    if picture.nodes.contains_key(&node) {
+    if cluster.nodes.contains_key(&node) {
         let failure = Failure::new(Exit::Precondition, format!("n{node} is still reachable"));
         return Err(failure.next(format!("to remove it: coracle node decommission n{node}")));
     }
-    let lost = lost_without(&picture.map, &picture, node);
+    let lost = lost_without(&cluster.map, &cluster, node);
     if !lost.is_empty() {
         output.note(&format!(
             "warning: without n{node} these shards have no quorum: {}",
             lost.join(", ")
         ));
     }
-    confirm(target, &picture.map.cluster_id, node, said, output).await?;
+    confirm(target, &cluster.map.cluster_id, node, confirmed, output).await?;
     let set = client.admin().mark_gone(node).await;
     let what = format!("mark n{node} as gone");
-    let (set, operation) = set.map_err(|error| begin_failure(what, &error))?;
+    let (set, operation) = set.map_err(|error| start_failure(what, &error))?;
     if let Some(begun) = operation.as_ref().filter(|_| wait) {
         let ended = wait::operation(client, begun.id, global, output, |_| Ok(())).await?;
-        let view = leave_view(node, set.state, Some(&ended));
+        let view = node_view(node, set.state, Some(&ended));
         return output.item("Node", &view, || {
             format!(
                 "n{node} is gone; its {} replicas were rebuilt on other nodes",
@@ -300,13 +304,13 @@ async fn gone(
             )
         });
     }
-    output.item("Node", &leave_view(node, set.state, operation.as_ref()), || match &operation {
+    output.item("Node", &node_view(node, set.state, operation.as_ref()), || match &operation {
         Some(begun) => format!(
             "n{node} is gone: operation {} rebuilds its replicas on other nodes. Next: \
              coracle operation watch {}",
             begun.id, begun.id
         ),
-        None if held(&picture, node) > 0 => format!(
+        None if replica_count(&cluster, node) > 0 => format!(
             "n{node} is gone; no other node can take its replicas yet. Next: start another node with --join"
         ),
         None => format!("n{node} is gone; it held no replicas"),
@@ -314,10 +318,10 @@ async fn gone(
 }
 
 /// Returns the node's shards that have no quorum among the reachable nodes.
-fn lost_without(map: &ClusterMap, picture: &Picture, node: NodeId) -> Vec<String> {
+fn lost_without(map: &ClusterMap, cluster: &ClusterState, node: NodeId) -> Vec<String> {
     let lost = map.shards.iter().filter(|shard| {
         let voters: Vec<NodeId> = health::voters(shard).collect();
-        let live = voters.iter().filter(|voter| picture.nodes.contains_key(voter)).count();
+        let live = voters.iter().filter(|voter| cluster.nodes.contains_key(voter)).count();
         voters.contains(&node) && live <= voters.len() / 2
     });
     lost.map(|shard| shard.id.to_string()).collect()
@@ -329,7 +333,7 @@ async fn confirm(
     target: &Target,
     cluster_id: &str,
     node: NodeId,
-    said: Option<&str>,
+    confirmed: Option<&str>,
     output: &Output,
 ) -> Result<(), Failure> {
     let name = target.context.as_deref().unwrap_or(cluster_id);
@@ -338,8 +342,8 @@ async fn confirm(
         Failure::usage(format!("nothing was done: {what} is not the cluster's name"))
             .next(format!("this cluster is {name}: {}", target.describe()))
     };
-    if let Some(said) = said {
-        return if is_it(said) { Ok(()) } else { Err(nothing(said)) };
+    if let Some(confirmed) = confirmed {
+        return if is_it(confirmed) { Ok(()) } else { Err(nothing(confirmed)) };
     }
     let what = format!("this removes n{node} permanently: data stored only there is lost");
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {

@@ -9,7 +9,7 @@ use crate::args::{Format, Global, Node};
 use crate::failure::Failure;
 use crate::output::{Column, Output, bytes, duration};
 
-use super::{Picture, leave};
+use super::{ClusterState, leave};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -29,12 +29,12 @@ struct NodeView {
     weight: f64,
     /// Fields that only reachable nodes provide.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
-    answer: Option<Answer>,
+    answer: Option<NodeStats>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Answer {
+struct NodeStats {
     leaders: usize,
     replicas: usize,
     state_bytes: u64,
@@ -56,21 +56,21 @@ const COLUMNS: &[Column<NodeView>] = &[
     Column::text("ZONE", |node| node.zone.clone()),
     Column::text("ADDR", |node| node.address.clone()),
     Column::text("VERSION", |node| node.version.clone()),
-    Column::number("LEADERS", |node| said(node, |answer| answer.leaders.to_string())),
-    Column::number("REPLICAS", |node| said(node, |answer| answer.replicas.to_string())),
-    Column::number("DATA", |node| said(node, |answer| bytes(answer.state_bytes))),
+    Column::number("LEADERS", |node| stat(node, |answer| answer.leaders.to_string())),
+    Column::number("REPLICAS", |node| stat(node, |answer| answer.replicas.to_string())),
+    Column::number("DATA", |node| stat(node, |answer| bytes(answer.state_bytes))),
     Column::number("UPTIME", |node| {
-        said(node, |answer| duration(std::time::Duration::from_millis(answer.uptime_ms)))
+        stat(node, |answer| duration(std::time::Duration::from_millis(answer.uptime_ms)))
     }),
-    Column::number("LOG", |node: &NodeView| said(node, |answer| bytes(answer.log_bytes))).wide(),
+    Column::number("LOG", |node: &NodeView| stat(node, |answer| bytes(answer.log_bytes))).wide(),
     Column::number("DISK-FREE", |node: &NodeView| {
-        said(node, |answer| bytes(answer.disk_free_bytes))
+        stat(node, |answer| bytes(answer.disk_free_bytes))
     })
     .wide(),
-    Column::number("STARTS", |node: &NodeView| said(node, |answer| answer.starts.to_string()))
+    Column::number("STARTS", |node: &NodeView| stat(node, |answer| answer.starts.to_string()))
         .wide(),
     Column::number("PEERS", |node| {
-        said(node, |answer| format!("{}/{}", answer.peers_connected, answer.peers))
+        stat(node, |answer| format!("{}/{}", answer.peers_connected, answer.peers))
     })
     .wide(),
     Column::number("WEIGHT", |node: &NodeView| node.weight.to_string()).wide(),
@@ -78,7 +78,7 @@ const COLUMNS: &[Column<NodeView>] = &[
     Column::text("HTTP-ADDR", |node: &NodeView| node.http_address.clone()).wide(),
 ];
 
-fn said(node: &NodeView, cell: impl FnOnce(&Answer) -> String) -> String {
+fn stat(node: &NodeView, cell: impl FnOnce(&NodeStats) -> String) -> String {
     node.answer.as_ref().map_or_else(|| "-".to_owned(), cell)
 }
 
@@ -87,30 +87,30 @@ pub async fn run(command: Node, global: &Global, output: &Output) -> Result<(), 
     let Node::Ls { all, .. } = command else {
         return leave::run(command, global, output).await;
     };
-    let picture = Picture::of(global).await?;
-    let mut views = views(&picture);
+    let cluster = ClusterState::of(global).await?;
+    let mut views = views(&cluster);
     if !all && matches!(output.format(), Format::Table | Format::Wide) {
-        views.retain(|node| !is_past(&picture, node));
+        views.retain(|node| !is_retired(&cluster, node));
     }
     output.list("NodeList", COLUMNS, &views)
 }
 
 /// Returns whether a node is removed and stopped, and so needs no attention.
-fn is_past(picture: &Picture, node: &NodeView) -> bool {
-    !node.answers && has_left(picture, NodeId(node.id))
+fn is_retired(cluster: &ClusterState, node: &NodeView) -> bool {
+    !node.answers && has_left(cluster, NodeId(node.id))
 }
 
-fn has_left(picture: &Picture, node: NodeId) -> bool {
-    picture.map.node(node).is_some_and(|node| node.state.has_left())
+fn has_left(cluster: &ClusterState, node: NodeId) -> bool {
+    cluster.map.node(node).is_some_and(|node| node.state.has_left())
 }
 
-fn views(picture: &Picture) -> Vec<NodeView> {
-    let stays = |peer: &&PeerStatus| !has_left(picture, peer.node);
+fn views(cluster: &ClusterState) -> Vec<NodeView> {
+    let stays = |peer: &&PeerStatus| !has_left(cluster, peer.node);
     let view = |node: &coracle_client::topology::Node| {
-        let status = picture.nodes.get(&node.id);
+        let status = cluster.nodes.get(&node.id);
         let state = match status {
             None if !node.state.has_left() => NodeState::Down,
-            _ => picture.state(node),
+            _ => cluster.state(node),
         };
         NodeView {
             id: node.id.0,
@@ -123,7 +123,7 @@ fn views(picture: &Picture) -> Vec<NodeView> {
             http_address: node.http_address.clone(),
             version: node.version.clone(),
             weight: f64::from(node.weight) / 1_000.0,
-            answer: status.map(|status| Answer {
+            answer: status.map(|status| NodeStats {
                 leaders: status.groups.iter().filter(|group| group.role == "leader").count(),
                 replicas: status.groups.len(),
                 state_bytes: status.groups.iter().map(|group| group.state_bytes).sum(),
@@ -142,7 +142,7 @@ fn views(picture: &Picture) -> Vec<NodeView> {
             }),
         }
     };
-    let mut views: Vec<NodeView> = picture.map.nodes.iter().map(view).collect();
+    let mut views: Vec<NodeView> = cluster.map.nodes.iter().map(view).collect();
     views.sort_by_key(|node| node.id);
     views
 }
@@ -154,7 +154,7 @@ mod tests {
     use crate::output::render;
 
     #[test]
-    fn a_state_stands_beside_that_nobody_answers() {
+    fn unreachable_node_shows_its_recorded_state() {
         let mut map = map();
         let states = [
             NodeState::Active,
@@ -167,12 +167,12 @@ mod tests {
             node.state = state;
         }
         let table = |answering: &[u64]| {
-            let picture = Picture {
+            let cluster = ClusterState {
                 map: map.clone(),
                 nodes: statuses(&map, answering, 1),
                 problems: Vec::new(),
             };
-            let views = views(&picture);
+            let views = views(&cluster);
             let rows = render(&COLUMNS[..2], &views, false, false);
             let words: Vec<String> = views.into_iter().map(|view| view.state).collect();
             (rows, words.join(" "))
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_the_past_are_listed_when_asked_for() {
+    fn removed_nodes_are_hidden_by_default() {
         let mut map = map();
         (map.nodes[3].state, map.nodes[4].state) = (NodeState::Decommissioned, NodeState::Gone);
         let mut nodes = statuses(&map, &[1, 2, 4], 1);
@@ -202,22 +202,22 @@ mod tests {
             silent: std::time::Duration::ZERO,
         };
         nodes.get_mut(&NodeId(1)).expect("n1 responds").peers = vec![peer(2), peer(3), peer(5)];
-        let picture = Picture { map, nodes, problems: Vec::new() };
-        let views = views(&picture);
+        let cluster = ClusterState { map, nodes, problems: Vec::new() };
+        let views = views(&cluster);
         // A decommissioned node that still runs must be stopped, and a down node is missing. Both
         // are listed.
-        let listed = views.iter().filter(|node| !is_past(&picture, node)).map(|node| node.id);
+        let listed = views.iter().filter(|node| !is_retired(&cluster, node)).map(|node| node.id);
         assert_eq!(listed.collect::<Vec<_>>(), [1, 2, 3, 4]);
         let answer = views[0].answer.as_ref().expect("n1 responds");
         assert_eq!((answer.peers_connected, answer.peers), (1, 2));
     }
 
     #[test]
-    fn a_node_that_stops_drains_whatever_is_recorded() {
+    fn stopping_node_is_shown_as_draining() {
         let map = map();
         let mut nodes = statuses(&map, &[1, 2], 1);
         nodes.values_mut().for_each(|status| status.draining = true);
-        let views = views(&Picture { map, nodes, problems: Vec::new() });
+        let views = views(&ClusterState { map, nodes, problems: Vec::new() });
         assert_eq!(
             (views[0].state.as_str(), views[0].recorded_state.as_str()),
             ("draining", "active")

@@ -8,7 +8,7 @@ use coracle_client::admin::{
 };
 use serde::Serialize;
 
-use crate::args::{Global, Operation, Which};
+use crate::args::{Global, Operation, OperationArg};
 use crate::failure::{Exit, Failure};
 use crate::output::{Column, Output, bytes, duration};
 
@@ -137,11 +137,11 @@ pub const AUTOMATIC_OFF: &str = "automatic balancing is now off, so that it does
 /// Pauses, resumes or cancels an operation and prints the result.
 pub async fn control(
     client: &Client,
-    which: Which,
+    which: OperationArg,
     control: Control,
     output: &Output,
 ) -> Result<(), Failure> {
-    let operation = controlled(client, which, control).await?;
+    let operation = send_control(client, which, control).await?;
     if control == Control::Cancel && operation.kind == OperationKind::Balance {
         output.note(AUTOMATIC_OFF);
     }
@@ -160,15 +160,15 @@ pub async fn control(
                 "operation {id} is being cancelled: unfinished moves are rolled back. Next: \
                  coracle operation watch {id}"
             ),
-            Control::Undo => begun(&operation),
+            Control::Undo => started_text(&operation),
         }
     })
 }
 
 /// Sends the control request and returns the resulting operation.
-pub async fn controlled(
+pub async fn send_control(
     client: &Client,
-    which: Which,
+    which: OperationArg,
     control: Control,
 ) -> Result<ClusterOperation, Failure> {
     let verb = match control {
@@ -182,18 +182,18 @@ pub async fn controlled(
         None => format!("{verb} an operation"),
     };
     let done = client.admin().control(which.operation, control).await;
-    done.map_err(|error| begin_failure(what, &error))
+    done.map_err(|error| start_failure(what, &error))
 }
 
 async fn watch(
     client: &Client,
-    which: Which,
+    which: OperationArg,
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
     let id = match which.operation {
         Some(id) => id,
-        None => only_one(client).await?,
+        None => sole_operation(client).await?,
     };
     let ended = wait::operation(client, id, global, output, |operation| match output.format() {
         crate::args::Format::Jsonl => {
@@ -208,7 +208,7 @@ async fn watch(
     }
 }
 
-async fn only_one(client: &Client) -> Result<OperationId, Failure> {
+async fn sole_operation(client: &Client) -> Result<OperationId, Failure> {
     let list = client.admin().operations().await;
     let list = list.map_err(|error| Failure::call("list the operations", &error))?.operations;
     let mut open = list.iter().filter(|operation| !operation.has_ended());
@@ -223,7 +223,7 @@ async fn only_one(client: &Client) -> Result<OperationId, Failure> {
 }
 
 /// Builds the error for an operation that failed to start.
-pub fn begin_failure(what: String, error: &coracle_client::Error) -> Failure {
+pub fn start_failure(what: String, error: &coracle_client::Error) -> Failure {
     let failure = Failure::call(what, error);
     match (failure.exit, &failure.next) {
         (Exit::Unknown, _) => failure.next("coracle operation ls shows whether it started"),
@@ -235,7 +235,7 @@ pub fn begin_failure(what: String, error: &coracle_client::Error) -> Failure {
 }
 
 /// Formats the message for a started operation, including the next step.
-pub fn begun(operation: &ClusterOperation) -> String {
+pub fn started_text(operation: &ClusterOperation) -> String {
     let id = operation.id;
     let moves = match (&operation.split, &operation.merge) {
         (Some(split), _) => format!("splitting shard {}", split.shard),

@@ -220,8 +220,8 @@ pub fn text(plan: &Plan, wide: bool) -> String {
     }
     let transfers = plan.transfers.iter().take(if wide { usize::MAX } else { MOVES_SHOWN });
     lines.extend(transfers.map(|transfer| {
-        let way = way(transfer.from, transfer.to);
-        format!("  shard {:<5} {way}  leadership", transfer.shard.0)
+        let route = route(transfer.from, transfer.to);
+        format!("  shard {:<5} {route}  leadership", transfer.shard.0)
     }));
     let more = plan.transfers.len().saturating_sub(MOVES_SHOWN);
     if !wide && more > 0 {
@@ -259,10 +259,10 @@ fn heading(plan: &Plan) -> String {
 }
 
 fn one_move(step: &PlannedMove) -> String {
-    format!("  shard {:<5} {}  {}", step.shard.0, way(step.from, step.to), bytes(step.bytes))
+    format!("  shard {:<5} {}  {}", step.shard.0, route(step.from, step.to), bytes(step.bytes))
 }
 
-fn way(from: Option<NodeId>, to: Option<NodeId>) -> String {
+fn route(from: Option<NodeId>, to: Option<NodeId>) -> String {
     match (from, to) {
         (Some(from), Some(to)) => format!("n{from} → n{to}"),
         (None, Some(to)) => format!("new on n{to}"),
@@ -281,7 +281,7 @@ fn pairs(plan: &Plan) -> Vec<String> {
     let mut lines = Vec::new();
     for ((from, to), (count, size)) in pairs {
         let replicas = plural(count, "replica", "replicas");
-        lines.push(format!("  {}  {replicas}  {}", way(from, to), bytes(size)));
+        lines.push(format!("  {}  {replicas}  {}", route(from, to), bytes(size)));
     }
     lines.push("  to list every move: -o wide".to_owned());
     lines
@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_left_is_in_no_table_and_widens_no_spread() {
+    fn removed_nodes_are_omitted_from_the_plan() {
         let mut map = map();
         map.nodes[3].state = NodeState::Gone;
         let node = |id, replicas| PlannedNode {

@@ -10,24 +10,24 @@ use crate::args::Global;
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
 
-use super::Picture;
+use super::ClusterState;
 use super::health::{Health, voters};
 
 /// Delay before reporting what the command is waiting for. A failover finishes sooner.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+const NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs a single-request command and adds a diagnosis if a quorum is lost.
-pub async fn explained(
+pub async fn with_diagnosis(
     command: impl Future<Output = Result<(), Failure>>,
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
     let seen = OnceLock::new();
-    let telling = async {
-        tokio::time::sleep(SILENCE_MAX).await;
-        if let Ok(picture) = Picture::of(global).await {
-            let picture = seen.get_or_init(|| picture);
-            lost(picture, None)
+    let notice = async {
+        tokio::time::sleep(NOTICE_DELAY).await;
+        if let Ok(cluster) = ClusterState::of(global).await {
+            let cluster = seen.get_or_init(|| cluster);
+            lost(cluster, None)
                 .iter()
                 .for_each(|lost| output.note(&format!("still trying: {lost}")));
         }
@@ -35,12 +35,12 @@ pub async fn explained(
     };
     let result = tokio::select! {
         result = command => result,
-        result = telling => result,
+        result = notice => result,
     };
     match result {
         Err(failure) if matches!(failure.exit, Exit::Unreachable | Exit::Unknown) => {
             let Some(shard) = failure.shard else { return Err(failure) };
-            let lost = seen.get().and_then(|picture| lost(picture, Some(shard)));
+            let lost = seen.get().and_then(|cluster| lost(cluster, Some(shard)));
             let lost = lost.map(|lost| format!("{lost}; ")).unwrap_or_default();
             Err(Failure { what: format!("{lost}{}", failure.what), ..failure })
         }
@@ -50,11 +50,11 @@ pub async fn explained(
 
 /// Describes the shards without a quorum, optionally restricted to `only`, and their unreachable
 /// voters.
-fn lost(picture: &Picture, only: Option<ShardId>) -> Option<String> {
-    let lost = Health::of(picture).without_quorum;
+fn lost(cluster: &ClusterState, only: Option<ShardId>) -> Option<String> {
+    let lost = Health::of(cluster).without_quorum;
     let is_lost = |id: ShardId| lost.contains(&id.0) && only.is_none_or(|only| only == id);
-    let shards: Vec<_> = picture.map.shards.iter().filter(|shard| is_lost(shard.id)).collect();
-    let silent = |node: &coracle_client::NodeId| !picture.nodes.contains_key(node);
+    let shards: Vec<_> = cluster.map.shards.iter().filter(|shard| is_lost(shard.id)).collect();
+    let silent = |node: &coracle_client::NodeId| !cluster.nodes.contains_key(node);
     let mut nodes: Vec<_> = shards.iter().flat_map(|shard| voters(shard)).filter(silent).collect();
     nodes.sort_unstable();
     nodes.dedup();
@@ -73,11 +73,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_without_a_quorum_names_the_nodes_that_it_waits_for() {
+    fn lost_quorum_names_the_unreachable_voters() {
         let map = map();
         let of = |answering: &[u64], only| {
             let nodes = statuses(&map, answering, 1);
-            lost(&Picture { map: map.clone(), nodes, problems: Vec::new() }, only)
+            lost(&ClusterState { map: map.clone(), nodes, problems: Vec::new() }, only)
         };
         let expected = "shard 1 has no quorum: cannot reach n2, n3";
         assert_eq!(of(&[1, 4, 5], None).as_deref(), Some(expected));

@@ -9,7 +9,7 @@ use coracle_client::admin::{
 use coracle_client::{Client, Error, ErrorKind};
 use serde::Serialize;
 
-use crate::args::{Apply, Format, Global, Rebalance, Setting, Switch, Which};
+use crate::args::{Apply, BalancerArgs, Format, Global, OperationArg, Rebalance, Switch};
 use crate::ask;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, bytes, duration, render};
@@ -57,7 +57,7 @@ pub async fn run(command: Rebalance, global: &Global, output: &Output) -> Result
     match command {
         Rebalance::Plan { max_moves, threshold, weight, exit_code } => {
             let options = PlanOptions { moves_max: max_moves, threshold, weights: weight };
-            let plan = make(&client, &options).await?;
+            let plan = create_plan(&client, &options).await?;
             show(&plan, &client, output).await?;
             match exit_code && !plan.is_empty() {
                 true => Err(Failure::new(Exit::Changes, "")),
@@ -80,14 +80,14 @@ pub async fn run(command: Rebalance, global: &Global, output: &Output) -> Result
         }
         Rebalance::Undo { which, wait } => undo(&client, which, wait, global, output).await,
         Rebalance::Auto { switch } => {
-            let change = Setting { automatic: Some(switch), ..Setting::default() };
+            let change = BalancerArgs { automatic: Some(switch), ..BalancerArgs::default() };
             set(&client, change, output).await
         }
         Rebalance::Set(setting) => set(&client, setting, output).await,
     }
 }
 
-async fn make(client: &Client, options: &PlanOptions) -> Result<Plan, Failure> {
+async fn create_plan(client: &Client, options: &PlanOptions) -> Result<Plan, Failure> {
     let plan = client.admin().plan_rebalance(options).await;
     plan.map_err(|error| Failure::call("create a plan", &error))
 }
@@ -111,7 +111,7 @@ async fn apply(apply: Apply, global: &Global, output: &Output) -> Result<(), Fai
     let (target, client) = client(global).await?;
     let plan = match given {
         Some(plan) => plan,
-        None => make(&client, &PlanOptions::default()).await?,
+        None => create_plan(&client, &PlanOptions::default()).await?,
     };
     let wide = output.format() == Format::Wide;
     if apply.dry_run {
@@ -128,7 +128,7 @@ async fn apply(apply: Apply, global: &Global, output: &Output) -> Result<(), Fai
         confirm(&format!("Apply it to {}? [y/N]", target.describe()), &apply, output).await?;
     }
     let begun = client.admin().start_rebalance(&plan).await;
-    let begun = begun.map_err(|error| refused(&error))?;
+    let begun = begun.map_err(|error| apply_failure(&error))?;
     follow(&client, begun, apply.wait, global, output).await
 }
 
@@ -145,11 +145,11 @@ pub async fn follow(
         return output.item("Operation", &operation::view(&begun, now), || {
             match begun.has_ended() {
                 true => operation::done(&begun),
-                false => operation::begun(&begun),
+                false => operation::started_text(&begun),
             }
         });
     }
-    output.note(&operation::begun(&begun));
+    output.note(&operation::started_text(&begun));
     let ended = wait::operation(client, begun.id, global, output, |_| Ok(())).await?;
     output.item("Operation", &operation::view(&ended, now_ms()), || operation::done(&ended))
 }
@@ -167,16 +167,16 @@ async fn check(client: &Client, plan: &Plan) -> Result<(), Failure> {
         }
         () => return Ok(()),
     };
-    Err(Failure::new(Exit::Precondition, failure).next(ANEW))
+    Err(Failure::new(Exit::Precondition, failure).next(REPLAN_HINT))
 }
 
-const ANEW: &str =
+const REPLAN_HINT: &str =
     "nothing was moved; run coracle rebalance plan, then review and apply the new plan";
 
-fn refused(error: &Error) -> Failure {
-    let failure = operation::begin_failure("apply the plan".to_owned(), error);
+fn apply_failure(error: &Error) -> Failure {
+    let failure = operation::start_failure("apply the plan".to_owned(), error);
     match error.kind() {
-        ErrorKind::Conflict => failure.next(ANEW),
+        ErrorKind::Conflict => failure.next(REPLAN_HINT),
         _ => failure,
     }
 }
@@ -209,17 +209,17 @@ async fn confirm(question: &str, apply: &Apply, output: &Output) -> Result<(), F
 
 async fn undo(
     client: &Client,
-    which: Which,
+    which: OperationArg,
     wait: bool,
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
-    let begun = operation::controlled(client, which, Control::Undo).await?;
+    let begun = operation::send_control(client, which, Control::Undo).await?;
     output.note(operation::AUTOMATIC_OFF);
     follow(client, begun, wait, global, output).await
 }
 
-async fn set(client: &Client, setting: Setting, output: &Output) -> Result<(), Failure> {
+async fn set(client: &Client, setting: BalancerArgs, output: &Output) -> Result<(), Failure> {
     let change = BalancingChange {
         automatic: setting.automatic.map(|switch| switch == Switch::On),
         moves_at_a_time: setting.moves_at_a_time,

@@ -12,10 +12,10 @@ use crate::args::{Global, Replica};
 use crate::failure::{Exit, Failure};
 use crate::output::{Column, Output};
 
-use super::{Picture, client, health};
+use super::{ClusterState, client, health};
 
 /// Polling interval while waiting.
-const LOOK_INTERVAL: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// JSON form of a replica.
 #[derive(Serialize)]
@@ -110,10 +110,10 @@ pub async fn run(command: Replica, global: &Global, output: &Output) -> Result<(
             let until = global.timeout.map(|timeout| Instant::now() + timeout);
             // An election may be in progress. With --wait, retry until it is over.
             while let Err(failure) = set(&client, asked, output).await {
-                if !passes(&failure) || until.is_some_and(|until| Instant::now() >= until) {
+                if !is_transient(&failure) || until.is_some_and(|until| Instant::now() >= until) {
                     return Err(failure);
                 }
-                tokio::time::sleep(LOOK_INTERVAL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             wait_for(&client, &zone, learners, until, output).await
         }
@@ -121,30 +121,30 @@ pub async fn run(command: Replica, global: &Global, output: &Output) -> Result<(
 }
 
 async fn list(client: &Client, shard: Option<ShardId>, output: &Output) -> Result<(), Failure> {
-    let (picture, replicas) = look(client).await?;
-    if let Some(shard) = shard.filter(|shard| picture.map.shard(*shard).is_none()) {
+    let (cluster, replicas) = fetch(client).await?;
+    if let Some(shard) = shard.filter(|shard| cluster.map.shard(*shard).is_none()) {
         return Err(Failure::usage(format!("shard {shard} does not exist"))
             .next("coracle shard ls lists the shards"));
     }
     let places = replicas.places.iter().filter(|place| shard.is_none_or(|id| place.shard == id));
-    let views: Vec<ReplicaView> = places.map(|place| view(place, &picture)).collect();
+    let views: Vec<ReplicaView> = places.map(|place| view(place, &cluster)).collect();
     output.list("ReplicaList", COLUMNS, &views)
 }
 
 /// Fetches the cluster state and the replicas in the shard map.
-pub async fn look(client: &Client) -> Result<(Picture, Replicas), Failure> {
-    let picture = Picture::take(client).await?;
+pub async fn fetch(client: &Client) -> Result<(ClusterState, Replicas), Failure> {
+    let cluster = ClusterState::fetch(client).await?;
     let replicas = client.admin().replicas().await;
     let replicas = replicas.map_err(|error| Failure::call("read the shard map", &error))?;
-    Ok((picture, replicas))
+    Ok((cluster, replicas))
 }
 
 /// Derives a replica's role, state and lag.
-pub fn view(place: &ReplicaPlace, picture: &Picture) -> ReplicaView {
-    let shard = picture.map.shard(place.shard);
-    let leader = shard.and_then(|shard| health::leader(shard, &picture.nodes));
+pub fn view(place: &ReplicaPlace, cluster: &ClusterState) -> ReplicaView {
+    let shard = cluster.map.shard(place.shard);
+    let leader = shard.and_then(|shard| health::leader(shard, &cluster.nodes));
     let group = |node: NodeId| {
-        picture.nodes.get(&node)?.groups.iter().find(|group| group.shard == place.shard)
+        cluster.nodes.get(&node)?.groups.iter().find(|group| group.shard == place.shard)
     };
     let members = leader.and_then(group).map(|group| group.members.as_slice()).unwrap_or_default();
     let member: Option<&MemberStatus> =
@@ -155,14 +155,14 @@ pub fn view(place: &ReplicaPlace, picture: &Picture) -> ReplicaView {
         shard: place.shard.0,
         replica: place.replica.0,
         node: place.node.0,
-        zone: picture.map.node(place.node).map(|node| node.zone.clone()).unwrap_or_default(),
+        zone: cluster.map.node(place.node).map(|node| node.zone.clone()).unwrap_or_default(),
         role: match (place.voter, place.becomes_voter) {
             (true, _) => "voter",
             (false, true) => "joining",
             (false, false) => "learner",
         },
         state: match () {
-            () if !picture.nodes.contains_key(&place.node) => "down",
+            () if !cluster.nodes.contains_key(&place.node) => "down",
             () if role == "recovering" || role == "stopped" => "damaged",
             () if place.joining => "joining",
             () if !is_there => "missing",
@@ -204,7 +204,7 @@ async fn check_zone(client: &Client, zone: &str) -> Result<(), Failure> {
 }
 
 /// Returns whether a retry may succeed.
-fn passes(failure: &Failure) -> bool {
+fn is_transient(failure: &Failure) -> bool {
     matches!(failure.exit, Exit::Unreachable | Exit::Overloaded)
 }
 
@@ -272,11 +272,11 @@ async fn wait_for(
 ) -> Result<(), Failure> {
     let mut progress = output.progress();
     loop {
-        let left = match still_to_do(client, zone, learners).await {
+        let left = match pending_changes(client, zone, learners).await {
             Ok(left) if left.is_empty() => return Ok(()),
             Ok(left) => left,
             // An election or a node restart is in progress.
-            Err(failure) if passes(&failure) => failure.what,
+            Err(failure) if is_transient(&failure) => failure.what,
             Err(failure) => return Err(failure),
         };
         if until.is_some_and(|until| Instant::now() >= until) {
@@ -285,17 +285,17 @@ async fn wait_for(
                 .next("it continues in the background; coracle replica ls shows the progress"));
         }
         progress.update(|| format!("read replicas: {left}"));
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn still_to_do(client: &Client, zone: &str, learners: u32) -> Result<String, Failure> {
+async fn pending_changes(client: &Client, zone: &str, learners: u32) -> Result<String, Failure> {
     let planned = client.admin().set_read_replicas(zone, learners, true).await;
     let planned = planned.map_err(|error| Failure::call("check the read replicas", &error))?;
-    let (picture, replicas) = look(client).await?;
+    let (cluster, replicas) = fetch(client).await?;
     // Future voters are added by operations, not by this setting.
     let joining = replicas.places.iter().filter(|place| place.joining && !place.becomes_voter);
-    let groups = picture.nodes.values().flat_map(|status| &status.groups);
+    let groups = cluster.nodes.values().flat_map(|status| &status.groups);
     let leaving =
         groups.filter(|group| !replicas.places.iter().any(|place| place.replica == group.replica));
     let counts = [

@@ -14,7 +14,7 @@ use super::operation::plural;
 use super::{client, operation, rebalance};
 
 /// Arguments of a split.
-pub struct Split {
+pub struct SplitArgs {
     /// The shard to split.
     pub shard: ShardId,
     /// Ring position to split at.
@@ -64,15 +64,15 @@ struct MoveView {
 }
 
 /// Runs `coracle shard split`.
-pub async fn split(asked: Split, global: &Global, output: &Output) -> Result<(), Failure> {
+pub async fn split(request: SplitArgs, global: &Global, output: &Output) -> Result<(), Failure> {
     let (target, client) = client(global).await?;
-    let at = where_to(&client, &target, &asked).await?;
-    let shard = asked.shard;
-    let begun = client.admin().split_shard(shard, at, asked.dry_run).await;
+    let at = split_point(&client, &target, &request).await?;
+    let shard = request.shard;
+    let begun = client.admin().split_shard(shard, at, request.dry_run).await;
     let what = format!("split shard {shard}");
     let begun = begun.map_err(|error| {
-        let failure = operation::begin_failure(what, &error);
-        match (&asked.key, failure.exit) {
+        let failure = operation::start_failure(what, &error);
+        match (&request.key, failure.exit) {
             (Some(_), Exit::Usage) => {
                 failure.next("coracle shard of KEY shows which shard holds it")
             }
@@ -95,11 +95,15 @@ pub async fn split(asked: Split, global: &Global, output: &Output) -> Result<(),
             )
         });
     };
-    rebalance::follow(&client, operation, asked.wait, global, output).await
+    rebalance::follow(&client, operation, request.wait, global, output).await
 }
 
-async fn where_to(client: &Client, target: &Target, asked: &Split) -> Result<SplitAt, Failure> {
-    if let Some((key, keyspace)) = &asked.key {
+async fn split_point(
+    client: &Client,
+    target: &Target,
+    request: &SplitArgs,
+) -> Result<SplitAt, Failure> {
+    if let Some((key, keyspace)) = &request.key {
         let keyspace = keyspace_name(target, keyspace.as_deref());
         let position = client.admin().position(&keyspace, key.as_bytes()).await;
         let position =
@@ -110,7 +114,7 @@ async fn where_to(client: &Client, target: &Target, asked: &Split) -> Result<Spl
         };
         return position.map(SplitAt::Position).ok_or_else(unknown);
     }
-    Ok(match (asked.at, asked.by) {
+    Ok(match (request.at, request.by) {
         (Some(at), _) => SplitAt::Position(at),
         (None, Some(SplitBy::Load)) => SplitAt::Load,
         (None, _) => SplitAt::Size,
@@ -127,7 +131,7 @@ pub async fn merge(
     let (_, client) = client(global).await?;
     let begun = client.admin().merge_shards(left, right, dry_run).await;
     let what = format!("merge shards {left} and {right}");
-    let begun = begun.map_err(|error| operation::begin_failure(what, &error))?;
+    let begun = begun.map_err(|error| operation::start_failure(what, &error))?;
     let Some(operation) = begun.operation else {
         let moves = begun.moves.iter().map(|step| MoveView {
             shard: step.shard.0,

@@ -24,7 +24,7 @@ const ASPECT: f64 = 0.45;
 const LETTERS: &[u8] = b"123456789abcdefghijklmnopqrstuvwxyz";
 
 /// Input of the drawing.
-pub struct Ring<'a> {
+pub struct RingDiagram<'a> {
     /// The shard map.
     pub map: &'a ClusterMap,
     /// The leader of each shard that has one.
@@ -34,7 +34,7 @@ pub struct Ring<'a> {
 }
 
 /// Draws the ring in `width` columns (at least 48), without a trailing newline.
-pub fn draw(ring: &Ring<'_>, width: usize) -> String {
+pub fn draw(ring: &RingDiagram<'_>, width: usize) -> String {
     let width = width.max(WIDTH_MIN);
     let mut lines = Vec::new();
     if width >= RING_WIDTH_MIN && !arcs(ring.map).is_empty() {
@@ -115,7 +115,7 @@ impl Canvas {
     }
 }
 
-fn circle(ring: &Ring<'_>, width: usize) -> Vec<String> {
+fn circle(ring: &RingDiagram<'_>, width: usize) -> Vec<String> {
     let arcs = arcs(ring.map);
     let labels = arcs.iter().map(|shard| shard.id.to_string().len()).max().unwrap_or(1) + 2;
     // Leave space for a shard id on both sides.
@@ -171,7 +171,7 @@ fn circle(ring: &Ring<'_>, width: usize) -> Vec<String> {
 }
 
 /// Lists each node's letter and state.
-fn legend(ring: &Ring<'_>, width: usize) -> Vec<String> {
+fn legend(ring: &RingDiagram<'_>, width: usize) -> Vec<String> {
     let text = |node: &&Node| {
         let led = ring.leaders.iter().filter(|(shard, _)| **shard != ShardId(0));
         let led = led.filter(|(_, leader)| **leader == node.id).count();
@@ -199,7 +199,7 @@ fn flow(texts: &[String], width: usize) -> Vec<String> {
 }
 
 /// Renders replica placement: one column per node if that fits, otherwise a list of names.
-fn table(ring: &Ring<'_>, width: usize) -> Vec<String> {
+fn table(ring: &RingDiagram<'_>, width: usize) -> Vec<String> {
     let nodes: Vec<NodeId> = listed(ring.map).iter().map(|node| node.id).collect();
     let cell = nodes.last().map_or(0, |node| node.to_string().len()) + 3;
     let mut shards = vec![];
@@ -243,11 +243,11 @@ fn table(ring: &Ring<'_>, width: usize) -> Vec<String> {
     lines
 }
 
-fn mark(ring: &Ring<'_>, shard: &Shard, replica: &Replica) -> char {
+fn mark(ring: &RingDiagram<'_>, shard: &Shard, replica: &Replica) -> char {
     match () {
         () if !ring.answering.contains(&replica.node) => '!',
         () if replica.joining || replica.becomes_voter => '+',
-        () if goes(shard, replica) => '-',
+        () if is_leaving(shard, replica) => '-',
         () if ring.leaders.get(&shard.id) == Some(&replica.node) => 'L',
         () if replica.voter => 'v',
         () => 'r',
@@ -255,7 +255,7 @@ fn mark(ring: &Ring<'_>, shard: &Shard, replica: &Replica) -> char {
 }
 
 /// Returns whether a replica is being removed.
-fn goes(shard: &Shard, replica: &Replica) -> bool {
+fn is_leaving(shard: &Shard, replica: &Replica) -> bool {
     replica.goes || shard.replicas.iter().any(|other| other.replaces == Some(replica.id))
 }
 

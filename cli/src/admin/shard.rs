@@ -10,8 +10,8 @@ use crate::encoding::{Text, escape};
 use crate::failure::Failure;
 use crate::output::{Column, Output, bytes, render};
 
-use super::ring::{Ring, draw};
-use super::{Picture, client, health, operation, rebalance, replica, reshape};
+use super::ring::{RingDiagram, draw};
+use super::{ClusterState, client, health, operation, rebalance, replica, reshape};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -91,22 +91,22 @@ struct TransferView {
 pub async fn run(command: Shard, global: &Global, output: &Output) -> Result<(), Failure> {
     match command {
         Shard::Ls => {
-            let picture = Picture::of(global).await?;
-            output.list("ShardList", COLUMNS, &views(&picture))
+            let cluster = ClusterState::of(global).await?;
+            output.list("ShardList", COLUMNS, &views(&cluster))
         }
         Shard::Show { shard } => show(shard, global, output).await,
-        Shard::Of { key, addressing } => of_key(&key, &addressing, global, output).await,
+        Shard::Of { key, addressing } => locate_key(&key, &addressing, global, output).await,
         Shard::Ring { width } => ring(width, global, output).await,
         Shard::Move { shard, from, to, wait } => {
             let (_, client) = client(global).await?;
             let begun = client.admin().move_replica(shard, from, to).await;
             let what = format!("move shard {shard} from n{from} to n{to}");
-            let begun = begun.map_err(|error| operation::begin_failure(what, &error))?;
+            let begun = begun.map_err(|error| operation::start_failure(what, &error))?;
             rebalance::follow(&client, begun, wait, global, output).await
         }
         Shard::Split { shard, at, key, keyspace, by, dry_run, wait } => {
             let key = key.map(|key| (key, keyspace));
-            let asked = reshape::Split { shard, at, key, by, dry_run, wait };
+            let asked = reshape::SplitArgs { shard, at, key, by, dry_run, wait };
             reshape::split(asked, global, output).await
         }
         Shard::Merge { left, right, dry_run, wait } => {
@@ -127,12 +127,12 @@ struct ShowView {
 
 async fn show(shard: ShardId, global: &Global, output: &Output) -> Result<(), Failure> {
     let (_, client) = client(global).await?;
-    let (picture, replicas) = replica::look(&client).await?;
-    let known = views(&picture).into_iter().find(|view| view.id == shard.0);
+    let (cluster, replicas) = replica::fetch(&client).await?;
+    let known = views(&cluster).into_iter().find(|view| view.id == shard.0);
     let unknown = || Failure::failed(format!("no shard {shard}")).next("coracle shard ls");
     let known = known.ok_or_else(unknown)?;
     let here = replicas.places.iter().filter(|place| place.shard == shard);
-    let replicas = here.map(|place| replica::view(place, &picture)).collect();
+    let replicas = here.map(|place| replica::view(place, &cluster)).collect();
     let view = ShowView { shard: known, replicas };
     output.item("Shard", &view, || {
         let ShardView { id, start, end, epoch, term, state_bytes, joint, .. } = &view.shard;
@@ -166,7 +166,7 @@ struct KeyView {
     learners: Vec<u64>,
 }
 
-async fn of_key(
+async fn locate_key(
     key: &str,
     addressing: &Addressing,
     global: &Global,
@@ -180,15 +180,15 @@ async fn of_key(
     }
     let position = client.admin().position(&keyspace, &key).await;
     let position = position.map_err(|error| Failure::call("find the key's shard", &error))?;
-    let picture = Picture::take(&client).await?;
-    let known = picture.map.keyspaces.iter().find(|known| known.name == keyspace);
+    let cluster = ClusterState::fetch(&client).await?;
+    let known = cluster.map.keyspaces.iter().find(|known| known.name == keyspace);
     let (Some(position), Some(known)) = (position, known) else {
         let what = format!("there is no keyspace {keyspace:?}");
         return Err(Failure::failed(what).next("coracle keyspace ls"));
     };
     let entity = known.entity_rule.entity(&key);
-    let shard = holder(&picture.map, position).map(|shard| shard.id.0);
-    let shard = views(&picture).into_iter().find(|view| Some(view.id) == shard);
+    let shard = shard_at(&cluster.map, position).map(|shard| shard.id.0);
+    let shard = views(&cluster).into_iter().find(|view| Some(view.id) == shard);
     let shard = shard.ok_or_else(|| {
         Failure::failed("the shard map has no shard for this key").next("coracle shard ls")
     })?;
@@ -202,11 +202,11 @@ async fn of_key(
         voters: shard.voters,
         learners: shard.learners,
     };
-    output.item("KeyShard", &view, || where_it_is(&view, &key, entity))
+    output.item("KeyShard", &view, || location_text(&view, &key, entity))
 }
 
 /// Returns the shard whose arc contains `position`. The meta group has no arc.
-fn holder(map: &ClusterMap, position: u64) -> Option<&topology::Shard> {
+fn shard_at(map: &ClusterMap, position: u64) -> Option<&topology::Shard> {
     let holds = |shard: &&topology::Shard| {
         let is_before_end = shard.end == 0 || position < shard.end;
         shard.id != ShardId(0) && shard.start <= position && is_before_end
@@ -214,7 +214,7 @@ fn holder(map: &ClusterMap, position: u64) -> Option<&topology::Shard> {
     map.shards.iter().find(holds)
 }
 
-fn where_it_is(view: &KeyView, key: &[u8], entity: &[u8]) -> String {
+fn location_text(view: &KeyView, key: &[u8], entity: &[u8]) -> String {
     let KeyView { keyspace, shard, position, .. } = view;
     let leader = view.leader.map_or_else(|| "none".to_owned(), |node| format!("n{node}"));
     let learners = match view.learners.is_empty() {
@@ -241,11 +241,11 @@ struct RingView {
 }
 
 async fn ring(width: Option<usize>, global: &Global, output: &Output) -> Result<(), Failure> {
-    let picture = Picture::of(global).await?;
-    let view = RingView { map_epoch: picture.map.epoch, shards: views(&picture) };
+    let cluster = ClusterState::of(global).await?;
+    let view = RingView { map_epoch: cluster.map.epoch, shards: views(&cluster) };
     output.item("ShardRing", &view, || {
-        let (leaders, answering) = (picture.leaders(), picture.nodes.keys().copied().collect());
-        let ring = Ring { map: &picture.map, leaders: &leaders, answering: &answering };
+        let (leaders, answering) = (cluster.leaders(), cluster.nodes.keys().copied().collect());
+        let ring = RingDiagram { map: &cluster.map, leaders: &leaders, answering: &answering };
         draw(&ring, width.unwrap_or_else(|| output.width()))
     })
 }
@@ -268,17 +268,17 @@ const COMPACT_COLUMNS: &[Column<CompactView>] = &[
 
 /// Compacts one replica at a time. The leader goes first because the others follow its clock.
 async fn compact(shard: ShardId, global: &Global, output: &Output) -> Result<(), Failure> {
-    let picture = Picture::of(global).await?;
+    let cluster = ClusterState::of(global).await?;
     let unknown = || Failure::failed(format!("no shard {shard}")).next("coracle shard ls");
-    let known = picture.map.shard(shard).ok_or_else(unknown)?;
-    let leader = health::leader(known, &picture.nodes);
+    let known = cluster.map.shard(shard).ok_or_else(unknown)?;
+    let leader = health::leader(known, &cluster.nodes);
     let mut nodes: Vec<NodeId> = known.replicas.iter().map(|replica| replica.node).collect();
     nodes.sort_by_key(|node| (Some(*node) != leader, *node));
     let (_, client) = client(global).await?;
     let mut views = Vec::new();
     for node in nodes {
         let what = format!("compact shard {shard} on n{node}");
-        let address = picture.map.node(node).map(|node| node.address.as_str());
+        let address = cluster.map.node(node).map(|node| node.address.as_str());
         let done = client.admin().compact_shard(address.unwrap_or_default(), shard).await;
         let done = done.map_err(|error| Failure::call(what, &error))?;
         views.push(CompactView {
@@ -305,7 +305,7 @@ async fn transfer(
     output.item("LeaderTransfer", &view, || format!("n{leader} now leads shard {shard}"))
 }
 
-fn views(picture: &Picture) -> Vec<ShardView> {
+fn views(cluster: &ClusterState) -> Vec<ShardView> {
     let view = |shard: &topology::Shard| {
         let (mut voters, mut learners) = (Vec::new(), Vec::new());
         let (mut joining, mut leaving) = (Vec::new(), Vec::new());
@@ -324,18 +324,18 @@ fn views(picture: &Picture) -> Vec<ShardView> {
         let groups: Vec<_> = shard
             .replicas
             .iter()
-            .filter_map(|replica| picture.nodes.get(&replica.node))
+            .filter_map(|replica| cluster.nodes.get(&replica.node))
             .filter_map(|status| status.groups.iter().find(|group| group.shard == shard.id))
             .collect();
         let applied = groups.iter().map(|group| group.applied_index);
         let (least, most) = (applied.clone().min().unwrap_or(0), applied.max().unwrap_or(0));
-        let is_live = |node: &&u64| picture.nodes.contains_key(&NodeId(**node));
+        let is_live = |node: &&u64| cluster.nodes.contains_key(&NodeId(**node));
         ShardView {
             id: shard.id.0,
             start: format!("{:016x}", shard.start),
             end: format!("{:016x}", shard.end),
             epoch: shard.epoch,
-            leader: health::leader(shard, &picture.nodes).map(|node| node.0),
+            leader: health::leader(shard, &cluster.nodes).map(|node| node.0),
             term: groups.iter().map(|group| group.term).max().unwrap_or(shard.leader_term),
             live: voters.iter().filter(is_live).count(),
             voters,
@@ -351,7 +351,7 @@ fn views(picture: &Picture) -> Vec<ShardView> {
             is_meta: shard.id == ShardId(0),
         }
     };
-    picture.map.shards.iter().map(view).collect()
+    cluster.map.shards.iter().map(view).collect()
 }
 
 #[cfg(test)]
@@ -362,7 +362,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn voters_that_come_and_go_are_marked() {
+    fn joining_and_leaving_voters_are_marked() {
         let mut map = map();
         let voter = map.shards[0].replicas[2];
         map.shards[0].replicas.push(Replica {
@@ -378,7 +378,7 @@ mod tests {
         let learner = Replica { voter: false, id: ReplicaId(5), node: NodeId(5), ..voter };
         map.shards[0].replicas.push(learner);
         let nodes = statuses(&map, &[1, 2, 3, 4, 5], 1);
-        let views = views(&Picture { map, nodes, problems: Vec::new() });
+        let views = views(&ClusterState { map, nodes, problems: Vec::new() });
         let table = render(&COLUMNS[..5], &views, false, false);
         assert_eq!(table, "1  0000000000000000  n1  n1 n2- n3- n4+  3/3\n");
         assert_eq!((&views[0].joining, &views[0].learners), (&vec![4], &vec![5]));
@@ -391,13 +391,13 @@ mod tests {
         map.shards.insert(0, topology::Shard { id: ShardId(0), ..whole.clone() });
         map.shards[1].end = 100;
         map.shards.push(topology::Shard { id: ShardId(2), start: 100, ..whole });
-        let found = |position| holder(&map, position).map(|shard| shard.id.0);
+        let found = |position| shard_at(&map, position).map(|shard| shard.id.0);
         assert_eq!([found(0), found(99)], [Some(1); 2], "the meta group holds no keys");
         assert_eq!([found(100), found(u64::MAX)], [Some(2); 2]);
     }
 
     #[test]
-    fn people_read_what_decides_the_shard() {
+    fn key_location_shows_the_entity() {
         let mut view = KeyView {
             key: Text::of(b"7/a"),
             keyspace: "orders".to_owned(),
@@ -408,13 +408,13 @@ mod tests {
             voters: vec![1, 2, 3],
             learners: vec![4],
         };
-        let text = where_it_is(&view, b"7/a", b"7/");
+        let text = location_text(&view, b"7/a", b"7/");
         let expected = "shard 4 holds \"7/a\" of keyspace orders, at position 00000000000000ff\n\
             leader n2, voters n1 n2 n3, read replicas n4\n\
             all keys of entity \"7/\" are on this shard";
         assert_eq!(text, expected);
         (view.leader, view.learners) = (None, Vec::new());
-        let text = where_it_is(&view, b"7/\x1b", b"7/\x1b");
+        let text = location_text(&view, b"7/\x1b", b"7/\x1b");
         assert!(text.contains("\"7/\\x1b\"") && text.ends_with("leader none, voters n1 n2 n3"));
     }
 }

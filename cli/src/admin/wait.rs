@@ -13,61 +13,61 @@ use crate::output::Output;
 use super::operation::{now_ms, progress};
 
 /// Polling interval.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum polling interval while the cluster is unreachable during a restart or election. A longer
 /// one would keep the user waiting after recovery.
-const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(5);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 /// The result of one poll.
-pub enum Look<T> {
+pub enum WaitState<T> {
     /// Finished, with the awaited value.
     Done(T),
     /// Still in progress, with a progress message.
-    NotYet(String),
+    Pending(String),
 }
 
 /// Messages for a wait that times out or is interrupted.
-pub struct Words {
+pub struct WaitMessages {
     /// The subject of the wait, such as `operation 7`.
     pub what: String,
     /// Hint on how to resume waiting and how to cancel the work.
-    pub back: String,
+    pub hint: String,
 }
 
 /// Polls until the work is done. Retries while the cluster is unreachable.
 pub async fn until<T>(
-    words: &Words,
+    words: &WaitMessages,
     global: &Global,
     output: &Output,
-    mut look: impl AsyncFnMut() -> Result<Look<T>, Failure>,
+    mut poll: impl AsyncFnMut() -> Result<WaitState<T>, Failure>,
 ) -> Result<T, Failure> {
     let ends = global.timeout.map(|timeout| Instant::now() + timeout);
     let mut progress = output.progress();
-    let mut pause = LOOK_INTERVAL;
+    let mut pause = POLL_INTERVAL;
     // Use one listener for the whole wait so that no Ctrl-C is lost between polls.
     let interrupt = tokio::signal::ctrl_c();
     tokio::pin!(interrupt);
     loop {
-        let looked = tokio::select! {
-            looked = look() => looked,
+        let polled = tokio::select! {
+            polled = poll() => polled,
             _ = &mut interrupt => return Err(detached(words)),
         };
-        let text = match looked {
-            Ok(Look::Done(found)) => return Ok(found),
-            Ok(Look::NotYet(text)) => {
-                pause = LOOK_INTERVAL;
+        let text = match polled {
+            Ok(WaitState::Done(found)) => return Ok(found),
+            Ok(WaitState::Pending(text)) => {
+                pause = POLL_INTERVAL;
                 text
             }
             Err(failure) if failure.exit == Exit::Unreachable => {
-                pause = (pause * 2).min(LOOK_INTERVAL_MAX);
+                pause = (pause * 2).min(POLL_INTERVAL_MAX);
                 failure.what
             }
             Err(failure) => return Err(failure),
         };
         if ends.is_some_and(|ends| Instant::now() >= ends) {
             let what = format!("{} is not done yet: {text}", words.what);
-            let next = format!("it continues in the background; {}", words.back);
+            let next = format!("it continues in the background; {}", words.hint);
             return Err(Failure::new(Exit::Unhealthy, what).next(next));
         }
         progress.update(|| format!("{}: {text}", words.what));
@@ -78,9 +78,9 @@ pub async fn until<T>(
     }
 }
 
-fn detached(words: &Words) -> Failure {
+fn detached(words: &WaitMessages) -> Failure {
     let what = format!("detached: {} continues in the background", words.what);
-    Failure::new(Exit::Interrupted, what).next(words.back.clone())
+    Failure::new(Exit::Interrupted, what).next(words.hint.clone())
 }
 
 /// Waits for an operation to end, and fails if it did not complete. Calls `seen` whenever the
@@ -92,9 +92,9 @@ pub async fn operation(
     output: &Output,
     mut seen: impl FnMut(&ClusterOperation) -> Result<(), Failure>,
 ) -> Result<ClusterOperation, Failure> {
-    let words = Words {
+    let words = WaitMessages {
         what: format!("operation {id}"),
-        back: format!(
+        hint: format!(
             "follow it with coracle operation watch {id}, or stop it with coracle operation \
              cancel {id}"
         ),
@@ -114,8 +114,8 @@ pub async fn operation(
             last = Some(found.clone());
         }
         match found.has_ended() {
-            true => Ok(Look::Done(found)),
-            false => Ok(Look::NotYet(progress(&found, now_ms()))),
+            true => Ok(WaitState::Done(found)),
+            false => Ok(WaitState::Pending(progress(&found, now_ms()))),
         }
     })
     .await?;
@@ -147,42 +147,42 @@ mod tests {
         (cli.global, output)
     }
 
-    fn words() -> Words {
-        Words { what: "it".to_owned(), back: "come back".to_owned() }
+    fn words() -> WaitMessages {
+        WaitMessages { what: "it".to_owned(), hint: "come back".to_owned() }
     }
 
     #[tokio::test]
-    async fn nodes_that_do_not_answer_are_asked_again_and_other_failures_are_told() {
+    async fn wait_retries_only_when_unreachable() {
         let (global, output) = global(&[]);
-        let (mut looks, words) = (0, words());
+        let (mut polls, words) = (0, words());
         let found = until(&words, &global, &output, async || {
-            looks += 1;
-            match looks {
+            polls += 1;
+            match polls {
                 1 => Err(Failure::new(Exit::Unreachable, "no node responds")),
-                2 => Ok(Look::NotYet("half".to_owned())),
-                _ => Ok(Look::Done(looks)),
+                2 => Ok(WaitState::Pending("half".to_owned())),
+                _ => Ok(WaitState::Done(polls)),
             }
         });
         assert_eq!(found.await, Ok(3));
-        let denied = async || Err::<Look<()>, _>(Failure::new(Exit::Denied, "no"));
+        let denied = async || Err::<WaitState<()>, _>(Failure::new(Exit::Denied, "no"));
         let failed = until(&words, &global, &output, denied).await.unwrap_err();
         assert_eq!(failed.exit, Exit::Denied);
     }
 
     #[tokio::test]
-    async fn a_wait_that_ends_too_early_says_how_to_come_back() {
+    async fn timeout_explains_how_to_resume_waiting() {
         let (global, output) = global(&["--timeout", "1ms"]);
-        let look = async || {
+        let poll = async || {
             tokio::time::sleep(Duration::from_millis(2)).await;
-            Ok(Look::<()>::NotYet("half".to_owned()))
+            Ok(WaitState::<()>::Pending("half".to_owned()))
         };
-        let late = until(&words(), &global, &output, look).await.unwrap_err();
+        let late = until(&words(), &global, &output, poll).await.unwrap_err();
         assert_eq!(late.exit, Exit::Unhealthy);
         assert!(late.what.contains("half") && late.next.unwrap().contains("come back"));
     }
 
     #[tokio::test]
-    async fn an_operation_is_told_once_and_one_that_was_never_is_a_failure() {
+    async fn operation_is_reported_once_and_unknown_id_fails() {
         let (global, output) = global(&[]);
         let cluster = FakeCluster::shape().nodes(4).spares(1).start();
         let client = cluster.client().await;

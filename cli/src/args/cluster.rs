@@ -296,13 +296,13 @@ pub enum Rebalance {
     Status,
     /// Pause an operation; moves in progress still finish
     #[command(after_help = "Example:\n  coracle rebalance pause")]
-    Pause(Which),
+    Pause(OperationArg),
     /// Resume a paused operation
     #[command(after_help = "Example:\n  coracle rebalance resume")]
-    Resume(Which),
+    Resume(OperationArg),
     /// Cancel an operation: keep completed moves and roll back unfinished ones
     #[command(after_help = "Example:\n  coracle rebalance cancel 7")]
-    Cancel(Which),
+    Cancel(OperationArg),
     /// Revert all moves of an operation
     #[command(after_help = "Examples:\n  \
              coracle rebalance undo\n  \
@@ -311,7 +311,7 @@ pub enum Rebalance {
     Undo {
         /// The operation to undo.
         #[command(flatten)]
-        which: Which,
+        which: OperationArg,
         /// Wait until all moves are reverted (limited by --timeout)
         #[arg(long)]
         wait: bool,
@@ -327,7 +327,7 @@ pub enum Rebalance {
     #[command(after_help = "Examples:\n  \
         coracle rebalance set --moves-at-a-time 4\n  \
         coracle rebalance set --automatic on --down-after 10m")]
-    Set(Setting),
+    Set(BalancerArgs),
 }
 
 /// See [`Rebalance::Apply`].
@@ -349,7 +349,7 @@ pub struct Apply {
 /// See [`Rebalance::Set`].
 #[derive(Debug, Default, Args)]
 #[group(required = true, multiple = true)]
-pub struct Setting {
+pub struct BalancerArgs {
     /// Balance automatically
     #[arg(long, value_name = "ON")]
     pub automatic: Option<Switch>,
@@ -379,7 +379,7 @@ pub struct Setting {
 
 /// An optional operation id.
 #[derive(Debug, Args)]
-pub struct Which {
+pub struct OperationArg {
     /// Operation id (default: the only applicable operation)
     #[arg(value_parser = parse_operation)]
     pub operation: Option<OperationId>,
@@ -405,10 +405,10 @@ pub enum Operation {
     },
     /// Show an operation's progress until it ends
     #[command(after_help = "Examples:\n  coracle operation watch\n  coracle operation watch 7")]
-    Watch(Which),
+    Watch(OperationArg),
     /// Cancel an operation: keep completed moves and roll back unfinished ones
     #[command(after_help = "Example:\n  coracle operation cancel 7")]
-    Cancel(Which),
+    Cancel(OperationArg),
 }
 
 /// Parses a ring position: up to 16 hex digits, with or without 0x.

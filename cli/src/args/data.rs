@@ -20,7 +20,7 @@ pub struct Addressing {
 
 /// Consistency level of a read.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
-pub enum Freshness {
+pub enum ReadLevel {
     /// Sees every write acknowledged before the read.
     Linearizable,
     /// Sees everything recorded in the session file; any replica may serve it.
@@ -79,7 +79,7 @@ pub struct Get {
     pub addressing: Addressing,
     /// Read consistency (default: linearizable, or session with --session-file)
     #[arg(long, value_name = "HOW")]
-    pub consistency: Option<Freshness>,
+    pub consistency: Option<ReadLevel>,
     /// Maximum staleness for --consistency bounded, such as 100ms
     #[arg(long, value_name = "TIME", value_parser = parse_duration, required_if_eq("consistency", "bounded"))]
     pub max_staleness: Option<Duration>,

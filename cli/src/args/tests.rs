@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_definition_is_sound() {
+fn parser_definition_is_valid() {
     Cli::command().debug_assert();
 }
 
@@ -43,7 +43,7 @@ fn nodes_shards_and_rules() {
 }
 
 #[test]
-fn what_people_type_from_habit_is_understood() {
+fn aliases_and_increments_are_parsed() {
     let parse = |args: &[&str]| Cli::try_parse_from([&["coracle"], args].concat());
     let command = |args: &[&str]| parse(args).expect("valid arguments").command;
     assert!(matches!(command(&["set", "a", "b"]), Command::Put(_)));

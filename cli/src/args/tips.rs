@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_meant_is_said() {
+    fn common_mistakes_get_a_tip() {
         for (line, meant) in [
             ("put greeting hello world", "quote arguments"),
             ("scan user/", "--prefix user/"),
@@ -58,13 +58,13 @@ mod tests {
             ("keys", "coracle scan --keys-only"),
             ("ttl a", "coracle get KEY -o json"),
         ] {
-            let said = refused(line);
-            assert!(said.contains(meant) && said.matches("tip:").count() == 1, "{said}");
+            let message = refused(line);
+            assert!(message.contains(meant) && message.matches("tip:").count() == 1, "{message}");
         }
     }
 
     #[test]
-    fn what_the_parser_knows_better_stays() {
+    fn spelling_suggestions_are_kept() {
         assert!(refused("staus").contains("'status'"));
         assert!(refused("node list").contains("'ls'"));
         assert!(refused("put a b --if-absnt").contains("'--if-absent'"));

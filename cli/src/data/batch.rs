@@ -8,7 +8,7 @@ use bytes::Bytes;
 use coracle_client::{BatchOutcome, ErrorKind, Operation, Version};
 use serde::Serialize;
 
-use super::Place;
+use super::KvContext;
 use crate::args::{Batch, Encoding, Global, parse_duration, parse_increment};
 use crate::encoding::{self, Text};
 use crate::failure::{Exit, Failure};
@@ -41,7 +41,7 @@ struct OperationView {
 
 /// A parsed operation, with its verb and key for messages.
 #[derive(Debug)]
-struct Change {
+struct ParsedOp {
     verb: &'static str,
     key: Bytes,
     operation: Operation,
@@ -62,10 +62,10 @@ pub async fn batch(batch: Batch, global: &Global, output: &Output) -> Result<(),
             changes.collect::<Result<Vec<_>, _>>()?
         }
     };
-    let place = Place::new(global, &batch.addressing, batch.session.file.as_deref()).await?;
+    let kv = KvContext::new(global, &batch.addressing, batch.session.file.as_deref()).await?;
     let operations = changes.iter().map(|change| change.operation.clone());
-    let outcome = place.keyspace.batch(operations).await;
-    place.keep_session()?;
+    let outcome = kv.keyspace.batch(operations).await;
+    kv.save_session()?;
     let outcome = outcome.map_err(|error| {
         let failure = Failure::call("apply the batch", &error);
         match error.kind() {
@@ -77,7 +77,7 @@ pub async fn batch(batch: Batch, global: &Global, output: &Output) -> Result<(),
             _ => failure,
         }
     })?;
-    let Some(version) = outcome.applied else { return Err(refused(&changes, &outcome)) };
+    let Some(version) = outcome.applied else { return Err(condition_failure(&changes, &outcome)) };
     let view = view(&changes, &outcome, version);
     output.item("Batch", &view, || text(&changes, &outcome, version))
 }
@@ -100,14 +100,14 @@ fn standard_input() -> Result<String, Failure> {
 }
 
 /// Parses one operation per line, skipping empty lines.
-fn from_lines(text: &str, encoding: Encoding) -> Result<Vec<Change>, Failure> {
+fn from_lines(text: &str, encoding: Encoding) -> Result<Vec<ParsedOp>, Failure> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
     let changes = lines.map(|(at, line)| {
         let wrong = |error| Failure::usage(format!("standard input, line {}: {error}", at + 1));
         change(line, encoding).map_err(wrong)
     });
-    let changes: Vec<Change> = changes.collect::<Result<_, _>>()?;
+    let changes: Vec<ParsedOp> = changes.collect::<Result<_, _>>()?;
     if changes.is_empty() {
         let what = format!("no operations on standard input: expected one per line, {FORMS}");
         return Err(Failure::usage(what));
@@ -207,7 +207,7 @@ impl<'a> Flags<'a> {
 }
 
 /// Parses one operation.
-fn change(text: &str, encoding: Encoding) -> Result<Change, String> {
+fn change(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
     let mut words = words(text)?.into_iter();
     let verb = words.next().map_or("", |word| word.text);
     let (mut plain, mut flags) = (Vec::new(), Flags::default());
@@ -258,10 +258,10 @@ fn change(text: &str, encoding: Encoding) -> Result<Change, String> {
         Some(Condition::Version(version)) => operation.if_version(version),
         Some(Condition::Value(value)) => operation.if_value(bytes(value)?),
     };
-    Ok(Change { verb, key, operation })
+    Ok(ParsedOp { verb, key, operation })
 }
 
-fn view(changes: &[Change], outcome: &BatchOutcome, version: Version) -> BatchView {
+fn view(changes: &[ParsedOp], outcome: &BatchOutcome, version: Version) -> BatchView {
     let operations = changes.iter().zip(&outcome.results).map(|(change, result)| OperationView {
         operation: change.verb,
         key: Text::of(&change.key),
@@ -277,7 +277,7 @@ fn view(changes: &[Change], outcome: &BatchOutcome, version: Version) -> BatchVi
     }
 }
 
-fn text(changes: &[Change], outcome: &BatchOutcome, version: Version) -> String {
+fn text(changes: &[ParsedOp], outcome: &BatchOutcome, version: Version) -> String {
     let plural = if changes.len() == 1 { "" } else { "s" };
     let mut text = format!("{} operation{plural} applied, version {version}", changes.len());
     for (change, result) in changes.iter().zip(&outcome.results) {
@@ -293,7 +293,7 @@ fn text(changes: &[Change], outcome: &BatchOutcome, version: Version) -> String 
 }
 
 /// Builds the error that lists the failed conditions.
-fn refused(changes: &[Change], outcome: &BatchOutcome) -> Failure {
+fn condition_failure(changes: &[ParsedOp], outcome: &BatchOutcome) -> Failure {
     let numbered = changes.iter().zip(&outcome.results).enumerate();
     let failed = numbered.filter(|(_, (_, result))| result.condition_failed);
     let failed = failed.map(|(at, (change, result))| {
@@ -316,12 +316,12 @@ mod tests {
 
     use super::*;
 
-    fn read(text: &str) -> Vec<Change> {
+    fn read(text: &str) -> Vec<ParsedOp> {
         from_lines(text, Encoding::Utf8).unwrap_or_else(|failure| panic!("{failure:?}"))
     }
 
     #[test]
-    fn words_end_at_blanks_and_quotes_keep_them() {
+    fn tokens_split_at_unquoted_whitespace() {
         let plain = |text| words(text).map(|all| all.iter().map(|word| word.text).collect());
         let is = |text, expected: &[&str]| assert_eq!(plain(text), Ok(expected.to_vec()), "{text}");
         is(" put  a\tb ", &["put", "a", "b"]);
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named_with_its_line() {
+    fn parse_error_names_its_line() {
         for (line, why) in [
             ("put a", "put KEY VALUE"),
             ("put a b c", "in quotes"),
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_is_applied_or_nothing() {
+    async fn batch_is_atomic() {
         let cluster = FakeCluster::start();
         cluster.create_keyspace("orders", EntityRule::Delimiter(b'/'));
         let orders = cluster.client().await.keyspace("orders");
@@ -383,7 +383,7 @@ mod tests {
 
         let third = format!("del 7/events\nput 7/state new --if-version {version}");
         let (changes, outcome) = apply(&third).await;
-        let failure = refused(&changes, &outcome);
+        let failure = condition_failure(&changes, &outcome);
         let named = format!("operation 2, put \"7/state\": its version is {}", state.version);
         assert!(failure.what.contains(&named), "{}", failure.what);
         assert_eq!(failure.exit, Exit::Precondition);

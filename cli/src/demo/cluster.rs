@@ -13,14 +13,14 @@ use tempfile::TempDir;
 use crate::failure::{Exit, Failure};
 
 use super::ports::{self, Ports};
-use super::process::{NodePlan, NodeProcess};
+use super::process::{NodeProcess, NodeSpec};
 
 /// Startup timeout, sized for a slow machine with slow disks.
 const START_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Timeout of a graceful stop when data is kept. All nodes stop together, so the last ones have no
 /// target for leadership transfers. Killing them loses nothing.
-const STOP_PATIENCE: Duration = Duration::from_secs(3);
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Polling interval.
 const POLL: Duration = Duration::from_millis(50);
@@ -44,7 +44,7 @@ const SETTINGS: &[&str] = &[
 
 /// Configuration of a local cluster.
 #[derive(Clone, Debug)]
-pub struct ClusterPlan {
+pub struct ClusterSpec {
     /// Path of the `coracle` executable.
     pub program: PathBuf,
     /// Number of nodes.
@@ -62,7 +62,7 @@ pub struct ClusterPlan {
 }
 
 /// A cluster of processes. Dropping it kills them.
-pub struct Cluster {
+pub struct LocalCluster {
     nodes: Vec<Node>,
     client: Client,
     keep: bool,
@@ -100,9 +100,9 @@ impl Node {
     }
 }
 
-impl Cluster {
+impl LocalCluster {
     /// Chooses directories and ports without starting any node.
-    pub fn prepare(plan: &ClusterPlan) -> Result<Cluster, Failure> {
+    pub fn prepare(plan: &ClusterSpec) -> Result<LocalCluster, Failure> {
         let (dir, scratch) = match &plan.data_dir {
             Some(dir) => (kept_dir(dir, plan.nodes)?, None),
             None => {
@@ -128,7 +128,7 @@ impl Cluster {
             .connect_lazy()
             .map_err(|error| Failure::call("create a client", &error))?;
         let keep = plan.data_dir.is_some();
-        Ok(Cluster { nodes: nodes.collect(), client, keep, is_preferred, scratch })
+        Ok(LocalCluster { nodes: nodes.collect(), client, keep, is_preferred, scratch })
     }
 
     /// Returns whether the cluster got its preferred ports.
@@ -163,10 +163,10 @@ impl Cluster {
         for node in &mut self.nodes {
             node.process.start()?;
         }
-        let mut stands = true;
+        let mut initialized = true;
         for at in 0..self.nodes.len() {
-            let status = self.wait_answer(at, deadline).await?;
-            stands &= !status.cluster_id.is_empty();
+            let status = self.wait_for_status(at, deadline).await?;
+            initialized &= !status.cluster_id.is_empty();
             self.nodes[at].id = match status.node.id {
                 // Bootstrap assigns ids in address order, which matches this order.
                 NodeId(0) => NodeId(at as u64 + 1),
@@ -174,21 +174,21 @@ impl Cluster {
             };
             ready(&self.nodes[at], started.elapsed());
         }
-        if !stands {
+        if !initialized {
             let nodes = self.nodes.len() as u32;
             let init = Init { nodes, shards: SHARDS, replicas: 3.min(nodes) };
             let made = self.client.admin().init(init).await;
-            made.map_err(|error| self.explained("initialize the cluster", &error))?;
+            made.map_err(|error| self.call_failure("initialize the cluster", &error))?;
         }
-        self.wait_led(deadline).await?;
+        self.wait_for_leaders(deadline).await?;
         for at in 0..self.nodes.len() {
-            self.nodes[at].id = self.wait_answer(at, deadline).await?.node.id;
+            self.nodes[at].id = self.wait_for_status(at, deadline).await?.node.id;
         }
         self.nodes.sort_by_key(|node| node.id);
         Ok(started.elapsed())
     }
 
-    /// Returns a node's index in [`Cluster::nodes`].
+    /// Returns a node's index in [`LocalCluster::nodes`].
     pub fn find(&self, id: NodeId) -> Result<usize, Failure> {
         self.nodes.iter().position(|node| node.id == id).ok_or_else(|| {
             let names: Vec<String> = self.nodes.iter().map(Node::name).collect();
@@ -208,13 +208,13 @@ impl Cluster {
     }
 
     /// Restarts killed nodes concurrently and waits until each responds.
-    pub async fn restart(&mut self, places: &[usize]) -> Result<(), Failure> {
+    pub async fn restart(&mut self, indexes: &[usize]) -> Result<(), Failure> {
         let deadline = Instant::now() + START_DEADLINE;
-        for at in places {
+        for at in indexes {
             self.nodes[*at].process.start()?;
         }
-        for at in places {
-            self.wait_answer(*at, deadline).await?;
+        for at in indexes {
+            self.wait_for_status(*at, deadline).await?;
         }
         Ok(())
     }
@@ -247,7 +247,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns each node's status, in the order of [`Cluster::nodes`].
+    /// Returns each node's status, in the order of [`LocalCluster::nodes`].
     pub async fn statuses(&self) -> Vec<Option<NodeStatus>> {
         let admin = self.client.admin();
         join_all(self.nodes.iter().map(|node| status(&admin, node.address()))).await
@@ -293,7 +293,7 @@ impl Cluster {
     pub async fn stop(mut self) {
         let stops = self.nodes.iter_mut().map(|node| async {
             if self.keep {
-                node.process.stop(STOP_PATIENCE).await;
+                node.process.stop(STOP_TIMEOUT).await;
             } else {
                 node.process.kill();
                 node.process.reap().await;
@@ -308,7 +308,11 @@ impl Cluster {
     }
 
     /// Waits until a node responds. Fails immediately if its process exits.
-    async fn wait_answer(&mut self, at: usize, deadline: Instant) -> Result<NodeStatus, Failure> {
+    async fn wait_for_status(
+        &mut self,
+        at: usize,
+        deadline: Instant,
+    ) -> Result<NodeStatus, Failure> {
         let admin = self.client.admin();
         loop {
             let node = &mut self.nodes[at];
@@ -328,7 +332,7 @@ impl Cluster {
     }
 
     /// Waits until every shard has a replica that reports itself as leader.
-    async fn wait_led(&self, deadline: Instant) -> Result<(), Failure> {
+    async fn wait_for_leaders(&self, deadline: Instant) -> Result<(), Failure> {
         loop {
             if let Ok(map) = self.client.admin().map().await {
                 let nodes = self.statuses().await.into_iter().flatten();
@@ -354,7 +358,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn explained(&self, what: &str, error: &coracle_client::Error) -> Failure {
+    fn call_failure(&self, what: &str, error: &coracle_client::Error) -> Failure {
         Failure::call(what, error).next(format!("the nodes' logs are in {}", self.dir().display()))
     }
 }
@@ -363,12 +367,12 @@ async fn status(admin: &Admin, address: String) -> Option<NodeStatus> {
     tokio::time::timeout(STATUS_TIMEOUT, admin.node_status(&address)).await.ok()?.ok()
 }
 
-fn plans(plan: &ClusterPlan, dir: &Path, ports: &[Ports]) -> Vec<NodePlan> {
+fn plans(plan: &ClusterSpec, dir: &Path, ports: &[Ports]) -> Vec<NodeSpec> {
     let join: Vec<String> = ports.iter().map(|ports| ports.peer.to_string()).collect();
     let mut settings: Vec<String> = SETTINGS.iter().map(|text| (*text).to_owned()).collect();
     settings.push(format!("test.in_memory={}", plan.in_memory));
     settings.extend(plan.settings.iter().cloned());
-    let node = |(at, ports): (usize, &Ports)| NodePlan {
+    let node = |(at, ports): (usize, &Ports)| NodeSpec {
         program: plan.program.clone(),
         data_dir: dir.join(format!("node{}", at + 1)),
         ports: *ports,
@@ -399,8 +403,8 @@ fn kept_dir(dir: &Path, nodes: usize) -> Result<PathBuf, Failure> {
 mod tests {
     use super::*;
 
-    fn plan(nodes: usize, data_dir: Option<PathBuf>) -> ClusterPlan {
-        ClusterPlan {
+    fn plan(nodes: usize, data_dir: Option<PathBuf>) -> ClusterSpec {
+        ClusterSpec {
             program: "coracle".into(),
             nodes,
             zones: vec!["a".to_owned(), "b".to_owned()],
@@ -413,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_knows_all_and_has_its_own_place() {
+    fn each_node_gets_all_seeds_and_its_own_directory() {
         let ports = ports::free(3, 31_000..32_000, &mut rand::rng()).unwrap();
         let plans = plans(&plan(3, None), Path::new("/d"), &ports);
         let args = plans[2].args();
@@ -432,13 +436,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_kept_cluster_keeps_its_size() {
+    async fn existing_data_dir_requires_the_same_node_count() {
         let dir = tempfile::tempdir().unwrap();
         for name in ["node1", "node2"] {
             fs::create_dir(dir.path().join(name)).unwrap();
         }
-        assert!(Cluster::prepare(&plan(2, Some(dir.path().to_owned()))).is_ok());
-        let Err(failure) = Cluster::prepare(&plan(3, Some(dir.path().to_owned()))) else {
+        assert!(LocalCluster::prepare(&plan(2, Some(dir.path().to_owned()))).is_ok());
+        let Err(failure) = LocalCluster::prepare(&plan(3, Some(dir.path().to_owned()))) else {
             panic!("a directory of two nodes was accepted for three");
         };
         assert!(failure.what.contains("2 nodes"), "{failure:?}");
@@ -449,7 +453,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut wrong = plan(1, Some(dir.path().to_owned()));
         wrong.program = "/bin/false".into();
-        let mut cluster = Cluster::prepare(&wrong).unwrap();
+        let mut cluster = LocalCluster::prepare(&wrong).unwrap();
         let failure = cluster.start(|_, _| {}).await.unwrap_err();
         assert!(failure.what.contains("process exited"), "{failure:?}");
         cluster.stop().await;

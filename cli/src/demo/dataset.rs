@@ -29,7 +29,7 @@ pub const RECORDS_MAX: usize = 20_000;
 pub const RECORDS_MIN: usize = 1_000;
 
 /// Maximum number of mismatches listed individually.
-const NAMED_MAX: usize = 5;
+const LISTED_MAX: usize = 5;
 
 /// A set of records.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ pub struct Dataset {
 
 /// Result of comparing the data set with the cluster's contents.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Compared {
+pub struct Comparison {
     /// Number of records that match byte for byte.
     pub equal: u64,
     /// Descriptions of the first mismatches.
@@ -92,8 +92,8 @@ impl Dataset {
     }
 
     /// Reads all records back and compares them byte for byte.
-    pub async fn compare(&self, keyspace: &Keyspace) -> Result<Compared, Failure> {
-        let mut compared = Compared::default();
+    pub async fn compare(&self, keyspace: &Keyspace) -> Result<Comparison, Failure> {
+        let mut compared = Comparison::default();
         let mut missing = self.records.clone();
         let mut found = keyspace.scan(..).stream();
         let failed = |error| Failure::call("read the records back", &error);
@@ -113,10 +113,10 @@ impl Dataset {
     }
 }
 
-impl Compared {
+impl Comparison {
     fn wrong(&mut self, key: &[u8], how: &str) {
         self.wrong_count += 1;
-        if self.wrong.len() < NAMED_MAX {
+        if self.wrong.len() < LISTED_MAX {
             self.wrong.push(format!("{} {how}", String::from_utf8_lossy(key)));
         }
     }
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_two_records_with_one_key_the_later_holds() {
+    fn last_record_with_a_key_wins() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("packages");
         let record = |name: &str, text: &str| {

@@ -60,7 +60,7 @@ pub enum Verdict {
 
 /// Write statistics of one shard.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct ShardSeen {
+pub struct ShardWrites {
     /// The node that acknowledged the latest write.
     pub node: NodeId,
     /// Acknowledged writes.
@@ -93,7 +93,7 @@ struct State {
     next_sequence: HashMap<KeyId, u64>,
     /// The shard that last acknowledged each key.
     shard_of: HashMap<KeyId, ShardId>,
-    shards: BTreeMap<ShardId, ShardSeen>,
+    shards: BTreeMap<ShardId, ShardWrites>,
     in_flight: BTreeMap<u64, KeyId>,
     attempts: u64,
     acknowledged: u64,
@@ -140,7 +140,7 @@ impl Ledger {
         key.acknowledgements += 1;
         state.acknowledged += 1;
         state.shard_of.insert(attempt.id, shard);
-        let seen = state.shards.entry(shard).or_insert(ShardSeen { node, writes: 0 });
+        let seen = state.shards.entry(shard).or_insert(ShardWrites { node, writes: 0 });
         seen.node = node;
         seen.writes += 1;
         if let Some(failover) = &mut state.failover {
@@ -183,7 +183,7 @@ impl Ledger {
     }
 
     /// Returns the statistics of each shard that acknowledged a write.
-    pub fn shards(&self) -> BTreeMap<ShardId, ShardSeen> {
+    pub fn shards(&self) -> BTreeMap<ShardId, ShardWrites> {
         self.state().shards.clone()
     }
 
@@ -206,8 +206,8 @@ impl Ledger {
     }
 
     /// Checks a value that was read while no write to the key was in flight.
-    pub fn judge(&self, id: KeyId, found: Option<&[u8]>) -> Verdict {
-        judge(id, &self.expected(id), found)
+    pub fn check_read(&self, id: KeyId, found: Option<&[u8]>) -> Verdict {
+        check_read(id, &self.expected(id), found)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -216,7 +216,7 @@ impl Ledger {
     }
 }
 
-fn judge(id: KeyId, expected: &Expected, found: Option<&[u8]>) -> Verdict {
+fn check_read(id: KeyId, expected: &Expected, found: Option<&[u8]>) -> Verdict {
     let is = |sequence: u64| match sequence {
         0 => found.is_none(),
         written => found.is_some_and(|found| found == value(id, written)),
@@ -254,13 +254,13 @@ mod tests {
     fn only_the_last_acknowledged_write_is_right() {
         let ledger = Ledger::new("t");
         let id = ledger.new_key();
-        assert_eq!(ledger.judge(id, None), Verdict::Kept);
-        assert_eq!(ledger.judge(id, Some(b"x")), Verdict::Lost);
+        assert_eq!(ledger.check_read(id, None), Verdict::Kept);
+        assert_eq!(ledger.check_read(id, Some(b"x")), Verdict::Lost);
         let first = acknowledge(&ledger, id);
         let second = acknowledge(&ledger, id);
-        assert_eq!(ledger.judge(id, Some(&second.value)), Verdict::Kept);
+        assert_eq!(ledger.check_read(id, Some(&second.value)), Verdict::Kept);
         for wrong in [None, Some(&first.value[..]), Some(&second.value[1..])] {
-            assert_eq!(ledger.judge(id, wrong), Verdict::Lost);
+            assert_eq!(ledger.check_read(id, wrong), Verdict::Lost);
         }
         assert_eq!(ledger.acknowledgements(), 2);
         assert_eq!(ledger.all().len(), 1);
@@ -272,9 +272,9 @@ mod tests {
         let id = ledger.new_key();
         let refused = ledger.begin(id);
         ledger.refused(&refused);
-        assert_eq!(ledger.judge(id, Some(&refused.value)), Verdict::Lost);
+        assert_eq!(ledger.check_read(id, Some(&refused.value)), Verdict::Lost);
         let kept = acknowledge(&ledger, id);
-        assert_eq!(ledger.judge(id, Some(&kept.value)), Verdict::Kept);
+        assert_eq!(ledger.check_read(id, Some(&kept.value)), Verdict::Kept);
     }
 
     #[test]
@@ -284,9 +284,9 @@ mod tests {
         let acknowledged = acknowledge(&ledger, id);
         let unknown = ledger.begin(id);
         ledger.unknown(&unknown);
-        assert_eq!(ledger.judge(id, Some(&acknowledged.value)), Verdict::Kept);
-        assert_eq!(ledger.judge(id, Some(&unknown.value)), Verdict::UnknownApplied);
-        assert_eq!(ledger.judge(id, None), Verdict::Lost);
+        assert_eq!(ledger.check_read(id, Some(&acknowledged.value)), Verdict::Kept);
+        assert_eq!(ledger.check_read(id, Some(&unknown.value)), Verdict::UnknownApplied);
+        assert_eq!(ledger.check_read(id, None), Verdict::Lost);
         let again = std::panic::catch_unwind(|| ledger.begin(id));
         assert!(again.is_err(), "a retired key was written again");
     }
@@ -297,13 +297,13 @@ mod tests {
         let id = ledger.new_key();
         let unknown = ledger.begin(id);
         ledger.unknown(&unknown);
-        assert_eq!(ledger.judge(id, None), Verdict::Kept);
-        assert_eq!(ledger.judge(id, Some(&unknown.value)), Verdict::UnknownApplied);
+        assert_eq!(ledger.check_read(id, None), Verdict::Kept);
+        assert_eq!(ledger.check_read(id, Some(&unknown.value)), Verdict::UnknownApplied);
         assert_eq!(ledger.all().len(), 1);
     }
 
     #[test]
-    fn writes_under_way_are_known_by_shard() {
+    fn in_flight_writes_are_tracked_by_shard() {
         let ledger = Ledger::new("t");
         let (id, other) = (ledger.new_key(), ledger.new_key());
         acknowledge(&ledger, id);

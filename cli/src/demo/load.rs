@@ -36,14 +36,14 @@ const LATENCY_MAX_US: u64 = 120_000_000;
 /// A running load. Dropping it aborts the writers.
 pub struct Load {
     ledger: Arc<Ledger>,
-    window: Arc<Mutex<Window>>,
+    window: Arc<Mutex<LoadStats>>,
     stop: watch::Sender<bool>,
     writers: JoinSet<()>,
 }
 
 /// Load statistics of one time window.
 #[derive(Clone)]
-pub struct Window {
+pub struct LoadStats {
     /// Start of the window.
     pub since: Instant,
     /// Operations that succeeded.
@@ -58,10 +58,10 @@ pub struct Window {
     pub last_failure: Option<String>,
 }
 
-impl Window {
-    fn new() -> Window {
+impl LoadStats {
+    fn new() -> LoadStats {
         let latencies = Histogram::new_with_max(LATENCY_MAX_US, 3);
-        Window {
+        LoadStats {
             since: Instant::now(),
             ok: 0,
             failed: 0,
@@ -93,7 +93,7 @@ impl Load {
     /// 0 means unlimited.
     pub fn start(writers: Vec<Keyspace>, ledger: Arc<Ledger>, rate: u32) -> Load {
         let (stop, stopped) = watch::channel(false);
-        let window = Arc::new(Mutex::new(Window::new()));
+        let window = Arc::new(Mutex::new(LoadStats::new()));
         let mut tasks = JoinSet::new();
         let interval =
             (rate > 0).then(|| Duration::from_secs_f64(writers.len() as f64 / f64::from(rate)));
@@ -110,9 +110,9 @@ impl Load {
     }
 
     /// Returns the statistics since the previous call.
-    pub fn take_window(&self) -> Window {
+    pub fn take_stats(&self) -> LoadStats {
         let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
-        std::mem::replace(&mut window, Window::new())
+        std::mem::replace(&mut window, LoadStats::new())
     }
 
     /// Returns the load's ledger.
@@ -132,7 +132,7 @@ impl Load {
 struct Writer {
     keyspace: Keyspace,
     ledger: Arc<Ledger>,
-    window: Arc<Mutex<Window>>,
+    window: Arc<Mutex<LoadStats>>,
     keys: Vec<KeyId>,
 }
 
@@ -155,22 +155,22 @@ impl Writer {
             if *stopped.borrow() {
                 return;
             }
-            let (place, read) = {
+            let (index, read) = {
                 let mut rng = rand::rng();
                 (rng.random_range(0..self.keys.len()), rng.random_ratio(1, READ_ONE_OF))
             };
-            let went_well = match read {
-                true => self.read(self.keys[place]).await,
-                false => self.write(place).await,
+            let succeeded = match read {
+                true => self.read(self.keys[index]).await,
+                false => self.write(index).await,
             };
-            if !went_well {
+            if !succeeded {
                 tokio::time::sleep(PAUSE).await;
             }
         }
     }
 
-    async fn write(&mut self, place: usize) -> bool {
-        let attempt = self.ledger.begin(self.keys[place]);
+    async fn write(&mut self, index: usize) -> bool {
+        let attempt = self.ledger.begin(self.keys[index]);
         let started = Instant::now();
         let written = self.keyspace.put(attempt.key.clone(), attempt.value.clone()).await;
         match &written {
@@ -181,10 +181,10 @@ impl Writer {
             Err(error) if error.outcome() == Outcome::NotApplied => self.ledger.refused(&attempt),
             Err(_) => {
                 self.ledger.unknown(&attempt);
-                self.keys[place] = self.ledger.new_key();
+                self.keys[index] = self.ledger.new_key();
             }
         }
-        self.note(started, written.as_ref().err(), false)
+        self.observe(started, written.as_ref().err(), false)
     }
 
     /// Reads and checks a key. It has no other writer, so it must hold the last acknowledged write.
@@ -193,12 +193,12 @@ impl Writer {
         let found = self.keyspace.get(self.ledger.key(id)).await;
         let lost = found.as_ref().is_ok_and(|entry| {
             let value = entry.as_ref().map(|entry| &entry.value[..]);
-            self.ledger.judge(id, value) == Verdict::Lost
+            self.ledger.check_read(id, value) == Verdict::Lost
         });
-        self.note(started, found.as_ref().err(), lost)
+        self.observe(started, found.as_ref().err(), lost)
     }
 
-    fn note(&self, started: Instant, error: Option<&Error>, lost: bool) -> bool {
+    fn observe(&self, started: Instant, error: Option<&Error>, lost: bool) -> bool {
         let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
         window.latencies.saturating_record(started.elapsed().as_micros() as u64);
         window.lost += u64::from(lost);
@@ -251,7 +251,7 @@ pub async fn verify(client: &Client, keyspace: &str, ledger: &Ledger) -> Result<
             verified.keys += 1;
             verified.acknowledged += expected.acknowledgements;
             verified.unknown += u64::from(expected.unknown.is_some());
-            match ledger.judge(*id, entry.as_ref().map(|entry| &entry.value[..])) {
+            match ledger.check_read(*id, entry.as_ref().map(|entry| &entry.value[..])) {
                 Verdict::Kept => {}
                 Verdict::UnknownApplied => verified.unknown_applied += 1,
                 Verdict::Lost => verified.lost.push(loss(ledger, *id, entry.as_ref())),
@@ -279,8 +279,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_counts() {
-        let mut window = Window::new();
+    fn stats_report_success_rate_and_quantiles() {
+        let mut window = LoadStats::new();
         assert_eq!(window.success(), 100.0);
         window.ok = 3;
         window.failed = 1;

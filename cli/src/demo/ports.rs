@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_taken_moves_them_all() {
+    fn one_busy_port_changes_all_ports() {
         // If the bind fails, another process holds the port. Either way it is in use.
         let _held = TcpListener::bind(local(PREFERRED[0]));
         let (ports, is_preferred) = preferred_or_free(1, &mut rand::rng()).unwrap();

@@ -19,7 +19,7 @@ const LOG_TAIL_BYTES: u64 = 4 << 10;
 
 /// Launch configuration of a node.
 #[derive(Clone, Debug)]
-pub struct NodePlan {
+pub struct NodeSpec {
     /// Path of the `coracle` executable.
     pub program: PathBuf,
     /// The data directory. The process's log file is placed next to it.
@@ -34,7 +34,7 @@ pub struct NodePlan {
     pub settings: Vec<String>,
 }
 
-impl NodePlan {
+impl NodeSpec {
     /// Returns the command line arguments.
     pub fn args(&self) -> Vec<String> {
         let mut args = vec![
@@ -61,18 +61,18 @@ impl NodePlan {
 /// A node's process, running or not. Killed on drop.
 #[derive(Debug)]
 pub struct NodeProcess {
-    plan: NodePlan,
+    plan: NodeSpec,
     child: Option<Child>,
 }
 
 impl NodeProcess {
     /// Creates the handle without starting the process.
-    pub fn new(plan: NodePlan) -> NodeProcess {
+    pub fn new(plan: NodeSpec) -> NodeProcess {
         NodeProcess { plan, child: None }
     }
 
     /// Returns the launch configuration.
-    pub fn plan(&self) -> &NodePlan {
+    pub fn plan(&self) -> &NodeSpec {
         &self.plan
     }
 
@@ -139,10 +139,10 @@ impl NodeProcess {
     }
 
     /// Sends SIGTERM, then SIGKILL after the timeout. Returns the exit status.
-    pub async fn stop(&mut self, patience: Duration) -> Option<ExitStatus> {
+    pub async fn stop(&mut self, timeout: Duration) -> Option<ExitStatus> {
         let mut child = self.child.take()?;
         self.signal(&child, Signal::TERM);
-        if let Ok(status) = tokio::time::timeout(patience, child.wait()).await {
+        if let Ok(status) = tokio::time::timeout(timeout, child.wait()).await {
             return status.ok();
         }
         let _ = child.start_kill();
@@ -150,8 +150,8 @@ impl NodeProcess {
     }
 
     /// Waits for the process to exit. Returns `None` on timeout.
-    pub async fn wait(&mut self, patience: Duration) -> Option<ExitStatus> {
-        let status = tokio::time::timeout(patience, self.child.as_mut()?.wait()).await.ok()?;
+    pub async fn wait(&mut self, timeout: Duration) -> Option<ExitStatus> {
+        let status = tokio::time::timeout(timeout, self.child.as_mut()?.wait()).await.ok()?;
         self.child = None;
         status.ok()
     }

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use crate::args::parse_node;
 use crate::output::{Output, Progress, count, latency};
 
-use super::load::Window;
+use super::load::LoadStats;
 
 /// An interactive command.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -62,7 +62,7 @@ impl Command {
 }
 
 /// Streams the lines of standard input until it closes.
-pub fn typed() -> mpsc::Receiver<String> {
+pub fn input_lines() -> mpsc::Receiver<String> {
     let (tx, rx) = mpsc::channel(16);
     // Detach the thread: a terminal read cannot be cancelled and must not block exit.
     let reading = std::thread::Builder::new().name("keys".to_owned()).spawn(move || {
@@ -82,23 +82,23 @@ pub fn typed() -> mpsc::Receiver<String> {
 pub struct Screen<'a> {
     output: &'a Output,
     started: Instant,
-    figures: Mutex<Progress>,
+    stats: Mutex<Progress>,
     plain: bool,
 }
 
 impl<'a> Screen<'a> {
     /// Creates the screen. Event times are relative to this call.
     pub fn new(output: &'a Output, plain: bool) -> Screen<'a> {
-        let figures = Mutex::new(match std::io::stdin().is_terminal() {
+        let stats = Mutex::new(match std::io::stdin().is_terminal() {
             true => output.progress().with_prompt(),
             false => output.progress(),
         });
-        Screen { output, started: Instant::now(), figures, plain: plain || !output.is_terminal() }
+        Screen { output, started: Instant::now(), stats, plain: plain || !output.is_terminal() }
     }
 
     /// Prints a line without a timestamp.
     pub fn line(&self, text: &str) {
-        self.figures.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner).clear();
         // The demo must shut down cleanly even if its output is closed.
         let _ = self.output.line(text).and_then(|()| self.output.flush());
     }
@@ -120,10 +120,10 @@ impl<'a> Screen<'a> {
     }
 
     /// Draws the load statistics if an update is due. Calls `take` only in that case.
-    pub fn figures(&self, take: impl FnOnce() -> Window) {
-        let mut figures = self.figures.lock().unwrap_or_else(PoisonError::into_inner);
-        figures.update(|| {
-            let line = figures_line(&take());
+    pub fn stats(&self, take: impl FnOnce() -> LoadStats) {
+        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        stats.update(|| {
+            let line = stats_line(&take());
             match self.output.is_terminal() {
                 true => line.chars().take(self.output.width() - 1).collect(),
                 false => line,
@@ -133,12 +133,12 @@ impl<'a> Screen<'a> {
 
     /// Records that the user entered a line.
     pub fn entered(&self) {
-        self.figures.lock().unwrap_or_else(PoisonError::into_inner).entered();
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner).entered();
     }
 }
 
 /// Formats a window's statistics as one line.
-pub fn figures_line(window: &Window) -> String {
+pub fn stats_line(window: &LoadStats) -> String {
     let mut line = format!(
         "  load {} op/s   ok {:.2} %   p50 {}   p99 {}",
         count(window.rate().round() as u64),
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_and_words() {
+    fn short_and_long_commands_are_parsed() {
         assert_eq!(Command::parse("k"), Ok(Some(Command::Kill(None))));
         assert_eq!(Command::parse(" :kill n3 "), Ok(Some(Command::Kill(Some(NodeId(3))))));
         assert_eq!(Command::parse(":restart 2"), Ok(Some(Command::Restart(Some(NodeId(2))))));

@@ -10,15 +10,15 @@ use coracle_client::{Client, NodeId};
 
 use crate::args::{RecordFormat, Table};
 use crate::failure::{Exit, Failure};
-use crate::import::{OnBad, Plan, import_all};
+use crate::import::{ImportOptions, OnBad, import_all};
 use crate::output::{Output, count, duration};
 
-use super::cluster::Cluster;
-use super::dataset::{Compared, Dataset, RECORDS_MAX};
-use super::ledger::{Failover, Ledger, ShardSeen};
+use super::cluster::LocalCluster;
+use super::dataset::{Comparison, Dataset, RECORDS_MAX};
+use super::ledger::{Failover, Ledger, ShardWrites};
 use super::load::{Load, verify};
-use super::screen::{Screen, figures_line};
-use super::verdict::{Figures, WRITES_MIN};
+use super::screen::{Screen, stats_line};
+use super::verdict::{TourResults, WRITES_MIN};
 
 /// Keyspace for the imported records, separate from the load's keys.
 const KEYSPACE: &str = "packages";
@@ -30,7 +30,7 @@ const WRITERS: usize = 64;
 const BEFORE_KILL: Duration = Duration::from_secs(4);
 
 /// Target number of acknowledged writes: 20% above the required minimum.
-const WRITES_AIM: u64 = WRITES_MIN + WRITES_MIN / 5;
+const WRITES_TARGET: u64 = WRITES_MIN + WRITES_MIN / 5;
 
 /// Timeout for all shards of the killed node to accept a write again.
 const FAILOVER_DEADLINE: Duration = Duration::from_secs(20);
@@ -48,63 +48,63 @@ const KILL_DEADLINE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(5);
 
 /// Interval between statistics lines.
-const FIGURES_INTERVAL: Duration = Duration::from_secs(2);
+const STATS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs the tour on a bootstrapped cluster. `rate` is in operations per second.
 pub async fn run(
-    cluster: &mut Cluster,
+    cluster: &mut LocalCluster,
     screen: &Screen<'_>,
     output: &Output,
     rate: u32,
 ) -> Result<(), Failure> {
     let dataset = Dataset::find(cluster.dir()).await?;
-    let mut figures = Figures {
+    let mut results = TourResults {
         imported: import(cluster, screen, output, &dataset).await?,
-        ..Figures::default()
+        ..TourResults::default()
     };
 
     screen.caption("Load: writers record every acknowledgement and read their own keys back");
     let ledger = Arc::new(Ledger::new(format!("{:08x}", rand::random::<u32>())));
     let keyspace = cluster.client().keyspace("default");
     let load = Load::start(vec![keyspace; WRITERS], ledger.clone(), rate);
-    let mut watch = Watch::new(&load, screen);
+    let mut watch = LoadMonitor::new(&load, screen);
     let acknowledged = watch.until(BEFORE_KILL, |_| false).await;
     screen.event(&format!("{} writes acknowledged", count(acknowledged)));
 
     screen.caption("kill -9 the node that leads the busiest shard, with writes in flight");
     let (victim, in_flight) = kill(cluster, &ledger, screen).await?;
-    figures.in_flight_at_kill = in_flight;
+    results.in_flight_at_kill = in_flight;
     let failover = watch_failover(&mut watch, &ledger, screen).await;
-    figures.shards_led = failover.led.len();
-    figures.failover_first = failover.first_writes.values().min().copied();
+    results.shards_led = failover.led.len();
+    results.failover_first = failover.first_writes.values().min().copied();
     let all = failover.first_writes.len() == failover.led.len();
-    figures.failover_last = failover.first_writes.values().max().copied().filter(|_| all);
+    results.failover_last = failover.first_writes.values().max().copied().filter(|_| all);
 
     screen.caption("Restart the node and wait until it has caught up");
     let restarted = Instant::now();
     cluster.restart(&[victim]).await?;
     cluster.wait_caught_up(victim, restarted + CATCH_UP_DEADLINE).await?;
-    figures.caught_up = restarted.elapsed();
+    results.caught_up = restarted.elapsed();
     let name = cluster.nodes()[victim].name();
-    screen.event(&format!("{name} is back, caught up after {}", duration(figures.caught_up)));
+    screen.event(&format!("{name} is back, caught up after {}", duration(results.caught_up)));
 
-    watch.until(LOAD_DEADLINE, |ledger| ledger.acknowledgements() >= WRITES_AIM).await;
-    figures.lost_under_load = watch.lost;
+    watch.until(LOAD_DEADLINE, |ledger| ledger.acknowledgements() >= WRITES_TARGET).await;
+    results.lost_under_load = watch.lost;
     load.finish().await;
 
     screen.caption("Read every acknowledged write back, linearizably, and compare with the ledger");
     let reader = client(cluster, victim)?;
-    figures.verified = verify(&reader, "default", &ledger).await?;
-    figures.imported_after = dataset.compare(&reader.keyspace(KEYSPACE)).await?;
+    results.verified = verify(&reader, "default", &ledger).await?;
+    results.imported_after = dataset.compare(&reader.keyspace(KEYSPACE)).await?;
     screen.event(&format!(
         "{} acknowledged writes and {} records read",
-        count(figures.verified.acknowledged),
-        count(figures.imported_after.equal)
+        count(results.verified.acknowledged),
+        count(results.imported_after.equal)
     ));
 
     screen.caption("Verdict");
-    screen.line(figures.block().trim_end());
-    match figures.shortcomings().is_empty() {
+    screen.line(results.report().trim_end());
+    match results.failures().is_empty() {
         true => Ok(()),
         false => Err(Failure::new(Exit::Unhealthy, "the tour failed")),
     }
@@ -112,16 +112,16 @@ pub async fn run(
 
 /// Imports the data through one node, and reads it back through another.
 async fn import(
-    cluster: &Cluster,
+    cluster: &LocalCluster,
     screen: &Screen<'_>,
     output: &Output,
     dataset: &Dataset,
-) -> Result<Compared, Failure> {
+) -> Result<Comparison, Failure> {
     screen.caption("Import a real data set, one record per package");
     let writer = client(cluster, 0)?;
     let made = writer.admin().create_keyspace(NewKeyspace::new(KEYSPACE)).await;
     made.map_err(|error| Failure::call("create the keyspace", &error))?;
-    let plan = Plan {
+    let plan = ImportOptions {
         file: dataset.file.clone(),
         format: Some(RecordFormat::Packages),
         table: Table::default(),
@@ -154,7 +154,7 @@ async fn import(
 }
 
 /// Creates a client seeded with a single node.
-fn client(cluster: &Cluster, at: usize) -> Result<Client, Failure> {
+fn client(cluster: &LocalCluster, at: usize) -> Result<Client, Failure> {
     let node = &cluster.nodes()[at];
     let builder = Client::builder().seeds([node.address()]).name("coracle-tour");
     builder
@@ -166,7 +166,7 @@ fn client(cluster: &Cluster, at: usize) -> Result<Client, Failure> {
 /// Returns the leader of the shard with the most writes, and all shards that it leads.
 pub fn busiest(ledger: &Ledger) -> Option<(NodeId, BTreeSet<coracle_client::ShardId>)> {
     let shards = ledger.shards();
-    let node = shards.values().max_by_key(|seen: &&ShardSeen| seen.writes)?.node;
+    let node = shards.values().max_by_key(|seen: &&ShardWrites| seen.writes)?.node;
     let led = shards.iter().filter(|(_, seen)| seen.node == node).map(|(shard, _)| *shard);
     Some((node, led.collect()))
 }
@@ -174,7 +174,7 @@ pub fn busiest(ledger: &Ledger) -> Option<(NodeId, BTreeSet<coracle_client::Shar
 /// Kills the leader of the busiest shard while writes to it are in flight. Returns the node's index
 /// and the number of writes that were in flight both before and after the signal.
 async fn kill(
-    cluster: &mut Cluster,
+    cluster: &mut LocalCluster,
     ledger: &Ledger,
     screen: &Screen<'_>,
 ) -> Result<(usize, usize), Failure> {
@@ -206,7 +206,11 @@ async fn kill(
 }
 
 /// Waits until every shard that the killed node led accepts a write again.
-async fn watch_failover(watch: &mut Watch<'_>, ledger: &Ledger, screen: &Screen<'_>) -> Failover {
+async fn watch_failover(
+    watch: &mut LoadMonitor<'_>,
+    ledger: &Ledger,
+    screen: &Screen<'_>,
+) -> Failover {
     let done = |ledger: &Ledger| {
         ledger.failover().is_some_and(|failover| failover.first_writes.len() == failover.led.len())
     };
@@ -227,7 +231,7 @@ async fn watch_failover(watch: &mut Watch<'_>, ledger: &Ledger, screen: &Screen<
 }
 
 /// Printer of load statistics while the tour waits.
-struct Watch<'a> {
+struct LoadMonitor<'a> {
     load: &'a Load,
     screen: &'a Screen<'a>,
     shown: Instant,
@@ -235,9 +239,9 @@ struct Watch<'a> {
     lost: u64,
 }
 
-impl<'a> Watch<'a> {
-    fn new(load: &'a Load, screen: &'a Screen<'a>) -> Watch<'a> {
-        Watch { load, screen, shown: Instant::now(), lost: 0 }
+impl<'a> LoadMonitor<'a> {
+    fn new(load: &'a Load, screen: &'a Screen<'a>) -> LoadMonitor<'a> {
+        LoadMonitor { load, screen, shown: Instant::now(), lost: 0 }
     }
 
     /// Waits until `done` or for at most `limit`. Returns the number of acknowledged writes.
@@ -245,7 +249,7 @@ impl<'a> Watch<'a> {
         let deadline = Instant::now() + limit;
         let ledger = self.load.ledger();
         while Instant::now() < deadline && !done(ledger) {
-            if self.shown.elapsed() >= FIGURES_INTERVAL {
+            if self.shown.elapsed() >= STATS_INTERVAL {
                 self.show();
             }
             tokio::time::sleep(POLL).await;
@@ -256,8 +260,8 @@ impl<'a> Watch<'a> {
 
     fn show(&mut self) {
         self.shown = Instant::now();
-        let window = self.load.take_window();
+        let window = self.load.take_stats();
         self.lost += window.lost;
-        self.screen.line(&figures_line(&window));
+        self.screen.line(&stats_line(&window));
     }
 }

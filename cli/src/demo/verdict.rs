@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::output::{count, duration};
 
-use super::dataset::{Compared, RECORDS_MIN};
+use super::dataset::{Comparison, RECORDS_MIN};
 use super::load::Verified;
 
 /// Minimum number of acknowledged writes for a meaningful tour.
@@ -12,11 +12,11 @@ pub const WRITES_MIN: u64 = 10_000;
 
 /// Measurements of a tour.
 #[derive(Clone, Debug, Default)]
-pub struct Figures {
+pub struct TourResults {
     /// Records read back after the import.
-    pub imported: Compared,
+    pub imported: Comparison,
     /// Records read back after the failover.
-    pub imported_after: Compared,
+    pub imported_after: Comparison,
     /// Result of verifying the load's ledger.
     pub verified: Verified,
     /// Reads under load that found an acknowledged write missing.
@@ -33,14 +33,14 @@ pub struct Figures {
     pub caught_up: Duration,
 }
 
-impl Figures {
+impl TourResults {
     /// Returns the number of lost acknowledged writes.
     pub fn lost(&self) -> u64 {
         self.verified.lost.len() as u64 + self.lost_under_load + self.imported_after.wrong_count
     }
 
     /// Returns the unmet criteria. The tour passes if there are none.
-    pub fn shortcomings(&self) -> Vec<String> {
+    pub fn failures(&self) -> Vec<String> {
         let mut wrong = Vec::new();
         let mut expect = |holds: bool, text: String| {
             if !holds {
@@ -70,7 +70,7 @@ impl Figures {
     }
 
     /// Formats the final report.
-    pub fn block(&self) -> String {
+    pub fn report(&self) -> String {
         let seconds = |span: Option<Duration>| {
             span.map_or_else(|| "never".to_owned(), |span| format!("{:.2} s", span.as_secs_f64()))
         };
@@ -96,10 +96,10 @@ impl Figures {
         lines.extend(self.verified.lost.iter().take(10).map(|loss| format!("LOST  {loss}")));
         let wrong = self.imported.wrong.iter().chain(&self.imported_after.wrong);
         lines.extend(wrong.map(|wrong| format!("WRONG {wrong}")));
-        let shortcomings = self.shortcomings();
-        lines.push(match shortcomings.is_empty() {
+        let failures = self.failures();
+        lines.push(match failures.is_empty() {
             true => "PASS".to_owned(),
-            false => format!("FAIL: {}", shortcomings.join("; ")),
+            false => format!("FAIL: {}", failures.join("; ")),
         });
         lines.iter().map(|line| format!("  {line}\n")).collect()
     }
@@ -109,44 +109,44 @@ impl Figures {
 mod tests {
     use super::*;
 
-    fn good() -> Figures {
-        Figures {
-            imported: Compared { equal: 1_000, ..Compared::default() },
+    fn good() -> TourResults {
+        TourResults {
+            imported: Comparison { equal: 1_000, ..Comparison::default() },
             verified: Verified { acknowledged: 10_000, keys: 10, ..Verified::default() },
             in_flight_at_kill: 1,
             failover_first: Some(Duration::from_millis(610)),
             failover_last: Some(Duration::from_millis(900)),
-            ..Figures::default()
+            ..TourResults::default()
         }
     }
 
     #[test]
     fn a_tour_that_showed_everything_passes() {
-        assert_eq!(good().shortcomings(), Vec::<String>::new());
-        let block = good().block();
-        assert!(block.contains("PASS") && block.contains("0.61 s"), "{block}");
+        assert_eq!(good().failures(), Vec::<String>::new());
+        let report = good().report();
+        assert!(report.contains("PASS") && report.contains("0.61 s"), "{report}");
     }
 
     #[test]
-    fn each_shortcoming_fails_it() {
-        type Spoil = fn(&mut Figures);
+    fn each_unmet_criterion_fails_the_tour() {
+        type Spoil = fn(&mut TourResults);
         let cases: [(&str, Spoil); 9] = [
-            ("1 acknowledged writes were lost", |figures| figures.lost_under_load = 1),
-            ("were lost", |figures| figures.verified.lost.push("key".to_owned())),
-            ("were lost", |figures| figures.imported_after.wrong_count = 1),
-            ("read back", |figures| figures.imported.wrong_count = 1),
-            ("only 999 records", |figures| figures.imported.equal = 999),
-            ("only 9999 acknowledged", |figures| figures.verified.acknowledged = 9_999),
-            ("in flight", |figures| figures.in_flight_at_kill = 0),
-            ("did not recover", |figures| figures.failover_last = None),
-            ("were lost", |figures| figures.lost_under_load = u64::from(u32::MAX)),
+            ("1 acknowledged writes were lost", |results| results.lost_under_load = 1),
+            ("were lost", |results| results.verified.lost.push("key".to_owned())),
+            ("were lost", |results| results.imported_after.wrong_count = 1),
+            ("read back", |results| results.imported.wrong_count = 1),
+            ("only 999 records", |results| results.imported.equal = 999),
+            ("only 9999 acknowledged", |results| results.verified.acknowledged = 9_999),
+            ("in flight", |results| results.in_flight_at_kill = 0),
+            ("did not recover", |results| results.failover_last = None),
+            ("were lost", |results| results.lost_under_load = u64::from(u32::MAX)),
         ];
         for (what, spoil) in cases {
-            let mut figures = good();
-            spoil(&mut figures);
-            let shortcomings = figures.shortcomings();
-            assert!(shortcomings.len() == 1 && shortcomings[0].contains(what), "{shortcomings:?}");
-            assert!(figures.block().contains("FAIL"));
+            let mut results = good();
+            spoil(&mut results);
+            let failures = results.failures();
+            assert!(failures.len() == 1 && failures[0].contains(what), "{failures:?}");
+            assert!(results.report().contains("FAIL"));
         }
     }
 }

@@ -18,7 +18,7 @@ const COPY_BYTES: u64 = 1 << 20;
 const HEADER_BYTES: u64 = 1 << 20;
 
 /// Amount of spooled input that is freed at a time.
-const FORGOTTEN_BYTES: u64 = 64 << 20;
+const FREE_STEP_BYTES: u64 = 64 << 20;
 
 /// Maximum number of file names tried in one directory, where earlier imports may have left files.
 /// After that the next directory is tried.
@@ -76,28 +76,28 @@ impl<R: BufRead> BufRead for Spool<R> {
 pub(super) struct BadRecords {
     from: File,
     /// If `from` is a spool file, the offset up to which it has been freed.
-    forgotten: Option<u64>,
+    freed: Option<u64>,
     header_lines: u64,
-    to: To,
+    to: BadFile,
 }
 
-enum To {
+enum BadFile {
     /// Not created yet. The first bad record creates it under the first usable name.
-    Later(Vec<Names>),
+    Pending(Vec<Candidates>),
     File(File, PathBuf),
 }
 
 /// Candidate file names in one directory: `people.bad.csv`, `people.bad-2.csv`.
-struct Names {
+struct Candidates {
     dir: PathBuf,
     stem: String,
     extension: String,
 }
 
-impl Names {
+impl Candidates {
     /// Returns candidates next to the source, where they are easy to find, then in the temporary
     /// directory.
-    fn of(source: &Path, is_file: bool, format: RecordFormat) -> Vec<Names> {
+    fn of(source: &Path, is_file: bool, format: RecordFormat) -> Vec<Candidates> {
         let text = |part: Option<&std::ffi::OsStr>| {
             part.map(|part| part.to_string_lossy().into_owned()).unwrap_or_default()
         };
@@ -107,11 +107,11 @@ impl Names {
         };
         let beside = source.parent().filter(|_| is_file).unwrap_or(Path::new(""));
         let dirs = [beside.to_owned(), std::env::temp_dir()];
-        dirs.map(|dir| Names { dir, stem: stem.clone(), extension: extension.clone() }).into()
+        dirs.map(|dir| Candidates { dir, stem: stem.clone(), extension: extension.clone() }).into()
     }
 
     fn make(&self) -> io::Result<(File, PathBuf)> {
-        let Names { dir, stem, extension } = self;
+        let Candidates { dir, stem, extension } = self;
         let mut options = OpenOptions::new();
         // The records may be private to the source's owner.
         options.write(true).create_new(true).mode(0o600);
@@ -137,48 +137,48 @@ impl BadRecords {
         format: RecordFormat,
         header_lines: u64,
     ) -> Result<BadRecords, Failure> {
-        let forgotten = spool.is_some().then_some(HEADER_BYTES);
-        let to = To::Later(Names::of(source, spool.is_none(), format));
+        let freed = spool.is_some().then_some(HEADER_BYTES);
+        let to = BadFile::Pending(Candidates::of(source, spool.is_none(), format));
         let from = spool.map_or_else(|| File::open(source), Ok);
         let from = from.map_err(|error| Failure::io("read", source, &error))?;
-        Ok(BadRecords { from, forgotten, header_lines, to })
+        Ok(BadRecords { from, freed, header_lines, to })
     }
 
     /// Sets the output file, either appending to it or truncating it.
-    pub(super) fn name(
+    pub(super) fn set_output(
         &mut self,
         source: &Path,
         path: &Path,
-        goes_on: bool,
+        append: bool,
     ) -> Result<(), Failure> {
         if path.exists() && source.canonicalize().ok() == path.canonicalize().ok() {
             return Err(Failure::usage("--bad-file must differ from the input file"));
         }
         let unwritable = |error: io::Error| Failure::io("write", path, &error);
         let mut options = OpenOptions::new();
-        match goes_on {
+        match append {
             true => options.append(true),
             false => options.write(true).truncate(true),
         };
         let file = options.create(true).open(path).map_err(unwritable)?;
-        if !goes_on {
+        if !append {
             self.copy_header(&file).map_err(unwritable)?;
         }
-        self.to = To::File(file, path.to_owned());
+        self.to = BadFile::File(file, path.to_owned());
         Ok(())
     }
 
     /// Returns the output file's path, once it exists.
     pub(super) fn path(&self) -> Option<&Path> {
         match &self.to {
-            To::Later(_) => None,
-            To::File(_, path) => Some(path),
+            BadFile::Pending(_) => None,
+            BadFile::File(_, path) => Some(path),
         }
     }
 
     /// Copies a byte range of the source, adding a final newline if needed.
     pub(super) fn keep(&mut self, bytes: Range<u64>) -> Result<(), Failure> {
-        if let To::Later(names) = &self.to {
+        if let BadFile::Pending(names) = &self.to {
             let made = names.iter().find_map(|names| names.make().ok());
             let Some((file, path)) = made else {
                 let dirs = names.iter().map(|names| Path::new(".").join(&names.dir));
@@ -187,27 +187,25 @@ impl BadRecords {
                 return Err(Failure::failed(what).next("specify a file with --bad-file FILE"));
             };
             self.copy_header(&file).map_err(|error| Failure::io("write", &path, &error))?;
-            self.to = To::File(file, path);
+            self.to = BadFile::File(file, path);
         }
-        let To::File(to, path) = &self.to else { unreachable!("created above") };
+        let BadFile::File(to, path) = &self.to else { unreachable!("created above") };
         self.copy(bytes, to).map_err(|error| Failure::io("write", path, &error))
     }
 
     /// Frees spooled input before `offset`, because piped input may be larger than the disk.
-    pub(super) fn passed(&mut self, offset: u64) {
-        let Some(forgotten) =
-            self.forgotten.filter(|forgotten| offset > forgotten + FORGOTTEN_BYTES)
-        else {
+    pub(super) fn release_before(&mut self, offset: u64) {
+        let Some(freed) = self.freed.filter(|freed| offset > freed + FREE_STEP_BYTES) else {
             return;
         };
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         // A file system without hole punching keeps the whole spool.
-        let _ = fallocate(&self.from, flags, forgotten, offset - forgotten);
-        self.forgotten = Some(offset);
+        let _ = fallocate(&self.from, flags, freed, offset - freed);
+        self.freed = Some(offset);
     }
 
     fn copy_header(&self, to: &File) -> io::Result<()> {
-        let mut lines = BufReader::new(At { file: &self.from, offset: 0 });
+        let mut lines = BufReader::new(OffsetReader { file: &self.from, offset: 0 });
         let mut header = Vec::new();
         for _ in 0..self.header_lines {
             lines.read_until(b'\n', &mut header)?;
@@ -216,7 +214,8 @@ impl BadRecords {
     }
 
     fn copy(&self, bytes: Range<u64>, mut to: &File) -> io::Result<()> {
-        let mut from = At { file: &self.from, offset: bytes.start }.take(bytes.end - bytes.start);
+        let mut from =
+            OffsetReader { file: &self.from, offset: bytes.start }.take(bytes.end - bytes.start);
         let mut text = Vec::new();
         let mut last = b'\n';
         while (&mut from).take(COPY_BYTES).read_to_end(&mut text)? > 0 {
@@ -229,12 +228,12 @@ impl BadRecords {
 }
 
 /// A file reader with a private offset, which other users of the file do not affect.
-struct At<'a> {
+struct OffsetReader<'a> {
     file: &'a File,
     offset: u64,
 }
 
-impl Read for At<'_> {
+impl Read for OffsetReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.file.read_at(buffer, self.offset)?;
         self.offset += read as u64;
@@ -252,20 +251,20 @@ mod tests {
         let (source, path) = (dir.path().join("a.csv"), dir.path().join("bad.csv"));
         std::fs::write(&source, "key,value\na\nb,2\nc").unwrap();
         let open = || BadRecords::new(&source, None, RecordFormat::Csv, 1).unwrap();
-        let named = |goes_on| {
+        let named = |append| {
             let mut bad = open();
-            bad.name(&source, &path, goes_on).unwrap();
+            bad.set_output(&source, &path, append).unwrap();
             bad
         };
         named(false).keep(10..12).unwrap();
         named(true).keep(16..17).unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "key,value\na\nc\n");
-        assert!(open().name(&source, &source, false).is_err());
+        assert!(open().set_output(&source, &source, false).is_err());
         assert_eq!(std::fs::read_to_string(&source).unwrap(), "key,value\na\nb,2\nc");
     }
 
     #[test]
-    fn without_a_name_they_are_kept_beside_the_source_and_never_over_older_ones() {
+    fn default_file_is_next_to_the_source_and_never_overwrites() {
         let dir = tempfile::tempdir().unwrap();
         let source = dir.path().join("a.csv");
         std::fs::write(&source, "key,value\na\nb,2\n").unwrap();
@@ -279,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pipe_is_remembered_until_its_records_are_written() {
+    fn piped_input_is_spooled_until_written() {
         let text: Vec<u8> = (0..200).cycle().take(70 << 20).collect();
         let (mut spool, file) = Spool::new(BufReader::with_capacity(1 << 20, &text[..])).unwrap();
         let mut read = Vec::new();
@@ -287,10 +286,10 @@ mod tests {
         assert_eq!(read, text);
         let mut bad = BadRecords::new(Path::new("-"), Some(file), RecordFormat::Tsv, 0).unwrap();
         let at = 66 << 20;
-        bad.passed(at);
+        bad.release_before(at);
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("bad");
-        bad.name(Path::new("-"), &path, false).unwrap();
+        bad.set_output(Path::new("-"), &path, false).unwrap();
         bad.keep(at..at + 5).unwrap();
         assert_eq!(std::fs::read(&path).unwrap()[..5], text[at as usize..at as usize + 5]);
     }

@@ -13,7 +13,7 @@ use crate::encoding::{Text, escape, unescape};
 use super::table::{self, BYTE_ORDER_MARK, Layout, Row};
 
 /// Hint for importing a TSV file that a spreadsheet wrote.
-const AS_SHEET: &str = "for a spreadsheet file use --key-column 1 --value-column 2, plus --skip-header if it \
+const SHEET_HINT: &str = "for a spreadsheet file use --key-column 1 --value-column 2, plus --skip-header if it \
      has a header";
 
 /// Maximum record size. Fits a key and a 1 MiB value with every byte escaped as `\u0000`. A longer
@@ -62,7 +62,7 @@ impl Lifetime {
 
 /// The result of parsing one record, with its location in the file.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Step {
+pub struct Parsed {
     /// The record's first line, starting at 1.
     pub line: u64,
     /// Byte offset of the record.
@@ -72,7 +72,7 @@ pub struct Step {
     /// The record, or the parse error.
     pub record: Result<Record, String>,
     /// A warning about ambiguous content. Reported once per file.
-    pub doubt: Option<String>,
+    pub warning: Option<String>,
 }
 
 /// A position between two records.
@@ -89,7 +89,7 @@ pub struct Position {
 
 impl Position {
     /// Advances the position over `bytes`.
-    pub fn pass(&mut self, bytes: &[u8]) {
+    pub fn advance(&mut self, bytes: &[u8]) {
         let mut crc = crc32fast::Hasher::new_with_initial(self.crc);
         crc.update(bytes);
         self.crc = crc.finalize();
@@ -104,9 +104,9 @@ pub struct Records<R> {
     position: Position,
     line: Vec<u8>,
     /// The raw continuation lines of the current multi-line row.
-    passed: Option<Vec<u8>>,
+    continued: Option<Vec<u8>>,
     /// Whether an ambiguity has been reported.
-    is_doubted: bool,
+    has_warned: bool,
     /// Lines consumed by an unterminated quote. They are parsed again before reading continues.
     again: io::Cursor<Vec<u8>>,
 }
@@ -130,8 +130,8 @@ impl<R: BufRead> Records<R> {
             layout,
             position,
             line: Vec::new(),
-            passed: None,
-            is_doubted: false,
+            continued: None,
+            has_warned: false,
             again,
         }
     }
@@ -157,8 +157,8 @@ impl<R: BufRead> Records<R> {
                 true => self.line.extend_from_slice(text),
                 false => too_long = true,
             }
-            self.position.pass(&available[..used]);
-            if let Some(passed) = &mut self.passed {
+            self.position.advance(&available[..used]);
+            if let Some(passed) = &mut self.continued {
                 passed.extend_from_slice(&available[..used]);
                 too_long |= passed.len() > RECORD_BYTES_MAX;
             }
@@ -168,7 +168,7 @@ impl<R: BufRead> Records<R> {
                 self.reader.consume(used);
             }
             // An oversized row is parsed again from its second line, so its end is not needed.
-            if end.is_some() || (too_long && self.passed.is_some()) {
+            if end.is_some() || (too_long && self.continued.is_some()) {
                 break;
             }
         }
@@ -185,7 +185,7 @@ impl<R: BufRead> Records<R> {
         Ok(if too_long { Line::TooLong } else { Line::Whole })
     }
 
-    fn next_line_record(&mut self) -> io::Result<Option<Step>> {
+    fn next_line_record(&mut self) -> io::Result<Option<Parsed>> {
         loop {
             let (line, start) = (self.position.lines + 1, self.position.offset);
             let record = match self.read_line()? {
@@ -194,15 +194,15 @@ impl<R: BufRead> Records<R> {
                 Line::Whole if self.line.iter().all(u8::is_ascii_whitespace) => continue,
                 Line::Whole => ndjson(&self.line),
             };
-            return Ok(Some(Step { line, start, end: self.position, record, doubt: None }));
+            return Ok(Some(Parsed { line, start, end: self.position, record, warning: None }));
         }
     }
 
-    fn next_row(&mut self) -> io::Result<Option<Step>> {
+    fn next_row(&mut self) -> io::Result<Option<Parsed>> {
         loop {
             let (line, start) = (self.position.lines + 1, self.position.offset);
             let mut row = Row::new(self.layout.delimiter, self.layout.format == RecordFormat::Csv);
-            let mut doubt = None;
+            let mut warning = None;
             let record = match self.read_line()? {
                 Line::End => return Ok(None),
                 Line::TooLong => Err(too_long()),
@@ -212,44 +212,44 @@ impl<R: BufRead> Records<R> {
                 }
                 Line::Whole if row.is_empty() => continue,
                 Line::Whole => row.fields().and_then(|fields| {
-                    doubt = self.doubt(&fields)?;
+                    warning = self.warning(&fields)?;
                     table(&self.layout, &fields)
                 }),
             };
-            return Ok(Some(Step { line, start, end: self.position, record, doubt }));
+            return Ok(Some(Parsed { line, start, end: self.position, record, warning }));
         }
     }
 
     /// Returns a warning for an ambiguous TSV row. Rejects a row that no export could have written,
     /// unless the format was explicit.
-    fn doubt(&mut self, fields: &[Vec<u8>]) -> Result<Option<String>, String> {
+    fn warning(&mut self, fields: &[Vec<u8>]) -> Result<Option<String>, String> {
         let Layout { format, is_certain, is_from_windows, .. } = self.layout;
-        if format != RecordFormat::Tsv || (self.is_doubted && is_certain) {
+        if format != RecordFormat::Tsv || (self.has_warned && is_certain) {
             return Ok(None);
         }
         let foreign = fields.iter().find(|field| std::str::from_utf8(field).is_err());
-        let (what, is_sure) = match (foreign, table::doubt(fields)) {
+        let (what, is_sure) = match (foreign, table::find_ambiguity(fields)) {
             (Some(field), _) => {
                 let shown = escape(&field[..field.len().min(40)]);
                 (format!("{shown} is not UTF-8: save the file as UTF-8"), true)
             }
             // An export writes quotes unescaped, so they alone never refuse a record.
-            (None, Some(doubt)) => {
-                (format!("{}; {AS_SHEET}", doubt.what), doubt.is_sure && is_from_windows)
+            (None, Some(warning)) => {
+                (format!("{}; {SHEET_HINT}", warning.what), warning.is_sure && is_from_windows)
             }
             (None, None) => return Ok(None),
         };
         if is_sure && !is_certain {
             return Err(format!("{what}; to import it unchanged use --format tsv"));
         }
-        Ok((!std::mem::replace(&mut self.is_doubted, true)).then_some(what))
+        Ok((!std::mem::replace(&mut self.has_warned, true)).then_some(what))
     }
 
     /// Reads a row's continuation lines. Returns `false` if the row is unterminated, in which case
     /// only its first line is consumed.
     fn read_rest(&mut self, row: &mut Row) -> io::Result<bool> {
         let first = self.position;
-        self.passed = Some(Vec::new());
+        self.continued = Some(Vec::new());
         let is_whole = loop {
             match self.read_line()? {
                 Line::Whole if row.take(&self.line) => break true,
@@ -257,7 +257,7 @@ impl<R: BufRead> Records<R> {
                 Line::TooLong | Line::End => break false,
             }
         };
-        let mut passed = self.passed.take().unwrap_or_default();
+        let mut passed = self.continued.take().unwrap_or_default();
         if !is_whole {
             self.position = first;
             let rest = self.again.fill_buf()?;
@@ -268,7 +268,7 @@ impl<R: BufRead> Records<R> {
     }
 
     /// Reads a control record, which ends at the next empty line.
-    fn next_package(&mut self) -> io::Result<Option<Step>> {
+    fn next_package(&mut self) -> io::Result<Option<Parsed>> {
         let mut text = Vec::new();
         let mut first = None;
         let mut is_too_long = false;
@@ -292,14 +292,20 @@ impl<R: BufRead> Records<R> {
             first.get_or_insert((line, start));
         }
         let record = if is_too_long { Err(too_long()) } else { package(text) };
-        Ok(first.map(|(line, start)| Step { line, start, end: self.position, record, doubt: None }))
+        Ok(first.map(|(line, start)| Parsed {
+            line,
+            start,
+            end: self.position,
+            record,
+            warning: None,
+        }))
     }
 }
 
 impl<R: BufRead> Iterator for Records<R> {
-    type Item = io::Result<Step>;
+    type Item = io::Result<Parsed>;
 
-    fn next(&mut self) -> Option<io::Result<Step>> {
+    fn next(&mut self) -> Option<io::Result<Parsed>> {
         match self.layout.format {
             RecordFormat::Packages => self.next_package(),
             RecordFormat::Ndjson => self.next_line_record(),
@@ -316,16 +322,16 @@ fn too_long() -> String {
 /// A key or value in JSON: a string, or a `utf8` or `base64` object.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Written {
+enum JsonBytes {
     Plain(String),
     Object(Text),
 }
 
-impl Written {
+impl JsonBytes {
     fn into_bytes(self) -> Result<Bytes, String> {
         match self {
-            Written::Plain(text) => Ok(Bytes::from(text)),
-            Written::Object(text) => text.into_bytes().map(Bytes::from),
+            JsonBytes::Plain(text) => Ok(Bytes::from(text)),
+            JsonBytes::Object(text) => text.into_bytes().map(Bytes::from),
         }
     }
 }
@@ -364,7 +370,7 @@ fn ndjson(line: &[u8]) -> Result<Record, String> {
     })?;
     let bytes = |name: &str, value: serde_json::Value| -> Result<Bytes, String> {
         // The untagged enum's own message names neither the field nor what is allowed.
-        let written: Written = serde_json::from_value(value).map_err(|_| {
+        let written: JsonBytes = serde_json::from_value(value).map_err(|_| {
             format!("{name} must be a string, {{\"utf8\":\"…\"}} or {{\"base64\":\"…\"}}")
         })?;
         written.into_bytes().map_err(|error| format!("{name}: {error}"))
@@ -464,7 +470,7 @@ pub fn write(format: RecordFormat, key: &[u8], value: &[u8], expires_at_ms: Opti
 mod tests {
     use super::*;
 
-    fn read(layout: impl Into<Layout>, text: &[u8]) -> Vec<Step> {
+    fn read(layout: impl Into<Layout>, text: &[u8]) -> Vec<Parsed> {
         // A three-byte buffer puts buffer boundaries inside every token.
         let reader = io::BufReader::with_capacity(3, text);
         Records::new(reader, layout, Position::default()).map(Result::unwrap).collect()
@@ -520,11 +526,11 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_is_too_long_is_passed_over() {
+    fn oversized_record_is_skipped() {
         let mut text = vec![b'x'; RECORD_BYTES_MAX + 1];
         text.extend(b"\na\tb\n");
         let reader = io::BufReader::new(&text[..]);
-        let steps: Vec<Step> = Records::new(reader, RecordFormat::Tsv, Position::default())
+        let steps: Vec<Parsed> = Records::new(reader, RecordFormat::Tsv, Position::default())
             .map(Result::unwrap)
             .collect();
         assert!(steps[0].record.as_ref().unwrap_err().contains("longer"));
@@ -550,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn records_round_trip() {
         let all: Vec<u8> = (0..=255).collect();
         for format in [RecordFormat::Ndjson, RecordFormat::Tsv] {
             let mut text = write(format, &all, b"", None);
@@ -565,19 +571,19 @@ mod tests {
     }
 
     #[test]
-    fn reading_goes_on_from_any_end() {
+    fn reading_resumes_after_any_record() {
         let text = b"a\t1\n\nb\t2\nc\t3\n";
         let whole = read(RecordFormat::Tsv, text);
         for (at, step) in whole.iter().enumerate() {
             let rest = &text[step.end.offset as usize..];
-            let again: Vec<Step> =
+            let again: Vec<Parsed> =
                 Records::new(rest, RecordFormat::Tsv, step.end).map(Result::unwrap).collect();
             assert_eq!(again, whole[at + 1..]);
         }
     }
 
     #[test]
-    fn rows_with_quotes_go_over_lines_and_one_without_an_end_takes_in_only_itself() {
+    fn quoted_rows_span_lines_and_an_open_quote_fails_one_line() {
         let text = b"\xef\xbb\xbfa,\"1,\r\n\"\"2\"\"\"\r\n,\r\nb,\"3\r\nc,4\r\n";
         let layout = Layout { delimiter: b',', ..RecordFormat::Csv.into() };
         let steps = read(layout, text);

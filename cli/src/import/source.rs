@@ -10,7 +10,7 @@ use crate::failure::Failure;
 use super::bad::Spool;
 use super::record::Position;
 use super::table::{self, Layout};
-use super::{OnBad, Plan};
+use super::{ImportOptions, OnBad};
 
 /// Size of the read buffer, and of the prefix used for format detection.
 const HEAD_BYTES: usize = 256 << 10;
@@ -41,7 +41,7 @@ pub(super) struct Source {
 }
 
 /// Opens the input and detects its format.
-pub(super) fn recognised(plan: &Plan) -> Result<Source, Failure> {
+pub(super) fn open_source(plan: &ImportOptions) -> Result<Source, Failure> {
     let path = &*plan.file;
     let mut reader = open(path)?;
     let mut spool = None;
@@ -71,7 +71,7 @@ pub(super) fn recognised(plan: &Plan) -> Result<Source, Failure> {
 
 /// Returns whether `head` suffices to detect the layout. A header may follow several rows, but
 /// records may also trickle in over hours, so read no more than needed.
-fn is_enough(head: &[u8], plan: &Plan) -> bool {
+fn is_enough(head: &[u8], plan: &ImportOptions) -> bool {
     let text = head.strip_prefix(table::BYTE_ORDER_MARK).unwrap_or(head).trim_ascii_start();
     let is_plain = match plan.format {
         Some(RecordFormat::Csv) => false,
@@ -85,7 +85,7 @@ fn is_enough(head: &[u8], plan: &Plan) -> bool {
 
 /// Skips the input that was already imported. If that part has changed, returns `false` and a
 /// reader at the start of the file.
-pub(super) fn pass(
+pub(super) fn skip_imported(
     mut reader: Reader,
     path: &Path,
     to: Position,
@@ -99,7 +99,7 @@ pub(super) fn pass(
         let used = available.len().min(wanted);
         let Some(byte) = available[..used].last() else { break };
         last = *byte;
-        passed.pass(&available[..used]);
+        passed.advance(&available[..used]);
         reader.consume(used);
     }
     // An unterminated last line may have grown since.
@@ -119,8 +119,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_is_recognised_by_all_rows_that_may_be_its_header() {
-        let plan = |format| Plan {
+    fn detection_waits_for_all_possible_header_rows() {
+        let plan = |format| ImportOptions {
             file: "-".into(),
             format,
             table: Table::default(),
@@ -144,14 +144,14 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_known_by_its_content() {
+    fn resume_detects_a_changed_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.tsv");
         let rest = |now: &str, passed: &[u8]| {
             std::fs::write(&path, now).unwrap();
             let mut to = Position::default();
-            to.pass(passed);
-            let (mut reader, is_same) = pass(open(&path).unwrap(), &path, to).unwrap();
+            to.advance(passed);
+            let (mut reader, is_same) = skip_imported(open(&path).unwrap(), &path, to).unwrap();
             let mut rest = String::new();
             reader.read_to_string(&mut rest).unwrap();
             (rest, is_same)

@@ -77,7 +77,7 @@ pub fn recognise(
     format: Option<RecordFormat>,
     table: &Table,
 ) -> Result<Layout, String> {
-    refuse(head)?;
+    reject_unsupported(head)?;
     let text = head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(head);
     let is_certain = format.is_some();
     let format = match format {
@@ -111,7 +111,7 @@ fn is_sheet(table: &Table, is_certain: bool) -> bool {
 }
 
 /// Rejects known kinds of unsupported input with a specific message.
-fn refuse(head: &[u8]) -> Result<(), String> {
+fn reject_unsupported(head: &[u8]) -> Result<(), String> {
     Err(match head {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, 1..=255, ..] | [1..=255, 0, ..] => {
             "it is UTF-16: save it as UTF-8, or: iconv -f UTF-16 -t UTF-8 FILE | coracle import -"
@@ -148,7 +148,7 @@ fn format_of(name: &Path, text: &[u8]) -> Result<RecordFormat, String> {
 
 /// A TSV field that would mean something else in a spreadsheet.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Doubt {
+pub struct Ambiguity {
     /// Description of how the field is read.
     pub what: String,
     /// The quoting is typical of spreadsheets and rare in data.
@@ -156,7 +156,7 @@ pub struct Doubt {
 }
 
 /// Finds the first ambiguous field in a row.
-pub fn doubt(fields: &[Vec<u8>]) -> Option<Doubt> {
+pub fn find_ambiguity(fields: &[Vec<u8>]) -> Option<Ambiguity> {
     fields.iter().enumerate().find_map(|(column, field)| {
         let shown = || escape(&field[..field.len().min(40)]);
         if let [drive, b':', b'\\', b'n' | b'r' | b't' | b'x', next, ..] = &**field
@@ -165,20 +165,20 @@ pub fn doubt(fields: &[Vec<u8>]) -> Option<Doubt> {
         {
             let path = String::from_utf8_lossy(&field[..field.len().min(40)]).into_owned();
             let what = format!("{path} is read with escapes, such as a tab for \\t");
-            return Some(Doubt { what, is_sure: false });
+            return Some(Ambiguity { what, is_sure: false });
         }
         let inside = field.strip_prefix(b"\"")?;
         let has_no_end = inside.iter().filter(|byte| **byte == b'"').count() % 2 == 0;
         if has_no_end {
             let what = format!("the opening quote of {} is not closed on this line", shown());
-            return Some(Doubt { what, is_sure: true });
+            return Some(Ambiguity { what, is_sure: true });
         }
         let inside = inside.strip_suffix(b"\"")?;
         let is_doubled = inside.windows(2).any(|two| two == b"\"\"");
         let is_sure = !inside.is_empty() && (column == 0 || is_doubled);
         let what = || format!("in tsv the quotes in {} are part of the data", shown());
         // Spreadsheets also quote fields with a comma, but the field could be a JSON string.
-        (is_sure || inside.contains(&b',')).then(|| Doubt { what: what(), is_sure })
+        (is_sure || inside.contains(&b',')).then(|| Ambiguity { what: what(), is_sure })
     })
 }
 
@@ -238,17 +238,17 @@ fn layout(
     if tables.iter().all(|(_, rows)| rows.is_empty()) {
         return Ok(usual);
     }
-    let (delimiter, lines_before, places) = match has_names {
+    let (delimiter, lines_before, indexes) = match has_names {
         true => by_name(&tables, &columns)?,
         false => {
             let (delimiter, rows) = by_number(&tables, &columns)?;
             let header = rows.first().filter(|_| table.skip_header).map(|(line, _)| *line);
-            let places = columns.iter().filter_map(|column| place(column, &[])).collect();
-            (delimiter, header.unwrap_or(lines_before), places)
+            let indexes = columns.iter().filter_map(|column| column_index(column, &[])).collect();
+            (delimiter, header.unwrap_or(lines_before), indexes)
         }
     };
     let is_chosen = table.key_column.is_some() || table.value_column.is_some();
-    let (key, value, expires) = (places[0], places[1], places.get(2).copied());
+    let (key, value, expires) = (indexes[0], indexes[1], indexes.get(2).copied());
     Ok(Layout { delimiter, lines_before, key, value, expires, is_chosen, ..usual })
 }
 
@@ -259,10 +259,10 @@ fn by_name(
 ) -> Result<(u8, u64, Vec<usize>), String> {
     for (delimiter, rows) in tables {
         for (line, fields) in rows {
-            let places: Option<Vec<usize>> =
-                columns.iter().map(|column| place(column, fields)).collect();
-            if let Some(places) = places {
-                return Ok((*delimiter, *line, places));
+            let indexes: Option<Vec<usize>> =
+                columns.iter().map(|column| column_index(column, fields)).collect();
+            if let Some(indexes) = indexes {
+                return Ok((*delimiter, *line, indexes));
             }
         }
     }
@@ -291,7 +291,7 @@ fn by_name(
 }
 
 fn is_name_in(column: &Column, header: &[Vec<u8>]) -> bool {
-    matches!(column, Column::Name(_)) && place(column, header).is_some()
+    matches!(column, Column::Name(_)) && column_index(column, header).is_some()
 }
 
 /// Finds the delimiter with which the most rows have enough columns.
@@ -300,7 +300,7 @@ fn by_number<'a>(
     columns: &[Column],
 ) -> Result<(u8, &'a [HeadRow]), String> {
     // Rows that never expire may omit the expiry column.
-    let width = columns.iter().take(2).filter_map(|column| place(column, &[])).max();
+    let width = columns.iter().take(2).filter_map(|column| column_index(column, &[])).max();
     let width = width.map_or(0, |last| last + 1);
     let fitting = |rows: &[HeadRow]| rows.iter().filter(|(_, row)| row.len() >= width).count();
     let most = tables.iter().map(|(_, rows)| fitting(rows)).max().unwrap_or(0);
@@ -315,15 +315,15 @@ fn by_number<'a>(
 }
 
 /// Returns a column's index. A name must match exactly one column; case only breaks ties.
-fn place(column: &Column, header: &[Vec<u8>]) -> Option<usize> {
+fn column_index(column: &Column, header: &[Vec<u8>]) -> Option<usize> {
     match column {
         Column::Number(number) => Some(number - 1),
         Column::Name(name) => {
             let header: Vec<_> =
                 header.iter().map(|field| String::from_utf8_lossy(field)).collect();
             let only = |is_it: &dyn Fn(&str) -> bool| {
-                let mut places = (0..header.len()).filter(|at| is_it(header[*at].trim()));
-                places.next().filter(|_| places.next().is_none())
+                let mut indexes = (0..header.len()).filter(|at| is_it(header[*at].trim()));
+                indexes.next().filter(|_| indexes.next().is_none())
             };
             let lower = name.trim().to_lowercase();
             only(&|field| field == name.trim())
@@ -356,14 +356,14 @@ fn rows(text: &[u8], has_quotes: bool, delimiter: u8) -> Vec<HeadRow> {
 pub struct Row {
     delimiter: u8,
     has_quotes: bool,
-    at: At,
+    at: FieldState,
     /// A field has text outside its quotes.
-    is_torn: bool,
+    is_malformed: bool,
     fields: Vec<Vec<u8>>,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum At {
+enum FieldState {
     Begin,
     Plain,
     Quoted,
@@ -377,43 +377,43 @@ impl Row {
     /// Creates an empty row.
     pub fn new(delimiter: u8, has_quotes: bool) -> Row {
         let fields = vec![Vec::new()];
-        Row { delimiter, has_quotes, at: At::Begin, is_torn: false, fields }
+        Row { delimiter, has_quotes, at: FieldState::Begin, is_malformed: false, fields }
     }
 
     /// Parses a line without its terminator. Returns `false` if the row continues on the next line.
     pub fn take(&mut self, line: &[u8]) -> bool {
         let mut field = self.fields.pop().unwrap_or_default();
-        if self.at == At::Quoted {
+        if self.at == FieldState::Quoted {
             field.push(b'\n');
         }
         for &byte in line {
             self.at = match (self.at, byte) {
-                (At::Begin, b'"') if self.has_quotes => At::Quoted,
-                (At::Begin, b' ') if self.has_quotes => At::Begin,
-                (At::Quoted, b'"') => At::Quote,
-                (At::Quote, b'"') | (At::Quoted, _) => {
+                (FieldState::Begin, b'"') if self.has_quotes => FieldState::Quoted,
+                (FieldState::Begin, b' ') if self.has_quotes => FieldState::Begin,
+                (FieldState::Quoted, b'"') => FieldState::Quote,
+                (FieldState::Quote, b'"') | (FieldState::Quoted, _) => {
                     field.push(byte);
-                    At::Quoted
+                    FieldState::Quoted
                 }
                 _ if byte == self.delimiter => {
                     self.end(std::mem::take(&mut field));
-                    At::Begin
+                    FieldState::Begin
                 }
-                (At::Quote | At::Closed, b' ') => At::Closed,
+                (FieldState::Quote | FieldState::Closed, b' ') => FieldState::Closed,
                 (at, _) => {
-                    self.is_torn |= matches!(at, At::Quote | At::Closed);
+                    self.is_malformed |= matches!(at, FieldState::Quote | FieldState::Closed);
                     field.push(byte);
-                    At::Plain
+                    FieldState::Plain
                 }
             };
         }
         self.end(field);
-        self.at != At::Quoted
+        self.at != FieldState::Quoted
     }
 
     /// Finishes a field. In formats with quoting, trims unquoted spaces.
     fn end(&mut self, mut field: Vec<u8>) {
-        while self.has_quotes && self.at == At::Plain && field.last() == Some(&b' ') {
+        while self.has_quotes && self.at == FieldState::Plain && field.last() == Some(&b' ') {
             field.pop();
         }
         self.fields.push(field);
@@ -431,7 +431,7 @@ impl Row {
 
     /// Returns the unquoted fields.
     pub fn fields(self) -> Result<Vec<Vec<u8>>, String> {
-        match self.is_torn {
+        match self.is_malformed {
             true => Err("a field has text outside its quotes".to_owned()),
             false => Ok(self.fields),
         }

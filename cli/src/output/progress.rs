@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_typed_stays_beneath_the_figures() {
+    fn redraw_preserves_the_prompt() {
         assert!(redrawn("p99 174 ms", true, false).ends_with("p99 174 ms\n> "));
         let again = redrawn("p99 175 ms", true, true);
         assert!(

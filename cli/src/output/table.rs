@@ -71,14 +71,14 @@ mod tests {
     ];
 
     #[test]
-    fn columns_are_aligned_and_numbers_stand_to_the_right() {
+    fn columns_are_padded_and_numbers_right_aligned() {
         let items = [("a", 5), ("größer", 12_345)];
         let expected = "NAME     SIZE\na           5\ngrößer  12345\n";
         assert_eq!(render(COLUMNS, &items, false, true), expected);
     }
 
     #[test]
-    fn wide_has_more_columns_and_headings_can_go() {
+    fn wide_adds_columns_and_headers_are_optional() {
         let items = [("a", 5)];
         assert_eq!(render(COLUMNS, &items, true, false), "a  5  <a>\n");
         assert_eq!(render(COLUMNS, &[], true, true), "NAME  SIZE  MORE\n");

@@ -11,7 +11,7 @@ use coracle_client::Client;
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Timeout for probing an address.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Warns once about wrong addresses, and never returns. Stops checking when `identity` exists,
 /// which means that the node has joined a cluster.
@@ -20,7 +20,7 @@ pub(super) async fn watch(join: &BTreeSet<String>, identity: &Path) {
         tokio::time::sleep(INTERVAL).await;
         let mut mistakes = Vec::new();
         for address in join {
-            mistakes.extend(mistake(address).await);
+            mistakes.extend(check_address(address).await);
         }
         if !mistakes.is_empty() && !identity.exists() {
             mistakes.iter().for_each(|text| tracing::warn!("{text}"));
@@ -31,10 +31,10 @@ pub(super) async fn watch(join: &BTreeSet<String>, identity: &Path) {
 }
 
 /// Returns a warning if `address` serves the client API.
-async fn mistake(address: &str) -> Option<String> {
+async fn check_address(address: &str) -> Option<String> {
     let client = Client::builder().seeds([address]).connect_lazy().ok()?;
     let admin = client.admin();
-    let status = tokio::time::timeout(ANSWER_TIMEOUT, admin.node_status(address)).await;
+    let status = tokio::time::timeout(PROBE_TIMEOUT, admin.node_status(address)).await;
     let peer_address = status.ok()?.ok()?.node.peer_address;
     Some(format!(
         "--join lists {address}, which is a node's client address; its peer address is \

@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::lone::coracle;
 
 /// Timeout, sized for startup on a slow machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn deploy(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(name)
@@ -64,7 +64,7 @@ fn the_unit_starts_a_server_that_drains_before_it_is_killed() {
 }
 
 #[test]
-fn the_settings_beside_the_unit_are_settings() {
+fn sample_config_is_valid() {
     let home = tempfile::tempdir().unwrap();
     let file = deploy("coracle.toml");
     let text = std::fs::read_to_string(&file).unwrap();
@@ -78,13 +78,13 @@ fn the_settings_beside_the_unit_are_settings() {
     for file in [file, whole] {
         let checked = coracle(home.path(), &["config", "check", file.to_str().unwrap()]).output();
         let checked = checked.unwrap();
-        let said = String::from_utf8_lossy(&checked.stderr).into_owned();
-        assert!(checked.status.success(), "{}: {said}", file.display());
+        let stderr = String::from_utf8_lossy(&checked.stderr).into_owned();
+        assert!(checked.status.success(), "{}: {stderr}", file.display());
     }
 }
 
 #[test]
-fn alerts_and_dashboard_go_by_metrics_that_there_are() {
+fn alerts_and_dashboard_use_existing_metrics() {
     let alerts = std::fs::read_to_string(deploy("alerts.yaml")).unwrap();
     let dashboard = std::fs::read_to_string(deploy("dashboard.json")).unwrap();
     let dashboard: serde_json::Value = serde_json::from_str(&dashboard).unwrap();
@@ -103,7 +103,7 @@ fn alerts_and_dashboard_go_by_metrics_that_there_are() {
 }
 
 #[test]
-fn the_image_runs_the_program_as_nobody_special() {
+fn image_runs_the_server_as_non_root() {
     let text = std::fs::read_to_string(deploy("Dockerfile")).unwrap();
     let text = text.replace("\\\n", "");
     let line = |name: &str| {
@@ -134,9 +134,9 @@ fn the_image_runs_the_program_as_nobody_special() {
 }
 
 /// A child process that is killed on drop.
-struct Killed(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -144,7 +144,7 @@ impl Drop for Killed {
 }
 
 /// Asserts that the log of a first start is all JSON and mentions `coracle init`.
-fn is_json(log: &str) {
+fn assert_json_log(log: &str) {
     assert!(log.contains("coracle init --nodes 1"), "{log}");
     for line in log.lines() {
         assert!(serde_json::from_str::<serde_json::Value>(line).is_ok(), "{line}");
@@ -152,12 +152,12 @@ fn is_json(log: &str) {
 }
 
 #[test]
-fn a_service_manager_hears_when_the_node_is_up_and_when_it_ends() {
+fn service_manager_is_notified_of_start_and_stop() {
     let home = tempfile::tempdir().unwrap();
     let name = home.path().join("notify");
     let socket = UnixDatagram::bind(&name).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    let heard = || {
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let receive = || {
         let mut buffer = [0; 512];
         let bytes = socket.recv(&mut buffer).unwrap();
         String::from_utf8(buffer[..bytes].to_vec()).unwrap()
@@ -170,22 +170,22 @@ fn a_service_manager_hears_when_the_node_is_up_and_when_it_ends() {
     let log = home.path().join("log");
     let stderr = std::fs::File::create(&log).unwrap();
     let server = server.stdout(Stdio::null()).stderr(stderr).spawn().unwrap();
-    let mut server = Killed(server);
-    let ready = heard();
+    let mut server = KillOnDrop(server);
+    let ready = receive();
     assert!(ready.starts_with("READY=1\nSTATUS=listening for clients at 127.0.0.1:"), "{ready}");
     let pid = Pid::from_raw(i32::try_from(server.0.id()).unwrap()).unwrap();
     kill_process(pid, Signal::TERM).unwrap();
-    let mut heard_next = heard();
-    while heard_next == "WATCHDOG=1" {
-        heard_next = heard();
+    let mut message = receive();
+    while message == "WATCHDOG=1" {
+        message = receive();
     }
-    assert!(heard_next.starts_with("STOPPING=1\n"), "{heard_next}");
-    assert!(heard_next.ends_with("\nEXTEND_TIMEOUT_USEC=20000000"), "{heard_next}");
+    assert!(message.starts_with("STOPPING=1\n"), "{message}");
+    assert!(message.ends_with("\nEXTEND_TIMEOUT_USEC=20000000"), "{message}");
     let began = Instant::now();
-    while began.elapsed() < PATIENCE {
+    while began.elapsed() < TIMEOUT {
         if let Some(status) = server.0.try_wait().unwrap() {
             assert!(status.success(), "{status}");
-            return is_json(&std::fs::read_to_string(log).unwrap());
+            return assert_json_log(&std::fs::read_to_string(log).unwrap());
         }
         std::thread::sleep(Duration::from_millis(20));
     }

@@ -15,13 +15,13 @@ const MARK: &str = "<!-- From here on generated from the program: CORACLE_REGENE
 const COLUMNS: usize = 100;
 
 #[test]
-fn the_first_help_is_as_agreed() {
+fn top_level_help_matches_golden_file() {
     let help = command().term_width(COLUMNS).render_help().to_string();
-    same(&root().join("cli/tests/it/golden/help.txt"), "", &help);
+    assert_golden(&root().join("cli/tests/it/golden/help.txt"), "", &help);
 }
 
 #[test]
-fn the_reference_page_says_what_the_program_says() {
+fn reference_page_matches_help() {
     let page = root().join("docs/cli.md");
     let text = fs::read_to_string(&page).unwrap();
     let (by_hand, _) = text.split_once(MARK).expect("the page contains the marker");
@@ -29,7 +29,7 @@ fn the_reference_page_says_what_the_program_says() {
     let mut commands = command().term_width(COLUMNS);
     commands.build();
     sections(&mut commands, &mut reference);
-    same(&page, &format!("{by_hand}{MARK}"), &reference);
+    assert_golden(&page, &format!("{by_hand}{MARK}"), &reference);
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn sections(command: &mut clap::Command, out: &mut String) {
 
 /// Compares text with a golden file, or rewrites the file if `CORACLE_REGENERATE` is set.
 #[track_caller]
-pub(crate) fn same(path: &Path, before: &str, now: &str) {
+pub(crate) fn assert_golden(path: &Path, before: &str, now: &str) {
     let now = format!("{before}{}", trimmed(now));
     if std::env::var_os("CORACLE_REGENERATE").is_some() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();

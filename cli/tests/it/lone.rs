@@ -40,13 +40,13 @@ fn home() -> TempDir {
 }
 
 /// Returns a local address with no listener.
-fn nobody() -> String {
+fn closed_port() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap().to_string()
 }
 
 #[test]
-fn help_and_version_are_data_and_mistakes_are_not() {
+fn help_goes_to_stdout_and_errors_to_stderr() {
     let home = home();
     assert!(text(&run(&home, &["--help"], 0).stdout).contains("Key-value:"));
     let version = text(&run(&home, &["--version"], 0).stdout);
@@ -58,13 +58,13 @@ fn help_and_version_are_data_and_mistakes_are_not() {
     run(&home, &["put", "a"], 2);
     run(&home, &["put", "a", "b", "--if-absent", "--if-version", "1"], 2);
     run(&home, &["put", "a", "b", "--ttl", "5"], 2);
-    run(&home, &["get", "zz", "--encoding", "hex", "--endpoints", &nobody()], 5);
+    run(&home, &["get", "zz", "--encoding", "hex", "--endpoints", &closed_port()], 5);
 }
 
 #[test]
-fn a_cluster_that_is_not_there_is_exit_code_5_and_says_what_next() {
+fn unreachable_cluster_exits_with_5_and_a_hint() {
     let home = home();
-    let endpoint = nobody();
+    let endpoint = closed_port();
     let output = run(&home, &["get", "a", "--endpoints", &endpoint, "--timeout", "500ms"], 5);
     let stderr = text(&output.stderr);
     assert!(output.stdout.is_empty());
@@ -133,7 +133,7 @@ fn settings_are_checked_together() {
 }
 
 #[test]
-fn a_set_that_is_none_is_reported_with_the_rest() {
+fn malformed_set_is_reported_with_other_problems() {
     let home = home();
     let args = ["config", "check", "--set", "raft", "--set", "raft.nothing=1"];
     let stderr = text(&run(&home, &args, 1).stderr);
@@ -141,7 +141,7 @@ fn a_set_that_is_none_is_reported_with_the_rest() {
 }
 
 #[test]
-fn scripts_and_pages_are_made() {
+fn completions_and_man_pages_are_generated() {
     let home = home();
     for shell in ["bash", "zsh", "fish", "powershell", "elvish"] {
         let script = text(&run(&home, &["completion", shell], 0).stdout);
@@ -154,7 +154,7 @@ fn scripts_and_pages_are_made() {
 }
 
 #[test]
-fn a_reader_that_goes_away_ends_it_quietly() {
+fn closed_pipe_exits_quietly() {
     let home = home();
     let mut child = coracle(home.path(), &["completion", "bash"])
         .stdout(Stdio::piped())
@@ -167,7 +167,7 @@ fn a_reader_that_goes_away_ends_it_quietly() {
 }
 
 #[test]
-fn an_address_without_a_port_is_shown_how_to_write() {
+fn address_without_a_port_gets_a_hint() {
     let error = run(&home(), &["get", "a", "--endpoints", "127.0.0.1"], 2);
     assert!(text(&error.stderr).contains("next: use addresses like 127.0.0.1:7400"));
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use coracle_cli::admin::operation;
 use coracle_cli::admin::plan::{PlanView, text};
 use coracle_cli::admin::rebalance::status_text;
-use coracle_cli::admin::ring::{Ring, draw};
+use coracle_cli::admin::ring::{RingDiagram, draw};
 use coracle_client::admin::{
     Balancer, Balancing, ClusterOperation, OperationId, OperationKind, OperationMove,
     OperationState, Operations, Plan, PlannedMove, PlannedNode, PlannedTransfer,
@@ -18,10 +18,10 @@ use coracle_client::admin::{
 use coracle_client::topology::{Node, NodeState, Replica, ReplicaId, Shard};
 use coracle_client::{ClusterMap, NodeId, ShardId};
 
-use crate::help::{root, same};
+use crate::help::{assert_golden, root};
 
 fn golden(name: &str, now: &str) {
-    same(&root().join("cli/tests/it/golden").join(name), "", now);
+    assert_golden(&root().join("cli/tests/it/golden").join(name), "", now);
 }
 
 fn node(id: u64, state: NodeState) -> Node {
@@ -75,11 +75,11 @@ fn ring(map: &ClusterMap, answering: &[u64], width: usize) -> String {
     let leaders: BTreeMap<ShardId, NodeId> =
         map.shards.iter().filter_map(|shard| Some((shard.id, shard.leader?))).collect();
     let answering: BTreeSet<NodeId> = answering.iter().map(|id| NodeId(*id)).collect();
-    draw(&Ring { map, leaders: &leaders, answering: &answering }, width)
+    draw(&RingDiagram { map, leaders: &leaders, answering: &answering }, width)
 }
 
 #[test]
-fn a_ring_that_rests() {
+fn idle_ring() {
     let nodes = (1..=3).map(|id| node(id, NodeState::Active)).collect();
     let picture = ring(&map(8, nodes), &[1, 2, 3], 80);
     assert!(picture.lines().all(|line| line.chars().count() <= 80));
@@ -87,7 +87,7 @@ fn a_ring_that_rests() {
 }
 
 #[test]
-fn a_ring_that_moves() {
+fn ring_with_moves() {
     let states = [
         NodeState::Active,
         NodeState::Draining,
@@ -117,7 +117,7 @@ fn a_ring_that_moves() {
 }
 
 #[test]
-fn no_ring_is_wider_than_it_may_be() {
+fn ring_fits_its_width() {
     for shards in [1, 2, 3, 5, 16, 64, 500] {
         let nodes = (1..=5).map(|id| node(id, NodeState::Active)).collect();
         let map = map(shards, nodes);
@@ -180,7 +180,7 @@ fn plans() {
 }
 
 #[test]
-fn a_plan_comes_back_from_its_file() {
+fn plan_round_trips_through_json() {
     let plan = plan(5);
     let mut document = serde_json::to_value(PlanView::of(&plan)).unwrap();
     document["apiVersion"] = "coracle.cli/v1".into();
@@ -212,7 +212,7 @@ fn step(shard: u64, state: OperationState, message: &str) -> OperationMove {
     }
 }
 
-fn under_way() -> ClusterOperation {
+fn in_progress() -> ClusterOperation {
     use OperationState::{Done, Pending, Running};
     ClusterOperation {
         id: OperationId(7),
@@ -263,7 +263,7 @@ fn the_balancer_and_its_operations() {
         state: OperationState::Done,
         ended_ms: Some(103_000),
         id: OperationId(6),
-        ..under_way()
+        ..in_progress()
     };
     let mut texts = Vec::new();
     for state in [
@@ -274,19 +274,19 @@ fn the_balancer_and_its_operations() {
         Balancer::Stalled,
     ] {
         let operations = match state {
-            Balancer::InProgress => vec![repair.clone(), under_way(), done.clone()],
+            Balancer::InProgress => vec![repair.clone(), in_progress(), done.clone()],
             _ => vec![done.clone()],
         };
         texts.push(status_text(&Operations { operations, balancing: balancing(state) }, now));
     }
-    texts.push(operation::progress(&under_way(), now));
+    texts.push(operation::progress(&in_progress(), now));
     texts.push(operation::done(&done));
     golden("balancer.txt", &texts.join("\n----\n"));
 }
 
 #[test]
-fn an_estimate_needs_something_to_go_by() {
-    let operation = under_way();
+fn estimate_requires_progress() {
+    let operation = in_progress();
     // A quarter of the bytes in 8 s.
     assert_eq!(operation::estimate(&operation, 108_000), Some(Duration::from_secs(24)));
     assert_eq!(operation::estimate(&operation, 99_000), None, "the clocks differ");

@@ -20,7 +20,7 @@ use crate::e2e::free_ports;
 use crate::lone::{coracle, text};
 
 /// Timeout, sized for startup on a slow machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Log segment size. A segment's trailing zeros are not stored in the golden file.
 const SEGMENT: &str = "--set=storage.log_segment_bytes=1MiB";
 const MEMORY: &str = "--set=storage.memory_budget=64MiB";
@@ -83,34 +83,34 @@ struct Node {
     child: Child,
     home: PathBuf,
     endpoint: String,
-    told: UnixDatagram,
+    notify: UnixDatagram,
 }
 
 impl Node {
     fn start(home: &Path, dir: &Path) -> Node {
         let endpoint = free_ports().client.to_string();
         let name = home.join(format!("notify-{}", endpoint.replace(':', "-")));
-        let told = UnixDatagram::bind(&name).unwrap();
-        told.set_read_timeout(Some(PATIENCE)).unwrap();
+        let notify = UnixDatagram::bind(&name).unwrap();
+        notify.set_read_timeout(Some(TIMEOUT)).unwrap();
         let data = format!("--data-dir={}", dir.display());
         let listen = format!("--listen={endpoint}");
         let rest = ["--peer-listen=127.0.0.1:0", "--http-listen=127.0.0.1:0", SEGMENT, MEMORY];
         let mut server = coracle(home, &["server", &data, &listen]);
         server.args(rest).env("NOTIFY_SOCKET", &name);
         let child = server.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        let node = Node { child, home: home.to_owned(), endpoint, told };
-        node.hears("READY=1");
+        let node = Node { child, home: home.to_owned(), endpoint, notify };
+        node.expect_notification("READY=1");
         node
     }
 
-    fn hears(&self, what: &str) {
+    fn expect_notification(&self, what: &str) {
         let mut buffer = [0; 512];
         loop {
-            let bytes = self.told.recv(&mut buffer).expect("the node sends a notification");
-            let told = String::from_utf8_lossy(&buffer[..bytes]);
+            let bytes = self.notify.recv(&mut buffer).expect("the node sends a notification");
+            let notify = String::from_utf8_lossy(&buffer[..bytes]);
             // Skip the periodic watchdog keep-alives.
-            if told.trim_end() != "WATCHDOG=1" {
-                assert!(told.starts_with(what), "{told}");
+            if notify.trim_end() != "WATCHDOG=1" {
+                assert!(notify.starts_with(what), "{notify}");
                 return;
             }
         }
@@ -130,9 +130,9 @@ impl Node {
     fn stop(mut self) {
         let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap()).unwrap();
         kill_process(pid, Signal::TERM).unwrap();
-        self.hears("STOPPING=1");
+        self.expect_notification("STOPPING=1");
         let began = Instant::now();
-        while began.elapsed() < PATIENCE {
+        while began.elapsed() < TIMEOUT {
             if let Some(status) = self.child.try_wait().unwrap() {
                 assert!(status.success(), "{status}");
                 return;
@@ -151,7 +151,7 @@ impl Drop for Node {
 }
 
 #[test]
-fn the_newest_program_takes_over_what_the_first_release_left_and_leaves_it_to_it() {
+fn first_release_data_is_served_and_keeps_its_formats() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
     let packed = fs::read_to_string(golden()).unwrap();

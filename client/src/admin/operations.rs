@@ -221,7 +221,7 @@ pub struct Operations {
 impl Admin {
     /// Starts executing a plan. Returns once the operation is recorded; it runs in the background.
     pub async fn start_rebalance(&self, plan: &Plan) -> Result<ClusterOperation, Error> {
-        let begun = self.any(self.timeout(), true, |node: Arc<Pipeline>| {
+        let begun = self.on_any(self.timeout(), true, |node: Arc<Pipeline>| {
             let request = v1::StartRebalanceRequest { plan: Some(plan.to_wire()) };
             async move { node.connection().admin().start_rebalance(request).await }
         });
@@ -236,7 +236,7 @@ impl Admin {
         to: NodeId,
     ) -> Result<ClusterOperation, Error> {
         let request = v1::MoveReplicaRequest { shard: shard.0, from_node: from.0, to_node: to.0 };
-        let begun = self.any(self.timeout(), true, |node: Arc<Pipeline>| async move {
+        let begun = self.on_any(self.timeout(), true, |node: Arc<Pipeline>| async move {
             node.connection().admin().move_replica(request).await
         });
         Ok(ClusterOperation::from_wire(begun.await?.operation.unwrap_or_default()))
@@ -255,7 +255,7 @@ impl Admin {
 
     async fn list_operations(&self, id: u64) -> Result<Operations, Error> {
         let request = v1::ListOperationsRequest { id };
-        let list = self.any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let list = self.on_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().admin().list_operations(request).await
         });
         let list = list.await?;
@@ -280,7 +280,7 @@ impl Admin {
         };
         let id = id.map_or(0, |id| id.0);
         let request = v1::ControlOperationRequest { id, control: control.into() };
-        let done = self.any(self.timeout(), true, |node: Arc<Pipeline>| async move {
+        let done = self.on_any(self.timeout(), true, |node: Arc<Pipeline>| async move {
             node.connection().admin().control_operation(request).await
         });
         Ok(ClusterOperation::from_wire(done.await?.operation.unwrap_or_default()))
@@ -299,7 +299,7 @@ impl Admin {
             split_load: change.split_load,
             split_pause_ms: change.split_pause.map(ms),
         };
-        let set = self.any(self.timeout(), true, |node: Arc<Pipeline>| async move {
+        let set = self.on_any(self.timeout(), true, |node: Arc<Pipeline>| async move {
             node.connection().admin().set_balancing(request).await
         });
         Ok(Balancing::from_wire(set.await?.balancing.unwrap_or_default()))
@@ -316,7 +316,7 @@ impl Admin {
         // The call is idempotent, but only the first response names the operation, which the caller
         // may want to wait for.
         let once = state == NodeState::Decommissioning;
-        let set = self.any(self.timeout(), once, |node: Arc<Pipeline>| async move {
+        let set = self.on_any(self.timeout(), once, |node: Arc<Pipeline>| async move {
             node.connection().admin().set_node_state(request).await
         });
         let v1::SetNodeStateResponse { node, operation } = set.await?;
@@ -330,7 +330,7 @@ impl Admin {
     pub async fn add_node(&self, peer_address: &str) -> Result<Node, Error> {
         // The serving node waits for the new one, so the attempt timeout would retry too early.
         let patient = true;
-        let added = self.any(self.timeout(), patient, |node: Arc<Pipeline>| async move {
+        let added = self.on_any(self.timeout(), patient, |node: Arc<Pipeline>| async move {
             let request = v1::AddNodeRequest { peer_address: peer_address.to_owned() };
             node.connection().admin().add_node(request).await
         });
@@ -341,7 +341,7 @@ impl Admin {
     /// updated node.
     pub async fn set_node_weight(&self, node: NodeId, weight: u32) -> Result<Node, Error> {
         let weight = Some(v1::NodeWeight { node: node.0, weight });
-        let set = self.any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let set = self.on_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().admin().set_node_weight(v1::SetNodeWeightRequest { weight }).await
         });
         Ok(Node::from_wire(set.await?.node.unwrap_or_default()))

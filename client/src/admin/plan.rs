@@ -104,7 +104,7 @@ impl Admin {
         };
         // The controller polls all nodes first and waits for unresponsive ones.
         let each = self.timeout() / 2;
-        let made = self.any_for(self.timeout(), each, false, |node: Arc<Pipeline>| {
+        let made = self.on_any_with(self.timeout(), each, false, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().admin().plan_rebalance(request).await }
         });

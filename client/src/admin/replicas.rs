@@ -89,7 +89,7 @@ pub struct ReadReplicasSet {
 impl Admin {
     /// Fetches all replicas and the read replica settings from any node.
     pub async fn replicas(&self) -> Result<Replicas, Error> {
-        let map = self.any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let map = self.on_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await
         });
         let map = map.await?.map.unwrap_or_default();
@@ -123,7 +123,7 @@ impl Admin {
     ) -> Result<ReadReplicasSet, Error> {
         coracle_proto::limits::check_learners(learners.into())?;
         // The call is idempotent, so it may be retried on another node.
-        let set = self.any(self.timeout(), false, |node: Arc<Pipeline>| {
+        let set = self.on_any(self.timeout(), false, |node: Arc<Pipeline>| {
             let zone = zone.to_owned();
             let request = v1::SetReadReplicasRequest { zone, learners, validate_only };
             async move { node.connection().admin().set_read_replicas(request).await }

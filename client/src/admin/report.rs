@@ -44,9 +44,10 @@ impl NodeProblem {
 impl Admin {
     /// Returns a node's own status and problems. Needs no quorum.
     pub async fn node_report(&self, address: &str) -> Result<NodeReport, Error> {
-        let status = self.one(address, self.timeout(), false, |node: Arc<Pipeline>| async move {
-            node.connection().admin().node_status(v1::NodeStatusRequest {}).await
-        });
+        let status =
+            self.on_node(address, self.timeout(), false, |node: Arc<Pipeline>| async move {
+                node.connection().admin().node_status(v1::NodeStatusRequest {}).await
+            });
         let mut status = status.await?;
         let problems = std::mem::take(&mut status.problems);
         let problem = |problem: v1::NodeProblem| NodeProblem {

@@ -8,7 +8,7 @@ use coracle_proto::v1;
 
 use super::operations::ClusterOperation;
 use super::plan::PlannedMove;
-use super::{Admin, unreadable};
+use super::{Admin, invalid_map};
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::topology::{ReplicaId, ShardId};
@@ -138,7 +138,7 @@ impl Admin {
         };
         let (shard, by, validate_only) = (shard.0, by.into(), dry_run);
         let request = v1::SplitShardRequest { shard, at, by, validate_only };
-        let begun = self.any(self.timeout(), !dry_run, |node: Arc<Pipeline>| async move {
+        let begun = self.on_any(self.timeout(), !dry_run, |node: Arc<Pipeline>| async move {
             node.connection().admin().split_shard(request).await
         });
         let begun = begun.await?;
@@ -161,7 +161,7 @@ impl Admin {
     ) -> Result<Merge, Error> {
         let (left, right, validate_only) = (left.0, right.0, dry_run);
         let request = v1::MergeShardsRequest { left, right, validate_only };
-        let begun = self.any(self.timeout(), !dry_run, |node: Arc<Pipeline>| async move {
+        let begun = self.on_any(self.timeout(), !dry_run, |node: Arc<Pipeline>| async move {
             node.connection().admin().merge_shards(request).await
         });
         let begun = begun.await?;
@@ -175,11 +175,11 @@ impl Admin {
 
     /// Returns the ring position of a key's entity, or `None` if the keyspace does not exist.
     pub async fn position(&self, keyspace: &str, key: &[u8]) -> Result<Option<u64>, Error> {
-        let map = self.any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let map = self.on_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await
         });
         let map = ShardMap::for_client(&map.await?.map.unwrap_or_default());
-        let map = map.map_err(unreadable)?;
+        let map = map.map_err(invalid_map)?;
         let keyspace = map.keyspace(keyspace);
         Ok(keyspace.map(|keyspace| map.position_of(keyspace, key).0))
     }

@@ -9,32 +9,32 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::{Attempts, SILENCE};
-use crate::pipeline::{Pipeline, Reply, WhenFull};
-use crate::places::Place;
+use super::{DOWN_AFTER, RetryLoop};
+use crate::pipeline::{Completion, Pipeline, WhenFull};
+use crate::places::Slot;
 use crate::retry::Failure;
 use crate::route::Route;
 use crate::stats::Counters;
 use crate::topology::{NodeId, ShardId};
 
-impl Attempts<'_> {
+impl RetryLoop<'_> {
     /// Acquires an in-flight slot on a node. `shard` is the shard whose quorum the call needs.
     /// `route` is set if the node is the presumed leader; after a wait, the current route is
     /// returned.
-    pub(super) async fn place(
+    pub(super) async fn acquire_slot(
         &self,
         shard: Option<ShardId>,
         route: Option<&Route>,
         node: NodeId,
         pipeline: &Arc<Pipeline>,
-    ) -> Result<(Place, Option<Route>), (Failure, Fault)> {
-        if let Some(place) = pipeline.places().take_at_once(shard) {
+    ) -> Result<(Slot, Option<Route>), (Failure, Fault)> {
+        if let Some(place) = pipeline.limiter().try_acquire(shard) {
             return Ok((place, None));
         }
         // An unresolved write always waits, because it must learn its outcome.
         if self.driver.settings.when_full == WhenFull::Refuse
             && !self.unresolved
-            && pipeline.places().are_taken()
+            && pipeline.limiter().is_full()
         {
             let message = format!("the pipeline to node {node} is full");
             return Err((Failure::Fatal, Fault::new(Reason::Overloaded, message)));
@@ -57,24 +57,24 @@ impl Attempts<'_> {
         route: &Route,
         node: NodeId,
         pipeline: &Arc<Pipeline>,
-    ) -> Result<(Place, Option<Route>), (Failure, Fault)> {
+    ) -> Result<(Slot, Option<Route>), (Failure, Fault)> {
         // Reserve time for the response. An unresolved write uses all the time it has.
         let left = self.deadline.saturating_duration_since(Instant::now());
         let for_answer = match self.unresolved {
             true => Duration::ZERO,
             false => self.driver.settings.attempt_timeout.min(left / 4),
         };
-        let places = pipeline.places();
-        let placed = timeout_at(self.deadline - for_answer, places.take(shard)).await;
-        let table = self.driver.follower.routes.table();
+        let limiter = pipeline.limiter();
+        let acquired = timeout_at(self.deadline - for_answer, limiter.acquire(shard)).await;
+        let table = self.driver.watcher.routes.table();
         let newest =
             table.route(&self.call.keyspace, &self.call.key).unwrap_or_else(|_| route.clone());
-        let (failure, reason, why) = match placed {
+        let (failure, reason, why) = match acquired {
             Err(_) if self.unresolved => {
                 (Failure::TimedOut, Reason::DeadlineNotApplied, "none was free in time")
             }
             Err(_) => {
-                let why = match shard.is_some_and(|shard| places.is_silent(shard)) {
+                let why = match shard.is_some_and(|shard| limiter.is_unresponsive(shard)) {
                     true => "the shard is unresponsive",
                     false => "the node is overloaded",
                 };
@@ -98,12 +98,12 @@ impl Attempts<'_> {
         shard: Option<ShardId>,
         node: NodeId,
         pipeline: &Arc<Pipeline>,
-    ) -> Result<(Place, Option<Route>), (Failure, Fault)> {
+    ) -> Result<(Slot, Option<Route>), (Failure, Fault)> {
         let until = self.deadline.min(Instant::now() + self.driver.settings.attempt_timeout);
-        let places = pipeline.places();
-        let place = timeout_at(until, places.take(shard)).await.map_err(|_| {
+        let limiter = pipeline.limiter();
+        let place = timeout_at(until, limiter.acquire(shard)).await.map_err(|_| {
             // Nothing was sent, so do not mark the node down.
-            match shard.filter(|shard| places.is_silent(*shard)) {
+            match shard.filter(|shard| limiter.is_unresponsive(*shard)) {
                 Some(shard) => {
                     let message = format!("shard {shard} is unresponsive on node {node}");
                     let fault = Fault::new(Reason::NoQuorum, message);
@@ -125,7 +125,7 @@ impl Attempts<'_> {
         route: Option<&Route>,
         node: NodeId,
         pipeline: &Arc<Pipeline>,
-        place: Place,
+        place: Slot,
         operation: Operation,
     ) -> Result<Answer, (Failure, Fault)> {
         let settings = &self.driver.settings;
@@ -134,7 +134,7 @@ impl Attempts<'_> {
         let started = Instant::now();
         let until = self.deadline.min(started + settings.attempt_timeout);
         let mut ticket = pipeline.submit(place, operation, until - started);
-        let routes = &self.driver.follower.routes;
+        let routes = &self.driver.watcher.routes;
         let superseded = async {
             match route {
                 Some(route) => routes.leader_after(route.shard, route.leader, Some(node)).await,
@@ -144,8 +144,8 @@ impl Attempts<'_> {
         tokio::select! {
             biased;
             reply = ticket.answer() => match reply {
-                Reply::Answer(answer) => Ok(answer),
-                Reply::Broken { left, why } => {
+                Completion::Answer(answer) => Ok(answer),
+                Completion::Broken { was_sent: left, why } => {
                     let message = format!("no answer from {}: {}",
                         pipeline.connection().address(), why.message());
                     let fault = Fault::new(Reason::Unreachable, message)
@@ -161,19 +161,19 @@ impl Attempts<'_> {
             }
             () = sleep_until(until) => {
                 let left = ticket.withdraw();
-                Err((Failure::TimedOut, self.no_answer(pipeline, started, left)))
+                Err((Failure::TimedOut, self.timeout_fault(pipeline, started, left)))
             }
         }
     }
 
     /// Builds the error of a timed-out attempt. Marks the node down if it sent nothing in that
     /// time, so that other calls avoid it.
-    fn no_answer(&self, pipeline: &Pipeline, started: Instant, left: bool) -> Fault {
+    fn timeout_fault(&self, pipeline: &Pipeline, started: Instant, left: bool) -> Fault {
         let connection = pipeline.connection();
         // A short caller deadline is no evidence against the node.
-        let is_long = started.elapsed() >= SILENCE.min(self.driver.settings.attempt_timeout);
+        let is_long = started.elapsed() >= DOWN_AFTER.min(self.driver.settings.attempt_timeout);
         if is_long && connection.is_silent_since(started) {
-            connection.failed();
+            connection.mark_down();
         }
         let message = format!("no answer from {} in time", connection.address());
         match left {

@@ -1,4 +1,4 @@
-//! Runs one attempt of a read that any replica may serve: asks the nearest (see `near`) and hedges
+//! Runs one attempt of a read that any replica may serve: asks the nearest (see `selector`) and hedges
 //! to a second one if it is slow (see `hedge`). The first response wins. Both requests carry the
 //! session token, so either keeps the session guarantee.
 
@@ -10,8 +10,8 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Attempts, Setback};
-use crate::hedge::Hedging;
+use super::{AttemptError, RetryLoop};
+use crate::hedge::HedgePolicy;
 use crate::pipeline::Pipeline;
 use crate::retry::Failure;
 use crate::route::Route;
@@ -19,34 +19,34 @@ use crate::stats::Counters;
 use crate::topology::{NodeId, ShardId};
 
 /// A candidate replica.
-struct Asked {
+struct Candidate {
     /// Set if the read needs the shard's quorum.
     shard: Option<ShardId>,
     node: NodeId,
     pipeline: Arc<Pipeline>,
 }
 
-type Ended = Result<Answer, (Failure, Fault)>;
+type ReadResult = Result<Answer, (Failure, Fault)>;
 
-impl Attempts<'_> {
+impl RetryLoop<'_> {
     /// Asks the nearest untried replica. Returns `None` if there is none.
     pub(super) async fn attempt_nearest(
         &mut self,
         route: &Route,
-    ) -> Option<Result<Answer, Setback>> {
-        let (driver, shard, needs) = (self.driver, route.shard, self.needs(route.shard));
-        let follower = &driver.follower;
-        let table = follower.routes.table();
+    ) -> Option<Result<Answer, AttemptError>> {
+        let (driver, shard, needs) = (self.driver, route.shard, self.quorum_of(route.shard));
+        let watcher = &driver.watcher;
+        let table = watcher.routes.table();
         let usable =
-            |node| table.address(node).is_some_and(|address| follower.pool.is_usable(address));
+            |node| table.address(node).is_some_and(|address| watcher.pool.is_usable(address));
         let tried = self.tried.as_mut()?;
         let mut replicas = table.readable(shard, driver.settings.zone.as_deref());
         replicas.retain(|replica| !tried.contains(&replica.node) && usable(replica.node));
-        let chance = follower.random();
-        let order = driver.near.order(shard, &replicas, self.turn, chance, Instant::now());
+        let chance = watcher.random();
+        let order = driver.selector.order(shard, &replicas, self.turn, chance, Instant::now());
         let mut asked = order.into_iter().filter_map(|node| {
-            let pipeline = follower.pool.get(table.address(node)?)?;
-            Some(Asked { shard: needs, node, pipeline })
+            let pipeline = watcher.pool.get(table.address(node)?)?;
+            Some(Candidate { shard: needs, node, pipeline })
         });
         let (first, second) = (asked.next()?, asked.next());
         tried.push(first.node);
@@ -59,46 +59,46 @@ impl Attempts<'_> {
         let (node, ended) = self.ask_hedged(first, second, operation).await;
         Some(match ended {
             Ok(Answer::Error(error)) => {
-                let setback = self.judge(route, node, Fault::from_pipeline(&error));
-                Err(self.elsewhere(route, node, setback))
+                let failed = self.classify(route, node, Fault::from_pipeline(&error));
+                Err(self.fall_back(route, node, failed))
             }
             Ok(answer) => {
-                self.learn(&answer);
+                self.observe(&answer);
                 Ok(answer)
             }
             Err((failure, fault)) => {
                 let cut_short = failure == Failure::TimedOut && Instant::now() >= self.deadline;
-                let setback = Setback { failure, fault, node: Some(node), cut_short };
-                Err(self.elsewhere(route, node, setback))
+                let failed = AttemptError { failure, fault, node: Some(node), cut_short };
+                Err(self.fall_back(route, node, failed))
             }
         })
     }
 
     /// Chooses the fallback after a replica failed: the next replica immediately, or the leader if
     /// the replica was too stale.
-    fn elsewhere(&mut self, route: &Route, node: NodeId, setback: Setback) -> Setback {
-        let failure = match setback.failure {
-            Failure::Unavailable | Failure::NotLeader { leader: None } => Failure::OnlyHere,
+    fn fall_back(&mut self, route: &Route, node: NodeId, failed: AttemptError) -> AttemptError {
+        let failure = match failed.failure {
+            Failure::Unavailable | Failure::NotLeader { leader: None } => Failure::ReplicaFailed,
             failure => failure,
         };
         if failure != Failure::Fatal {
-            self.driver.near.failed(route.shard, node, Instant::now());
+            self.driver.selector.penalize(route.shard, node, Instant::now());
             Counters::add(&self.driver.counters.moved_on);
         }
         match failure {
-            Failure::OnlyHere => {}
+            Failure::ReplicaFailed => {}
             // Retry by the normal route, which prefers the leader.
             _ => self.tried = None,
         }
-        Setback { failure, ..setback }
+        AttemptError { failure, ..failed }
     }
 
     async fn ask_hedged(
         &self,
-        first: Asked,
-        second: Option<Asked>,
+        first: Candidate,
+        second: Option<Candidate>,
         operation: Operation,
-    ) -> (NodeId, Ended) {
+    ) -> (NodeId, ReadResult) {
         let started = Instant::now();
         let hedging = match operation {
             Operation::BatchGet(_) => &self.driver.hedging[1],
@@ -116,7 +116,7 @@ impl Attempts<'_> {
             ended = &mut one => return (first.node, ended),
             () = sleep_until(started + delay) => {}
         }
-        if !hedging.pay() {
+        if !hedging.try_spend() {
             return (first.node, one.await);
         }
         let counters = &self.driver.counters;
@@ -132,8 +132,8 @@ impl Attempts<'_> {
                 // Record a lower bound for the loser, or slow replicas would go unmeasured.
                 Counters::add(&counters.hedges_won);
                 let took = started.elapsed();
-                hedging.measured(took);
-                self.driver.near.measured(first.node, took, Instant::now());
+                hedging.record(took);
+                self.driver.selector.record(first.node, took, Instant::now());
             }
             return (if second_ended { second.node } else { first.node }, ended);
         }
@@ -144,16 +144,21 @@ impl Attempts<'_> {
         }
     }
 
-    async fn ask_measured(&self, asked: &Asked, operation: Operation, hedging: &Hedging) -> Ended {
+    async fn ask_measured(
+        &self,
+        asked: &Candidate,
+        operation: Operation,
+        hedging: &HedgePolicy,
+    ) -> ReadResult {
         let started = Instant::now();
         let is_get = matches!(operation, Operation::Get(_));
-        let (place, _) = self.place(asked.shard, None, asked.node, &asked.pipeline).await?;
-        let ended = self.exchange(None, asked.node, &asked.pipeline, place, operation).await;
+        let (slot, _) = self.acquire_slot(asked.shard, None, asked.node, &asked.pipeline).await?;
+        let ended = self.exchange(None, asked.node, &asked.pipeline, slot, operation).await;
         if ended.as_ref().is_ok_and(|answer| !matches!(answer, Answer::Error(_))) {
             let took = started.elapsed();
-            hedging.measured(took);
+            hedging.record(took);
             if is_get {
-                self.driver.near.measured(asked.node, took, Instant::now());
+                self.driver.selector.record(asked.node, took, Instant::now());
             }
         }
         ended
@@ -161,7 +166,7 @@ impl Attempts<'_> {
 }
 
 /// Returns whether asking another replica would be pointless.
-fn is_final(ended: &Ended) -> bool {
+fn is_final(ended: &ReadResult) -> bool {
     match ended {
         Ok(Answer::Error(error)) => {
             let fault = Fault::from_pipeline(error);

@@ -15,7 +15,7 @@ impl Model {
     /// Bootstraps a cluster built with `before_init`.
     pub(super) fn init(&mut self, request: v1::InitRequest) -> Result<v1::InitResponse, Fault> {
         limits::check_shards(request.shards)?;
-        if self.is_made {
+        if self.initialized {
             let message = "the cluster is already initialized";
             return Err(Fault::new(Reason::AlreadyInitialized, message));
         }
@@ -23,15 +23,15 @@ impl Model {
         let or = |asked: u32, default: u32| if asked == 0 { default } else { asked };
         shape.shards = or(request.shards, SHARDS_DEFAULT);
         shape.voters = Some(or(request.replicas, REPLICAS_DEFAULT).min(shape.nodes));
-        shape.is_made = true;
+        shape.initialized = true;
         let (shards, replicas) = (shape.shards, shape.voters.unwrap_or_default());
         *self = Model::new(&shape);
         let (cluster_id, warnings) = (self.map.cluster_id().to_owned(), Vec::new());
         Ok(v1::InitResponse { cluster_id, shards, replicas, warnings })
     }
 
-    pub(super) fn check_made(&self) -> Result<(), Fault> {
-        if self.is_made {
+    pub(super) fn check_initialized(&self) -> Result<(), Fault> {
+        if self.initialized {
             return Ok(());
         }
         let message = "the cluster is not initialized: run `coracle init`";
@@ -50,7 +50,7 @@ impl Model {
         };
         if known.leader != Some(asked) {
             let fault = Fault::new(Reason::NotLeader, "this node does not lead the shard");
-            return Err(self.towards_leader(fault, shard));
+            return Err(self.with_leader_hint(fault, shard));
         }
         let fits = |node: NodeId| match request.to_node {
             0 => node != asked && !self.down.contains(&node),

@@ -43,9 +43,9 @@ pub async fn run(kv: &Client, mut started: impl FnMut(&str)) {
     started("increments from many tasks add up");
     increments_add_up(kv).await;
     started("expired keys are absent for reads, conditions and scans");
-    what_expired_is_gone(kv).await;
+    expired_keys_are_absent(kv).await;
     started("a multi-get returns keys in request order");
-    order_is_the_callers(kv).await;
+    multi_get_keeps_order(kv).await;
     started("a scan shows a range in key order, in both directions");
     scans_show_ranges(kv).await;
     started("a scan reads one version despite concurrent writes");
@@ -53,15 +53,15 @@ pub async fn run(kv: &Client, mut started: impl FnMut(&str)) {
     started("a scan continues after its resume token");
     scans_resume(kv).await;
     started("a stepwise delete-range deletes exactly its range");
-    past::ranges_go_in_steps(kv).await;
+    past::stepwise_delete_range(kv).await;
     started("a delete-range within one entity can be atomic");
-    past::ranges_go_at_once(kv).await;
+    past::atomic_delete_range(kv).await;
     started("an atomic delete-range rejects too many keys");
-    past::too_much_at_once_is_refused(kv).await;
+    past::atomic_delete_range_limit(kv).await;
     started("a read at a version returns the value at that version");
-    past::the_past_is_read(kv).await;
+    past::historical_reads(kv).await;
     started("a scan at a version returns the state at that version");
-    past::the_past_is_scanned(kv).await;
+    past::historical_scans(kv).await;
     started("a longer history does not restore dropped versions");
     past::history_is_set(kv).await;
     started("a session reads its own writes and exports its mark");
@@ -69,7 +69,7 @@ pub async fn run(kv: &Client, mut started: impl FnMut(&str)) {
     started("a request that exceeds a limit is not applied");
     limits_hold(kv).await;
     started("keyspaces are isolated and keep their entity rule");
-    keyspaces_are_apart(kv).await;
+    keyspaces_are_isolated(kv).await;
 }
 
 #[track_caller]
@@ -102,7 +102,7 @@ fn default(kv: &Client) -> Keyspace {
 }
 
 /// Returns a number that differs on each run.
-fn stamp() -> u128 {
+fn run_id() -> u128 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     now.map_or(0, |since| since.as_nanos())
 }
@@ -181,8 +181,8 @@ async fn batches_are_atomic(kv: &Client) {
         ])
         .await);
     assert_eq!(failed.applied, None);
-    let told: Vec<_> = failed.results.iter().map(|result| result.condition_failed).collect();
-    assert_eq!(told, [false, true, false, true], "each failed condition is reported");
+    let failures: Vec<_> = failed.results.iter().map(|result| result.condition_failed).collect();
+    assert_eq!(failures, [false, true, false, true], "each failed condition is reported");
     let current = failed.results[1].current.as_ref().expect("the current entry");
     assert_eq!((&current.value[..], current.version), (&b"one"[..], version));
     assert_eq!(failed.results[3].current, None, "the key was absent");
@@ -231,7 +231,7 @@ async fn increments_add_up(kv: &Client) {
     assert_eq!(value(&kv, key).await.as_deref(), Some(&b"100"[..]));
 }
 
-async fn what_expired_is_gone(kv: &Client) {
+async fn expired_keys_are_absent(kv: &Client) {
     let kv = kv.keyspace(KEYSPACE);
     let ttl = Duration::from_millis(1_200);
     for key in ["t/short", "t/long", "t/kept"] {
@@ -267,7 +267,7 @@ async fn what_expired_is_gone(kv: &Client) {
     ok(kv.delete("t/n").await);
 }
 
-async fn order_is_the_callers(kv: &Client) {
+async fn multi_get_keeps_order(kv: &Client) {
     let kv = default(kv);
     for number in 0..10 {
         ok(kv.put(format!("conformance-many-{number}"), number.to_string()).await);
@@ -369,10 +369,10 @@ async fn scans_resume(kv: &Client) {
 
 async fn sessions_hold(kv: &Client) {
     let session = kv.with_consistency(Consistency::Session);
-    let stamp = stamp();
+    let run_id = run_id();
     for round in 0..50u32 {
         let key = format!("conformance-session-{}", round % 7);
-        let value = format!("{stamp}-{round}");
+        let value = format!("{run_id}-{round}");
         ok(session.put(key.clone(), value.clone()).await);
         let read = ok(session.get(key.clone()).read().await);
         let entry = read.entry.expect("the session sees its own write");
@@ -403,7 +403,7 @@ async fn limits_hold(kv: &Client) {
     assert!(empty.value.is_empty());
 }
 
-async fn keyspaces_are_apart(kv: &Client) {
+async fn keyspaces_are_isolated(kv: &Client) {
     let other = kv.keyspace(KEYSPACE);
     ok(default(kv).put("conformance-apart", "here").await);
     ok(other.delete("conformance-apart").await);

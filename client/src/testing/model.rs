@@ -15,8 +15,8 @@ use coracle_proto::shard_map::{
 use coracle_proto::v1;
 use tokio::time::Instant;
 
-use super::operations::Ledger;
-use super::write::Memory;
+use super::operations::AdminState;
+use super::write::DedupTable;
 use super::{Shape, address};
 use crate::topology::{NodeId, ShardId};
 
@@ -27,7 +27,7 @@ const FIRST_MS: u64 = 1_700_000_000_000;
 const COUNTER_BITS: u32 = 16;
 
 /// Log positions retained per shard, and so the most that a replica can lag.
-const STEPS_MAX: usize = 10_000;
+const POSITIONS_MAX: usize = 10_000;
 
 /// Minimum history of every keyspace, as on servers.
 const HISTORY_MS_MIN: u64 = 5_000;
@@ -41,16 +41,16 @@ pub(super) struct Model {
     wire: v1::ShardMap,
     /// The validated form of the map.
     pub(super) map: ShardMap,
-    pub(super) groups: BTreeMap<ShardId, Group>,
-    pub(super) keys: BTreeMap<(KeyspaceId, Bytes), Vec<Held>>,
+    pub(super) groups: BTreeMap<ShardId, FakeGroup>,
+    pub(super) keys: BTreeMap<(KeyspaceId, Bytes), Vec<KeyVersion>>,
     /// Id of the next keyspace. Ids are never reused.
     next_keyspace: u32,
     /// GC threshold at the last change of history. A longer history does not lower it.
-    gone: BTreeMap<KeyspaceId, u64>,
+    gc_thresholds: BTreeMap<KeyspaceId, u64>,
     pub(super) down: BTreeSet<NodeId>,
     pub(super) lags: BTreeMap<NodeId, Duration>,
     pub(super) shape: Shape,
-    pub(super) is_made: bool,
+    pub(super) initialized: bool,
     pub(super) forwards: bool,
     pub(super) page_entries: usize,
     started: Instant,
@@ -58,12 +58,12 @@ pub(super) struct Model {
     pub(super) hops: u64,
     pub(super) duplicates: u64,
     /// Admin operations and balancer settings.
-    pub(super) ledger: Ledger,
+    pub(super) ledger: AdminState,
 }
 
 /// One version of a key.
 #[derive(Clone)]
-pub(super) struct Held {
+pub(super) struct KeyVersion {
     pub(super) version: u64,
     /// `None` for a deletion.
     pub(super) value: Option<Bytes>,
@@ -73,18 +73,18 @@ pub(super) struct Held {
 
 /// State of one shard.
 #[derive(Default)]
-pub(super) struct Group {
+pub(super) struct FakeGroup {
     /// The highest assigned or fixed version.
     pub(super) clock: u64,
-    pub(super) last: Step,
+    pub(super) last: LogPosition,
     /// Earlier log positions, oldest first, for lagging replicas.
-    steps: VecDeque<(Instant, Step)>,
-    pub(super) memory: Memory,
+    positions: VecDeque<(Instant, LogPosition)>,
+    pub(super) dedup: DedupTable,
 }
 
 /// A position in a shard's log.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Step {
+pub(super) struct LogPosition {
     pub(super) term: u64,
     pub(super) index: u64,
     /// The highest version up to this position.
@@ -93,12 +93,12 @@ pub(super) struct Step {
 
 /// The keyspace and shard of a key.
 #[derive(Clone, Copy)]
-pub(super) struct Place {
+pub(super) struct KeyLocation {
     pub(super) keyspace: KeyspaceId,
     pub(super) shard: ShardId,
 }
 
-impl Held {
+impl KeyVersion {
     /// Returns whether this is a tombstone or has expired at `version`.
     pub(super) fn is_absent_at(&self, version: u64) -> bool {
         self.value.is_none() || (self.expires_at != 0 && self.expires_at <= version)
@@ -113,40 +113,40 @@ impl Held {
     }
 }
 
-impl Group {
+impl FakeGroup {
     /// Appends a position to the shard's log.
-    pub(super) fn step(&mut self, now: Instant, term: u64, version: u64) -> Step {
-        let step = Step { term, index: self.last.index + 1, version };
-        self.steps.push_back((now, self.last));
+    pub(super) fn append(&mut self, now: Instant, term: u64, version: u64) -> LogPosition {
+        let step = LogPosition { term, index: self.last.index + 1, version };
+        self.positions.push_back((now, self.last));
         self.last = step;
-        while self.steps.len() > STEPS_MAX {
-            self.steps.pop_front();
+        while self.positions.len() > POSITIONS_MAX {
+            self.positions.pop_front();
         }
         step
     }
 
     /// Returns the initial state of a shard split off from this one.
-    pub(super) fn child(&self) -> Group {
-        Group { clock: self.clock, memory: self.memory.clone(), ..Group::default() }
+    pub(super) fn child(&self) -> FakeGroup {
+        FakeGroup { clock: self.clock, dedup: self.dedup.clone(), ..FakeGroup::default() }
     }
 
     /// Merges a neighbour's state into this one.
-    pub(super) fn absorb(&mut self, other: Group) {
+    pub(super) fn absorb(&mut self, other: FakeGroup) {
         self.clock = self.clock.max(other.clock);
         self.last.version = self.last.version.max(other.last.version);
-        self.memory.unite(other.memory);
+        self.dedup.merge(other.dedup);
     }
 
     /// Returns the position of a replica that lags by `lag`.
-    fn seen_after(&self, lag: Duration, now: Instant) -> Step {
+    fn applied_with_lag(&self, lag: Duration, now: Instant) -> LogPosition {
         // Each entry holds the position before its timestamp.
-        let unseen = self.steps.iter().find(|(at, _)| *at + lag > now);
+        let unseen = self.positions.iter().find(|(at, _)| *at + lag > now);
         unseen.map_or(self.last, |(_, before)| *before)
     }
 
     /// Returns when a replica that lags by `lag` reaches `index`.
     pub(super) fn reached_at(&self, index: u64, lag: Duration) -> Option<Instant> {
-        let reached = self.steps.iter().find(|(_, before)| before.index + 1 >= index);
+        let reached = self.positions.iter().find(|(_, before)| before.index + 1 >= index);
         reached.map(|(at, _)| *at + lag)
     }
 }
@@ -155,25 +155,25 @@ impl Model {
     pub(super) fn new(shape: &Shape) -> Model {
         let wire = map_of(shape);
         let map = ShardMap::from_proto(&wire).expect("the shape was checked");
-        let groups = map.all_shards().map(|shard| (shard.id, Group::default())).collect();
+        let groups = map.all_shards().map(|shard| (shard.id, FakeGroup::default())).collect();
         Model {
             wire,
             map,
             groups,
             keys: BTreeMap::new(),
             next_keyspace: DEFAULT_KEYSPACE.0 + 1,
-            gone: BTreeMap::new(),
+            gc_thresholds: BTreeMap::new(),
             down: BTreeSet::new(),
             lags: BTreeMap::new(),
             shape: shape.clone(),
-            is_made: shape.is_made,
+            initialized: shape.initialized,
             forwards: shape.forwards,
             page_entries: shape.page_entries.min(limits::SCAN_PAGE_ENTRIES),
             started: Instant::now(),
             advanced: Duration::ZERO,
             hops: 0,
             duplicates: 0,
-            ledger: Ledger::default(),
+            ledger: AdminState::default(),
         }
     }
 
@@ -184,7 +184,7 @@ impl Model {
     }
 
     /// Returns the cluster time as a version.
-    pub(super) fn stamp(&self) -> u64 {
+    pub(super) fn now_version(&self) -> u64 {
         version_at(self.now_ms())
     }
 
@@ -199,7 +199,7 @@ impl Model {
 
     /// Returns the map as a node serves it; empty before init.
     pub(super) fn wire_map(&self) -> v1::ShardMap {
-        if !self.is_made {
+        if !self.initialized {
             return v1::ShardMap { server_time_ms: self.now_ms(), ..Default::default() };
         }
         v1::ShardMap { server_time_ms: self.now_ms(), ..self.wire.clone() }
@@ -301,7 +301,7 @@ impl Model {
         (changed.history_ms, changed.revision) = (request.history_ms, changed.revision + 1);
         if !request.validate_only {
             let id = KeyspaceId(changed.id);
-            self.gone.insert(id, self.history_threshold(id));
+            self.gc_thresholds.insert(id, self.gc_threshold(id));
             self.change_map(|map| {
                 map.epoch += 1;
                 let known = map.keyspaces.iter_mut().find(|known| known.id == changed.id);
@@ -346,16 +346,16 @@ impl Model {
     }
 
     /// Locates a key and checks the caller's route.
-    pub(super) fn place(
+    pub(super) fn locate(
         &self,
         keyspace: &str,
         key: &[u8],
         route: Option<&v1::Route>,
-    ) -> Result<Place, Fault> {
+    ) -> Result<KeyLocation, Fault> {
         let keyspace = self.keyspace(keyspace)?;
         let shard = self.map.locate_key(keyspace, key);
         self.check_route(shard, route)?;
-        Ok(Place { keyspace: keyspace.id, shard: shard.id })
+        Ok(KeyLocation { keyspace: keyspace.id, shard: shard.id })
     }
 
     /// Checks that the caller's route, if any, names this shard at its current epoch.
@@ -397,7 +397,7 @@ impl Model {
     }
 
     /// Adds the shard's leader hint to an error.
-    pub(super) fn towards_leader(&self, fault: Fault, shard: ShardId) -> Fault {
+    pub(super) fn with_leader_hint(&self, fault: Fault, shard: ShardId) -> Fault {
         match self.map.shard(shard) {
             Some(shard) => name_leader(fault.with(metadata::SHARD, shard.id), shard),
             None => fault,
@@ -410,11 +410,11 @@ impl Model {
     }
 
     /// Returns the applied position of a node's replica.
-    pub(super) fn seen(&self, node: NodeId, shard: ShardId) -> Step {
+    pub(super) fn applied(&self, node: NodeId, shard: ShardId) -> LogPosition {
         let group = &self.groups[&shard];
         match self.lag(node, shard) {
             Duration::ZERO => group.last,
-            lag => group.seen_after(lag, Instant::now()),
+            lag => group.applied_with_lag(lag, Instant::now()),
         }
     }
 
@@ -427,12 +427,17 @@ impl Model {
     }
 
     /// Returns a key's newest version up to `version`, even if deleted or expired.
-    pub(super) fn held(&self, keyspace: KeyspaceId, key: &Bytes, version: u64) -> Option<&Held> {
+    pub(super) fn lookup(
+        &self,
+        keyspace: KeyspaceId,
+        key: &Bytes,
+        version: u64,
+    ) -> Option<&KeyVersion> {
         let versions = self.keys.get(&(keyspace, key.clone()))?;
         versions.iter().rev().find(|held| held.version <= version)
     }
 
-    pub(super) fn served(&self, place: Place, step: Step, node: NodeId) -> v1::Served {
+    pub(super) fn served(&self, place: KeyLocation, step: LogPosition, node: NodeId) -> v1::Served {
         v1::Served {
             shard: place.shard.0,
             term: step.term,
@@ -449,10 +454,10 @@ impl Model {
     }
 
     /// Returns the keyspace's GC threshold.
-    pub(super) fn history_threshold(&self, keyspace: KeyspaceId) -> u64 {
+    pub(super) fn gc_threshold(&self, keyspace: KeyspaceId) -> u64 {
         let history_ms = self.map.keyspace_by_id(keyspace).map_or(0, |known| known.history_ms);
         let kept_ms = history_ms.max(HISTORY_MS_MIN);
-        let gone = self.gone.get(&keyspace).copied().unwrap_or_default();
+        let gone = self.gc_thresholds.get(&keyspace).copied().unwrap_or_default();
         version_at(self.now_ms().saturating_sub(kept_ms)).max(gone)
     }
 
@@ -460,9 +465,9 @@ impl Model {
     pub(super) fn put_all(
         &mut self,
         keyspace: KeyspaceId,
-        writes: impl IntoIterator<Item = (Bytes, Held)>,
+        writes: impl IntoIterator<Item = (Bytes, KeyVersion)>,
     ) {
-        let oldest = self.history_threshold(keyspace);
+        let oldest = self.gc_threshold(keyspace);
         for (key, held) in writes {
             let versions = self.keys.entry((keyspace, key)).or_default();
             versions.push(held);

@@ -10,10 +10,10 @@ use super::model::Model;
 use crate::topology::NodeId;
 
 /// Maximum retained operations. As on servers, the oldest are dropped.
-const REMEMBERED_MAX: usize = 100;
+const RETAINED_MAX: usize = 100;
 
 /// Recorded operations and balancer settings.
-pub(super) struct Ledger {
+pub(super) struct AdminState {
     /// Ended operations, oldest first.
     operations: Vec<v1::ClusterOperation>,
     last_id: u64,
@@ -26,9 +26,9 @@ pub(super) struct Ledger {
     split_pause_ms: u64,
 }
 
-impl Default for Ledger {
-    fn default() -> Ledger {
-        Ledger {
+impl Default for AdminState {
+    fn default() -> AdminState {
+        AdminState {
             operations: Vec::new(),
             last_id: 0,
             moves_at_a_time: 2,
@@ -44,15 +44,15 @@ impl Default for Ledger {
 
 /// A move of one voter.
 #[derive(Clone, Copy)]
-struct Step {
+struct VoterMove {
     shard: u64,
     from: u64,
     to: u64,
 }
 
-impl Step {
+impl VoterMove {
     fn planned(self) -> v1::PlannedMove {
-        let Step { shard, from, to } = self;
+        let VoterMove { shard, from, to } = self;
         v1::PlannedMove { shard, from_node: from, to_node: to, bytes: 0 }
     }
 }
@@ -60,7 +60,7 @@ impl Step {
 impl Model {
     /// Plans moves that empty leaving nodes and even out voter counts.
     pub(super) fn plan_rebalance(&self, moves_max: u32) -> Result<v1::RebalancePlan, Fault> {
-        self.check_made()?;
+        self.check_initialized()?;
         let map = self.wire_map();
         let mut after = map.clone();
         let (mut steps, mut stalled) = (Vec::new(), Vec::new());
@@ -68,28 +68,30 @@ impl Model {
         for node in leaving.map(|node| node.id) {
             for shard in voters_of(&map, node) {
                 match target(&after, shard, node) {
-                    Some(to) => steps.push(carry_out(&mut after, Step { shard, from: node, to })),
+                    Some(to) => {
+                        steps.push(apply_move(&mut after, VoterMove { shard, from: node, to }))
+                    }
                     None => {
                         stalled.push(format!("no node can take n{node}'s voter of shard {shard}"))
                     }
                 }
             }
         }
-        while let Some(step) = evening(&after) {
-            steps.push(carry_out(&mut after, step));
+        while let Some(step) = balancing_move(&after) {
+            steps.push(apply_move(&mut after, step));
         }
         let moves_min = moves_min(&map, steps.len());
         if moves_max > 0 && steps.len() > moves_max as usize {
             steps.truncate(moves_max as usize);
             after = map.clone();
             for step in &steps {
-                carry_out(&mut after, *step);
+                apply_move(&mut after, *step);
             }
         }
         Ok(v1::RebalancePlan {
             cluster_id: map.cluster_id.clone(),
             epoch: map.epoch,
-            moves: steps.into_iter().map(Step::planned).collect(),
+            moves: steps.into_iter().map(VoterMove::planned).collect(),
             nodes: map.nodes.iter().map(|node| planned_node(node.id, &map, &after)).collect(),
             moves_min,
             stalled,
@@ -101,7 +103,7 @@ impl Model {
         &mut self,
         plan: &v1::RebalancePlan,
     ) -> Result<v1::ClusterOperation, Fault> {
-        self.check_made()?;
+        self.check_initialized()?;
         let map = self.wire_map();
         if plan.cluster_id != map.cluster_id {
             return Err(Fault::new(Reason::Conflict, "plan is for another cluster"));
@@ -117,29 +119,29 @@ impl Model {
             let message = "the fake cluster does not support planned leadership transfers";
             return Err(Fault::new(Reason::Unsupported, message));
         }
-        let step = |planned: &v1::PlannedMove| Step {
+        let step = |planned: &v1::PlannedMove| VoterMove {
             shard: planned.shard,
             from: planned.from_node,
             to: planned.to_node,
         };
-        let steps: Vec<Step> = plan.moves.iter().map(step).collect();
-        self.carry_out_all(v1::OperationKind::Rebalance, &steps)
+        let steps: Vec<VoterMove> = plan.moves.iter().map(step).collect();
+        self.apply_moves(v1::OperationKind::Rebalance, &steps)
     }
 
     pub(super) fn move_replica(
         &mut self,
         request: &v1::MoveReplicaRequest,
     ) -> Result<v1::ClusterOperation, Fault> {
-        self.check_made()?;
+        self.check_initialized()?;
         let v1::MoveReplicaRequest { shard, from_node: from, to_node: to } = *request;
-        self.carry_out_all(v1::OperationKind::Move, &[Step { shard, from, to }])
+        self.apply_moves(v1::OperationKind::Move, &[VoterMove { shard, from, to }])
     }
 
     pub(super) fn set_node_state(
         &mut self,
         request: &v1::SetNodeStateRequest,
     ) -> Result<v1::SetNodeStateResponse, Fault> {
-        self.check_made()?;
+        self.check_initialized()?;
         let (node, state) = (NodeId(request.node), request.state());
         let known = self.map.node(node).ok_or_else(|| unknown_node(node.0))?.to_proto();
         if known.state() == v1::NodeState::Gone {
@@ -152,11 +154,11 @@ impl Model {
             }
             v1::NodeState::Draining => {
                 self.set_state(node, state);
-                self.give_leaderships_away(node);
+                self.drain_leaders(node);
                 None
             }
             v1::NodeState::Decommissioning => {
-                let operation = self.empty(node, v1::OperationKind::Decommission)?;
+                let operation = self.evacuate(node, v1::OperationKind::Decommission)?;
                 self.set_state(node, v1::NodeState::Decommissioned);
                 operation
             }
@@ -168,7 +170,7 @@ impl Model {
             }
             v1::NodeState::Gone => {
                 self.check_quorums(node)?;
-                let operation = self.empty(node, v1::OperationKind::Repair)?;
+                let operation = self.evacuate(node, v1::OperationKind::Repair)?;
                 self.set_state(node, state);
                 operation
             }
@@ -182,7 +184,7 @@ impl Model {
     }
 
     /// Transfers a node's leaderships to other live voters where possible.
-    fn give_leaderships_away(&mut self, node: NodeId) {
+    fn drain_leaders(&mut self, node: NodeId) {
         let led = self.map.all_shards().filter(|shard| shard.leader == Some(node));
         let next = led.filter_map(|shard| {
             let mut others = shard.voters().map(|voter| voter.node);
@@ -208,7 +210,7 @@ impl Model {
 
     /// Finds an existing member. A fake cluster has no outside nodes to add.
     pub(super) fn node_at(&self, peer_address: &str) -> Result<v1::Node, Fault> {
-        self.check_made()?;
+        self.check_initialized()?;
         let mut nodes = self.map.nodes().map(|node| node.to_proto());
         nodes.find(|node| node.peer_address == peer_address).ok_or_else(|| {
             let message = format!("no node without a cluster answers at {peer_address}");
@@ -220,7 +222,7 @@ impl Model {
         &mut self,
         request: &v1::SetNodeWeightRequest,
     ) -> Result<v1::Node, Fault> {
-        self.check_made()?;
+        self.check_initialized()?;
         let asked = request.weight.unwrap_or_default();
         if !(1..=0xffff).contains(&asked.weight) {
             return Err(Fault::invalid("weight", "weight must be between 0.001 and 65.535"));
@@ -238,7 +240,7 @@ impl Model {
     }
 
     /// Moves all replicas off a node, or fails without moving any.
-    fn empty(
+    fn evacuate(
         &mut self,
         node: NodeId,
         kind: v1::OperationKind,
@@ -252,11 +254,11 @@ impl Model {
                 );
                 return Err(Fault::new(Reason::Unsupported, message));
             };
-            steps.push(carry_out(&mut after, Step { shard, from: node.0, to }));
+            steps.push(apply_move(&mut after, VoterMove { shard, from: node.0, to }));
         }
         let operation = match steps.is_empty() {
             true => None,
-            false => Some(self.carry_out_all(kind, &steps)?),
+            false => Some(self.apply_moves(kind, &steps)?),
         };
         self.change_map(|map| {
             for shard in &mut map.shards {
@@ -267,7 +269,7 @@ impl Model {
     }
 
     pub(super) fn list_operations(&self, id: u64) -> Result<v1::ListOperationsResponse, Fault> {
-        self.check_made()?;
+        self.check_initialized()?;
         let newest_first = self.ledger.operations.iter().rev();
         let asked = newest_first.filter(|operation| id == 0 || operation.id == id);
         Ok(v1::ListOperationsResponse {
@@ -280,7 +282,7 @@ impl Model {
         &mut self,
         request: &v1::ControlOperationRequest,
     ) -> Result<v1::ClusterOperation, Fault> {
-        self.check_made()?;
+        self.check_initialized()?;
         let operations = &self.ledger.operations;
         let undone = |id: u64| operations.iter().any(|operation| operation.undoes == id);
         let can_be_undone = |operation: &v1::ClusterOperation| {
@@ -321,13 +323,13 @@ impl Model {
             let made = self.split_shard(&request)?.operation.unwrap_or_default();
             return Ok(self.note(made.id, |it| it.undoes = operation.id));
         }
-        let back = |step: &v1::OperationMove| Step {
+        let back = |step: &v1::OperationMove| VoterMove {
             shard: step.shard,
             from: step.to_node,
             to: step.from_node,
         };
-        let steps: Vec<Step> = operation.moves.iter().rev().map(back).collect();
-        let made = self.carry_out_all(v1::OperationKind::Undo, &steps)?;
+        let steps: Vec<VoterMove> = operation.moves.iter().rev().map(back).collect();
+        let made = self.apply_moves(v1::OperationKind::Undo, &steps)?;
         Ok(self.note(made.id, |it| it.undoes = operation.id))
     }
 
@@ -335,7 +337,7 @@ impl Model {
         &mut self,
         request: &v1::SetBalancingRequest,
     ) -> Result<v1::Balancing, Fault> {
-        self.check_made()?;
+        self.check_initialized()?;
         if request.automatic == Some(true) {
             let message = "the fake cluster does not support automatic balancing";
             return Err(Fault::new(Reason::Unsupported, message));
@@ -371,17 +373,17 @@ impl Model {
     }
 
     /// Applies and records all moves, or none if one is invalid.
-    fn carry_out_all(
+    fn apply_moves(
         &mut self,
         kind: v1::OperationKind,
-        steps: &[Step],
+        steps: &[VoterMove],
     ) -> Result<v1::ClusterOperation, Fault> {
         let mut after = self.wire_map();
         let mut moves = Vec::new();
         for step in steps {
             check(&after, *step)?;
             let from_replica = replica_on(&after, step.shard, step.from);
-            carry_out(&mut after, *step);
+            apply_move(&mut after, *step);
             moves.push(v1::OperationMove {
                 shard: step.shard,
                 from_replica,
@@ -395,7 +397,7 @@ impl Model {
         }
         self.change_map(|map| *map = v1::ShardMap { server_time_ms: 0, ..after });
         let count = moves.len() as u32;
-        Ok(self.remember(v1::ClusterOperation {
+        Ok(self.record(v1::ClusterOperation {
             kind: kind.into(),
             moves,
             moves_done: count,
@@ -405,7 +407,7 @@ impl Model {
     }
 
     /// Records a completed operation under a new id.
-    pub(super) fn remember(&mut self, operation: v1::ClusterOperation) -> v1::ClusterOperation {
+    pub(super) fn record(&mut self, operation: v1::ClusterOperation) -> v1::ClusterOperation {
         self.ledger.last_id += 1;
         let now = self.now_ms();
         let operation = v1::ClusterOperation {
@@ -416,7 +418,7 @@ impl Model {
             ..operation
         };
         self.ledger.operations.push(operation.clone());
-        let oldest = self.ledger.operations.len().saturating_sub(REMEMBERED_MAX);
+        let oldest = self.ledger.operations.len().saturating_sub(RETAINED_MAX);
         self.ledger.operations.drain(..oldest);
         operation
     }
@@ -439,8 +441,8 @@ fn unknown_node(node: u64) -> Fault {
 }
 
 /// Validates a move.
-fn check(map: &v1::ShardMap, step: Step) -> Result<(), Fault> {
-    let Step { shard, from, to } = step;
+fn check(map: &v1::ShardMap, step: VoterMove) -> Result<(), Fault> {
+    let VoterMove { shard, from, to } = step;
     let Some(known) = map.shards.iter().find(|known| known.id == shard) else {
         let message = format!("there is no shard {shard}");
         return Err(Fault::new(Reason::UnknownShard, message).with(metadata::SHARD, shard));
@@ -459,7 +461,7 @@ fn check(map: &v1::ShardMap, step: Step) -> Result<(), Fault> {
         let message = format!("n{to} holds a replica of shard {shard} already");
         return Err(Fault::new(Reason::Conflict, message));
     }
-    if !map.nodes.iter().any(|known| known.id == to && takes(known)) {
+    if !map.nodes.iter().any(|known| known.id == to && accepts_replicas(known)) {
         let message = format!("n{to} takes no replicas: it is leaving");
         return Err(Fault::new(Reason::Conflict, message));
     }
@@ -467,8 +469,8 @@ fn check(map: &v1::ShardMap, step: Step) -> Result<(), Fault> {
 }
 
 /// Moves a voter instantly, with a new replica id and epoch. Leadership moves with it.
-fn carry_out(map: &mut v1::ShardMap, step: Step) -> Step {
-    let Step { shard, from, to } = step;
+fn apply_move(map: &mut v1::ShardMap, step: VoterMove) -> VoterMove {
+    let VoterMove { shard, from, to } = step;
     let ids = map.shards.iter().flat_map(|shard| &shard.replicas).map(|replica| replica.id);
     let id = 1 + ids.max().unwrap_or(0);
     map.epoch += 1;
@@ -490,7 +492,7 @@ fn replica_on(map: &v1::ShardMap, shard: u64, node: u64) -> u64 {
     replicas.find(|replica| replica.node == node).map_or(0, |replica| replica.id)
 }
 
-fn takes(node: &v1::Node) -> bool {
+fn accepts_replicas(node: &v1::Node) -> bool {
     matches!(node.state(), v1::NodeState::Active | v1::NodeState::Joining)
 }
 
@@ -510,7 +512,7 @@ fn voters_of(map: &v1::ShardMap, node: u64) -> Vec<u64> {
 
 /// Counts the voters on each node that accepts replicas.
 fn counts(map: &v1::ShardMap) -> BTreeMap<u64, usize> {
-    let taking = map.nodes.iter().filter(|node| takes(node));
+    let taking = map.nodes.iter().filter(|node| accepts_replicas(node));
     taking.map(|node| (node.id, voters_of(map, node.id).len())).collect()
 }
 
@@ -526,7 +528,7 @@ fn target(map: &v1::ShardMap, shard: u64, from: u64) -> Option<u64> {
 }
 
 /// Finds a move to a node with at least two fewer voters.
-fn evening(map: &v1::ShardMap) -> Option<Step> {
+fn balancing_move(map: &v1::ShardMap) -> Option<VoterMove> {
     let counts = counts(map);
     let mut pairs: Vec<(u64, u64, usize)> = Vec::new();
     for (from, many) in &counts {
@@ -536,7 +538,7 @@ fn evening(map: &v1::ShardMap) -> Option<Step> {
     pairs.sort_by_key(|(from, to, apart)| (usize::MAX - apart, *from, *to));
     pairs.into_iter().find_map(|(from, to, _)| {
         let shard = voters_of(map, from).into_iter().find(|shard| !holds(map, *shard, to))?;
-        Some(Step { shard, from, to })
+        Some(VoterMove { shard, from, to })
     })
 }
 

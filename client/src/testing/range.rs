@@ -13,8 +13,8 @@ use coracle_proto::token::DeleteToken;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 
-use super::model::{Held, Model, Place};
-use super::write::{Stored, Verdict, another_writes_id};
+use super::model::{KeyLocation, KeyVersion, Model};
+use super::write::{StoredResult, Verdict, reused_id_fault};
 use crate::topology::{NodeId, ShardId};
 
 /// Arcs that a delete-range processes concurrently, as on servers.
@@ -31,7 +31,7 @@ pub(super) struct Deleted {
 }
 
 /// A delete-range in progress.
-pub(super) struct Deleting {
+pub(super) struct DeleteCursor {
     asked: NodeId,
     /// The request without its token.
     request: v1::DeleteRangeRequest,
@@ -44,8 +44,8 @@ pub(super) struct Deleting {
 }
 
 /// One step on one shard.
-struct Step {
-    place: Place,
+struct DeleteStep {
+    place: KeyLocation,
     /// Start of the remaining range.
     start: Bytes,
     end: Option<Bytes>,
@@ -65,14 +65,14 @@ impl Model {
         &mut self,
         asked: NodeId,
         request: v1::DeleteRangeRequest,
-    ) -> Result<Deleting, Fault> {
-        self.check_made()?;
+    ) -> Result<DeleteCursor, Fault> {
+        self.check_initialized()?;
         if !request.atomic && request.request_id.is_some() {
             let message = "omit the request id: each step of a delete-range gets its own";
             return Err(Fault::invalid("request_id", message));
         }
-        let token = self.begun(&request)?;
-        Ok(Deleting {
+        let token = self.initial_token(&request)?;
+        Ok(DeleteCursor {
             asked,
             request: v1::DeleteRangeRequest { resume_token: Bytes::new(), ..request },
             token,
@@ -85,7 +85,7 @@ impl Model {
     }
 
     /// Returns the request's token, or an initial one.
-    fn begun(&self, request: &v1::DeleteRangeRequest) -> Result<DeleteToken, Fault> {
+    fn initial_token(&self, request: &v1::DeleteRangeRequest) -> Result<DeleteToken, Fault> {
         let keyspace = self.keyspace(&request.keyspace)?;
         let Some(asked) = delete_range::read(&self.map, keyspace, request)? else {
             return Ok(DeleteToken { rest: None, ..DeleteToken::begin(request, keyspace.id) });
@@ -100,7 +100,7 @@ impl Model {
             Some(lane) => vec![self.map.locate(lane.arc.start()).id],
             None => self.map.shards().iter().map(|shard| shard.id).collect(),
         };
-        let mut version = self.stamp();
+        let mut version = self.now_version();
         for shard in &shards {
             // A multi-shard request reaches the leaders even if forwarding is off.
             let asked = self.leader(*shard).filter(|_| shards.len() > 1).unwrap_or(asked);
@@ -117,7 +117,7 @@ impl Model {
     /// Runs one step on each active arc and returns the progress.
     pub(super) fn next_progress(
         &mut self,
-        deleting: &mut Deleting,
+        deleting: &mut DeleteCursor,
     ) -> Result<v1::DeleteRangeResponse, Fault> {
         if deleting.request.atomic && !deleting.token.is_done() {
             deleting.done = true;
@@ -183,7 +183,7 @@ impl Model {
     }
 
     /// Resolves a request into a step on one shard.
-    fn step_of(&self, request: &v1::DeleteRangeRequest) -> Result<Step, Fault> {
+    fn step_of(&self, request: &v1::DeleteRangeRequest) -> Result<DeleteStep, Fault> {
         let keyspace = self.keyspace(&request.keyspace)?;
         let Some(asked) = delete_range::read(&self.map, keyspace, request)? else {
             return Err(Fault::invalid("end", "the range is empty"));
@@ -199,8 +199,8 @@ impl Model {
             0 => DELETE_RANGE_STEP_KEYS.min(self.shape.page_entries),
             asked => asked.min(DELETE_RANGE_KEYS_MAX).min(self.shape.page_entries),
         };
-        Ok(Step {
-            place: Place { keyspace: keyspace.id, shard: shard.id },
+        Ok(DeleteStep {
+            place: KeyLocation { keyspace: keyspace.id, shard: shard.id },
             start: from.max(asked.start),
             end: asked.end,
             limit,
@@ -212,7 +212,7 @@ impl Model {
     }
 
     /// Deletes a step's keys and returns its result.
-    fn delete(&mut self, step: &Step, version: u64) -> Verdict {
+    fn delete(&mut self, step: &DeleteStep, version: u64) -> Verdict {
         let keyspace = step.place.keyspace;
         // An atomic delete looks for one extra key to detect that it exceeds the limit.
         let wanted = step.limit + usize::from(step.atomic);
@@ -221,11 +221,11 @@ impl Model {
             return Verdict::RangeTooLarge;
         }
         let next = match keys.last() {
-            Some(last) if !step.atomic && keys.len() == step.limit => behind(last),
+            Some(last) if !step.atomic && keys.len() == step.limit => next_key(last),
             _ => step.end.clone().unwrap_or_default(),
         };
         let count = keys.len() as u64;
-        let marker = Held { version, value: None, expires_at: 0 };
+        let marker = KeyVersion { version, value: None, expires_at: 0 };
         self.put_all(keyspace, keys.into_iter().map(|key| (key, marker.clone())));
         let arc = self.map.shard(step.place.shard).and_then(|shard| shard.arc);
         let arc = arc.expect("a shard of the ring has an arc");
@@ -233,7 +233,7 @@ impl Model {
     }
 
     /// Returns up to `wanted` of the step's keys that are live at `version`.
-    fn live(&self, step: &Step, version: u64, wanted: usize) -> Vec<Bytes> {
+    fn live(&self, step: &DeleteStep, version: u64, wanted: usize) -> Vec<Bytes> {
         if step.end.as_ref().is_some_and(|end| *end <= step.start) {
             return Vec::new();
         }
@@ -246,7 +246,7 @@ impl Model {
         let start = Bound::Included((id, step.start.clone()));
         let keys = self.keys.range((start, Bound::Excluded(end))).map(|((_, key), _)| key);
         let is_there = |key: &&Bytes| {
-            let held = self.held(id, key, version);
+            let held = self.lookup(id, key, version);
             held.is_some_and(|held| held.version <= step.fence && !held.is_absent_at(version))
         };
         let is_owned = |key: &&Bytes| {
@@ -257,14 +257,14 @@ impl Model {
 
     fn step_answer(
         &self,
-        step: &Step,
+        step: &DeleteStep,
         node: NodeId,
-        stored: &Stored,
+        stored: &StoredResult,
     ) -> Result<v1::DeleteRangeResponse, Fault> {
         let deleted = match &stored.verdict {
             Verdict::RangeDeleted(deleted) => deleted,
             Verdict::RangeTooLarge => return Err(too_large(step.place.shard)),
-            _ => return Err(another_writes_id()),
+            _ => return Err(reused_id_fault()),
         };
         let mut left = step.lane.clone();
         if let Some(token) = &mut left {
@@ -300,7 +300,7 @@ impl Model {
     }
 }
 
-impl Deleting {
+impl DeleteCursor {
     /// Advances a lane past a completed step.
     fn take(
         &mut self,
@@ -351,6 +351,6 @@ fn too_large(shard: ShardId) -> Fault {
 }
 
 /// Returns the smallest key greater than `key`.
-fn behind(key: &Bytes) -> Bytes {
+fn next_key(key: &Bytes) -> Bytes {
     [key, &b"\0"[..]].concat().into()
 }

@@ -9,32 +9,32 @@ use coracle_proto::v1;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use tokio::time::Instant;
 
-use super::model::{Held, Model, Place, version_at};
+use super::model::{KeyLocation, KeyVersion, Model, version_at};
 use crate::topology::{NodeId, ShardId};
 
 /// Reason why a read cannot be served now.
-pub(super) enum Missed {
+pub(super) enum ReadMiss {
     /// The read is rejected.
     Refused(Fault),
     /// The replica must catch up, which it will at `at`, if known.
     Behind { at: Option<Instant>, fault: Fault },
 }
 
-impl From<Fault> for Missed {
-    fn from(fault: Fault) -> Missed {
-        Missed::Refused(fault)
+impl From<Fault> for ReadMiss {
+    fn from(fault: Fault) -> ReadMiss {
+        ReadMiss::Refused(fault)
     }
 }
 
-impl From<limits::LimitError> for Missed {
-    fn from(error: limits::LimitError) -> Missed {
-        Missed::Refused(error.into())
+impl From<limits::LimitError> for ReadMiss {
+    fn from(error: limits::LimitError) -> ReadMiss {
+        ReadMiss::Refused(error.into())
     }
 }
 
 /// Consistency requirement of a read.
 #[derive(Clone, Copy)]
-enum Fresh {
+enum ReadLevel {
     Any,
     Session { index: u64, judged_from: u64 },
     Bounded { lag_ms: u64 },
@@ -43,7 +43,7 @@ enum Fresh {
 }
 
 /// The serving replica and its view.
-struct Window {
+struct ReplicaView {
     node: NodeId,
     /// Highest visible version.
     version: u64,
@@ -54,10 +54,10 @@ struct Window {
 
 impl Model {
     /// Reads one key.
-    pub(super) fn get(&mut self, asked: NodeId, get: &v1::GetRequest) -> Result<Answer, Missed> {
+    pub(super) fn get(&mut self, asked: NodeId, get: &v1::GetRequest) -> Result<Answer, ReadMiss> {
         limits::check_key(&get.key)?;
-        let place = self.place(&get.keyspace, &get.key, get.route.as_ref())?;
-        let (entry, served) = self.look(asked, place, &get.key, get.read.as_ref())?;
+        let place = self.locate(&get.keyspace, &get.key, get.route.as_ref())?;
+        let (entry, served) = self.read_key(asked, place, &get.key, get.read.as_ref())?;
         Ok(Answer::Get(v1::GetResponse { entry, served: Some(served) }))
     }
 
@@ -66,12 +66,12 @@ impl Model {
         &mut self,
         asked: NodeId,
         batch: &v1::BatchGetRequest,
-    ) -> Result<Answer, Missed> {
+    ) -> Result<Answer, ReadMiss> {
         limits::check_batch_get(&batch.keys)?;
         let (mut items, mut bytes) = (Vec::with_capacity(batch.keys.len()), 0);
         for key in &batch.keys {
-            let place = self.place(&batch.keyspace, key, None)?;
-            let (entry, served) = self.look(asked, place, key, batch.read.as_ref())?;
+            let place = self.locate(&batch.keyspace, key, None)?;
+            let (entry, served) = self.read_key(asked, place, key, batch.read.as_ref())?;
             bytes += entry.as_ref().map_or(0, |entry| entry.value.len());
             limits::check_batch_get_answer(bytes)?;
             items.push(v1::BatchGetItem { entry, served: Some(served) });
@@ -79,39 +79,44 @@ impl Model {
         Ok(Answer::BatchGet(v1::BatchGetResponse { items }))
     }
 
-    fn look(
+    fn read_key(
         &mut self,
         asked: NodeId,
-        place: Place,
+        place: KeyLocation,
         key: &Bytes,
         read: Option<&v1::ReadOptions>,
-    ) -> Result<(Option<v1::Entry>, v1::Served), Missed> {
+    ) -> Result<(Option<v1::Entry>, v1::Served), ReadMiss> {
         let fresh = fresh(read, place.shard)?;
-        let window = self.window(asked, place, fresh)?;
-        let held = self.held(place.keyspace, key, window.version).cloned();
+        let view = self.view(asked, place, fresh)?;
+        let held = self.lookup(place.keyspace, key, view.version).cloned();
         let can_expire = held.as_ref().is_some_and(|held| held.expires_at != 0);
-        let mut served = window.served;
-        if can_expire || matches!(fresh, Fresh::Session { .. } | Fresh::At(_)) {
-            served.judged_at = window.judged_at;
+        let mut served = view.served;
+        if can_expire || matches!(fresh, ReadLevel::Session { .. } | ReadLevel::At(_)) {
+            served.judged_at = view.judged_at;
             // Later writes must also see the key as expired. Cap the version: tokens are untrusted.
             let ahead = limits::CLOCK_BOUND.as_millis() as u64;
-            let promised = window.judged_at.min(version_at(self.now_ms() + ahead));
+            let promised = view.judged_at.min(version_at(self.now_ms() + ahead));
             let group = self.groups.get_mut(&place.shard).expect("the shard exists");
             group.clock = group.clock.max(promised);
         }
-        let held = held.filter(|held| !held.is_absent_at(window.judged_at));
-        served.node = window.node.0;
-        Ok((held.as_ref().map(Held::entry), served))
+        let held = held.filter(|held| !held.is_absent_at(view.judged_at));
+        served.node = view.node.0;
+        Ok((held.as_ref().map(KeyVersion::entry), served))
     }
 
-    fn window(&mut self, asked: NodeId, place: Place, fresh: Fresh) -> Result<Window, Missed> {
-        let now = self.stamp();
+    fn view(
+        &mut self,
+        asked: NodeId,
+        place: KeyLocation,
+        fresh: ReadLevel,
+    ) -> Result<ReplicaView, ReadMiss> {
+        let now = self.now_version();
         let newest = |judged_at| (u64::MAX, judged_at);
         let node = match self.has_replica(asked, place.shard) {
             true => asked,
             false => self.leader_from(asked, place.shard)?,
         };
-        if matches!(fresh, Fresh::Newest { .. } | Fresh::At(_)) {
+        if matches!(fresh, ReadLevel::Newest { .. } | ReadLevel::At(_)) {
             // A follower's read index request does not count as a forward.
             let hops = self.hops;
             self.leader_from(node, place.shard)?;
@@ -119,35 +124,35 @@ impl Model {
         }
         let leads = self.leader(place.shard) == Some(node);
         let clock = self.groups[&place.shard].clock;
-        let step = self.seen(node, place.shard);
+        let step = self.applied(node, place.shard);
         let (version, judged_at) = match fresh {
-            Fresh::Newest { judged_from } => {
+            ReadLevel::Newest { judged_from } => {
                 let wanted = self.groups[&place.shard].last;
                 if step.index < wanted.index {
                     let lag = self.lag(node, place.shard);
                     let at = self.groups[&place.shard].reached_at(wanted.index, lag);
-                    return Err(Missed::Behind { at, fault: self.too_stale(node, place) });
+                    return Err(ReadMiss::Behind { at, fault: self.too_stale(node, place) });
                 }
                 newest(now.max(judged_from).max(clock))
             }
-            Fresh::At(version) => {
+            ReadLevel::At(version) => {
                 self.check_readable(place, version)?;
                 (version, version)
             }
-            Fresh::Any if leads => newest(now.max(clock)),
-            Fresh::Any => (step.version, now.max(step.version)),
-            Fresh::Bounded { lag_ms } => {
+            ReadLevel::Any if leads => newest(now.max(clock)),
+            ReadLevel::Any => (step.version, now.max(step.version)),
+            ReadLevel::Bounded { lag_ms } => {
                 let lag = self.lag(node, place.shard);
                 if lag.as_millis() as u64 > lag_ms {
-                    return Err(Missed::Behind { at: None, fault: self.too_stale(node, place) });
+                    return Err(ReadMiss::Behind { at: None, fault: self.too_stale(node, place) });
                 }
                 if leads { newest(now.max(clock)) } else { (step.version, now.max(step.version)) }
             }
-            Fresh::Session { index, judged_from } => {
+            ReadLevel::Session { index, judged_from } => {
                 if step.index < index {
                     let lag = self.lag(node, place.shard);
                     let at = self.groups[&place.shard].reached_at(index, lag);
-                    return Err(Missed::Behind { at, fault: self.too_stale(node, place) });
+                    return Err(ReadMiss::Behind { at, fault: self.too_stale(node, place) });
                 }
                 let version = if leads { u64::MAX } else { step.version };
                 (version, now.max(judged_from).max(step.version))
@@ -155,15 +160,15 @@ impl Model {
         };
         let mut served = self.served(place, step, node);
         served.leader = leads;
-        if !matches!(fresh, Fresh::Newest { .. } | Fresh::At(_)) {
+        if !matches!(fresh, ReadLevel::Newest { .. } | ReadLevel::At(_)) {
             served.staleness_ms = self.lag(node, place.shard).as_millis() as u64;
         }
-        Ok(Window { node, version, judged_at, served })
+        Ok(ReplicaView { node, version, judged_at, served })
     }
 
     /// Checks that a version is neither below the GC threshold nor in the future.
-    pub(super) fn check_readable(&self, place: Place, version: u64) -> Result<(), Fault> {
-        let oldest = self.history_threshold(place.keyspace);
+    pub(super) fn check_readable(&self, place: KeyLocation, version: u64) -> Result<(), Fault> {
+        let oldest = self.gc_threshold(place.keyspace);
         if version < oldest {
             let message = "the version is older than the keyspace's history";
             return Err(Fault::new(Reason::VersionGone, message)
@@ -184,33 +189,33 @@ impl Model {
         Ok(())
     }
 
-    fn too_stale(&self, node: NodeId, place: Place) -> Fault {
+    fn too_stale(&self, node: NodeId, place: KeyLocation) -> Fault {
         let lag = self.lag(node, place.shard);
         let fault = Fault::new(Reason::TooStale, "the replica is staler than the read allows");
-        self.towards_leader(fault.with(metadata::LAG_MS, lag.as_millis()), place.shard)
+        self.with_leader_hint(fault.with(metadata::LAG_MS, lag.as_millis()), place.shard)
     }
 }
 
-fn fresh(read: Option<&v1::ReadOptions>, shard: ShardId) -> Result<Fresh, Fault> {
+fn fresh(read: Option<&v1::ReadOptions>, shard: ShardId) -> Result<ReadLevel, Fault> {
     limits::check_read(read)?;
-    let Some(read) = read else { return Ok(Fresh::Newest { judged_from: 0 }) };
+    let Some(read) = read else { return Ok(ReadLevel::Newest { judged_from: 0 }) };
     if read.at_version > 0 {
-        return Ok(Fresh::At(read.at_version));
+        return Ok(ReadLevel::At(read.at_version));
     }
     Ok(match read.consistency() {
         v1::Consistency::Unspecified | v1::Consistency::Linearizable => {
-            Fresh::Newest { judged_from: 0 }
+            ReadLevel::Newest { judged_from: 0 }
         }
-        v1::Consistency::Any => Fresh::Any,
-        v1::Consistency::Bounded => Fresh::Bounded { lag_ms: read.max_staleness_ms },
+        v1::Consistency::Any => ReadLevel::Any,
+        v1::Consistency::Bounded => ReadLevel::Bounded { lag_ms: read.max_staleness_ms },
         v1::Consistency::Session => {
             let token = SessionToken::decode(&read.session)
                 .map_err(|error| Fault::invalid("read.session", error.to_string()))?;
             let judged_from = token.version();
             match token.need(shard) {
-                Need::Nothing => Fresh::Session { index: 0, judged_from },
-                Need::Applied(seen) => Fresh::Session { index: seen.index, judged_from },
-                Need::Linearizable => Fresh::Newest { judged_from },
+                Need::Nothing => ReadLevel::Session { index: 0, judged_from },
+                Need::Applied(seen) => ReadLevel::Session { index: seen.index, judged_from },
+                Need::Linearizable => ReadLevel::Newest { judged_from },
             }
         }
     })

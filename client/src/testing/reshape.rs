@@ -4,7 +4,7 @@
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::v1;
 
-use super::model::{Group, Model};
+use super::model::{FakeGroup, Model};
 use crate::topology::ShardId;
 
 impl Model {
@@ -12,8 +12,8 @@ impl Model {
         &mut self,
         request: &v1::SplitShardRequest,
     ) -> Result<v1::SplitShardResponse, Fault> {
-        self.check_made()?;
-        let (shard, place) = self.shard_on_ring(request.shard)?;
+        self.check_initialized()?;
+        let (shard, index) = self.shard_on_ring(request.shard)?;
         if request.at.is_none() && request.by() == v1::SplitBy::Load {
             let message = "the fake cluster does not measure load";
             return Err(Fault::new(Reason::Unsupported, message));
@@ -41,15 +41,16 @@ impl Model {
         let ids = map.shards.iter().flat_map(|shard| &shard.replicas).map(|replica| replica.id);
         let replica = 1 + ids.max().unwrap_or(0);
         let child = 1 + map.shards.iter().map(|shard| shard.id).max().unwrap_or(0);
-        let mut born = v1::Shard { id: child, start: at, epoch: shard.epoch + 1, ..shard.clone() };
-        (replica..).zip(&mut born.replicas).for_each(|(id, replica)| replica.id = id);
-        let replicas = born.replicas.clone();
+        let mut new_shard =
+            v1::Shard { id: child, start: at, epoch: shard.epoch + 1, ..shard.clone() };
+        (replica..).zip(&mut new_shard.replicas).for_each(|(id, replica)| replica.id = id);
+        let replicas = new_shard.replicas.clone();
         self.change_map(|map| {
             map.epoch += 1;
-            (map.shards[place].end, map.shards[place].epoch) = (at, shard.epoch + 1);
-            map.shards.insert(place + 1, born);
+            (map.shards[index].end, map.shards[index].epoch) = (at, shard.epoch + 1);
+            map.shards.insert(index + 1, new_shard);
         });
-        let group = self.groups.get(&ShardId(shard.id)).map(Group::child).unwrap_or_default();
+        let group = self.groups.get(&ShardId(shard.id)).map(FakeGroup::child).unwrap_or_default();
         self.groups.insert(ShardId(child), group);
         let split = v1::ShardSplit {
             shard: shard.id,
@@ -60,7 +61,7 @@ impl Model {
             by: request.by,
             ..Default::default()
         };
-        let operation = self.remember(v1::ClusterOperation {
+        let operation = self.record(v1::ClusterOperation {
             kind: v1::OperationKind::Split.into(),
             split: Some(split),
             ..Default::default()
@@ -73,8 +74,8 @@ impl Model {
         &mut self,
         request: &v1::MergeShardsRequest,
     ) -> Result<v1::MergeShardsResponse, Fault> {
-        self.check_made()?;
-        let (left, place) = self.shard_on_ring(request.left)?;
+        self.check_initialized()?;
+        let (left, index) = self.shard_on_ring(request.left)?;
         let (right, _) = self.shard_on_ring(request.right)?;
         if left.end == 0 || left.end != right.start {
             let message = "a shard can merge only with its right neighbour";
@@ -92,8 +93,8 @@ impl Model {
         self.change_map(|map| {
             map.epoch += 1;
             let epoch = left.epoch.max(right.epoch) + 1;
-            (map.shards[place].end, map.shards[place].epoch) = (right.end, epoch);
-            map.shards.remove(place + 1);
+            (map.shards[index].end, map.shards[index].epoch) = (right.end, epoch);
+            map.shards.remove(index + 1);
         });
         if let Some(taken) = self.groups.remove(&ShardId(right.id)) {
             self.groups.entry(ShardId(left.id)).or_default().absorb(taken);
@@ -105,7 +106,7 @@ impl Model {
             boundary: right.start,
             ..Default::default()
         };
-        let operation = self.remember(v1::ClusterOperation {
+        let operation = self.record(v1::ClusterOperation {
             kind: v1::OperationKind::Merge.into(),
             merge: Some(merge),
             ..Default::default()
@@ -117,12 +118,12 @@ impl Model {
     /// Returns a data shard and its index in the map.
     fn shard_on_ring(&self, id: u64) -> Result<(v1::Shard, usize), Fault> {
         let map = self.wire_map();
-        let place = map.shards.iter().position(|shard| shard.id == id && id != 0);
+        let index = map.shards.iter().position(|shard| shard.id == id && id != 0);
         let unknown = || {
             let message = format!("there is no shard {id} on the ring");
             Fault::new(Reason::UnknownShard, message).with(metadata::SHARD, id)
         };
-        let place = place.ok_or_else(unknown)?;
-        Ok((map.shards[place].clone(), place))
+        let index = index.ok_or_else(unknown)?;
+        Ok((map.shards[index].clone(), index))
     }
 }

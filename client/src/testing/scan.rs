@@ -11,14 +11,14 @@ use coracle_proto::shard_map::KeyspaceId;
 use coracle_proto::token::ScanToken;
 use coracle_proto::v1;
 
-use super::model::{Model, Place};
+use super::model::{KeyLocation, Model};
 use crate::topology::{NodeId, ShardId};
 
 /// Minimum page size, as on servers.
 const PAGE_BYTES_MIN: usize = 16 << 10;
 
 /// A scan in progress. Every page reads at the token's version.
-pub(super) struct Scanning {
+pub(super) struct ScanCursor {
     request: v1::ScanRequest,
     keyspace: KeyspaceId,
     shards: Vec<ShardId>,
@@ -33,8 +33,8 @@ impl Model {
         &mut self,
         asked: NodeId,
         request: v1::ScanRequest,
-    ) -> Result<Scanning, Fault> {
-        self.check_made()?;
+    ) -> Result<ScanCursor, Fault> {
+        self.check_initialized()?;
         limits::check_scan(&request)?;
         limits::check_read(request.read.as_ref())?;
         if request.only_shard.is_some_and(|route| route.shard != 0) {
@@ -58,7 +58,7 @@ impl Model {
             Some(entity) => vec![self.map.locate_key(&keyspace, entity).id],
             None => self.map.shards().iter().map(|shard| shard.id).collect(),
         };
-        let mut highest = self.stamp();
+        let mut highest = self.now_version();
         for shard in &shards {
             // A multi-shard scan reaches the leaders even if forwarding is off.
             let merges = entity.is_none() && self.leader(*shard).is_some();
@@ -70,17 +70,20 @@ impl Model {
             token.version = highest;
         }
         for shard in &shards {
-            self.check_readable(Place { keyspace: keyspace.id, shard: *shard }, token.version)?;
+            self.check_readable(
+                KeyLocation { keyspace: keyspace.id, shard: *shard },
+                token.version,
+            )?;
             let group = self.groups.get_mut(shard).expect("the shard is in the map");
             group.clock = group.clock.max(token.version);
         }
         let done = token.remaining == Some(0);
-        Ok(Scanning { request, keyspace: keyspace.id, shards, token, done })
+        Ok(ScanCursor { request, keyspace: keyspace.id, shards, token, done })
     }
 
     /// Returns the next page at the scan's version.
-    pub(super) fn next_page(&self, scanning: &mut Scanning) -> v1::ScanResponse {
-        let Scanning { request, keyspace, shards, token, .. } = &*scanning;
+    pub(super) fn next_page(&self, scanning: &mut ScanCursor) -> v1::ScanResponse {
+        let ScanCursor { request, keyspace, shards, token, .. } = &*scanning;
         let most = token.remaining.and_then(|left| usize::try_from(left).ok());
         let bytes_max = match request.page_bytes as usize {
             0 => limits::SCAN_PAGE_BYTES,
@@ -88,14 +91,14 @@ impl Model {
         };
         let (mut entries, mut bytes, mut more) = (Vec::new(), 0, false);
         let mut last = token.last_key.clone();
-        let keys = self.keys_behind(request, *keyspace, &token.last_key);
-        for (looked_at, key) in keys.enumerate() {
+        let keys = self.keys_after(request, *keyspace, &token.last_key);
+        for (examined, key) in keys.enumerate() {
             // As on servers, skipped keys count against the page limit, so a page may be empty.
-            if looked_at == self.page_entries || Some(entries.len()) == most {
+            if examined == self.page_entries || Some(entries.len()) == most {
                 more = true;
                 break;
             }
-            let held = self.held(*keyspace, key, token.version);
+            let held = self.lookup(*keyspace, key, token.version);
             let Some(held) = held.filter(|held| !held.is_absent_at(token.version)) else {
                 last = key.clone();
                 continue;
@@ -113,7 +116,7 @@ impl Model {
             entries.push(v1::KeyValue { key: key.clone(), entry: Some(entry) });
         }
         let step = |shard: &ShardId| {
-            let place = Place { keyspace: *keyspace, shard: *shard };
+            let place = KeyLocation { keyspace: *keyspace, shard: *shard };
             self.served(place, self.groups[shard].last, self.leader(*shard).unwrap_or(NodeId(0)))
         };
         let steps = shards.iter().map(step).collect();
@@ -132,7 +135,7 @@ impl Model {
     }
 
     /// Returns the scan's remaining keys in order, including invisible ones.
-    fn keys_behind<'a>(
+    fn keys_after<'a>(
         &'a self,
         request: &v1::ScanRequest,
         keyspace: KeyspaceId,

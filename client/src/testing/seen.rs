@@ -59,33 +59,33 @@ pub struct Counts {
 
 /// Recorded requests and counters.
 #[derive(Default)]
-pub(super) struct Log {
+pub(super) struct RequestLog {
     requests: VecDeque<Request>,
     pub(super) counts: Counts,
     /// Current and peak requests in flight per node.
-    at_once: BTreeMap<NodeId, (usize, usize)>,
+    in_flight: BTreeMap<NodeId, (usize, usize)>,
 }
 
-impl Log {
-    pub(super) fn came(&mut self, node: NodeId, operation: &Operation) {
-        let request = seen(node, operation);
+impl RequestLog {
+    pub(super) fn begin(&mut self, node: NodeId, operation: &Operation) {
+        let request = describe(node, operation);
         self.counts.requests += 1;
         self.counts.writes += u64::from(request.request_id.is_some());
         if self.requests.len() == REQUESTS_MAX {
             self.requests.pop_front();
         }
         self.requests.push_back(request);
-        let (now, most) = self.at_once.entry(node).or_default();
+        let (now, most) = self.in_flight.entry(node).or_default();
         *now += 1;
         *most = (*most).max(*now);
     }
 
-    pub(super) fn went(&mut self, node: NodeId) {
-        self.at_once.entry(node).or_default().0 -= 1;
+    pub(super) fn end(&mut self, node: NodeId) {
+        self.in_flight.entry(node).or_default().0 -= 1;
     }
 
     pub(super) fn most_at_once(&self, node: NodeId) -> usize {
-        self.at_once.get(&node).map_or(0, |(_, most)| *most)
+        self.in_flight.get(&node).map_or(0, |(_, most)| *most)
     }
 
     pub(super) fn take(&mut self) -> Vec<Request> {
@@ -97,7 +97,7 @@ impl Log {
     }
 }
 
-pub(super) fn seen(node: NodeId, operation: &Operation) -> Request {
+pub(super) fn describe(node: NodeId, operation: &Operation) -> Request {
     let none = (None, None);
     let (method, keyspace, key, (id, route)) = match operation {
         Operation::Get(get) => ("get", &get.keyspace, get.key.clone(), (None, get.route)),

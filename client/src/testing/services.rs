@@ -18,13 +18,13 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 use super::FakeCluster;
 use super::faults::{Act, Refusal};
 use super::model::Model;
-use super::range::Deleting;
-use super::scan::Scanning;
+use super::range::DeleteCursor;
+use super::scan::ScanCursor;
 use crate::topology::NodeId;
 
 /// One node of a fake cluster.
 #[derive(Clone)]
-pub(super) struct Node {
+pub(super) struct FakeNode {
     pub(super) id: NodeId,
     pub(super) cluster: FakeCluster,
 }
@@ -32,7 +32,7 @@ pub(super) struct Node {
 type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// A call with a streamed response.
-trait Walk: Send + 'static {
+trait Cursor: Send + 'static {
     type Answer: Send + 'static;
 
     fn is_done(&self) -> bool;
@@ -43,7 +43,7 @@ trait Walk: Send + 'static {
     fn failed(&self, fault: Fault) -> Fault;
 }
 
-impl Walk for Scanning {
+impl Cursor for ScanCursor {
     type Answer = v1::ScanResponse;
 
     fn is_done(&self) -> bool {
@@ -59,7 +59,7 @@ impl Walk for Scanning {
     }
 }
 
-impl Walk for Deleting {
+impl Cursor for DeleteCursor {
     type Answer = v1::DeleteRangeResponse;
 
     fn is_done(&self) -> bool {
@@ -71,35 +71,35 @@ impl Walk for Deleting {
     }
 
     fn failed(&self, fault: Fault) -> Fault {
-        Deleting::failed(self, fault)
+        DeleteCursor::failed(self, fault)
     }
 }
 
 /// The point at which the test ends a stream.
-enum End {
-    AtItsOwn,
+enum StreamEnd {
+    Natural,
     /// After this many responses.
-    After(usize, Ended),
+    After(usize, StreamFault),
 }
 
 /// The way in which the test ends a stream.
-enum Ended {
+enum StreamFault {
     Cut,
     Refused(Refusal),
 }
 
-impl End {
+impl StreamEnd {
     /// Counts one response, or returns the scripted failure if it is due.
-    fn one_less(self) -> Result<End, Ended> {
+    fn count_down(self) -> Result<StreamEnd, StreamFault> {
         match self {
-            End::AtItsOwn => Ok(End::AtItsOwn),
-            End::After(0, ended) => Err(ended),
-            End::After(left, ended) => Ok(End::After(left - 1, ended)),
+            StreamEnd::Natural => Ok(StreamEnd::Natural),
+            StreamEnd::After(0, ended) => Err(ended),
+            StreamEnd::After(left, ended) => Ok(StreamEnd::After(left - 1, ended)),
         }
     }
 }
 
-impl Node {
+impl FakeNode {
     /// Serves one unary operation.
     async fn unary<T>(
         &self,
@@ -132,22 +132,22 @@ impl Node {
     }
 
     /// Streams the responses of a scan or delete-range, producing each on demand.
-    fn walk<W: Walk>(&self, walk: W, end: End) -> Boxed<W::Answer> {
+    fn responses<W: Cursor>(&self, walk: W, end: StreamEnd) -> Boxed<W::Answer> {
         let start = (self.clone(), Some(walk), end);
         let answers = stream::unfold(start, |(node, walk, end)| async move {
             let mut walk = walk.filter(|walk| !walk.is_done())?;
-            let end = match end.one_less() {
+            let end = match end.count_down() {
                 Ok(end) => end,
-                Err(Ended::Cut) => {
+                Err(StreamFault::Cut) => {
                     // Let earlier responses arrive first.
                     tokio::time::sleep(Duration::from_millis(1)).await;
                     node.cluster.cut(node.id);
                     std::future::pending().await
                 }
-                Err(Ended::Refused(refusal)) => {
+                Err(StreamFault::Refused(refusal)) => {
                     node.cluster.state.lock().log.counts.refused += 1;
                     let status = walk.failed(refusal.0).to_status();
-                    return Some((Err(status), (node, None, End::AtItsOwn)));
+                    return Some((Err(status), (node, None, StreamEnd::Natural)));
                 }
             };
             let answer = walk.next(&mut node.cluster.state.lock().model);
@@ -158,22 +158,22 @@ impl Node {
     }
 
     /// Starts a scan or delete-range under the test's scripted action.
-    async fn begin<W: Walk>(
+    async fn begin<W: Cursor>(
         &self,
         operation: Operation,
         begin: impl FnOnce(&mut Model) -> Result<W, Fault>,
     ) -> Result<Response<Boxed<W::Answer>>, Status> {
-        let act = self.cluster.next_walk(self.id, &operation).await;
+        let act = self.cluster.next_streamed(self.id, &operation).await;
         let end = match act {
             Act::Refuse(refusal) => return Err(refusal.0.to_status()),
             Act::LoseRequest => return std::future::pending().await,
-            Act::Cut => End::After(0, Ended::Cut),
-            Act::CutAfterPages(pages) => End::After(pages, Ended::Cut),
+            Act::Cut => StreamEnd::After(0, StreamFault::Cut),
+            Act::CutAfterPages(pages) => StreamEnd::After(pages, StreamFault::Cut),
             Act::RefuseAfterPages(pages, ref refusal) => {
-                End::After(pages, Ended::Refused(refusal.clone()))
+                StreamEnd::After(pages, StreamFault::Refused(refusal.clone()))
             }
             Act::Serve | Act::Delay(_) | Act::Hold(_) | Act::LoseAnswer | Act::ApplyAndCut => {
-                End::AtItsOwn
+                StreamEnd::Natural
             }
         };
         let mut walk = begin(&mut self.cluster.state.lock().model).map_err(Status::from)?;
@@ -185,12 +185,12 @@ impl Node {
             }
             return std::future::pending().await;
         }
-        Ok(Response::new(self.walk(walk, end)))
+        Ok(Response::new(self.responses(walk, end)))
     }
 }
 
 #[async_trait]
-impl KvService for Node {
+impl KvService for FakeNode {
     type ScanStream = Boxed<v1::ScanResponse>;
     type DeleteRangeStream = Boxed<v1::DeleteRangeResponse>;
     type PipelineStream = Boxed<v1::PipelineResponses>;
@@ -277,7 +277,7 @@ impl KvService for Node {
             .into_inner()
             .take_while(|request| std::future::ready(request.is_ok()))
             .filter_map(|request| std::future::ready(request.ok()))
-            .flat_map(|together| stream::iter(together.requests))
+            .flat_map(|batch| stream::iter(batch.requests))
             .map(move |request| node.clone().pipelined(request))
             .buffer_unordered(PIPELINE_IN_FLIGHT_MAX)
             .filter_map(std::future::ready)
@@ -287,7 +287,7 @@ impl KvService for Node {
 }
 
 #[async_trait]
-impl ClusterService for Node {
+impl ClusterService for FakeNode {
     type WatchMapStream = Boxed<v1::WatchMapResponse>;
 
     async fn watch_map(
@@ -342,7 +342,7 @@ impl ClusterService for Node {
 }
 
 #[async_trait]
-impl AdminService for Node {
+impl AdminService for FakeNode {
     async fn init(
         &self,
         request: Request<v1::InitRequest>,

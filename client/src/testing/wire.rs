@@ -18,7 +18,7 @@ use tonic::service::InterceptorLayer;
 use tonic::transport::Server;
 use tonic::{Request, Status};
 
-use super::services::Node;
+use super::services::FakeNode;
 use super::{FakeCluster, node_at};
 use crate::net::{Connecting, Net, Stream};
 use crate::topology::NodeId;
@@ -105,7 +105,7 @@ impl Net for FakeCluster {
                 check(header.map(AsciiMetadataValue::as_encoded_bytes), &own)?;
                 Ok::<_, Status>(request)
             };
-            let node = Node { id: node, cluster: cluster.clone() };
+            let node = FakeNode { id: node, cluster: cluster.clone() };
             let kv = KvServiceServer::new(node.clone())
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX);

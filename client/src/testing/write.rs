@@ -13,7 +13,7 @@ use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use tokio::time::Instant;
 
-use super::model::{Held, Model, Place, Step, ms_of, version_at};
+use super::model::{KeyLocation, KeyVersion, LogPosition, Model, ms_of, version_at};
 use super::range::Deleted;
 use crate::topology::NodeId;
 
@@ -47,21 +47,21 @@ enum AnswerAs {
 
 /// A shard's deduplication state.
 #[derive(Clone, Default)]
-pub(super) struct Memory {
+pub(super) struct DedupTable {
     /// Results by client, sequence number and creation time.
-    results: BTreeMap<(u64, u64, u64), Stored>,
+    results: BTreeMap<(u64, u64, u64), StoredResult>,
     /// Client watermarks by client id.
-    marks: BTreeMap<u64, u64>,
+    watermarks: BTreeMap<u64, u64>,
     /// Eviction watermark: ids created at or before it are rejected unless their result is stored.
-    floor_ms: u64,
+    evicted_ms: u64,
 }
 
 /// Stored result of a write, which retries also get.
 #[derive(Clone)]
-pub(super) struct Stored {
+pub(super) struct StoredResult {
     /// Whether an earlier attempt produced the result.
     pub(super) decided_before: bool,
-    pub(super) step: Step,
+    pub(super) step: LogPosition,
     pub(super) version: u64,
     pub(super) verdict: Verdict,
 }
@@ -77,15 +77,15 @@ pub(super) enum Verdict {
     RangeTooLarge,
 }
 
-impl Memory {
+impl DedupTable {
     /// Merges another shard's state into this one.
-    pub(super) fn unite(&mut self, other: Memory) {
+    pub(super) fn merge(&mut self, other: DedupTable) {
         self.results.extend(other.results);
-        for (client, mark) in other.marks {
-            let known = self.marks.entry(client).or_default();
+        for (client, mark) in other.watermarks {
+            let known = self.watermarks.entry(client).or_default();
             *known = mark.max(*known);
         }
-        self.floor_ms = self.floor_ms.max(other.floor_ms);
+        self.evicted_ms = self.evicted_ms.max(other.evicted_ms);
     }
 }
 
@@ -138,29 +138,29 @@ impl Model {
         one_entity(keyspace, &write.operations)?;
         write.operations.iter().try_for_each(check_operation)?;
         let first = &write.operations[0].key;
-        let place = self.place(&write.keyspace, first, write.route.as_ref())?;
+        let place = self.locate(&write.keyspace, first, write.route.as_ref())?;
         let node = self.leader_from(asked, place.shard)?;
         let stored = self.decide(place, write.id.as_ref(), |model, version| {
-            model.judge(place.keyspace, &write.operations, version)
+            model.evaluate(place.keyspace, &write.operations, version)
         })?;
         self.answer(place, node, write.answer, &stored)
     }
 
-    /// Returns the write's stored result, or runs `judge` and stores its result.
+    /// Returns the write's stored result, or runs `evaluate` and stores its result.
     pub(super) fn decide(
         &mut self,
-        place: Place,
+        place: KeyLocation,
         id: Option<&v1::RequestId>,
-        judge: impl FnOnce(&mut Model, u64) -> Verdict,
-    ) -> Result<Stored, Fault> {
+        evaluate: impl FnOnce(&mut Model, u64) -> Verdict,
+    ) -> Result<StoredResult, Fault> {
         let now_ms = self.now_ms();
         let group = self.groups.get_mut(&place.shard).expect("the shard exists");
         if let Some(id) = id {
-            match group.memory.admit(id, now_ms) {
+            match group.dedup.admit(id, now_ms) {
                 Ok(None) => {}
                 Ok(Some(stored)) => {
                     self.duplicates += 1;
-                    return Ok(Stored { decided_before: true, ..stored });
+                    return Ok(StoredResult { decided_before: true, ..stored });
                 }
                 Err(fault) => {
                     let fault = fault.with(metadata::SHARD, place.shard);
@@ -171,25 +171,25 @@ impl Model {
         let version = version_at(now_ms).max(group.clock + 1);
         group.clock = version;
         let term = self.map.shard(place.shard).map_or(0, |shard| shard.leader_term);
-        let step = group.step(Instant::now(), term, version);
-        let verdict = judge(self, version);
-        let stored = Stored { decided_before: false, step, version, verdict };
+        let step = group.append(Instant::now(), term, version);
+        let verdict = evaluate(self, version);
+        let stored = StoredResult { decided_before: false, step, version, verdict };
         if let Some(id) = id {
             let group = self.groups.get_mut(&place.shard).expect("the shard exists");
-            group.memory.remember(id, stored.clone());
+            group.dedup.store(id, stored.clone());
         }
         Ok(stored)
     }
 
     /// Evaluates all conditions against the prior state and applies the write if they hold.
-    fn judge(
+    fn evaluate(
         &mut self,
         keyspace: KeyspaceId,
         operations: &[v1::Operation],
         version: u64,
     ) -> Verdict {
-        let present = |model: &Model, key: &Bytes| -> Option<Held> {
-            let held = model.held(keyspace, key, version)?;
+        let present = |model: &Model, key: &Bytes| -> Option<KeyVersion> {
+            let held = model.lookup(keyspace, key, version)?;
             (!held.is_absent_at(version)).then(|| held.clone())
         };
         let mut results = vec![v1::OperationResult::default(); operations.len()];
@@ -201,18 +201,18 @@ impl Model {
             }
         }
         if results.iter().any(|result| result.condition_failed) {
-            leave_out(&mut results);
+            omit_values(&mut results);
             return Verdict::ConditionFailed(results);
         }
-        let mut writes: BTreeMap<Bytes, Held> = BTreeMap::new();
+        let mut writes: BTreeMap<Bytes, KeyVersion> = BTreeMap::new();
         for (operation, result) in operations.iter().zip(&mut results) {
             let held = match operation.kind.as_ref() {
-                Some(Kind::Put(put)) => Held {
+                Some(Kind::Put(put)) => KeyVersion {
                     version,
                     value: Some(put.value.clone()),
                     expires_at: expiry(version, put.ttl_ms),
                 },
-                Some(Kind::Delete(_)) => Held { version, value: None, expires_at: 0 },
+                Some(Kind::Delete(_)) => KeyVersion { version, value: None, expires_at: 0 },
                 Some(Kind::Increment(increment)) => {
                     let before = match writes.get(&operation.key) {
                         Some(held) => held.value.clone(),
@@ -222,7 +222,7 @@ impl Model {
                         Ok(counter) => {
                             result.counter = counter;
                             let value = Some(counter.to_string().into());
-                            Held { version, value, expires_at: 0 }
+                            KeyVersion { version, value, expires_at: 0 }
                         }
                         Err(why) => return Verdict::Invalid(why),
                     }
@@ -237,10 +237,10 @@ impl Model {
 
     fn answer(
         &self,
-        place: Place,
+        place: KeyLocation,
         node: NodeId,
         answer: AnswerAs,
-        stored: &Stored,
+        stored: &StoredResult,
     ) -> Result<Answer, Fault> {
         let decided_before = stored.decided_before;
         let served = Some(v1::Served { decided_before, ..self.served(place, stored.step, node) });
@@ -248,7 +248,7 @@ impl Model {
             Verdict::Applied(results) => (true, stored.version, results.clone()),
             Verdict::ConditionFailed(results) => (false, 0, results.clone()),
             Verdict::Invalid(why) => return Err(Fault::new(Reason::InvalidArgument, *why)),
-            Verdict::RangeDeleted(_) | Verdict::RangeTooLarge => return Err(another_writes_id()),
+            Verdict::RangeDeleted(_) | Verdict::RangeTooLarge => return Err(reused_id_fault()),
         };
         let first = || results.first().and_then(|result| result.current.clone());
         Ok(match answer {
@@ -265,9 +265,9 @@ impl Model {
     }
 }
 
-impl Memory {
+impl DedupTable {
     /// Returns `None` for a new id, the stored result for a retry, or the reason to reject the id.
-    fn admit(&mut self, id: &v1::RequestId, now_ms: u64) -> Result<Option<Stored>, Fault> {
+    fn admit(&mut self, id: &v1::RequestId, now_ms: u64) -> Result<Option<StoredResult>, Fault> {
         if id.lowest_unanswered > id.sequence {
             let message = "the request id's lowest_unanswered exceeds its sequence";
             return Err(Fault::new(Reason::InvalidArgument, message));
@@ -276,7 +276,7 @@ impl Memory {
             let message = "the request id is too old to be deduplicated";
             Err(Fault::new(Reason::RetryWindowPassed, message))
         };
-        if let Some(mark) = self.marks.get_mut(&id.client) {
+        if let Some(mark) = self.watermarks.get_mut(&id.client) {
             *mark = id.lowest_unanswered.max(*mark);
             let mark = *mark;
             if id.sequence < mark {
@@ -293,8 +293,8 @@ impl Memory {
             let message = "the request id's creation time is ahead of the shard's clock";
             return Err(Fault::new(Reason::ClockOutOfBound, message));
         }
-        self.forget_before(now_ms.saturating_sub(RESULT_AGE_MS));
-        if id.birth <= self.floor_ms {
+        self.evict_before(now_ms.saturating_sub(RESULT_AGE_MS));
+        if id.birth <= self.evicted_ms {
             return passed();
         }
         if self.results.len() >= RESULTS_MAX {
@@ -305,27 +305,27 @@ impl Memory {
         Ok(None)
     }
 
-    fn remember(&mut self, id: &v1::RequestId, stored: Stored) {
-        self.marks.entry(id.client).or_insert(id.lowest_unanswered);
+    fn store(&mut self, id: &v1::RequestId, stored: StoredResult) {
+        self.watermarks.entry(id.client).or_insert(id.lowest_unanswered);
         self.results.insert((id.client, id.sequence, id.birth), stored);
     }
 
     /// Evicts old results and raises the eviction watermark.
-    fn forget_before(&mut self, horizon_ms: u64) {
-        let mut floor_ms = self.floor_ms;
+    fn evict_before(&mut self, horizon_ms: u64) {
+        let mut evicted_ms = self.evicted_ms;
         self.results.retain(|(_, _, birth), _| {
             let young = *birth >= horizon_ms;
             if !young {
-                floor_ms = floor_ms.max(*birth);
+                evicted_ms = evicted_ms.max(*birth);
             }
             young
         });
-        self.floor_ms = floor_ms;
+        self.evicted_ms = evicted_ms;
     }
 }
 
 /// Returns the error for a request id shared by a delete-range and another write.
-pub(super) fn another_writes_id() -> Fault {
+pub(super) fn reused_id_fault() -> Fault {
     let message = "the request id was already used for a different write";
     Fault::invalid("request_id", message)
 }
@@ -367,7 +367,7 @@ fn one_entity(keyspace: &Keyspace, operations: &[v1::Operation]) -> Result<(), F
         .with(metadata::FIELD, "operations"))
 }
 
-fn holds(condition: Option<&v1::Condition>, current: Option<&Held>) -> bool {
+fn holds(condition: Option<&v1::Condition>, current: Option<&KeyVersion>) -> bool {
     match condition.and_then(|condition| condition.kind.as_ref()) {
         None => true,
         Some(condition::Kind::IfAbsent(_)) => current.is_none(),
@@ -381,12 +381,12 @@ fn holds(condition: Option<&v1::Condition>, current: Option<&Held>) -> bool {
 }
 
 /// Omits and flags the current values that exceed the response limit.
-fn leave_out(results: &mut [v1::OperationResult]) {
-    let mut room = limits::BATCH_CURRENT_BYTES_MAX;
+fn omit_values(results: &mut [v1::OperationResult]) {
+    let mut budget = limits::BATCH_CURRENT_BYTES_MAX;
     for result in results {
         let Some(current) = &mut result.current else { continue };
-        match room.checked_sub(current.value.len()) {
-            Some(left) => room = left,
+        match budget.checked_sub(current.value.len()) {
+            Some(left) => budget = left,
             None => (current.value, result.value_left_out) = (Bytes::new(), true),
         }
     }

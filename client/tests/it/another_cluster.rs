@@ -65,7 +65,7 @@ async fn a_write_that_only_the_other_cluster_could_take_is_not_applied() {
     let error = kv.put("a", "1").await.expect_err("the client's cluster is down");
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied));
     assert_eq!(moved.second.take_requests(), []);
-    let told = kv.admin().node_status("n3:7400").await.expect_err("wrong cluster");
-    assert!(told.to_string().contains("another"), "{told}");
-    assert_eq!(told.reason(), Some("WRONG_CLUSTER"));
+    let rejected = kv.admin().node_status("n3:7400").await.expect_err("wrong cluster");
+    assert!(rejected.to_string().contains("another"), "{rejected}");
+    assert_eq!(rejected.reason(), Some("WRONG_CLUSTER"));
 }

@@ -17,7 +17,7 @@ use crate::start::{N1, N2, refuse, start, until};
 use coracle_client::testing::Act;
 
 #[tokio::test(start_paused = true)]
-async fn what_is_written_is_read() {
+async fn put_get_and_delete() {
     let cluster = start(3, 4);
     let kv = cluster.client().await;
     let written = kv.put("a", "1").await.expect("a put");
@@ -33,7 +33,7 @@ async fn what_is_written_is_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_condition_is_an_answer() {
+async fn failed_condition_is_not_an_error() {
     let cluster = start(1, 1);
     let kv = cluster.client().await;
     let first = kv.put("lock", "me").if_absent().await.expect("an answer");
@@ -68,8 +68,8 @@ async fn batches_and_counters() {
     assert_eq!(outcome.results[1].counter, -3);
     assert_eq!(kv.increment("7/n", 10).await.expect("a counter").value, 7);
     let entry = kv.get("7/a").await.expect("a get").expect("the TTL is 2 ms");
-    let born_ms = entry.version.0 >> 16;
-    assert_eq!(entry.expires_at_ms, Some(born_ms + 2), "the TTL is rounded up");
+    let written_ms = entry.version.0 >> 16;
+    assert_eq!(entry.expires_at_ms, Some(written_ms + 2), "the TTL is rounded up");
 }
 
 #[tokio::test(start_paused = true)]
@@ -105,7 +105,7 @@ async fn multi_get_reports_each_key_by_itself() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_that_would_be_too_large_is_asked_for_in_parts() {
+async fn oversized_multi_get_is_split() {
     let cluster = start(1, 1);
     let kv = cluster.client().await;
     for n in 0..5 {
@@ -123,7 +123,7 @@ async fn an_answer_that_would_be_too_large_is_asked_for_in_parts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_lies_beyond_a_limit_is_never_sent() {
+async fn request_over_a_limit_is_never_sent() {
     let cluster = start(1, 1);
     let kv = cluster.client().await;
     let long = kv.put(vec![b'k'; 4097], "v").await.expect_err("too long");
@@ -141,7 +141,7 @@ async fn what_lies_beyond_a_limit_is_never_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_keyspace_is_looked_for_again_before_it_is_missing() {
+async fn unknown_keyspace_refetches_the_map() {
     let cluster = start(1, 4);
     let kv = cluster.client().await;
     let missing = kv.keyspace("orders").get("k").await.expect_err("no such keyspace");
@@ -155,16 +155,16 @@ async fn a_keyspace_is_looked_for_again_before_it_is_missing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_keyspace_is_not_missing_where_no_node_can_tell() {
+async fn keyspace_lookup_without_nodes_is_unavailable() {
     let cluster = start(1, 1);
     let kv = cluster.client().await;
     cluster.stop(N1);
-    let untold = kv.keyspace("orders").get("k").await.expect_err("no node is reachable");
-    assert_eq!((untold.kind(), untold.is_retryable()), (ErrorKind::Unavailable, true), "{untold}");
+    let error = kv.keyspace("orders").get("k").await.expect_err("no node is reachable");
+    assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::Unavailable, true), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_mark_is_the_oldest_write_that_is_still_tried() {
+async fn watermark_is_the_oldest_open_write() {
     let cluster = start(1, 1);
     let kv = cluster.client().await;
     let go = Hold::new();
@@ -207,7 +207,7 @@ async fn in_flight_is_bounded_and_calls_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn in_flight_is_bounded_and_calls_fail_if_that_is_wanted() {
+async fn full_pipeline_rejects_calls_if_configured() {
     let cluster = start(1, 1);
     let builder = cluster.client_builder().max_in_flight_per_node(1).when_full(WhenFull::Refuse);
     let kv = builder.connect().await.expect("a client");
@@ -234,7 +234,7 @@ async fn ten_puts_at_a_busy_leader() -> (FakeCluster, Vec<JoinHandle<Result<Writ
 
 /// Other nodes would only forward the calls to the same leader and add to its load.
 #[tokio::test(start_paused = true)]
-async fn calls_wait_for_a_busy_leader_and_ask_nobody_else() {
+async fn calls_queue_for_a_busy_leader() {
     let (cluster, calls) = ten_puts_at_a_busy_leader().await;
     let mut late = 0;
     for call in calls {
@@ -251,7 +251,7 @@ async fn calls_wait_for_a_busy_leader_and_ask_nobody_else() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_waits_for_a_leader_follows_its_successor() {
+async fn queued_calls_move_to_the_new_leader() {
     let (cluster, calls) = ten_puts_at_a_busy_leader().await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     let started = Instant::now();
@@ -264,7 +264,7 @@ async fn whoever_waits_for_a_leader_follows_its_successor() {
 
 /// Each call to a shard without a quorum holds its slot until it times out.
 #[tokio::test(start_paused = true)]
-async fn a_silent_shard_leaves_the_node_to_others() {
+async fn unresponsive_shard_does_not_starve_others() {
     let cluster = start(3, 4);
     let kv = cluster.client_builder().max_in_flight_per_node(64).connect().await.expect("a client");
     let mut by_shard = BTreeMap::new();
@@ -306,14 +306,14 @@ async fn a_lazy_client_waits_for_its_cluster() {
     cluster.stop(N1);
     let started = Instant::now();
     let builder = cluster.client_builder().operation_timeout(Duration::from_secs(2));
-    let nobody = builder.connect().await.map(drop).expect_err("no node is up");
-    assert_eq!((nobody.kind(), nobody.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied));
-    assert!(nobody.to_string().contains("n1:7400"), "{nobody}");
+    let error = builder.connect().await.map(drop).expect_err("no node is up");
+    assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied));
+    assert!(error.to_string().contains("n1:7400"), "{error}");
     assert_eq!(started.elapsed().as_secs(), 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_handle_takes_the_tasks_with_it() {
+async fn dropping_the_last_handle_stops_the_tasks() {
     let cluster = start(3, 4);
     let kv = cluster.client().await;
     let keyspace = kv.keyspace("default");
@@ -330,21 +330,21 @@ async fn the_last_handle_takes_the_tasks_with_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_closed_client_says_so() {
+async fn closed_client_fails_calls() {
     let cluster = start(1, 1);
     let kv = cluster.client().await;
     cluster.script(N1, [Act::LoseRequest]);
-    let under_way = tokio::spawn(kv.put("a", "1").into_future());
+    let in_flight = tokio::spawn(kv.put("a", "1").into_future());
     until(&cluster, |seen| seen.requests_seen() == 1).await;
     kv.clone().close().await;
-    let ended = under_way.await.expect("no panic").expect_err("closed in flight");
+    let ended = in_flight.await.expect("no panic").expect_err("closed in flight");
     assert_eq!((ended.kind(), ended.outcome()), (ErrorKind::Closed, Outcome::Unknown));
     let later = kv.put("b", "1").await.expect_err("closed");
     assert_eq!((later.kind(), later.outcome()), (ErrorKind::Closed, Outcome::NotApplied));
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_wants_to_wait_for_ever_says_so() {
+async fn maximum_timeouts_do_not_overflow() {
     let cluster = start(3, 1);
     let for_ever = Duration::MAX;
     let builder = cluster.client_builder().operation_timeout(for_ever).attempt_timeout(for_ever);
@@ -358,7 +358,7 @@ async fn whoever_wants_to_wait_for_ever_says_so() {
 }
 
 #[tokio::test]
-async fn settings_that_make_no_sense_are_refused() {
+async fn invalid_settings_are_rejected() {
     let refused = |builder: coracle_client::Builder| {
         let error = builder.connect_lazy().map(drop).expect_err("refused");
         assert_eq!(error.kind(), ErrorKind::InvalidArgument);
@@ -392,7 +392,7 @@ fn handles_and_calls_can_cross_threads() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_at_a_version_says_so_whatever_the_handle_says() {
+async fn historical_read_overrides_the_consistency_level() {
     let cluster = start(3, 4);
     let kv = cluster.client().await.with_consistency(coracle_client::Consistency::Any);
     for error in [

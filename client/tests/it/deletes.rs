@@ -87,7 +87,7 @@ async fn an_empty_range_is_empty_and_not_everything() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broken_delete_range_goes_on_behind_its_last_progress() {
+async fn broken_delete_range_resumes() {
     let (cluster, kv) = filled(1, 20).await;
     let other = cluster.client().await;
     let streams = || {
@@ -100,11 +100,11 @@ async fn a_broken_delete_range_goes_on_behind_its_last_progress() {
     }
     let started = Instant::now();
     let mut stream = kv.delete_range(..).stream();
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     let mut before = 0;
     while let Some(progress) = stream.try_next().await.expect("the stream resumes") {
-        told.push(progress.deleted);
-        if told.len() == 5 {
+        reported.push(progress.deleted);
+        if reported.len() == 5 {
             // New writes survive on both sides of the resume position.
             before = streams();
             other.put("k00", "newer").await.expect("a put");
@@ -112,7 +112,7 @@ async fn a_broken_delete_range_goes_on_behind_its_last_progress() {
         }
     }
     let expected: Vec<u64> = (0..10).map(|round| 2 * round).chain([19]).collect();
-    assert_eq!(told, expected, "each key once");
+    assert_eq!(reported, expected, "each key once");
     assert_eq!(left(&cluster).await, [0, 19]);
     let after = streams();
     assert!(before >= 3 && after >= 3, "streams broke before and after: {before}, {after}");
@@ -120,27 +120,27 @@ async fn a_broken_delete_range_goes_on_behind_its_last_progress() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broken_one_over_many_shards_goes_on_behind_its_last_progress() {
+async fn broken_multi_shard_delete_range_resumes() {
     let (cluster, kv) = filled(4, 80).await;
     for node in NODES {
         let acts = [Act::CutAfterPages(1), Act::CutAfterPages(2), Act::CutAfterPages(0)];
         cluster.script(node, acts);
     }
     let mut stream = kv.delete_range("k04".."k76").stream();
-    let (mut told, mut is_done) = (vec![0], false);
+    let (mut reported, mut is_done) = (vec![0], false);
     while let Some(progress) = stream.try_next().await.expect("the stream resumes") {
-        let last = *told.last().expect("never empty");
+        let last = *reported.last().expect("never empty");
         assert!((last..=last + 8).contains(&progress.deleted), "two keys of each shard at most");
-        told.push(progress.deleted);
+        reported.push(progress.deleted);
         is_done = progress.done;
     }
-    assert!(is_done && told.len() > 9, "{told:?}");
-    assert_eq!(told.last(), Some(&72), "each key once");
+    assert!(is_done && reported.len() > 9, "{reported:?}");
+    assert_eq!(reported.last(), Some(&72), "each key once");
     assert_eq!(left(&cluster).await, (0..4).chain(76..80).collect::<Vec<_>>());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_progress_is_not_waited_for_and_what_it_did_stays_done() {
+async fn lost_progress_is_retried_and_undercounted() {
     let (cluster, kv) = filled(4, 12).await;
     // First lose responses that fix the version, then responses of steps.
     cluster.lose_answers(2);
@@ -160,7 +160,7 @@ async fn a_lost_progress_is_not_waited_for_and_what_it_did_stays_done() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_client_goes_on_with_the_token() {
+async fn another_client_resumes_with_the_token() {
     let (cluster, kv) = filled(1, 10).await;
     let mut stream = kv.delete_range(..).stream();
     let first = stream.try_next().await.expect("a progress").expect("not the end");
@@ -182,7 +182,7 @@ async fn another_client_goes_on_with_the_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_failed_says_whether_something_may_be_deleted() {
+async fn error_reports_whether_keys_may_be_deleted() {
     let refused = |error: Error| (error.kind(), error.outcome());
     let (cluster, kv) = filled(4, 6).await;
     NODES.into_iter().for_each(|node| cluster.script(node, [refuse("CROSS_ENTITY")]));
@@ -206,7 +206,10 @@ async fn what_failed_says_whether_something_may_be_deleted() {
     for acts in later(1) {
         let (cluster, kv) = filled(1, 6).await;
         let mut stream = kv.delete_range(..).stream();
-        assert_eq!(stream.try_next().await.expect("a progress").map(|told| told.deleted), Some(0));
+        assert_eq!(
+            stream.try_next().await.expect("a progress").map(|reported| reported.deleted),
+            Some(0)
+        );
         NODES.into_iter().for_each(|node| cluster.script(node, acts.clone()));
         let error = loop {
             match stream.try_next().await {
@@ -220,7 +223,7 @@ async fn what_failed_says_whether_something_may_be_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_atomic_one_is_one_write_under_one_request_id() {
+async fn atomic_delete_is_applied_once() {
     let cluster = start(3, 4);
     let kv = cluster.client().await;
     let lists = one_entity(&cluster, &kv, 8).await;
@@ -264,7 +267,7 @@ async fn an_atomic_one_is_one_write_under_one_request_id() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_atomic_one_whose_answers_are_all_lost_is_unknown() {
+async fn atomic_delete_without_a_response_is_unknown() {
     let cluster = start(3, 1);
     let kv = cluster.client().await;
     let lists = one_entity(&cluster, &kv, 3).await;
@@ -276,7 +279,7 @@ async fn an_atomic_one_whose_answers_are_all_lost_is_unknown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn too_many_keys_at_once_are_refused_by_the_limits_name() {
+async fn oversized_atomic_delete_names_the_limit() {
     let cluster = shape(3, 4).page_entries(usize::MAX).start();
     let kv = cluster.client().await;
     let lists = one_entity(&cluster, &kv, 10_001).await;

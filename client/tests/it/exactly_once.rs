@@ -42,13 +42,13 @@ async fn a_client_that_was_idle_for_long_still_writes_once() {
 
 /// The first response is lost, and the compared value leaves the history before the retry.
 #[tokio::test(start_paused = true)]
-async fn a_condition_is_judged_anew_where_what_it_met_is_gone() {
+async fn condition_is_reevaluated_if_the_compared_value_is_gone() {
     let cluster = start(1, 1);
     let kv = cluster.client().await;
     let theirs = kv.put("k", "theirs").await.expect("a put").version;
     cluster.script(N1, [Act::LoseAnswer, refuse("VERSION_GONE")]);
-    let judged = kv.put("k", "mine").if_version(Version(1)).await.expect("an answer");
-    let Cas::Mismatch { current: Some(current), .. } = judged else { panic!("{judged:?}") };
+    let result = kv.put("k", "mine").if_version(Version(1)).await.expect("an answer");
+    let Cas::Mismatch { current: Some(current), .. } = result else { panic!("{result:?}") };
     assert_eq!((&current.value[..], current.version), (&b"theirs"[..], theirs));
 
     // Servers of the first release return an empty value instead. Only a first attempt's empty
@@ -56,16 +56,16 @@ async fn a_condition_is_judged_anew_where_what_it_met_is_gone() {
     let empty = kv.put("k", "").await.expect("a put").version;
     cluster.take_requests();
     cluster.script(N1, [Act::LoseAnswer]);
-    let judged = kv.delete("k").if_version(theirs).await.expect("an answer");
-    let Cas::Mismatch { current: Some(current), .. } = judged else { panic!("{judged:?}") };
+    let result = kv.delete("k").if_version(theirs).await.expect("an answer");
+    let Cas::Mismatch { current: Some(current), .. } = result else { panic!("{result:?}") };
     assert_eq!((current.value.len(), current.version), (0, empty));
     let sent = cluster.take_requests().into_iter().map(|sent| sent.request_id.expect("a write"));
-    let [lost, retry, anew] = sent.collect::<Vec<_>>()[..] else { panic!("three requests") };
-    assert!(lost == retry && retry != anew, "{lost}, {retry}, {anew}");
+    let [lost, retry, fresh] = sent.collect::<Vec<_>>()[..] else { panic!("three requests") };
+    assert!(lost == retry && retry != fresh, "{lost}, {retry}, {fresh}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_keeps_its_id_on_the_shard_that_takes_its_own_in() {
+async fn write_keeps_its_id_across_a_merge() {
     let cluster = start(1, 2);
     let kv = cluster.client().await;
     let [left, right] = &keys_of(&cluster, &kv).await[..] else { panic!("two shards") };
@@ -84,21 +84,21 @@ async fn a_write_keeps_its_id_on_the_shard_that_takes_its_own_in() {
 
 /// Otherwise the healthy shard's results would accumulate until its table is full.
 #[tokio::test(start_paused = true)]
-async fn a_shard_that_hangs_keeps_no_results_of_others() {
+async fn stuck_shard_does_not_hold_back_other_watermarks() {
     let cluster = start(1, 2);
     let kv = cluster.client().await;
-    let [hangs, well] = &keys_of(&cluster, &kv).await[..] else { panic!("two shards") };
+    let [hangs, healthy] = &keys_of(&cluster, &kv).await[..] else { panic!("two shards") };
     let go = Hold::new();
     cluster.script(N1, [Act::Hold(go.clone())]);
     let held = tokio::spawn(kv.put(hangs.clone(), "1").into_future());
     until(&cluster, |seen| seen.requests_seen() == 1).await;
     for _ in 0..3 {
-        kv.put(well.clone(), "1").await.expect("a put");
+        kv.put(healthy.clone(), "1").await.expect("a put");
     }
     go.release();
     held.await.expect("no panic").expect("a put");
     let seen = cluster.take_requests();
-    for write in seen.iter().filter(|seen| seen.key == *well) {
+    for write in seen.iter().filter(|seen| seen.key == *healthy) {
         let id = write.request_id.expect("a write");
         assert_eq!(write.lowest_unanswered, id.sequence, "no older write is open on this shard");
     }

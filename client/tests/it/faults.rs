@@ -72,7 +72,7 @@ async fn without_a_known_leader_the_replicas_are_asked_in_turn() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_answer_is_asked_for_again_under_the_same_id() {
+async fn lost_response_is_retried_under_the_same_id() {
     let cluster = start(3, 1);
     let kv = cluster.client().await;
     cluster.script(N1, [Act::LoseAnswer]);
@@ -151,7 +151,7 @@ async fn without_a_quorum_a_write_is_not_applied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_that_never_left_is_not_applied() {
+async fn unsent_write_is_not_applied() {
     let cluster = start(3, 1);
     let kv = cluster.client().await;
     [N1, N2, N3].into_iter().for_each(|node| cluster.stop(node));
@@ -160,7 +160,7 @@ async fn a_write_that_never_left_is_not_applied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_passed_window_means_a_new_id_when_nothing_is_open() {
+async fn passed_retry_window_gives_a_resolved_write_a_new_id() {
     let cluster = start(1, 1);
     let kv = cluster.client().await;
     let written = kv.put("a", "1").await.expect("a put");
@@ -218,7 +218,7 @@ async fn overload_is_waited_out_as_the_server_asks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_budget_keeps_an_overload_from_feeding_itself() {
+async fn retry_budget_prevents_a_retry_storm() {
     let cluster = start(1, 1);
     let kv = cluster.client().await;
     cluster.script(N1, vec![refuse("OVERLOADED"); 10_000]);
@@ -259,7 +259,7 @@ async fn a_killed_leader_costs_no_more_than_the_election() {
     let kv = cluster.client().await;
     kv.put("warm", "1").await.expect("a put");
     cluster.script(N1, [Act::ApplyAndCut]);
-    let under_way = tokio::spawn(kv.increment("n", 1).into_future());
+    let in_flight = tokio::spawn(kv.increment("n", 1).into_future());
     until(&cluster, |seen| seen.requests_seen() == 2).await;
     cluster.stop(N1);
     elect(&cluster, None);
@@ -268,7 +268,7 @@ async fn a_killed_leader_costs_no_more_than_the_election() {
     sleep(election).await;
     elect(&cluster, Some(N3));
     cluster.publish_map();
-    let counter = under_way.await.expect("no panic").expect("survives the failover");
+    let counter = in_flight.await.expect("no panic").expect("survives the failover");
     assert_eq!((counter.value, counter.written.served.term), (1, 1), "the first result");
     assert_eq!(counter.written.served.node, N3, "served by the new leader");
     let gap = started.elapsed() - election;
@@ -279,17 +279,17 @@ async fn a_killed_leader_costs_no_more_than_the_election() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_falls_silent_is_left_for_its_successor() {
+async fn calls_fail_over_from_an_unresponsive_leader() {
     let cluster = start(3, 1);
     let kv = cluster.client_builder().seed(7).connect().await.expect("a client");
     kv.put("warm", "1").await.expect("a put");
     cluster.freeze(N1);
     let started = Instant::now();
-    let under_way = tokio::spawn(kv.put("a", "1").into_future());
+    let in_flight = tokio::spawn(kv.put("a", "1").into_future());
     sleep(1_400 * MS).await;
     elect(&cluster, Some(N2));
     cluster.publish_map();
-    under_way.await.expect("no panic").expect("a put");
+    in_flight.await.expect("no panic").expect("a put");
     assert!(started.elapsed() < 1_600 * MS, "{:?}", started.elapsed());
     let started = Instant::now();
     kv.put("b", "1").await.expect("a put");
@@ -297,17 +297,17 @@ async fn a_leader_that_falls_silent_is_left_for_its_successor() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn news_of_a_successor_ends_the_wait_for_an_old_leader() {
+async fn leader_change_interrupts_an_attempt() {
     let cluster = start(3, 1);
     let kv = cluster.client().await;
     cluster.script(N1, [Act::LoseRequest]);
     let started = Instant::now();
-    let under_way = tokio::spawn(kv.put("a", "1").into_future());
+    let in_flight = tokio::spawn(kv.put("a", "1").into_future());
     until(&cluster, |seen| seen.requests_seen() == 1).await;
     sleep(200 * MS).await;
     elect(&cluster, Some(N2));
     cluster.publish_map();
-    let written = under_way.await.expect("no panic").expect("a put");
+    let written = in_flight.await.expect("no panic").expect("a put");
     assert_eq!(written.served.node, NodeId(2));
     assert!(started.elapsed() < 250 * MS, "long before the timeout: {:?}", started.elapsed());
 }
@@ -326,7 +326,7 @@ async fn a_node_that_comes_back_is_used_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_write_lets_the_mark_go_on() {
+async fn dropped_write_releases_the_watermark() {
     let cluster = start(1, 1);
     let kv = cluster.client().await;
     cluster.script(N1, [Act::LoseRequest]);
@@ -338,7 +338,7 @@ async fn a_dropped_write_lets_the_mark_go_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_has_yet_to_hear_of_a_keyspace_is_not_believed() {
+async fn unknown_keyspace_from_a_stale_node_is_retried() {
     let cluster = start(3, 1);
     let kv = cluster.client().await;
     let admin = kv.admin();
@@ -363,7 +363,7 @@ async fn a_node_that_has_yet_to_hear_of_a_keyspace_is_not_believed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_that_tells_of_the_state_is_seen_by_the_session() {
+async fn error_with_an_index_advances_the_session() {
     let cluster = start(3, 1);
     let kv = cluster.client().await;
     let read = kv.get("n").read().await.expect("a get");

@@ -13,7 +13,7 @@ use crate::start::{N1, N2, N3};
 const MS: Duration = Duration::from_millis(1);
 
 /// Starts five nodes in round-robin zones: leader 1, voters 2 and 3, read replicas 4 and 5.
-fn five(zones: &[&str]) -> FakeCluster {
+fn five_nodes(zones: &[&str]) -> FakeCluster {
     let shape = FakeCluster::shape().nodes(5).voters(3).led_by(N1).zones(zones.iter().copied());
     shape.start()
 }
@@ -28,7 +28,7 @@ async fn client(fake: &FakeCluster, zone: &str) -> Client {
 }
 
 /// Runs `reads` reads and returns the request count per node.
-async fn asked(fake: &FakeCluster, kv: &Client, reads: u32) -> Vec<usize> {
+async fn count_reads(fake: &FakeCluster, kv: &Client, reads: u32) -> Vec<usize> {
     for _ in 0..reads {
         assert_eq!(kv.get("k").await.expect("a get").expect("present").value, "v");
     }
@@ -54,65 +54,65 @@ fn percentile(sorted: &[Duration], share: f64) -> Duration {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_own_zone_serves_followers_and_read_replicas_alike() {
-    let fake = five(&["a", "b", "c"]);
+async fn reads_use_followers_and_learners_in_the_client_zone() {
+    let fake = five_nodes(&["a", "b", "c"]);
     let kv = client(&fake, "b").await;
-    let seen = asked(&fake, &kv, 100).await;
+    let seen = count_reads(&fake, &kv, 100).await;
     assert_eq!((seen[0], seen[2], seen[3]), (0, 0, 0), "{seen:?}");
     assert!(seen[1] > 30 && seen[4] > 30, "nodes 2 and 5 take turns: {seen:?}");
     let elsewhere = client(&fake, "d").await;
-    let seen = asked(&fake, &elsewhere, 100).await;
+    let seen = count_reads(&fake, &elsewhere, 100).await;
     assert!(seen[1..].iter().all(|count| *count > 5), "all followers: {seen:?}");
     assert!(seen[0] < 15, "the leader is last among equals: {seen:?}");
     assert_eq!(kv.stats().nearest, 100);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_fastest_serves_and_one_that_becomes_fast_is_found() {
-    let fake = five(&[]);
+async fn reads_follow_the_fastest_replica() {
+    let fake = five_nodes(&[]);
     let kv = client(&fake, "").await;
     for (node, delay) in (1..=5).zip([30, 40, 5, 20, 40]) {
         fake.delay_node(NodeId(node), delay * MS);
     }
-    asked(&fake, &kv, 100).await;
-    let seen = asked(&fake, &kv, 300).await;
+    count_reads(&fake, &kv, 100).await;
+    let seen = count_reads(&fake, &kv, 300).await;
     assert!(seen[2] > 270, "node 3: {seen:?}");
     fake.delay_node(N3, 60 * MS);
     fake.delay_node(N2, 2 * MS);
-    asked(&fake, &kv, 2_000).await;
-    let seen = asked(&fake, &kv, 300).await;
+    count_reads(&fake, &kv, 2_000).await;
+    let seen = count_reads(&fake, &kv, 300).await;
     assert!(seen[1] > 270, "node 2 now: {seen:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_near_leader_serves_when_its_followers_are_far() {
-    let fake = five(&[]);
+    let fake = five_nodes(&[]);
     let kv = client(&fake, "").await;
     (2..=5).for_each(|node| fake.delay_node(NodeId(node), 40 * MS));
-    asked(&fake, &kv, 1_000).await;
-    let seen = asked(&fake, &kv, 300).await;
+    count_reads(&fake, &kv, 1_000).await;
+    let seen = count_reads(&fake, &kv, 300).await;
     assert!(seen[0] > 270, "{seen:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn nodes_that_do_not_serve_are_not_asked() {
-    let fake = five(&[]);
+    let fake = five_nodes(&[]);
     fake.set_node_state(NodeId(4), NodeState::Joining);
     fake.set_node_state(NodeId(5), NodeState::Down);
     let kv = client(&fake, "").await;
-    let seen = asked(&fake, &kv, 100).await;
+    let seen = count_reads(&fake, &kv, 100).await;
     assert_eq!((seen[3], seen[4]), (0, 0), "{seen:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_goes_away_costs_one_detour_without_a_wait() {
-    let fake = five(&["a", "b"]);
+async fn stopped_node_costs_one_immediate_retry() {
+    let fake = five_nodes(&["a", "b"]);
     let kv = client(&fake, "b").await;
-    asked(&fake, &kv, 20).await;
+    count_reads(&fake, &kv, 20).await;
     fake.stop(N2);
     fake.stop(NodeId(4));
     let started = Instant::now();
-    let seen = asked(&fake, &kv, 20).await;
+    let seen = count_reads(&fake, &kv, 20).await;
     assert!(started.elapsed() < 20 * MS, "{:?}", started.elapsed());
     assert_eq!(seen[1] + seen[3], 0);
     assert_eq!(seen[2] + seen[4], 20 - seen[0]);
@@ -120,8 +120,8 @@ async fn a_node_that_goes_away_costs_one_detour_without_a_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn behind_a_replica_that_is_too_stale_the_leader_is_asked_and_the_budget_is_spared() {
-    let fake = five(&["a", "b"]);
+async fn stale_replica_falls_back_to_the_leader_without_a_token() {
+    let fake = five_nodes(&["a", "b"]);
     let kv = client(&fake, "b").await;
     // Both replicas in the client's zone lag.
     fake.hold_back(N2, Duration::from_secs(5));
@@ -135,7 +135,7 @@ async fn behind_a_replica_that_is_too_stale_the_leader_is_asked_and_the_budget_i
     assert_eq!(kv.stats().moved_on, 1);
     // Once both have failed, reads go to other replicas.
     kv.get("k").await.expect("a get");
-    let seen = asked(&fake, &kv, 20).await;
+    let seen = count_reads(&fake, &kv, 20).await;
     assert!(seen[1] + seen[3] <= 3, "{seen:?}");
     // An empty budget changes nothing.
     fake.refuse(2_000, Refusal::overloaded(Duration::ZERO));
@@ -153,7 +153,7 @@ async fn behind_a_replica_that_is_too_stale_the_leader_is_asked_and_the_budget_i
 
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_is_a_little_behind_is_waited_for() {
-    let fake = five(&["a", "b"]);
+    let fake = five_nodes(&["a", "b"]);
     let kv = client(&fake, "b").await;
     fake.hold_back(N2, 100 * MS);
     fake.hold_back(NodeId(4), 100 * MS);
@@ -165,7 +165,7 @@ async fn a_replica_that_is_a_little_behind_is_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_holds_whoever_answers_also_under_hedges() {
+async fn hedged_reads_keep_the_session_guarantee() {
     let fake = FakeCluster::shape().nodes(3).led_by(N1).start();
     let kv = client(&fake, "").await;
     fake.hold_back(N2, 300 * MS);
@@ -204,13 +204,13 @@ async fn a_session_is_never_behind_what_a_scan_has_shown() {
 
 #[tokio::test(start_paused = true)]
 async fn linearizable_reads_go_to_the_leader_unless_any_replica_may_serve() {
-    let fake = five(&["a", "b"]);
+    let fake = five_nodes(&["a", "b"]);
     let kv = client(&fake, "b").await.with_consistency(Consistency::Linearizable);
-    assert_eq!(asked(&fake, &kv, 20).await, [20, 0, 0, 0, 0]);
+    assert_eq!(count_reads(&fake, &kv, 20).await, [20, 0, 0, 0, 0]);
     fake.hold_back(N2, 30 * MS);
     let near = kv.from_any_replica();
     near.put("k", "v").await.expect("a put");
-    let seen = asked(&fake, &near, 20).await;
+    let seen = count_reads(&fake, &near, 20).await;
     assert_eq!(seen[1] + seen[3], 20 + 1 - seen[0], "one put: {seen:?}");
     assert_eq!(near.multi_get(["k", "none"]).await.expect("both")[1], None);
 }
@@ -259,12 +259,12 @@ async fn a_replica_that_becomes_slow_is_hedged_and_then_left_out() {
     assert!(percentile(&all, 0.99) < 20 * MS, "{:?}", percentile(&all, 0.99));
     assert!(kv.stats().hedges_won > 0);
     fake.take_requests();
-    let seen = asked(&fake, &kv, 300).await;
+    let seen = count_reads(&fake, &kv, 300).await;
     assert!(seen[1] <= 5, "{seen:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_is_slow_as_a_whole_gets_two_of_a_hundred_reads_twice_at_most() {
+async fn slow_cluster_gets_at_most_two_percent_hedges() {
     let fake = FakeCluster::shape().nodes(3).led_by(N1).start();
     let kv = client(&fake, "").await;
     fake.delay(MS);
@@ -297,7 +297,7 @@ async fn writes_and_reads_of_the_leader_are_never_hedged() {
 /// If reads were used to probe the node, each such read would hang.
 #[tokio::test(start_paused = true)]
 async fn while_a_machine_is_off_no_read_waits_for_it() {
-    let fake = five(&["a", "b"]);
+    let fake = five_nodes(&["a", "b"]);
     let builder = fake.client_builder().zone("b").hedge_reads(false);
     let kv = builder.connect().await.expect("a client").with_consistency(Consistency::Any);
     kv.put("k", "v").await.expect("a put");
@@ -319,6 +319,6 @@ async fn while_a_machine_is_off_no_read_waits_for_it() {
     fake.thaw(N2);
     tokio::time::sleep(Duration::from_secs(5)).await;
     fake.take_requests();
-    let seen = asked(&fake, &kv, 1_000).await;
+    let seen = count_reads(&fake, &kv, 1_000).await;
     assert!(seen[1] > 0, "the node is used again: {seen:?}");
 }

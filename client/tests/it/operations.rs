@@ -25,7 +25,7 @@ fn voters(map: &ClusterMap, node: NodeId) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_plan_is_looked_at_carried_out_and_undone() {
+async fn plan_is_previewed_applied_and_undone() {
     let cluster = with_a_spare();
     let kv = cluster.client().await;
     kv.put("a", "1").await.expect("a put");
@@ -66,7 +66,7 @@ async fn a_plan_is_looked_at_carried_out_and_undone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_plan_of_another_map_is_refused() {
+async fn stale_plan_is_rejected() {
     let cluster = with_a_spare();
     let admin = cluster.client().await.admin();
     let plan = admin.plan_rebalance(&PlanOptions::default()).await.expect("a plan");
@@ -138,7 +138,7 @@ async fn nodes_drain_leave_and_are_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn any_node_can_be_asked_and_settings_stay() {
+async fn settings_persist_and_any_node_serves_them() {
     let cluster = with_a_spare();
     let admin = cluster.client().await.admin();
     cluster.fail_over(N1);
@@ -180,19 +180,19 @@ async fn a_shard_is_split_merged_again_and_nothing_is_lost() {
     }
     let admin = kv.admin();
     let first = admin.map().await.expect("a map").shards[1].clone();
-    let looked = admin.split_shard(first.id, SplitAt::Size, true).await.expect("a look");
-    assert!(looked.operation.is_none() && looked.at > first.start);
-    let begun = admin.split_shard(first.id, SplitAt::Position(looked.at), false).await;
+    let preview = admin.split_shard(first.id, SplitAt::Size, true).await.expect("a look");
+    assert!(preview.operation.is_none() && preview.at > first.start);
+    let begun = admin.split_shard(first.id, SplitAt::Position(preview.at), false).await;
     let begun = begun.expect("a split").operation.expect("an operation");
     let split = begun.split.clone().expect("a split");
     assert_eq!(
         (begun.kind, split.step, split.at),
-        (OperationKind::Split, SplitStep::Done, looked.at)
+        (OperationKind::Split, SplitStep::Done, preview.at)
     );
     let child = split.child.expect("the child has an id");
     let map = admin.map().await.expect("a map");
-    let born = map.shard(child).expect("the child is in the map");
-    assert_eq!((born.start, born.end), (looked.at, first.end));
+    let new_shard = map.shard(child).expect("the child is in the map");
+    assert_eq!((new_shard.start, new_shard.end), (preview.at, first.end));
     let key = (0..50).map(|number| format!("k{number}"));
     let all = kv.multi_get(key.clone()).await.expect("all");
     assert!(all.iter().all(Option::is_some));

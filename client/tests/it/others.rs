@@ -10,7 +10,7 @@ use coracle_client::{EntityRule, ErrorKind, NodeId, Outcome, ShardId};
 use crate::start::{N1, N2, N3, elect, shape, start};
 
 #[tokio::test(start_paused = true)]
-async fn the_map_is_shown_as_it_is() {
+async fn map_calls_return_the_topology() {
     let cluster = start(3, 4);
     let admin = cluster.client().await.admin();
     for map in [admin.map().await, admin.map_of("n2:7400").await, Ok(admin.cached_map())] {
@@ -44,7 +44,7 @@ async fn a_new_keyspace_can_be_used_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn init_goes_past_dead_seeds_but_never_twice() {
+async fn init_skips_dead_seeds_and_is_not_retried() {
     let cluster = shape(3, 1).before_init().start();
     cluster.stop(N1);
     cluster.stop(N2);
@@ -59,7 +59,7 @@ async fn init_goes_past_dead_seeds_but_never_twice() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leadership_is_handed_over_by_whoever_has_it() {
+async fn leadership_transfer_finds_the_leader() {
     let cluster = start(3, 1);
     let kv = cluster.client().await;
     elect(&cluster, Some(N2));
@@ -70,7 +70,7 @@ async fn leadership_is_handed_over_by_whoever_has_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_node_is_asked_for_itself() {
+async fn node_calls_go_to_the_given_address() {
     let cluster = start(3, 1);
     let kv = cluster.client().await;
     cluster.advance(Duration::from_millis(1_500));

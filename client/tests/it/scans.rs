@@ -51,7 +51,7 @@ async fn an_empty_range_is_empty_and_not_everything() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broken_scan_goes_on_with_nothing_missing_and_nothing_twice() {
+async fn broken_scan_resumes_without_gaps_or_duplicates() {
     let (cluster, kv) = filled(30).await;
     for node in 1..=3 {
         cluster.script(
@@ -70,7 +70,7 @@ async fn a_broken_scan_goes_on_with_nothing_missing_and_nothing_twice() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_node_is_left_for_another() {
+async fn scan_fails_over_from_an_unresponsive_node() {
     let (cluster, kv) = filled(4).await;
     for node in 1..=3 {
         cluster.script(NodeId(node), [Act::LoseRequest]);
@@ -104,7 +104,7 @@ async fn two_silent_nodes_leave_time_for_the_third() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_has_left_is_asked_for_nothing_though_it_is_a_seed() {
+async fn decommissioned_seed_gets_no_scans() {
     let cluster = start(4, 4);
     let kv = cluster.client().await;
     kv.put("k00", "0").await.expect("a put");
@@ -122,7 +122,7 @@ async fn a_node_that_has_left_is_asked_for_nothing_though_it_is_a_seed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_go_on_is_said() {
+async fn fatal_error_ends_the_scan() {
     let (cluster, kv) = filled(4).await;
     for node in 1..=3 {
         cluster.script(NodeId(node), [refuse("VERSION_GONE")]);
@@ -197,7 +197,7 @@ async fn pages_can_be_resumed_by_another_client() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reader_that_was_away_goes_on_where_it_stood_within_its_page() {
+async fn idle_reader_resumes_within_its_page() {
     let (cluster, kv) = filled(30).await;
     let mut stream = kv.scan(..).stream();
     let mut found = Vec::new();
@@ -218,7 +218,7 @@ async fn a_reader_that_was_away_goes_on_where_it_stood_within_its_page() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_version_that_is_gone_midway_is_said_behind_what_was_read() {
+async fn version_gone_follows_the_delivered_entries() {
     let (cluster, kv) = filled(30).await;
     for node in 1..=3 {
         let gone = Act::RefuseAfterPages(2, Refusal::new("VERSION_GONE"));

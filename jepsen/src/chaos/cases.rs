@@ -18,11 +18,11 @@ use super::{clock, shell, tools};
 use crate::cluster::process;
 
 /// Maximum number of violations printed per case.
-const WRONG_MAX: usize = 12;
+const PRINTED_MAX: usize = 12;
 
 /// A suite of cases; one per command.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Sickness {
+pub enum Suite {
     /// Full disks.
     Disk,
     /// Wrong clocks.
@@ -33,7 +33,7 @@ pub enum Sickness {
 
 /// Options for running a suite.
 #[derive(Clone, Debug)]
-pub struct Asked {
+pub struct CaseOptions {
     /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
     /// Cases to run; empty for all.
@@ -46,21 +46,21 @@ pub struct Asked {
 
 /// The reason a case did not pass.
 #[derive(Clone, Debug, Eq, PartialEq)]
-enum Broke {
+enum CaseError {
     /// The cluster violated a guarantee.
-    Finding(String),
+    Violation(String),
     /// The machine or the harness failed, so the result is inconclusive.
-    Untried(String),
+    Inconclusive(String),
 }
 
-impl From<String> for Broke {
-    fn from(why: String) -> Broke {
-        Broke::Finding(why)
+impl From<String> for CaseError {
+    fn from(why: String) -> CaseError {
+        CaseError::Violation(why)
     }
 }
 
 /// Inputs of one case.
-struct Room {
+struct CaseContext {
     /// The case's private directory.
     dir: PathBuf,
     program: PathBuf,
@@ -69,55 +69,55 @@ struct Room {
 
 /// Result of one case.
 #[derive(Debug, Default)]
-struct Shown {
+struct CaseReport {
     operations: u64,
     /// Evidence that the fault took effect, and timings.
-    told: Vec<String>,
+    notes: Vec<String>,
     wrong: Vec<String>,
 }
 
 struct Case {
     /// Name on the command line.
     name: &'static str,
-    what: &'static str,
+    about: &'static str,
     is_quick: bool,
-    play: fn(Room) -> LocalBoxFuture<'static, Result<Shown, Broke>>,
+    run: fn(CaseContext) -> LocalBoxFuture<'static, Result<CaseReport, CaseError>>,
 }
 
-impl Sickness {
+impl Suite {
     fn name(self) -> &'static str {
         match self {
-            Sickness::Disk => "disk",
-            Sickness::Clocks => "clocks",
-            Sickness::Copies => "copies",
+            Suite::Disk => "disk",
+            Suite::Clocks => "clocks",
+            Suite::Copies => "copies",
         }
     }
 
     fn cases(self) -> &'static [Case] {
         match self {
-            Sickness::Disk => disk::CASES,
-            Sickness::Clocks => clocks::CASES,
-            Sickness::Copies => copies::CASES,
+            Suite::Disk => disk::CASES,
+            Suite::Clocks => clocks::CASES,
+            Suite::Copies => copies::CASES,
         }
     }
 
     fn needs(self) -> &'static [&'static [tools::Program]] {
         match self {
-            Sickness::Disk => &[tools::NAMESPACES, tools::DISKS],
-            Sickness::Clocks => &[tools::NAMESPACES, tools::CLOCKS],
-            Sickness::Copies => &[tools::NAMESPACES, tools::DISKS],
+            Suite::Disk => &[tools::NAMESPACES, tools::DISKS],
+            Suite::Clocks => &[tools::NAMESPACES, tools::CLOCKS],
+            Suite::Copies => &[tools::NAMESPACES, tools::DISKS],
         }
     }
 
     /// Returns the selected cases, or an error for an unknown name.
-    fn wanted(self, asked: &Asked) -> Result<Vec<&'static Case>, String> {
-        let (all, only) = (self.cases(), &asked.only);
+    fn select(self, opts: &CaseOptions) -> Result<Vec<&'static Case>, String> {
+        let (all, only) = (self.cases(), &opts.only);
         if let Some(other) = only.iter().find(|name| all.iter().all(|case| case.name != **name)) {
             let names: Vec<&str> = all.iter().map(|case| case.name).collect();
             return Err(format!("unknown case {other}; available: {}", names.join(", ")));
         }
         let is_wanted = |case: &&Case| match only.is_empty() {
-            true => case.is_quick || !asked.quick,
+            true => case.is_quick || !opts.quick,
             false => only.iter().any(|name| name == case.name),
         };
         Ok(all.iter().filter(is_wanted).collect())
@@ -127,48 +127,50 @@ impl Sickness {
 /// Runs the cases and returns whether all passed. Unless `inside` is set, re-executes this program
 /// in private namespaces with `flag` appended.
 pub fn run_cases(
-    sickness: Sickness,
-    asked: Asked,
+    suite: Suite,
+    opts: CaseOptions,
     inside: bool,
     flag: &str,
 ) -> Result<bool, String> {
-    let cases = sickness.wanted(&asked)?;
-    let program = process::program_of(asked.program)?;
+    let cases = suite.select(&opts)?;
+    let program = process::server_binary(opts.program)?;
     if !inside {
-        tools::prepare(sickness.needs())?;
+        tools::prepare(suite.needs())?;
         return Err(tools::enter(flag));
     }
     tools::check_entered()?;
     shell::sh("ip link set lo up")?;
-    let prefix = format!("coracle-{}-", sickness.name());
+    let prefix = format!("coracle-{}-", suite.name());
     let scratch = tempfile::Builder::new().prefix(&prefix).tempdir();
     let scratch = scratch.map_err(|error| format!("create a scratch directory: {error}"))?;
     // However this process exits, nothing remains except the logs of failed cases.
-    let _guard = Guard::over(scratch.path())?;
+    let _guard = Guard::for_scratch(scratch.path())?;
     // Clusters create their own temporary directories. No earlier override exists.
     let _ = tempfile::env::override_temp_dir(scratch.path());
-    clock::contain(scratch.path())?;
+    clock::isolate_shm(scratch.path())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("a runtime: {error}"))?;
     let (mut wrong, mut untried) = (0, Vec::new());
     for case in cases {
         let began = Instant::now();
-        println!("{}: {}", case.name, case.what);
+        println!("{}: {}", case.name, case.about);
         let dir = scratch.path().join(case.name);
         std::fs::create_dir(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-        let room = Room { dir: dir.clone(), program: program.clone(), seed: asked.seed };
-        let shown = match runtime.block_on((case.play)(room)) {
-            Ok(shown) => shown,
-            Err(Broke::Finding(why)) => Shown { wrong: vec![why], ..Shown::default() },
-            Err(Broke::Untried(why)) => {
+        let ctx = CaseContext { dir: dir.clone(), program: program.clone(), seed: opts.seed };
+        let report = match runtime.block_on((case.run)(ctx)) {
+            Ok(report) => report,
+            Err(CaseError::Violation(why)) => {
+                CaseReport { wrong: vec![why], ..CaseReport::default() }
+            }
+            Err(CaseError::Inconclusive(why)) => {
                 println!("  NOT TRIED: {why}");
                 untried.push(case.name);
                 continue;
             }
         };
-        tell(&shown, began.elapsed().as_secs_f64());
-        wrong += shown.wrong.len();
-        if shown.wrong.is_empty() {
+        print_report(&report, began.elapsed().as_secs_f64());
+        wrong += report.wrong.len();
+        if report.wrong.is_empty() {
             // Fails if the directory is already gone.
             let _ = std::fs::remove_dir_all(&dir);
         }
@@ -177,7 +179,7 @@ pub fn run_cases(
         println!("PASS");
         return Ok(true);
     }
-    let kept = keep(scratch);
+    let kept = keep_logs(scratch);
     match wrong {
         0 => Err(format!("not tried: {} ({}: logs)", untried.join(", "), kept.display())),
         _ => {
@@ -187,17 +189,17 @@ pub fn run_cases(
     }
 }
 
-fn tell(shown: &Shown, took: f64) {
-    shown.told.iter().for_each(|line| println!("  {line}"));
-    let Shown { operations, wrong, .. } = shown;
+fn print_report(report: &CaseReport, took: f64) {
+    report.notes.iter().for_each(|line| println!("  {line}"));
+    let CaseReport { operations, wrong, .. } = report;
     println!("  {operations} operations checked, {} wrong; {took:.0} s", wrong.len());
-    wrong.iter().take(WRONG_MAX).for_each(|line| println!("  WRONG: {line}"));
+    wrong.iter().take(PRINTED_MAX).for_each(|line| println!("  WRONG: {line}"));
 }
 
 /// Keeps logs and histories and removes everything else.
-fn keep(scratch: tempfile::TempDir) -> PathBuf {
+fn keep_logs(scratch: tempfile::TempDir) -> PathBuf {
     let dir = scratch.keep();
-    let is_told =
+    let is_kept =
         |path: &Path| path.extension().is_some_and(|ending| ending == "log" || ending == "jsonl");
     for case in std::fs::read_dir(&dir).into_iter().flatten().flatten() {
         for entry in std::fs::read_dir(case.path()).into_iter().flatten().flatten() {
@@ -205,7 +207,7 @@ fn keep(scratch: tempfile::TempDir) -> PathBuf {
             // Cleanup is best effort.
             let _ = match path.is_dir() {
                 true => std::fs::remove_dir_all(&path),
-                false if is_told(&path) => Ok(()),
+                false if is_kept(&path) => Ok(()),
                 false => std::fs::remove_file(&path),
             };
         }

@@ -7,51 +7,51 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coracle_storage::fs::faulty::Dice;
+use coracle_storage::fs::faulty::SeededRng;
 use tokio::time::Instant;
 
 use super::desk::{self, Finding};
-use super::fault::Kind;
+use super::fault::FaultKind;
 use super::guard::Guard;
-use super::journal::{Closed, Journal, Line, Opened, Round, Struck};
+use super::journal::{Closed, InjectionStatus, Journal, Line, Opened, Round};
 use super::load::Load;
-use super::net::Net;
+use super::net::TestNet;
 use super::round;
-use super::site::{NODES, Site};
+use super::site::{NODES, Testbed};
 
 /// Time before the first fault, for caches to fill and connections to open.
 const WARM_UP: Duration = Duration::from_secs(2);
 
 /// Campaign state that a test run needs.
-pub(super) struct Frame<'a> {
+pub(super) struct Campaign<'a> {
     pub(super) dir: &'a Path,
-    pub(super) net: Net,
+    pub(super) net: TestNet,
     pub(super) opened: &'a Opened,
     pub(super) journal: &'a mut Journal,
 }
 
 /// Executes the test run with the given number, injecting the faults in order.
-pub(super) async fn play(
-    frame: &mut Frame<'_>,
+pub(super) async fn run(
+    campaign: &mut Campaign<'_>,
     chapter: u32,
-    strokes: &[&'static Kind],
+    faults: &[&'static FaultKind],
 ) -> Result<Closed, String> {
-    let dir = frame.dir.join(format!("chapter-{chapter}"));
+    let dir = campaign.dir.join(format!("chapter-{chapter}"));
     // Remove leftovers of an interrupted campaign.
     let _ = fs::remove_dir_all(&dir);
     fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     let disks: Vec<PathBuf> = (0..NODES).map(|at| dir.join(format!("n{}", at + 1))).collect();
-    let _guard = Guard::post(&disks)?;
-    let mut stage = Stage::set(frame, chapter, &dir).await?;
+    let _guard = Guard::for_disks(&disks)?;
+    let mut test = TestRun::start(campaign, chapter, &dir).await?;
     let mut closed = Closed { chapter, ..Closed::default() };
     let mut rounds = Vec::new();
-    for kind in strokes {
-        match stage.strike(kind).await {
+    for kind in faults {
+        match test.inject(kind).await {
             Ok(round) => {
                 println!("{}", line(&round));
                 let broken = round.broken.iter().map(|broken| format!("{}: {broken}", kind.name));
                 closed.findings.extend(broken);
-                frame.journal.write(&Line::Round(round.clone()))?;
+                campaign.journal.write(&Line::Round(round.clone()))?;
                 rounds.push(round);
             }
             Err(why) => {
@@ -61,7 +61,7 @@ pub(super) async fn play(
             }
         }
     }
-    stage.clear(&dir, &rounds, &mut closed).await?;
+    test.finish(&dir, &rounds, &mut closed).await?;
     if closed.findings.is_empty() {
         clear(&disks);
     }
@@ -69,34 +69,34 @@ pub(super) async fn play(
 }
 
 /// A cluster with its load.
-struct Stage {
+struct TestRun {
     chapter: u32,
     /// Seed of this test run.
     seed: u64,
     began: Instant,
-    site: Site,
+    testbed: Testbed,
     load: Load,
     /// Number of injections so far, by fault.
     times: BTreeMap<&'static str, u64>,
 }
 
-impl Stage {
-    async fn set(frame: &Frame<'_>, chapter: u32, dir: &Path) -> Result<Stage, String> {
-        let Opened { program, seed, settings, .. } = frame.opened;
-        let site = Site::build(dir, frame.net, program.clone(), settings).await?;
+impl TestRun {
+    async fn start(campaign: &Campaign<'_>, chapter: u32, dir: &Path) -> Result<TestRun, String> {
+        let Opened { program, seed, settings, .. } = campaign.opened;
+        let testbed = Testbed::build(dir, campaign.net, program.clone(), settings).await?;
         let (began, seed) = (Instant::now(), seed + u64::from(chapter));
-        let load = Load::start(&site.cluster, desk::all(began), seed).await?;
+        let load = Load::start(&testbed.cluster, desk::all(began), seed).await?;
         tokio::time::sleep(WARM_UP).await;
-        Ok(Stage { chapter, seed, began, site, load, times: BTreeMap::new() })
+        Ok(TestRun { chapter, seed, began, testbed, load, times: BTreeMap::new() })
     }
 
-    async fn strike(&mut self, kind: &'static Kind) -> Result<Round, String> {
+    async fn inject(&mut self, kind: &'static FaultKind) -> Result<Round, String> {
         let time = self.times.entry(kind.name).or_default();
         *time += 1;
         // Independent of earlier faults, so that one fault can be reproduced alone.
-        let dice = Dice::new(luck(self.seed, kind.name, *time));
+        let rng = SeededRng::new(derive_seed(self.seed, kind.name, *time));
         let (mut round, from) =
-            round::strike(&mut self.site, &self.load.probes, kind, dice).await?;
+            round::inject(&mut self.testbed, &self.load.probes, kind, rng).await?;
         round.chapter = self.chapter;
         round.began_ms = (from - self.began).as_millis() as u64;
         round.ended_ms = self.began.elapsed().as_millis() as u64;
@@ -104,12 +104,12 @@ impl Stage {
     }
 
     /// Stops the load and runs the checkers.
-    async fn clear(self, dir: &Path, rounds: &[Round], closed: &mut Closed) -> Result<(), String> {
-        let judged = self.load.end(&self.site.cluster, dir).await?;
-        closed.operations = judged.operations;
-        closed.lost = losses(&judged.found, rounds);
-        closed.findings.extend(judged.missing);
-        closed.findings.extend(judged.found.into_iter().map(|finding| finding.text));
+    async fn finish(self, dir: &Path, rounds: &[Round], closed: &mut Closed) -> Result<(), String> {
+        let checked = self.load.finish(&self.testbed.cluster, dir).await?;
+        closed.operations = checked.operations;
+        closed.lost = losses(&checked.found, rounds);
+        closed.findings.extend(checked.missing);
+        closed.findings.extend(checked.found.into_iter().map(|finding| finding.text));
         Ok(())
     }
 }
@@ -136,7 +136,7 @@ fn clear(disks: &[PathBuf]) {
 }
 
 /// Derives the seed of one injection (FNV-1a).
-fn luck(seed: u64, fault: &str, time: u64) -> u64 {
+fn derive_seed(seed: u64, fault: &str, time: u64) -> u64 {
     let bytes = seed.to_le_bytes().into_iter().chain(fault.bytes()).chain(time.to_le_bytes());
     let fold = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
     bytes.fold(0xcbf2_9ce4_8422_2325, fold)
@@ -146,12 +146,12 @@ fn line(round: &Round) -> String {
     let Round { chapter, fault, reads_ms, writes_ms, why, .. } = round;
     let took = (round.ended_ms - round.began_ms) as f64 / 1e3;
     let mut line = match round.struck {
-        Struck::Installed => format!(
+        InjectionStatus::Installed => format!(
             "{chapter:>3} {fault:<12} no reads for {reads_ms:>7.1} ms, no writes for \
              {writes_ms:>7.1} ms; healthy after {took:>4.1} s; {why}"
         ),
-        Struck::Skipped => format!("{chapter:>3} {fault:<12} SKIPPED: {why}"),
-        Struck::Indeterminate => format!("{chapter:>3} {fault:<12} INDETERMINATE: {why}"),
+        InjectionStatus::Skipped => format!("{chapter:>3} {fault:<12} SKIPPED: {why}"),
+        InjectionStatus::Indeterminate => format!("{chapter:>3} {fault:<12} INDETERMINATE: {why}"),
     };
     for broken in &round.broken {
         line.push_str(&format!("\n    WRONG: {broken}"));
@@ -182,8 +182,13 @@ mod tests {
     }
 
     #[test]
-    fn each_stroke_has_its_own_luck() {
-        let all = [luck(1, "a", 1), luck(2, "a", 1), luck(1, "b", 1), luck(1, "a", 2)];
+    fn each_injection_has_its_own_seed() {
+        let all = [
+            derive_seed(1, "a", 1),
+            derive_seed(2, "a", 1),
+            derive_seed(1, "b", 1),
+            derive_seed(1, "a", 2),
+        ];
         assert!((1..4).all(|at| !all[..at].contains(&all[at])), "{all:?}");
     }
 }

@@ -14,33 +14,33 @@ const METRIC: &str = "coracle_clock_offset_seconds{";
 const POLL: Duration = Duration::from_millis(50);
 
 /// Directory of libfaketime's per-process files, which leak when a process is killed.
-const SHARED: &str = "/dev/shm";
+const SHM_DIR: &str = "/dev/shm";
 
 /// Mounts a private `/dev/shm`, so that leaked files vanish with the namespace. Skipped if it would
 /// hide the working directory `dir`.
-pub(super) fn contain(dir: &Path) -> Result<(), String> {
-    if dir.starts_with(SHARED) {
+pub(super) fn isolate_shm(dir: &Path) -> Result<(), String> {
+    if dir.starts_with(SHM_DIR) {
         return Ok(());
     }
-    shell::sh(&format!("mount -t tmpfs -o size=64m coracle-jepsen {SHARED}")).map(drop)
+    shell::sh(&format!("mount -t tmpfs -o size=64m coracle-jepsen {SHM_DIR}")).map(drop)
 }
 
 /// A node's clock.
-pub(super) struct Clock {
+pub(super) struct FakeClock {
     file: PathBuf,
     library: Option<PathBuf>,
 }
 
-impl Clock {
+impl FakeClock {
     /// Creates a clock with no offset.
-    pub(super) fn make(file: PathBuf) -> Result<Clock, String> {
-        let clock = Clock { file, library: tools::faketime() };
+    pub(super) fn make(file: PathBuf) -> Result<FakeClock, String> {
+        let clock = FakeClock { file, library: tools::faketime() };
         clock.set(0)?;
         Ok(clock)
     }
 
     /// Returns the command prefix that execs a program under this clock.
-    pub(super) fn through(&self) -> Vec<String> {
+    pub(super) fn wrapper(&self) -> Vec<String> {
         let Some(library) = &self.library else { return Vec::new() };
         vec![
             "env".to_owned(),
@@ -53,7 +53,7 @@ impl Clock {
     }
 
     /// Fails if libfaketime is not available.
-    pub(super) fn is_ours(&self) -> Result<(), String> {
+    pub(super) fn check_supported(&self) -> Result<(), String> {
         match self.library {
             Some(_) => Ok(()),
             None => Err("libfaketime not found: install it".to_owned()),
@@ -72,7 +72,11 @@ impl Clock {
 
 /// Waits until the node's metrics show an offset of `seconds` relative to a peer. Fails after
 /// `within`.
-pub(super) async fn is_noticed(http: &str, seconds: i64, within: Duration) -> Result<(), String> {
+pub(super) async fn wait_detected(
+    http: &str,
+    seconds: i64,
+    within: Duration,
+) -> Result<(), String> {
     let began = Instant::now();
     loop {
         // The node may still be starting.
@@ -97,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn offsets_are_read_of_all_peers() {
+    fn parses_the_offsets_of_all_peers() {
         let metrics = "coracle_clock_offset_seconds{peer=\"n1\"} -3600.02\ncoracle_x 7\n\
             coracle_clock_offset_seconds{peer=\"n2\"} 0\n";
         assert_eq!(offsets(metrics).collect::<Vec<_>>(), [-3600.02, 0.0]);

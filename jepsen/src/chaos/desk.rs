@@ -7,7 +7,7 @@ use std::path::Path;
 
 use coracle_client::admin::NewKeyspace;
 use coracle_client::{Client, EntityRule};
-use coracle_storage::fs::faulty::Dice;
+use coracle_storage::fs::faulty::SeededRng;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -18,10 +18,10 @@ use crate::checker::{LOST, Violation, search, witness};
 use crate::cluster::process::Cluster;
 use crate::history::calls::{self, Call, Calls};
 use crate::history::{History, Recorder};
-use crate::situation::Sightings;
+use crate::situation::Coverage;
 use crate::trace::{Detail, Trace};
 use crate::workload::register::{Caller, Load, Worker};
-use crate::workload::{Seat, Workload, bank, counter, expiry, list, scan, session, set};
+use crate::workload::{Actor, Workload, bank, counter, expiry, list, scan, session, set};
 
 /// Concurrent register clients; more would make the linearizability search expensive.
 const REGISTER_CLIENTS: u32 = 5;
@@ -38,22 +38,22 @@ pub(super) struct Finding {
 }
 
 /// Context for starting a workload.
-pub(super) struct Opening<'a> {
+pub(super) struct StartContext<'a> {
     pub(super) cluster: &'a Cluster,
-    pub(super) dice: &'a mut Dice,
+    pub(super) rng: &'a mut SeededRng,
     pub(super) stop: &'a watch::Receiver<bool>,
     pub(super) tasks: &'a mut JoinSet<()>,
 }
 
 /// A workload, independent of its history type.
-pub(super) trait Desk {
+pub(super) trait DynWorkload {
     fn name(&self) -> &'static str;
 
     /// Starts the workload's clients.
-    fn open(&self, opening: Opening<'_>) -> Result<(), String>;
+    fn start(&self, ctx: StartContext<'_>) -> Result<(), String>;
 
     /// Reads the final state after all clients have stopped.
-    fn look(&self, client: Client) -> BoxFuture<'static, Result<(), String>>;
+    fn final_read(&self, client: Client) -> BoxFuture<'static, Result<(), String>>;
 
     /// Returns the number of completed operations.
     fn count(&self) -> usize;
@@ -62,28 +62,28 @@ pub(super) trait Desk {
     fn write(&self, out: &mut dyn Write) -> std::io::Result<()>;
 
     /// Checks the recorded history.
-    fn judge(&self) -> Vec<Finding>;
+    fn check(&self) -> Vec<Finding>;
 
     /// Checks a history file.
-    fn judge_file(&self, file: File) -> Result<Vec<Finding>, String>;
+    fn check_file(&self, file: File) -> Result<Vec<Finding>, String>;
 }
 
 /// Creates all workloads with empty histories.
-pub(super) fn all(began: Instant) -> Vec<Box<dyn Desk>> {
+pub(super) fn all(began: Instant) -> Vec<Box<dyn DynWorkload>> {
     vec![
         Box::new(Registers { recorder: Recorder::default(), trace: Trace::begin(Detail::Silent) }),
-        Box::new(Of::<set::Set>(Calls::since(began))),
-        Box::new(Of::<counter::Counter>(Calls::since(began))),
-        Box::new(Of::<bank::Bank>(Calls::since(began))),
-        Box::new(Of::<list::List>(Calls::since(began))),
-        Box::new(Of::<session::Session>(Calls::since(began))),
-        Box::new(Of::<scan::Scan>(Calls::since(began))),
-        Box::new(Of::<expiry::Expiry>(Calls::since(began))),
+        Box::new(CallWorkload::<set::Set>(Calls::since(began))),
+        Box::new(CallWorkload::<counter::Counter>(Calls::since(began))),
+        Box::new(CallWorkload::<bank::Bank>(Calls::since(began))),
+        Box::new(CallWorkload::<list::List>(Calls::since(began))),
+        Box::new(CallWorkload::<session::Session>(Calls::since(began))),
+        Box::new(CallWorkload::<scan::Scan>(Calls::since(began))),
+        Box::new(CallWorkload::<expiry::Expiry>(Calls::since(began))),
     ]
 }
 
 /// Creates the keyspaces of the workloads and probes. Registers use the default keyspace.
-pub(super) async fn keyspaces(client: &Client, probes: &str) -> Result<(), String> {
+pub(super) async fn create_keyspaces(client: &Client, probes: &str) -> Result<(), String> {
     let names = [set::Set::NAME, counter::Counter::NAME, bank::Bank::NAME, list::List::NAME];
     let more = [session::Session::NAME, scan::Scan::NAME, expiry::Expiry::NAME, probes];
     for name in names.into_iter().chain(more) {
@@ -98,29 +98,29 @@ pub(super) async fn keyspaces(client: &Client, probes: &str) -> Result<(), Strin
 }
 
 /// Adapter for a workload that records calls.
-struct Of<W: Workload>(Calls<W::Act>);
+struct CallWorkload<W: Workload>(Calls<W::Op>);
 
-impl<W: Workload> Desk for Of<W> {
+impl<W: Workload> DynWorkload for CallWorkload<W> {
     fn name(&self) -> &'static str {
         W::NAME
     }
 
-    fn open(&self, opening: Opening<'_>) -> Result<(), String> {
+    fn start(&self, ctx: StartContext<'_>) -> Result<(), String> {
         for number in 1..=W::CLIENTS {
-            let seat = Seat {
+            let seat = Actor {
                 number,
-                client: site::client(opening.cluster, W::NAME, number)?,
-                dice: Dice::new(opening.dice.roll()),
-                stop: opening.stop.clone(),
+                client: site::client(ctx.cluster, W::NAME, number)?,
+                rng: SeededRng::new(ctx.rng.next_u64()),
+                stop: ctx.stop.clone(),
                 pause: W::PAUSE,
             };
-            opening.tasks.spawn(W::work(seat, self.0.clone()));
+            ctx.tasks.spawn(W::work(seat, self.0.clone()));
         }
         Ok(())
     }
 
-    fn look(&self, client: Client) -> BoxFuture<'static, Result<(), String>> {
-        Box::pin(W::look(client, self.0.clone()))
+    fn final_read(&self, client: Client) -> BoxFuture<'static, Result<(), String>> {
+        Box::pin(W::read_final(client, self.0.clone()))
     }
 
     fn count(&self) -> usize {
@@ -131,19 +131,19 @@ impl<W: Workload> Desk for Of<W> {
         calls::write(&self.0.all(), out)
     }
 
-    fn judge(&self) -> Vec<Finding> {
+    fn check(&self) -> Vec<Finding> {
         findings::<W>(&self.0.all())
     }
 
-    fn judge_file(&self, file: File) -> Result<Vec<Finding>, String> {
+    fn check_file(&self, file: File) -> Result<Vec<Finding>, String> {
         let calls = calls::read(&mut BufReader::new(file)).map_err(|error| error.to_string())?;
         Ok(findings::<W>(&calls))
     }
 }
 
-fn findings<W: Workload>(calls: &[Call<W::Act>]) -> Vec<Finding> {
+fn findings<W: Workload>(calls: &[Call<W::Op>]) -> Vec<Finding> {
     let at = |call: u64| calls.get(call as usize).map(|call| call.began_us);
-    W::judge(calls).iter().map(|violation| finding(W::NAME, violation, at)).collect()
+    W::check(calls).iter().map(|violation| finding(W::NAME, violation, at)).collect()
 }
 
 fn finding(name: &str, violation: &Violation, at: impl Fn(u64) -> Option<u64>) -> Finding {
@@ -163,30 +163,30 @@ struct Registers {
 impl Registers {
     const NAME: &'static str = "register";
 
-    fn worker(&self, number: u32, client: Client, luck: u64) -> Worker {
+    fn worker(&self, number: u32, client: Client, seed: u64) -> Worker {
         let (recorder, trace) = (self.recorder.clone(), self.trace.clone());
         // Only simulated nodes report situations.
-        let sightings = Sightings::default();
-        let caller = Caller { number, client, recorder, trace, sightings };
-        Worker::new(caller, Dice::new(luck), REGISTERS)
+        let sightings = Coverage::default();
+        let caller = Caller { number, client, recorder, trace, coverage: sightings };
+        Worker::new(caller, SeededRng::new(seed), REGISTERS)
     }
 }
 
-impl Desk for Registers {
+impl DynWorkload for Registers {
     fn name(&self) -> &'static str {
         Registers::NAME
     }
 
-    fn open(&self, opening: Opening<'_>) -> Result<(), String> {
+    fn start(&self, ctx: StartContext<'_>) -> Result<(), String> {
         for number in 1..=REGISTER_CLIENTS {
-            let client = site::client(opening.cluster, Registers::NAME, number)?;
-            let worker = self.worker(number, client, opening.dice.roll());
-            opening.tasks.spawn(worker.run(opening.stop.clone()));
+            let client = site::client(ctx.cluster, Registers::NAME, number)?;
+            let worker = self.worker(number, client, ctx.rng.next_u64());
+            ctx.tasks.spawn(worker.run(ctx.stop.clone()));
         }
         Ok(())
     }
 
-    fn look(&self, client: Client) -> BoxFuture<'static, Result<(), String>> {
+    fn final_read(&self, client: Client) -> BoxFuture<'static, Result<(), String>> {
         let mut worker = self.worker(REGISTER_CLIENTS + 1, client, 0);
         Box::pin(async move {
             let all = worker.read_all().await;
@@ -202,17 +202,17 @@ impl Desk for Registers {
         self.recorder.history().write(out)
     }
 
-    fn judge(&self) -> Vec<Finding> {
-        judge_registers(&self.recorder.history())
+    fn check(&self) -> Vec<Finding> {
+        check_registers(&self.recorder.history())
     }
 
-    fn judge_file(&self, file: File) -> Result<Vec<Finding>, String> {
+    fn check_file(&self, file: File) -> Result<Vec<Finding>, String> {
         let history = History::read(&mut BufReader::new(file));
-        Ok(judge_registers(&history.map_err(|error| error.to_string())?))
+        Ok(check_registers(&history.map_err(|error| error.to_string())?))
     }
 }
 
-fn judge_registers(history: &History) -> Vec<Finding> {
+fn check_registers(history: &History) -> Vec<Finding> {
     let at = |call: u64| history.events.get(call as usize).map(|event| event.time_us);
     let unexplained = search::check(history).into_iter().map(Violation::from);
     let found = witness::check(history).into_iter().chain(unexplained);
@@ -220,12 +220,12 @@ fn judge_registers(history: &History) -> Vec<Finding> {
 }
 
 /// Writes all histories into `dir`.
-pub(super) fn write(desks: &[Box<dyn Desk>], dir: &Path) -> Result<(), String> {
-    for desk in desks {
-        let path = dir.join(desk.name()).with_extension("jsonl");
+pub(super) fn write(workloads: &[Box<dyn DynWorkload>], dir: &Path) -> Result<(), String> {
+    for workload in workloads {
+        let path = dir.join(workload.name()).with_extension("jsonl");
         let written = File::create(&path).and_then(|file| {
             let mut file = BufWriter::new(file);
-            desk.write(&mut file)?;
+            workload.write(&mut file)?;
             file.flush()
         });
         written.map_err(|error| format!("{}: {error}", path.display()))?;
@@ -241,13 +241,13 @@ pub fn replay(dir: &Path) -> Result<bool, String> {
         folders.push(entry.map_err(failed)?.path());
     }
     folders.sort();
-    let (mut judged, mut wrong) = (0, 0);
+    let (mut checked, mut wrong) = (0, 0);
     for folder in folders {
-        for desk in all(Instant::now()) {
-            let path = folder.join(desk.name()).with_extension("jsonl");
+        for workload in all(Instant::now()) {
+            let path = folder.join(workload.name()).with_extension("jsonl");
             let Ok(file) = File::open(&path) else { continue };
-            judged += 1;
-            let found = desk.judge_file(file);
+            checked += 1;
+            let found = workload.check_file(file);
             let found =
                 found.map_err(|why| format!("{}: invalid history: {why}", path.display()))?;
             println!("{}: {} found", path.display(), found.len());
@@ -255,7 +255,7 @@ pub fn replay(dir: &Path) -> Result<bool, String> {
             wrong += found.len();
         }
     }
-    match judged {
+    match checked {
         0 => Err(format!("{}: no histories found", dir.display())),
         _ => Ok(wrong == 0),
     }

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use coracle_storage::fs::faulty::Dice;
+use coracle_storage::fs::faulty::SeededRng;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 
@@ -21,15 +21,15 @@ const FULL_BELOW: u64 = 64 << 10;
 /// Maximum attempts to fill a disk, because the node may free space concurrently.
 const FILLS_MAX: usize = 10;
 /// Name of an unsynced file that a power cut must lose.
-const WITNESS: &str = "unsynced";
-const LOST: &[u8] = b"lost";
+const CANARY: &str = "unsynced";
+const CANARY_DATA: &[u8] = b"lost";
 
 /// A node's disk.
 pub(super) struct Disk {
     image: PathBuf,
     folder: PathBuf,
     /// The mount error, if this is a plain directory.
-    missing: Option<String>,
+    mount_error: Option<String>,
 }
 
 impl Disk {
@@ -40,8 +40,8 @@ impl Disk {
         fs::create_dir_all(&folder).map_err(failed)?;
         File::create(&image).and_then(|file| file.set_len(bytes)).map_err(failed)?;
         run(&["mkfs.ext4", "-q", "-F", "-m", "0", &image.display().to_string()])?;
-        let mut disk = Disk { image, folder, missing: None };
-        disk.missing = disk.mount().err();
+        let mut disk = Disk { image, folder, mount_error: None };
+        disk.mount_error = disk.mount().err();
         Ok(disk)
     }
 
@@ -51,8 +51,8 @@ impl Disk {
     }
 
     /// Fails if this is a plain directory.
-    pub(super) fn is_real(&self) -> Result<(), String> {
-        self.missing.clone().map_or(Ok(()), |why| Err(format!("no loop devices: {why}")))
+    pub(super) fn check_supported(&self) -> Result<(), String> {
+        self.mount_error.clone().map_or(Ok(()), |why| Err(format!("no loop devices: {why}")))
     }
 
     fn mount(&self) -> Result<(), String> {
@@ -75,7 +75,7 @@ impl Disk {
     /// Consumes all free space; fails if some remains.
     pub(super) fn fill(&self) -> Result<(), String> {
         for _ in 0..FILLS_MAX {
-            self.take(u64::MAX)?;
+            self.consume(u64::MAX)?;
             if self.free()? < FULL_BELOW {
                 return Ok(());
             }
@@ -84,12 +84,12 @@ impl Disk {
     }
 
     /// Consumes space until at most `bytes` are free.
-    pub(super) fn leave(&self, bytes: u64) -> Result<(), String> {
-        self.take(self.free()?.saturating_sub(bytes))
+    pub(super) fn leave_free(&self, bytes: u64) -> Result<(), String> {
+        self.consume(self.free()?.saturating_sub(bytes))
     }
 
     /// Grows the filler file by `bytes`, or by all free space.
-    fn take(&self, bytes: u64) -> Result<(), String> {
+    fn consume(&self, bytes: u64) -> Result<(), String> {
         let filler = self.folder.join(FILLER);
         let failed = |error: io::Error| format!("{}: {error}", filler.display());
         let file = OpenOptions::new().create(true).append(true).open(&filler).map_err(failed)?;
@@ -114,7 +114,7 @@ impl Disk {
     }
 
     /// Undoes [`Disk::fill`] durably: without a sync, a power cut would bring the filler back.
-    pub(super) fn empty(&self) -> Result<(), String> {
+    pub(super) fn remove_filler(&self) -> Result<(), String> {
         let removed = fs::remove_file(self.folder.join(FILLER))
             .and_then(|()| File::open(&self.folder)?.sync_all());
         removed.map_err(|error| error.to_string())
@@ -136,7 +136,7 @@ impl Disk {
     /// Simulates a power cut: discards unsynced data and rejects further writes.
     pub(super) fn cut_power(&self) -> Result<(), String> {
         let failed = |error: io::Error| format!("{}: {error}", self.folder.display());
-        fs::write(self.folder.join(WITNESS), LOST).map_err(failed)?;
+        fs::write(self.folder.join(CANARY), CANARY_DATA).map_err(failed)?;
         let folder = File::open(&self.folder).map_err(failed)?;
         shut_down(&folder).map_err(|error| failed(error.into()))
     }
@@ -147,8 +147,8 @@ impl Disk {
         sh(&format!("umount {}", self.folder.display()))?;
         self.mount()?;
         // The file may exist: syncing another file persists its name, but not its data.
-        match fs::read(self.folder.join(WITNESS)) {
-            Ok(bytes) if bytes == LOST => {
+        match fs::read(self.folder.join(CANARY)) {
+            Ok(bytes) if bytes == CANARY_DATA => {
                 Err("the power cut had no effect: unsynced data survived".to_owned())
             }
             _ => Ok(()),
@@ -185,7 +185,7 @@ pub(super) fn flip(
     path: &Path,
     bits: usize,
     spared: usize,
-    dice: &mut Dice,
+    rng: &mut SeededRng,
 ) -> Result<u64, String> {
     let failed = |error: io::Error| format!("{}: {error}", path.display());
     let file = OpenOptions::new().read(true).write(true).open(path).map_err(failed)?;
@@ -197,8 +197,8 @@ pub(super) fn flip(
     }
     let mut first = u64::MAX;
     for _ in 0..bits {
-        let at = full[dice.below(full.len() as u64) as usize];
-        let flipped = bytes[at] ^ 1 << dice.below(8);
+        let at = full[rng.below(full.len() as u64) as usize];
+        let flipped = bytes[at] ^ 1 << rng.below(8);
         file.write_all_at(&[flipped], at as u64).map_err(failed)?;
         first = first.min(at as u64);
     }
@@ -229,19 +229,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bits_are_flipped_where_something_stands() {
+    fn bits_are_flipped_only_in_data() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("a/b.sst");
         fs::create_dir(dir.path().join("a")).expect("a folder");
         let before = [vec![0; 500], vec![7; 20], vec![0; 500]].concat();
         fs::write(&path, &before).expect("a file");
         assert_eq!(files(dir.path(), "sst"), std::slice::from_ref(&path));
-        let first = flip(&path, 1, 10, &mut Dice::new(1)).expect("the file has data") as usize;
+        let first = flip(&path, 1, 10, &mut SeededRng::new(1)).expect("the file has data") as usize;
         let after = fs::read(&path).expect("a file");
         let changed: Vec<usize> = (0..1_020).filter(|at| before[*at] != after[*at]).collect();
         assert_eq!(changed, [first]);
         assert!((500..510).contains(&first));
         fs::write(&path, [0; 9]).expect("a file");
-        assert!(flip(&path, 1, 0, &mut Dice::new(1)).is_err());
+        assert!(flip(&path, 1, 0, &mut SeededRng::new(1)).is_err());
     }
 }

@@ -19,20 +19,20 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 
-use super::site::{Site, Target};
+use super::site::{Target, Testbed};
 
 /// The reason an injection does not count.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(super) enum Missed {
+pub(super) enum InjectError {
     /// This machine does not support the fault.
     Skipped(String),
     /// The fault may or may not have taken effect.
     Indeterminate(String),
 }
 
-impl From<String> for Missed {
-    fn from(why: String) -> Missed {
-        Missed::Indeterminate(why)
+impl From<String> for InjectError {
+    fn from(why: String) -> InjectError {
+        InjectError::Indeterminate(why)
     }
 }
 
@@ -42,36 +42,36 @@ pub(super) struct Installed {
     /// Evidence that the fault took effect.
     pub(super) evidence: String,
     /// Violated guarantees seen during the injection.
-    pub(super) broken: Vec<String>,
+    pub(super) violations: Vec<String>,
     /// Time for which the target stayed leader, if measured.
-    pub(super) led_on: Option<Duration>,
+    pub(super) step_down: Option<Duration>,
 }
 
 impl Installed {
-    fn by(evidence: impl Into<String>) -> Result<Installed, Missed> {
+    fn confirmed(evidence: impl Into<String>) -> Result<Installed, InjectError> {
         Ok(Installed { evidence: evidence.into(), ..Installed::default() })
     }
 }
 
 /// Future returned by a fault's methods.
-type Doing<'a, T> = LocalBoxFuture<'a, T>;
+type FaultFuture<'a, T> = LocalBoxFuture<'a, T>;
 
 /// One injection of a fault.
 pub(super) trait Fault {
     /// Injects the fault and verifies its effect.
     fn install<'a>(
         &'a mut self,
-        site: &'a mut Site,
+        testbed: &'a mut Testbed,
         target: &'a Target,
-    ) -> Doing<'a, Result<Installed, Missed>>;
+    ) -> FaultFuture<'a, Result<Installed, InjectError>>;
 
     /// Undoes the fault, even after a partial injection. The caller restarts exited nodes.
-    fn heal<'a>(&'a mut self, site: &'a mut Site) -> Doing<'a, Result<(), String>>;
+    fn heal<'a>(&'a mut self, testbed: &'a mut Testbed) -> FaultFuture<'a, Result<(), String>>;
 }
 
 /// Availability required while a fault is active.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Owes {
+pub(super) enum Availability {
     /// Reads and writes must resume before the fault is healed.
     All,
     /// Reads must resume.
@@ -81,31 +81,31 @@ pub(super) enum Owes {
 }
 
 /// A kind of fault.
-pub(super) struct Kind {
+pub(super) struct FaultKind {
     /// Name on the command line.
     pub(super) name: &'static str,
     /// Description in the failover table.
-    pub(super) what: &'static str,
+    pub(super) about: &'static str,
     /// Minimum duration.
-    pub(super) lasts: Duration,
-    pub(super) owes: Owes,
+    pub(super) duration: Duration,
+    pub(super) requires: Availability,
     /// Whether nodes may exit on their own during the fault.
-    pub(super) may_end: bool,
+    pub(super) may_exit: bool,
     pub(super) make: fn() -> Box<dyn Fault>,
 }
 
 const fn kind(
     name: &'static str,
-    what: &'static str,
-    lasts_ms: u64,
+    about: &'static str,
+    duration_ms: u64,
     make: fn() -> Box<dyn Fault>,
-) -> Kind {
-    let lasts = Duration::from_millis(lasts_ms);
-    Kind { name, what, lasts, owes: Owes::All, may_end: false, make }
+) -> FaultKind {
+    let duration = Duration::from_millis(duration_ms);
+    FaultKind { name, about, duration, requires: Availability::All, may_exit: false, make }
 }
 
 /// All faults, shortest first.
-pub(super) const KINDS: &[Kind] = &[
+pub(super) const KINDS: &[FaultKind] = &[
     kind("crash", "the leader is killed (SIGKILL)", 1_000, crash::leader),
     kind("pause", "the leader is stopped for 2 s (SIGSTOP)", 2_000, pause::make),
     kind("cut", "the leader is cut off from all nodes", 1_500, partition::whole),
@@ -116,14 +116,21 @@ pub(super) const KINDS: &[Kind] = &[
     kind("clock", "the leader's clock jumps by up to a day", 3_000, clocks::make),
     kind("zone", "all nodes of the leader's zone are killed", 1_000, crash::zone),
     kind("stall", "the leader's disk hangs for 4 s", 0, stall::make),
-    Kind { owes: Owes::Reads, may_end: true, ..kind("full", FULL, 2_000, room::make) },
-    Kind { may_end: true, ..kind("power", "the leader's node loses power", 1_000, power::one) },
-    Kind {
-        owes: Owes::Nothing,
-        may_end: true,
+    FaultKind {
+        requires: Availability::Reads,
+        may_exit: true,
+        ..kind("full", FULL, 2_000, room::make)
+    },
+    FaultKind {
+        may_exit: true,
+        ..kind("power", "the leader's node loses power", 1_000, power::one)
+    },
+    FaultKind {
+        requires: Availability::Nothing,
+        may_exit: true,
         ..kind("blackout", "all nodes lose power at once", 0, power::all)
     },
-    Kind { may_end: true, ..kind("bits-log", "bits flip in the leader's log", 0, bits::log) },
+    FaultKind { may_exit: true, ..kind("bits-log", "bits flip in the leader's log", 0, bits::log) },
     kind("bits-state", BITS, 0, bits::state),
     kind("roll", "all nodes restart, one after the other", 0, crash::roll),
     kind("move", "a replica moves, and the leader is killed", 0, reshape::moves),

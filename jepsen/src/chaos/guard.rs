@@ -33,16 +33,16 @@ pub(super) struct Guard(Child);
 
 impl Guard {
     /// Starts a guard that thaws `disks` and kills leftover processes.
-    pub(super) fn post(disks: &[PathBuf]) -> Result<Guard, String> {
-        Guard::stand(Path::new(""), disks)
+    pub(super) fn for_disks(disks: &[PathBuf]) -> Result<Guard, String> {
+        Guard::start(Path::new(""), disks)
     }
 
     /// Starts a guard that kills leftover processes and removes `scratch`.
-    pub(super) fn over(scratch: &Path) -> Result<Guard, String> {
-        Guard::stand(scratch, &[])
+    pub(super) fn for_scratch(scratch: &Path) -> Result<Guard, String> {
+        Guard::start(scratch, &[])
     }
 
-    fn stand(scratch: &Path, disks: &[PathBuf]) -> Result<Guard, String> {
+    fn start(scratch: &Path, disks: &[PathBuf]) -> Result<Guard, String> {
         let mut command = Command::new("sh");
         command.args(["-c", SCRIPT, "coracle-jepsen-guard"]).arg(scratch).args(disks);
         // A separate process group shields the guard from terminal signals to the harness.

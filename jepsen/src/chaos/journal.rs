@@ -30,7 +30,7 @@ pub(super) struct Opened {
 /// Whether an injection took effect.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Struck {
+pub(super) enum InjectionStatus {
     Installed,
     Skipped,
     Indeterminate,
@@ -41,7 +41,7 @@ pub(super) enum Struck {
 pub(super) struct Round {
     pub(super) chapter: u32,
     pub(super) fault: String,
-    pub(super) struck: Struck,
+    pub(super) struck: InjectionStatus,
     /// Evidence that the fault took effect, or the reason it did not.
     pub(super) why: String,
     /// Time since the test run's load started.
@@ -79,7 +79,7 @@ pub(super) enum Line {
 
 /// Contents of a journal. Includes only the injections of test runs that were checked.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Story {
+pub(super) struct Contents {
     pub(super) opened: Opened,
     pub(super) rounds: Vec<Round>,
     pub(super) closed: Vec<Closed>,
@@ -105,7 +105,7 @@ impl Journal {
 }
 
 /// Reads the journal in `dir`.
-pub(super) fn read(dir: &Path) -> Result<Story, String> {
+pub(super) fn read(dir: &Path) -> Result<Contents, String> {
     let path = dir.join(NAME);
     let file = File::open(&path).map_err(|error| format!("{}: {error}", path.display()))?;
     let mut lines = Vec::new();
@@ -114,10 +114,10 @@ pub(super) fn read(dir: &Path) -> Result<Story, String> {
         // Ignore a truncated last line.
         lines.extend(serde_json::from_str(&line).ok());
     }
-    story(lines).ok_or_else(|| format!("{}: the journal has no header", path.display()))
+    contents(lines).ok_or_else(|| format!("{}: the journal has no header", path.display()))
 }
 
-fn story(lines: Vec<Line>) -> Option<Story> {
+fn contents(lines: Vec<Line>) -> Option<Contents> {
     let (mut opened, mut rounds, mut closed, mut open) = (None, Vec::new(), Vec::new(), Vec::new());
     for line in lines {
         match line {
@@ -133,7 +133,7 @@ fn story(lines: Vec<Line>) -> Option<Story> {
             }
         }
     }
-    Some(Story { opened: opened?, rounds, closed })
+    Some(Contents { opened: opened?, rounds, closed })
 }
 
 #[cfg(test)]
@@ -157,7 +157,7 @@ pub(super) mod tests {
         Round {
             chapter,
             fault: fault.to_owned(),
-            struck: Struck::Installed,
+            struck: InjectionStatus::Installed,
             why: String::new(),
             began_ms: 0,
             ended_ms: 10,
@@ -169,7 +169,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn rounds_of_a_chapter_that_was_not_judged_do_not_count() {
+    fn injections_of_an_unchecked_test_run_are_ignored() {
         let dir = tempfile::tempdir().expect("a folder");
         let mut journal = Journal::open(dir.path()).expect("a journal");
         let closed = Closed { chapter: 0, ..Closed::default() };
@@ -185,9 +185,9 @@ pub(super) mod tests {
         ];
         lines.iter().for_each(|line| journal.write(line).expect("written"));
         journal.0.write_all(b"{\"line\":\"round\",\"chap").expect("written");
-        let story = read(dir.path()).expect("a story");
-        let writes: Vec<f64> = story.rounds.iter().map(|round| round.writes_ms).collect();
-        assert_eq!((writes, story.closed.len()), (vec![1.0, 3.0], 2));
+        let contents = read(dir.path()).expect("a story");
+        let writes: Vec<f64> = contents.rounds.iter().map(|round| round.writes_ms).collect();
+        assert_eq!((writes, contents.closed.len()), (vec![1.0, 3.0], 2));
         assert!(read(&dir.path().join("nowhere")).is_err());
     }
 }

@@ -4,12 +4,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use coracle_storage::fs::faulty::Dice;
+use coracle_storage::fs::faulty::SeededRng;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::desk::{self, Desk, Finding, Opening};
+use super::desk::{self, DynWorkload, Finding, StartContext};
 use super::probes::{self, Probes};
 use super::site;
 use crate::cluster::process::Cluster;
@@ -17,21 +17,21 @@ use crate::cluster::process::Cluster;
 /// Timeout for clients to stop; covers their longest call.
 const STOP_MAX: Duration = Duration::from_secs(40);
 /// Deadline for the final reads of all workloads.
-const LOOK_MAX: Duration = Duration::from_secs(60);
+const FINAL_READ_MAX: Duration = Duration::from_secs(60);
 /// Minimum time for each final read, even past the deadline. A healthy cluster needs much less.
-const LOOK_MIN: Duration = Duration::from_secs(5);
+const FINAL_READ_MIN: Duration = Duration::from_secs(5);
 
 /// A running load.
 pub(super) struct Load {
     pub(super) probes: Probes,
-    desks: Vec<Box<dyn Desk>>,
+    workloads: Vec<Box<dyn DynWorkload>>,
     tasks: JoinSet<()>,
     stop: watch::Sender<bool>,
 }
 
 /// Result of checking a load.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Judged {
+pub(super) struct LoadReport {
     /// Number of completed operations.
     pub(super) operations: u64,
     /// Calls that hung and final reads that failed.
@@ -44,52 +44,61 @@ impl Load {
     /// Creates the keyspaces and starts the probes and clients.
     pub(super) async fn start(
         cluster: &Cluster,
-        desks: Vec<Box<dyn Desk>>,
+        workloads: Vec<Box<dyn DynWorkload>>,
         seed: u64,
     ) -> Result<Load, String> {
         let client = cluster.client();
-        desk::keyspaces(client, probes::NAME).await?;
+        desk::create_keyspaces(client, probes::NAME).await?;
         let probes = Probes::start(client).await?;
         let (stop, stopped) = watch::channel(false);
-        let (mut tasks, mut dice) = (JoinSet::new(), Dice::new(seed));
-        for desk in &desks {
-            desk.open(Opening { cluster, dice: &mut dice, stop: &stopped, tasks: &mut tasks })?;
+        let (mut tasks, mut rng) = (JoinSet::new(), SeededRng::new(seed));
+        for workload in &workloads {
+            workload.start(StartContext {
+                cluster,
+                rng: &mut rng,
+                stop: &stopped,
+                tasks: &mut tasks,
+            })?;
         }
-        Ok(Load { probes, desks, tasks, stop })
+        Ok(Load { probes, workloads, tasks, stop })
     }
 
     /// Stops the load, reads the final state, writes the histories into `dir`, and checks them.
-    pub(super) async fn end(mut self, cluster: &Cluster, dir: &Path) -> Result<Judged, String> {
-        let mut judged = Judged::default();
+    pub(super) async fn finish(
+        mut self,
+        cluster: &Cluster,
+        dir: &Path,
+    ) -> Result<LoadReport, String> {
+        let mut report = LoadReport::default();
         self.stop.send_replace(true);
         let stopped = async { while self.tasks.join_next().await.is_some() {} };
         if tokio::time::timeout(STOP_MAX, stopped).await.is_err() {
-            judged.missing.push(format!("calls still in flight after {STOP_MAX:?}"));
+            report.missing.push(format!("calls still in flight after {STOP_MAX:?}"));
         }
         self.probes.stop().await;
-        judged.missing.extend(look(cluster, &self.desks).await);
-        desk::write(&self.desks, dir)?;
-        judged.found = self.desks.iter().flat_map(|desk| desk.judge()).collect();
-        judged.operations = self.desks.iter().map(|desk| desk.count() as u64).sum();
-        Ok(judged)
+        report.missing.extend(final_reads(cluster, &self.workloads).await);
+        desk::write(&self.workloads, dir)?;
+        report.found = self.workloads.iter().flat_map(|workload| workload.check()).collect();
+        report.operations = self.workloads.iter().map(|workload| workload.count() as u64).sum();
+        Ok(report)
     }
 }
 
 /// Reads each workload's final state, with retries, and returns the failures.
-async fn look(cluster: &Cluster, desks: &[Box<dyn Desk>]) -> Vec<String> {
+async fn final_reads(cluster: &Cluster, workloads: &[Box<dyn DynWorkload>]) -> Vec<String> {
     let (mut findings, began) = (Vec::new(), Instant::now());
-    for desk in desks {
+    for workload in workloads {
         loop {
-            let left = LOOK_MAX.saturating_sub(began.elapsed()).max(LOOK_MIN);
-            let looked = match site::client(cluster, desk.name(), 0) {
-                Ok(client) => tokio::time::timeout(left, desk.look(client)).await,
+            let left = FINAL_READ_MAX.saturating_sub(began.elapsed()).max(FINAL_READ_MIN);
+            let read = match site::client(cluster, workload.name(), 0) {
+                Ok(client) => tokio::time::timeout(left, workload.final_read(client)).await,
                 Err(why) => Ok(Err(why)),
             };
-            let looked = looked.unwrap_or_else(|_| Err(format!("no response within {left:.0?}")));
-            match looked {
+            let read = read.unwrap_or_else(|_| Err(format!("no response within {left:.0?}")));
+            match read {
                 Ok(()) => break,
-                Err(why) if began.elapsed() >= LOOK_MAX => {
-                    findings.push(format!("final read of {} failed: {why}", desk.name()));
+                Err(why) if began.elapsed() >= FINAL_READ_MAX => {
+                    findings.push(format!("final read of {} failed: {why}", workload.name()));
                     break;
                 }
                 Err(_) => tokio::time::sleep(Duration::from_millis(200)).await,

@@ -6,13 +6,13 @@ use std::net::Ipv4Addr;
 use super::shell::{run, sh};
 
 /// Directory of `ip netns` names. The harness mounts a private file system over it.
-const NAMES: &str = "/run/netns";
+const NETNS_DIR: &str = "/run/netns";
 /// The clients' address on the bridge.
 const CLIENTS: &str = "10.99.0.100/24";
 
 /// Direction of the dropped packets, relative to the node.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Way {
+pub(super) enum Direction {
     Both,
     /// Incoming: the node can only send.
     In,
@@ -22,53 +22,64 @@ pub(super) enum Way {
 
 /// The test network. It is built once, and the kernel removes it with the namespaces.
 #[derive(Clone, Copy)]
-pub(super) struct Net(());
+pub(super) struct TestNet(());
 
-impl Net {
-    pub(super) fn build(nodes: usize) -> Result<Net, String> {
-        std::fs::create_dir_all(NAMES).map_err(|error| format!("{NAMES}: {error}"))?;
-        sh(&format!("mount -t tmpfs -o size=64k coracle-jepsen {NAMES}"))?;
+impl TestNet {
+    pub(super) fn build(nodes: usize) -> Result<TestNet, String> {
+        std::fs::create_dir_all(NETNS_DIR).map_err(|error| format!("{NETNS_DIR}: {error}"))?;
+        sh(&format!("mount -t tmpfs -o size=64k coracle-jepsen {NETNS_DIR}"))?;
         sh("ip netns add bridge")?;
         sh("ip -n bridge link add bridge type bridge")?;
         sh("ip -n bridge link set bridge up")?;
         for at in 0..nodes {
             let (name, address) = (name(at), address(at));
             sh(&format!("ip netns add {name}"))?;
-            plug(&name, &name)?;
+            add_veth(&name, &name)?;
             sh(&format!("ip -n {name} link set lo up"))?;
             sh(&format!("ip -n {name} address add {address}/24 dev eth0"))?;
             sh(&format!("ip -n {name} link set eth0 up"))?;
         }
-        plug("clients", &std::process::id().to_string())?;
+        add_veth("clients", &std::process::id().to_string())?;
         sh("ip link set lo up")?;
         sh(&format!("ip address add {CLIENTS} dev eth0"))?;
         sh("ip link set eth0 up")?;
-        Ok(Net(()))
+        Ok(TestNet(()))
     }
 
     /// Returns the command prefix that execs a program in a node's namespace.
-    pub(super) fn through(&self, at: usize) -> Vec<String> {
-        vec!["nsenter".to_owned(), format!("--net={NAMES}/{}", name(at)), "--".to_owned()]
+    pub(super) fn wrapper(&self, at: usize) -> Vec<String> {
+        vec!["nsenter".to_owned(), format!("--net={NETNS_DIR}/{}", name(at)), "--".to_owned()]
     }
 
     /// Partitions a node from `others`. Clients can still reach it.
-    pub(super) fn cut(&self, at: usize, others: &[usize], way: Way) -> Result<(), String> {
-        self.filter(at, others, way, "")
+    pub(super) fn cut(
+        &self,
+        at: usize,
+        others: &[usize],
+        direction: Direction,
+    ) -> Result<(), String> {
+        self.filter(at, others, direction, "")
     }
 
     /// Drops `percent` percent of the packets between a node and `others`.
     pub(super) fn lose(&self, at: usize, others: &[usize], percent: u32) -> Result<(), String> {
         let some = format!("-m statistic --mode random --probability 0.{percent:02}");
-        self.filter(at, others, Way::Both, &some)
+        self.filter(at, others, Direction::Both, &some)
     }
 
-    fn filter(&self, at: usize, others: &[usize], way: Way, which: &str) -> Result<(), String> {
+    fn filter(
+        &self,
+        at: usize,
+        others: &[usize],
+        direction: Direction,
+        which: &str,
+    ) -> Result<(), String> {
         for other in others {
             let other = address(*other);
-            if way != Way::Out {
+            if direction != Direction::Out {
                 self.inside(at, &format!("iptables -w -A INPUT -s {other} {which} -j DROP"))?;
             }
-            if way != Way::In {
+            if direction != Direction::In {
                 self.inside(at, &format!("iptables -w -A OUTPUT -d {other} {which} -j DROP"))?;
             }
         }
@@ -88,9 +99,9 @@ impl Net {
     }
 
     /// Returns how often the bandwidth limit delayed a packet.
-    pub(super) fn waited(&self, at: usize) -> Result<u64, String> {
-        let told = self.inside(at, "tc -s qdisc show dev eth0")?;
-        let count = told.split("overlimits ").nth(1).and_then(|rest| rest.split(' ').next());
+    pub(super) fn throttled(&self, at: usize) -> Result<u64, String> {
+        let stats = self.inside(at, "tc -s qdisc show dev eth0")?;
+        let count = stats.split("overlimits ").nth(1).and_then(|rest| rest.split(' ').next());
         Ok(count.and_then(|count| count.parse().ok()).unwrap_or_default())
     }
 
@@ -103,14 +114,14 @@ impl Net {
     }
 
     fn inside(&self, at: usize, line: &str) -> Result<String, String> {
-        let mut words = self.through(at);
+        let mut words = self.wrapper(at);
         words.extend(line.split_whitespace().map(str::to_owned));
         run(&words)
     }
 }
 
 /// Connects the bridge to a namespace, given by name or by the id of a process in it.
-fn plug(port: &str, namespace: &str) -> Result<(), String> {
+fn add_veth(port: &str, namespace: &str) -> Result<(), String> {
     let wire = format!("{port} type veth peer name eth0 netns {namespace}");
     sh(&format!("ip -n bridge link add {wire}"))?;
     sh(&format!("ip -n bridge link set {port} master bridge up")).map(drop)

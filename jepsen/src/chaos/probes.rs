@@ -22,21 +22,21 @@ const TRIES_MAX: u32 = 10_000;
 /// Pause between requests. With the normal latency, it sets the resolution of a gap.
 const PAUSE: Duration = Duration::from_millis(15);
 /// Maximum age of the last response for a key to count as available.
-const FLOW: Duration = Duration::from_millis(300);
+const RECENT: Duration = Duration::from_millis(300);
 
 /// Response times of the reads, or of the writes, of one key.
 #[derive(Default)]
-struct Beats {
+struct Responses {
     answered: Vec<Instant>,
     /// Start time of the last successful request.
-    asked: Option<Instant>,
+    sent: Option<Instant>,
 }
 
 /// State of one probe key.
 #[derive(Default)]
-struct Key {
-    reads: Mutex<Beats>,
-    writes: Mutex<Beats>,
+struct ProbeKey {
+    reads: Mutex<Responses>,
+    writes: Mutex<Responses>,
     /// The newest version that was acknowledged.
     acknowledged: AtomicU64,
     /// The shard that acknowledged that version.
@@ -52,7 +52,7 @@ pub(super) struct Gaps {
 
 /// The running probes.
 pub(super) struct Probes {
-    keys: Vec<Arc<Key>>,
+    keys: Vec<Arc<ProbeKey>>,
     /// Lost writes with their time of detection.
     lost: Arc<Mutex<Vec<(Instant, String)>>>,
     stop: watch::Sender<bool>,
@@ -67,7 +67,7 @@ impl Probes {
         let (mut keys, mut tasks) = (Vec::new(), JoinSet::new());
         let lost: Arc<Mutex<Vec<_>>> = Arc::default();
         for key in keys_of_shards(client, &keyspace).await? {
-            let known = Arc::new(Key::default());
+            let known = Arc::new(ProbeKey::default());
             tasks.spawn(write(keyspace.clone(), key.clone(), known.clone(), stopped.clone()));
             let reader = (keyspace.clone(), key, known.clone());
             tasks.spawn(read(reader, lost.clone(), stopped.clone()));
@@ -83,22 +83,22 @@ impl Probes {
 
     /// Returns whether all keys are currently readable and writable. Ignores requests sent before
     /// `since`, which prove nothing about later events.
-    pub(super) fn flow(&self, since: Instant) -> (bool, bool) {
+    pub(super) fn available(&self, since: Instant) -> (bool, bool) {
         let now = Instant::now();
-        let flows = |beats: &Mutex<Beats>| beats.lock().flow(since, now);
+        let is_available = |responses: &Mutex<Responses>| responses.lock().available(since, now);
         (
-            self.keys.iter().all(|key| flows(&key.reads)),
-            self.keys.iter().all(|key| flows(&key.writes)),
+            self.keys.iter().all(|key| is_available(&key.reads)),
+            self.keys.iter().all(|key| is_available(&key.writes)),
         )
     }
 
     /// Returns the longest gaps of any key and discards older samples.
     pub(super) fn gaps(&self, from: Instant, to: Instant) -> Gaps {
-        let longest = |beats: &Mutex<Beats>| {
-            let mut beats = beats.lock();
-            let gap = longest_gap(&beats.answered, from, to);
-            let last = beats.answered.last().copied();
-            beats.answered.retain(|at| *at >= to || Some(*at) == last);
+        let longest = |responses: &Mutex<Responses>| {
+            let mut responses = responses.lock();
+            let gap = longest_gap(&responses.answered, from, to);
+            let last = responses.answered.last().copied();
+            responses.answered.retain(|at| *at >= to || Some(*at) == last);
             gap
         };
         let mut gaps = Gaps::default();
@@ -122,25 +122,25 @@ impl Probes {
     }
 }
 
-impl Beats {
-    fn add(&mut self, asked: Instant, answered: Instant) {
+impl Responses {
+    fn add(&mut self, sent: Instant, answered: Instant) {
         self.answered.push(answered);
-        self.asked = Some(asked);
+        self.sent = Some(sent);
     }
 
-    fn flow(&self, since: Instant, now: Instant) -> bool {
-        let is_new = self.asked.is_some_and(|asked| asked >= since);
-        is_new && self.answered.last().is_some_and(|last| now.duration_since(*last) < FLOW)
+    fn available(&self, since: Instant, now: Instant) -> bool {
+        let is_new = self.sent.is_some_and(|sent| sent >= since);
+        is_new && self.answered.last().is_some_and(|last| now.duration_since(*last) < RECENT)
     }
 }
 
 /// Returns the longest gap, starting at the last response before `from`. A gap still open ends at
 /// `to`.
-fn longest_gap(beats: &[Instant], from: Instant, to: Instant) -> Duration {
-    let first = beats.partition_point(|at| *at < from);
-    let mut last = first.checked_sub(1).map_or(from, |at| beats[at]);
+fn longest_gap(responses: &[Instant], from: Instant, to: Instant) -> Duration {
+    let first = responses.partition_point(|at| *at < from);
+    let mut last = first.checked_sub(1).map_or(from, |at| responses[at]);
     let mut longest = Duration::ZERO;
-    for at in beats[first..].iter().copied().take_while(|at| *at <= to).chain([to]) {
+    for at in responses[first..].iter().copied().take_while(|at| *at <= to).chain([to]) {
         longest = longest.max(at - last);
         last = at;
     }
@@ -166,29 +166,34 @@ async fn keys_of_shards(client: &Client, keyspace: &Keyspace) -> Result<Vec<Stri
     Err(format!("{TRIES_MAX} keys do not cover every shard"))
 }
 
-async fn write(keyspace: Keyspace, key: String, known: Arc<Key>, stopped: watch::Receiver<bool>) {
+async fn write(
+    keyspace: Keyspace,
+    key: String,
+    known: Arc<ProbeKey>,
+    stopped: watch::Receiver<bool>,
+) {
     while !*stopped.borrow() {
-        let asked = Instant::now();
+        let sent = Instant::now();
         // A failure shows up as a gap and needs no other record.
         if let Ok(written) = keyspace.put(key.clone(), "probe").await {
             known.acknowledged.fetch_max(written.version.0, Ordering::SeqCst);
             known.shard.store(written.served.shard.0, Ordering::SeqCst);
-            known.writes.lock().add(asked, Instant::now());
+            known.writes.lock().add(sent, Instant::now());
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
 async fn read(
-    (keyspace, key, known): (Keyspace, String, Arc<Key>),
+    (keyspace, key, known): (Keyspace, String, Arc<ProbeKey>),
     lost: Arc<Mutex<Vec<(Instant, String)>>>,
     stopped: watch::Receiver<bool>,
 ) {
     while !*stopped.borrow() {
-        let (asked, least) = (Instant::now(), known.acknowledged.load(Ordering::SeqCst));
+        let (sent, least) = (Instant::now(), known.acknowledged.load(Ordering::SeqCst));
         if let Ok(entry) = keyspace.get(key.clone()).await {
             let now = Instant::now();
-            known.reads.lock().add(asked, now);
+            known.reads.lock().add(sent, now);
             let version = entry.map_or(0, |entry| entry.version.0);
             if version < least {
                 let what = format!("{key} was acknowledged at {least} but read at {version}");
@@ -204,24 +209,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gap_counts_from_the_last_answer_before_to_the_end() {
+    fn gaps_include_both_edges_of_the_window() {
         let began = Instant::now();
         let at = |ms: u64| began + Duration::from_millis(ms);
-        let beats = [0, 10, 500, 510, 900].map(at);
-        let gap = |from, to| longest_gap(&beats, at(from), at(to)).as_millis();
+        let responses = [0, 10, 500, 510, 900].map(at);
+        let gap = |from, to| longest_gap(&responses, at(from), at(to)).as_millis();
         assert_eq!([gap(100, 600), gap(505, 1_000), gap(950, 2_000)], [490, 390, 1_100]);
         assert_eq!(longest_gap(&[], at(0), at(70)).as_millis(), 70);
     }
 
     #[test]
-    fn only_what_was_asked_since_and_answered_just_now_flows() {
+    fn availability_needs_a_recent_request_and_response() {
         let began = Instant::now();
         let at = |ms: u64| began + Duration::from_millis(ms);
-        let mut beats = Beats::default();
-        assert!(!beats.flow(at(0), at(0)));
-        beats.add(at(100), at(150));
-        assert!(beats.flow(at(100), at(200)));
-        assert!(!beats.flow(at(101), at(200)), "the request is too old");
-        assert!(!beats.flow(at(100), at(450)), "the response is too old");
+        let mut responses = Responses::default();
+        assert!(!responses.available(at(0), at(0)));
+        responses.add(at(100), at(150));
+        assert!(responses.available(at(100), at(200)));
+        assert!(!responses.available(at(101), at(200)), "the request is too old");
+        assert!(!responses.available(at(100), at(450)), "the response is too old");
     }
 }

@@ -3,53 +3,57 @@
 
 use std::time::Duration;
 
-use coracle_storage::fs::faulty::Dice;
+use coracle_storage::fs::faulty::SeededRng;
 use tokio::time::Instant;
 
-use super::fault::{Installed, Kind, Missed, Owes};
-use super::journal::{Round, Struck};
+use super::fault::{Availability, FaultKind, InjectError, Installed};
+use super::journal::{InjectionStatus, Round};
 use super::probes::Probes;
-use super::site::{NODES, Site};
+use super::site::{NODES, Testbed};
 
 /// Deadline for the required availability to return while a fault is active.
 const FAILOVER_MAX: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Injects a fault once. The caller fills in the test run's number and the start and end times.
-pub(super) async fn strike(
-    site: &mut Site,
+pub(super) async fn inject(
+    testbed: &mut Testbed,
     probes: &Probes,
-    kind: &Kind,
-    mut dice: Dice,
+    kind: &FaultKind,
+    mut rng: SeededRng,
 ) -> Result<(Round, Instant), String> {
-    let target = site.target(&mut dice, &probes.shards()).await?;
+    let target = testbed.target(&mut rng, &probes.shards()).await?;
     let (mut fault, began) = ((kind.make)(), Instant::now());
-    let installed = fault.install(site, &target).await;
+    let installed = fault.install(testbed, &target).await;
     let mut broken = Vec::new();
     if installed.is_ok() {
-        broken.extend(bear(site, probes, kind, began).await);
+        broken.extend(hold_fault(testbed, probes, kind, began).await);
     }
-    let healed = fault.heal(site).await;
+    let healed = fault.heal(testbed).await;
     for at in 0..NODES {
-        broken.extend(site.ended(at).filter(|_| !kind.may_end));
+        broken.extend(testbed.exit_reason(at).filter(|_| !kind.may_exit));
     }
-    site.start_all()?;
-    let well = site.wait_well(kind.may_end).await;
-    broken.extend(well.err());
-    broken.extend(flow(probes, (true, true), Instant::now()).await);
+    testbed.start_all()?;
+    let healthy = testbed.wait_healthy(kind.may_exit).await;
+    broken.extend(healthy.err());
+    broken.extend(wait_available(probes, (true, true), Instant::now()).await);
     let ended = Instant::now();
     let gaps = probes.gaps(began, ended);
     broken.extend(probes.lost(began));
     let (struck, installed, why) = match (installed, healed) {
         (Ok(installed), Ok(())) => {
             let why = installed.evidence.clone();
-            (Struck::Installed, installed, why)
+            (InjectionStatus::Installed, installed, why)
         }
-        (Ok(installed), Err(why)) => (Struck::Indeterminate, installed, why),
-        (Err(Missed::Skipped(why)), _) => (Struck::Skipped, Installed::default(), why),
-        (Err(Missed::Indeterminate(why)), _) => (Struck::Indeterminate, Installed::default(), why),
+        (Ok(installed), Err(why)) => (InjectionStatus::Indeterminate, installed, why),
+        (Err(InjectError::Skipped(why)), _) => {
+            (InjectionStatus::Skipped, Installed::default(), why)
+        }
+        (Err(InjectError::Indeterminate(why)), _) => {
+            (InjectionStatus::Indeterminate, Installed::default(), why)
+        }
     };
-    broken.extend(installed.broken);
+    broken.extend(installed.violations);
     let ms = |duration: Duration| (duration.as_secs_f64() * 1e4).round() / 10.0;
     let round = Round {
         chapter: 0,
@@ -60,33 +64,38 @@ pub(super) async fn strike(
         ended_ms: 0,
         reads_ms: ms(gaps.reads),
         writes_ms: ms(gaps.writes),
-        led_on_ms: installed.led_on.map(ms),
+        led_on_ms: installed.step_down.map(ms),
         broken,
     };
     Ok((round, began))
 }
 
 /// Holds a fault for its minimum duration, and further until the cluster has failed over.
-async fn bear(site: &mut Site, probes: &Probes, kind: &Kind, began: Instant) -> Option<String> {
-    let left = kind.lasts.saturating_sub(began.elapsed());
+async fn hold_fault(
+    testbed: &mut Testbed,
+    probes: &Probes,
+    kind: &FaultKind,
+    began: Instant,
+) -> Option<String> {
+    let left = kind.duration.saturating_sub(began.elapsed());
     tokio::time::sleep(left).await;
-    let owed = match kind.owes {
-        Owes::All => (true, true),
-        Owes::Reads => (true, false),
-        Owes::Nothing => return None,
+    let required = match kind.requires {
+        Availability::All => (true, true),
+        Availability::Reads => (true, false),
+        Availability::Nothing => return None,
     };
     // A node may exit here, and is not restarted until the fault is healed.
-    if kind.may_end && (0..NODES).any(|at| site.cluster.ended(at).is_some()) {
+    if kind.may_exit && (0..NODES).any(|at| testbed.cluster.exit_reason(at).is_some()) {
         return None;
     }
-    flow(probes, owed, began).await
+    wait_available(probes, required, began).await
 }
 
 /// Waits for the required availability; returns a violation on timeout.
-async fn flow(probes: &Probes, owed: (bool, bool), began: Instant) -> Option<String> {
+async fn wait_available(probes: &Probes, required: (bool, bool), began: Instant) -> Option<String> {
     loop {
-        let (reads, writes) = probes.flow(began);
-        if (reads || !owed.0) && (writes || !owed.1) {
+        let (reads, writes) = probes.available(began);
+        if (reads || !required.0) && (writes || !required.1) {
             return None;
         }
         if began.elapsed() >= FAILOVER_MAX {

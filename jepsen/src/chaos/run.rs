@@ -4,20 +4,20 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::chapter::{self, Frame};
-use super::fault::{KINDS, Kind};
-use super::journal::{self, Journal, Line, Opened, Story, Struck};
-use super::net::Net;
+use super::chapter::{self, Campaign};
+use super::fault::{FaultKind, KINDS};
+use super::journal::{self, Contents, InjectionStatus, Journal, Line, Opened};
+use super::net::TestNet;
 use super::site::NODES;
 use super::{clock, shell, table, tools};
 
 /// Injections per fault in one test run: enough for a fault to meet the aftermath of the others,
 /// few enough that an interruption loses little.
-const PER_CHAPTER: u32 = 2;
+const PER_TEST_RUN: u32 = 2;
 
 /// Options of a campaign.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct Options {
     /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
     /// Random seed.
@@ -36,7 +36,7 @@ pub struct Plan {
 #[derive(Clone, Debug)]
 pub enum Start {
     /// A new campaign; the directory is created.
-    New(Plan, PathBuf),
+    New(Options, PathBuf),
     /// An interrupted campaign in this directory.
     Resume(PathBuf),
 }
@@ -54,33 +54,33 @@ pub fn run(start: Start, inside: bool, flag: &str) -> Result<bool, String> {
             let opened = journal::read(&dir)?.opened;
             (dir, opened)
         }
-        Start::New(plan, dir) => {
+        Start::New(opts, dir) => {
             if journal::read(&dir).is_ok() {
                 let dir = dir.display();
                 return Err(format!("{dir} already holds a run: use --resume or another --dir"));
             }
-            (dir, open(plan))
+            (dir, open(opts))
         }
     };
     std::fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     let dir = dir.canonicalize().map_err(|error| format!("{}: {error}", dir.display()))?;
     Journal::open(&dir)?.write(&Line::Opened(opened))?;
-    clock::contain(&dir)?;
-    let net = Net::build(NODES)?;
+    clock::isolate_shm(&dir)?;
+    let net = TestNet::build(NODES)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("a runtime: {error}"))?;
-    runtime.block_on(play(&dir, net))?;
-    let story = journal::read(&dir)?;
-    println!("\n{}", table::summary(&story));
-    let wrong = wrong(&story);
-    wrong.iter().for_each(|line| println!("{line}"));
-    println!("{} ({})", if wrong.is_empty() { "PASS" } else { "FAIL" }, dir.display());
-    Ok(wrong.is_empty())
+    runtime.block_on(run_campaign(&dir, net))?;
+    let contents = journal::read(&dir)?;
+    println!("\n{}", table::summary(&contents));
+    let failures = failures(&contents);
+    failures.iter().for_each(|line| println!("{line}"));
+    println!("{} ({})", if failures.is_empty() { "PASS" } else { "FAIL" }, dir.display());
+    Ok(failures.is_empty())
 }
 
-fn open(plan: Plan) -> Opened {
-    let Plan { program, seed, times, only, allow_skip, settings } = plan;
-    let wanted = |kind: &&Kind| only.is_empty() || only.iter().any(|name| name == kind.name);
+fn open(opts: Options) -> Opened {
+    let Options { program, seed, times, only, allow_skip, settings } = opts;
+    let wanted = |kind: &&FaultKind| only.is_empty() || only.iter().any(|name| name == kind.name);
     let faults = KINDS.iter().filter(wanted).map(|kind| kind.name.to_owned()).collect();
     let (machine, date) = (machine(), shell::sh("date -u +%F").unwrap_or_default());
     let date = date.trim().to_owned();
@@ -96,19 +96,19 @@ fn machine() -> String {
     format!("{cores} cores ({}), {}", model.unwrap_or("unknown"), kernel.trim())
 }
 
-async fn play(dir: &Path, net: Net) -> Result<(), String> {
+async fn run_campaign(dir: &Path, net: TestNet) -> Result<(), String> {
     let (began, mut journal) = (Instant::now(), Journal::open(dir)?);
-    let mut story = journal::read(dir)?;
-    println!("{}; seed {}, in {}", story.opened.machine, story.opened.seed, dir.display());
-    let mut chapter = story.closed.last().map_or(0, |last| last.chapter + 1);
+    let mut contents = journal::read(dir)?;
+    println!("{}; seed {}, in {}", contents.opened.machine, contents.opened.seed, dir.display());
+    let mut chapter = contents.closed.last().map_or(0, |last| last.chapter + 1);
     loop {
-        let strokes = strokes(&story);
-        if strokes.is_empty() {
+        let next_faults = next_faults(&contents);
+        if next_faults.is_empty() {
             return Ok(());
         }
-        let opened = &story.opened;
-        let mut frame = Frame { dir, net, opened, journal: &mut journal };
-        let closed = chapter::play(&mut frame, chapter, &strokes).await?;
+        let opened = &contents.opened;
+        let mut campaign = Campaign { dir, net, opened, journal: &mut journal };
+        let closed = chapter::run(&mut campaign, chapter, &next_faults).await?;
         let minutes = began.elapsed().as_secs_f64() / Duration::from_secs(60).as_secs_f64();
         println!(
             "chapter {chapter}: {} operations checked, {} wrong; {minutes:.1} min so far",
@@ -122,7 +122,7 @@ async fn play(dir: &Path, net: Net) -> Result<(), String> {
         if is_cut_short {
             return Ok(());
         }
-        story = journal::read(dir)?;
+        contents = journal::read(dir)?;
         chapter += 1;
     }
 }
@@ -130,44 +130,46 @@ async fn play(dir: &Path, net: Net) -> Result<(), String> {
 /// Returns the faults for the next test run: those with too few injections, shortest first.
 /// Unsupported faults are still attempted, and count like the others. Indeterminate injections are
 /// repeated, with at most 25 % extra attempts.
-fn strokes(story: &Story) -> Vec<&'static Kind> {
-    let left = |kind: &Kind| {
-        let wanted = story.opened.faults.iter().any(|name| name == kind.name);
-        let rounds = || story.rounds.iter().filter(|round| round.fault == kind.name);
-        let done = rounds().filter(|round| round.struck != Struck::Indeterminate).count() as u32;
-        let (times, tried) = (story.opened.times, rounds().count() as u32);
+fn next_faults(contents: &Contents) -> Vec<&'static FaultKind> {
+    let left = |kind: &FaultKind| {
+        let wanted = contents.opened.faults.iter().any(|name| name == kind.name);
+        let rounds = || contents.rounds.iter().filter(|round| round.fault == kind.name);
+        let done =
+            rounds().filter(|round| round.struck != InjectionStatus::Indeterminate).count() as u32;
+        let (times, tried) = (contents.opened.times, rounds().count() as u32);
         let left =
             times.saturating_sub(done).min((times + times.div_ceil(4)).saturating_sub(tried));
-        if wanted { left.min(PER_CHAPTER) } else { 0 }
+        if wanted { left.min(PER_TEST_RUN) } else { 0 }
     };
-    (0..PER_CHAPTER).flat_map(|turn| KINDS.iter().filter(move |kind| left(kind) > turn)).collect()
+    (0..PER_TEST_RUN).flat_map(|turn| KINDS.iter().filter(move |kind| left(kind) > turn)).collect()
 }
 
 /// Lists the reasons why a campaign failed.
-fn wrong(story: &Story) -> Vec<String> {
-    let mut wrong = Vec::new();
-    for closed in &story.closed {
+fn failures(contents: &Contents) -> Vec<String> {
+    let mut failures = Vec::new();
+    for closed in &contents.closed {
         let count = closed.findings.len();
         if count > 0 {
-            wrong.push(format!("chapter {}: {count} findings", closed.chapter));
+            failures.push(format!("chapter {}: {count} findings", closed.chapter));
         }
     }
-    let allowed = |name: &String| story.opened.allow_skip.contains(name);
-    for name in story.opened.faults.iter().filter(|name| !allowed(name)) {
-        let of = |struck: Struck| {
-            let rounds = story.rounds.iter().filter(|round| round.fault == *name);
+    let allowed = |name: &String| contents.opened.allow_skip.contains(name);
+    for name in contents.opened.faults.iter().filter(|name| !allowed(name)) {
+        let of = |struck: InjectionStatus| {
+            let rounds = contents.rounds.iter().filter(|round| round.fault == *name);
             rounds.filter(|round| round.struck == struck).count() as u32
         };
-        let (installed, wanted) = (of(Struck::Installed), story.opened.times);
+        let (installed, wanted) = (of(InjectionStatus::Installed), contents.opened.times);
         if installed < wanted {
-            let (skipped, unknown) = (of(Struck::Skipped), of(Struck::Indeterminate));
-            wrong.push(format!(
+            let (skipped, unknown) =
+                (of(InjectionStatus::Skipped), of(InjectionStatus::Indeterminate));
+            failures.push(format!(
                 "{name} was injected {installed} of {wanted} times: {skipped} skipped, \
                  {unknown} indeterminate (accept this with --allow-skip {name})"
             ));
         }
     }
-    wrong
+    failures
 }
 
 #[cfg(test)]
@@ -175,37 +177,37 @@ mod tests {
     use super::super::journal::tests::{opened, round};
     use super::*;
 
-    fn story(rounds: &[&str]) -> Story {
+    fn contents(rounds: &[&str]) -> Contents {
         let rounds = rounds.iter().map(|fault| round(0, fault, 1.0)).collect();
-        Story { opened: opened(), rounds, closed: Vec::new() }
+        Contents { opened: opened(), rounds, closed: Vec::new() }
     }
 
     #[test]
-    fn what_is_left_is_done_next() {
+    fn remaining_faults_are_scheduled_next() {
         let left = |rounds: &[&str]| {
-            strokes(&story(rounds)).iter().map(|kind| kind.name).collect::<Vec<_>>()
+            next_faults(&contents(rounds)).iter().map(|kind| kind.name).collect::<Vec<_>>()
         };
         assert_eq!(left(&[]), ["crash", "cut", "crash", "cut"]);
         assert_eq!(left(&["cut", "crash", "crash"]), ["cut"]);
         assert_eq!(left(&["cut", "crash", "crash", "cut"]), Vec::<&str>::new());
-        let mut unsure = story(&["cut", "crash", "crash", "cut"]);
-        unsure.rounds[0].struck = Struck::Indeterminate;
-        let again = strokes(&unsure);
+        let mut unsure = contents(&["cut", "crash", "crash", "cut"]);
+        unsure.rounds[0].struck = InjectionStatus::Indeterminate;
+        let again = next_faults(&unsure);
         assert_eq!(again.iter().map(|kind| kind.name).collect::<Vec<_>>(), ["cut"]);
         unsure.rounds.push(unsure.rounds[0].clone());
-        assert!(strokes(&unsure).is_empty(), "retries are bounded");
+        assert!(next_faults(&unsure).is_empty(), "retries are bounded");
     }
 
     #[test]
-    fn what_is_missing_or_found_fails_a_run() {
-        let mut story = story(&["cut", "crash", "crash", "cut"]);
-        assert_eq!(wrong(&story), Vec::<String>::new());
-        story.rounds[0].struck = Struck::Skipped;
-        assert_eq!(wrong(&story).len(), 1);
-        story.opened.allow_skip.push("cut".to_owned());
-        assert_eq!(wrong(&story), Vec::<String>::new());
+    fn skipped_faults_and_findings_fail_a_run() {
+        let mut contents = contents(&["cut", "crash", "crash", "cut"]);
+        assert_eq!(failures(&contents), Vec::<String>::new());
+        contents.rounds[0].struck = InjectionStatus::Skipped;
+        assert_eq!(failures(&contents).len(), 1);
+        contents.opened.allow_skip.push("cut".to_owned());
+        assert_eq!(failures(&contents), Vec::<String>::new());
         let findings = vec!["lost".to_owned()];
-        story.closed.push(journal::Closed { findings, ..journal::Closed::default() });
-        assert_eq!(wrong(&story).len(), 1);
+        contents.closed.push(journal::Closed { findings, ..journal::Closed::default() });
+        assert_eq!(failures(&contents).len(), 1);
     }
 }

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use coracle_client::admin::NodeStatus;
 use coracle_client::{Client, ShardId};
-use coracle_storage::fs::faulty::Dice;
+use coracle_storage::fs::faulty::SeededRng;
 use tokio::time::Instant;
 
-use super::clock::Clock;
+use super::clock::FakeClock;
 use super::disk::{self, Disk};
-use super::net::{self, Net};
-use crate::cluster::process::{Cluster, Place, Setup, http_get};
+use super::net::{self, TestNet};
+use crate::cluster::process::{Cluster, NodeEnv, Setup, http_get};
 use crate::measure::moves;
 
 /// Number of nodes: each shard has three replicas, so two nodes hold none of it.
@@ -27,9 +27,9 @@ const WORK_MAX: Duration = Duration::from_secs(150);
 /// One injection in this many targets the meta group's leader.
 const META_ONE_IN: u64 = 8;
 /// Maximum node exits during recovery, if the fault allows any.
-const ENDS_MAX: u32 = 4;
+const EXITS_MAX: u32 = 4;
 /// Maximum time since a replica's last contact; every heartbeat renews it.
-const HEARD_MAX: Duration = Duration::from_millis(500);
+const CONTACT_MAX: Duration = Duration::from_millis(500);
 /// Maximum replication lag in entries; allows for entries in flight.
 const LAG_MAX: u64 = 100;
 const POLL: Duration = Duration::from_millis(50);
@@ -50,11 +50,11 @@ pub(super) fn client(cluster: &Cluster, name: &str, number: u32) -> Result<Clien
 }
 
 /// The cluster under test with its network, disks and clocks.
-pub(super) struct Site {
+pub(super) struct Testbed {
     pub(super) cluster: Cluster,
-    pub(super) net: Net,
+    pub(super) net: TestNet,
     pub(super) disks: Vec<Disk>,
-    pub(super) clocks: Vec<Clock>,
+    pub(super) clocks: Vec<FakeClock>,
 }
 
 /// Target of an injection.
@@ -67,57 +67,57 @@ pub(super) struct Target {
     /// Process indexes of the other voters.
     pub(super) followers: Vec<usize>,
     /// Seed for the fault's own random choices.
-    pub(super) luck: u64,
+    pub(super) seed: u64,
 }
 
-impl Site {
+impl Testbed {
     /// Creates the disks and clocks and bootstraps a cluster. Writes only under `dir`.
     pub(super) async fn build(
         dir: &Path,
-        net: Net,
+        net: TestNet,
         program: Option<PathBuf>,
         settings: &[String],
-    ) -> Result<Site, String> {
+    ) -> Result<Testbed, String> {
         let (mut disks, mut clocks, mut places) = (Vec::new(), Vec::new(), Vec::new());
         for at in 0..NODES {
             let name = format!("n{}", at + 1);
             let disk = Disk::make(dir, &name, disk::BYTES)?;
-            let clock = Clock::make(dir.join(&name).with_extension("clock"))?;
-            places.push(Place {
+            let clock = FakeClock::make(dir.join(&name).with_extension("clock"))?;
+            places.push(NodeEnv {
                 address: net::address(at),
                 dir: disk.folder().join("data"),
                 log: dir.join(&name).with_extension("log"),
-                through: [net.through(at), clock.through()].concat(),
+                wrapper: [net.wrapper(at), clock.wrapper()].concat(),
             });
             disks.push(disk);
             clocks.push(clock);
         }
-        let mut told = vec![
+        let mut text = vec![
             "listen.insecure=true".to_owned(),
             "observability.log_filter=info,openraft=warn".to_owned(),
         ];
-        told.extend(settings.iter().cloned());
+        text.extend(settings.iter().cloned());
         let setup = Setup {
             program,
             nodes: NODES,
             shards: SHARDS,
-            settings: told,
+            settings: text,
             places,
             ..Setup::default()
         };
-        Ok(Site { cluster: Cluster::start_as(setup).await?, net, disks, clocks })
+        Ok(Testbed { cluster: Cluster::start_with(setup).await?, net, disks, clocks })
     }
 
     /// Chooses the leader of one of `shards`, or occasionally of the meta group. The same seed
     /// gives the same choice, as far as the cluster's state allows.
     pub(super) async fn target(
         &self,
-        dice: &mut Dice,
+        rng: &mut SeededRng,
         shards: &BTreeSet<ShardId>,
     ) -> Result<Target, String> {
-        let (luck, drawn, began) = (dice.roll(), dice.roll(), Instant::now());
+        let (seed, drawn, began) = (rng.next_u64(), rng.next_u64(), Instant::now());
         let meta = BTreeSet::from([ShardId(0)]);
-        let shards = if dice.one_in(META_ONE_IN) { &meta } else { shards };
+        let shards = if rng.one_in(META_ONE_IN) { &meta } else { shards };
         loop {
             let leaders = self.cluster.leaders().await.into_iter();
             let leaders: Vec<_> = leaders.filter(|(shard, _)| shards.contains(shard)).collect();
@@ -125,7 +125,7 @@ impl Site {
                 let (shard, leads) = leaders[(drawn % leaders.len() as u64) as usize];
                 let followers = self.followers(shard, leads.at).await?;
                 if !followers.is_empty() {
-                    return Ok(Target { shard, at: leads.at, followers, luck });
+                    return Ok(Target { shard, at: leads.at, followers, seed });
                 }
             }
             if began.elapsed() >= RECOVERY_MAX {
@@ -152,7 +152,7 @@ impl Site {
     /// Starts every node that is not running.
     pub(super) fn start_all(&mut self) -> Result<(), String> {
         for at in 0..NODES {
-            if self.cluster.ended(at).is_some() {
+            if self.cluster.exit_reason(at).is_some() {
                 self.cluster.kill(at)?;
             }
             if !self.cluster.is_running(at) {
@@ -163,27 +163,27 @@ impl Site {
     }
 
     /// Returns a one-line reason if the node has exited on its own.
-    pub(super) fn ended(&mut self, at: usize) -> Option<String> {
-        ended(&mut self.cluster, at)
+    pub(super) fn exit_reason(&mut self, at: usize) -> Option<String> {
+        exit_reason(&mut self.cluster, at)
     }
 
     /// Waits until every node is ready and every replica is in place and knows its leader. If exits
     /// are allowed, restarts exited nodes as a supervisor would.
-    pub(super) async fn wait_well(&mut self, may_end: bool) -> Result<(), String> {
-        let (began, mut ends) = (Instant::now(), 0);
+    pub(super) async fn wait_healthy(&mut self, may_exit: bool) -> Result<(), String> {
+        let (began, mut exits) = (Instant::now(), 0);
         loop {
-            let (why, within) = match ill(&self.cluster, 0..NODES).await {
+            let (why, within) = match health_problem(&self.cluster, 0..NODES).await {
                 None => return Ok(()),
-                Some(Ill::Sick(why)) => (why, RECOVERY_MAX),
-                Some(Ill::Busy(why)) => (why, WORK_MAX),
+                Some(Unhealthy::Degraded(why)) => (why, RECOVERY_MAX),
+                Some(Unhealthy::Busy(why)) => (why, WORK_MAX),
             };
-            if let Some(why) = (0..NODES).find_map(|at| self.ended(at)) {
+            if let Some(why) = (0..NODES).find_map(|at| self.exit_reason(at)) {
                 self.start_all()?;
-                ends += 1;
-                if !may_end {
+                exits += 1;
+                if !may_exit {
                     return Err(why);
                 }
-                if ends > ENDS_MAX {
+                if exits > EXITS_MAX {
                     return Err(format!("crash loop: {why}"));
                 }
             }
@@ -196,56 +196,59 @@ impl Site {
 }
 
 /// Returns a one-line reason if the node has exited on its own.
-pub(super) fn ended(cluster: &mut Cluster, at: usize) -> Option<String> {
-    let told = cluster.ended(at)?;
-    let errors: Vec<&str> = told.lines().filter(|line| line.contains("ERROR")).collect();
-    let last = errors.last().copied().or(told.lines().last()).unwrap_or_default();
+pub(super) fn exit_reason(cluster: &mut Cluster, at: usize) -> Option<String> {
+    let text = cluster.exit_reason(at)?;
+    let errors: Vec<&str> = text.lines().filter(|line| line.contains("ERROR")).collect();
+    let last = errors.last().copied().or(text.lines().last()).unwrap_or_default();
     Some(format!("n{} exited on its own: {last}", at + 1))
 }
 
 /// The reason a cluster is not healthy yet.
-pub(super) enum Ill {
+pub(super) enum Unhealthy {
     /// A node or a shard is degraded.
-    Sick(String),
+    Degraded(String),
     /// An operation is still in progress.
     Busy(String),
 }
 
-impl From<Ill> for String {
-    fn from(ill: Ill) -> String {
-        let (Ill::Sick(why) | Ill::Busy(why)) = ill;
+impl From<Unhealthy> for String {
+    fn from(health_problem: Unhealthy) -> String {
+        let (Unhealthy::Degraded(why) | Unhealthy::Busy(why)) = health_problem;
         why
     }
 }
 
 /// Returns the first health problem of `nodes` or of any shard.
-pub(super) async fn ill(cluster: &Cluster, nodes: impl IntoIterator<Item = usize>) -> Option<Ill> {
-    if let Some(why) = sick(cluster, nodes).await {
-        return Some(Ill::Sick(why));
+pub(super) async fn health_problem(
+    cluster: &Cluster,
+    nodes: impl IntoIterator<Item = usize>,
+) -> Option<Unhealthy> {
+    if let Some(why) = node_problem(cluster, nodes).await {
+        return Some(Unhealthy::Degraded(why));
     }
     let admin = cluster.client().admin();
     let (map, work) = match (admin.map().await, admin.operations().await) {
         (Ok(map), Ok(work)) => (map, work),
-        (Err(error), _) | (_, Err(error)) => return Some(Ill::Sick(error.to_string())),
+        (Err(error), _) | (_, Err(error)) => return Some(Unhealthy::Degraded(error.to_string())),
     };
     if let Some(operation) = work.operations.iter().find(|known| !known.has_ended()) {
-        return Some(Ill::Busy(moves::line(operation)));
+        return Some(Unhealthy::Busy(moves::line(operation)));
     }
     let voters = |shard: &&coracle_client::topology::Shard| {
         shard.replicas.iter().filter(|replica| replica.voter).count() != map.voters_wanted
             || shard.replicas.iter().any(|replica| replica.joining || replica.goes)
     };
     let shard = map.shards.iter().find(voters)?;
-    Some(Ill::Sick(format!("shard {} is not fully replicated", shard.id)))
+    Some(Unhealthy::Degraded(format!("shard {} is not fully replicated", shard.id)))
 }
 
 /// Returns the first health problem of `nodes`.
-async fn sick(cluster: &Cluster, nodes: impl IntoIterator<Item = usize>) -> Option<String> {
+async fn node_problem(cluster: &Cluster, nodes: impl IntoIterator<Item = usize>) -> Option<String> {
     for at in nodes {
         let name = format!("n{}", at + 1);
         match http_get(cluster.http(at), "/readyz").await {
-            Ok(told) if told.starts_with("HTTP/1.0 200") => {}
-            told => return Some(format!("{name} is not ready: {told:?}")),
+            Ok(text) if text.starts_with("HTTP/1.0 200") => {}
+            text => return Some(format!("{name} is not ready: {text:?}")),
         }
         match cluster.status(at).await {
             Err(why) => return Some(why),
@@ -256,7 +259,7 @@ async fn sick(cluster: &Cluster, nodes: impl IntoIterator<Item = usize>) -> Opti
                 if let Some(group) = status.groups.iter().find(|group| group.leader.is_none()) {
                     return Some(format!("{name} knows no leader of shard {}", group.shard));
                 }
-                if let Some(why) = behind(&status) {
+                if let Some(why) = lagging_replica(&status) {
                     return Some(why);
                 }
             }
@@ -267,18 +270,18 @@ async fn sick(cluster: &Cluster, nodes: impl IntoIterator<Item = usize>) -> Opti
 
 /// Finds an unreachable or lagging replica in the groups that this node leads. Connections take a
 /// moment to recover from a fault; until then, the next fault would hit a group without redundancy.
-fn behind(status: &NodeStatus) -> Option<String> {
+fn lagging_replica(status: &NodeStatus) -> Option<String> {
     let led = status.groups.iter().filter(|group| group.role == "leader");
     let mut members =
         led.flat_map(|group| group.members.iter().map(move |member| (group.shard, member)));
     let (shard, member) = members.find(|(_, member)| {
-        let silent = member.heard.is_none_or(|heard| heard > HEARD_MAX);
+        let silent = member.heard.is_none_or(|contact| contact > CONTACT_MAX);
         member.node != status.node.id && (silent || member.lag_entries > LAG_MAX)
     })?;
     Some(format!("n{} lags behind in shard {shard}: {member:?}", member.node))
 }
 
-impl Drop for Site {
+impl Drop for Testbed {
     fn drop(&mut self) {
         // Always thaw: a process blocked on a frozen disk cannot even be killed.
         for disk in &self.disks {

@@ -4,21 +4,21 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::fault::KINDS;
-use super::journal::{self, Round, Story, Struck};
+use super::journal::{self, Contents, InjectionStatus, Round};
 use crate::measure::Quantiles;
 
 /// Writes the page for the campaign in `dir` to `out`.
 pub fn table(dir: &Path, out: &Path) -> Result<bool, String> {
-    let story = journal::read(dir)?;
-    std::fs::write(out, page(&story)).map_err(|error| format!("{}: {error}", out.display()))?;
+    let contents = journal::read(dir)?;
+    std::fs::write(out, page(&contents)).map_err(|error| format!("{}: {error}", out.display()))?;
     println!("wrote {}", out.display());
     Ok(true)
 }
 
-fn page(story: &Story) -> String {
-    let opened = &story.opened;
-    let operations: u64 = story.closed.iter().map(|closed| closed.operations).sum();
-    let findings: usize = story.closed.iter().map(|closed| closed.findings.len()).sum();
+fn page(contents: &Contents) -> String {
+    let opened = &contents.opened;
+    let operations: u64 = contents.closed.iter().map(|closed| closed.operations).sum();
+    let findings: usize = contents.closed.iter().map(|closed| closed.findings.len()).sum();
     format!(
         "# Failover\n\nDowntime per fault: the longest gap between two responses to \
          continuously probing clients, on the worst-affected\nshard, from the injection \
@@ -28,42 +28,46 @@ fn page(story: &Story) -> String {
          {}.\n\n{}\n{operations} operations were checked; {findings} findings.\n{}",
         opened.date,
         opened.machine,
-        summary(story),
-        stalled(story)
+        summary(contents),
+        stalled(contents)
     )
 }
 
 /// Renders the table, with one row per fault.
-pub(super) fn summary(story: &Story) -> String {
+pub(super) fn summary(contents: &Contents) -> String {
     let mut text =
         "| fault | times | no reads for (ms): p50 / p99 / max | no writes for (ms): p50 / p99 / \
                     max | acknowledged and lost | again |\n|---|---|---|---|---|---|\n"
             .to_owned();
-    for kind in KINDS.iter().filter(|kind| story.opened.faults.iter().any(|it| it == kind.name)) {
-        let of = |struck: Struck| {
-            let rounds = story.rounds.iter().filter(move |round| round.fault == kind.name);
+    for kind in KINDS.iter().filter(|kind| contents.opened.faults.iter().any(|it| it == kind.name))
+    {
+        let of = |struck: InjectionStatus| {
+            let rounds = contents.rounds.iter().filter(move |round| round.fault == kind.name);
             rounds.filter(move |round| round.struck == struck)
         };
-        let mut times = of(Struck::Installed).count().to_string();
-        for (struck, word) in
-            [(Struck::Skipped, "skipped"), (Struck::Indeterminate, "indeterminate")]
-        {
+        let mut times = of(InjectionStatus::Installed).count().to_string();
+        for (struck, word) in [
+            (InjectionStatus::Skipped, "skipped"),
+            (InjectionStatus::Indeterminate, "indeterminate"),
+        ] {
             let count = of(struck).count();
             if count > 0 {
                 times.push_str(&format!(", {count} {word}"));
             }
         }
         let quantiles = |ms: fn(&Round) -> f64| {
-            let all: Vec<Duration> = of(Struck::Installed).map(|round| millis(ms(round))).collect();
+            let all: Vec<Duration> =
+                of(InjectionStatus::Installed).map(|round| millis(ms(round))).collect();
             let Quantiles { p50, p99, max } = Quantiles::of(&all);
             let [p50, p99, max] = [p50, p99, max].map(|it| it.as_millis());
             format!("{p50} / {p99} / {max}")
         };
-        let lost: u64 = story.closed.iter().filter_map(|closed| closed.lost.get(kind.name)).sum();
-        let (seed, wanted) = (story.opened.seed, story.opened.times);
+        let lost: u64 =
+            contents.closed.iter().filter_map(|closed| closed.lost.get(kind.name)).sum();
+        let (seed, wanted) = (contents.opened.seed, contents.opened.times);
         text.push_str(&format!(
             "| {} | {times} | {} | {} | {lost} | `run --only {} --times {wanted} --seed {seed}` |\n",
-            kind.what,
+            kind.about,
             quantiles(|round| round.reads_ms),
             quantiles(|round| round.writes_ms),
             kind.name
@@ -73,15 +77,15 @@ pub(super) fn summary(story: &Story) -> String {
 }
 
 /// Renders the paragraph on the guarantee for stalled disks.
-fn stalled(story: &Story) -> String {
-    let led_on = story.rounds.iter().filter_map(|round| round.led_on_ms).map(millis);
-    let led_on: Vec<Duration> = led_on.collect();
-    match led_on.is_empty() {
+fn stalled(contents: &Contents) -> String {
+    let step_downs = contents.rounds.iter().filter_map(|round| round.led_on_ms).map(millis);
+    let step_downs: Vec<Duration> = step_downs.collect();
+    match step_downs.is_empty() {
         true => String::new(),
         false => format!(
             "\nA node with a stalled disk gives up its leaderships after: {}. It wins no \
              election until the disk recovers.\n",
-            Quantiles::of(&led_on)
+            Quantiles::of(&step_downs)
         ),
     }
 }
@@ -97,14 +101,14 @@ mod tests {
     use crate::chaos::journal::Closed;
 
     #[test]
-    fn a_row_tells_times_gaps_and_losses() {
+    fn a_row_shows_counts_gaps_and_losses() {
         let mut rounds: Vec<Round> =
             [600.0, 800.0, 700.0].iter().map(|ms| round(0, "crash", *ms)).collect();
-        rounds[2].struck = Struck::Indeterminate;
+        rounds[2].struck = InjectionStatus::Indeterminate;
         rounds[0].led_on_ms = Some(1_200.0);
         let lost = [("crash".to_owned(), 3)].into();
         let closed = vec![Closed { lost, operations: 9, ..Closed::default() }];
-        let page = page(&Story { opened: opened(), rounds, closed });
+        let page = page(&Contents { opened: opened(), rounds, closed });
         let row =
             "| 2, 1 indeterminate | 300 / 400 / 400 | 600 / 800 / 800 | 3 | `run --only crash ";
         assert!(page.contains(row), "{page}");

@@ -38,14 +38,14 @@ pub(super) fn prepare(wanted: &[&[Program]]) -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err("namespaces, mounts and packet filters require root: rerun as root".to_owned());
     }
-    let is_there = |program: &str| {
+    let is_installed = |program: &str| {
         let folders = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
         match program {
             FAKETIME => faketime().is_some(),
             _ => folders.iter().any(|folder| Path::new(folder).join(program).exists()),
         }
     };
-    let missing = wanted.iter().copied().flatten().filter(|(program, _)| !is_there(program));
+    let missing = wanted.iter().copied().flatten().filter(|(program, _)| !is_installed(program));
     let mut packages: Vec<&str> = missing.map(|(_, package)| *package).collect();
     packages.sort_unstable();
     packages.dedup();
@@ -61,7 +61,7 @@ pub(super) fn prepare(wanted: &[&[Program]]) -> Result<(), String> {
 
 /// Environment variable that names the mount namespace that [`enter`] left. The parent process
 /// cannot be used for this: it may have exited, and its successor, PID 1, may not be inspected.
-const LEFT: &str = "CORACLE_JEPSEN_LEFT";
+const ORIGINAL_NS_VAR: &str = "CORACLE_JEPSEN_LEFT";
 
 fn namespace() -> Result<OsString, String> {
     const LINK: &str = "/proc/self/ns/mnt";
@@ -72,7 +72,7 @@ fn namespace() -> Result<OsString, String> {
 /// Fails if this process is still in its original mount namespace, because the guard kills every
 /// process in the current one.
 pub(super) fn check_entered() -> Result<(), String> {
-    match std::env::var_os(LEFT) {
+    match std::env::var_os(ORIGINAL_NS_VAR) {
         Some(left) if left != namespace()? => Ok(()),
         _ => Err("not in a private namespace: run without --inside".to_owned()),
     }
@@ -89,7 +89,7 @@ pub(super) fn enter(flag: &str) -> String {
         Err(why) => return why,
     };
     let mut command = Command::new("unshare");
-    command.env(LEFT, left);
+    command.env(ORIGINAL_NS_VAR, left);
     command.args(["--mount", "--net", "--propagation", "private", "--"]).arg(program);
     command.args(std::env::args_os().skip(1)).arg(flag);
     format!("unshare: {}", command.exec())

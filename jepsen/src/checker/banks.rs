@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{LOST, UNSEEN, Violation};
-use crate::history::calls::{Call, End};
+use super::{FINAL_READ, LOST, Violation};
+use crate::history::calls::{Call, CallEnd};
 
-const CONSTANT: &str = "a transfer is atomic";
+const ATOMIC: &str = "a transfer is atomic";
 
 /// An operation on a bank.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Act {
+pub enum BankOp {
     /// Moves money.
     Transfer {
         /// The bank's number.
@@ -35,7 +35,7 @@ pub enum Act {
 }
 
 /// Returns the violations in a history; their `calls` are indexes into it.
-pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
+pub fn check(calls: &[Call<BankOp>]) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut add = |rule, bank: u64, why: String, at: &[usize]| {
         let calls = at.iter().map(|at| *at as u64).collect();
@@ -45,26 +45,26 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
     let mut sent: BTreeMap<(u64, usize), Account> = BTreeMap::new();
     for (at, call) in calls.iter().enumerate() {
         match &call.act {
-            Act::Transfer { bank, from, to, amount } => {
+            BankOp::Transfer { bank, from, to, amount } => {
                 last.entry(*bank).or_insert((at, &[]));
                 for (account, amount) in [(from, -amount), (to, *amount)] {
                     sent.entry((*bank, *account)).or_default().count(call, amount);
                 }
             }
-            Act::Read { bank, balances } if call.is_ok() => {
+            BankOp::Read { bank, balances } if call.is_ok() => {
                 let sum: i64 = balances.iter().sum();
                 if sum != 0 {
-                    add(CONSTANT, *bank, format!("{balances:?} sums to {sum}, not 0"), &[at]);
+                    add(ATOMIC, *bank, format!("{balances:?} sums to {sum}, not 0"), &[at]);
                 }
                 last.insert(*bank, (at, balances));
             }
-            Act::Read { .. } => {}
+            BankOp::Read { .. } => {}
         }
     }
     for ((bank, account), sent) in &sent {
         let (at, balances) = last[bank];
         if balances.is_empty() || sent.last_us >= calls[at].began_us {
-            add(UNSEEN, *bank, "no read began after the last transfer".to_owned(), &[]);
+            add(FINAL_READ, *bank, "no read began after the last transfer".to_owned(), &[]);
             continue;
         }
         let balance = balances.get(*account).copied().unwrap_or_default();
@@ -91,15 +91,15 @@ struct Account {
 }
 
 impl Account {
-    fn count(&mut self, call: &Call<Act>, amount: i64) {
+    fn count(&mut self, call: &Call<BankOp>, amount: i64) {
         match call.end {
-            End::Ok => {
+            CallEnd::Ok => {
                 self.balance += amount;
                 self.last_us = self.last_us.max(call.ended_us);
             }
-            End::Unknown if amount > 0 => self.into += amount,
-            End::Unknown => self.out += amount,
-            End::Fail => {}
+            CallEnd::Unknown if amount > 0 => self.into += amount,
+            CallEnd::Unknown => self.out += amount,
+            CallEnd::Fail => {}
         }
     }
 }
@@ -110,12 +110,12 @@ mod tests {
     use crate::history::calls::call;
 
     fn broken(balances: &[i64]) -> Vec<&'static str> {
-        let transfer = |from, to, amount| Act::Transfer { bank: 1, from, to, amount };
+        let transfer = |from, to, amount| BankOp::Transfer { bank: 1, from, to, amount };
         let calls = [
-            call(1, [1, 5], End::Ok, transfer(0, 1, 10)),
-            call(2, [2, 30], End::Unknown, transfer(1, 2, 4)),
-            call(2, [3, 4], End::Fail, transfer(0, 2, 100)),
-            call(1, [40, 50], End::Ok, Act::Read { bank: 1, balances: balances.to_vec() }),
+            call(1, [1, 5], CallEnd::Ok, transfer(0, 1, 10)),
+            call(2, [2, 30], CallEnd::Unknown, transfer(1, 2, 4)),
+            call(2, [3, 4], CallEnd::Fail, transfer(0, 2, 100)),
+            call(1, [40, 50], CallEnd::Ok, BankOp::Read { bank: 1, balances: balances.to_vec() }),
         ];
         check(&calls).iter().map(|violation| violation.rule).collect()
     }
@@ -124,9 +124,9 @@ mod tests {
     fn half_transfers_and_lost_ones_are_found() {
         assert_eq!(broken(&[-10, 10, 0]), Vec::<&str>::new());
         assert_eq!(broken(&[-10, 6, 4]), Vec::<&str>::new(), "the unknown write was applied");
-        assert_eq!(broken(&[-10, 6, 0]), [CONSTANT]);
+        assert_eq!(broken(&[-10, 6, 0]), [ATOMIC]);
         assert_eq!(broken(&[0, 0, 0]), [LOST, LOST], "both sides are lost, so the sum is right");
         assert_eq!(broken(&[-110, 10, 100]), [LOST, LOST], "a refused transfer was applied");
-        assert_eq!(broken(&[]), [UNSEEN, UNSEEN, UNSEEN]);
+        assert_eq!(broken(&[]), [FINAL_READ, FINAL_READ, FINAL_READ]);
     }
 }

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{LOST, UNSEEN, Violation};
-use crate::history::calls::{Call, End};
+use super::{FINAL_READ, LOST, Violation};
+use crate::history::calls::{Call, CallEnd};
 
 const ONCE: &str = "an increment counts once";
-const BACK: &str = "a counter never decreases";
+const MONOTONIC: &str = "a counter never decreases";
 
 /// An operation on a counter.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Act {
+pub enum CounterOp {
     /// Adds one.
     Add {
         /// The counter's number.
@@ -30,33 +30,33 @@ pub enum Act {
     },
 }
 
-impl Act {
+impl CounterOp {
     fn key(self) -> u64 {
         match self {
-            Act::Add { key, .. } | Act::Read { key, .. } => key,
+            CounterOp::Add { key, .. } | CounterOp::Read { key, .. } => key,
         }
     }
 }
 
 /// Returns the violations in a history; their `calls` are indexes into it.
-pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
-    let mut keys: BTreeMap<u64, Vec<(u64, &Call<Act>)>> = BTreeMap::new();
+pub fn check(calls: &[Call<CounterOp>]) -> Vec<Violation> {
+    let mut keys: BTreeMap<u64, Vec<(u64, &Call<CounterOp>)>> = BTreeMap::new();
     for (at, call) in calls.iter().enumerate() {
         keys.entry(call.act.key()).or_default().push((at as u64, call));
     }
     keys.iter().flat_map(|(key, calls)| check_one(*key, calls)).collect()
 }
 
-fn check_one(key: u64, calls: &[(u64, &Call<Act>)]) -> Vec<Violation> {
+fn check_one(key: u64, calls: &[(u64, &Call<CounterOp>)]) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut add = |rule, why: String, calls: Vec<u64>| {
         found.push(Violation { rule, key: key.to_string(), why, calls });
     };
-    let count = |end: End| {
-        let adds = calls.iter().filter(|(_, call)| matches!(call.act, Act::Add { .. }));
+    let count = |end: CallEnd| {
+        let adds = calls.iter().filter(|(_, call)| matches!(call.act, CounterOp::Add { .. }));
         adds.filter(|(_, call)| call.end == end).count() as u64
     };
-    let (acknowledged, unknown) = (count(End::Ok), count(End::Unknown));
+    let (acknowledged, unknown) = (count(CallEnd::Ok), count(CallEnd::Unknown));
     // Walk responses by end time and calls by start time, to find the highest value returned before
     // each call.
     let mut answered: Vec<_> = calls.iter().filter(|(_, call)| call.is_ok()).collect();
@@ -64,32 +64,32 @@ fn check_one(key: u64, calls: &[(u64, &Call<Act>)]) -> Vec<Violation> {
     answered.sort_by_key(|(_, call)| call.ended_us);
     begun.sort_by_key(|(_, call)| call.began_us);
     let (mut answered, mut highest) = (answered.into_iter().peekable(), (0, 0));
-    let mut told: BTreeMap<u64, u64> = BTreeMap::new();
+    let mut returned: BTreeMap<u64, u64> = BTreeMap::new();
     for (at, call) in begun {
         while let Some((by, before)) = answered.next_if(|(_, before)| before.is_before(call)) {
-            let (Act::Add { value, .. } | Act::Read { value, .. }) = before.act;
+            let (CounterOp::Add { value, .. } | CounterOp::Read { value, .. }) = before.act;
             highest = highest.max((value, *by));
         }
         let (value, least) = match call.act {
-            Act::Add { value, .. } => (value, highest.0 + 1),
-            Act::Read { value, .. } => (value, highest.0),
+            CounterOp::Add { value, .. } => (value, highest.0 + 1),
+            CounterOp::Read { value, .. } => (value, highest.0),
         };
         if value < least {
             let why = format!("returned {value} after {} had been returned", highest.0);
-            add(BACK, why, vec![highest.1, *at]);
+            add(MONOTONIC, why, vec![highest.1, *at]);
         }
-        if let Act::Add { value, .. } = call.act
-            && let Some(other) = told.insert(value, *at)
+        if let CounterOp::Add { value, .. } = call.act
+            && let Some(other) = returned.insert(value, *at)
         {
             add(ONCE, format!("two increments returned {value}"), vec![other, *at]);
         }
     }
     let last = calls.iter().filter(|(_, call)| call.is_ok()).max_by_key(|(_, call)| call.began_us);
-    let adds = || calls.iter().filter(|(_, call)| matches!(call.act, Act::Add { .. }));
+    let adds = || calls.iter().filter(|(_, call)| matches!(call.act, CounterOp::Add { .. }));
     match last {
         Some((at, last))
             if adds().all(|(_, add)| !add.is_ok() || add.is_before(last))
-                && let Act::Read { value, .. } = last.act =>
+                && let CounterOp::Read { value, .. } = last.act =>
         {
             let why = format!("{value}; {acknowledged} acknowledged, {unknown} unknown");
             if value < acknowledged {
@@ -98,7 +98,7 @@ fn check_one(key: u64, calls: &[(u64, &Call<Act>)]) -> Vec<Violation> {
                 add(ONCE, why, vec![*at]);
             }
         }
-        _ => add(UNSEEN, "no read began after the last increment".to_owned(), Vec::new()),
+        _ => add(FINAL_READ, "no read began after the last increment".to_owned(), Vec::new()),
     }
     found
 }
@@ -110,13 +110,13 @@ mod tests {
 
     /// Checks two acknowledged increments, one with unknown outcome, and a final read.
     fn broken(second: u64, last: u64) -> Vec<&'static str> {
-        let add = |value| Act::Add { key: 7, value };
+        let add = |value| CounterOp::Add { key: 7, value };
         let calls = [
-            call(1, [1, 5], End::Ok, add(1)),
-            call(2, [2, 30], End::Unknown, add(0)),
-            call(2, [3, 4], End::Fail, add(0)),
-            call(1, [9, 20], End::Ok, add(second)),
-            call(1, [40, 50], End::Ok, Act::Read { key: 7, value: last }),
+            call(1, [1, 5], CallEnd::Ok, add(1)),
+            call(2, [2, 30], CallEnd::Unknown, add(0)),
+            call(2, [3, 4], CallEnd::Fail, add(0)),
+            call(1, [9, 20], CallEnd::Ok, add(second)),
+            call(1, [40, 50], CallEnd::Ok, CounterOp::Read { key: 7, value: last }),
         ];
         check(&calls).iter().map(|violation| violation.rule).collect()
     }
@@ -128,13 +128,13 @@ mod tests {
         assert_eq!(broken(3, 3), fine, "the unknown write was applied");
         assert_eq!(broken(2, 3), fine, "the unknown write was applied later");
         assert_eq!(broken(2, 4), [ONCE]);
-        assert_eq!(broken(2, 1), [BACK, LOST]);
-        assert_eq!(broken(1, 2), [BACK, ONCE]);
+        assert_eq!(broken(2, 1), [MONOTONIC, LOST]);
+        assert_eq!(broken(1, 2), [MONOTONIC, ONCE]);
     }
 
     #[test]
-    fn an_end_that_nobody_has_read_is_no_pass() {
-        let calls = [call(1, [1, 5], End::Ok, Act::Add { key: 7, value: 1 })];
-        assert_eq!(check(&calls)[0].rule, UNSEEN);
+    fn missing_final_read_fails() {
+        let calls = [call(1, [1, 5], CallEnd::Ok, CounterOp::Add { key: 7, value: 1 })];
+        assert_eq!(check(&calls)[0].rule, FINAL_READ);
     }
 }

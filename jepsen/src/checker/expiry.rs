@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{LOST, UNSEEN, Violation};
-use crate::history::calls::{Call, End};
+use super::{FINAL_READ, LOST, Violation};
+use crate::history::calls::{Call, CallEnd};
 
 const GONE: &str = "an expired key is absent";
-const FOREIGN: &str = "only written data is read";
+const UNWRITTEN: &str = "only written data is read";
 const REFUSED: &str = "a write that was refused is never seen";
 const TIME: &str = "keys expire on time";
 
@@ -23,9 +23,9 @@ const SLACK_US: u64 = 2_000_000;
 /// An operation on expiring keys.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Act {
+pub enum ExpiryOp {
     /// Writes a key that no other operation writes.
-    Write {
+    TtlWrite {
         /// The key's number.
         key: u64,
         /// Its time to live.
@@ -50,61 +50,61 @@ pub enum Act {
 }
 
 /// Returns the violations in a history; their `calls` are indexes into it.
-pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
+pub fn check(calls: &[Call<ExpiryOp>]) -> Vec<Violation> {
     let mut found = Vec::new();
-    let mut writes: BTreeMap<u64, Write> = BTreeMap::new();
+    let mut writes: BTreeMap<u64, TtlWrite> = BTreeMap::new();
     for (at, call) in calls.iter().enumerate() {
-        if let Act::Write { key, ttl_ms, version } = call.act {
-            writes.insert(key, Write { at: at as u64, call, ttl_ms, version });
+        if let ExpiryOp::TtlWrite { key, ttl_ms, version } = call.act {
+            writes.insert(key, TtlWrite { at: at as u64, call, ttl_ms, version });
         }
     }
     for (at, call) in calls.iter().enumerate().filter(|(_, call)| call.is_ok()) {
-        let Act::Ask { key, free_at } = call.act else { continue };
+        let ExpiryOp::Ask { key, free_at } = call.act else { continue };
         let Some(write) = writes.get(&key).filter(|write| write.call.is_ok()) else { continue };
-        if let Some((rule, why)) = write.judge_question(call, free_at) {
+        if let Some((rule, why)) = write.check_absence(call, free_at) {
             let (key, calls) = (format!("key {key}"), vec![write.at, at as u64]);
             found.push(Violation { rule, key, why, calls });
         }
     }
     let mut scans = 0;
     for (at, scan) in calls.iter().enumerate().filter(|(_, call)| call.is_ok()) {
-        let Act::Scan { version, shown } = &scan.act else { continue };
+        let ExpiryOp::Scan { version, shown } = &scan.act else { continue };
         scans += 1;
         let shown: BTreeMap<u64, u64> = shown.iter().copied().collect();
         for (key, write) in &writes {
-            if let Some((rule, why)) = write.judge(scan, *version, shown.get(key).copied()) {
+            if let Some((rule, why)) = write.check_scan(scan, *version, shown.get(key).copied()) {
                 let (key, calls) = (format!("key {key}"), vec![write.at, at as u64]);
                 found.push(Violation { rule, key, why, calls });
             }
         }
         for key in shown.keys().filter(|key| !writes.contains_key(key)) {
             let (key, calls) = (format!("key {key}"), vec![at as u64]);
-            found.push(Violation { rule: FOREIGN, key, why: String::new(), calls });
+            found.push(Violation { rule: UNWRITTEN, key, why: String::new(), calls });
         }
     }
     if scans == 0 {
         let why = "there are no scans".to_owned();
-        found.push(Violation { rule: UNSEEN, key: "all".to_owned(), why, calls: Vec::new() });
+        found.push(Violation { rule: FINAL_READ, key: "all".to_owned(), why, calls: Vec::new() });
     }
     found
 }
 
-struct Write<'a> {
+struct TtlWrite<'a> {
     at: u64,
-    call: &'a Call<Act>,
+    call: &'a Call<ExpiryOp>,
     ttl_ms: u64,
     version: u64,
 }
 
-impl Write<'_> {
+impl TtlWrite<'_> {
     fn expires(&self, version: u64) -> u64 {
         ((version >> COUNTER_BITS) + self.ttl_ms) << COUNTER_BITS
     }
 
     /// Checks a later absence check against this acknowledged write.
-    fn judge_question(
+    fn check_absence(
         &self,
-        asked: &Call<Act>,
+        asked: &Call<ExpiryOp>,
         free_at: Option<u64>,
     ) -> Option<(&'static str, String)> {
         let gone_us = self.call.ended_us + self.ttl_ms * 1_000 + SLACK_US;
@@ -120,9 +120,9 @@ impl Write<'_> {
     }
 
     /// Checks one scan against this write.
-    fn judge(
+    fn check_scan(
         &self,
-        scan: &Call<Act>,
+        scan: &Call<ExpiryOp>,
         at: u64,
         shown: Option<u64>,
     ) -> Option<(&'static str, String)> {
@@ -141,11 +141,11 @@ impl Write<'_> {
                 _ => None,
             };
         };
-        if self.call.end == End::Fail {
+        if self.call.end == CallEnd::Fail {
             return Some((REFUSED, String::new()));
         }
         if self.call.is_ok() && version != self.version {
-            return Some((FOREIGN, format!("version {version}, not {}", self.version)));
+            return Some((UNWRITTEN, format!("version {version}, not {}", self.version)));
         }
         if at >= self.expires(version) {
             return Some((GONE, format!("written at version {version}, returned at {at}")));
@@ -167,26 +167,28 @@ mod tests {
     /// Checks a scan at the given time and version against a key written at 1,000 ms with a TTL of
     /// 5 s.
     fn broken(scan_ms: u64, version_ms: u64, shown: Option<u64>) -> Vec<&'static str> {
-        let write = Act::Write { key: 1, ttl_ms: 5_000, version: at_ms(1_000) + 7 };
+        let write = ExpiryOp::TtlWrite { key: 1, ttl_ms: 5_000, version: at_ms(1_000) + 7 };
         let shown = shown.map(|ms| (1, at_ms(ms) + 7)).into_iter().collect();
-        let scan = Act::Scan { version: at_ms(version_ms), shown };
+        let scan = ExpiryOp::Scan { version: at_ms(version_ms), shown };
         let scanned = [scan_ms * 1_000, scan_ms * 1_000 + 500];
-        let calls =
-            [call(1, [1_000_000, 1_002_000], End::Ok, write), call(2, scanned, End::Ok, scan)];
+        let calls = [
+            call(1, [1_000_000, 1_002_000], CallEnd::Ok, write),
+            call(2, scanned, CallEnd::Ok, scan),
+        ];
         check(&calls).iter().map(|violation| violation.rule).collect()
     }
 
     #[test]
     fn a_key_is_free_when_it_has_expired_and_not_before() {
         let asked = |asked_ms: u64, free_ms: Option<u64>| {
-            let write = Act::Write { key: 1, ttl_ms: 5_000, version: at_ms(1_000) + 7 };
-            let ask = Act::Ask { key: 1, free_at: free_ms.map(at_ms) };
-            let scan = Act::Scan { version: at_ms(9_000), shown: Vec::new() };
+            let write = ExpiryOp::TtlWrite { key: 1, ttl_ms: 5_000, version: at_ms(1_000) + 7 };
+            let ask = ExpiryOp::Ask { key: 1, free_at: free_ms.map(at_ms) };
+            let scan = ExpiryOp::Scan { version: at_ms(9_000), shown: Vec::new() };
             let asked = [asked_ms * 1_000, asked_ms * 1_000 + 500];
             let calls = [
-                call(1, [1_000_000, 1_002_000], End::Ok, write),
-                call(1, asked, End::Ok, ask),
-                call(2, [9_000_000, 9_000_500], End::Ok, scan),
+                call(1, [1_000_000, 1_002_000], CallEnd::Ok, write),
+                call(1, asked, CallEnd::Ok, ask),
+                call(2, [9_000_000, 9_000_500], CallEnd::Ok, scan),
             ];
             check(&calls).iter().map(|violation| violation.rule).collect::<Vec<_>>()
         };
@@ -197,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_go_too_early_or_stay_are_found() {
+    fn early_and_late_expiry_are_found() {
         let fine = Vec::<&str>::new();
         assert_eq!(broken(2_000, 2_000, Some(1_000)), fine);
         assert_eq!(broken(5_999, 5_999, Some(1_000)), fine);
@@ -205,9 +207,9 @@ mod tests {
         assert_eq!(broken(2_000, 2_000, None), [LOST]);
         assert_eq!(broken(5_999, 5_999, None), [LOST]);
         assert_eq!(broken(6_000, 6_000, Some(1_000)), [GONE]);
-        assert_eq!(broken(2_000, 2_000, Some(1_001)), [FOREIGN]);
+        assert_eq!(broken(2_000, 2_000, Some(1_001)), [UNWRITTEN]);
         assert_eq!(broken(2_000, 9_000, None), [TIME], "cluster time has run ahead");
         assert_eq!(broken(9_000, 2_000, Some(1_000)), [TIME], "cluster time has stopped");
-        assert_eq!(check(&[])[0].rule, UNSEEN);
+        assert_eq!(check(&[])[0].rule, FINAL_READ);
     }
 }

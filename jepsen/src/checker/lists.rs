@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{LOST, UNSEEN, Violation};
-use crate::history::calls::{Call, End};
+use super::{FINAL_READ, LOST, Violation};
+use crate::history::calls::{Call, CallEnd};
 
 const ORDER: &str = "all readers of a list see one order";
 const ONCE: &str = "an element is appended once";
-const BACK: &str = "a list never gets shorter";
+const MONOTONIC: &str = "a list never gets shorter";
 const REFUSED: &str = "a write that was refused is never seen";
 
 /// An operation on a list.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Act {
+pub enum ListOp {
     /// Appends a unique element.
     Append {
         /// The list's number.
@@ -32,38 +32,38 @@ pub enum Act {
     },
 }
 
-impl Act {
+impl ListOp {
     fn list(&self) -> u64 {
         match self {
-            Act::Append { list, .. } | Act::Read { list, .. } => *list,
+            ListOp::Append { list, .. } | ListOp::Read { list, .. } => *list,
         }
     }
 }
 
 /// Returns the violations in a history; their `calls` are indexes into it.
-pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
-    let mut lists: BTreeMap<u64, Vec<(u64, &Call<Act>)>> = BTreeMap::new();
+pub fn check(calls: &[Call<ListOp>]) -> Vec<Violation> {
+    let mut lists: BTreeMap<u64, Vec<(u64, &Call<ListOp>)>> = BTreeMap::new();
     for (at, call) in calls.iter().enumerate() {
         lists.entry(call.act.list()).or_default().push((at as u64, call));
     }
     lists.iter().flat_map(|(list, calls)| check_one(*list, calls)).collect()
 }
 
-fn check_one(list: u64, calls: &[(u64, &Call<Act>)]) -> Vec<Violation> {
+fn check_one(list: u64, calls: &[(u64, &Call<ListOp>)]) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut add = |rule, why: String, calls: Vec<u64>| {
         found.push(Violation { rule, key: format!("list {list}"), why, calls });
     };
-    let reads: Vec<(u64, &Call<Act>, &[u64])> = calls
+    let reads: Vec<(u64, &Call<ListOp>, &[u64])> = calls
         .iter()
         .filter_map(|(at, call)| match &call.act {
-            Act::Read { elements, .. } if call.is_ok() => Some((*at, *call, &elements[..])),
+            ListOp::Read { elements, .. } if call.is_ok() => Some((*at, *call, &elements[..])),
             _ => None,
         })
         .collect();
     let Some((longest_at, _, longest)) = reads.iter().max_by_key(|(.., elements)| elements.len())
     else {
-        add(UNSEEN, "the list was never read".to_owned(), Vec::new());
+        add(FINAL_READ, "the list was never read".to_owned(), Vec::new());
         return found;
     };
     let mut places = BTreeMap::new();
@@ -85,12 +85,14 @@ fn check_one(list: u64, calls: &[(u64, &Call<Act>)]) -> Vec<Violation> {
     let mut lengths: Vec<(u64, usize, u64)> = Vec::new();
     let mut sent = BTreeSet::new();
     for (at, call) in calls {
-        let Act::Append { element, .. } = &call.act else { continue };
+        let ListOp::Append { element, .. } = &call.act else { continue };
         sent.insert(*element);
         match (call.end, places.get(element)) {
-            (End::Ok, Some(place)) => lengths.push((call.ended_us, place + 1, *at)),
-            (End::Ok, None) => add(LOST, format!("{element} is missing"), vec![*at, *longest_at]),
-            (End::Fail, Some(_)) => add(REFUSED, element.to_string(), vec![*at, *longest_at]),
+            (CallEnd::Ok, Some(place)) => lengths.push((call.ended_us, place + 1, *at)),
+            (CallEnd::Ok, None) => {
+                add(LOST, format!("{element} is missing"), vec![*at, *longest_at])
+            }
+            (CallEnd::Fail, Some(_)) => add(REFUSED, element.to_string(), vec![*at, *longest_at]),
             _ => {}
         }
     }
@@ -108,14 +110,14 @@ fn check_one(list: u64, calls: &[(u64, &Call<Act>)]) -> Vec<Violation> {
         }
         if elements.len() < least.0 {
             let why = format!("{} elements, previously {}", elements.len(), least.0);
-            add(BACK, why, vec![least.1, at]);
+            add(MONOTONIC, why, vec![least.1, at]);
         }
     }
     let last = reads.iter().map(|(_, read, _)| read.began_us).max().unwrap_or_default();
     if calls.iter().any(|(_, call)| {
-        call.is_ok() && matches!(call.act, Act::Append { .. }) && call.ended_us >= last
+        call.is_ok() && matches!(call.act, ListOp::Append { .. }) && call.ended_us >= last
     }) {
-        add(UNSEEN, "no read began after the last append".to_owned(), Vec::new());
+        add(FINAL_READ, "no read began after the last append".to_owned(), Vec::new());
     }
     found
 }
@@ -126,15 +128,15 @@ mod tests {
     use crate::history::calls::call;
 
     fn broken(first: &[u64], last: &[u64]) -> Vec<&'static str> {
-        let append = |element| Act::Append { list: 1, element };
-        let read = |elements: &[u64]| Act::Read { list: 1, elements: elements.to_vec() };
+        let append = |element| ListOp::Append { list: 1, element };
+        let read = |elements: &[u64]| ListOp::Read { list: 1, elements: elements.to_vec() };
         let calls = [
-            call(1, [1, 5], End::Ok, append(1)),
-            call(2, [2, 30], End::Unknown, append(2)),
-            call(2, [3, 4], End::Fail, append(3)),
-            call(1, [6, 8], End::Ok, append(4)),
-            call(1, [10, 20], End::Ok, read(first)),
-            call(1, [40, 50], End::Ok, read(last)),
+            call(1, [1, 5], CallEnd::Ok, append(1)),
+            call(2, [2, 30], CallEnd::Unknown, append(2)),
+            call(2, [3, 4], CallEnd::Fail, append(3)),
+            call(1, [6, 8], CallEnd::Ok, append(4)),
+            call(1, [10, 20], CallEnd::Ok, read(first)),
+            call(1, [40, 50], CallEnd::Ok, read(last)),
         ];
         check(&calls).iter().map(|violation| violation.rule).collect()
     }
@@ -144,7 +146,7 @@ mod tests {
         let fine = Vec::<&str>::new();
         assert_eq!(broken(&[1, 4], &[1, 4]), fine);
         assert_eq!(broken(&[1, 4], &[1, 4, 2]), fine, "the unknown append was applied late");
-        assert_eq!(broken(&[1], &[1, 4]), [BACK]);
+        assert_eq!(broken(&[1], &[1, 4]), [MONOTONIC]);
         assert_eq!(broken(&[1, 4], &[4, 1, 2]), [ORDER]);
         assert_eq!(broken(&[1], &[1]), [LOST]);
         assert_eq!(broken(&[1, 4], &[1, 4, 3]), [REFUSED]);
@@ -153,8 +155,8 @@ mod tests {
     }
 
     #[test]
-    fn an_end_that_nobody_has_read_is_no_pass() {
-        let calls = [call(1, [1, 5], End::Ok, Act::Append { list: 1, element: 1 })];
-        assert_eq!(check(&calls)[0].rule, UNSEEN);
+    fn missing_final_read_fails() {
+        let calls = [call(1, [1, 5], CallEnd::Ok, ListOp::Append { list: 1, element: 1 })];
+        assert_eq!(check(&calls)[0].rule, FINAL_READ);
     }
 }

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{LOST, UNSEEN, Violation};
-use crate::history::calls::{Call, End};
+use super::{FINAL_READ, LOST, Violation};
+use crate::history::calls::{Call, CallEnd};
 
 const GONE: &str = "a delete-range removes all earlier writes";
-const FOREIGN: &str = "only written data is read";
+const UNWRITTEN: &str = "only written data is read";
 
 /// An operation on a range.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Act {
+pub enum RangeOp {
     /// Writes a key that no other operation writes.
     Write {
         /// The range's number.
@@ -40,20 +40,20 @@ pub enum Act {
 }
 
 /// Returns the violations in a history; their `calls` are indexes into it.
-pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
+pub fn check(calls: &[Call<RangeOp>]) -> Vec<Violation> {
     let mut found = Vec::new();
-    let mut writes: BTreeMap<(u64, u64), (u64, &Call<Act>)> = BTreeMap::new();
+    let mut writes: BTreeMap<(u64, u64), (u64, &Call<RangeOp>)> = BTreeMap::new();
     let mut clears: Vec<Clear<'_>> = Vec::new();
     for (at, call) in (0..).zip(calls) {
         match call.act {
-            Act::Write { range, key } => drop(writes.insert((range, key), (at, call))),
-            Act::Clear { range, fixed_us } => clears.push(Clear { at, range, fixed_us, call }),
-            Act::Scan { .. } => {}
+            RangeOp::Write { range, key } => drop(writes.insert((range, key), (at, call))),
+            RangeOp::Clear { range, fixed_us } => clears.push(Clear { at, range, fixed_us, call }),
+            RangeOp::Scan { .. } => {}
         }
     }
     let mut scans = 0;
     for (at, scan) in (0..).zip(calls).filter(|(_, call)| call.is_ok()) {
-        let Act::Scan { range, keys } = &scan.act else { continue };
+        let RangeOp::Scan { range, keys } = &scan.act else { continue };
         scans += 1;
         let mut add = |rule, key: u64, why: &str, calls| {
             let key = format!("key {range}/{key}");
@@ -63,9 +63,9 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
         for key in keys {
             let written = writes.get(&(*range, *key));
             let sent = written
-                .filter(|(_, write)| write.end != End::Fail && write.began_us <= scan.ended_us);
+                .filter(|(_, write)| write.end != CallEnd::Fail && write.began_us <= scan.ended_us);
             let Some((by, write)) = sent else {
-                add(FOREIGN, *key, "the key was never written", vec![at]);
+                add(UNWRITTEN, *key, "the key was never written", vec![at]);
                 continue;
             };
             // A write with unknown outcome may have been applied later.
@@ -91,7 +91,7 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
     }
     if scans == 0 {
         let why = "there are no scans".to_owned();
-        found.push(Violation { rule: UNSEEN, key: "all".to_owned(), why, calls: Vec::new() });
+        found.push(Violation { rule: FINAL_READ, key: "all".to_owned(), why, calls: Vec::new() });
     }
     found
 }
@@ -100,7 +100,7 @@ struct Clear<'a> {
     at: u64,
     range: u64,
     fixed_us: u64,
-    call: &'a Call<Act>,
+    call: &'a Call<RangeOp>,
 }
 
 #[cfg(test)]
@@ -109,27 +109,27 @@ mod tests {
     use crate::history::calls::call;
 
     /// Writes key 1, deletes its range, writes key 2 during the delete, then scans.
-    fn broken(deleted: End, keys: &[u64]) -> Vec<&'static str> {
-        let write = |key| Act::Write { range: 7, key };
+    fn broken(deleted: CallEnd, keys: &[u64]) -> Vec<&'static str> {
+        let write = |key| RangeOp::Write { range: 7, key };
         let calls = [
-            call(2, [1, 2], End::Ok, write(1)),
-            call(1, [3, 10], deleted, Act::Clear { range: 7, fixed_us: 5 }),
-            call(2, [6, 7], End::Ok, write(2)),
-            call(2, [8, 9], End::Fail, write(3)),
-            call(1, [11, 12], End::Ok, Act::Scan { range: 7, keys: keys.to_vec() }),
+            call(2, [1, 2], CallEnd::Ok, write(1)),
+            call(1, [3, 10], deleted, RangeOp::Clear { range: 7, fixed_us: 5 }),
+            call(2, [6, 7], CallEnd::Ok, write(2)),
+            call(2, [8, 9], CallEnd::Fail, write(3)),
+            call(1, [11, 12], CallEnd::Ok, RangeOp::Scan { range: 7, keys: keys.to_vec() }),
         ];
         check(&calls).iter().map(|violation| violation.rule).collect()
     }
 
     #[test]
-    fn what_comes_back_or_is_deleted_too_late_is_found() {
+    fn surviving_and_wrongly_deleted_keys_are_found() {
         let fine = Vec::<&str>::new();
-        assert_eq!(broken(End::Ok, &[2]), fine);
-        assert_eq!(broken(End::Ok, &[1, 2]), [GONE]);
-        assert_eq!(broken(End::Ok, &[]), [LOST], "key 2 was written after the fence");
-        assert_eq!(broken(End::Unknown, &[1, 2]), fine, "the delete-range did not finish");
-        assert_eq!(broken(End::Unknown, &[2]), fine);
-        assert_eq!(broken(End::Ok, &[2, 3]), [FOREIGN], "the write was refused");
-        assert_eq!(check(&[])[0].rule, UNSEEN);
+        assert_eq!(broken(CallEnd::Ok, &[2]), fine);
+        assert_eq!(broken(CallEnd::Ok, &[1, 2]), [GONE]);
+        assert_eq!(broken(CallEnd::Ok, &[]), [LOST], "key 2 was written after the fence");
+        assert_eq!(broken(CallEnd::Unknown, &[1, 2]), fine, "the delete-range did not finish");
+        assert_eq!(broken(CallEnd::Unknown, &[2]), fine);
+        assert_eq!(broken(CallEnd::Ok, &[2, 3]), [UNWRITTEN], "the write was refused");
+        assert_eq!(check(&[])[0].rule, FINAL_READ);
     }
 }

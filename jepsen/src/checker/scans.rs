@@ -6,33 +6,33 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{LOST, UNSEEN, Violation};
-use crate::history::calls::{Call, End};
+use super::{FINAL_READ, LOST, Violation};
+use crate::history::calls::{Call, CallEnd};
 
 /// Maximum number of violations described per scan; the rest are only counted.
-const TOLD_MAX: usize = 20;
+const REPORTED_MAX: usize = 20;
 
 /// The effect of a write: the value's fingerprint, or `None` for a delete.
-pub type Left = Option<u64>;
+pub type Effect = Option<u64>;
 
 /// A write that was acknowledged.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 struct Acknowledged {
     version: u64,
-    left: Left,
+    left: Effect,
     /// Time of the acknowledgement, on the caller's clock.
     at_us: u64,
 }
 
 /// The known writes of one key.
 #[derive(Clone, Debug, Default)]
-struct History {
+struct KeyHistory {
     /// Sorted by version.
     acknowledged: Vec<Acknowledged>,
     /// The key's last write, if its outcome is unknown. No write follows it.
-    unknown: Option<Left>,
+    unknown: Option<Effect>,
     /// The highest version at which a scan did not show the unknown write.
-    not_until: u64,
+    unseen_until: u64,
 }
 
 /// Every write, by key number.
@@ -42,12 +42,12 @@ struct History {
 /// - no write is sent for a key whose last write has an unknown outcome.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    keys: BTreeMap<u64, History>,
+    keys: BTreeMap<u64, KeyHistory>,
 }
 
 /// An entry returned by a scan.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
-pub struct Shown {
+pub struct ScanEntry {
     /// The key's number.
     pub key: u64,
     /// The entry's version.
@@ -58,27 +58,27 @@ pub struct Shown {
 
 /// The result of a scan.
 #[derive(Clone, Debug, Default)]
-pub struct Scanned {
+pub struct ObservedScan {
     /// The version that the scan reported.
     pub version: u64,
     /// Start time, on the ledger's clock.
     pub began_us: u64,
     /// The entries, in the order returned.
-    pub entries: Vec<Shown>,
+    pub entries: Vec<ScanEntry>,
 }
 
 /// The violations found in one scan, if any.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Verdict {
+pub struct ScanVerdict {
     /// Number of keys that must exist according to the ledger.
     pub expected: usize,
     /// Number of violations per rule.
     pub broken: BTreeMap<&'static str, usize>,
     /// Descriptions of the first violations.
-    pub told: Vec<String>,
+    pub reported: Vec<String>,
 }
 
-impl Verdict {
+impl ScanVerdict {
     /// Returns whether the scan is correct.
     pub fn holds(&self) -> bool {
         self.broken.is_empty()
@@ -86,8 +86,8 @@ impl Verdict {
 
     fn add(&mut self, rule: &'static str, key: u64, why: String) {
         *self.broken.entry(rule).or_default() += 1;
-        if self.told.len() < TOLD_MAX {
-            self.told.push(format!("{rule}: key {key}: {why}"));
+        if self.reported.len() < REPORTED_MAX {
+            self.reported.push(format!("{rule}: key {key}: {why}"));
         }
     }
 }
@@ -95,13 +95,13 @@ impl Verdict {
 /// An operation in a history of writes and scans.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Act {
+pub enum ScanOp {
     /// Writes or deletes a key.
     Write {
         /// The key's number.
         key: u64,
         /// The write's effect.
-        left: Left,
+        left: Effect,
         /// The acknowledged version; 0 without a response.
         version: u64,
     },
@@ -110,22 +110,24 @@ pub enum Act {
         /// The version that the scan reported.
         version: u64,
         /// The entries, in the order returned.
-        entries: Vec<Shown>,
+        entries: Vec<ScanEntry>,
     },
 }
 
 /// Returns the violations in a history; their `calls` are indexes into it.
-pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
+pub fn check(calls: &[Call<ScanOp>]) -> Vec<Violation> {
     let (mut ledger, mut scans) = (Ledger::default(), Vec::new());
     for (at, call) in calls.iter().enumerate() {
         match (&call.act, call.end) {
-            (Act::Write { key, left, version }, End::Ok) => {
+            (ScanOp::Write { key, left, version }, CallEnd::Ok) => {
                 ledger.acknowledge(*key, *version, *left, call.ended_us);
             }
-            (Act::Write { key, left, .. }, End::Unknown) => ledger.lose(*key, *left),
-            (Act::Scan { version, entries }, End::Ok) => {
+            (ScanOp::Write { key, left, .. }, CallEnd::Unknown) => {
+                ledger.record_unknown(*key, *left)
+            }
+            (ScanOp::Scan { version, entries }, CallEnd::Ok) => {
                 let (version, began_us, entries) = (*version, call.began_us, entries.clone());
-                scans.push((at as u64, Scanned { version, began_us, entries }));
+                scans.push((at as u64, ObservedScan { version, began_us, entries }));
             }
             _ => {}
         }
@@ -133,9 +135,9 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
     scans.sort_by_key(|(_, scan)| scan.version);
     let mut found = Vec::new();
     for (at, scan) in &scans {
-        let verdict = ledger.judge(scan);
+        let verdict = ledger.check_scan(scan);
         for rule in verdict.broken.keys() {
-            let why = verdict.told.iter().find(|told| told.starts_with(rule));
+            let why = verdict.reported.iter().find(|reported| reported.starts_with(rule));
             let why =
                 format!("{}; {} in total", why.map_or("", String::as_str), verdict.broken[rule]);
             let rule = if ["missing", "stale"].contains(rule) { LOST } else { *rule };
@@ -145,40 +147,40 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
     }
     if scans.is_empty() {
         let why = "there are no scans".to_owned();
-        found.push(Violation { rule: UNSEEN, key: "all".to_owned(), why, calls: Vec::new() });
+        found.push(Violation { rule: FINAL_READ, key: "all".to_owned(), why, calls: Vec::new() });
     }
     found
 }
 
 impl Ledger {
     /// Records an acknowledged write.
-    pub fn acknowledge(&mut self, key: u64, version: u64, left: Left, at_us: u64) {
-        let history = self.keys.entry(key).or_insert_with(|| History {
+    pub fn acknowledge(&mut self, key: u64, version: u64, left: Effect, at_us: u64) {
+        let history = self.keys.entry(key).or_insert_with(|| KeyHistory {
             acknowledged: Vec::with_capacity(1),
-            ..History::default()
+            ..KeyHistory::default()
         });
         history.acknowledged.push(Acknowledged { version, left, at_us });
     }
 
     /// Records a write with unknown outcome.
-    pub fn lose(&mut self, key: u64, left: Left) {
+    pub fn record_unknown(&mut self, key: u64, left: Effect) {
         self.keys.entry(key).or_default().unknown = Some(left);
     }
 
     /// Returns whether another write may be sent for the key.
-    pub fn is_open(&self, key: u64) -> bool {
+    pub fn is_writable(&self, key: u64) -> bool {
         self.keys.get(&key).is_none_or(|history| history.unknown.is_none())
     }
 
     /// Returns whether the key exists after its last acknowledged write.
-    pub fn is_there(&self, key: u64) -> bool {
+    pub fn exists(&self, key: u64) -> bool {
         let last = self.keys.get(&key).and_then(|history| history.acknowledged.last());
         last.is_some_and(|last| last.left.is_some())
     }
 
     /// Counts the keys that exist after their last acknowledged write.
     pub fn present(&self) -> usize {
-        self.keys.keys().filter(|key| self.is_there(**key)).count()
+        self.keys.keys().filter(|key| self.exists(**key)).count()
     }
 
     /// Counts the acknowledged writes and the writes with unknown outcome.
@@ -189,8 +191,8 @@ impl Ledger {
 
     /// Checks a scan. All writes sent before its end must have returned. If the scan shows a write
     /// with unknown outcome, that write counts as applied at the returned version from then on.
-    pub fn judge(&mut self, scan: &Scanned) -> Verdict {
-        let mut verdict = Verdict::default();
+    pub fn check_scan(&mut self, scan: &ObservedScan) -> ScanVerdict {
+        let mut verdict = ScanVerdict::default();
         for pair in scan.entries.windows(2) {
             let key = pair[1].key;
             match pair[0].key.cmp(&key) {
@@ -208,8 +210,8 @@ impl Ledger {
             }
         }
         for (key, history) in &mut self.keys {
-            let told = |write: &&Acknowledged| write.at_us < scan.began_us;
-            let missed = history.acknowledged.iter().rev().find(told);
+            let reported = |write: &&Acknowledged| write.at_us < scan.began_us;
+            let missed = history.acknowledged.iter().rev().find(reported);
             if let Some(missed) = missed.filter(|missed| missed.version > scan.version) {
                 let why = format!(
                     "version {} was acknowledged before the scan at version {} began",
@@ -229,12 +231,12 @@ impl Ledger {
     }
 }
 
-impl History {
+impl KeyHistory {
     /// Compares a scan's entry for this key with the expected one.
     fn check(
         &mut self,
         at: u64,
-        shown: Option<Shown>,
+        shown: Option<ScanEntry>,
         expected: &mut usize,
     ) -> Option<(&'static str, String)> {
         let newest = self.acknowledged.iter().rev().find(|write| write.version <= at).copied();
@@ -270,16 +272,16 @@ impl History {
         };
         let shows_delete = self.unknown == Some(None) && shown.is_none();
         if self.unknown.is_some() && !shows_delete {
-            self.not_until = at.max(self.not_until);
+            self.unseen_until = at.max(self.unseen_until);
         }
         wrong
     }
 
     /// Returns whether the entry can be the write with unknown outcome.
-    fn resolves(&self, at: u64, newest: Option<Acknowledged>, shown: Shown) -> bool {
+    fn resolves(&self, at: u64, newest: Option<Acknowledged>, shown: ScanEntry) -> bool {
         let last = self.acknowledged.last().map_or(0, |last| last.version);
         let is_last = newest.map_or(0, |newest| newest.version) == last;
-        let after = last.max(self.not_until);
+        let after = last.max(self.unseen_until);
         let fits = is_last && shown.version > after && shown.version <= at;
         fits && self.unknown == Some(Some(shown.value))
     }
@@ -302,105 +304,108 @@ mod tests {
         ledger
     }
 
-    fn right() -> Scanned {
+    fn right() -> ObservedScan {
         let shown = |key: u64| match key {
-            3 => Some(Shown { key, version: 120, value: 33 }),
+            3 => Some(ScanEntry { key, version: 120, value: 33 }),
             4 => None,
-            5 => Some(Shown { key, version: 123, value: 55 }),
-            _ => Some(Shown { key, version: 100 + key, value: key }),
+            5 => Some(ScanEntry { key, version: 123, value: 55 }),
+            _ => Some(ScanEntry { key, version: 100 + key, value: key }),
         };
-        Scanned { version: 200, began_us: 5, entries: (0..10).filter_map(shown).collect() }
+        ObservedScan { version: 200, began_us: 5, entries: (0..10).filter_map(shown).collect() }
     }
 
     /// Returns the rules that a correct scan violates after `plant` has modified it.
-    fn found(plant: impl FnOnce(&mut Scanned)) -> Vec<&'static str> {
+    fn found(plant: impl FnOnce(&mut ObservedScan)) -> Vec<&'static str> {
         let mut scan = right();
         plant(&mut scan);
-        ledger().judge(&scan).broken.into_keys().collect()
+        ledger().check_scan(&scan).broken.into_keys().collect()
     }
 
     #[test]
     fn right_scan_holds_and_planted_faults_are_found() {
-        let verdict = ledger().judge(&right());
+        let verdict = ledger().check_scan(&right());
         assert!(verdict.holds(), "{verdict:?}");
         assert_eq!(verdict.expected, 9);
         assert_eq!(found(|scan| scan.entries.retain(|entry| entry.key != 7)), ["missing"]);
         assert_eq!(found(|scan| scan.entries.truncate(4)), ["missing"]);
         assert_eq!(found(|scan| scan.entries.insert(2, scan.entries[2])), ["shown twice"]);
         assert_eq!(found(|scan| scan.entries.swap(2, 3)), ["out of order"]);
-        let again = |scan: &mut Scanned| scan.entries.push(scan.entries[1]);
+        let again = |scan: &mut ObservedScan| scan.entries.push(scan.entries[1]);
         assert_eq!(found(again), ["out of order"]);
-        let stale = Shown { key: 3, version: 103, value: 3 };
+        let stale = ScanEntry { key: 3, version: 103, value: 3 };
         assert_eq!(found(|scan| scan.entries[3] = stale), ["stale"]);
         assert_eq!(found(|scan| scan.entries[3].value = 3), ["wrong value"]);
-        let gone = Shown { key: 4, version: 104, value: 4 };
+        let gone = ScanEntry { key: 4, version: 104, value: 4 };
         assert_eq!(found(|scan| scan.entries.insert(4, gone)), ["not there"]);
-        let later = Shown { key: 6, version: 300, value: 66 };
+        let later = ScanEntry { key: 6, version: 300, value: 66 };
         assert_eq!(found(|scan| scan.entries[5] = later), ["unknown version"]);
-        let foreign = Shown { key: 77, version: 150, value: 1 };
+        let foreign = ScanEntry { key: 77, version: 150, value: 1 };
         assert_eq!(found(|scan| scan.entries.push(foreign)), ["never written"]);
         assert_eq!(found(|scan| scan.began_us = 10), ["begins too early"]);
     }
 
     #[test]
-    fn a_history_is_judged_whole() {
+    fn whole_history_is_checked() {
         use crate::history::calls::call;
-        let write = |key, version| Act::Write { key, left: Some(key), version };
+        let write = |key, version| ScanOp::Write { key, left: Some(key), version };
         let scan = |keys: &[u64]| {
-            let shown = |key: &u64| Shown { key: *key, version: 10 + *key, value: *key };
-            Act::Scan { version: 20, entries: keys.iter().map(shown).collect() }
+            let shown = |key: &u64| ScanEntry { key: *key, version: 10 + *key, value: *key };
+            ScanOp::Scan { version: 20, entries: keys.iter().map(shown).collect() }
         };
         let broken = |keys: &[u64]| {
             let calls = [
-                call(1, [1, 2], End::Ok, write(1, 11)),
-                call(1, [3, 4], End::Ok, write(2, 12)),
-                call(1, [5, 6], End::Unknown, write(3, 0)),
-                call(1, [5, 6], End::Fail, write(4, 0)),
-                call(2, [7, 8], End::Ok, scan(keys)),
+                call(1, [1, 2], CallEnd::Ok, write(1, 11)),
+                call(1, [3, 4], CallEnd::Ok, write(2, 12)),
+                call(1, [5, 6], CallEnd::Unknown, write(3, 0)),
+                call(1, [5, 6], CallEnd::Fail, write(4, 0)),
+                call(2, [7, 8], CallEnd::Ok, scan(keys)),
             ];
             check(&calls).iter().map(|violation| violation.rule).collect::<Vec<_>>()
         };
         assert_eq!((broken(&[1, 2]), broken(&[1, 2, 3])), (Vec::new(), Vec::new()));
         assert_eq!(broken(&[1]), [LOST]);
         assert_eq!(broken(&[1, 2, 4]), ["never written"]);
-        assert_eq!(check(&[])[0].rule, UNSEEN);
+        assert_eq!(check(&[])[0].rule, FINAL_READ);
     }
 
     #[test]
     fn unknown_write_may_be_there_or_not_but_only_at_one_version() {
         let with = |version, value| {
             let mut scan = right();
-            scan.entries[2] = Shown { key: 2, version, value };
+            scan.entries[2] = ScanEntry { key: 2, version, value };
             scan
         };
         let mut ledger = ledger();
-        ledger.lose(2, Some(22));
-        assert!(!ledger.is_open(2) && ledger.judge(&right()).holds(), "not applied so far");
-        assert!(!ledger.judge(&with(150, 22)).holds(), "a scan at 200 did not show it");
-        let later = |version, value| Scanned { version: 220, ..with(version, value) };
-        assert!(!ledger.judge(&later(210, 23)).holds(), "another value");
-        let mut ledger = self::tests::ledger();
-        ledger.lose(2, Some(22));
-        ledger.judge(&right());
+        ledger.record_unknown(2, Some(22));
         assert!(
-            !ledger.judge(&Scanned { version: 205, ..with(210, 22) }).holds(),
+            !ledger.is_writable(2) && ledger.check_scan(&right()).holds(),
+            "not applied so far"
+        );
+        assert!(!ledger.check_scan(&with(150, 22)).holds(), "a scan at 200 did not show it");
+        let later = |version, value| ObservedScan { version: 220, ..with(version, value) };
+        assert!(!ledger.check_scan(&later(210, 23)).holds(), "another value");
+        let mut ledger = self::tests::ledger();
+        ledger.record_unknown(2, Some(22));
+        ledger.check_scan(&right());
+        assert!(
+            !ledger.check_scan(&ObservedScan { version: 205, ..with(210, 22) }).holds(),
             "above the scan's version"
         );
-        assert!(ledger.judge(&later(210, 22)).holds(), "applied");
-        assert!(ledger.judge(&later(210, 22)).holds());
-        assert!(!ledger.judge(&later(211, 22)).holds(), "applied at one version only");
-        let without = Scanned { version: 230, ..right() };
-        assert_eq!(ledger.judge(&without).broken.into_keys().collect::<Vec<_>>(), ["stale"]);
+        assert!(ledger.check_scan(&later(210, 22)).holds(), "applied");
+        assert!(ledger.check_scan(&later(210, 22)).holds());
+        assert!(!ledger.check_scan(&later(211, 22)).holds(), "applied at one version only");
+        let without = ObservedScan { version: 230, ..right() };
+        assert_eq!(ledger.check_scan(&without).broken.into_keys().collect::<Vec<_>>(), ["stale"]);
     }
 
     #[test]
     fn unknown_delete_may_have_deleted() {
         let mut ledger = ledger();
-        ledger.lose(2, None);
+        ledger.record_unknown(2, None);
         let mut without = right();
         without.entries.remove(2);
-        assert!(ledger.judge(&right()).holds() && ledger.judge(&without).holds());
+        assert!(ledger.check_scan(&right()).holds() && ledger.check_scan(&without).holds());
         assert_eq!(ledger.counts(), (15, 1));
-        assert!(ledger.is_there(3) && !ledger.is_there(4));
+        assert!(ledger.exists(3) && !ledger.exists(4));
     }
 }

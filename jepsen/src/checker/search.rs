@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 
 use super::Violation;
-use crate::history::{Action, Answer, History, Operation, Outcome};
+use crate::history::{Action, History, Operation, Outcome, Response};
 
 const LINEARIZABLE: &str = "some order of the operations explains every response";
 const DECIDED: &str = "the search completes";
@@ -35,11 +35,11 @@ const OPEN_MAX: usize = 64;
 type Value = u32;
 const ABSENT: Value = 0;
 /// Placeholder for the unknown value at a version that no response reported. No key holds it.
-const UNHEARD: Value = Value::MAX;
+const UNREPORTED: Value = Value::MAX;
 
 /// The effect of an operation on the value, according to its response.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Step {
+enum Transition {
     /// Observed this value and left it unchanged.
     Saw(Value),
     /// Set this value.
@@ -48,24 +48,24 @@ enum Step {
     Replaced(Value, Value),
 }
 
-impl Step {
+impl Transition {
     fn apply(self, value: Value) -> Option<Value> {
         match self {
-            Step::Saw(seen) => (value == seen).then_some(value),
-            Step::Wrote(new) => Some(new),
-            Step::Replaced(old, new) => (value == old).then_some(new),
+            Transition::Saw(seen) => (value == seen).then_some(value),
+            Transition::Wrote(new) => Some(new),
+            Transition::Replaced(old, new) => (value == old).then_some(new),
         }
     }
 }
 
 /// An operation, prepared for the search.
 #[derive(Clone, Copy, Debug)]
-struct Move {
+struct SearchOp {
     call: u64,
     begin: usize,
     /// The event index by which the operation has taken effect.
     end: usize,
-    step: Step,
+    step: Transition,
 }
 
 /// A key for which the search found no linearization.
@@ -115,22 +115,22 @@ pub fn check_key(key: String, operations: &[Operation]) -> Option<Unexplained> {
 
 /// Numbers for the values, and the value at each version.
 #[derive(Default)]
-struct Names<'a> {
+struct ValueIds<'a> {
     values: HashMap<&'a str, Value>,
     versions: HashMap<u64, Value>,
 }
 
-impl<'a> Names<'a> {
-    fn of(operations: &'a [Operation]) -> Names<'a> {
-        let mut names = Names::default();
+impl<'a> ValueIds<'a> {
+    fn of(operations: &'a [Operation]) -> ValueIds<'a> {
+        let mut names = ValueIds::default();
         for operation in operations {
             let written = operation.action.value();
             let written = written.map(|value| names.value(value));
             match &operation.outcome {
-                Outcome::Ok(Answer::Written { version, .. }) => {
+                Outcome::Ok(Response::Written { version, .. }) => {
                     names.versions.extend(written.map(|value| (*version, value)));
                 }
-                Outcome::Ok(Answer::Read { seen, .. } | Answer::Mismatch { seen, .. }) => {
+                Outcome::Ok(Response::Read { seen, .. } | Response::Mismatch { seen, .. }) => {
                     if let Some(seen) = seen {
                         let value = names.value(&seen.value);
                         names.versions.insert(seen.version, value);
@@ -156,7 +156,7 @@ impl<'a> Names<'a> {
         match action {
             Action::PutIfAbsent { .. } => Some(ABSENT),
             Action::PutIfVersion { version, .. } => {
-                Some(self.versions.get(version).copied().unwrap_or(UNHEARD))
+                Some(self.versions.get(version).copied().unwrap_or(UNREPORTED))
             }
             _ => None,
         }
@@ -164,35 +164,35 @@ impl<'a> Names<'a> {
 
     /// Returns an operation's effect if it happened; `None` for operations that this checker
     /// ignores.
-    fn step(&self, operation: &Operation) -> Option<Step> {
+    fn step(&self, operation: &Operation) -> Option<Transition> {
         let action = &operation.action;
-        let seen = |answer: &Answer| match answer {
-            Answer::Read { seen, .. } | Answer::Mismatch { seen, .. } => {
+        let seen = |answer: &Response| match answer {
+            Response::Read { seen, .. } | Response::Mismatch { seen, .. } => {
                 seen.as_ref().map_or(ABSENT, |seen| self.known(&seen.value))
             }
-            Answer::Written { .. } => ABSENT,
+            Response::Written { .. } => ABSENT,
         };
         match (&operation.outcome, action) {
             (_, Action::SessionGet | Action::BoundedGet { .. } | Action::GetAt { .. })
             | (Outcome::Fail, _)
             | (Outcome::Unknown, Action::Get | Action::ReplicaGet) => None,
-            (Outcome::Ok(answer @ Answer::Mismatch { .. }), _) => {
+            (Outcome::Ok(answer @ Response::Mismatch { .. }), _) => {
                 // The condition failed against the returned value, so that value cannot be the
                 // expected one.
                 match (seen(answer), self.expected(action)) {
-                    (seen, Some(expected)) if seen == expected => Some(Step::Saw(UNHEARD)),
-                    (seen, _) => Some(Step::Saw(seen)),
+                    (seen, Some(expected)) if seen == expected => Some(Transition::Saw(UNREPORTED)),
+                    (seen, _) => Some(Transition::Saw(seen)),
                 }
             }
             (Outcome::Ok(answer), Action::Get | Action::ReplicaGet) => {
-                Some(Step::Saw(seen(answer)))
+                Some(Transition::Saw(seen(answer)))
             }
-            (_, Action::Delete | Action::DeleteRange) => Some(Step::Wrote(ABSENT)),
+            (_, Action::Delete | Action::DeleteRange) => Some(Transition::Wrote(ABSENT)),
             (_, action) => {
                 let new = self.known(action.value()?);
                 Some(match self.expected(action) {
-                    Some(UNHEARD) | None => Step::Wrote(new),
-                    Some(expected) => Step::Replaced(expected, new),
+                    Some(UNREPORTED) | None => Transition::Wrote(new),
+                    Some(expected) => Transition::Replaced(expected, new),
                 })
             }
         }
@@ -201,13 +201,14 @@ impl<'a> Names<'a> {
 
 /// Returns the operations to search, without those that need not have happened, and the starts of
 /// the deletes with unknown outcome.
-fn prepare(operations: &[Operation]) -> (Vec<Move>, Vec<usize>) {
-    let names = Names::of(operations);
+fn prepare(operations: &[Operation]) -> (Vec<SearchOp>, Vec<usize>) {
+    let names = ValueIds::of(operations);
     // For each value, the first response that revealed it.
     let mut shown: HashMap<Value, usize> = HashMap::new();
     for operation in operations {
         if let Outcome::Ok(_) = operation.outcome
-            && let Some(Step::Saw(value) | Step::Replaced(value, _)) = names.step(operation)
+            && let Some(Transition::Saw(value) | Transition::Replaced(value, _)) =
+                names.step(operation)
         {
             let first = shown.entry(value).or_insert(operation.end);
             *first = (*first).min(operation.end);
@@ -217,7 +218,7 @@ fn prepare(operations: &[Operation]) -> (Vec<Move>, Vec<usize>) {
     loop {
         let mut more = false;
         for operation in operations.iter().filter(|one| one.outcome == Outcome::Unknown) {
-            if let Some(Step::Replaced(old, new)) = names.step(operation)
+            if let Some(Transition::Replaced(old, new)) = names.step(operation)
                 && let Some(&end) = shown.get(&new)
                 && shown.get(&old).is_none_or(|known| *known > end)
             {
@@ -235,20 +236,20 @@ fn prepare(operations: &[Operation]) -> (Vec<Move>, Vec<usize>) {
         let mut end = operation.end;
         if operation.outcome == Outcome::Unknown {
             end = match step {
-                Step::Wrote(ABSENT) => {
+                Transition::Wrote(ABSENT) => {
                     open_deletes.push(operation.begin);
                     continue;
                 }
-                Step::Wrote(new) | Step::Replaced(_, new) => match shown.get(&new) {
+                Transition::Wrote(new) | Transition::Replaced(_, new) => match shown.get(&new) {
                     // The write takes effect before the response that shows it. It cannot explain a
                     // response that precedes its start.
                     Some(end) => (*end).max(operation.begin),
                     None => continue,
                 },
-                Step::Saw(_) => continue,
+                Transition::Saw(_) => continue,
             };
         }
-        moves.push(Move { call: operation.call, begin: operation.begin, end, step });
+        moves.push(SearchOp { call: operation.call, begin: operation.begin, end, step });
     }
     (moves, open_deletes)
 }
@@ -261,7 +262,7 @@ type Configurations = HashMap<Configuration, usize>;
 
 /// Runs the search. `Err` holds the operation that leaves no configuration, or `None` if the search
 /// gave up.
-fn search(moves: &[Move], open_deletes: &[usize]) -> Result<(), Option<u64>> {
+fn search(moves: &[SearchOp], open_deletes: &[usize]) -> Result<(), Option<u64>> {
     // At the same index, starts sort before ends.
     let mut events: BTreeSet<(usize, bool, usize)> = BTreeSet::new();
     for (at, one) in moves.iter().enumerate() {
@@ -294,7 +295,7 @@ fn search(moves: &[Move], open_deletes: &[usize]) -> Result<(), Option<u64>> {
 fn end(
     all: Configurations,
     slot: usize,
-    moves: &[Move],
+    moves: &[SearchOp],
     open: &[Option<usize>; OPEN_MAX],
     deletes: usize,
 ) -> Result<Configurations, Option<u64>> {

@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{UNSEEN, Violation};
-use crate::history::calls::{Call, End};
+use super::{FINAL_READ, Violation};
+use crate::history::calls::{Call, CallEnd};
 
-const BACK: &str = "session reads are monotonic";
+const MONOTONIC: &str = "session reads are monotonic";
 const OWN: &str = "a session reads its own writes";
-const FOREIGN: &str = "only written data is read";
+const UNWRITTEN: &str = "only written data is read";
 
 /// An operation in a session.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Act {
+pub enum SessionOp {
     /// Writes the next number.
     Write {
         /// The key's number.
@@ -34,11 +34,11 @@ pub enum Act {
 
 /// Returns the violations in a history; their `calls` are indexes into it. Each client's calls must
 /// be sequential.
-pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
+pub fn check(calls: &[Call<SessionOp>]) -> Vec<Violation> {
     let mut found = Vec::new();
-    let mut writes: BTreeMap<(u64, u64), &Call<Act>> = BTreeMap::new();
+    let mut writes: BTreeMap<(u64, u64), &Call<SessionOp>> = BTreeMap::new();
     for call in calls {
-        if let Act::Write { key, number } = call.act {
+        if let SessionOp::Write { key, number } = call.act {
             writes.insert((key, number), call);
         }
     }
@@ -48,8 +48,8 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
     for (at, call) in calls.iter().enumerate().filter(|(_, call)| call.is_ok()) {
         let at = at as u64;
         let (key, number, wrote) = match call.act {
-            Act::Write { key, number } => (key, number, true),
-            Act::Read { key, number } => (key, number, false),
+            SessionOp::Write { key, number } => (key, number, true),
+            SessionOp::Read { key, number } => (key, number, false),
         };
         let newest = known.entry((call.client, key)).or_default();
         if !wrote {
@@ -58,14 +58,15 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
                 found.push(Violation { rule, key: format!("key {key}"), why, calls });
             };
             if number < newest.0 {
-                let rule = if newest.1 { OWN } else { BACK };
+                let rule = if newest.1 { OWN } else { MONOTONIC };
                 add(rule, format!("read {number} after seeing {}", newest.0), vec![newest.2, at]);
             }
             let write = writes.get(&(key, number));
-            let sent =
-                |write: &&Call<Act>| write.end != End::Fail && write.began_us <= call.ended_us;
+            let sent = |write: &&Call<SessionOp>| {
+                write.end != CallEnd::Fail && write.began_us <= call.ended_us
+            };
             if number != 0 && !write.is_some_and(sent) {
-                add(FOREIGN, format!("{number} was never written"), vec![at]);
+                add(UNWRITTEN, format!("{number} was never written"), vec![at]);
             }
         }
         if number > newest.0 {
@@ -74,7 +75,7 @@ pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
     }
     if reads == 0 {
         let why = "there are no reads".to_owned();
-        found.push(Violation { rule: UNSEEN, key: "all".to_owned(), why, calls: Vec::new() });
+        found.push(Violation { rule: FINAL_READ, key: "all".to_owned(), why, calls: Vec::new() });
     }
     found
 }
@@ -85,27 +86,27 @@ mod tests {
     use crate::history::calls::call;
 
     fn broken(reads: [u64; 3]) -> Vec<&'static str> {
-        let read = |number| Act::Read { key: 7, number };
-        let write = |number| Act::Write { key: 7, number };
+        let read = |number| SessionOp::Read { key: 7, number };
+        let write = |number| SessionOp::Write { key: 7, number };
         let calls = [
-            call(1, [1, 2], End::Ok, write(1)),
-            call(1, [3, 4], End::Ok, write(2)),
-            call(1, [5, 6], End::Ok, read(reads[0])),
-            call(1, [7, 8], End::Fail, write(3)),
-            call(2, [9, 10], End::Ok, read(reads[1])),
-            call(2, [11, 12], End::Ok, read(reads[2])),
+            call(1, [1, 2], CallEnd::Ok, write(1)),
+            call(1, [3, 4], CallEnd::Ok, write(2)),
+            call(1, [5, 6], CallEnd::Ok, read(reads[0])),
+            call(1, [7, 8], CallEnd::Fail, write(3)),
+            call(2, [9, 10], CallEnd::Ok, read(reads[1])),
+            call(2, [11, 12], CallEnd::Ok, read(reads[2])),
         ];
         check(&calls).iter().map(|violation| violation.rule).collect()
     }
 
     #[test]
-    fn sessions_that_go_back_are_found() {
+    fn non_monotonic_sessions_are_found() {
         let fine = Vec::<&str>::new();
         assert_eq!(broken([2, 0, 1]), fine, "another session may be behind");
         assert_eq!(broken([1, 0, 1]), [OWN]);
-        assert_eq!(broken([2, 2, 1]), [BACK]);
-        assert_eq!(broken([2, 2, 3]), [FOREIGN], "the write was refused");
-        assert_eq!(broken([2, 2, 9]), [FOREIGN]);
-        assert_eq!(check(&[])[0].rule, UNSEEN);
+        assert_eq!(broken([2, 2, 1]), [MONOTONIC]);
+        assert_eq!(broken([2, 2, 3]), [UNWRITTEN], "the write was refused");
+        assert_eq!(broken([2, 2, 9]), [UNWRITTEN]);
+        assert_eq!(check(&[])[0].rule, FINAL_READ);
     }
 }

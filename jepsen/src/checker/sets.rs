@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{LOST, UNSEEN, Violation};
-use crate::history::calls::{Call, End};
+use super::{FINAL_READ, LOST, Violation};
+use crate::history::calls::{Call, CallEnd};
 
 const STAYS: &str = "an element that was seen stays";
 const REFUSED: &str = "a write that was refused is never seen";
-const FOREIGN: &str = "only written data is read";
+const UNWRITTEN: &str = "only written data is read";
 
 /// An operation on the set.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Act {
+pub enum SetOp {
     /// Adds a unique element.
     Add(u64),
     /// Reads all elements.
@@ -23,62 +23,65 @@ pub enum Act {
 }
 
 /// Returns the violations in a history; their `calls` are indexes into it.
-pub fn check(calls: &[Call<Act>]) -> Vec<Violation> {
+pub fn check(calls: &[Call<SetOp>]) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut adds: BTreeMap<u64, usize> = BTreeMap::new();
     // By element: the time from which every read must return it, and the call that proves this.
     let mut there: BTreeMap<u64, (u64, usize)> = BTreeMap::new();
     for (at, call) in calls.iter().enumerate() {
         match &call.act {
-            Act::Add(element) => {
+            SetOp::Add(element) => {
                 adds.insert(*element, at);
                 if call.is_ok() {
                     there.entry(*element).or_insert((call.ended_us, at));
                 }
             }
-            Act::Read(elements) if call.is_ok() => {
+            SetOp::Read(elements) if call.is_ok() => {
                 for element in elements {
                     let known = there.entry(*element).or_insert((call.ended_us, at));
                     *known = (*known).min((call.ended_us, at));
                 }
             }
-            Act::Read(_) => {}
+            SetOp::Read(_) => {}
         }
     }
-    let mut told = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     let mut add = |rule, element: u64, why: String, calls: Vec<u64>| {
-        if told.insert((rule, element)) {
+        if reported.insert((rule, element)) {
             found.push(Violation { rule, key: element.to_string(), why, calls });
         }
     };
     for (at, read) in calls.iter().enumerate().filter(|(_, call)| call.is_ok()) {
-        let Act::Read(elements) = &read.act else { continue };
+        let SetOp::Read(elements) = &read.act else { continue };
         let shown: BTreeSet<u64> = elements.iter().copied().collect();
         for (element, (since, by)) in &there {
             if *since < read.began_us && !shown.contains(element) {
-                let rule = if matches!(calls[*by].act, Act::Add(_)) { LOST } else { STAYS };
+                let rule = if matches!(calls[*by].act, SetOp::Add(_)) { LOST } else { STAYS };
                 let why = "a later read does not return the element".to_owned();
                 add(rule, *element, why, vec![*by as u64, at as u64]);
             }
         }
         for element in shown {
             match adds.get(&element).map(|add| (*add, &calls[*add])) {
-                Some((by, call)) if call.end == End::Fail => {
+                Some((by, call)) if call.end == CallEnd::Fail => {
                     add(REFUSED, element, String::new(), vec![by as u64, at as u64]);
                 }
                 Some((_, call)) if call.began_us <= read.ended_us => {}
-                _ => {
-                    add(FOREIGN, element, "the element was never added".to_owned(), vec![at as u64])
-                }
+                _ => add(
+                    UNWRITTEN,
+                    element,
+                    "the element was never added".to_owned(),
+                    vec![at as u64],
+                ),
             }
         }
     }
-    let last = calls.iter().rfind(|call| call.is_ok() && matches!(call.act, Act::Read(_)));
-    let is_add = |call: &&Call<Act>| call.is_ok() && matches!(call.act, Act::Add(_));
+    let last = calls.iter().rfind(|call| call.is_ok() && matches!(call.act, SetOp::Read(_)));
+    let is_add = |call: &&Call<SetOp>| call.is_ok() && matches!(call.act, SetOp::Add(_));
     let seen = last.is_some_and(|last| calls.iter().filter(is_add).all(|add| add.is_before(last)));
     if !seen {
         let why = "no read began after the last element had been added".to_owned();
-        found.push(Violation { rule: UNSEEN, key: "all".to_owned(), why, calls: Vec::new() });
+        found.push(Violation { rule: FINAL_READ, key: "all".to_owned(), why, calls: Vec::new() });
     }
     found
 }
@@ -88,39 +91,39 @@ mod tests {
     use super::*;
     use crate::history::calls::call;
 
-    fn good() -> Vec<Call<Act>> {
+    fn good() -> Vec<Call<SetOp>> {
         vec![
-            call(1, [1, 5], End::Ok, Act::Add(1)),
-            call(2, [2, 30], End::Unknown, Act::Add(2)),
-            call(2, [3, 4], End::Fail, Act::Add(3)),
-            call(1, [8, 12], End::Ok, Act::Read(vec![1])),
-            call(1, [9, 20], End::Ok, Act::Add(4)),
-            call(1, [40, 50], End::Ok, Act::Read(vec![1, 2, 4])),
+            call(1, [1, 5], CallEnd::Ok, SetOp::Add(1)),
+            call(2, [2, 30], CallEnd::Unknown, SetOp::Add(2)),
+            call(2, [3, 4], CallEnd::Fail, SetOp::Add(3)),
+            call(1, [8, 12], CallEnd::Ok, SetOp::Read(vec![1])),
+            call(1, [9, 20], CallEnd::Ok, SetOp::Add(4)),
+            call(1, [40, 50], CallEnd::Ok, SetOp::Read(vec![1, 2, 4])),
         ]
     }
 
     /// Returns the rules that a valid history violates if its final read returns `elements`.
     fn broken(elements: &[u64]) -> Vec<&'static str> {
         let mut calls = good();
-        calls[5].act = Act::Read(elements.to_vec());
+        calls[5].act = SetOp::Read(elements.to_vec());
         check(&calls).iter().map(|violation| violation.rule).collect()
     }
 
     #[test]
-    fn what_is_lost_refused_or_foreign_is_found() {
+    fn lost_refused_and_unwritten_elements_are_found() {
         assert_eq!(check(&good()), []);
         assert_eq!(broken(&[1, 4]), Vec::<&str>::new(), "the unknown write need not be applied");
         assert_eq!(broken(&[1, 2]), [LOST]);
         assert_eq!(broken(&[1, 3, 4]), [REFUSED]);
-        assert_eq!(broken(&[1, 4, 9]), [FOREIGN]);
-        assert_eq!(check(&good()[..5])[0].rule, UNSEEN);
+        assert_eq!(broken(&[1, 4, 9]), [UNWRITTEN]);
+        assert_eq!(check(&good()[..5])[0].rule, FINAL_READ);
     }
 
     #[test]
-    fn what_a_read_has_shown_does_not_go() {
+    fn observed_element_must_stay() {
         let mut calls = good();
-        calls[3].act = Act::Read(vec![1, 2]);
-        calls[5].act = Act::Read(vec![1, 4]);
+        calls[3].act = SetOp::Read(vec![1, 2]);
+        calls[5].act = SetOp::Read(vec![1, 4]);
         assert_eq!(check(&calls)[0].rule, STAYS);
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::search::check_key;
-use crate::history::{Action, Answer, Operation, Outcome};
+use crate::history::{Action, Operation, Outcome, Response};
 
 /// Maximum number of removal attempts. Beyond it the result is still a counterexample, but not
 /// minimal.
@@ -71,12 +71,13 @@ fn without(operations: &[Operation], mut out: BTreeSet<usize>) -> Vec<Operation>
     for one in out.iter().map(|at| &operations[*at]) {
         values.extend(one.action.value());
         deletes |= one.action.is_delete();
-        if let Outcome::Ok(Answer::Written { version, .. }) = one.outcome {
+        if let Outcome::Ok(Response::Written { version, .. }) = one.outcome {
             versions.insert(version);
         }
     }
     for (at, one) in operations.iter().enumerate() {
-        if let Outcome::Ok(Answer::Read { seen, .. } | Answer::Mismatch { seen, .. }) = &one.outcome
+        if let Outcome::Ok(Response::Read { seen, .. } | Response::Mismatch { seen, .. }) =
+            &one.outcome
             && seen.as_ref().map_or(deletes, |seen| {
                 values.contains(seen.value.as_str()) || versions.contains(&seen.version)
             })
@@ -87,7 +88,7 @@ fn without(operations: &[Operation], mut out: BTreeSet<usize>) -> Vec<Operation>
     let kept = operations.iter().enumerate().filter(|(at, _)| !out.contains(at));
     let mut kept: Vec<Operation> = kept.map(|(_, one)| one.clone()).collect();
     for one in &mut kept {
-        let is_refused = matches!(one.outcome, Outcome::Ok(Answer::Mismatch { .. }));
+        let is_refused = matches!(one.outcome, Outcome::Ok(Response::Mismatch { .. }));
         let loses_its_condition = match &one.action {
             Action::PutIfVersion { version, .. } => versions.contains(version),
             Action::PutIfAbsent { .. } => deletes,

@@ -18,7 +18,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Violation;
-use crate::history::{Action, Answer, History, Operation, Outcome, Position, Seen};
+use crate::history::{Action, History, Operation, Outcome, Position, Response, SeenValue};
 
 const NEVER_WRITTEN: &str = "a read returns a value that was written";
 const REFUSED_IS_SEEN: &str = "a write that was refused is never seen";
@@ -66,10 +66,10 @@ fn check_sessions(operations: &[Operation]) -> Vec<Violation> {
     let mut versions: BTreeMap<(u32, &str), (u64, u64)> = BTreeMap::new();
     for (place, operation) in places {
         let (at, version) = match &operation.outcome {
-            Outcome::Ok(Answer::Read { at, seen, .. } | Answer::Mismatch { at, seen }) => {
+            Outcome::Ok(Response::Read { at, seen, .. } | Response::Mismatch { at, seen }) => {
                 (at, seen.as_ref().map(|seen| seen.version))
             }
-            Outcome::Ok(Answer::Written { at, version }) => (at, Some(*version)),
+            Outcome::Ok(Response::Written { at, version }) => (at, Some(*version)),
             _ => continue,
         };
         let entry = entries.entry((operation.client, at.shard)).or_default();
@@ -102,17 +102,17 @@ fn check_sessions(operations: &[Operation]) -> Vec<Violation> {
 
 /// The known facts about a write.
 #[derive(Clone, Debug)]
-struct Write<'a> {
+struct KnownWrite<'a> {
     operation: &'a Operation,
     /// The acknowledged version, or the version at which an unknown write was read.
     version: Option<u64>,
     /// The exact entry, if the acknowledgement reported it.
     exact: Option<Position>,
     /// By shard: the write's entry, or else the first entry at which it was observed.
-    stands: BTreeMap<u64, u64>,
+    indexes: BTreeMap<u64, u64>,
 }
 
-impl Write<'_> {
+impl KnownWrite<'_> {
     fn is_delete(&self) -> bool {
         self.operation.action.is_delete()
     }
@@ -120,51 +120,51 @@ impl Write<'_> {
     /// Records that the write was observed at a position.
     fn seen_at(&mut self, at: Position) {
         if self.exact.is_none_or(|exact| exact.shard != at.shard) {
-            let index = self.stands.entry(at.shard).or_insert(at.index);
+            let index = self.indexes.entry(at.shard).or_insert(at.index);
             *index = at.index.min(*index);
         }
     }
 
     /// Returns an upper bound on the write's index in a shard's log.
-    fn stands_in(&self, shard: u64) -> u64 {
-        self.stands.get(&shard).copied().unwrap_or(u64::MAX)
+    fn index_in(&self, shard: u64) -> u64 {
+        self.indexes.get(&shard).copied().unwrap_or(u64::MAX)
     }
 }
 
 /// A response that shows the key's state at a log position.
-struct Look<'a> {
+struct Observation<'a> {
     operation: &'a Operation,
-    seen: Option<&'a Seen>,
+    seen: Option<&'a SeenValue>,
     at: Position,
     /// The index up to which the log was fully applied. A condition is evaluated inside its entry,
     /// whose other writes may precede or follow it.
     upto: u64,
 }
 
-impl<'a> Look<'a> {
-    fn of(operation: &'a Operation) -> Option<Look<'a>> {
+impl<'a> Observation<'a> {
+    fn of(operation: &'a Operation) -> Option<Observation<'a>> {
         if let Action::GetAt { .. } = operation.action {
             return None;
         }
-        Look::at_any(operation)
+        Observation::at_any(operation)
     }
 
     /// Also accepts reads at a version, whose log position says nothing about the state they show.
-    fn at_any(operation: &'a Operation) -> Option<Look<'a>> {
+    fn at_any(operation: &'a Operation) -> Option<Observation<'a>> {
         let (seen, at, upto) = match &operation.outcome {
-            Outcome::Ok(Answer::Read { seen, at, .. }) => (seen, at, at.index),
+            Outcome::Ok(Response::Read { seen, at, .. }) => (seen, at, at.index),
             // The exact position of the evaluation is no longer known.
-            Outcome::Ok(Answer::Mismatch { at, .. }) if at.or_earlier => return None,
-            Outcome::Ok(Answer::Mismatch { seen, at }) => (seen, at, at.index.saturating_sub(1)),
+            Outcome::Ok(Response::Mismatch { at, .. }) if at.or_earlier => return None,
+            Outcome::Ok(Response::Mismatch { seen, at }) => (seen, at, at.index.saturating_sub(1)),
             _ => return None,
         };
-        Some(Look { operation, seen: seen.as_ref(), at: *at, upto })
+        Some(Observation { operation, seen: seen.as_ref(), at: *at, upto })
     }
 }
 
 /// The range of versions at which a completed operation can be ordered.
 #[derive(Clone, Copy)]
-struct Standing {
+struct VersionRange {
     least: u64,
     most: u64,
     is_write: bool,
@@ -173,9 +173,9 @@ struct Standing {
 struct Register<'a> {
     key: &'a str,
     operations: &'a [Operation],
-    looks: Vec<Look<'a>>,
+    observations: Vec<Observation<'a>>,
     /// Sorted by version.
-    writes: Vec<Write<'a>>,
+    writes: Vec<KnownWrite<'a>>,
     /// By shard: for each write, the lowest index of it and all later writes. Monotonic, for binary
     /// search.
     least_index: BTreeMap<u64, Vec<u64>>,
@@ -192,7 +192,7 @@ impl<'a> Register<'a> {
         Register {
             key,
             operations,
-            looks: operations.iter().filter_map(Look::of).collect(),
+            observations: operations.iter().filter_map(Observation::of).collect(),
             writes: Vec::new(),
             least_index: BTreeMap::new(),
             unknown_deletes: operations.iter().filter(unknown_delete).map(|o| o.begin).collect(),
@@ -203,11 +203,11 @@ impl<'a> Register<'a> {
     fn check(mut self) -> Vec<Violation> {
         self.writes = self.resolve();
         let shards: BTreeSet<u64> =
-            self.writes.iter().flat_map(|write| write.stands.keys().copied()).collect();
+            self.writes.iter().flat_map(|write| write.indexes.keys().copied()).collect();
         for shard in shards {
             let mut least = u64::MAX;
             let from_behind = self.writes.iter().rev().map(|write| {
-                least = least.min(write.stands_in(shard));
+                least = least.min(write.index_in(shard));
                 least
             });
             let mut rising: Vec<u64> = from_behind.collect();
@@ -215,10 +215,10 @@ impl<'a> Register<'a> {
             self.least_index.insert(shard, rising);
         }
         self.check_rising();
-        for look in std::mem::take(&mut self.looks) {
-            match look.seen {
-                Some(seen) => self.check_seen(&look, seen),
-                None => self.check_absent(&look),
+        for obs in std::mem::take(&mut self.observations) {
+            match obs.seen {
+                Some(seen) => self.check_seen(&obs, seen),
+                None => self.check_absent(&obs),
             }
         }
         self.check_reads_at_versions();
@@ -233,15 +233,15 @@ impl<'a> Register<'a> {
     fn check_reads_at_versions(&mut self) {
         let mut problems = Vec::new();
         for operation in self.operations {
-            let (Action::GetAt { version }, Some(look)) =
-                (&operation.action, Look::at_any(operation))
+            let (Action::GetAt { version }, Some(obs)) =
+                (&operation.action, Observation::at_any(operation))
             else {
                 continue;
             };
             let upto = self.writes.partition_point(|write| write.version <= Some(*version));
             let newest = upto.checked_sub(1).map(|at| &self.writes[at]);
             let by = operation.call;
-            match (look.seen, newest) {
+            match (obs.seen, newest) {
                 (Some(seen), _) if seen.version > *version => {
                     let why = format!("version {} was read at version {version}", seen.version);
                     problems.push((why, vec![by]));
@@ -277,22 +277,22 @@ impl<'a> Register<'a> {
 
     /// Returns all writes whose version is known from their response or from a read, sorted by
     /// version.
-    fn resolve(&mut self) -> Vec<Write<'a>> {
-        let mut by_value: BTreeMap<&str, Write<'a>> = BTreeMap::new();
+    fn resolve(&mut self) -> Vec<KnownWrite<'a>> {
+        let mut by_value: BTreeMap<&str, KnownWrite<'a>> = BTreeMap::new();
         let mut refused: BTreeMap<&str, u64> = BTreeMap::new();
         let mut writes = Vec::new();
         for operation in self.operations {
             let (version, exact) = match &operation.outcome {
-                Outcome::Ok(Answer::Written { version, at }) => (Some(*version), Some(*at)),
+                Outcome::Ok(Response::Written { version, at }) => (Some(*version), Some(*at)),
                 Outcome::Unknown => (None, None),
                 Outcome::Ok(_) | Outcome::Fail => {
                     refused.extend(operation.action.value().map(|value| (value, operation.call)));
                     continue;
                 }
             };
-            let stands = exact.iter().map(|at| (at.shard, at.index)).collect();
+            let indexes = exact.iter().map(|at| (at.shard, at.index)).collect();
             let exact = exact.filter(|at| !at.or_earlier);
-            let write = Write { operation, version, exact, stands };
+            let write = KnownWrite { operation, version, exact, indexes };
             match operation.action.value() {
                 Some(value) => {
                     by_value.insert(value, write);
@@ -306,13 +306,14 @@ impl<'a> Register<'a> {
             .operations
             .iter()
             .filter(|operation| matches!(operation.action, Action::GetAt { .. }));
-        let at_versions: Vec<Look<'_>> = at_versions.filter_map(Look::at_any).collect();
-        for look in self.looks.iter().chain(&at_versions) {
+        let at_versions: Vec<Observation<'_>> =
+            at_versions.filter_map(Observation::at_any).collect();
+        for obs in self.observations.iter().chain(&at_versions) {
             // A retry's response may omit the value; its version is still checked.
-            let Some(seen) = look.seen.filter(|seen| !seen.value.is_empty()) else {
+            let Some(seen) = obs.seen.filter(|seen| !seen.value.is_empty()) else {
                 continue;
             };
-            let (by, value) = (look.operation, seen.value.as_str());
+            let (by, value) = (obs.operation, seen.value.as_str());
             let Some(write) = by_value.get_mut(value) else {
                 problems.push(match refused.get(value) {
                     Some(call) => (REFUSED_IS_SEEN, format!("{value:?}"), vec![*call, by.call]),
@@ -329,7 +330,7 @@ impl<'a> Register<'a> {
                 let why = format!("{value:?} appears at versions {known} and {}", seen.version);
                 problems.push((APPLIED_ONCE, why, calls));
             }
-            write.seen_at(look.at);
+            write.seen_at(obs.at);
         }
         for (rule, why, calls) in problems {
             self.violation(rule, why, &calls);
@@ -347,7 +348,7 @@ impl<'a> Register<'a> {
                 problems.push((format!("version {:?} was assigned twice", pair[0].version), calls));
             }
         }
-        let mut last: BTreeMap<u64, (u64, &Write<'_>)> = BTreeMap::new();
+        let mut last: BTreeMap<u64, (u64, &KnownWrite<'_>)> = BTreeMap::new();
         for write in &self.writes {
             let Some(at) = write.exact else { continue };
             if let Some((index, before)) = last.insert(at.shard, (at.index, write))
@@ -366,15 +367,15 @@ impl<'a> Register<'a> {
     }
 
     /// Returns the newest write that is certainly at or before the observation's log position.
-    fn newest_at(&self, look: &Look<'_>) -> Option<&Write<'a>> {
-        let least_index = self.least_index.get(&look.at.shard)?;
-        let behind = least_index.partition_point(|least| *least <= look.upto);
+    fn newest_at(&self, obs: &Observation<'_>) -> Option<&KnownWrite<'a>> {
+        let least_index = self.least_index.get(&obs.at.shard)?;
+        let behind = least_index.partition_point(|least| *least <= obs.upto);
         // The last write whose suffix minimum is within the bound is itself that minimum.
         behind.checked_sub(1).map(|at| &self.writes[at])
     }
 
-    fn check_seen(&mut self, look: &Look<'_>, seen: &Seen) {
-        let newer = self.newest_at(look);
+    fn check_seen(&mut self, obs: &Observation<'_>, seen: &SeenValue) {
+        let newer = self.newest_at(obs);
         let newer = newer.filter(|write| write.version > Some(seen.version));
         if let Some(newer) = newer {
             let why = format!(
@@ -382,64 +383,64 @@ impl<'a> Register<'a> {
                  (entry {})",
                 seen.value,
                 seen.version,
-                look.upto,
+                obs.upto,
                 newer.version,
-                newer.stands_in(look.at.shard)
+                newer.index_in(obs.at.shard)
             );
-            let calls = [newer.operation.call, look.operation.call];
+            let calls = [newer.operation.call, obs.operation.call];
             self.violation(NEWEST, why, &calls);
         }
         let own = self.writes.binary_search_by_key(&Some(seen.version), |write| write.version);
         let own = own.ok().map(|at| &self.writes[at]);
         let exact = own.and_then(|own| Some((own, own.exact?)));
         if let Some((own, exact)) =
-            exact.filter(|(_, at)| at.shard == look.at.shard && at.index > look.at.index)
+            exact.filter(|(_, at)| at.shard == obs.at.shard && at.index > obs.at.index)
         {
             let why = format!(
                 "{:?} was written by entry {} and read up to entry {}",
-                seen.value, exact.index, look.at.index
+                seen.value, exact.index, obs.at.index
             );
-            let calls = [own.operation.call, look.operation.call];
+            let calls = [own.operation.call, obs.operation.call];
             self.violation(FUTURE, why, &calls);
         }
     }
 
-    fn check_absent(&mut self, look: &Look<'_>) {
-        let Some(newest) = self.newest_at(look).filter(|write| !write.is_delete()) else {
+    fn check_absent(&mut self, obs: &Observation<'_>) {
+        let Some(newest) = self.newest_at(obs).filter(|write| !write.is_delete()) else {
             return;
         };
-        let may_be_deleted = self.may_be_deleted(look.operation.end)
-            || self.deleted_elsewhere(look) > newest.version
-            || self.deleted_beside(look).is_some();
+        let may_be_deleted = self.may_be_deleted(obs.operation.end)
+            || self.deleted_elsewhere(obs) > newest.version
+            || self.deleted_in_entry(obs).is_some();
         if may_be_deleted {
             return;
         }
         let why = format!(
             "absent in entry {}, but version {:?} was written in entry {} and never deleted",
-            look.at.index,
+            obs.at.index,
             newest.version,
-            newest.stands_in(look.at.shard)
+            newest.index_in(obs.at.shard)
         );
-        let calls = [newest.operation.call, look.operation.call];
+        let calls = [newest.operation.call, obs.operation.call];
         self.violation(ABSENT, why, &calls);
     }
 
     /// Returns the newest delete of the entry inside which the observation was made.
-    fn deleted_beside(&self, look: &Look<'_>) -> Option<u64> {
-        let is_in_midst = look.upto < look.at.index;
-        let beside = |write: &&Write<'_>| {
-            is_in_midst && write.is_delete() && write.stands_in(look.at.shard) == look.at.index
+    fn deleted_in_entry(&self, obs: &Observation<'_>) -> Option<u64> {
+        let is_mid_entry = obs.upto < obs.at.index;
+        let beside = |write: &&KnownWrite<'_>| {
+            is_mid_entry && write.is_delete() && write.index_in(obs.at.shard) == obs.at.index
         };
         self.writes.iter().rev().find(beside).and_then(|write| write.version)
     }
 
     /// Returns the newest delete that may precede the observation because it is in another shard's
     /// log or its position is unknown.
-    fn deleted_elsewhere(&self, look: &Look<'_>) -> Option<u64> {
-        let elsewhere = |write: &&Write<'_>| {
+    fn deleted_elsewhere(&self, obs: &Observation<'_>) -> Option<u64> {
+        let elsewhere = |write: &&KnownWrite<'_>| {
             write.is_delete()
-                && (write.exact.is_none() || !write.stands.contains_key(&look.at.shard))
-                && write.operation.begin < look.operation.end
+                && (write.exact.is_none() || !write.indexes.contains_key(&obs.at.shard))
+                && write.operation.begin < obs.operation.end
         };
         self.writes.iter().rev().find(elsewhere).and_then(|write| write.version)
     }
@@ -453,7 +454,7 @@ impl<'a> Register<'a> {
         let mut problems = Vec::new();
         for (at, write) in self.writes.iter().enumerate() {
             let before = at.checked_sub(1).map(|at| &self.writes[at]);
-            let calls = |other: &Write<'_>| vec![other.operation.call, write.operation.call];
+            let calls = |other: &KnownWrite<'_>| vec![other.operation.call, write.operation.call];
             match (&write.operation.action, before) {
                 (Action::PutIfVersion { version, .. }, Some(before))
                     if before.version != Some(*version) =>
@@ -478,7 +479,7 @@ impl<'a> Register<'a> {
             }
         }
         for operation in self.operations {
-            let Outcome::Ok(Answer::Mismatch { seen, .. }) = &operation.outcome else {
+            let Outcome::Ok(Response::Mismatch { seen, .. }) = &operation.outcome else {
                 continue;
             };
             let held = match &operation.action {
@@ -501,27 +502,26 @@ impl<'a> Register<'a> {
     /// Returns the version range of each completed operation. For an absent key the range starts at
     /// the newest write up to its entry (the delete, or a write before it), and extends to deletes
     /// in another shard or in the same entry.
-    fn standings(&self) -> BTreeMap<u64, Standing> {
-        let mut standings = BTreeMap::new();
+    fn ranges(&self) -> BTreeMap<u64, VersionRange> {
+        let mut ranges = BTreeMap::new();
         for write in &self.writes {
-            let wrote = |version| Standing { least: version, most: version, is_write: true };
-            standings.extend(write.version.map(|version| (write.operation.call, wrote(version))));
+            let wrote = |version| VersionRange { least: version, most: version, is_write: true };
+            ranges.extend(write.version.map(|version| (write.operation.call, wrote(version))));
         }
-        for look in self.operations.iter().filter_map(Look::of) {
-            let (least, most) = match look.seen {
+        for obs in self.operations.iter().filter_map(Observation::of) {
+            let (least, most) = match obs.seen {
                 Some(seen) => (seen.version, seen.version),
                 None => {
-                    let least = self.newest_at(&look).and_then(|write| write.version).unwrap_or(0);
-                    let changes_hands =
-                        self.least_index.keys().any(|shard| *shard != look.at.shard);
-                    let is_open = changes_hands && self.may_be_deleted(look.operation.end);
-                    let elsewhere = self.deleted_elsewhere(&look).max(self.deleted_beside(&look));
+                    let least = self.newest_at(&obs).and_then(|write| write.version).unwrap_or(0);
+                    let changes_shard = self.least_index.keys().any(|shard| *shard != obs.at.shard);
+                    let is_open = changes_shard && self.may_be_deleted(obs.operation.end);
+                    let elsewhere = self.deleted_elsewhere(&obs).max(self.deleted_in_entry(&obs));
                     (least, if is_open { u64::MAX } else { least.max(elsewhere.unwrap_or(0)) })
                 }
             };
-            standings.insert(look.operation.call, Standing { least, most, is_write: false });
+            ranges.insert(obs.operation.call, VersionRange { least, most, is_write: false });
         }
-        standings
+        ranges
     }
 
     fn check_real_time(&mut self) {
@@ -533,12 +533,12 @@ impl<'a> Register<'a> {
                 places.insert((operation.end, true, at));
             }
         }
-        let standings = self.standings();
+        let ranges = self.ranges();
         let mut completed: (u64, u64) = (0, 0);
         let mut problems = Vec::new();
         for (_, is_end, at) in places {
             let operation = &self.operations[at];
-            let Some(&Standing { least, most, is_write }) = standings.get(&operation.call) else {
+            let Some(&VersionRange { least, most, is_write }) = ranges.get(&operation.call) else {
                 continue;
             };
             if is_end {
@@ -569,25 +569,24 @@ impl Register<'_> {
     /// Checks that a read reflects all responses that precede its start by more than its bound or
     /// its reported staleness.
     fn check_bounds(&mut self) {
-        let standings = self.standings();
+        let ranges = self.ranges();
         let mut answered: Vec<(u64, (u64, u64))> = Vec::new();
         for operation in self.operations {
-            if let (Outcome::Ok(_), Some(standing)) =
-                (&operation.outcome, standings.get(&operation.call))
+            if let (Outcome::Ok(_), Some(range)) = (&operation.outcome, ranges.get(&operation.call))
             {
-                answered.push((operation.end_us, (standing.least, operation.call)));
+                answered.push((operation.end_us, (range.least, operation.call)));
             }
         }
         answered.sort_unstable();
         // Running maximum of the version, with its call.
         let mut newest = (0, 0);
-        for (_, told) in &mut answered {
-            newest = newest.max(*told);
-            *told = newest;
+        for (_, highest) in &mut answered {
+            newest = newest.max(*highest);
+            *highest = newest;
         }
         let mut problems = Vec::new();
         for operation in self.operations {
-            let Outcome::Ok(Answer::Read { age_ms, .. }) = &operation.outcome else { continue };
+            let Outcome::Ok(Response::Read { age_ms, .. }) = &operation.outcome else { continue };
             let bound_ms = match &operation.action {
                 Action::BoundedGet { ms } => Some(*ms),
                 Action::SessionGet => None,
@@ -599,7 +598,7 @@ impl Register<'_> {
                 let since = operation.begin_us.saturating_sub(ms * 1_000);
                 let before = answered.partition_point(|(end_us, _)| *end_us < since);
                 let newest = before.checked_sub(1).map(|at| answered[at].1);
-                let seen = standings.get(&operation.call).map_or(0, |standing| standing.most);
+                let seen = ranges.get(&operation.call).map_or(0, |range| range.most);
                 if let Some((version, by)) = newest.filter(|(version, _)| *version > seen) {
                     let why = format!(
                         "read version {seen}, but {version} had been returned more than {ms} \

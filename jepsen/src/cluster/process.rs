@@ -32,8 +32,8 @@ const HTTP_DEADLINE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(25);
 
 /// Number of steps in which a link delay rises, each smaller than an election timeout.
-const HOLD_BACK_STEPS: u32 = 20;
-const HOLD_BACK_PAUSE: Duration = Duration::from_millis(300);
+const DELAY_STEPS: u32 = 20;
+const DELAY_STEP_PAUSE: Duration = Duration::from_millis(300);
 
 /// Small budgets: all nodes share this machine.
 const SETTINGS: &[&str] = &[
@@ -59,17 +59,17 @@ pub struct Setup {
     pub replicas: u32,
     /// Extra server settings, as `key=value`.
     pub settings: Vec<String>,
-    /// The node whose incoming peer traffic can be delayed; see [`Cluster::hold_back`].
-    pub late: Option<usize>,
+    /// The node whose incoming peer traffic can be delayed; see [`Cluster::delay_node`].
+    pub delayed: Option<usize>,
     /// Environment of each node; empty for loopback and a scratch directory.
-    pub places: Vec<Place>,
+    pub places: Vec<NodeEnv>,
     /// Whether the data directories already hold a cluster.
     pub exists: bool,
 }
 
 /// A node's environment, if it differs from the default.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct NodeEnv {
     /// IP address. The node listens on the default ports.
     pub address: Ipv4Addr,
     /// Data directory.
@@ -77,7 +77,7 @@ pub struct Place {
     /// File that receives the node's standard error.
     pub log: PathBuf,
     /// Command prefix that execs the server, keeping the process id.
-    pub through: Vec<String>,
+    pub wrapper: Vec<String>,
 }
 
 /// A cluster of processes. Dropping it kills them and removes their files.
@@ -88,14 +88,14 @@ pub struct Cluster {
     program: PathBuf,
     /// Arguments common to all nodes.
     common: Vec<String>,
-    places: Vec<Place>,
+    places: Vec<NodeEnv>,
     // Declared last, so that the processes are killed before their directory is removed.
     scratch: TempDir,
 }
 
 /// The leader of a shard. Ordered by term.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub struct Leads {
+pub struct Leader {
     /// The leader's term.
     pub term: u64,
     /// Process index.
@@ -117,23 +117,23 @@ impl Cluster {
     /// Starts and bootstraps a cluster; returns when every shard has a leader.
     pub async fn start(program: Option<&Path>, nodes: usize) -> Result<Cluster, String> {
         let program = program.map(Path::to_owned);
-        Cluster::start_as(Setup { program, nodes, ..Setup::default() }).await
+        Cluster::start_with(Setup { program, nodes, ..Setup::default() }).await
     }
 
     /// Starts a cluster with explicit options.
-    pub async fn start_as(setup: Setup) -> Result<Cluster, String> {
-        let Setup { program, nodes, shards, replicas, settings, late, places, exists } = setup;
-        let program = program_of(program)?;
+    pub async fn start_with(setup: Setup) -> Result<Cluster, String> {
+        let Setup { program, nodes, shards, replicas, settings, delayed, places, exists } = setup;
+        let program = server_binary(program)?;
         let scratch = tempfile::Builder::new().prefix("coracle-jepsen-").tempdir();
         let scratch = scratch.map_err(|error| format!("create a scratch directory: {error}"))?;
         let ports = match places.is_empty() {
             true => free_ports(nodes * 3).map_err(|error| format!("free ports: {error}"))?,
-            false => usual_ports(&places),
+            false => default_ports(&places),
         };
         let (clients, rest) = ports.split_at(nodes);
         let (peers, https) = rest.split_at(nodes);
         let join: Vec<String> = peers.iter().map(ToString::to_string).collect();
-        let relay = match late {
+        let relay = match delayed {
             Some(at) => Some(Relay::start(peers[at]).await.map_err(|error| error.to_string())?),
             None => None,
         };
@@ -152,7 +152,7 @@ impl Cluster {
         let mut cluster = Cluster { nodes, client, relay, program, common, places, scratch };
         for (at, client) in clients.iter().enumerate() {
             cluster.push(*client, peers[at], https[at], &join);
-            if let Some(relay) = cluster.relay.as_ref().filter(|_| late == Some(at)) {
+            if let Some(relay) = cluster.relay.as_ref().filter(|_| delayed == Some(at)) {
                 let advertise = format!("--set=listen.advertise_peer={}", relay.address());
                 cluster.nodes[at].args.push(advertise);
             }
@@ -169,7 +169,7 @@ impl Cluster {
         if let Some(place) = self.places.get(at) {
             (dir, log) = (place.dir.clone(), place.log.clone());
             let own = self.program.display().to_string();
-            let mut words = place.through.iter().cloned().chain([own]);
+            let mut words = place.wrapper.iter().cloned().chain([own]);
             program = words.next().map(PathBuf::from);
             args.extend(words);
         }
@@ -219,9 +219,9 @@ impl Cluster {
 
     /// Adds a process with its own environment, configured to join the existing nodes.
     /// [`Cluster::restart`] starts it; the caller checks whether it joins.
-    pub fn place(&mut self, place: Place) -> usize {
+    pub fn add_with_env(&mut self, place: NodeEnv) -> usize {
         let join: Vec<String> = self.nodes.iter().map(|node| node.peer.clone()).collect();
-        let ports = usual_ports(std::slice::from_ref(&place));
+        let ports = default_ports(std::slice::from_ref(&place));
         self.places.push(place);
         self.push(ports[0], ports[1], ports[2], &join);
         self.nodes.len() - 1
@@ -243,7 +243,7 @@ impl Cluster {
             made.map_err(|error| format!("init: {error}"))?;
         }
         for at in 0..self.nodes.len() {
-            self.wait_for(at, deadline, is_well).await?;
+            self.wait_for(at, deadline, is_healthy).await?;
         }
         Ok(())
     }
@@ -289,13 +289,13 @@ impl Cluster {
     }
 
     /// Returns each shard's leader and term, as reported by the running nodes.
-    pub async fn leaders(&self) -> BTreeMap<ShardId, Leads> {
+    pub async fn leaders(&self) -> BTreeMap<ShardId, Leader> {
         let mut leaders = BTreeMap::new();
         for at in (0..self.nodes.len()).filter(|at| self.nodes[*at].child.is_some()) {
             // Treat an unreachable node as leading nothing.
             let groups = self.status(at).await.map(|status| status.groups).unwrap_or_default();
             for group in groups.iter().filter(|group| group.role == "leader") {
-                let leads = Leads { term: group.term, at };
+                let leads = Leader { term: group.term, at };
                 let known = leaders.entry(group.shard).or_insert(leads);
                 *known = leads.max(*known);
             }
@@ -330,11 +330,11 @@ impl Cluster {
     }
 
     /// Waits until each shard in `before` has a leader in a later term.
-    pub async fn wait_succeeded(&self, before: &BTreeMap<ShardId, Leads>) -> Result<(), String> {
+    pub async fn wait_new_leaders(&self, before: &BTreeMap<ShardId, Leader>) -> Result<(), String> {
         let deadline = Instant::now() + START_DEADLINE;
         loop {
             let now = self.leaders().await;
-            let succeeded = |shard: &ShardId, then: &Leads| {
+            let succeeded = |shard: &ShardId, then: &Leader| {
                 now.get(shard).is_some_and(|leads| leads.term > then.term)
             };
             if before.iter().all(|(shard, then)| succeeded(shard, then)) {
@@ -366,7 +366,7 @@ impl Cluster {
 
     /// Kills a node with SIGKILL.
     pub fn kill(&mut self, at: usize) -> Result<(), String> {
-        self.nodes[at].end();
+        self.nodes[at].kill();
         Ok(())
     }
 
@@ -397,8 +397,8 @@ impl Cluster {
     }
 
     /// Kills a node and deletes its data directory, so that it is lost permanently.
-    pub fn lose(&mut self, at: usize) -> Result<(), String> {
-        self.nodes[at].end();
+    pub fn destroy(&mut self, at: usize) -> Result<(), String> {
+        self.nodes[at].kill();
         let dir = &self.nodes[at].dir;
         fs::remove_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))
     }
@@ -414,8 +414,8 @@ impl Cluster {
     }
 
     /// Describes the first process that exited unexpectedly, if any.
-    pub fn casualty(&mut self) -> Option<String> {
-        self.nodes.iter_mut().find_map(Process::ended)
+    pub fn unexpected_exit(&mut self) -> Option<String> {
+        self.nodes.iter_mut().find_map(Process::exit_reason)
     }
 
     /// Partitions a node from all others, or heals the partition.
@@ -430,18 +430,18 @@ impl Cluster {
 
     /// Delays incoming peer traffic of the node chosen at setup. That node lags, but loses no
     /// message and still serves clients. The delay rises gradually, so that no heartbeat times out.
-    pub async fn hold_back(&self, delay: Duration) -> Result<(), String> {
+    pub async fn delay_node(&self, delay: Duration) -> Result<(), String> {
         let relay = self.relay.as_ref().ok_or("no node was set up with a relay")?;
-        for step in 1..=HOLD_BACK_STEPS {
-            relay.set_delay(delay * step / HOLD_BACK_STEPS);
-            tokio::time::sleep(HOLD_BACK_PAUSE).await;
+        for step in 1..=DELAY_STEPS {
+            relay.set_delay(delay * step / DELAY_STEPS);
+            tokio::time::sleep(DELAY_STEP_PAUSE).await;
         }
         Ok(())
     }
 
     /// Describes why a node exited on its own; `None` if it runs or the harness stopped it.
-    pub fn ended(&mut self, at: usize) -> Option<String> {
-        self.nodes[at].ended()
+    pub fn exit_reason(&mut self, at: usize) -> Option<String> {
+        self.nodes[at].exit_reason()
     }
 
     /// Starts a node that was killed.
@@ -451,7 +451,7 @@ impl Cluster {
 
     /// Waits until a restarted node has opened its log and all its replicas know a leader. It may
     /// have no replicas, if all were moved away.
-    pub async fn wait_back(&mut self, at: usize) -> Result<(), String> {
+    pub async fn wait_restarted(&mut self, at: usize) -> Result<(), String> {
         let is_back = |status: &NodeStatus| status.log_bytes > 0 && all_led(status);
         self.wait_for(at, Instant::now() + START_DEADLINE, is_back).await
     }
@@ -461,15 +461,15 @@ impl Cluster {
     pub async fn wait_ready(&mut self, at: usize) -> Result<(), String> {
         let deadline = Instant::now() + START_DEADLINE;
         loop {
-            let told = http_get(&self.nodes[at].http, "/readyz").await;
-            if told.as_ref().is_ok_and(|told| told.starts_with("HTTP/1.0 200")) {
+            let reply = http_get(&self.nodes[at].http, "/readyz").await;
+            if reply.as_ref().is_ok_and(|reply| reply.starts_with("HTTP/1.0 200")) {
                 return Ok(());
             }
-            if let Some(why) = self.nodes[at].ended() {
+            if let Some(why) = self.nodes[at].exit_reason() {
                 return Err(why);
             }
             if Instant::now() >= deadline {
-                return Err(format!("n{} is not ready in time: {told:?}", at + 1));
+                return Err(format!("n{} is not ready in time: {reply:?}", at + 1));
             }
             tokio::time::sleep(POLL).await;
         }
@@ -486,7 +486,7 @@ impl Cluster {
             if status.as_ref().is_ok_and(&holds) {
                 return Ok(());
             }
-            if let Some(why) = self.nodes[at].ended() {
+            if let Some(why) = self.nodes[at].exit_reason() {
                 return Err(why);
             }
             if Instant::now() >= deadline {
@@ -510,7 +510,7 @@ impl Cluster {
     }
 }
 
-fn is_well(status: &NodeStatus) -> bool {
+fn is_healthy(status: &NodeStatus) -> bool {
     !status.groups.is_empty() && all_led(status)
 }
 
@@ -535,7 +535,7 @@ pub async fn http_get(address: &str, path: &str) -> Result<String, String> {
 }
 
 /// Returns the server binary: `named`, or the one next to the harness. Fails if it does not exist.
-pub fn program_of(named: Option<PathBuf>) -> Result<PathBuf, String> {
+pub fn server_binary(named: Option<PathBuf>) -> Result<PathBuf, String> {
     let own = std::env::current_exe().map_err(|error| format!("current executable: {error}"))?;
     let program = named.unwrap_or_else(|| own.with_file_name("coracle"));
     match program.exists() {
@@ -548,7 +548,7 @@ pub fn program_of(named: Option<PathBuf>) -> Result<PathBuf, String> {
 }
 
 /// Returns the default ports grouped by listener, the order in which [`free_ports`] are assigned.
-fn usual_ports(places: &[Place]) -> Vec<SocketAddr> {
+fn default_ports(places: &[NodeEnv]) -> Vec<SocketAddr> {
     let of = |port: u16| places.iter().map(move |place| SocketAddr::from((place.address, port)));
     [7400, 7500, 7600].into_iter().flat_map(of).collect()
 }
@@ -585,7 +585,7 @@ impl Process {
         Ok(())
     }
 
-    fn end(&mut self) {
+    fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             // Both fail only if the process has already exited.
             let _ = child.kill();
@@ -594,7 +594,7 @@ impl Process {
     }
 
     /// Describes why the process exited on its own; `None` while it runs.
-    fn ended(&mut self) -> Option<String> {
+    fn exit_reason(&mut self) -> Option<String> {
         let status = self.child.as_mut()?.try_wait().ok()??;
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let tail: Vec<&str> = log.lines().rev().take(20).collect();
@@ -605,6 +605,6 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        self.end();
+        self.kill();
     }
 }

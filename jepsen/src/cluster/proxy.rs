@@ -51,7 +51,7 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Probabilities of the proxy's faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Mix {
+pub struct FaultRates {
     /// Fraction of write responses that are dropped.
     pub drop: f64,
     /// Fraction of writes that are sent twice.
@@ -60,7 +60,7 @@ pub struct Mix {
 
 /// Counts of injected faults.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct Counts {
+pub struct FaultCounts {
     /// Dropped responses to applied writes.
     pub dropped: u64,
     /// Duplicated writes that a node answered.
@@ -74,12 +74,12 @@ pub struct Counts {
 /// The proxies of a cluster. Dropping this stops them.
 pub struct Proxies {
     table: BTreeMap<String, String>,
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     _tasks: JoinSet<()>,
 }
 
-struct Shared {
-    mix: Mix,
+struct ProxyState {
+    rates: FaultRates,
     random: Mutex<StdRng>,
     nodes: Vec<Channel>,
     dropped: AtomicU64,
@@ -89,9 +89,13 @@ struct Shared {
 
 impl Proxies {
     /// Starts one proxy for each address.
-    pub async fn start(addresses: &[String], mix: Mix, seed: u64) -> Result<Proxies, String> {
+    pub async fn start(
+        addresses: &[String],
+        rates: FaultRates,
+        seed: u64,
+    ) -> Result<Proxies, String> {
         let nodes = addresses.iter().map(|address| dial(address)).collect::<Result<_, _>>()?;
-        let shared = Arc::new(Shared::new(nodes, mix, seed));
+        let shared = Arc::new(ProxyState::new(nodes, rates, seed));
         let (mut table, mut tasks) = (BTreeMap::new(), JoinSet::new());
         for (at, address) in addresses.iter().enumerate() {
             let failed = |error: std::io::Error| format!("proxy for {address}: {error}");
@@ -103,8 +107,8 @@ impl Proxies {
             let served = Server::builder()
                 .initial_stream_window_size(STREAM_WINDOW)
                 .initial_connection_window_size(CONNECTION_WINDOW)
-                .add_service(Face::<true>(proxy.clone()))
-                .add_service(Face::<false>(proxy))
+                .add_service(NamedProxy::<true>(proxy.clone()))
+                .add_service(NamedProxy::<false>(proxy))
                 .serve_with_incoming(incoming);
             tasks.spawn(async move {
                 if let Err(error) = served.await {
@@ -121,11 +125,11 @@ impl Proxies {
     }
 
     /// Returns the counts of faults so far.
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> FaultCounts {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let applied = load(&self.shared.duplicates_applied);
         let refused = load(&self.shared.duplicates_refused);
-        Counts {
+        FaultCounts {
             dropped: load(&self.shared.dropped),
             duplicated: applied + refused,
             duplicates_applied: applied,
@@ -144,10 +148,10 @@ fn dial(address: &str) -> Result<Channel, String> {
     Ok(endpoint.connect_lazy())
 }
 
-impl Shared {
-    fn new(nodes: Vec<Channel>, mix: Mix, seed: u64) -> Shared {
-        Shared {
-            mix,
+impl ProxyState {
+    fn new(nodes: Vec<Channel>, rates: FaultRates, seed: u64) -> ProxyState {
+        ProxyState {
+            rates,
             random: Mutex::new(StdRng::seed_from_u64(seed)),
             nodes,
             dropped: AtomicU64::new(0),
@@ -161,8 +165,8 @@ impl Shared {
     }
 
     /// Randomly drops responses from a message; `None` if none remain.
-    fn thinned(&self, message: Bytes) -> Option<Bytes> {
-        if self.mix.drop <= 0.0 {
+    fn drop_responses(&self, message: Bytes) -> Option<Bytes> {
+        if self.rates.drop <= 0.0 {
             return Some(message);
         }
         let Ok(mut answers) = v1::PipelineResponses::decode(message.clone()) else {
@@ -171,7 +175,7 @@ impl Shared {
         let before = answers.responses.len();
         answers
             .responses
-            .retain(|answer| !(is_applied(answer) == Some(true) && self.chance(self.mix.drop)));
+            .retain(|answer| !(is_applied(answer) == Some(true) && self.chance(self.rates.drop)));
         let dropped = before - answers.responses.len();
         self.dropped.fetch_add(dropped as u64, Ordering::Relaxed);
         match (dropped, answers.responses.is_empty()) {
@@ -182,19 +186,19 @@ impl Shared {
     }
 
     /// Randomly resends writes of a message, to the same node or another.
-    fn perhaps_again(self: &Arc<Self>, at: usize, message: &Bytes) {
-        if self.mix.duplicate <= 0.0 {
+    fn maybe_duplicate(self: &Arc<Self>, at: usize, message: &Bytes) {
+        if self.rates.duplicate <= 0.0 {
             return;
         }
         let requests = v1::PipelineRequests::decode(message.clone()).unwrap_or_default().requests;
         for request in requests {
-            if is_write(&request) && self.chance(self.mix.duplicate) {
-                self.later_again(at, v1::PipelineRequests { requests: vec![request] });
+            if is_write(&request) && self.chance(self.rates.duplicate) {
+                self.spawn_duplicate(at, v1::PipelineRequests { requests: vec![request] });
             }
         }
     }
 
-    fn later_again(self: &Arc<Self>, at: usize, request: v1::PipelineRequests) {
+    fn spawn_duplicate(self: &Arc<Self>, at: usize, request: v1::PipelineRequests) {
         let (delay, elsewhere) = {
             let mut random = self.random.lock();
             let delay = match random.random::<bool>() {
@@ -208,7 +212,7 @@ impl Shared {
         let (shared, request) = (self.clone(), Bytes::from(request.encode_to_vec()));
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;
-            let copy = shared.again(at, request);
+            let copy = shared.send_duplicate(at, request);
             let counter = match tokio::time::timeout(COPY_TIMEOUT, copy).await {
                 Ok(Some(true)) => &shared.duplicates_applied,
                 Ok(Some(false)) => &shared.duplicates_refused,
@@ -220,11 +224,12 @@ impl Shared {
     }
 
     /// Sends a duplicate and returns whether it is reported as applied; `None` without a response.
-    async fn again(&self, at: usize, request: Bytes) -> Option<bool> {
+    async fn send_duplicate(&self, at: usize, request: Bytes) -> Option<bool> {
         let mut node = Grpc::new(self.nodes[at].clone());
         node.ready().await.ok()?;
         let one = Request::new(once(std::future::ready(request)));
-        let answers = node.streaming(one, PathAndQuery::from_static(PIPELINE), Raw).await.ok()?;
+        let answers =
+            node.streaming(one, PathAndQuery::from_static(PIPELINE), RawCodec).await.ok()?;
         let answer = answers.into_inner().message().await.ok()??;
         let answers = v1::PipelineResponses::decode(answer).ok()?;
         answers.responses.first().and_then(is_applied)
@@ -238,7 +243,7 @@ pub async fn compact(address: &str, shard: u64) -> Result<bool, String> {
     let path = PathAndQuery::from_static("/coracle.v1.AdminService/CompactShard");
     // A message whose first field is the shard.
     let request = Request::new(Bytes::from(shard.encode_to_vec()));
-    match node.unary(request, path, Raw).await {
+    match node.unary(request, path, RawCodec).await {
         Ok(_) => Ok(true),
         Err(status) if status.code() == Code::Unimplemented => Ok(false),
         Err(status) => Err(format!("compact shard {shard} on {address}: {status}")),
@@ -266,7 +271,7 @@ fn is_applied(answer: &v1::PipelineResponse) -> Option<bool> {
 /// The proxy in front of one node.
 #[derive(Clone)]
 struct Proxy {
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     at: usize,
 }
 
@@ -284,7 +289,7 @@ impl Proxy {
         let asked = asked.filter_map(|message| std::future::ready(message.ok()));
         let asked = asked.inspect(move |message| {
             if is_pipeline {
-                shared.perhaps_again(at, message);
+                shared.maybe_duplicate(at, message);
             }
         });
         let mut node = Grpc::new(self.shared.nodes[self.at].clone())
@@ -294,11 +299,12 @@ impl Proxy {
         ready.map_err(|error| Status::unavailable(format!("proxy upstream: {error}")))?;
         let mut asking = Request::new(asked);
         *asking.metadata_mut() = metadata;
-        let (metadata, answers, extensions) = node.streaming(asking, path, Raw).await?.into_parts();
+        let (metadata, answers, extensions) =
+            node.streaming(asking, path, RawCodec).await?.into_parts();
         let shared = self.shared;
         let answers = answers.filter_map(move |answer| {
             let left = match answer {
-                Ok(message) if is_pipeline => shared.thinned(message).map(Ok),
+                Ok(message) if is_pipeline => shared.drop_responses(message).map(Ok),
                 answer => Some(answer),
             };
             std::future::ready(left)
@@ -310,17 +316,17 @@ impl Proxy {
 /// A proxy registered as one gRPC service: `true` for the KV service, `false` for the cluster
 /// service.
 #[derive(Clone)]
-struct Face<const KV: bool>(Proxy);
+struct NamedProxy<const KV: bool>(Proxy);
 
-impl NamedService for Face<true> {
+impl NamedService for NamedProxy<true> {
     const NAME: &'static str = kv_service_server::SERVICE_NAME;
 }
 
-impl NamedService for Face<false> {
+impl NamedService for NamedProxy<false> {
     const NAME: &'static str = cluster_service_server::SERVICE_NAME;
 }
 
-impl<const KV: bool> Service<HttpRequest<Body>> for Face<KV> {
+impl<const KV: bool> Service<HttpRequest<Body>> for NamedProxy<KV> {
     type Response = HttpResponse<Body>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<HttpResponse<Body>, Infallible>> + Send>>;
@@ -335,7 +341,7 @@ impl<const KV: bool> Service<HttpRequest<Body>> for Face<KV> {
         let forward = Forward { proxy: self.0.clone(), path };
         Box::pin(async move {
             // Bidirectional streaming can carry every kind of method.
-            let mut server = tonic::server::Grpc::new(Raw)
+            let mut server = tonic::server::Grpc::new(RawCodec)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX);
             Ok(server.streaming(forward, request).await)
@@ -362,24 +368,24 @@ impl StreamingService<Bytes> for Forward {
 
 /// Codec that passes messages through unchanged.
 #[derive(Clone, Copy, Debug, Default)]
-struct Raw;
+struct RawCodec;
 
-impl Codec for Raw {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = Bytes;
-    type Encoder = Raw;
-    type Decoder = Raw;
+    type Encoder = RawCodec;
+    type Decoder = RawCodec;
 
-    fn encoder(&mut self) -> Raw {
-        Raw
+    fn encoder(&mut self) -> RawCodec {
+        RawCodec
     }
 
-    fn decoder(&mut self) -> Raw {
-        Raw
+    fn decoder(&mut self) -> RawCodec {
+        RawCodec
     }
 }
 
-impl Encoder for Raw {
+impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -389,7 +395,7 @@ impl Encoder for Raw {
     }
 }
 
-impl Decoder for Raw {
+impl Decoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -402,12 +408,12 @@ impl Decoder for Raw {
 mod tests {
     use super::*;
 
-    fn shared(mix: Mix) -> Shared {
-        Shared::new(Vec::new(), mix, 1)
+    fn shared(rates: FaultRates) -> ProxyState {
+        ProxyState::new(Vec::new(), rates, 1)
     }
 
     #[test]
-    fn what_is_dropped_is_the_answer_to_a_write_that_was_applied() {
+    fn only_responses_to_applied_writes_are_dropped() {
         let write = |applied| v1::WriteResponse { applied, ..Default::default() };
         let results = [
             Answer::Write(write(true)),
@@ -420,10 +426,10 @@ mod tests {
         let answers = answers.map(|(result, id)| v1::PipelineResponse { id, result: Some(result) });
         let message = v1::PipelineResponses { responses: answers.collect() };
         let message = Bytes::from(message.encode_to_vec());
-        let none = shared(Mix::default());
-        assert_eq!(none.thinned(message.clone()), Some(message.clone()));
-        let all = shared(Mix { drop: 1.0, ..Mix::default() });
-        let left = all.thinned(message.clone()).expect("some responses remain");
+        let none = shared(FaultRates::default());
+        assert_eq!(none.drop_responses(message.clone()), Some(message.clone()));
+        let all = shared(FaultRates { drop: 1.0, ..FaultRates::default() });
+        let left = all.drop_responses(message.clone()).expect("some responses remain");
         let left = v1::PipelineResponses::decode(left).expect("a message").responses;
         assert_eq!(left.iter().map(|answer| answer.id).collect::<Vec<_>>(), [2, 3, 4]);
         assert_eq!(all.dropped.load(Ordering::Relaxed), 2);
@@ -433,11 +439,11 @@ mod tests {
                 result: Some(Answer::Write(write(true))),
             }],
         };
-        assert_eq!(all.thinned(applied.encode_to_vec().into()), None, "nothing is left");
+        assert_eq!(all.drop_responses(applied.encode_to_vec().into()), None, "nothing is left");
     }
 
     #[test]
-    fn what_is_doubled_is_a_write() {
+    fn only_writes_are_duplicated() {
         let request = |operation| v1::PipelineRequest {
             id: 1,
             timeout_ms: 1,

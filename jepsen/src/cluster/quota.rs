@@ -18,7 +18,7 @@ pub struct Quota {
 
 impl Quota {
     /// Limits each process to `share` of a core.
-    pub fn hold(pids: &[u32], share: f64) -> Result<Quota, String> {
+    pub fn limit(pids: &[u32], share: f64) -> Result<Quota, String> {
         let is_v2 = Path::new(ROOT_V2).join("cgroup.controllers").exists();
         let root = Path::new(if is_v2 { ROOT_V2 } else { ROOT_V1 });
         let mut quota = Quota { groups: Vec::new(), root };

@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 /// Maximum buffered chunks per connection; far more than arrive during the longest delay. Beyond it
 /// the sender blocks, as on a slow link.
-const PIECES_MAX: usize = 64 << 10;
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNKS_MAX: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// A running relay. Dropping it closes its connections.
 pub(crate) struct Relay {
@@ -62,20 +62,20 @@ async fn accept(listener: TcpListener, target: SocketAddr, delay_ms: Arc<AtomicU
             let (far_read, far_write) = far.into_split();
             let no_delay = AtomicU64::new(0);
             tokio::select! {
-                () = carry(near_read, far_write, &delay_ms) => {}
-                () = carry(far_read, near_write, &no_delay) => {}
+                () = forward(near_read, far_write, &delay_ms) => {}
+                () = forward(far_read, near_write, &no_delay) => {}
             }
         });
     }
 }
 
 /// Forwards data until either end closes.
-async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay_ms: &AtomicU64) {
-    let (sender, mut pieces) = mpsc::channel::<(Instant, Bytes)>(PIECES_MAX);
+async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay_ms: &AtomicU64) {
+    let (sender, mut pieces) = mpsc::channel::<(Instant, Bytes)>(CHUNKS_MAX);
     let read = async move {
         let mut buffer = BytesMut::new();
         loop {
-            buffer.reserve(PIECE_BYTES);
+            buffer.reserve(CHUNK_BYTES);
             match from.read_buf(&mut buffer).await {
                 Ok(0) | Err(_) => return,
                 Ok(_) => {}
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_goes_there_is_late_and_what_comes_back_is_not() {
+    async fn only_traffic_to_the_target_is_delayed() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         let target = listener.local_addr().expect("an address");
         let relay = Relay::start(target).await.expect("a relay");

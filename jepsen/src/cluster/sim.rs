@@ -25,23 +25,23 @@ use coracle_client::admin::Init;
 use coracle_client::{Builder, Client};
 use coracle_server::config::{Config, Sources};
 use coracle_server::identity::Locking;
-use coracle_server::node::{Node, Parts};
+use coracle_server::node::{Node, NodeParts};
 use coracle_storage::Mutant;
-use coracle_storage::fs::faulty::{Dice, FaultyFs, Loss};
+use coracle_storage::fs::faulty::{FaultyFs, Loss, SeededRng};
 use coracle_storage::state::MapEngines;
 use parking_lot::Mutex;
 
 use self::clock::SimClock;
-use self::death::Deaths;
+use self::death::PowerLosses;
 use self::exec::{DiskSpeed, Machine, SimDisk, SimExec};
 use self::net::{Down, LinkSpeed, SimNet};
-use self::points::Points;
-use self::stores::Stores;
+use self::points::Failpoints;
+use self::stores::SlowStores;
 use crate::luck;
 use crate::trace::Trace;
 
 /// Timeout for cleaning up a crashed node. Anything left stays in memory, without disk or network.
-const BURIAL: Duration = Duration::from_secs(30);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Client connection limit of a node; higher than all clients of a run need.
 pub const CONNECTIONS_MAX: usize = 128;
@@ -68,13 +68,13 @@ pub struct Settings {
 }
 
 /// The simulated nodes and their network. Single-threaded.
-pub struct Cluster {
+pub struct SimCluster {
     settings: Settings,
     /// The network.
     pub net: SimNet,
     /// The failpoints of all nodes.
-    pub points: Points,
-    deaths: RefCell<Deaths>,
+    pub points: Failpoints,
+    deaths: RefCell<PowerLosses>,
     trace: Trace,
     seed: u64,
     slots: Vec<RefCell<Slot>>,
@@ -88,7 +88,7 @@ struct Slot {
     clock: SimClock,
     boots: u64,
     /// Number of the first boot after the last disk replacement; 0 for the original disk.
-    exchanged_before: u64,
+    replaced_before: u64,
     running: Option<Running>,
 }
 
@@ -98,19 +98,19 @@ struct Running {
     why_stopped: Arc<Mutex<Option<String>>>,
 }
 
-impl Cluster {
+impl SimCluster {
     /// Creates the machines without starting nodes.
-    pub fn new(settings: Settings, seed: u64, trace: Trace) -> Cluster {
-        let mut dice = Dice::new(seed);
-        let net = SimNet::new(dice.roll(), settings.link, trace.clone());
-        let slots = (0..settings.nodes).map(|at| RefCell::new(Slot::new(at, &settings, &mut dice)));
+    pub fn new(settings: Settings, seed: u64, trace: Trace) -> SimCluster {
+        let mut rng = SeededRng::new(seed);
+        let net = SimNet::new(rng.next_u64(), settings.link, trace.clone());
+        let slots = (0..settings.nodes).map(|at| RefCell::new(Slot::new(at, &settings, &mut rng)));
         let slots = slots.collect();
-        let (points, deaths) = (Points::default(), RefCell::default());
-        Cluster { settings, net, points, deaths, trace, slots, seed }
+        let (points, deaths) = (Failpoints::default(), RefCell::default());
+        SimCluster { settings, net, points, deaths, trace, slots, seed }
     }
 
     /// Boots all nodes and bootstraps the cluster.
-    pub async fn form(&self) -> Result<(), String> {
+    pub async fn bootstrap(&self) -> Result<(), String> {
         for at in 0..self.len() {
             self.boot(at).await?;
         }
@@ -179,8 +179,8 @@ impl Cluster {
             .seeds(seeds)
             .name(name)
             .net(self.net.host(name))
-            .seed(luck::of(self.seed, name).roll());
-        match Mutant::RetriesUnderNewIds.is_in() {
+            .seed(luck::of(self.seed, name).next_u64());
+        match Mutant::RetriesUnderNewIds.enabled() {
             true => builder.unsafe_fresh_request_ids_for_tests(),
             false => builder,
         }
@@ -193,7 +193,7 @@ impl Cluster {
         self.net.bring_up(&name);
         self.trace.event(format_args!("{name} boots"));
         // Cancelling the boot crashes the node.
-        let mut unborn = Unborn(Some(exec.clone()));
+        let mut guard = BootGuard(Some(exec.clone()));
         let started = tokio::select! {
             biased;
             () = exec.ended() => Err("the node was killed".to_owned()),
@@ -201,7 +201,7 @@ impl Cluster {
         };
         match started {
             Ok(node) => {
-                unborn.0 = None;
+                guard.0 = None;
                 let node = Arc::new(node);
                 let running = Running { node, exec, why_stopped };
                 let before = self.slots[at].borrow_mut().running.replace(running);
@@ -215,14 +215,14 @@ impl Cluster {
         }
     }
 
-    fn prepare(&self, at: usize) -> (Parts, Arc<SimExec>, Arc<Mutex<Option<String>>>) {
+    fn prepare(&self, at: usize) -> (NodeParts, Arc<SimExec>, Arc<Mutex<Option<String>>>) {
         let mut slot = self.slots[at].borrow_mut();
         slot.boots += 1;
         slot.files.lie_about_sync(self.settings.lying_disks);
         let fs = Arc::new(slot.files.clone());
         self.points.forget_refusals(at);
         let why_stopped: Arc<Mutex<Option<String>>> = Arc::default();
-        let (told, ended) = (why_stopped.clone(), why_stopped.clone());
+        let (fatal, ended) = (why_stopped.clone(), why_stopped.clone());
         let (net, files, name) = (self.net.clone(), slot.files.clone(), slot.name.clone());
         let exec = Arc::new(SimExec::new(Machine {
             at,
@@ -236,13 +236,13 @@ impl Cluster {
             }),
         }));
         let on_fatal: Arc<dyn Fn(String) + Send + Sync> = Arc::new(move |why| {
-            told.lock().get_or_insert(why);
+            fatal.lock().get_or_insert(why);
         });
         let store_fatal = on_fatal.clone();
         let engines = MapEngines::new(fs.clone())
             .with_on_fatal(Arc::new(move |error| store_fatal(error.to_string())));
-        let engines = Stores { engines, sightings: self.points.sightings.clone() };
-        let parts = Parts {
+        let engines = SlowStores { engines, coverage: self.points.coverage.clone() };
+        let parts = NodeParts {
             config: config(at, &self.settings),
             net: self.net.host(&slot.name),
             fs: fs.clone(),
@@ -250,7 +250,7 @@ impl Cluster {
             exec: exec.clone(),
             clock: Arc::new(slot.clock.clone()),
             locking: Locking::None,
-            seed: luck::of(self.seed, &format!("{} {}", slot.name, slot.boots)).roll(),
+            seed: luck::of(self.seed, &format!("{} {}", slot.name, slot.boots)).next_u64(),
             on_fatal,
         };
         (parts, exec, why_stopped)
@@ -259,7 +259,7 @@ impl Cluster {
     /// Kills the node on a machine, even if it is starting or already down. `loss` decides which
     /// unsynced writes are lost.
     pub fn crash(&self, at: usize, how: Down, loss: Loss) {
-        self.look_at_death(at, loss);
+        self.record_crash(at, loss);
         let mut slot = self.slots[at].borrow_mut();
         self.trace.event(format_args!("{} crashes: {how:?}, lost {loss:?}", slot.name));
         self.net.take_down(&slot.name, how);
@@ -273,7 +273,7 @@ impl Cluster {
         // timers would tick for the rest of the run.
         let node = running.node;
         tokio::spawn(async move {
-            let _ = tokio::time::timeout(BURIAL, node.stop()).await;
+            let _ = tokio::time::timeout(CLEANUP_TIMEOUT, node.stop()).await;
         });
     }
 
@@ -282,13 +282,13 @@ impl Cluster {
         let mut slot = self.slots[at].borrow_mut();
         assert!(slot.running.is_none(), "{} runs", slot.name);
         slot.files = files;
-        slot.exchanged_before = slot.boots + 1;
+        slot.replaced_before = slot.boots + 1;
     }
 
     /// Returns whether the machine's latest boot is the first on a replaced disk.
     pub fn has_older_disk(&self, at: usize) -> bool {
         let slot = self.slots[at].borrow();
-        slot.boots == slot.exchanged_before
+        slot.boots == slot.replaced_before
     }
 
     /// Stops a node gracefully: transfers leaderships and finishes requests.
@@ -302,9 +302,9 @@ impl Cluster {
 }
 
 /// Guard that kills a node whose boot did not complete.
-struct Unborn(Option<Arc<SimExec>>);
+struct BootGuard(Option<Arc<SimExec>>);
 
-impl Drop for Unborn {
+impl Drop for BootGuard {
     fn drop(&mut self) {
         if let Some(exec) = &self.0 {
             exec.kill();
@@ -313,17 +313,17 @@ impl Drop for Unborn {
 }
 
 impl Slot {
-    fn new(at: usize, settings: &Settings, dice: &mut Dice) -> Slot {
-        let mut either = |most: u64| dice.below(2 * most + 1) as i64 - most as i64;
+    fn new(at: usize, settings: &Settings, rng: &mut SeededRng) -> Slot {
+        let mut either = |most: u64| rng.below(2 * most + 1) as i64 - most as i64;
         let offset_ms = either(settings.clock_offset_ms_max);
         let drift_ppm = either(settings.clock_drift_ppm_max);
         Slot {
             name: format!("n{}", at + 1),
-            files: FaultyFs::new(dice.roll()),
-            disk: SimDisk::new(settings.disk, dice.roll()),
+            files: FaultyFs::new(rng.next_u64()),
+            disk: SimDisk::new(settings.disk, rng.next_u64()),
             clock: SimClock::new(offset_ms, drift_ppm),
             boots: 0,
-            exchanged_before: 0,
+            replaced_before: 0,
             running: None,
         }
     }
@@ -378,13 +378,13 @@ mod tests {
     };
 
     #[test]
-    fn a_node_that_comes_back_is_ready_when_it_may_lead_and_knows_who_does() {
+    fn restarted_node_is_ready_after_embargo_with_known_leaders() {
         coracle_raft::runtime::seed_thread(Some(7));
         let runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");
         runtime.block_on(async {
-            let cluster = Cluster::new(SETTINGS, 7, Trace::begin(Detail::Silent));
-            cluster.form().await.expect("a cluster");
+            let cluster = SimCluster::new(SETTINGS, 7, Trace::begin(Detail::Silent));
+            cluster.bootstrap().await.expect("a cluster");
             let client = cluster.client("load").connect().await.expect("a client");
             client.put("k", "v").await.expect("a put");
             cluster.crash(1, Down::Process, Loss::All);

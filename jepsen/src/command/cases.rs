@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::chaos::{Asked, Sickness, run_cases};
+use crate::chaos::{CaseOptions, Suite, run_cases};
 
 /// Flag added when the command re-executes itself in private namespaces.
 const INSIDE: &str = "--inside";
@@ -28,8 +28,8 @@ pub struct Cases {
 }
 
 impl Cases {
-    pub(super) fn run(self, sickness: Sickness) -> Result<bool, String> {
+    pub(super) fn run(self, suite: Suite) -> Result<bool, String> {
         let Cases { only, quick, seed, program, inside } = self;
-        run_cases(sickness, Asked { program, only, quick, seed }, inside, INSIDE)
+        run_cases(suite, CaseOptions { program, only, quick, seed }, inside, INSIDE)
     }
 }

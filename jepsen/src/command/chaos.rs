@@ -35,7 +35,7 @@ pub struct Run {
     #[arg(long, value_name = "DIR", conflicts_with_all = ["only", "times", "quick", "dir"])]
     pub resume: Option<PathBuf>,
     /// Enable a deliberate bug in the servers (see `mutants`); the run must fail
-    #[arg(long, value_name = "NAME", value_parser = simulation::named)]
+    #[arg(long, value_name = "NAME", value_parser = simulation::parse_mutant)]
     pub mutant: Option<Mutant>,
     /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
@@ -53,7 +53,7 @@ impl Run {
     pub(super) fn run(self) -> Result<bool, String> {
         let dir = self.dir.unwrap_or_else(|| format!("coracle-run-{}", self.seed).into());
         let settings = self.mutant.map(|mutant| format!("test.mutant={}", mutant.name()));
-        let plan = chaos::Plan {
+        let opts = chaos::Options {
             program: self.program,
             seed: self.seed,
             times: self.times.unwrap_or(if self.quick { 2 } else { 20 }),
@@ -63,7 +63,7 @@ impl Run {
         };
         let start = match self.resume {
             Some(dir) => chaos::Start::Resume(dir),
-            None => chaos::Start::New(plan, dir),
+            None => chaos::Start::New(opts, dir),
         };
         chaos::run(start, self.inside, INSIDE)
     }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::measure::mixed::Shape;
+use crate::measure::mixed::LoadShape;
 use crate::measure::{elastic, foretold, hot, lost, steps};
 
 /// Default percentage of requests that are scans.
@@ -53,17 +53,17 @@ pub struct Elastic {
 }
 
 impl Elastic {
-    pub(super) fn plan(self) -> elastic::Plan {
+    pub(super) fn options(self) -> elastic::Options {
         let (minutes, keys, base, phase_min) =
             if self.quick { (0.0, 2_000, 15, 5) } else { (20.0, 20_000, 90, 20) };
-        elastic::Plan {
+        elastic::Options {
             program: self.program,
             nodes: self.nodes,
             shards: self.shards,
-            lasts: Duration::from_secs_f64(self.minutes.unwrap_or(minutes) * 60.0),
+            duration: Duration::from_secs_f64(self.minutes.unwrap_or(minutes) * 60.0),
             base: Duration::from_secs(base),
             phase_min: Duration::from_secs(phase_min),
-            shape: Shape {
+            shape: LoadShape {
                 scans: self.scans,
                 ..shape(self.rate, self.keys.unwrap_or(keys), self.seed)
             },
@@ -89,16 +89,16 @@ pub struct Steps {
 }
 
 impl Steps {
-    pub(super) fn plan(self) -> steps::Plan {
+    pub(super) fn options(self) -> steps::Options {
         use steps::Victim::{Controller, Source, Target};
         let victims = if self.quick { vec![Controller] } else { vec![Controller, Source, Target] };
-        steps::Plan { program: self.program, victims, only: self.point }
+        steps::Options { program: self.program, victims, only: self.point }
     }
 }
 
 /// See [`Command::Plan`](super::Command::Plan).
 #[derive(Debug, clap::Args)]
-pub struct Plan {
+pub struct PlanArgs {
     /// Data to write, in MiB (default: 64; with --quick 16)
     #[arg(long, value_name = "MIB")]
     pub mib: Option<u64>,
@@ -119,10 +119,10 @@ pub struct Plan {
     pub program: Option<PathBuf>,
 }
 
-impl Plan {
-    pub(super) fn plan(self) -> foretold::Plan {
+impl PlanArgs {
+    pub(super) fn options(self) -> foretold::Options {
         let mib = self.mib.unwrap_or(if self.quick { 16 } else { 64 });
-        foretold::Plan {
+        foretold::Options {
             program: self.program,
             shards: self.shards,
             bytes: mib << 20,
@@ -169,20 +169,20 @@ pub struct Hot {
 }
 
 impl Hot {
-    pub(super) fn plan(self) -> hot::Plan {
-        let look = if self.quick { 10 } else { 60 };
-        hot::Plan {
+    pub(super) fn options(self) -> hot::Options {
+        let window = if self.quick { 10 } else { 60 };
+        hot::Options {
             program: self.program,
             nodes: self.nodes,
             shards: self.shards,
             settings: self.set,
-            look: Duration::from_secs(look),
+            window: Duration::from_secs(window),
             // A third of the hot shard's load: its halves exceed this, its quarters do not.
             split_load: self.split_load.unwrap_or(u64::from(self.rate) * 8 / 10 / 3),
             within: Duration::from_secs(self.within),
             share_max: self.share_max,
             // Scans touch every shard and would mask the hot one.
-            shape: Shape { scans: 0, ..shape(self.rate, 4_000, self.seed) },
+            shape: LoadShape { scans: 0, ..shape(self.rate, 4_000, self.seed) },
         }
     }
 }
@@ -220,9 +220,9 @@ pub struct Lost {
 }
 
 impl Lost {
-    pub(super) fn plan(self) -> lost::Plan {
+    pub(super) fn options(self) -> lost::Options {
         let (shards, keys) = if self.quick { (4, 2_000) } else { (16, 20_000) };
-        lost::Plan {
+        lost::Options {
             program: self.program,
             nodes: self.nodes,
             shards: self.shards.unwrap_or(shards),
@@ -233,6 +233,6 @@ impl Lost {
     }
 }
 
-fn shape(rate: u32, keys: u64, seed: u64) -> Shape {
-    Shape { keys, value_bytes: 256, rate, scans: SCANS, deadline: Duration::from_secs(2), seed }
+fn shape(rate: u32, keys: u64, seed: u64) -> LoadShape {
+    LoadShape { keys, value_bytes: 256, rate, scans: SCANS, deadline: Duration::from_secs(2), seed }
 }

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use coracle_storage::Mutant;
 
 use super::cores;
-use crate::simulation::{Asked, named};
+use crate::simulation::{RunParams, parse_mutant};
 use crate::sweep::{Summary, Sweep};
 
 /// See [`Command::Mutants`](super::Command::Mutants).
 #[derive(Debug, clap::Args)]
 pub struct Mutants {
     /// Test only this mutant; repeatable
-    #[arg(long, value_name = "NAME", value_parser = named)]
+    #[arg(long, value_name = "NAME", value_parser = parse_mutant)]
     pub only: Vec<Mutant>,
     /// Number of seeds within which each mutant must be detected
     #[arg(long, value_name = "N", default_value_t = 200)]
@@ -33,7 +33,7 @@ pub struct Mutants {
 }
 
 /// The seed and violation that detected a mutant.
-struct Found {
+struct Detection {
     seed: u64,
     by: String,
 }
@@ -41,7 +41,7 @@ struct Found {
 pub(super) fn run(asked: &Mutants) -> Result<bool, String> {
     let mutants = if asked.only.is_empty() { Mutant::ALL } else { &asked.only };
     if asked.list {
-        mutants.iter().for_each(|mutant| println!("{:26}{}", mutant.name(), mutant.what()));
+        mutants.iter().for_each(|mutant| println!("{:26}{}", mutant.name(), mutant.description()));
         return Ok(true);
     }
     if !cfg!(debug_assertions) {
@@ -51,9 +51,9 @@ pub(super) fn run(asked: &Mutants) -> Result<bool, String> {
     let (mut missed, mut needed) = (Vec::new(), 0);
     for mutant in mutants.iter().copied() {
         let summary = sweep(asked, asked.seeds, Some(mutant))?.run(|_| ());
-        let (seeds, took) = (summary.reports.len(), told(summary.took));
+        let (seeds, took) = (summary.reports.len(), format_secs(summary.took));
         match found(&summary) {
-            Some(Found { seed, by }) => {
+            Some(Detection { seed, by }) => {
                 needed = needed.max(summary.reports.len() as u64);
                 println!("{:26} {seed:>5} {seeds:>6} {took:>8}  {by}", mutant.name());
             }
@@ -66,7 +66,7 @@ pub(super) fn run(asked: &Mutants) -> Result<bool, String> {
     let began = Instant::now();
     let sound = sweep(asked, needed, None)?.run(|_| ());
     let failed = sound.failed();
-    let took = told(began.elapsed());
+    let took = format_secs(began.elapsed());
     println!("without a mutant: {needed} seeds, {} failed, {took}", failed.len());
     for seed in &failed {
         println!("  again: coracle-jepsen sim --seed {seed} --seconds {} --trace", asked.seconds);
@@ -83,17 +83,17 @@ fn sweep(asked: &Mutants, seeds: u64, mutant: Option<Mutant>) -> Result<Sweep, S
         std::env::current_exe().map_err(|error| format!("current executable: {error}"))?;
     let (from, jobs) = (asked.from, asked.jobs.unwrap_or_else(cores));
     let (until_failure, asked) =
-        (mutant.is_some(), Asked { mutant, ..Asked::seconds(asked.seconds) });
-    Ok(Sweep { program, from, seeds, jobs, until_failure, asked })
+        (mutant.is_some(), RunParams { mutant, ..RunParams::seconds(asked.seconds) });
+    Ok(Sweep { program, from, seeds, jobs, until_failure, params: asked })
 }
 
 /// Returns the first failing seed and its violation.
-fn found(summary: &Summary) -> Option<Found> {
+fn found(summary: &Summary) -> Option<Detection> {
     let report = summary.reports.values().find(|report| !report.violations.is_empty())?;
     let first = report.violations[0].lines().next().unwrap_or_default();
-    Some(Found { seed: report.seed, by: first.chars().take(90).collect() })
+    Some(Detection { seed: report.seed, by: first.chars().take(90).collect() })
 }
 
-fn told(took: Duration) -> String {
+fn format_secs(took: Duration) -> String {
     format!("{:.1} s", took.as_secs_f64())
 }

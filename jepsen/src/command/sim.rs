@@ -5,22 +5,22 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::cores;
-use crate::simulation::{self, Asked, Options, Report};
+use crate::simulation::{self, Options, Report, RunParams};
 use crate::smaller;
-use crate::sweep::{self, REPORT_MARK, Summary, Sweep};
+use crate::sweep::{self, REPORT_PREFIX, Summary, Sweep};
 use crate::trace::Detail;
 
 /// Sweep size from which every situation and failpoint must be reached.
-const SEEDS_FOR_ALL: u64 = 1_000;
+const COVERAGE_SEEDS: u64 = 1_000;
 
 /// Minimum acknowledged writes of the median seed in such a sweep; fewer would test too little.
 const ACKNOWLEDGED_MIN: u64 = 200;
 
 /// Time limit for minimizing the first failure of a sweep.
-const SMALLER_WITHIN: Duration = Duration::from_secs(120);
+const SWEEP_SHRINK_MAX: Duration = Duration::from_secs(120);
 
 /// Time limit for minimizing a single seed.
-const SMALLEST_WITHIN: Duration = Duration::from_secs(1_200);
+const SEED_SHRINK_MAX: Duration = Duration::from_secs(1_200);
 
 /// See [`Command::Sim`](super::Command::Sim).
 #[derive(Debug, clap::Args)]
@@ -36,7 +36,7 @@ pub struct Sim {
     pub from: u64,
     /// Size and faults of a run.
     #[command(flatten)]
-    pub asked: Asked,
+    pub asked: RunParams,
     /// Parallel processes (default: one per core)
     #[arg(long, value_name = "N")]
     pub jobs: Option<usize>,
@@ -72,9 +72,9 @@ pub(super) fn run(sim: &Sim) -> Result<bool, String> {
 }
 
 fn one_seed(seed: u64, sim: &Sim) -> Result<bool, String> {
-    begin_log(sim.log.as_deref());
+    init_logging(sim.log.as_deref());
     if let Some(mutant) = sim.asked.mutant
-        && !mutant.choose()
+        && !mutant.enable()
     {
         return Err("release builds have no mutants: build without --release".to_owned());
     }
@@ -83,11 +83,11 @@ fn one_seed(seed: u64, sim: &Sim) -> Result<bool, String> {
         (false, true) => Detail::Events,
         (false, false) => Detail::Silent,
     };
-    let options = Options { asked: sim.asked.clone(), detail, history: sim.history.clone() };
+    let options = Options { params: sim.asked.clone(), detail, history: sim.history.clone() };
     let report = simulation::run(seed, &options);
     if sim.report {
         let json = serde_json::to_string(&report).expect("a report is serializable");
-        println!("{REPORT_MARK}{json}");
+        println!("{REPORT_PREFIX}{json}");
     } else {
         println!("{}", sweep::line(&report));
         let faults = report.faults.iter().map(|(kind, times)| format!("{kind} {times}"));
@@ -101,10 +101,10 @@ fn one_seed(seed: u64, sim: &Sim) -> Result<bool, String> {
 
 /// Initialises logging on a separate thread that always draws its hash seeds. Drawing them on this
 /// thread, or only when logging, would make a logged run diverge.
-fn begin_log(filter: Option<&str>) {
+fn init_logging(filter: Option<&str>) {
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let _takes_them = std::hash::RandomState::new();
+            let _draws_seeds = std::hash::RandomState::new();
             if let Some(filter) = filter {
                 let log = tracing_subscriber::fmt().with_env_filter(filter);
                 log.without_time().with_ansi(false).init();
@@ -120,7 +120,7 @@ fn sweep_of(sim: &Sim) -> Result<Sweep, String> {
     let (from, seeds) = (sim.from, sim.seeds);
     let jobs = sim.jobs.unwrap_or_else(cores);
     let (until_failure, asked) = (false, sim.asked.clone());
-    Ok(Sweep { program, from, seeds, jobs, until_failure, asked })
+    Ok(Sweep { program, from, seeds, jobs, until_failure, params: asked })
 }
 
 fn shrink(seed: u64, sim: &Sim) -> Result<bool, String> {
@@ -130,17 +130,17 @@ fn shrink(seed: u64, sim: &Sim) -> Result<bool, String> {
     if report.violations.is_empty() {
         return Ok(true);
     }
-    make_smaller(&sweep, &report, SMALLEST_WITHIN);
+    minimize_failure(&sweep, &report, SEED_SHRINK_MAX);
     Ok(false)
 }
 
-fn make_smaller(sweep: &Sweep, failed: &Report, within: Duration) {
+fn minimize_failure(sweep: &Sweep, failed: &Report, within: Duration) {
     let seed = failed.seed;
     let until = Instant::now() + within;
-    let smaller = smaller::make(&sweep.asked, failed, until, |asked| sweep.one(seed, asked));
-    println!("seed {seed} violates: {}", smaller::sentence(&failed.violations[0]));
+    let smaller = smaller::minimize(&sweep.params, failed, until, |asked| sweep.one(seed, asked));
+    println!("seed {seed} violates: {}", smaller::rule_of(&failed.violations[0]));
     println!("smallest failing run of {} tried:", smaller.tries + 1);
-    println!("  {}", sweep::reproduction(seed, &smaller.asked));
+    println!("  {}", sweep::reproduction(seed, &smaller.params));
 }
 
 fn many_seeds(sim: &Sim) -> Result<bool, String> {
@@ -159,14 +159,14 @@ fn many_seeds(sim: &Sim) -> Result<bool, String> {
     println!("{}", summary.text());
     let failed = summary.reports.values().find(|report| !report.violations.is_empty());
     if let Some(failed) = failed.filter(|_| sim.asked.mutant.is_none() && !sim.asked.lying_disks) {
-        make_smaller(&sweep, failed, SMALLER_WITHIN);
+        minimize_failure(&sweep, failed, SWEEP_SHRINK_MAX);
     }
-    let is_whole = !(sim.all_situations || sim.seeds >= SEEDS_FOR_ALL) || came_to_all(&summary);
-    Ok(failed.is_none() && is_whole)
+    let is_covered = !(sim.all_situations || sim.seeds >= COVERAGE_SEEDS) || has_coverage(&summary);
+    Ok(failed.is_none() && is_covered)
 }
 
 /// Returns whether a large sweep reached the required coverage.
-fn came_to_all(summary: &Summary) -> bool {
+fn has_coverage(summary: &Summary) -> bool {
     let missing = summary.missing();
     if !missing.is_empty() {
         println!("never reached: {}", missing.join(", "));

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 /// How an operation ended.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum End {
+pub enum CallEnd {
     /// The operation succeeded.
     Ok,
     /// The operation definitely did not happen.
@@ -31,7 +31,7 @@ pub struct Call<A> {
     /// Time at which the call returned.
     pub ended_us: u64,
     /// The outcome.
-    pub end: End,
+    pub end: CallEnd,
     /// The request and its result.
     pub act: A,
 }
@@ -45,7 +45,7 @@ impl<A> Call<A> {
 
     /// Returns whether the call succeeded.
     pub fn is_ok(&self) -> bool {
-        self.end == End::Ok
+        self.end == CallEnd::Ok
     }
 }
 
@@ -73,7 +73,7 @@ impl<A: Clone> Calls<A> {
     }
 
     /// Records a call that started at `began_us` and ends now.
-    pub fn push(&self, client: u32, began_us: u64, end: End, act: A) {
+    pub fn push(&self, client: u32, began_us: u64, end: CallEnd, act: A) {
         let ended_us = self.now_us();
         self.calls.lock().push(Call { client, began_us, ended_us, end, act });
     }
@@ -104,7 +104,12 @@ pub fn read<A: DeserializeOwned>(input: &mut dyn BufRead) -> io::Result<Vec<Call
 
 /// Builds a call for checker tests.
 #[cfg(test)]
-pub(crate) fn call<A>(client: u32, [began_us, ended_us]: [u64; 2], end: End, act: A) -> Call<A> {
+pub(crate) fn call<A>(
+    client: u32,
+    [began_us, ended_us]: [u64; 2],
+    end: CallEnd,
+    act: A,
+) -> Call<A> {
     Call { client, began_us, ended_us, end, act }
 }
 
@@ -113,13 +118,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_come_back_as_they_were() {
-        let calls = vec![call(1, [5, 9], End::Ok, 7_u64), call(2, [6, 6], End::Unknown, 8)];
+    fn calls_round_trip() {
+        let calls = vec![call(1, [5, 9], CallEnd::Ok, 7_u64), call(2, [6, 6], CallEnd::Unknown, 8)];
         let mut lines = Vec::new();
         write(&calls, &mut lines).expect("memory");
         assert_eq!(lines.iter().filter(|byte| **byte == b'\n').count(), 2);
         assert_eq!(read::<u64>(&mut &lines[..]).expect("lines"), calls);
         assert!(!calls[0].is_before(&calls[1]));
-        assert!(calls[1].is_before(&call(1, [7, 8], End::Ok, 0_u64)));
+        assert!(calls[1].is_before(&call(1, [7, 8], CallEnd::Ok, 0_u64)));
     }
 }

@@ -2,25 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use super::{Invariant, Look};
+use super::{Invariant, Sample};
 
 /// The first observed location of each replica.
 #[derive(Default)]
-pub(super) struct AReplicaStays {
+pub(super) struct UniqueReplicaIds {
     /// By replica: shard and machine.
     places: BTreeMap<u64, (u64, usize)>,
 }
 
-impl Invariant for AReplicaStays {
-    fn sentence(&self) -> &'static str {
+impl Invariant for UniqueReplicaIds {
+    fn rule(&self) -> &'static str {
         "a replica id is never reused"
     }
 
-    fn look(&mut self, look: &Look) -> Option<String> {
-        let here = (look.shard, look.node);
-        let (shard, node) = *self.places.entry(look.replica).or_insert(here);
+    fn sample(&mut self, sample: &Sample) -> Option<String> {
+        let here = (sample.shard, sample.node);
+        let (shard, node) = *self.places.entry(sample.replica).or_insert(here);
         ((shard, node) != here).then(|| {
-            let (replica, now) = (look.replica, look.node + 1);
+            let (replica, now) = (sample.replica, sample.node + 1);
             format!(
                 "replica {replica} belonged to shard {shard} on n{}, and is now on n{now}",
                 node + 1

@@ -2,25 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use super::{Invariant, Look};
+use super::{Invariant, Sample};
 
 /// The last sample of each replica.
 #[derive(Default)]
-pub(super) struct AppliedOnlyForward {
+pub(super) struct MonotonicApplied {
     /// Index and clock, by replica and boot.
     seen: BTreeMap<(u64, u64), (u64, u64)>,
 }
 
-impl Invariant for AppliedOnlyForward {
-    fn sentence(&self) -> &'static str {
+impl Invariant for MonotonicApplied {
+    fn rule(&self) -> &'static str {
         "a running replica's applied index and clock never decrease"
     }
 
-    fn look(&mut self, look: &Look) -> Option<String> {
-        let now = (look.status.applied.map_or(0, |at| at.index), look.clock);
-        let before = self.seen.insert((look.replica, look.boot), now).unwrap_or_default();
+    fn sample(&mut self, sample: &Sample) -> Option<String> {
+        let now = (sample.status.applied.map_or(0, |at| at.index), sample.clock);
+        let before = self.seen.insert((sample.replica, sample.boot), now).unwrap_or_default();
         (now.0 < before.0 || now.1 < before.1).then(|| {
-            format!("replica {} had (index, clock) {before:?}, and has {now:?}", look.replica)
+            format!("replica {} had (index, clock) {before:?}, and has {now:?}", sample.replica)
         })
     }
 }

@@ -1,18 +1,18 @@
 //! Checks that the arcs of all group leaders tile the ring. Runs only at the end, because during a
 //! split the parent's leader may be one entry behind the child's.
 
-use coracle_raft::leadership::Standing;
+use coracle_raft::leadership::RaftRole;
 
-use crate::cluster::sim::Cluster;
+use crate::cluster::sim::SimCluster;
 
 /// Returns a violation if the arcs do not tile the ring.
-pub fn check(cluster: &Cluster) -> Option<String> {
+pub fn check(cluster: &SimCluster) -> Option<String> {
     let mut arcs = Vec::new();
     for node in 0..cluster.len() {
         let host = cluster.node(node).and_then(|node| node.host());
         for group in host.iter().flat_map(|host| host.groups()) {
             let arc = group.descriptor().and_then(|held| held.arc);
-            if group.status().state == Standing::Leader {
+            if group.status().state == RaftRole::Leader {
                 arcs.extend(arc.map(|arc| (arc, group.shard())));
             }
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Invariant, Look};
+use super::{Invariant, Sample};
 
 /// The committed entries observed so far.
 #[derive(Default)]
@@ -12,21 +12,21 @@ pub(super) struct CommittedIsFinal {
 }
 
 impl Invariant for CommittedIsFinal {
-    fn sentence(&self) -> &'static str {
+    fn rule(&self) -> &'static str {
         "a committed entry never changes"
     }
 
-    fn look(&mut self, look: &Look) -> Option<String> {
-        let seen = [look.status.committed, look.status.applied];
+    fn sample(&mut self, sample: &Sample) -> Option<String> {
+        let seen = [sample.status.committed, sample.status.applied];
         for position in seen.into_iter().flatten() {
-            let at = (look.shard, position.index);
+            let at = (sample.shard, position.index);
             let term = *self.terms.entry(at).or_insert(position.term);
             if term != position.term {
                 return Some(format!(
                     "index {} has term {term}, but term {} on n{}",
                     position.index,
                     position.term,
-                    look.node + 1
+                    sample.node + 1
                 ));
             }
         }

@@ -7,26 +7,26 @@
 //! replica. It therefore counts here only once it could vote. On any other disk a missing entry is
 //! a product bug, whether or not the replica votes.
 
-use coracle_raft::leadership::Standing;
+use coracle_raft::leadership::RaftRole;
 use coracle_raft::types::Role;
 
-use super::Look;
+use super::Sample;
 
 /// Returns the violations. Voters without a sample are assumed to have the entries.
-pub(super) fn check(looks: &[Look]) -> Vec<String> {
-    let leads = |look: &&Look| look.status.state == Standing::Leader && !look.status.joint;
-    looks.iter().filter(leads).filter_map(|leader| lacking(leader, looks)).collect()
+pub(super) fn check(samples: &[Sample]) -> Vec<String> {
+    let leads = |sample: &&Sample| sample.status.state == RaftRole::Leader && !sample.status.joint;
+    samples.iter().filter(leads).filter_map(|leader| lacking(leader, samples)).collect()
 }
 
-fn lacking(leader: &Look, looks: &[Look]) -> Option<String> {
+fn lacking(leader: &Sample, samples: &[Sample]) -> Option<String> {
     let committed = leader.status.committed?.index;
     let members = leader.status.members.iter();
     let voters = members.filter(|(_, member)| member.role == Role::Voter);
     let voters: Vec<u64> = voters.map(|(replica, _)| *replica).collect();
     let lacks = |voter: &&u64| {
-        let seen = looks.iter().find(|look| look.replica == **voter);
-        seen.is_some_and(|look| {
-            !look.is_old_and_mute && look.status.last_index.unwrap_or(0) < committed
+        let seen = samples.iter().find(|sample| sample.replica == **voter);
+        seen.is_some_and(|sample| {
+            !sample.is_fenced && sample.status.last_index.unwrap_or(0) < committed
         })
     };
     let without: Vec<u64> = voters.iter().filter(lacks).copied().collect();

@@ -2,24 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use super::{Invariant, Look};
+use super::{Invariant, Sample};
 
 /// The last observed epoch of each replica.
 #[derive(Default)]
-pub(super) struct EpochsOnlyForward {
+pub(super) struct MonotonicEpochs {
     /// By replica and boot.
     epochs: BTreeMap<(u64, u64), u64>,
 }
 
-impl Invariant for EpochsOnlyForward {
-    fn sentence(&self) -> &'static str {
+impl Invariant for MonotonicEpochs {
+    fn rule(&self) -> &'static str {
         "a running replica's epoch never decreases"
     }
 
-    fn look(&mut self, look: &Look) -> Option<String> {
-        let epoch = look.descriptor.as_ref()?.epoch;
-        let before = self.epochs.insert((look.replica, look.boot), epoch).unwrap_or(0);
+    fn sample(&mut self, sample: &Sample) -> Option<String> {
+        let epoch = sample.descriptor.as_ref()?.epoch;
+        let before = self.epochs.insert((sample.replica, sample.boot), epoch).unwrap_or(0);
         (epoch < before)
-            .then(|| format!("replica {} was at epoch {before}, and is at {epoch}", look.replica))
+            .then(|| format!("replica {} was at epoch {before}, and is at {epoch}", sample.replica))
     }
 }

@@ -16,7 +16,7 @@ pub(super) struct MapsAgree {
 
 impl MapsAgree {
     /// Checks a node's map and returns any violation.
-    pub(super) fn look(&mut self, node: usize, boot: u64, map: &ShardMap) -> Option<String> {
+    pub(super) fn sample(&mut self, node: usize, boot: u64, map: &ShardMap) -> Option<String> {
         let epoch = map.epoch().0;
         // Leaders are only hints and differ between nodes.
         let arcs: Vec<_> = map.shards().iter().map(|one| (one.id, one.arc, one.epoch)).collect();

@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 
 use coracle_raft::types::Role;
 
-use super::{Invariant, Look};
+use super::{Invariant, Sample};
 
 /// The stateless check.
 #[derive(Default)]
-pub(super) struct MembersAreKnownOnce;
+pub(super) struct DistinctVoters;
 
-impl Invariant for MembersAreKnownOnce {
-    fn sentence(&self) -> &'static str {
+impl Invariant for DistinctVoters {
+    fn rule(&self) -> &'static str {
         "a group has voters, and no two of them on one node"
     }
 
-    fn look(&mut self, look: &Look) -> Option<String> {
-        let members = &look.status.members;
+    fn sample(&mut self, sample: &Sample) -> Option<String> {
+        let members = &sample.status.members;
         // The replica has not received a membership yet.
         if members.is_empty() {
             return None;
@@ -30,6 +30,6 @@ impl Invariant for MembersAreKnownOnce {
                 ));
             }
         }
-        voters.is_empty().then(|| format!("replica {} knows no voter", look.replica))
+        voters.is_empty().then(|| format!("replica {} knows no voter", sample.replica))
     }
 }

@@ -1,18 +1,18 @@
 //! Checks that no replica stops while its node keeps running. A failed assertion stops a group.
 
-use super::{Invariant, Look};
+use super::{Invariant, Sample};
 
 /// The stateless check.
 #[derive(Default)]
-pub(super) struct NothingStopsByItself;
+pub(super) struct NoReplicaFails;
 
-impl Invariant for NothingStopsByItself {
-    fn sentence(&self) -> &'static str {
+impl Invariant for NoReplicaFails {
+    fn rule(&self) -> &'static str {
         "no replica stops by itself"
     }
 
-    fn look(&mut self, look: &Look) -> Option<String> {
-        let why = look.status.failed.as_ref().filter(|_| !look.node_stops)?;
-        Some(format!("replica {} on n{}: {why}", look.replica, look.node + 1))
+    fn sample(&mut self, sample: &Sample) -> Option<String> {
+        let why = sample.status.failed.as_ref().filter(|_| !sample.node_stops)?;
+        Some(format!("replica {} on n{}: {why}", sample.replica, sample.node + 1))
     }
 }

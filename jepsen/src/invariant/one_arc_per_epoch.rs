@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Invariant, Look};
+use super::{Invariant, Sample};
 
 /// The first arc observed for each epoch.
 #[derive(Default)]
@@ -12,21 +12,21 @@ pub(super) struct OneArcPerEpoch {
 }
 
 impl Invariant for OneArcPerEpoch {
-    fn sentence(&self) -> &'static str {
+    fn rule(&self) -> &'static str {
         "a shard has one arc per epoch"
     }
 
-    fn look(&mut self, look: &Look) -> Option<String> {
-        let held = look.descriptor.as_ref()?;
-        if held.shard != look.shard {
+    fn sample(&mut self, sample: &Sample) -> Option<String> {
+        let held = sample.descriptor.as_ref()?;
+        if held.shard != sample.shard {
             return Some(format!(
                 "replica {} has the descriptor of shard {}",
-                look.replica, held.shard
+                sample.replica, held.shard
             ));
         }
-        let known = *self.arcs.entry((look.shard, held.epoch)).or_insert(held.arc);
+        let known = *self.arcs.entry((sample.shard, held.epoch)).or_insert(held.arc);
         (known != held.arc).then(|| {
-            let (node, epoch, arc) = (look.node + 1, held.epoch, held.arc);
+            let (node, epoch, arc) = (sample.node + 1, held.epoch, held.arc);
             format!("the arc at epoch {epoch} is {known:?}, but {arc:?} on n{node}")
         })
     }

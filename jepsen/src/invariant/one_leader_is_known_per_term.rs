@@ -2,25 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use super::{Invariant, Look};
+use super::{Invariant, Sample};
 
 /// The first leader named for each term.
 #[derive(Default)]
-pub(super) struct OneLeaderIsKnownPerTerm {
+pub(super) struct LeaderAgreement {
     /// By shard and term: the leader.
     leaders: BTreeMap<(u64, u64), u64>,
 }
 
-impl Invariant for OneLeaderIsKnownPerTerm {
-    fn sentence(&self) -> &'static str {
+impl Invariant for LeaderAgreement {
+    fn rule(&self) -> &'static str {
         "replicas agree on the leader of a term"
     }
 
-    fn look(&mut self, look: &Look) -> Option<String> {
-        let leader = look.status.leader_replica?;
-        let known = *self.leaders.entry((look.shard, look.status.term)).or_insert(leader);
+    fn sample(&mut self, sample: &Sample) -> Option<String> {
+        let leader = sample.status.leader_replica?;
+        let known = *self.leaders.entry((sample.shard, sample.status.term)).or_insert(leader);
         (known != leader).then(|| {
-            let (node, term) = (look.node + 1, look.status.term);
+            let (node, term) = (sample.node + 1, sample.status.term);
             format!("n{node} considers replica {leader} the leader of term {term}, not {known}")
         })
     }

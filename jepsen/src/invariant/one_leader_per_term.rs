@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use coracle_raft::leadership::Standing;
+use coracle_raft::leadership::RaftRole;
 
-use super::{Invariant, Look};
+use super::{Invariant, Sample};
 
 /// The observed leader of each term.
 #[derive(Default)]
@@ -25,18 +25,18 @@ impl OneLeaderPerTerm {
 }
 
 impl Invariant for OneLeaderPerTerm {
-    fn sentence(&self) -> &'static str {
+    fn rule(&self) -> &'static str {
         "a group has one leader per term"
     }
 
-    fn look(&mut self, look: &Look) -> Option<String> {
-        if look.status.state != Standing::Leader {
+    fn sample(&mut self, sample: &Sample) -> Option<String> {
+        if sample.status.state != RaftRole::Leader {
             return None;
         }
-        let at = (look.shard, look.status.term);
-        let (leader, _) = *self.leaders.entry(at).or_insert((look.replica, look.node));
-        (leader != look.replica).then(|| {
-            let (term, replica) = (look.status.term, look.replica);
+        let at = (sample.shard, sample.status.term);
+        let (leader, _) = *self.leaders.entry(at).or_insert((sample.replica, sample.node));
+        (leader != sample.replica).then(|| {
+            let (term, replica) = (sample.status.term, sample.replica);
             format!("replicas {leader} and {replica} both lead term {term}")
         })
     }

@@ -3,31 +3,31 @@
 
 use std::collections::BTreeMap;
 
-use coracle_raft::leadership::Standing;
+use coracle_raft::leadership::RaftRole;
 
-use super::{Invariant, Look};
+use super::{Invariant, Sample};
 
 /// The last term that each replica led.
 #[derive(Default)]
-pub(super) struct OnlyForward {
+pub(super) struct MonotonicTerms {
     /// By replica.
     terms: BTreeMap<u64, u64>,
 }
 
-impl Invariant for OnlyForward {
-    fn sentence(&self) -> &'static str {
+impl Invariant for MonotonicTerms {
+    fn rule(&self) -> &'static str {
         "a replica's leader term never decreases"
     }
 
-    fn look(&mut self, look: &Look) -> Option<String> {
+    fn sample(&mut self, sample: &Sample) -> Option<String> {
         // Only leaders count: a follower reports a term before its vote is on disk.
-        if look.status.state != Standing::Leader {
+        if sample.status.state != RaftRole::Leader {
             return None;
         }
-        let term = look.status.term;
-        let before = self.terms.insert(look.replica, term).unwrap_or(0);
+        let term = sample.status.term;
+        let before = self.terms.insert(sample.replica, term).unwrap_or(0);
         (term < before).then(|| {
-            format!("replica {} led term {before}, and now leads term {term}", look.replica)
+            format!("replica {} led term {before}, and now leads term {term}", sample.replica)
         })
     }
 }

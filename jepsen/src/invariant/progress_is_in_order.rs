@@ -1,19 +1,19 @@
 //! Checks that purged entries are applied, applied entries are committed, and committed entries are
 //! in the log.
 
-use super::{Invariant, Look};
+use super::{Invariant, Sample};
 
 /// The stateless check.
 #[derive(Default)]
 pub(super) struct ProgressIsInOrder;
 
 impl Invariant for ProgressIsInOrder {
-    fn sentence(&self) -> &'static str {
+    fn rule(&self) -> &'static str {
         "purged <= applied <= committed <= last index"
     }
 
-    fn look(&mut self, look: &Look) -> Option<String> {
-        let status = &look.status;
+    fn sample(&mut self, sample: &Sample) -> Option<String> {
+        let status = &sample.status;
         let index = |position: Option<coracle_raft::types::Position>| position.map(|at| at.index);
         let (purged, applied) = (index(status.purged), index(status.applied));
         let committed = index(status.committed);
@@ -22,7 +22,7 @@ impl Invariant for ProgressIsInOrder {
             let last = status.last_index;
             format!(
                 "n{} has purged {purged:?}, applied {applied:?}, committed {committed:?} of {last:?}",
-                look.node + 1
+                sample.node + 1
             )
         })
     }

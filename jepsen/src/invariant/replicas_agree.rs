@@ -10,10 +10,10 @@ use coracle_raft::types::Position;
 use coracle_storage::state::ArcFilter;
 use tokio::time::Instant;
 
-use crate::cluster::sim::Cluster;
+use crate::cluster::sim::SimCluster;
 
 /// Timeout for one digest, which reads the whole store.
-const LOOK: Duration = Duration::from_secs(5);
+const DIGEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A digest of a replica's state.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -24,7 +24,7 @@ struct Digest {
 }
 
 /// Waits until the replicas of every group agree; returns the differences left at the timeout.
-pub async fn check(cluster: &Cluster, within: Duration) -> Vec<String> {
+pub async fn check(cluster: &SimCluster, within: Duration) -> Vec<String> {
     let deadline = Instant::now() + within;
     loop {
         let different = differences(cluster).await;
@@ -37,7 +37,7 @@ pub async fn check(cluster: &Cluster, within: Duration) -> Vec<String> {
     }
 }
 
-async fn differences(cluster: &Cluster) -> Vec<(bool, String)> {
+async fn differences(cluster: &SimCluster) -> Vec<(bool, String)> {
     let mut groups: Vec<(usize, Arc<Group>)> = Vec::new();
     for node in 0..cluster.len() {
         let host = cluster.node(node).and_then(|node| node.host());
@@ -71,7 +71,7 @@ async fn differences(cluster: &Cluster) -> Vec<(bool, String)> {
 
 /// Hashes only keys in the group's arc: replicas drop out-of-range keys at different times.
 async fn digest(group: &Group, map: Arc<ShardMap>) -> Result<Digest, String> {
-    let look = move |state: &coracle_raft::state_machine::ReadState| {
+    let compute = move |state: &coracle_raft::state_machine::ReadView| {
         let held = state.descriptor.clone();
         let owns: ArcFilter = Arc::new(move |keyspace, key| {
             let position = match map.keyspace_by_id(KeyspaceId(keyspace)) {
@@ -83,6 +83,6 @@ async fn digest(group: &Group, map: Arc<ShardMap>) -> Result<Digest, String> {
         let hash = state.reader.state_hash(Some(&owns), state.clock);
         hash.map(|hash| Digest { at: state.position, clock: state.clock, hash })
     };
-    let read = group.read_local(0, Instant::now() + LOOK, look).await;
+    let read = group.read_local(0, Instant::now() + DIGEST_TIMEOUT, compute).await;
     read.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }

@@ -3,32 +3,32 @@
 
 use std::collections::BTreeMap;
 
-use super::{Invariant, Look};
+use super::{Invariant, Sample};
 
 /// The term in which each replica restarted or last followed a leader.
 #[derive(Default)]
-pub(super) struct RestartedGiveNoVote {
+pub(super) struct VoteEmbargo {
     /// By boot and replica.
     terms: BTreeMap<(usize, u64, u64), u64>,
 }
 
-impl Invariant for RestartedGiveNoVote {
-    fn sentence(&self) -> &'static str {
+impl Invariant for VoteEmbargo {
+    fn rule(&self) -> &'static str {
         "a restarted replica grants no vote during its embargo"
     }
 
-    fn look(&mut self, look: &Look) -> Option<String> {
-        if !look.is_under_embargo {
+    fn sample(&mut self, sample: &Sample) -> Option<String> {
+        if !sample.is_under_embargo {
             return None;
         }
-        let (term, of) = (look.status.term, (look.node, look.boot, look.replica));
+        let (term, of) = (sample.status.term, (sample.node, sample.boot, sample.replica));
         let before = self.terms.entry(of).or_insert(term);
         // A follower learns a new term from its leader. A new term without a leader means that it
         // voted.
-        let voted = term > *before && look.status.leader_replica.is_none();
+        let voted = term > *before && sample.status.leader_replica.is_none();
         if !voted {
             *before = term;
         }
-        voted.then(|| format!("replica {} in term {term}", look.replica))
+        voted.then(|| format!("replica {} in term {term}", sample.replica))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Invariant, Look};
+use super::{Invariant, Sample};
 
 /// The committed entries observed so far.
 #[derive(Default)]
@@ -12,16 +12,16 @@ pub(super) struct TermsRiseWithTheLog {
 }
 
 impl Invariant for TermsRiseWithTheLog {
-    fn sentence(&self) -> &'static str {
+    fn rule(&self) -> &'static str {
         "terms never decrease along the log"
     }
 
-    fn look(&mut self, look: &Look) -> Option<String> {
-        for position in [look.status.committed, look.status.applied].into_iter().flatten() {
-            let (at, term) = ((look.shard, position.index), position.term);
+    fn sample(&mut self, sample: &Sample) -> Option<String> {
+        for position in [sample.status.committed, sample.status.applied].into_iter().flatten() {
+            let (at, term) = ((sample.shard, position.index), position.term);
             self.terms.insert(at, term);
-            let before = self.terms.range((look.shard, 0)..at).next_back();
-            let after = self.terms.range(at..=(look.shard, u64::MAX)).nth(1);
+            let before = self.terms.range((sample.shard, 0)..at).next_back();
+            let after = self.terms.range(at..=(sample.shard, u64::MAX)).nth(1);
             let higher_before = before.filter(|(_, before)| **before > term);
             let lower_after = after.filter(|(_, after)| **after < term);
             if let Some(((_, index), other)) = higher_before.or(lower_after) {

@@ -22,7 +22,7 @@ pub struct Attempt {
     /// Time of the failure.
     pub at: Instant,
     /// The event's fields: the failure and the client's next step.
-    pub told: String,
+    pub details: String,
 }
 
 /// Failed attempts by request number.
@@ -33,7 +33,7 @@ struct Number(u64);
 
 impl Attempts {
     /// Installs a global subscriber for all clients of this process. Call once per process.
-    pub fn listen() -> Result<Attempts, String> {
+    pub fn subscribe() -> Result<Attempts, String> {
         let attempts = Attempts::default();
         let only = Targets::new()
             .with_target("coracle_client", Level::DEBUG)
@@ -61,17 +61,17 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Attempts {
         id: &span::Id,
         context: Context<'_, S>,
     ) {
-        let mut told = Told::default();
-        attributes.record(&mut told);
-        if let (Some(number), Some(span)) = (told.number, context.span(id)) {
+        let mut details = EventFields::default();
+        attributes.record(&mut details);
+        if let (Some(number), Some(span)) = (details.number, context.span(id)) {
             span.extensions_mut().insert(Number(number));
         }
     }
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
-        let mut told = Told::default();
-        event.record(&mut told);
-        if !told.message.ends_with("failed") {
+        let mut details = EventFields::default();
+        event.record(&mut details);
+        if !details.message.ends_with("failed") {
             return;
         }
         let scope = context.event_scope(event).into_iter().flatten();
@@ -80,20 +80,20 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Attempts {
         };
         let number = scope.into_iter().find_map(|span| number_of(&span));
         if let Some(number) = number {
-            let attempt = Attempt { at: Instant::now(), told: told.fields };
+            let attempt = Attempt { at: Instant::now(), details: details.fields };
             self.0.lock().entry(number).or_default().push(attempt);
         }
     }
 }
 
 #[derive(Default)]
-struct Told {
+struct EventFields {
     number: Option<u64>,
     message: String,
     fields: String,
 }
 
-impl Visit for Told {
+impl Visit for EventFields {
     fn record_u64(&mut self, field: &Field, value: u64) {
         if field.name() == "number" {
             self.number = Some(value);
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_fails_is_told_by_request_and_nothing_else() {
+    fn only_failures_are_recorded_by_request() {
         let attempts = Attempts::default();
         let subscriber = tracing_subscriber::registry().with(attempts.clone());
         tracing::subscriber::with_default(subscriber, || {
@@ -128,9 +128,9 @@ mod tests {
             });
             Attempts::span(2).in_scope(|| {});
         });
-        let told = attempts.take(1);
-        assert_eq!(told.len(), 2);
-        assert!(told[0].told.contains("node=3"), "{told:?}");
+        let details = attempts.take(1);
+        assert_eq!(details.len(), 2);
+        assert!(details[0].details.contains("node=3"), "{details:?}");
         assert!(attempts.take(1).is_empty() && attempts.take(2).is_empty());
     }
 }

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use super::attempts::Attempts;
 use super::block_on;
-use super::mixed::{Mixed, Phase, Shape};
-use super::moves::{self, MapWatch, PATIENCE};
+use super::mixed::{CheckedLoad, LoadShape, Phase};
+use super::moves::{self, MapWatch, TIMEOUT};
 use crate::cluster::process::{Cluster, Setup};
 
 /// Interval between progress lines.
@@ -27,7 +27,7 @@ const RATE_MIN: f64 = 0.97;
 
 /// Options of the test.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct Options {
     /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
     /// Number of nodes.
@@ -35,13 +35,13 @@ pub struct Plan {
     /// Number of shards.
     pub shards: u32,
     /// Minimum duration of the load.
-    pub lasts: Duration,
+    pub duration: Duration,
     /// Duration of the baseline phase.
     pub base: Duration,
     /// Minimum duration of every other phase.
     pub phase_min: Duration,
     /// Load parameters.
-    pub shape: Shape,
+    pub shape: LoadShape,
     /// Maximum p99 of a phase, as a multiple of the baseline's.
     pub p99_times: f64,
     /// Number of slowest requests to print per phase; `None` prints a few, for slow phases only.
@@ -51,29 +51,29 @@ pub struct Plan {
 }
 
 /// Runs the test, prints the results, and returns whether it passed.
-pub fn run(plan: &Plan) -> Result<bool, String> {
+pub fn run(plan: &Options) -> Result<bool, String> {
     block_on(measure(plan))
 }
 
 /// State of a running test.
-struct Run<'a> {
-    plan: &'a Plan,
+struct ElasticRun<'a> {
+    opts: &'a Options,
     cluster: Cluster,
-    load: Mixed,
+    load: CheckedLoad,
     /// Index of the oldest remaining node, which is removed next.
     oldest: usize,
 }
 
-async fn measure(plan: &Plan) -> Result<bool, String> {
-    let Shape { keys, rate, deadline, .. } = plan.shape;
+async fn measure(plan: &Options) -> Result<bool, String> {
+    let LoadShape { keys, rate, deadline, .. } = plan.shape;
     println!(
         "{} nodes, {} shards; {rate} requests/s on {keys} keys, deadline {deadline:?}{}",
         plan.nodes,
         plan.shards,
         if plan.no_drain { "; negative control: no draining" } else { "" }
     );
-    let attempts = Attempts::listen()?;
-    let cluster = Cluster::start_as(Setup {
+    let attempts = Attempts::subscribe()?;
+    let cluster = Cluster::start_with(Setup {
         program: plan.program.clone(),
         nodes: plan.nodes,
         shards: plan.shards,
@@ -82,65 +82,65 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     });
     let cluster = cluster.await?;
     // Disable the balancer, so that each phase contains only its own moves.
-    moves::by_hand(cluster.client()).await?;
+    moves::disable_balancer(cluster.client()).await?;
     let client = Client::builder().seeds(cluster.addresses()).name("coracle-jepsen-load");
     let client = client.operation_timeout(deadline).connect_lazy();
     let client = client.map_err(|error| error.to_string())?;
-    let load = Mixed::start(&client, plan.shape, attempts).await?;
+    let load = CheckedLoad::start(&client, plan.shape, attempts).await?;
     let watch = MapWatch::start(&cluster)?;
-    let mut run = Run { plan, cluster, load, oldest: 0 };
+    let mut run = ElasticRun { opts: plan, cluster, load, oldest: 0 };
     let done = run.rounds().await;
-    let Run { load, mut cluster, .. } = run;
-    if let Some(why) = cluster.casualty() {
+    let ElasticRun { load, mut cluster, .. } = run;
+    if let Some(why) = cluster.unexpected_exit() {
         println!("WRONG: {why}");
     }
     let (phases, lost) = load.stop().await?;
-    let held = verdict(plan, &phases, &lost);
-    let well = watch.judge(&cluster).await?;
+    let passed = verdict(plan, &phases, &lost);
+    let healthy = watch.check(&cluster).await?;
     done?;
-    let held = held && well && cluster.casualty().is_none();
-    println!("{}", if held { "PASS" } else { "FAIL" });
-    Ok(held)
+    let passed = passed && healthy && cluster.unexpected_exit().is_none();
+    println!("{}", if passed { "PASS" } else { "FAIL" });
+    Ok(passed)
 }
 
-impl Run<'_> {
+impl ElasticRun<'_> {
     async fn rounds(&mut self) -> Result<(), String> {
-        let (began, plan) = (Instant::now(), self.plan);
+        let (began, plan) = (Instant::now(), self.opts);
         // Let caches fill and connections open before measuring the baseline.
         self.begin("warm up");
-        self.hold(began, plan.base / 3).await;
+        self.run_for(began, plan.base / 3).await;
         let from = self.begin("baseline");
-        self.hold(from, plan.base).await;
+        self.run_for(from, plan.base).await;
         loop {
             self.grow().await?;
             self.shrink().await?;
             self.split_and_merge().await?;
             self.roll().await?;
-            if began.elapsed() >= plan.lasts {
+            if began.elapsed() >= plan.duration {
                 return Ok(());
             }
         }
     }
 
     fn begin(&self, name: &str) -> Instant {
-        self.tell();
+        self.print_phase();
         println!("{name}");
         self.load.enter(name);
         Instant::now()
     }
 
-    fn tell(&self) {
+    fn print_phase(&self) {
         let phase = self.load.phase();
         if !phase.took.is_empty() {
             println!("    {}", phase.line());
-            phase.told().for_each(|line| println!("      {line}"));
+            phase.problems().for_each(|line| println!("      {line}"));
         }
     }
 
-    /// Keeps the load running until `lasts` after `from`.
-    async fn hold(&self, from: Instant, lasts: Duration) {
-        while from.elapsed() < lasts {
-            let left = lasts.saturating_sub(from.elapsed());
+    /// Keeps the load running until `duration` after `from`.
+    async fn run_for(&self, from: Instant, duration: Duration) {
+        while from.elapsed() < duration {
+            let left = duration.saturating_sub(from.elapsed());
             tokio::time::sleep(left.min(PROGRESS)).await;
             if left > PROGRESS {
                 println!("    {}", self.load.phase().line());
@@ -154,7 +154,7 @@ impl Run<'_> {
         println!("        n{} has joined", at + 1);
         let admin = self.cluster.client().admin();
         let operation = loop {
-            let plan = moves::planned(self.cluster.client()).await?;
+            let plan = moves::wait_for_plan(self.cluster.client()).await?;
             match admin.start_rebalance(&plan).await {
                 Ok(operation) => break operation,
                 // The shard map changed after planning.
@@ -165,7 +165,7 @@ impl Run<'_> {
             }
         };
         moves::done(self.cluster.client(), operation.id).await?;
-        self.hold(from, self.plan.phase_min).await;
+        self.run_for(from, self.opts.phase_min).await;
         Ok(())
     }
 
@@ -182,13 +182,13 @@ impl Run<'_> {
             if led == 0 {
                 break;
             }
-            if from.elapsed() >= PATIENCE {
+            if from.elapsed() >= TIMEOUT {
                 return Err(format!("n{node} still leads {led} shards"));
             }
             tokio::time::sleep(POLL).await;
         }
         println!("        n{node} leads nothing after {:.1} s", from.elapsed().as_secs_f64());
-        self.hold(from, self.plan.phase_min).await;
+        self.run_for(from, self.opts.phase_min).await;
         let from = self.begin("decommission");
         let begun = admin.decommission(node).await;
         let (_, operation) = begun.map_err(|error| format!("decommission: {error}"))?;
@@ -201,7 +201,7 @@ impl Run<'_> {
         }
         let took = self.cluster.terminate(at).await?;
         println!("        n{node} is empty, and stopped in {:.1} s", took.as_secs_f64());
-        self.hold(from, self.plan.phase_min).await;
+        self.run_for(from, self.opts.phase_min).await;
         Ok(())
     }
 
@@ -213,7 +213,7 @@ impl Run<'_> {
         for shard in before.keys() {
             moves::halve(&client, *shard).await?;
         }
-        self.hold(from, self.plan.phase_min).await;
+        self.run_for(from, self.opts.phase_min).await;
         let from = self.begin("merge back");
         let halves = moves::arcs(&client).await?;
         if halves.len() != before.len() * 2 {
@@ -229,7 +229,7 @@ impl Run<'_> {
         if after != before {
             return Err(format!("shards changed from {before:?} to {after:?}"));
         }
-        self.hold(from, self.plan.phase_min).await;
+        self.run_for(from, self.opts.phase_min).await;
         Ok(())
     }
 
@@ -241,13 +241,13 @@ impl Run<'_> {
             moves::caught_up(&mut self.cluster, at).await?;
             println!("        n{} stopped in {:.1} s, and is back", at + 1, took.as_secs_f64());
         }
-        self.hold(from, self.plan.phase_min).await;
+        self.run_for(from, self.opts.phase_min).await;
         Ok(())
     }
 }
 
 /// Prints the phases and returns whether all guarantees held.
-fn verdict(plan: &Plan, phases: &[Phase], lost: &[String]) -> bool {
+fn verdict(plan: &Options, phases: &[Phase], lost: &[String]) -> bool {
     println!();
     phases.iter().for_each(|phase| println!("{}", phase.line()));
     // A request may start before the first phase has a name.
@@ -261,7 +261,10 @@ fn verdict(plan: &Plan, phases: &[Phase], lost: &[String]) -> bool {
         all.took.extend(&phase.took);
         all.lasted += phase.lasted;
         phase.attempts.iter().for_each(|(tries, n)| *all.attempts.entry(*tries).or_default() += n);
-        phase.met.iter().for_each(|(met, n)| *all.met.entry(met.clone()).or_default() += n);
+        phase
+            .causes
+            .iter()
+            .for_each(|(cause, n)| *all.causes.entry(cause.clone()).or_default() += n);
     }
     for phase in judged().filter(|phase| phase.took.len() >= PHASE_REQUESTS_MIN) {
         let times = phase.quantiles().p99.as_secs_f64() / base.as_secs_f64().max(1e-6);
@@ -276,7 +279,7 @@ fn verdict(plan: &Plan, phases: &[Phase], lost: &[String]) -> bool {
     println!("\nrequests by number of attempts:");
     all.attempts.iter().for_each(|(tries, count)| println!("{tries:>8}: {count}"));
     println!("failed attempts by cause:");
-    all.met.iter().for_each(|(met, count)| println!("{count:>8}: {met}"));
+    all.causes.iter().for_each(|(cause, count)| println!("{count:>8}: {cause}"));
     println!(
         "\n{} requests in {:.1} min ({rate:.0}/s): {failed} failed, {wrong} wrong answers, {} lost",
         all.took.len(),
@@ -288,7 +291,7 @@ fn verdict(plan: &Plan, phases: &[Phase], lost: &[String]) -> bool {
         base.as_secs_f64() * 1e3,
         plan.p99_times
     );
-    phases.iter().flat_map(Phase::told).chain(lost.iter().take(20)).for_each(|line| {
+    phases.iter().flat_map(Phase::problems).chain(lost.iter().take(20)).for_each(|line| {
         println!("  {line}");
     });
     slow.iter().for_each(|line| println!("  {line}"));

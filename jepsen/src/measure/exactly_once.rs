@@ -19,8 +19,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::block_on;
-use crate::cluster::process::{Cluster, Leads, Setup};
-use crate::cluster::proxy::{Counts, Mix, Proxies};
+use crate::cluster::process::{Cluster, Leader, Setup};
+use crate::cluster::proxy::{FaultCounts, FaultRates, Proxies};
 
 /// Timeout of an increment; long enough that its outcome is always known.
 const INCREMENT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -36,7 +36,7 @@ const EMBARGO: Duration = Duration::from_secs(1);
 
 /// Options of the test.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct Options {
     /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
     /// Number of nodes.
@@ -65,14 +65,14 @@ pub struct Plan {
 
 /// The values returned by the acknowledged increments of one counter.
 #[derive(Clone, Debug, Default)]
-struct Told {
+struct Acked {
     values: Vec<i64>,
 }
 
 /// All outcomes that the clients received.
 #[derive(Debug, Default)]
 struct Ledger {
-    counters: Vec<Mutex<Told>>,
+    counters: Vec<Mutex<Acked>>,
     acknowledged: AtomicU64,
     /// Increments reported as not applied, and then reissued.
     refused: AtomicU64,
@@ -90,51 +90,51 @@ struct Verdict {
 
 /// Runs the test, prints the results, and returns whether it passed: every increment counted once
 /// or, for the negative control, the sum drifted in every run.
-pub fn run(plan: &Plan) -> Result<bool, String> {
+pub fn run(opts: &Options) -> Result<bool, String> {
     let mut good = 0;
-    for number in 0..plan.runs {
-        let plan = Plan { seed: plan.seed + number, ..plan.clone() };
-        good += u64::from(block_on(one_run(&plan))?);
+    for number in 0..opts.runs {
+        let opts = Options { seed: opts.seed + number, ..opts.clone() };
+        good += u64::from(block_on(one_run(&opts))?);
     }
-    if plan.fresh_ids {
-        println!("the control drifted in {good} of {} runs", plan.runs);
+    if opts.fresh_ids {
+        println!("the control drifted in {good} of {} runs", opts.runs);
     }
-    Ok(good == plan.runs)
+    Ok(good == opts.runs)
 }
 
-async fn one_run(plan: &Plan) -> Result<bool, String> {
-    let ids = if plan.fresh_ids { "a fresh request id on every attempt" } else { "request ids" };
-    println!("seed {}: {} increments with {ids}", plan.seed, plan.increments);
-    let setup = Setup { program: plan.program.clone(), nodes: plan.nodes, ..Setup::default() };
-    let mut cluster = Cluster::start_as(setup).await?;
-    let share = |count: u64| (MARGIN * count as f64 / plan.increments as f64).min(0.5);
-    let (drop, duplicate) = (share(plan.drops), share(plan.duplicates));
-    let mix = Mix { drop, duplicate };
-    let proxies = Proxies::start(&cluster.addresses(), mix, plan.seed).await?;
+async fn one_run(opts: &Options) -> Result<bool, String> {
+    let ids = if opts.fresh_ids { "a fresh request id on every attempt" } else { "request ids" };
+    println!("seed {}: {} increments with {ids}", opts.seed, opts.increments);
+    let setup = Setup { program: opts.program.clone(), nodes: opts.nodes, ..Setup::default() };
+    let mut cluster = Cluster::start_with(setup).await?;
+    let share = |count: u64| (MARGIN * count as f64 / opts.increments as f64).min(0.5);
+    let (drop, duplicate) = (share(opts.drops), share(opts.duplicates));
+    let mix = FaultRates { drop, duplicate };
+    let proxies = Proxies::start(&cluster.addresses(), mix, opts.seed).await?;
     let ledger = Arc::new(Ledger {
-        counters: (0..plan.counters).map(|_| Mutex::default()).collect(),
+        counters: (0..opts.counters).map(|_| Mutex::default()).collect(),
         ..Ledger::default()
     });
     let began = Instant::now();
     let gate = watch::Sender::new(0);
-    let mut load = load(plan, &cluster, &proxies, &ledger, gate.subscribe())?;
-    let progress = tokio::spawn(tell(ledger.clone(), began));
-    let changes = change_leaders(plan, &mut cluster, &ledger, &gate).await?;
+    let mut load = load(opts, &cluster, &proxies, &ledger, gate.subscribe())?;
+    let progress = tokio::spawn(print_progress(ledger.clone(), began));
+    let changes = change_leaders(opts, &mut cluster, &ledger, &gate).await?;
     while let Some(worker) = load.join_next().await {
         worker.map_err(|error| format!("a worker: {error}"))?;
     }
     progress.abort();
     let took = began.elapsed();
-    let found = read_back(&cluster, plan.counters).await?;
-    let told: Vec<Told> = ledger.counters.iter().map(|told| told.lock().clone()).collect();
-    let verdict = judge(&told, &found);
-    Ok(summary(plan, &ledger, proxies.counts(), &changes, &verdict, took))
+    let found = read_back(&cluster, opts.counters).await?;
+    let acked: Vec<Acked> = ledger.counters.iter().map(|acked| acked.lock().clone()).collect();
+    let verdict = check(&acked, &found);
+    Ok(summary(opts, &ledger, proxies.counts(), &changes, &verdict, took))
 }
 
 /// Starts the clients and their workers. Each increment takes a ticket and waits until `gate`
 /// exceeds it.
 fn load(
-    plan: &Plan,
+    opts: &Options,
     cluster: &Cluster,
     proxies: &Proxies,
     ledger: &Arc<Ledger>,
@@ -142,22 +142,22 @@ fn load(
 ) -> Result<JoinSet<()>, String> {
     let tickets = Arc::new(AtomicU64::new(0));
     let mut workers = JoinSet::new();
-    for number in 0..plan.clients {
+    for number in 0..opts.clients {
         let mut builder = Client::builder()
             .seeds(cluster.addresses())
             .address_map(proxies.table())
             .name(format!("coracle-jepsen-{number}"));
-        if plan.fresh_ids {
+        if opts.fresh_ids {
             builder = builder.unsafe_fresh_request_ids_for_tests();
         }
         let client = builder.connect_lazy().map_err(|error| error.to_string())?;
-        for worker in 0..plan.in_flight {
-            let seed = plan.seed ^ (number * plan.in_flight + worker + 1) << 20;
+        for worker in 0..opts.in_flight {
+            let seed = opts.seed ^ (number * opts.in_flight + worker + 1) << 20;
             workers.spawn(increment(
                 client.clone(),
                 ledger.clone(),
                 tickets.clone(),
-                plan.increments,
+                opts.increments,
                 gate.clone(),
                 StdRng::seed_from_u64(seed),
             ));
@@ -204,7 +204,7 @@ fn key(counter: usize) -> String {
     format!("counter-{counter:03}")
 }
 
-async fn tell(ledger: Arc<Ledger>, began: Instant) {
+async fn print_progress(ledger: Arc<Ledger>, began: Instant) {
     let mut before = 0;
     loop {
         tokio::time::sleep(PROGRESS).await;
@@ -228,17 +228,17 @@ struct Changes {
 /// Spreads leader changes evenly over the increments. Each change happens under full load, and the
 /// load cannot finish before the last one.
 async fn change_leaders(
-    plan: &Plan,
+    opts: &Options,
     cluster: &mut Cluster,
     ledger: &Ledger,
     gate: &watch::Sender<u64>,
 ) -> Result<Changes, String> {
-    let mut random = StdRng::seed_from_u64(plan.seed);
+    let mut random = StdRng::seed_from_u64(opts.seed);
     let mut changes = Changes::default();
-    let steps = plan.changes + 1;
+    let steps = opts.changes + 1;
     for step in 1..steps {
-        gate.send_replace(plan.increments * (step + 1) / steps);
-        let due = plan.increments * step / steps;
+        gate.send_replace(opts.increments * (step + 1) / steps);
+        let due = opts.increments * step / steps;
         let stuck = Instant::now() + 2 * INCREMENT_TIMEOUT;
         // Allow for the few increments with an unknown outcome, which are never acknowledged.
         while ledger.acknowledged.load(Ordering::Relaxed) + ledger.unknown.lock().len() as u64 * 2
@@ -257,24 +257,24 @@ async fn change_leaders(
         changes.kills += step % 2;
         changes.transfers += 1 - step % 2;
     }
-    gate.send_replace(plan.increments);
+    gate.send_replace(opts.increments);
     Ok(changes)
 }
 
 /// Kills a leader's node and restarts it once its shards have new leaders.
 async fn kill(
     cluster: &mut Cluster,
-    before: &BTreeMap<ShardId, Leads>,
+    before: &BTreeMap<ShardId, Leader>,
     random: &mut StdRng,
 ) -> Result<u64, String> {
-    let all: Vec<&Leads> = before.iter().filter(|(id, _)| id.0 != 0).map(|(_, led)| led).collect();
+    let all: Vec<&Leader> = before.iter().filter(|(id, _)| id.0 != 0).map(|(_, led)| led).collect();
     let victim = all.get(random.random_range(0..all.len().max(1))).ok_or("no leader")?.at;
     let led: BTreeMap<_, _> =
         before.iter().filter(|(_, leads)| leads.at == victim).map(|(id, at)| (*id, *at)).collect();
     cluster.kill(victim)?;
-    cluster.wait_succeeded(&led).await?;
+    cluster.wait_new_leaders(&led).await?;
     cluster.restart(victim)?;
-    cluster.wait_back(victim).await?;
+    cluster.wait_restarted(victim).await?;
     tokio::time::sleep(EMBARGO).await;
     println!("n{} killed and restarted: {} shards changed leader", victim + 1, led.len());
     Ok(led.len() as u64)
@@ -283,15 +283,15 @@ async fn kill(
 /// Transfers the leadership of a random shard.
 async fn transfer(
     cluster: &Cluster,
-    before: &BTreeMap<ShardId, Leads>,
+    before: &BTreeMap<ShardId, Leader>,
     random: &mut StdRng,
 ) -> Result<u64, String> {
-    let shards: Vec<(&ShardId, &Leads)> = before.iter().filter(|(id, _)| id.0 != 0).collect();
+    let shards: Vec<(&ShardId, &Leader)> = before.iter().filter(|(id, _)| id.0 != 0).collect();
     let at = random.random_range(0..shards.len().max(1));
     let (shard, leads) = shards.get(at).ok_or("no leader")?;
     let to = cluster.client().admin().transfer_leader(**shard, None).await;
     let to = to.map_err(|error| format!("transfer shard {shard}: {error}"))?;
-    cluster.wait_succeeded(&BTreeMap::from([(**shard, **leads)])).await?;
+    cluster.wait_new_leaders(&BTreeMap::from([(**shard, **leads)])).await?;
     println!("shard {shard}: leadership transferred from n{} to n{to}", leads.at + 1);
     Ok(1)
 }
@@ -313,17 +313,17 @@ async fn read_back(cluster: &Cluster, counters: usize) -> Result<Vec<i64>, Strin
 
 /// Checks that each counter equals its number of acknowledged increments, and that each increment
 /// returned a distinct value.
-fn judge(told: &[Told], found: &[i64]) -> Verdict {
+fn check(acked: &[Acked], found: &[i64]) -> Verdict {
     let mut verdict = Verdict { sum: found.iter().sum(), ..Verdict::default() };
-    for (counter, (told, found)) in told.iter().zip(found).enumerate() {
-        let acknowledged = told.values.len() as i64;
+    for (counter, (acked, found)) in acked.iter().zip(found).enumerate() {
+        let acknowledged = acked.values.len() as i64;
         verdict.expected += acknowledged;
         if acknowledged != *found {
             let key = key(counter);
             let line = format!("{key}: {acknowledged} acknowledged, but the value is {found}");
             verdict.wrong.push(line);
         }
-        let mut values = told.values.clone();
+        let mut values = acked.values.clone();
         values.sort_unstable();
         let odd = values.iter().zip(1..).find(|(value, place)| *value != place);
         if let Some((value, place)) = odd {
@@ -337,9 +337,9 @@ fn judge(told: &[Told], found: &[i64]) -> Verdict {
 }
 
 fn summary(
-    plan: &Plan,
+    opts: &Options,
     ledger: &Ledger,
-    counts: Counts,
+    counts: FaultCounts,
     changes: &Changes,
     verdict: &Verdict,
     took: Duration,
@@ -348,23 +348,23 @@ fn summary(
     println!(
         "{} increments by {} clients on {} counters in {:.0} s ({:.0}/s)",
         verdict.expected,
-        plan.clients,
-        plan.counters,
+        opts.clients,
+        opts.counters,
         took.as_secs_f64(),
         verdict.expected as f64 / took.as_secs_f64()
     );
     println!(
         "leader changes {} (required {}): {} kills, {} transfers; {} leaderships moved",
         changes.kills + changes.transfers,
-        plan.changes,
+        opts.changes,
         changes.kills,
         changes.transfers,
         changes.leaderships
     );
-    println!("dropped responses: {} (required {})", counts.dropped, plan.drops);
+    println!("dropped responses: {} (required {})", counts.dropped, opts.drops);
     println!(
         "duplicated requests: {} (required {}): {} answered as applied, {} refused",
-        counts.duplicated, plan.duplicates, counts.duplicates_applied, counts.duplicates_refused
+        counts.duplicated, opts.duplicates, counts.duplicates_applied, counts.duplicates_refused
     );
     println!(
         "increments refused and reissued: {}; with an unknown outcome: {}",
@@ -374,20 +374,20 @@ fn summary(
     unknown.iter().take(5).for_each(|line| println!("  {line}"));
     let drift = verdict.sum - verdict.expected;
     println!("the sum is {}, expected {}: drift {drift}", verdict.sum, verdict.expected);
-    if !plan.fresh_ids {
+    if !opts.fresh_ids {
         verdict.wrong.iter().take(10).for_each(|line| println!("  {line}"));
     }
-    let did_enough = counts.dropped >= plan.drops
-        && counts.duplicated >= plan.duplicates
-        && changes.kills + changes.transfers >= plan.changes;
-    let held = match plan.fresh_ids {
+    let did_enough = counts.dropped >= opts.drops
+        && counts.duplicated >= opts.duplicates
+        && changes.kills + changes.transfers >= opts.changes;
+    let passed = match opts.fresh_ids {
         true => drift != 0,
         false => {
-            let all = verdict.sum == plan.increments as i64;
+            let all = verdict.sum == opts.increments as i64;
             all && verdict.wrong.is_empty() && unknown.is_empty()
         }
     };
-    let verdict = match (plan.fresh_ids, held) {
+    let verdict = match (opts.fresh_ids, passed) {
         (false, true) if did_enough => "PASS: every increment counts once",
         (true, true) if did_enough => "PASS: the control drifts",
         (_, true) => "FAIL: too few faults were injected",
@@ -395,34 +395,34 @@ fn summary(
         (true, false) => "FAIL: the control does not drift",
     };
     println!("{verdict}");
-    held && did_enough
+    passed && did_enough
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn told(values: &[i64]) -> Told {
-        Told { values: values.to_vec() }
+    fn acked(values: &[i64]) -> Acked {
+        Acked { values: values.to_vec() }
     }
 
     #[test]
     fn each_increment_counts_once_in_any_order() {
-        let verdict = judge(&[told(&[2, 1, 3]), told(&[])], &[3, 0]);
+        let verdict = check(&[acked(&[2, 1, 3]), acked(&[])], &[3, 0]);
         assert_eq!(verdict, Verdict { expected: 3, sum: 3, wrong: Vec::new() });
     }
 
     #[test]
-    fn an_increment_that_counts_twice_or_never_is_seen() {
-        assert_eq!(judge(&[told(&[1, 3])], &[3]).wrong.len(), 2, "one was applied twice");
-        assert_eq!(judge(&[told(&[1, 2, 3])], &[2]).wrong.len(), 1, "an acknowledged one is lost");
+    fn detects_duplicated_and_lost_increments() {
+        assert_eq!(check(&[acked(&[1, 3])], &[3]).wrong.len(), 2, "one was applied twice");
+        assert_eq!(check(&[acked(&[1, 2, 3])], &[2]).wrong.len(), 1, "an acknowledged one is lost");
     }
 
     #[test]
-    fn what_cancels_out_in_the_sum_is_seen() {
-        let verdict = judge(&[told(&[1, 2]), told(&[1, 2])], &[3, 1]);
+    fn detects_errors_that_cancel_out_in_the_sum() {
+        let verdict = check(&[acked(&[1, 2]), acked(&[1, 2])], &[3, 1]);
         assert_eq!((verdict.sum, verdict.expected, verdict.wrong.len()), (4, 4, 2));
-        let verdict = judge(&[told(&[1, 1])], &[2]);
+        let verdict = check(&[acked(&[1, 1])], &[2]);
         assert_eq!(verdict.wrong.len(), 1, "two increments returned the same value");
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use coracle_client::{Client, ShardId};
 use tokio::time::Instant;
 
-use super::load::{Ledger, Load};
+use super::load::{Ledger, WriteLoad};
 use super::{Quantiles, block_on};
 use crate::cluster::process::Cluster;
 
@@ -20,17 +20,17 @@ const WRITE_PAUSE: Duration = Duration::from_millis(5);
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Number of recent writes that shows that a shard has recovered.
-const FLOW: usize = 20;
+const RECOVERED_WRITES: usize = 20;
 
 /// Minimum observation time after a fault.
-const LOOK: Duration = Duration::from_secs(2);
+const WINDOW: Duration = Duration::from_secs(2);
 
 /// Wait for the vote embargo of a restarted node: twice the default lease.
 const EMBARGO: Duration = Duration::from_secs(1);
 
 /// A fault injected into a leader.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum How {
+pub enum LeaderFault {
     /// SIGKILL.
     Kill,
     /// SIGSTOP, and SIGCONT later.
@@ -41,7 +41,7 @@ pub enum How {
 
 /// Options of the measurement.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct Options {
     /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
     /// Number of nodes.
@@ -49,31 +49,31 @@ pub struct Plan {
     /// Number of failovers.
     pub rounds: u32,
     /// The fault to inject.
-    pub how: How,
+    pub how: LeaderFault,
     /// Maximum p99 of the write gaps.
     pub p99_max: Option<Duration>,
 }
 
 /// Runs the measurement and prints the results. Passes if no write is lost and the p99 is within
 /// its limit.
-pub fn run(plan: &Plan) -> Result<bool, String> {
-    block_on(measure(plan))
+pub fn run(opts: &Options) -> Result<bool, String> {
+    block_on(measure(opts))
 }
 
-async fn measure(plan: &Plan) -> Result<bool, String> {
-    let mut cluster = Cluster::start(plan.program.as_deref(), plan.nodes).await?;
+async fn measure(opts: &Options) -> Result<bool, String> {
+    let mut cluster = Cluster::start(opts.program.as_deref(), opts.nodes).await?;
     let client = cluster.client().clone();
-    let load = Load::start(&client, WRITERS_PER_SHARD, WRITE_PAUSE).await?;
+    let load = WriteLoad::start(&client, WRITERS_PER_SHARD, WRITE_PAUSE).await?;
     let map = client.admin().map().await.map_err(|error| error.to_string())?;
     let shards: Vec<ShardId> =
         map.shards.iter().map(|shard| shard.id).filter(|shard| shard.0 != 0).collect();
-    tokio::time::sleep(LOOK).await;
+    tokio::time::sleep(WINDOW).await;
     let (mut gaps, mut others, mut acknowledged) = (Vec::new(), Vec::new(), 0);
-    for round in 0..plan.rounds {
+    for round in 0..opts.rounds {
         let shard = shards[round as usize % shards.len()];
         let (led, victim) = leader(&cluster, &client, shard).await?;
         let began = Instant::now();
-        harm(&mut cluster, victim, plan.how).await?;
+        inject(&mut cluster, victim, opts.how).await?;
         let ended = recovered(&load.ledger, shard, began).await?;
         let gap = load.ledger.longest_gap(shard.0, began, ended);
         let untouched = shards.iter().filter(|shard| !led.contains(shard));
@@ -87,14 +87,14 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
         );
         gaps.push(gap);
         others.extend(untouched);
-        mend(&mut cluster, victim, plan.how).await?;
+        heal(&mut cluster, victim, opts.how).await?;
         acknowledged += load.ledger.acknowledged();
         load.ledger.forget_before(Instant::now());
     }
     let ledger = load.stop().await;
     let lost = ledger.lost(&client).await?;
     let (gaps, others) = (Quantiles::of(&gaps), Quantiles::of(&others));
-    println!("{:?}, {} rounds, {} nodes", plan.how, plan.rounds, plan.nodes);
+    println!("{:?}, {} rounds, {} nodes", opts.how, opts.rounds, opts.nodes);
     println!("longest write gap, affected shard: {gaps}");
     println!("on shards led by other nodes:      {others}");
     println!(
@@ -103,7 +103,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
         lost.len()
     );
     lost.iter().chain(ledger.failed().iter().take(10)).for_each(|line| println!("  {line}"));
-    let is_late = plan.p99_max.is_some_and(|max| gaps.p99 > max);
+    let is_late = opts.p99_max.is_some_and(|max| gaps.p99 > max);
     Ok(lost.is_empty() && !is_late)
 }
 
@@ -131,21 +131,21 @@ async fn leader(
     }
 }
 
-async fn harm(cluster: &mut Cluster, at: usize, how: How) -> Result<(), String> {
+async fn inject(cluster: &mut Cluster, at: usize, how: LeaderFault) -> Result<(), String> {
     match how {
-        How::Kill => cluster.kill(at),
-        How::Stop => cluster.pause(at, true),
-        How::Cut => cluster.cut(at, true).await,
+        LeaderFault::Kill => cluster.kill(at),
+        LeaderFault::Stop => cluster.pause(at, true),
+        LeaderFault::Cut => cluster.cut(at, true).await,
     }
 }
 
-async fn mend(cluster: &mut Cluster, at: usize, how: How) -> Result<(), String> {
+async fn heal(cluster: &mut Cluster, at: usize, how: LeaderFault) -> Result<(), String> {
     match how {
-        How::Kill => cluster.restart(at)?,
-        How::Stop => cluster.pause(at, false)?,
-        How::Cut => cluster.cut(at, false).await?,
+        LeaderFault::Kill => cluster.restart(at)?,
+        LeaderFault::Stop => cluster.pause(at, false)?,
+        LeaderFault::Cut => cluster.cut(at, false).await?,
     }
-    cluster.wait_back(at).await?;
+    cluster.wait_restarted(at).await?;
     tokio::time::sleep(EMBARGO).await;
     Ok(())
 }
@@ -154,7 +154,7 @@ async fn recovered(ledger: &Ledger, shard: ShardId, began: Instant) -> Result<In
     loop {
         tokio::time::sleep(Duration::from_millis(20)).await;
         let now = Instant::now();
-        if now - began >= LOOK && ledger.since(shard.0, now - LOOK / 4) >= FLOW {
+        if now - began >= WINDOW && ledger.since(shard.0, now - WINDOW / 4) >= RECOVERED_WRITES {
             return Ok(now);
         }
         if now - began >= RECOVERY_DEADLINE {

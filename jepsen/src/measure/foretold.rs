@@ -10,7 +10,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
 use super::block_on;
-use super::moves::{self, PATIENCE};
+use super::moves::{self, TIMEOUT};
 use super::reclaim_keys::noise;
 use crate::cluster::process::{Cluster, Setup};
 
@@ -21,11 +21,11 @@ const IN_FLIGHT: usize = 32;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(200);
 /// Wait for current shard sizes, which are collected from the leaders every ten seconds.
-const LOOKED_AT: Duration = Duration::from_secs(12);
+const SIZE_REFRESH: Duration = Duration::from_secs(12);
 
 /// Options of the test.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct Options {
     /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
     /// Number of shards.
@@ -41,12 +41,12 @@ pub struct Plan {
 }
 
 /// Runs the test, prints the results, and returns whether it passed.
-pub fn run(plan: &Plan) -> Result<bool, String> {
+pub fn run(plan: &Options) -> Result<bool, String> {
     block_on(measure(plan))
 }
 
-async fn measure(plan: &Plan) -> Result<bool, String> {
-    let cluster = Cluster::start_as(Setup {
+async fn measure(plan: &Options) -> Result<bool, String> {
+    let cluster = Cluster::start_with(Setup {
         program: plan.program.clone(),
         nodes: 3,
         shards: plan.shards,
@@ -55,43 +55,43 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     });
     let mut cluster = cluster.await?;
     let client = cluster.client().clone();
-    moves::by_hand(&client).await?;
+    moves::disable_balancer(&client).await?;
     fill(&client, plan).await?;
-    purged(&cluster, &client, plan.seed).await?;
+    purge_logs(&cluster, &client, plan.seed).await?;
     println!("writes are paused from here on");
     cluster.add().await?;
-    tokio::time::sleep(LOOKED_AT).await;
-    let mut held = stale(&client).await?;
+    tokio::time::sleep(SIZE_REFRESH).await;
+    let mut passed = check_stale(&client).await?;
     let before = moves::placement(&moves::settle(&client).await?);
-    let foretold = moves::planned(&client).await?;
-    tell(&foretold);
-    let sent = sent_by(&cluster, &foretold).await?;
-    held &= compare("the plan", foretold.bytes, sent, plan.off_max);
-    held &= refused(&client, &foretold, "an already executed plan").await?;
+    let estimate = moves::wait_for_plan(&client).await?;
+    print_plan(&estimate);
+    let sent = execute(&cluster, &estimate).await?;
+    passed &= compare("the plan", estimate.bytes, sent, plan.off_max);
+    passed &= check_refused(&client, &estimate, "an already executed plan").await?;
     let map = moves::settle(&client).await?;
     let went = moves::placement(&map) != before;
-    held &= told(went, "the placement changed");
-    let sent_before = moves::counted(&cluster, SENT).await?;
+    passed &= report(went, "the placement changed");
+    let sent_before = moves::metric_sum(&cluster, SNAPSHOT_BYTES).await?;
     let undone = client.admin().control(None, Control::Undo).await;
     let undone = undone.map_err(|error| format!("undo: {error}"))?;
     let ended = moves::follow(&client, undone.id).await?;
     let (_, back) = ended.bytes();
-    let sent = moves::counted(&cluster, SENT).await?.saturating_sub(sent_before);
-    held &= told(ended.state == OperationState::Done, "undo completes");
+    let sent = moves::metric_sum(&cluster, SNAPSHOT_BYTES).await?.saturating_sub(sent_before);
+    passed &= report(ended.state == OperationState::Done, "undo completes");
     let map = moves::settle(&client).await?;
-    held &= told(moves::placement(&map) == before, "undo restores the placement");
-    held &= compare("the undo", back, sent, plan.off_max);
-    let left = moves::left_over(&cluster, PATIENCE / 5).await?;
+    passed &= report(moves::placement(&map) == before, "undo restores the placement");
+    passed &= compare("the undo", back, sent, plan.off_max);
+    let left = moves::wait_no_orphans(&cluster, TIMEOUT / 5).await?;
     left.iter().for_each(|line| println!("  {line}"));
-    held &= told(left.is_empty(), "nothing is left over on any node");
-    println!("{}", if held { "PASS" } else { "FAIL" });
-    Ok(held)
+    passed &= report(left.is_empty(), "nothing is left over on any node");
+    println!("{}", if passed { "PASS" } else { "FAIL" });
+    Ok(passed)
 }
 
 /// Metric for the snapshot bytes that a node has sent.
-pub(crate) const SENT: &str = "coracle_snapshot_sent_bytes_total";
+pub(crate) const SNAPSHOT_BYTES: &str = "coracle_snapshot_sent_bytes_total";
 
-fn told(holds: bool, what: &str) -> bool {
+fn report(holds: bool, what: &str) -> bool {
     println!("{:>5}: {what}", if holds { "ok" } else { "WRONG" });
     holds
 }
@@ -100,7 +100,7 @@ fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
-async fn fill(client: &Client, plan: &Plan) -> Result<(), String> {
+async fn fill(client: &Client, plan: &Options) -> Result<(), String> {
     let (began, count) = (Instant::now(), plan.bytes / plan.value_bytes as u64);
     let puts = (0..count).map(|number| {
         let value = noise(plan.seed ^ number << 16, plan.value_bytes);
@@ -113,7 +113,7 @@ async fn fill(client: &Client, plan: &Plan) -> Result<(), String> {
 }
 
 /// Writes until every shard's first log entry is purged, so that a new replica needs a snapshot.
-async fn purged(cluster: &Cluster, client: &Client, seed: u64) -> Result<(), String> {
+async fn purge_logs(cluster: &Cluster, client: &Client, seed: u64) -> Result<(), String> {
     let began = Instant::now();
     let mut round = 0;
     loop {
@@ -126,7 +126,7 @@ async fn purged(cluster: &Cluster, client: &Client, seed: u64) -> Result<(), Str
         if whole == 0 {
             return Ok(());
         }
-        if began.elapsed() >= PATIENCE {
+        if began.elapsed() >= TIMEOUT {
             return Err(format!("the logs of {whole} replicas were not purged"));
         }
         let puts = (0..64).map(|number| {
@@ -140,7 +140,7 @@ async fn purged(cluster: &Cluster, client: &Client, seed: u64) -> Result<(), Str
     }
 }
 
-fn tell(plan: &Moves) {
+fn print_plan(plan: &Moves) {
     for node in &plan.nodes {
         println!(
             "    n{}: {} replicas, {:.1} MiB; then {} replicas, {:.1} MiB",
@@ -154,43 +154,43 @@ fn tell(plan: &Moves) {
 }
 
 /// Executes a plan and returns the snapshot bytes sent for it.
-async fn sent_by(cluster: &Cluster, plan: &Moves) -> Result<u64, String> {
+async fn execute(cluster: &Cluster, plan: &Moves) -> Result<u64, String> {
     let client = cluster.client();
-    let before = moves::counted(cluster, SENT).await?;
+    let before = moves::metric_sum(cluster, SNAPSHOT_BYTES).await?;
     let begun = client.admin().start_rebalance(plan).await;
     let begun = begun.map_err(|error| format!("apply: {error}"))?;
     moves::done(client, begun.id).await?;
-    Ok(moves::counted(cluster, SENT).await?.saturating_sub(before))
+    Ok(moves::metric_sum(cluster, SNAPSHOT_BYTES).await?.saturating_sub(before))
 }
 
-fn compare(what: &str, foretold: u64, sent: u64, off_max: f64) -> bool {
-    let off = (sent as f64 / foretold.max(1) as f64 - 1.0) * 100.0;
+fn compare(what: &str, estimate: u64, sent: u64, off_max: f64) -> bool {
+    let off = (sent as f64 / estimate.max(1) as f64 - 1.0) * 100.0;
     let line = format!(
         "{what} estimated {:.2} MiB and sent {:.2} MiB: {off:+.1} %, limit {off_max} %",
-        mib(foretold),
+        mib(estimate),
         mib(sent)
     );
-    told(off.abs() <= off_max, &line)
+    report(off.abs() <= off_max, &line)
 }
 
 /// Checks that a plan is refused if the shard map changed after planning.
-async fn stale(client: &Client) -> Result<bool, String> {
-    let plan = moves::planned(client).await?;
+async fn check_stale(client: &Client) -> Result<bool, String> {
+    let plan = moves::wait_for_plan(client).await?;
     let made = client.admin().create_keyspace(NewKeyspace::new("later")).await;
     made.map_err(|error| format!("a keyspace: {error}"))?;
-    refused(client, &plan, "a plan for an older map").await
+    check_refused(client, &plan, "a plan for an older map").await
 }
 
-async fn refused(client: &Client, plan: &Moves, what: &str) -> Result<bool, String> {
+async fn check_refused(client: &Client, plan: &Moves, what: &str) -> Result<bool, String> {
     let before = client.admin().operations().await.map_err(|error| error.to_string())?;
     let applied = client.admin().start_rebalance(plan).await;
     let after = client.admin().operations().await.map_err(|error| error.to_string())?;
     let nothing = before.operations.len() == after.operations.len();
     Ok(match applied {
         Err(error) if error.kind() == ErrorKind::Conflict && nothing => {
-            told(true, &format!("{what} is refused: {error}"))
+            report(true, &format!("{what} is refused: {error}"))
         }
-        Err(error) => told(false, &format!("{what} is refused incorrectly: {error}")),
-        Ok(begun) => told(false, &format!("{what} is accepted: operation {}", begun.id)),
+        Err(error) => report(false, &format!("{what} is refused incorrectly: {error}")),
+        Ok(begun) => report(false, &format!("{what} is accepted: operation {}", begun.id)),
     })
 }

@@ -82,18 +82,22 @@ impl Ledger {
 }
 
 /// The running writers.
-pub struct Load {
+pub struct WriteLoad {
     /// Outcomes of their writes.
     pub ledger: Arc<Ledger>,
     stop: watch::Sender<bool>,
     writers: JoinSet<()>,
 }
 
-impl Load {
+impl WriteLoad {
     /// Starts `per_shard` writers on each shard, with `pause` between writes.
-    pub async fn start(client: &Client, per_shard: usize, pause: Duration) -> Result<Load, String> {
+    pub async fn start(
+        client: &Client,
+        per_shard: usize,
+        pause: Duration,
+    ) -> Result<WriteLoad, String> {
         let (stop, stopped) = watch::channel(false);
-        let mut load = Load { ledger: Arc::default(), stop, writers: JoinSet::new() };
+        let mut load = WriteLoad { ledger: Arc::default(), stop, writers: JoinSet::new() };
         for (shard, keys) in keys_of_shards(client, per_shard).await? {
             for key in keys {
                 let (client, ledger) = (client.clone(), load.ledger.clone());
@@ -167,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gap_counts_from_the_last_acknowledgement_before_to_the_end() {
+    fn gaps_include_both_edges_of_the_window() {
         let ledger = Ledger::default();
         let began = Instant::now();
         let at = |ms: u64| began + Duration::from_millis(ms);

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::attempts::Attempts;
 use super::block_on;
-use super::mixed::{Mixed, Shape};
+use super::mixed::{CheckedLoad, LoadShape};
 use super::moves::{self, MapWatch};
 use crate::cluster::process::{Cluster, Setup};
 
@@ -22,7 +22,7 @@ const WARM_UP: Duration = Duration::from_secs(5);
 
 /// Options of the test.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct Options {
     /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
     /// Number of nodes.
@@ -34,27 +34,27 @@ pub struct Plan {
     /// Deadline for the repair, after the grace period.
     pub within: Duration,
     /// Load parameters.
-    pub shape: Shape,
+    pub shape: LoadShape,
 }
 
 /// Runs the test, prints the results, and returns whether it passed.
-pub fn run(plan: &Plan) -> Result<bool, String> {
-    block_on(measure(plan))
+pub fn run(opts: &Options) -> Result<bool, String> {
+    block_on(measure(opts))
 }
 
-async fn measure(plan: &Plan) -> Result<bool, String> {
-    let attempts = Attempts::listen()?;
-    let cluster = Cluster::start_as(Setup {
-        program: plan.program.clone(),
-        nodes: plan.nodes,
-        shards: plan.shards,
+async fn measure(opts: &Options) -> Result<bool, String> {
+    let attempts = Attempts::subscribe()?;
+    let cluster = Cluster::start_with(Setup {
+        program: opts.program.clone(),
+        nodes: opts.nodes,
+        shards: opts.shards,
         ..Setup::default()
     });
     let mut cluster = cluster.await?;
     let client = cluster.client().clone();
-    let change = BalancingChange { down_after: Some(plan.grace), ..BalancingChange::default() };
-    moves::balancing(&client, change).await?;
-    let load = Mixed::start(&client, plan.shape, attempts).await?;
+    let change = BalancingChange { down_after: Some(opts.grace), ..BalancingChange::default() };
+    moves::set_balancing(&client, change).await?;
+    let load = CheckedLoad::start(&client, opts.shape, attempts).await?;
     let watch = MapWatch::start(&cluster)?;
     load.enter("before");
     tokio::time::sleep(WARM_UP).await;
@@ -66,12 +66,12 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     let held = voters_on(&map, node);
     println!("n{node} is lost with its disk: it held {held} replicas and led the meta group");
     load.enter("lost");
-    cluster.lose(victim)?;
+    cluster.destroy(victim)?;
     let began = Instant::now();
-    let took = restored(&cluster, node, plan, began).await;
+    let took = wait_repaired(&cluster, node, opts, began).await;
     load.enter("after");
     if let Ok(took) = took {
-        let behind = took.saturating_sub(plan.grace).as_secs_f64();
+        let behind = took.saturating_sub(opts.grace).as_secs_f64();
         println!(
             "every shard has {} voters again after {:.1} s, {behind:.1} s after the grace period",
             map.voters_wanted,
@@ -82,16 +82,16 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     let (phases, lost) = load.stop().await?;
     for phase in &phases {
         println!("{}", phase.line());
-        phase.told().take(3).for_each(|line| println!("  {line}"));
+        phase.problems().take(3).for_each(|line| println!("  {line}"));
     }
     let settled = moves::settle(&client).await.map(drop);
-    let well = watch.judge(&cluster).await?;
+    let healthy = watch.check(&cluster).await?;
     let wrong: usize = phases.iter().map(|phase| phase.wrong.len()).sum();
     println!("{} acknowledged writes lost, {wrong} wrong answers", lost.len());
     lost.iter().take(10).for_each(|line| println!("  {line}"));
     took?;
     settled?;
-    let held = lost.is_empty() && wrong == 0 && well;
+    let held = lost.is_empty() && wrong == 0 && healthy;
     println!("{}", if held { "PASS" } else { "FAIL" });
     Ok(held)
 }
@@ -102,7 +102,7 @@ fn voters_on(map: &ClusterMap, node: NodeId) -> usize {
 }
 
 /// Counts the shards that have too few voters on the remaining nodes.
-fn short(map: &ClusterMap, lost: NodeId) -> usize {
+fn under_replicated(map: &ClusterMap, lost: NodeId) -> usize {
     let voters = |replicas: &[coracle_client::topology::Replica]| {
         replicas.iter().filter(|replica| replica.voter && replica.node != lost).count()
     };
@@ -111,33 +111,33 @@ fn short(map: &ClusterMap, lost: NodeId) -> usize {
 
 /// Waits until `node` has no voters in the shard map and all shards are fully replicated. Prints
 /// progress.
-async fn restored(
+async fn wait_repaired(
     cluster: &Cluster,
     node: NodeId,
-    plan: &Plan,
+    opts: &Options,
     began: Instant,
 ) -> Result<Duration, String> {
     let admin = cluster.client().admin();
-    let mut told = began;
+    let mut printed = began;
     loop {
         let map = admin.map().await;
         let operations = admin.operations().await;
         if let Ok(map) = &map
-            && short(map, node) == 0
+            && under_replicated(map, node) == 0
             && voters_on(map, node) == 0
         {
             return Ok(began.elapsed());
         }
-        if told.elapsed() >= PROGRESS {
-            told = Instant::now();
-            let left = map.as_ref().map_or(0, |map| short(map, node));
+        if printed.elapsed() >= PROGRESS {
+            printed = Instant::now();
+            let left = map.as_ref().map_or(0, |map| under_replicated(map, node));
             let repairs = operations.iter().flat_map(|all| &all.operations);
             let repair = repairs.into_iter().find(|known| known.kind == OperationKind::Repair);
             let repair = repair.map_or("no repair yet".to_owned(), moves::line);
             let at = began.elapsed().as_secs_f64();
             println!("{at:>5.0} s: {left} shards lack a voter; {repair}");
         }
-        if began.elapsed() >= plan.grace + plan.within {
+        if began.elapsed() >= opts.grace + opts.within {
             return Err(format!("n{node} was not replaced in time"));
         }
         tokio::time::sleep(POLL).await;

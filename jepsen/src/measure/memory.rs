@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 /// Sampling interval.
-const LOOK: Duration = Duration::from_millis(50);
+const INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns a process's resident memory in bytes; `None` if it has exited.
 pub fn resident(pid: u32) -> Option<u64> {
@@ -32,58 +32,58 @@ fn kib(status: &str, name: &str) -> Option<u64> {
 
 /// Periodic memory sampler. Processes are keyed by a name that survives restarts. Dropping it stops
 /// the sampling.
-pub struct Watch {
-    seen: Arc<Mutex<Seen>>,
+pub struct MemorySampler {
+    samples: Arc<Mutex<Samples>>,
     task: JoinHandle<()>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct Samples {
     pids: BTreeMap<usize, u32>,
-    most: BTreeMap<usize, u64>,
+    peak: BTreeMap<usize, u64>,
 }
 
-impl Watch {
-    /// Starts sampling the processes registered with [`Watch::set`].
-    pub fn start() -> Watch {
-        let seen = Arc::new(Mutex::new(Seen::default()));
-        let of_task = seen.clone();
+impl MemorySampler {
+    /// Starts sampling the processes registered with [`MemorySampler::set`].
+    pub fn start() -> MemorySampler {
+        let samples = Arc::new(Mutex::new(Samples::default()));
+        let of_task = samples.clone();
         let task = tokio::spawn(async move {
             loop {
-                tokio::time::sleep(LOOK).await;
-                of_task.lock().look();
+                tokio::time::sleep(INTERVAL).await;
+                of_task.lock().sample();
             }
         });
-        Watch { seen, task }
+        MemorySampler { samples, task }
     }
 
     /// Sets the process to sample for `name`; `None` while it is down.
     pub fn set(&self, name: usize, pid: Option<u32>) {
-        let mut seen = self.seen.lock();
+        let mut samples = self.samples.lock();
         match pid {
-            Some(pid) => seen.pids.insert(name, pid),
-            None => seen.pids.remove(&name),
+            Some(pid) => samples.pids.insert(name, pid),
+            None => samples.pids.remove(&name),
         };
     }
 
     /// Returns each process's peak since the last call.
     pub fn take(&self) -> BTreeMap<usize, u64> {
-        let mut seen = self.seen.lock();
-        seen.look();
-        std::mem::take(&mut seen.most)
+        let mut samples = self.samples.lock();
+        samples.sample();
+        std::mem::take(&mut samples.peak)
     }
 }
 
-impl Seen {
-    fn look(&mut self) {
+impl Samples {
+    fn sample(&mut self) {
         for (name, pid) in &self.pids {
-            let most = self.most.entry(*name).or_default();
-            *most = resident(*pid).unwrap_or(0).max(*most);
+            let peak = self.peak.entry(*name).or_default();
+            *peak = resident(*pid).unwrap_or(0).max(*peak);
         }
     }
 }
 
-impl Drop for Watch {
+impl Drop for MemorySampler {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kernels_words_are_read() {
+    fn parses_proc_status() {
         let status = "Name:\tcoracle\nVmHWM:\t   20480 kB\nVmRSS:\t    1024 kB\n";
         assert_eq!((kib(status, "VmRSS:"), kib(status, "VmHWM:")), (Some(1_024), Some(20_480)));
         assert_eq!(kib(status, "VmSwap:"), None);

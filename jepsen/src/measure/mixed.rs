@@ -19,7 +19,7 @@ use tracing::Instrument;
 
 use super::Quantiles;
 use super::attempts::{Attempt, Attempts};
-use super::stolen::Processors;
+use super::stolen::CpuTicks;
 
 /// Writes per ten requests, not counting scans.
 const WRITES_OF_TEN: u32 = 3;
@@ -31,12 +31,12 @@ const DRAWS: u32 = 16;
 const FILLERS: usize = 64;
 const FILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum numbers of failures and of slow requests reported per phase.
-const TOLD_MAX: usize = 20;
+const REPORTED_MAX: usize = 20;
 const SLOWEST_MAX: usize = 200;
 
 /// Parameters of the load.
 #[derive(Clone, Copy, Debug)]
-pub struct Shape {
+pub struct LoadShape {
     /// Number of keys.
     pub keys: u64,
     /// Value size.
@@ -53,20 +53,20 @@ pub struct Shape {
 
 /// Ledger entry of a key. Its writes are numbered, and at most one is in flight.
 #[derive(Clone, Copy, Debug, Default)]
-struct Key {
+struct KeyState {
     /// The last write that was acknowledged, and its version.
     acknowledged: u64,
     version: u64,
     /// The last write that was sent.
     sent: u64,
     /// Whether a write is in flight or has an unknown outcome.
-    closed: bool,
+    busy: bool,
 }
 
 /// The range of writes that a read may return.
 #[derive(Clone, Copy, Debug)]
 struct Bounds {
-    oldest: Key,
+    oldest: KeyState,
     newest: u64,
 }
 
@@ -84,7 +84,7 @@ pub struct Phase {
     /// Request counts by number of attempts.
     pub attempts: BTreeMap<usize, u64>,
     /// Failed attempts by cause.
-    pub met: BTreeMap<String, u64>,
+    pub causes: BTreeMap<String, u64>,
     /// The slowest requests with their attempts, slowest last.
     pub slowest: Vec<(Duration, String)>,
     /// Response counts by node.
@@ -98,32 +98,32 @@ pub struct Phase {
 }
 
 /// Time and CPU counters at the start of a phase.
-struct Began {
+struct PhaseStart {
     at: Instant,
-    processors: Processors,
+    cpu: CpuTicks,
 }
 
-struct Book {
-    shape: Shape,
+struct LoadState {
+    shape: LoadShape,
     began: Instant,
     client: Client,
     attempts: Attempts,
-    keys: Mutex<Vec<Key>>,
+    keys: Mutex<Vec<KeyState>>,
     /// Hot keys for single-key requests; if empty, all keys are equally likely.
     hot: Mutex<Vec<u64>>,
-    phases: Mutex<(Vec<Phase>, Began)>,
+    phases: Mutex<(Vec<Phase>, PhaseStart)>,
     numbers: AtomicU64,
 }
 
 /// The running load.
-pub struct Mixed {
-    book: Arc<Book>,
+pub struct CheckedLoad {
+    state: Arc<LoadState>,
     stop: watch::Sender<bool>,
     requests: tokio::task::JoinHandle<()>,
 }
 
 /// Outcome of any request: the replicas that served it and the violations, or an error.
-type Answered = Result<(Vec<Served>, Vec<String>), String>;
+type RequestResult = Result<(Vec<Served>, Vec<String>), String>;
 
 fn key(number: u64) -> String {
     format!("m{number:09}")
@@ -133,10 +133,10 @@ fn number(key: &[u8]) -> Option<u64> {
     std::str::from_utf8(key).ok()?.strip_prefix('m')?.parse().ok()
 }
 
-fn value(shape: &Shape, key: u64, turn: u64) -> String {
-    let head = format!("{key}-{turn}-");
+fn value(shape: &LoadShape, key: u64, seq: u64) -> String {
+    let head = format!("{key}-{seq}-");
     // Pad with random data, so that the value does not compress away.
-    let noise = super::reclaim_keys::noise(shape.seed ^ key << 24 ^ turn, shape.value_bytes);
+    let noise = super::reclaim_keys::noise(shape.seed ^ key << 24 ^ seq, shape.value_bytes);
     let tail = noise.iter().map(|byte| char::from(b'0' + byte % 64));
     let mut value = head;
     value.extend(tail.take(shape.value_bytes.saturating_sub(value.len())));
@@ -144,7 +144,7 @@ fn value(shape: &Shape, key: u64, turn: u64) -> String {
 }
 
 /// Parses the write number from a value of `key`.
-fn turn(key: u64, value: &[u8]) -> Option<u64> {
+fn seq(key: u64, value: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(value).ok()?;
     let rest = text.strip_prefix(&format!("{key}-"))?;
     rest.split('-').next()?.parse().ok()
@@ -152,66 +152,70 @@ fn turn(key: u64, value: &[u8]) -> Option<u64> {
 
 impl Bounds {
     /// Checks a read against these bounds and describes the violation, if any.
-    fn judge(&self, key: u64, shown: Option<(&[u8], Version)>) -> Option<String> {
-        let Key { acknowledged, version, .. } = self.oldest;
+    fn check(&self, key: u64, shown: Option<(&[u8], Version)>) -> Option<String> {
+        let KeyState { acknowledged, version, .. } = self.oldest;
         let Some((value, at)) = shown else {
             return Some(format!("key {key}: missing, but write {acknowledged} was acknowledged"));
         };
-        let Some(turn) = turn(key, value) else {
+        let Some(seq) = seq(key, value) else {
             return Some(format!("key {key}: the value was never written"));
         };
-        if turn < acknowledged || turn > self.newest {
+        if seq < acknowledged || seq > self.newest {
             return Some(format!(
-                "key {key}: found write {turn}, expected {acknowledged} to {}",
+                "key {key}: found write {seq}, expected {acknowledged} to {}",
                 self.newest
             ));
         }
-        let other = turn == acknowledged && at.0 != version;
-        other.then(|| format!("key {key}: write {turn} at {}, acknowledged at {version}", at.0))
+        let other = seq == acknowledged && at.0 != version;
+        other.then(|| format!("key {key}: write {seq} at {}, acknowledged at {version}", at.0))
     }
 }
 
-impl Mixed {
+impl CheckedLoad {
     /// Preloads every key, then starts the load.
-    pub async fn start(client: &Client, shape: Shape, attempts: Attempts) -> Result<Mixed, String> {
-        let book = Arc::new(Book {
+    pub async fn start(
+        client: &Client,
+        shape: LoadShape,
+        attempts: Attempts,
+    ) -> Result<CheckedLoad, String> {
+        let state = Arc::new(LoadState {
             shape,
             began: Instant::now(),
             client: client.clone(),
             attempts,
-            keys: Mutex::new(vec![Key::default(); shape.keys as usize]),
+            keys: Mutex::new(vec![KeyState::default(); shape.keys as usize]),
             hot: Mutex::default(),
-            phases: Mutex::new((Vec::new(), Began::now())),
+            phases: Mutex::new((Vec::new(), PhaseStart::now())),
             numbers: AtomicU64::new(0),
         });
-        book.fill().await?;
-        book.enter("");
+        state.fill().await?;
+        state.enter("");
         let (stop, stopped) = watch::channel(false);
-        let requests = tokio::spawn(book.clone().run(stopped));
-        Ok(Mixed { book, stop, requests })
+        let requests = tokio::spawn(state.clone().run(stopped));
+        Ok(CheckedLoad { state, stop, requests })
     }
 
     /// Starts a new phase, to which subsequent requests belong.
     pub fn enter(&self, name: &str) {
-        self.book.enter(name);
+        self.state.enter(name);
     }
 
     /// Directs 80 % of subsequent single-key requests to `keys`.
-    pub fn heat(&self, keys: Vec<u64>) {
-        *self.book.hot.lock() = keys;
+    pub fn set_hot_keys(&self, keys: Vec<u64>) {
+        *self.state.hot.lock() = keys;
     }
 
     /// Returns a copy of the current phase's statistics.
     pub fn phase(&self) -> Phase {
-        let phases = self.book.phases.lock();
+        let phases = self.state.phases.lock();
         let mut last = phases.0.last().cloned().unwrap_or_default();
         phases.1.until_now(&mut last);
         last
     }
 
     /// Resets the current phase's counts by node and by shard.
-    pub fn recount(&self) {
-        let mut phases = self.book.phases.lock();
+    pub fn reset_counts(&self) {
+        let mut phases = self.state.phases.lock();
         if let Some(last) = phases.0.last_mut() {
             (last.nodes, last.shards) = Default::default();
         }
@@ -219,8 +223,8 @@ impl Mixed {
 
     /// Lists the keys on a shard.
     pub async fn keys_of(&self, shard: u64) -> Result<Vec<u64>, String> {
-        let of = (0..self.book.shape.keys).map(|number| async move {
-            let read = self.book.client.get(key(number)).timeout(FILL_TIMEOUT).read().await;
+        let of = (0..self.state.shape.keys).map(|number| async move {
+            let read = self.state.client.get(key(number)).timeout(FILL_TIMEOUT).read().await;
             let served = read.map_err(|error| error.to_string())?.served;
             Ok::<_, String>((served.shard.0 == shard).then_some(number))
         });
@@ -233,20 +237,20 @@ impl Mixed {
     pub async fn stop(self) -> Result<(Vec<Phase>, Vec<String>), String> {
         self.stop.send_replace(true);
         self.requests.await.map_err(|error| error.to_string())?;
-        self.book.close_phase();
-        let lost = self.book.read_back().await?;
-        let phases = std::mem::take(&mut self.book.phases.lock().0);
+        self.state.close_phase();
+        let lost = self.state.read_back().await?;
+        let phases = std::mem::take(&mut self.state.phases.lock().0);
         Ok((phases.into_iter().filter(|phase| !phase.took.is_empty()).collect(), lost))
     }
 }
 
-impl Book {
+impl LoadState {
     async fn fill(&self) -> Result<(), String> {
         let writes = (0..self.shape.keys).map(|number| async move {
             let put = self.client.put(key(number), value(&self.shape, number, 1));
             let written = put.timeout(FILL_TIMEOUT).await.map_err(|error| error.to_string())?;
             let version = written.version.0;
-            let entry = Key { acknowledged: 1, version, sent: 1, closed: false };
+            let entry = KeyState { acknowledged: 1, version, sent: 1, busy: false };
             self.keys.lock()[number as usize] = entry;
             Ok::<(), String>(())
         });
@@ -259,7 +263,7 @@ impl Book {
             let read = self.client.get(key(number)).timeout(FILL_TIMEOUT).await;
             let entry = read.map_err(|error| format!("read {} back: {error}", key(number)))?;
             let shown = entry.as_ref().map(|entry| (&entry.value[..], entry.version));
-            Ok::<_, String>(bounds.judge(number, shown))
+            Ok::<_, String>(bounds.check(number, shown))
         });
         let found: Vec<_> = stream::iter(reads).buffer_unordered(FILLERS).try_collect().await?;
         Ok(found.into_iter().flatten().collect())
@@ -269,7 +273,7 @@ impl Book {
         self.close_phase();
         let mut phases = self.phases.lock();
         phases.0.push(Phase { name: name.to_owned(), ..Phase::default() });
-        phases.1 = Began::now();
+        phases.1 = PhaseStart::now();
     }
 
     fn close_phase(&self) {
@@ -309,7 +313,7 @@ impl Book {
         phase.took.push(took);
         *phase.attempts.entry(tried.len() + usize::from(answered.is_ok())).or_default() += 1;
         for attempt in &tried {
-            *phase.met.entry(met(&attempt.told)).or_default() += 1;
+            *phase.causes.entry(cause(&attempt.details)).or_default() += 1;
         }
         let slower = phase.slowest.len() < SLOWEST_MAX || took > phase.slowest[0].0;
         if answered.is_ok() && slower {
@@ -317,7 +321,11 @@ impl Book {
             let by: Vec<String> =
                 served.map(|at| format!(", shard {} by n{}", at.shard, at.node)).collect();
             let at = (due - self.began).as_secs_f64();
-            let text = format!("due at {at:.3} s, a {kind}{}{}", by.concat(), story(&tried, due));
+            let text = format!(
+                "due at {at:.3} s, a {kind}{}{}",
+                by.concat(),
+                format_attempts(&tried, due)
+            );
             phase.slowest.push((took, text));
             phase.slowest.sort();
             let surplus = phase.slowest.len().saturating_sub(SLOWEST_MAX);
@@ -332,9 +340,11 @@ impl Book {
                 phase.wrong.extend(wrong);
             }
             Err(why) => {
-                let story = story(&tried, due);
+                let format_attempts = format_attempts(&tried, due);
                 let took = took.as_secs_f64();
-                phase.failed.push(format!("request {number}, a {kind}, {took:.3} s: {why}{story}"));
+                phase.failed.push(format!(
+                    "request {number}, a {kind}, {took:.3} s: {why}{format_attempts}"
+                ));
             }
         }
     }
@@ -357,7 +367,7 @@ impl Book {
         Bounds { newest: self.keys.lock()[number as usize].sent, ..bounds }
     }
 
-    async fn read(&self, random: &mut StdRng) -> Answered {
+    async fn read(&self, random: &mut StdRng) -> RequestResult {
         let number = self.draw(random);
         let bounds = self.bounds(number);
         let get = self.client.get(key(number)).timeout(self.shape.deadline);
@@ -365,10 +375,10 @@ impl Book {
         let read = get.read().await.map_err(|error| error.to_string())?;
         let bounds = self.until_now(number, bounds);
         let shown = read.entry.as_ref().map(|entry| (&entry.value[..], entry.version));
-        Ok((vec![read.served], bounds.judge(number, shown).into_iter().collect()))
+        Ok((vec![read.served], bounds.check(number, shown).into_iter().collect()))
     }
 
-    async fn scan(&self, random: &mut StdRng) -> Answered {
+    async fn scan(&self, random: &mut StdRng) -> RequestResult {
         let first = random.random_range(0..self.shape.keys.saturating_sub(SCAN_KEYS).max(1));
         let last = (first + SCAN_KEYS).min(self.shape.keys);
         let before: Vec<Bounds> = (first..last).map(|number| self.bounds(number)).collect();
@@ -389,18 +399,18 @@ impl Book {
         for (number, bounds) in (first..last).zip(before) {
             let bounds = self.until_now(number, bounds);
             let shown = shown.get(&number).map(|entry| (&entry.value[..], entry.version));
-            wrong.extend(bounds.judge(number, shown).map(|why| format!("a scan: {why}")));
+            wrong.extend(bounds.check(number, shown).map(|why| format!("a scan: {why}")));
         }
         Ok((Vec::new(), wrong))
     }
 
     /// Reserves a key that has no write in flight.
-    fn open(&self, random: &mut StdRng) -> Option<(u64, Key)> {
+    fn reserve_key(&self, random: &mut StdRng) -> Option<(u64, KeyState)> {
         for _ in 0..DRAWS {
             let number = self.draw(random);
             let key = &mut self.keys.lock()[number as usize];
-            if !key.closed {
-                (key.closed, key.sent) = (true, key.sent + 1);
+            if !key.busy {
+                (key.busy, key.sent) = (true, key.sent + 1);
                 return Some((number, *key));
             }
         }
@@ -409,8 +419,8 @@ impl Book {
 
     /// Writes a key. Half of the writes are conditional on the last version, so that applying one
     /// twice causes a mismatch.
-    async fn write(&self, random: &mut StdRng) -> Answered {
-        let Some((number, entry)) = self.open(random) else {
+    async fn write(&self, random: &mut StdRng) -> RequestResult {
+        let Some((number, entry)) = self.reserve_key(random) else {
             return Err("the harness found no key to write".to_owned());
         };
         let put = self.client.put(key(number), value(&self.shape, number, entry.sent));
@@ -424,7 +434,7 @@ impl Book {
         match written {
             Ok(Cas::Applied(written)) => {
                 (entry.acknowledged, entry.version) = (entry.sent, written.version.0);
-                entry.closed = false;
+                entry.busy = false;
                 Ok((vec![written.served], Vec::new()))
             }
             Ok(Cas::Mismatch { current, served }) => {
@@ -437,7 +447,7 @@ impl Book {
             }
             Err(error) => {
                 // After an unknown outcome, the key is never written again.
-                entry.closed = error.outcome() != Outcome::NotApplied;
+                entry.busy = error.outcome() != Outcome::NotApplied;
                 Err(error.to_string())
             }
         }
@@ -445,27 +455,27 @@ impl Book {
 }
 
 /// Extracts the cause of a failed attempt, with request-specific numbers masked.
-fn met(told: &str) -> String {
-    let failure = told.split("failure=").nth(1).unwrap_or(told);
+fn cause(details: &str) -> String {
+    let failure = details.split("failure=").nth(1).unwrap_or(details);
     let words = failure.split(" step=").next().unwrap_or(failure);
     words.chars().map(|letter| if letter.is_ascii_digit() { '#' } else { letter }).collect()
 }
 
-fn story(tried: &[Attempt], due: Instant) -> String {
+fn format_attempts(tried: &[Attempt], due: Instant) -> String {
     let line = |attempt: &Attempt| {
-        format!("\n      at {:.3} s: {}", (attempt.at - due).as_secs_f64(), attempt.told)
+        format!("\n      at {:.3} s: {}", (attempt.at - due).as_secs_f64(), attempt.details)
     };
     tried.iter().map(line).collect()
 }
 
-impl Began {
-    fn now() -> Began {
-        Began { at: Instant::now(), processors: Processors::now() }
+impl PhaseStart {
+    fn now() -> PhaseStart {
+        PhaseStart { at: Instant::now(), cpu: CpuTicks::now() }
     }
 
     fn until_now(&self, phase: &mut Phase) {
         phase.lasted = self.at.elapsed();
-        phase.stolen = Processors::now().stolen_since(self.processors);
+        phase.stolen = CpuTicks::now().stolen_since(self.cpu);
     }
 }
 
@@ -495,14 +505,15 @@ impl Phase {
 
     /// Describes the `count` slowest requests, slowest first.
     pub fn slowest(&self, count: usize) -> impl Iterator<Item = String> {
-        let told =
-            |(took, told): &(Duration, String)| format!("{:.3} s: {told}", took.as_secs_f64());
-        self.slowest.iter().rev().take(count).map(told)
+        let details = |(took, details): &(Duration, String)| {
+            format!("{:.3} s: {details}", took.as_secs_f64())
+        };
+        self.slowest.iter().rev().take(count).map(details)
     }
 
     /// Describes the first failed requests and violations.
-    pub fn told(&self) -> impl Iterator<Item = &String> {
-        self.failed.iter().take(TOLD_MAX).chain(self.wrong.iter().take(TOLD_MAX))
+    pub fn problems(&self) -> impl Iterator<Item = &String> {
+        self.failed.iter().take(REPORTED_MAX).chain(self.wrong.iter().take(REPORTED_MAX))
     }
 }
 
@@ -510,7 +521,7 @@ impl Phase {
 mod tests {
     use super::*;
 
-    const SHAPE: Shape = Shape {
+    const SHAPE: LoadShape = LoadShape {
         keys: 10,
         value_bytes: 64,
         rate: 1,
@@ -520,33 +531,33 @@ mod tests {
     };
 
     #[test]
-    fn a_value_says_which_write_it_is_of() {
+    fn a_value_identifies_its_write() {
         let text = value(&SHAPE, 7, 31);
-        assert_eq!((text.len(), turn(7, text.as_bytes())), (64, Some(31)));
-        assert_eq!(turn(8, text.as_bytes()), None, "value of another key");
+        assert_eq!((text.len(), seq(7, text.as_bytes())), (64, Some(31)));
+        assert_eq!(seq(8, text.as_bytes()), None, "value of another key");
         assert_eq!(number(key(12).as_bytes()), Some(12));
     }
 
     #[test]
-    fn a_read_shows_what_was_acknowledged_or_is_under_way_and_nothing_else() {
-        let oldest = Key { acknowledged: 3, version: 30, sent: 3, closed: false };
+    fn reads_return_only_acknowledged_or_in_flight_writes() {
+        let oldest = KeyState { acknowledged: 3, version: 30, sent: 3, busy: false };
         let bounds = Bounds { oldest, newest: 4 };
-        let judge = |turn: u64, version| {
-            bounds.judge(7, Some((value(&SHAPE, 7, turn).as_bytes(), Version(version))))
+        let check = |seq: u64, version| {
+            bounds.check(7, Some((value(&SHAPE, 7, seq).as_bytes(), Version(version))))
         };
-        assert_eq!(judge(3, 30), None);
-        assert_eq!(judge(4, 35), None, "the write was in flight");
-        assert!(judge(2, 20).is_some(), "older than the acknowledged write");
-        assert!(judge(5, 50).is_some(), "never sent");
-        assert!(judge(3, 31).is_some(), "applied twice");
-        assert!(bounds.judge(7, None).is_some(), "lost");
-        assert!(bounds.judge(7, Some((b"x", Version(30)))).is_some());
+        assert_eq!(check(3, 30), None);
+        assert_eq!(check(4, 35), None, "the write was in flight");
+        assert!(check(2, 20).is_some(), "older than the acknowledged write");
+        assert!(check(5, 50).is_some(), "never sent");
+        assert!(check(3, 31).is_some(), "applied twice");
+        assert!(bounds.check(7, None).is_some(), "lost");
+        assert!(bounds.check(7, Some((b"x", Version(30)))).is_some());
     }
 
     #[test]
-    fn what_attempts_met_is_counted_without_numbers() {
-        let one = met("shard=3 failure=node 7 no longer leads step=Step { .. }");
+    fn causes_are_grouped_without_numbers() {
+        let one = cause("shard=3 failure=node 7 no longer leads step=Step { .. }");
         assert_eq!(one, "node # no longer leads");
-        assert_eq!(one, met("shard=4 failure=node 9 no longer leads step=Step { .. }"));
+        assert_eq!(one, cause("shard=4 failure=node 9 no longer leads step=Step { .. }"));
     }
 }

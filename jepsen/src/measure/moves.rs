@@ -21,12 +21,12 @@ const POLL: Duration = Duration::from_millis(100);
 /// Interval between progress lines of an operation.
 const PROGRESS: Duration = Duration::from_secs(5);
 /// Timeout for operations and other background work.
-pub const PATIENCE: Duration = Duration::from_secs(300);
+pub const TIMEOUT: Duration = Duration::from_secs(300);
 /// Time for which the shard map must be unchanged to count as settled; longer than a failpoint
 /// delays a recorded step from reaching the nodes.
-const STAYS: Duration = Duration::from_secs(1);
+const STABLE_FOR: Duration = Duration::from_secs(1);
 /// Maximum lag of a replica that counts as caught up.
-const NEAR_ENTRIES: u64 = 500;
+const LAG_MAX: u64 = 500;
 /// Interval between checks of the shard map invariants.
 const MAP_POLL: Duration = Duration::from_millis(50);
 
@@ -44,8 +44,8 @@ pub fn placement(map: &ClusterMap) -> Placement {
 
 /// Lists violations of the shard map invariants: the arcs tile the ring, a shard has at most one
 /// replica per node, and replica ids are unique.
-pub fn faults(map: &ClusterMap) -> Vec<String> {
-    let mut faults = Vec::new();
+pub fn violations(map: &ClusterMap) -> Vec<String> {
+    let mut violations = Vec::new();
     let mut arcs: Vec<(u64, u64)> =
         map.shards.iter().filter(|s| s.id.0 != 0).map(|s| (s.start, s.end)).collect();
     arcs.sort_unstable();
@@ -53,20 +53,21 @@ pub fn faults(map: &ClusterMap) -> Vec<String> {
     for (at, (start, end)) in arcs.iter().enumerate() {
         let next = arcs.get(at + 1).map_or(arcs[0].0, |next| next.0);
         if *end != next && !whole {
-            faults.push(format!("the arc from {start:016x} ends at {end:016x}, next {next:016x}"));
+            violations
+                .push(format!("the arc from {start:016x} ends at {end:016x}, next {next:016x}"));
         }
     }
     let mut ids = BTreeSet::new();
     for shard in &map.shards {
         let nodes: BTreeSet<NodeId> = shard.replicas.iter().map(|replica| replica.node).collect();
         if nodes.len() < shard.replicas.len() {
-            faults.push(format!("shard {} has two replicas on a node", shard.id));
+            violations.push(format!("shard {} has two replicas on a node", shard.id));
         }
         if shard.replicas.iter().any(|replica| !ids.insert(replica.id)) {
-            faults.push(format!("shard {} has a duplicate replica id", shard.id));
+            violations.push(format!("shard {} has a duplicate replica id", shard.id));
         }
     }
-    faults
+    violations
 }
 
 /// Background task that checks every node's shard map.
@@ -82,28 +83,32 @@ impl MapWatch {
         let client = builder.connect_lazy().map_err(|error| error.to_string())?;
         let (stop, stopped) = watch::channel(false);
         let watching = tokio::spawn(async move {
-            let (mut looks, mut found) = (0, BTreeSet::new());
+            let (mut checks, mut found) = (0, BTreeSet::new());
             while !*stopped.borrow() {
                 tokio::time::sleep(MAP_POLL).await;
                 for node in client.admin().cached_map().nodes {
                     let Ok(map) = client.admin().map_of(&node.address).await else { continue };
-                    looks += 1;
-                    found.extend(faults(&map));
+                    checks += 1;
+                    found.extend(violations(&map));
                 }
             }
-            (looks, found)
+            (checks, found)
         });
         Ok(MapWatch { stop, watching })
     }
 
     /// Stops the task and checks the nodes for orphans. Prints the violations and returns true if
     /// there are none.
-    pub async fn judge(self, cluster: &Cluster) -> Result<bool, String> {
-        let (looks, faults) = self.stop().await?;
-        let left = left_over(cluster, PATIENCE / 5).await?;
-        println!("{looks} maps checked, {} violations; {} left over", faults.len(), left.len());
-        faults.iter().chain(&left).for_each(|line| println!("  {line}"));
-        Ok(faults.is_empty() && left.is_empty())
+    pub async fn check(self, cluster: &Cluster) -> Result<bool, String> {
+        let (checks, violations) = self.stop().await?;
+        let left = wait_no_orphans(cluster, TIMEOUT / 5).await?;
+        println!(
+            "{checks} maps checked, {} violations; {} left over",
+            violations.len(),
+            left.len()
+        );
+        violations.iter().chain(&left).for_each(|line| println!("  {line}"));
+        Ok(violations.is_empty() && left.is_empty())
     }
 
     /// Stops the task and returns the number of maps checked and the violations.
@@ -114,19 +119,19 @@ impl MapWatch {
 }
 
 /// Disables automatic moves and splits.
-pub async fn by_hand(client: &Client) -> Result<(), String> {
-    balancing(client, BalancingChange { automatic: Some(false), ..BalancingChange::default() })
+pub async fn disable_balancer(client: &Client) -> Result<(), String> {
+    set_balancing(client, BalancingChange { automatic: Some(false), ..BalancingChange::default() })
         .await
 }
 
 /// Changes the balancing settings.
-pub async fn balancing(client: &Client, change: BalancingChange) -> Result<(), String> {
+pub async fn set_balancing(client: &Client, change: BalancingChange) -> Result<(), String> {
     let set = client.admin().set_balancing(change).await;
     set.map(drop).map_err(|error| format!("set balancing: {error}"))
 }
 
 /// Waits for a rebalance plan that has at least one move.
-pub async fn planned(client: &Client) -> Result<Plan, String> {
+pub async fn wait_for_plan(client: &Client) -> Result<Plan, String> {
     let began = Instant::now();
     loop {
         let plan = client.admin().plan_rebalance(&PlanOptions::default()).await;
@@ -135,7 +140,7 @@ pub async fn planned(client: &Client) -> Result<Plan, String> {
             println!("        {}", plan_line(&plan));
             return Ok(plan);
         }
-        if began.elapsed() >= PATIENCE / 5 {
+        if began.elapsed() >= TIMEOUT / 5 {
             return Err(format!("there is nothing to move: {:?}", plan.stalled));
         }
         tokio::time::sleep(POLL).await;
@@ -167,7 +172,7 @@ pub async fn arcs(client: &Client) -> Result<Arcs, String> {
 /// Splits a shard.
 pub async fn split(client: &Client, shard: ShardId, at: SplitAt) -> Result<(), String> {
     let admin = client.admin();
-    let begun = asked(|| admin.split_shard(shard, at, false)).await;
+    let begun = retry_conflicts(|| admin.split_shard(shard, at, false)).await;
     let begun = begun.map_err(|error| format!("split shard {shard}: {error}"))?;
     let operation = begun.operation.ok_or("split returned no operation")?;
     done(client, operation.id).await
@@ -189,20 +194,20 @@ pub fn middle(start: u64, end: u64) -> u64 {
 /// Merges two adjacent shards.
 pub async fn merge(client: &Client, left: ShardId, right: ShardId) -> Result<(), String> {
     let admin = client.admin();
-    let begun = asked(|| admin.merge_shards(left, right, false)).await;
+    let begun = retry_conflicts(|| admin.merge_shards(left, right, false)).await;
     let begun = begun.map_err(|error| format!("merge shard {right} into shard {left}: {error}"))?;
     let operation = begun.operation.ok_or("merge returned no operation")?;
     done(client, operation.id).await
 }
 
 /// Retries a request while it conflicts with shard map changes.
-async fn asked<T, A: Future<Output = Result<T, coracle_client::Error>>>(
+async fn retry_conflicts<T, A: Future<Output = Result<T, coracle_client::Error>>>(
     ask: impl Fn() -> A,
 ) -> Result<T, coracle_client::Error> {
     let began = Instant::now();
     loop {
         match ask().await {
-            Err(error) if error.kind() == ErrorKind::Conflict && began.elapsed() < PATIENCE / 5 => {
+            Err(error) if error.kind() == ErrorKind::Conflict && began.elapsed() < TIMEOUT / 5 => {
                 tokio::time::sleep(POLL).await;
             }
             answered => return answered,
@@ -218,7 +223,7 @@ pub async fn done(client: &Client, id: OperationId) -> Result<(), String> {
 
 /// Polls an operation until it ends, and prints its progress.
 pub async fn follow(client: &Client, id: OperationId) -> Result<ClusterOperation, String> {
-    let (began, mut told) = (Instant::now(), Instant::now());
+    let (began, mut printed) = (Instant::now(), Instant::now());
     loop {
         let last = match client.admin().operation(id).await {
             Ok(Some(operation)) if operation.has_ended() => {
@@ -230,11 +235,11 @@ pub async fn follow(client: &Client, id: OperationId) -> Result<ClusterOperation
             Ok(None) => return Err(format!("unknown operation {id}")),
             Err(error) => format!("operation {id}: {error}"),
         };
-        if told.elapsed() >= PROGRESS {
-            told = Instant::now();
+        if printed.elapsed() >= PROGRESS {
+            printed = Instant::now();
             println!("        {last}");
         }
-        if began.elapsed() >= PATIENCE {
+        if began.elapsed() >= TIMEOUT {
             return Err(format!("operation {id} timed out: {last}"));
         }
         tokio::time::sleep(POLL).await;
@@ -263,7 +268,7 @@ pub fn line(operation: &ClusterOperation) -> String {
 
 /// Returns the shard map if all reachable nodes have the same one; updates reach them at different
 /// times.
-async fn agreed(client: &Client) -> Result<ClusterMap, String> {
+async fn agreed_map(client: &Client) -> Result<ClusterMap, String> {
     let mut newest: Option<ClusterMap> = None;
     for node in client.admin().cached_map().nodes {
         let Ok(map) = client.admin().map_of(&node.address).await else { continue };
@@ -284,7 +289,7 @@ pub async fn settle(client: &Client) -> Result<ClusterMap, String> {
     loop {
         // Read the operations first, so that the maps include the effects of those that have ended.
         let operations = client.admin().operations().await.map_err(|error| error.to_string());
-        let why = match (operations, agreed(client).await) {
+        let why = match (operations, agreed_map(client).await) {
             (Ok(operations), Ok(map)) => {
                 let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
                 let moves = replicas.any(|replica| replica.joining || replica.goes);
@@ -293,7 +298,7 @@ pub async fn settle(client: &Client) -> Result<ClusterMap, String> {
                     (false, None) => {
                         let (epoch, at) = *since.get_or_insert((map.epoch, Instant::now()));
                         match epoch == map.epoch {
-                            true if at.elapsed() >= STAYS => return Ok(map),
+                            true if at.elapsed() >= STABLE_FOR => return Ok(map),
                             true => {}
                             false => since = None,
                         }
@@ -305,7 +310,7 @@ pub async fn settle(client: &Client) -> Result<ClusterMap, String> {
             }
             (Err(why), _) | (_, Err(why)) => why,
         };
-        if began.elapsed() >= PATIENCE {
+        if began.elapsed() >= TIMEOUT {
             return Err(format!("the cluster does not settle: {why}"));
         }
         tokio::time::sleep(POLL).await;
@@ -314,7 +319,7 @@ pub async fn settle(client: &Client) -> Result<ClusterMap, String> {
 
 /// Waits until a restarted node is ready and its replicas have nearly caught up with their leaders.
 pub async fn caught_up(cluster: &mut Cluster, at: usize) -> Result<(), String> {
-    cluster.wait_back(at).await?;
+    cluster.wait_restarted(at).await?;
     cluster.wait_ready(at).await?;
     let (began, node) = (Instant::now(), cluster.status(at).await?.node.id);
     loop {
@@ -324,7 +329,7 @@ pub async fn caught_up(cluster: &mut Cluster, at: usize) -> Result<(), String> {
             let groups = cluster.status(other).await.map(|status| status.groups);
             let members = groups.unwrap_or_default().into_iter().flat_map(|group| group.members);
             for member in members.filter(|member| member.node == node) {
-                let is_near = member.lag_entries <= NEAR_ENTRIES && member.matched_index > 0;
+                let is_near = member.lag_entries <= LAG_MAX && member.matched_index > 0;
                 *(if is_near { &mut near } else { &mut far }) += 1;
             }
         }
@@ -332,7 +337,7 @@ pub async fn caught_up(cluster: &mut Cluster, at: usize) -> Result<(), String> {
         if far == 0 && near >= own {
             return Ok(());
         }
-        if began.elapsed() >= PATIENCE {
+        if began.elapsed() >= TIMEOUT {
             return Err(format!("n{}: {near} replicas are up to date, {far} not", at + 1));
         }
         tokio::time::sleep(POLL).await;
@@ -340,19 +345,19 @@ pub async fn caught_up(cluster: &mut Cluster, at: usize) -> Result<(), String> {
 }
 
 /// Waits until the nodes hold exactly the replicas in the shard map. Returns the differences that
-/// remain after `patience`.
-pub async fn left_over(cluster: &Cluster, patience: Duration) -> Result<Vec<String>, String> {
+/// remain after `timeout`.
+pub async fn wait_no_orphans(cluster: &Cluster, timeout: Duration) -> Result<Vec<String>, String> {
     let began = Instant::now();
     loop {
-        let found = strays(cluster).await?;
-        if found.is_empty() || began.elapsed() >= patience {
+        let found = orphans(cluster).await?;
+        if found.is_empty() || began.elapsed() >= timeout {
             return Ok(found);
         }
         tokio::time::sleep(POLL).await;
     }
 }
 
-async fn strays(cluster: &Cluster) -> Result<Vec<String>, String> {
+async fn orphans(cluster: &Cluster) -> Result<Vec<String>, String> {
     let map = cluster.client().admin().map().await.map_err(|error| error.to_string())?;
     let mut found = Vec::new();
     for at in (0..cluster.len()).filter(|at| cluster.is_running(*at)) {
@@ -387,7 +392,7 @@ async fn strays(cluster: &Cluster) -> Result<Vec<String>, String> {
 }
 
 /// Sums a counter metric over all running nodes.
-pub async fn counted(cluster: &Cluster, metric: &str) -> Result<u64, String> {
+pub async fn metric_sum(cluster: &Cluster, metric: &str) -> Result<u64, String> {
     let mut sum = 0.0;
     for at in (0..cluster.len()).filter(|at| cluster.is_running(*at)) {
         let text = http_get(cluster.http(at), "/metrics").await?;
@@ -433,15 +438,15 @@ mod tests {
     }
 
     #[test]
-    fn maps_that_cannot_be_are_seen() {
-        assert_eq!(faults(&map(&[(0, 7), (7, 9), (9, 0)])), Vec::<String>::new());
-        assert_eq!(faults(&map(&[(5, 9), (9, 5)])), Vec::<String>::new(), "wraps around");
-        assert_eq!(faults(&map(&[(0, 0)])), Vec::<String>::new(), "a single shard");
-        assert_eq!(faults(&map(&[(0, 7), (8, 0)])).len(), 1, "a gap");
-        assert_eq!(faults(&map(&[(0, 8), (7, 0)])).len(), 1, "an overlap");
+    fn invalid_maps_are_detected() {
+        assert_eq!(violations(&map(&[(0, 7), (7, 9), (9, 0)])), Vec::<String>::new());
+        assert_eq!(violations(&map(&[(5, 9), (9, 5)])), Vec::<String>::new(), "wraps around");
+        assert_eq!(violations(&map(&[(0, 0)])), Vec::<String>::new(), "a single shard");
+        assert_eq!(violations(&map(&[(0, 7), (8, 0)])).len(), 1, "a gap");
+        assert_eq!(violations(&map(&[(0, 8), (7, 0)])).len(), 1, "an overlap");
         let mut twice = map(&[(0, 7), (7, 0)]);
         twice.shards[0].replicas[1].node = twice.shards[0].replicas[0].node;
         twice.shards[1].replicas[0].id = twice.shards[1].replicas[1].id;
-        assert_eq!(faults(&twice).len(), 2);
+        assert_eq!(violations(&twice).len(), 2);
     }
 }

@@ -12,11 +12,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::Quantiles;
-use super::reads::{BOUND, FOLLOWER, LATE, LEADER, Plan};
+use super::reads::{BOUND, FOLLOWER, LAGGING, LEADER, Options};
 use super::reads_judge::Ticks;
 use super::reads_sessions::reader;
 use crate::cluster::process::Cluster;
-use crate::cluster::proxy::{Mix, Proxies};
+use crate::cluster::proxy::{FaultRates, Proxies};
 
 /// Number of counters, each with its own writer.
 pub(super) const COUNTERS: usize = 4;
@@ -44,15 +44,15 @@ pub(super) fn value_of(entry: Option<&Entry>) -> u64 {
 }
 
 /// The counter writers and the acknowledgement time of each value.
-pub(super) struct Ticking {
+pub(super) struct Ticker {
     ledgers: Vec<Arc<Mutex<Ticks>>>,
     written: Arc<AtomicU64>,
     stop: watch::Sender<bool>,
     writers: JoinSet<()>,
 }
 
-impl Ticking {
-    pub(super) async fn start(cluster: &Cluster) -> Result<Ticking, String> {
+impl Ticker {
+    pub(super) async fn start(cluster: &Cluster) -> Result<Ticker, String> {
         let (stop, stopped) = watch::channel(false);
         let written = Arc::new(AtomicU64::new(0));
         let ledgers: Vec<Arc<Mutex<Ticks>>> = (0..COUNTERS).map(|_| Arc::default()).collect();
@@ -74,7 +74,7 @@ impl Ticking {
                 }
             });
         }
-        Ok(Ticking { ledgers, written, stop, writers })
+        Ok(Ticker { ledgers, written, stop, writers })
     }
 
     pub(super) fn written(&self) -> u64 {
@@ -88,24 +88,24 @@ impl Ticking {
 }
 
 /// Samples the staleness of the lagging follower.
-pub(super) async fn ages(cluster: &Cluster, ticking: &Ticking) -> Result<Vec<Duration>, String> {
+pub(super) async fn ages(cluster: &Cluster, ticker: &Ticker) -> Result<Vec<Duration>, String> {
     // Use separate proxies, so that these reads do not affect other counts.
-    let proxies = Proxies::start(&cluster.addresses(), Mix::default(), 0).await?;
-    let client = reader(cluster, &proxies, &[LATE])?;
+    let proxies = Proxies::start(&cluster.addresses(), FaultRates::default(), 0).await?;
+    let client = reader(cluster, &proxies, &[LAGGING])?;
     let mut ages = Vec::with_capacity(SAMPLES);
     for sample in 0..SAMPLES {
         let (counter, begun) = (sample % COUNTERS, Instant::now());
         let get = client.get(tick_key(counter)).consistency(Consistency::Any).timeout(TIMEOUT);
-        let read = get.read().await.map_err(|error| format!("n{}: {error}", LATE + 1))?;
+        let read = get.read().await.map_err(|error| format!("n{}: {error}", LAGGING + 1))?;
         let value = value_of(read.entry.as_ref());
-        ages.push(ticking.ledgers[counter].lock().age(begun, value));
+        ages.push(ticker.ledgers[counter].lock().age(begun, value));
     }
     Ok(ages)
 }
 
 /// Statistics of all readers.
 #[derive(Default)]
-struct Counts {
+struct ReadStats {
     reads: AtomicU64,
     by_leader: AtomicU64,
     by_late: AtomicU64,
@@ -116,20 +116,20 @@ struct Counts {
 
 /// Checks the required number of reads and returns whether all met their bound.
 pub(super) async fn check(
-    plan: &Plan,
+    opts: &Options,
     cluster: &Cluster,
     proxies: &Proxies,
-    ticking: &Ticking,
+    ticker: &Ticker,
 ) -> Result<bool, String> {
-    let (counts, began) = (Arc::new(Counts::default()), Instant::now());
-    let late = cluster.status(LATE).await?.node.id;
+    let (counts, began) = (Arc::new(ReadStats::default()), Instant::now());
+    let late = cluster.status(LAGGING).await?.node.id;
     let mut readers = JoinSet::new();
     for number in 0..READERS {
         let reached: &[usize] =
-            if number % 2 == 0 { &[LEADER, FOLLOWER, LATE] } else { &[FOLLOWER, LATE] };
+            if number % 2 == 0 { &[LEADER, FOLLOWER, LAGGING] } else { &[FOLLOWER, LAGGING] };
         let client = reader(cluster, proxies, reached)?;
-        let (counts, ledgers) = (counts.clone(), ticking.ledgers.clone());
-        let wanted = plan.bounded;
+        let (counts, ledgers) = (counts.clone(), ticker.ledgers.clone());
+        let wanted = opts.bounded;
         readers.spawn(async move {
             while counts.reads.load(Ordering::Relaxed) < wanted {
                 for (counter, ledger) in ledgers.iter().enumerate() {
@@ -143,14 +143,14 @@ pub(super) async fn check(
     while let Some(ended) = readers.join_next().await {
         ended.map_err(|error| format!("a reader: {error}"))?;
     }
-    Ok(summary(plan, &counts, began.elapsed()))
+    Ok(summary(opts, &counts, began.elapsed()))
 }
 
 async fn read_one(
     client: &Client,
     counter: usize,
     ledger: &Mutex<Ticks>,
-    counts: &Counts,
+    counts: &ReadStats,
 ) -> Option<coracle_client::NodeId> {
     let begun = Instant::now();
     let get = client.get(tick_key(counter)).consistency(Consistency::Bounded(BOUND));
@@ -176,21 +176,21 @@ async fn read_one(
     Some(read.served.node)
 }
 
-fn summary(plan: &Plan, counts: &Counts, took: Duration) -> bool {
+fn summary(opts: &Options, counts: &ReadStats, took: Duration) -> bool {
     let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     let reads = load(&counts.reads);
     let (wrong, failed) = (counts.wrong.lock(), counts.failed.lock());
     println!(
         "reads bounded to {BOUND:?}: {reads} checked (required {}) in {:.0} s, {} by \
          leaders, {} by n{}",
-        plan.bounded,
+        opts.bounded,
         took.as_secs_f64(),
         load(&counts.by_leader),
         load(&counts.by_late),
-        LATE + 1
+        LAGGING + 1
     );
     println!("  staleness according to the ledger: {}", Quantiles::of(&counts.ages.lock()));
     println!("  older than allowed: {}; failed: {}", wrong.len(), failed.len());
     wrong.iter().chain(failed.iter()).take(10).for_each(|line| println!("  {line}"));
-    reads >= plan.bounded && wrong.is_empty() && failed.is_empty()
+    reads >= opts.bounded && wrong.is_empty() && failed.is_empty()
 }

@@ -8,12 +8,12 @@ use tokio::time::Instant;
 
 /// One session's last written and highest read value for each key. Values only increase.
 #[derive(Debug, Default)]
-pub(super) struct Session {
+pub(super) struct SessionChecker {
     seen: BTreeMap<String, u64>,
     written: BTreeMap<String, u64>,
 }
 
-impl Session {
+impl SessionChecker {
     /// Records an acknowledged write.
     pub(super) fn wrote(&mut self, key: &str, value: u64) {
         self.written.insert(key.to_owned(), value);
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn a_session_reads_its_own_writes_and_never_goes_back() {
-        let mut session = Session::default();
+        let mut session = SessionChecker::default();
         assert_eq!(session.read("a", 0), None, "not written yet");
         session.wrote("a", 3);
         assert!(session.read("a", 2).is_some_and(|why| why.contains("own write")));
@@ -75,11 +75,11 @@ mod tests {
         assert!(session.read("b", 6).is_some_and(|why| why.contains("had read 7")));
         assert!(session.read("b", 6).is_some(), "a repeated regression is reported again");
         assert_eq!(session.read("b", 7), None);
-        assert_eq!(Session::default().read("b", 6), None, "another session has not seen it");
+        assert_eq!(SessionChecker::default().read("b", 6), None, "another session has not seen it");
     }
 
     #[test]
-    fn a_bounded_read_lacks_only_what_is_younger_than_its_bound() {
+    fn a_bounded_read_may_miss_only_writes_within_its_bound() {
         let start = Instant::now() + 1_000 * MS;
         let mut ticks = Ticks::default();
         [0, 10, 20, 30].into_iter().for_each(|at| ticks.push(start + at * MS));

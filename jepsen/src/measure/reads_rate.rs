@@ -13,7 +13,7 @@ use coracle_client::{Client, Consistency};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::reads::{LEADER, Plan};
+use super::reads::{LEADER, Options};
 use crate::cluster::process::{Cluster, Setup};
 use crate::cluster::quota::Quota;
 
@@ -34,9 +34,9 @@ const WARM: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the comparison, prints it, and returns whether the required ratio is reached.
-pub(super) async fn compare(plan: &Plan) -> Result<bool, String> {
-    let setup = Setup { program: plan.program.clone(), nodes: 3, ..Setup::default() };
-    let cluster = Cluster::start_as(setup).await?;
+pub(super) async fn compare(opts: &Options) -> Result<bool, String> {
+    let setup = Setup { program: opts.program.clone(), nodes: 3, ..Setup::default() };
+    let cluster = Cluster::start_with(setup).await?;
     let spread = cluster.leaders().await;
     cluster.lead_all(LEADER).await?;
     let mut clients = Vec::new();
@@ -49,10 +49,10 @@ pub(super) async fn compare(plan: &Plan) -> Result<bool, String> {
         put.await.map_err(|error| format!("rate-{key}: {error}"))?;
     }
     let pids: Option<Vec<u32>> = (0..cluster.len()).map(|at| cluster.pid(at)).collect();
-    let quota = Quota::hold(&pids.ok_or("a server is not running")?, SHARE)?;
+    let quota = Quota::limit(&pids.ok_or("a server is not running")?, SHARE)?;
     println!("each server is limited to {SHARE} of a core; n{} leads all shards", LEADER + 1);
     let (mut leader, mut all) = (Vec::new(), Vec::new());
-    for round in 1..=plan.rounds {
+    for round in 1..=opts.rounds {
         leader.push(rate(&clients, Consistency::Linearizable).await?);
         all.push(rate(&clients, Consistency::Session).await?);
         let last = |rates: &[f64]| rates.last().copied().unwrap_or_default();
@@ -67,15 +67,17 @@ pub(super) async fn compare(plan: &Plan) -> Result<bool, String> {
         // A failed transfer cannot inflate the reference figure.
         let _ = cluster.client().admin().transfer_leader(shard, Some(to)).await;
     }
-    let beside = rate(&clients, Consistency::Linearizable).await?;
+    let reference = rate(&clients, Consistency::Linearizable).await?;
     drop(quota);
     let (leader, all) = (median(leader), median(all));
     let ratio = all / leader.max(f64::MIN_POSITIVE);
     println!(
         "medians: the leader alone {leader:.0}/s, three replicas {all:.0}/s: {ratio:.2} times"
     );
-    println!("for reference, linearizable with leaderships spread over the nodes: {beside:.0}/s");
-    Ok(ratio >= plan.ratio_min)
+    println!(
+        "for reference, linearizable with leaderships spread over the nodes: {reference:.0}/s"
+    );
+    Ok(ratio >= opts.ratio_min)
 }
 
 /// Measures reads per second.

@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::reads::{FOLLOWER, LATE, LEADER, Plan};
-use super::reads_bounded::{COUNTERS, Ticking, tick_key, value_of};
-use super::reads_judge::Session;
+use super::reads::{FOLLOWER, LAGGING, LEADER, Options};
+use super::reads_bounded::{COUNTERS, Ticker, tick_key, value_of};
+use super::reads_judge::SessionChecker;
 use crate::cluster::process::Cluster;
 use crate::cluster::proxy::Proxies;
 
@@ -30,11 +30,11 @@ const READS_AT_ONCE: u32 = 4;
 
 /// Subsequent reads, for sessions that reach only the lagging follower and for those that reach
 /// both.
-const READS_OF_LATE: u32 = 200;
-const READS_OF_BOTH: u32 = 10;
+const READS_LAGGING: u32 = 200;
+const READS_BOTH: u32 = 10;
 
 /// One session in this many reaches both followers.
-const BOTH_OF: u32 = 6;
+const BOTH_ONE_IN: u32 = 6;
 
 /// Interval between progress lines.
 const PROGRESS: Duration = Duration::from_secs(10);
@@ -44,7 +44,7 @@ const NOWHERE: &str = "127.0.0.1:1";
 
 /// Statistics of all sessions.
 #[derive(Default)]
-struct Counts {
+struct SessionStats {
     checks: AtomicU64,
     own: AtomicU64,
     wrong: Mutex<Vec<String>>,
@@ -69,41 +69,41 @@ pub(super) fn reader(
 
 /// Runs the sessions until enough reads are checked, and returns whether all passed.
 pub(super) async fn check(
-    plan: &Plan,
+    opts: &Options,
     cluster: &Cluster,
     proxies: &Proxies,
-    ticking: &Ticking,
+    ticker: &Ticker,
 ) -> Result<bool, String> {
-    let (counts, began) = (Arc::new(Counts::default()), Instant::now());
+    let (counts, began) = (Arc::new(SessionStats::default()), Instant::now());
     let mut sessions = JoinSet::new();
-    for number in 0..plan.sessions {
-        let (reached, reads, pause): (&[usize], u32, _) = match number % BOTH_OF {
-            0 => (&[FOLLOWER, LATE], READS_OF_BOTH, Duration::ZERO),
+    for number in 0..opts.sessions {
+        let (reached, reads, pause): (&[usize], u32, _) = match number % BOTH_ONE_IN {
+            0 => (&[FOLLOWER, LAGGING], READS_BOTH, Duration::ZERO),
             // Longer than the delay, because appends also queue on the delayed link.
-            _ => (&[LATE], READS_OF_LATE, plan.delay.mul_f64(1.75)),
+            _ => (&[LAGGING], READS_LAGGING, opts.delay.mul_f64(1.75)),
         };
         let writer = Client::builder().seeds(cluster.addresses()).name("coracle-jepsen-writer");
-        let one = One {
+        let worker = SessionWorker {
             number,
             writer: writer.connect_lazy().map_err(|error| error.to_string())?,
             reader: reader(cluster, proxies, reached)?,
             reads,
             pause,
-            checks: plan.checks,
+            checks: opts.checks,
             counts: counts.clone(),
         };
-        sessions.spawn(one.run());
+        sessions.spawn(worker.run());
     }
-    let told = tokio::spawn(tell(counts.clone(), began));
+    let progress = tokio::spawn(print_progress(counts.clone(), began));
     while let Some(ended) = sessions.join_next().await {
         ended.map_err(|error| format!("a session: {error}"))?;
     }
-    told.abort();
-    println!("{} counter writes so far", ticking.written());
-    Ok(summary(plan, &counts, began.elapsed()))
+    progress.abort();
+    println!("{} counter writes so far", ticker.written());
+    Ok(summary(opts, &counts, began.elapsed()))
 }
 
-async fn tell(counts: Arc<Counts>, began: Instant) {
+async fn print_progress(counts: Arc<SessionStats>, began: Instant) {
     loop {
         tokio::time::sleep(PROGRESS).await;
         let checks = counts.checks.load(Ordering::Relaxed);
@@ -112,19 +112,19 @@ async fn tell(counts: Arc<Counts>, began: Instant) {
 }
 
 /// One session.
-struct One {
+struct SessionWorker {
     number: u32,
     writer: Client,
     reader: Client,
     reads: u32,
     pause: Duration,
     checks: u64,
-    counts: Arc<Counts>,
+    counts: Arc<SessionStats>,
 }
 
-impl One {
+impl SessionWorker {
     async fn run(self) {
-        let (own, mut session) = (format!("session-{}", self.number), Session::default());
+        let (own, mut session) = (format!("session-{}", self.number), SessionChecker::default());
         let mut value = 0;
         while self.counts.checks.load(Ordering::Relaxed) < self.checks {
             value += 1;
@@ -150,7 +150,7 @@ impl One {
         }
     }
 
-    async fn read(&self, key: &str, session: &mut Session) {
+    async fn read(&self, key: &str, session: &mut SessionChecker) {
         let counts = &self.counts;
         let get = self.reader.get(key.to_owned()).consistency(Consistency::Session);
         let read = match get.timeout(READ_TIMEOUT).read().await {
@@ -169,7 +169,7 @@ impl One {
     }
 }
 
-fn summary(plan: &Plan, counts: &Counts, took: Duration) -> bool {
+fn summary(opts: &Options, counts: &SessionStats, took: Duration) -> bool {
     let checks = counts.checks.load(Ordering::Relaxed);
     let (served, wrong) = (counts.served.lock(), counts.wrong.lock());
     let followers: u64 =
@@ -179,7 +179,7 @@ fn summary(plan: &Plan, counts: &Counts, took: Duration) -> bool {
     let share = followers as f64 * 100.0 / checks.max(1) as f64;
     println!(
         "session reads: {checks} checked (required {}), {} of the session's own keys, in {:.0} s",
-        plan.checks,
+        opts.checks,
         counts.own.load(Ordering::Relaxed),
         took.as_secs_f64()
     );
@@ -189,19 +189,19 @@ fn summary(plan: &Plan, counts: &Counts, took: Duration) -> bool {
     }
     println!(
         "  by followers: {share:.1} % (required {}); readers reach only n{} and n{}, not n{}",
-        plan.followers_min,
+        opts.followers_min,
         FOLLOWER + 1,
-        LATE + 1,
+        LAGGING + 1,
         LEADER + 1
     );
     println!(
         "  forwarded to the leader after waiting at a lagging follower: {moved} (required {})",
-        plan.moved_min
+        opts.moved_min
     );
     let failed = counts.failed.lock();
     println!("  session guarantee violations: {}; failed: {}", wrong.len(), failed.len());
     wrong.iter().chain(failed.iter()).take(10).for_each(|line| println!("  {line}"));
-    let enough = checks >= plan.checks && share >= plan.followers_min && moved >= plan.moved_min;
+    let enough = checks >= opts.checks && share >= opts.followers_min && moved >= opts.moved_min;
     if !enough {
         println!("FAIL: fewer reads than required");
     }

@@ -15,7 +15,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
 use super::block_on;
-use super::reclaim_keys::{Finding, Keys};
+use super::reclaim_keys::{CheckResult, Keys};
 use crate::cluster::process::{Cluster, Setup};
 use crate::cluster::proxy;
 
@@ -34,7 +34,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const SLACK: Duration = Duration::from_secs(2);
 
 /// Deadline for reclaiming the data; missing it fails the test.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Pause between compactions. Each reclaims based on the state that the previous one made durable.
 const PAUSE: Duration = Duration::from_secs(3);
@@ -49,7 +49,7 @@ const FILLERS_PER_ROUND: u32 = 128;
 
 /// Options of the test.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct Options {
     /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
     /// Number of shards.
@@ -67,42 +67,42 @@ pub struct Plan {
 }
 
 /// Runs the test, prints the results, and returns whether it passed.
-pub fn run(plan: &Plan) -> Result<bool, String> {
-    block_on(measure(plan))
+pub fn run(opts: &Options) -> Result<bool, String> {
+    block_on(measure(opts))
 }
 
 /// State of a running test.
-struct Run {
+struct ReclaimRun {
     cluster: Cluster,
     kv: Keyspace,
     /// One session for all steps: a key that it saw as expired must stay expired.
     session: Keyspace,
     keys: Keys,
-    held: bool,
+    passed: bool,
 }
 
-async fn measure(plan: &Plan) -> Result<bool, String> {
+async fn measure(opts: &Options) -> Result<bool, String> {
     println!(
         "seed {}: {} keys with TTL {:?}, {} overwritten {} times, history {:?}",
-        plan.seed,
-        plan.keys,
-        plan.ttl,
-        Keys::kept_of(plan.keys),
+        opts.seed,
+        opts.keys,
+        opts.ttl,
+        Keys::kept_of(opts.keys),
         Keys::ROUNDS,
-        plan.history
+        opts.history
     );
-    let mut run = start(plan).await?;
+    let mut run = start(opts).await?;
     let empty = run.disk()?;
-    run.load(plan.ttl).await?;
+    run.load(opts.ttl).await?;
     let loaded = Instant::now();
     compact_all(&run.cluster).await?;
     let before = run.disk()?;
     run.check("written, not yet expired", false).await?;
-    tokio::time::sleep_until(loaded + plan.ttl + SLACK).await;
+    tokio::time::sleep_until(loaded + opts.ttl + SLACK).await;
     run.check("expired", true).await?;
     // Expired keys stay readable at older versions until the retention has passed.
-    tokio::time::sleep_until(loaded + plan.ttl + plan.history + SLACK).await;
-    let after = run.reclaim(empty, before, plan.left_max).await?;
+    tokio::time::sleep_until(loaded + opts.ttl + opts.history + SLACK).await;
+    let after = run.reclaim(empty, before, opts.left_max).await?;
     run.check("compacted", true).await?;
     run.crash_all().await?;
     run.check("all nodes killed and restarted", true).await?;
@@ -110,9 +110,9 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
         run.fail_over(at).await?;
         run.check(&format!("n{} killed, others lead", at + 1), true).await?;
         run.cluster.restart(at)?;
-        run.cluster.wait_back(at).await?;
+        run.cluster.wait_restarted(at).await?;
     }
-    let shards = run.by_snapshot(plan.seed).await?;
+    let shards = run.force_snapshots(opts.seed).await?;
     run.lead_all(run.cluster.len() - 1).await?;
     run.check(&format!("n3 leads, from snapshots of {shards} shards"), true).await?;
     let mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
@@ -123,8 +123,8 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
         mib(after),
         left(empty, before, after)
     );
-    println!("{}", if run.held { "PASS" } else { "FAIL" });
-    Ok(run.held)
+    println!("{}", if run.passed { "PASS" } else { "FAIL" });
+    Ok(run.passed)
 }
 
 /// Returns the remaining bytes as a percentage of those added to the empty cluster.
@@ -133,23 +133,23 @@ fn left(empty: u64, before: u64, after: u64) -> f64 {
     after.saturating_sub(empty) as f64 * 100.0 / came as f64
 }
 
-async fn start(plan: &Plan) -> Result<Run, String> {
-    let cluster = Cluster::start_as(Setup {
-        program: plan.program.clone(),
+async fn start(opts: &Options) -> Result<ReclaimRun, String> {
+    let cluster = Cluster::start_with(Setup {
+        program: opts.program.clone(),
         nodes: 3,
-        shards: plan.shards,
+        shards: opts.shards,
         settings: SETTINGS.iter().map(ToString::to_string).collect(),
         ..Setup::default()
     });
     let cluster = cluster.await?;
-    let history = Some(plan.history);
+    let history = Some(opts.history);
     let new = NewKeyspace { history, ..NewKeyspace::new(KEYSPACE) };
     let made = cluster.client().admin().create_keyspace(new).await;
     made.map_err(|error| format!("keyspace {KEYSPACE}: {error}"))?;
     let kv = cluster.client().keyspace(KEYSPACE);
     let session = another_client(&cluster)?.keyspace(KEYSPACE);
-    let keys = Keys::new(plan.keys, plan.seed);
-    Ok(Run { cluster, kv, session, keys, held: true })
+    let keys = Keys::new(opts.keys, opts.seed);
+    Ok(ReclaimRun { cluster, kv, session, keys, passed: true })
 }
 
 fn another_client(cluster: &Cluster) -> Result<Client, String> {
@@ -158,7 +158,7 @@ fn another_client(cluster: &Cluster) -> Result<Client, String> {
     Ok(client.with_consistency(coracle_client::Consistency::Session))
 }
 
-impl Run {
+impl ReclaimRun {
     /// Writes all keys.
     async fn load(&self, ttl: Duration) -> Result<(), String> {
         let began = Instant::now();
@@ -180,7 +180,7 @@ impl Run {
     /// Reads all keys in every read mode and prints those that are unexpected or missing.
     async fn check(&mut self, step: &str, expired: bool) -> Result<(), String> {
         let began = Instant::now();
-        let mut finding = Finding::default();
+        let mut finding = CheckResult::default();
         for (how, kv) in [("linearizable", &self.kv), ("session", &self.session)] {
             let failed = |error| format!("{step}, {how} reads: {error}");
             for chunk in self.keys.all().chunks(1_000) {
@@ -188,11 +188,11 @@ impl Run {
                 let found = read.await.map_err(failed)?;
                 let found = found.into_iter().map(|entry| entry.map(|entry| entry.value));
                 let found = chunk.iter().cloned().zip(found);
-                self.keys.judge(how, found, expired, &mut finding);
+                self.keys.check(how, found, expired, &mut finding);
             }
         }
         let scanned = self.scan().await.map_err(|error| format!("{step}, a scan: {error}"))?;
-        self.keys.judge_scan(&scanned, expired, &mut finding);
+        self.keys.check_scan(&scanned, expired, &mut finding);
         let verdict = if finding.wrong.is_empty() { "ok" } else { "WRONG" };
         println!(
             "{verdict:>5}: {step}: {} reads, {} keys scanned, in {:.1} s",
@@ -201,7 +201,7 @@ impl Run {
             began.elapsed().as_secs_f64()
         );
         finding.wrong.iter().take(5).for_each(|line| println!("       {line}"));
-        self.held &= finding.wrong.is_empty();
+        self.passed &= finding.wrong.is_empty();
         Ok(())
     }
 
@@ -212,12 +212,12 @@ impl Run {
 
     /// Compacts until at most `left_max` percent remain.
     async fn reclaim(&mut self, empty: u64, before: u64, left_max: f64) -> Result<u64, String> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             self.tick().await?;
             if !compact_all(&self.cluster).await? {
                 println!("WRONG: the servers do not support manual compaction");
-                self.held = false;
+                self.passed = false;
                 return self.disk();
             }
             let after = self.disk()?;
@@ -227,8 +227,8 @@ impl Run {
                 return Ok(after);
             }
             if Instant::now() >= deadline {
-                println!("WRONG: more than {left_max} % is left after {PATIENCE:?}");
-                self.held = false;
+                println!("WRONG: more than {left_max} % is left after {TIMEOUT:?}");
+                self.passed = false;
                 return Ok(after);
             }
             tokio::time::sleep(PAUSE).await;
@@ -254,7 +254,7 @@ impl Run {
         all.clone().try_for_each(|at| self.cluster.kill(at))?;
         all.clone().try_for_each(|at| self.cluster.restart(at))?;
         for at in all {
-            self.cluster.wait_back(at).await?;
+            self.cluster.wait_restarted(at).await?;
         }
         Ok(())
     }
@@ -264,7 +264,7 @@ impl Run {
         self.lead_all(at).await?;
         let before = self.cluster.leaders().await;
         self.cluster.kill(at)?;
-        self.cluster.wait_succeeded(&before).await
+        self.cluster.wait_new_leaders(&before).await
     }
 
     async fn lead_all(&self, at: usize) -> Result<(), String> {
@@ -273,12 +273,12 @@ impl Run {
 
     /// Keeps the last node down until the others have purged the entries it needs. Returns the
     /// number of shards that it then receives as snapshots.
-    async fn by_snapshot(&mut self, seed: u64) -> Result<usize, String> {
+    async fn force_snapshots(&mut self, seed: u64) -> Result<usize, String> {
         let away = self.cluster.len() - 1;
         self.lead_all(0).await?;
         let had = self.last_indexes(away).await?;
         self.cluster.kill(away)?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let mut round = 0;
         let shards = loop {
             self.fill(seed, round).await?;
@@ -293,12 +293,12 @@ impl Run {
             }
             if Instant::now() >= deadline {
                 println!("WRONG: the logs of {} shards were not purged", had.len() - count);
-                self.held = false;
+                self.passed = false;
                 break count;
             }
         };
         self.cluster.restart(away)?;
-        self.cluster.wait_back(away).await?;
+        self.cluster.wait_restarted(away).await?;
         let wanted = self.last_indexes(0).await?;
         loop {
             let groups = self.cluster.status(away).await?.groups;
@@ -308,7 +308,7 @@ impl Run {
             if wanted.iter().all(reached) {
                 return Ok(shards);
             }
-            if Instant::now() >= deadline + PATIENCE {
+            if Instant::now() >= deadline + TIMEOUT {
                 return Err(format!("n{} does not catch up: {groups:?}", away + 1));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;

@@ -17,7 +17,7 @@ pub(super) struct Keys {
 }
 
 /// One write.
-pub(super) struct Write {
+pub(super) struct KeyWrite {
     pub(super) key: Bytes,
     pub(super) expires: bool,
     /// Round number. Writes of the same round may be sent in any order.
@@ -27,7 +27,7 @@ pub(super) struct Write {
 
 /// Number of reads checked, and the violations.
 #[derive(Debug, Default)]
-pub(super) struct Finding {
+pub(super) struct CheckResult {
     pub(super) reads: u64,
     pub(super) wrong: Vec<String>,
 }
@@ -46,10 +46,10 @@ impl Keys {
         expiring / Keys::ROUNDS
     }
 
-    pub(super) fn writes(&self) -> Vec<Write> {
+    pub(super) fn writes(&self) -> Vec<KeyWrite> {
         let write = |round, number, expires| {
             let key = if expires { expiring_key(number) } else { kept_key(number) };
-            Write { key, expires, round, number }
+            KeyWrite { key, expires, round, number }
         };
         let kept = (0..Keys::ROUNDS)
             .flat_map(|round| (0..self.kept).map(move |number| write(round, number, false)));
@@ -60,7 +60,7 @@ impl Keys {
 
     /// Returns the value of a write. It is random, because compressible data would occupy no space
     /// to reclaim.
-    pub(super) fn value(&self, write: &Write) -> Bytes {
+    pub(super) fn value(&self, write: &KeyWrite) -> Bytes {
         let kind = u64::from(write.expires) << 63;
         let place = u64::from(write.round) << 32 | u64::from(write.number);
         noise(self.seed.rotate_left(17) ^ kind ^ place, VALUE_BYTES)
@@ -72,8 +72,8 @@ impl Keys {
     }
 
     /// Returns the final value of each permanent key.
-    fn lasting(&self) -> BTreeMap<Bytes, Bytes> {
-        let last = |number| Write {
+    fn permanent(&self) -> BTreeMap<Bytes, Bytes> {
+        let last = |number| KeyWrite {
             key: kept_key(number),
             expires: false,
             round: Keys::ROUNDS - 1,
@@ -83,18 +83,18 @@ impl Keys {
     }
 
     /// Checks read results for keys of this data set.
-    pub(super) fn judge(
+    pub(super) fn check(
         &self,
         how: &str,
         found: impl Iterator<Item = (Bytes, Option<Bytes>)>,
         expired: bool,
-        finding: &mut Finding,
+        finding: &mut CheckResult,
     ) {
-        let lasting = self.lasting();
+        let permanent = self.permanent();
         for (key, value) in found {
             finding.reads += 1;
             let shown = String::from_utf8_lossy(&key).into_owned();
-            let wrong = match (lasting.get(&key), &value) {
+            let wrong = match (permanent.get(&key), &value) {
                 (Some(wanted), Some(value)) if wanted == value => continue,
                 (Some(_), Some(_)) => "has the wrong value",
                 (Some(_), None) => "is missing but has no TTL",
@@ -107,15 +107,15 @@ impl Keys {
     }
 
     /// Checks a full scan: like reads of all keys, and it must return no others.
-    pub(super) fn judge_scan(
+    pub(super) fn check_scan(
         &self,
         scanned: &BTreeMap<Bytes, Bytes>,
         expired: bool,
-        finding: &mut Finding,
+        finding: &mut CheckResult,
     ) {
         let all = self.all();
         let found = all.iter().map(|key| (key.clone(), scanned.get(key).cloned()));
-        self.judge("scan", found, expired, finding);
+        self.check("scan", found, expired, finding);
         let known: std::collections::BTreeSet<&Bytes> = all.iter().collect();
         for key in scanned.keys().filter(|key| !known.contains(key)) {
             let key = String::from_utf8_lossy(key).into_owned();
@@ -151,13 +151,13 @@ mod tests {
     }
 
     fn wrong(keys: &Keys, state: &BTreeMap<Bytes, Bytes>, expired: bool) -> Vec<String> {
-        let mut finding = Finding::default();
-        keys.judge_scan(state, expired, &mut finding);
+        let mut finding = CheckResult::default();
+        keys.check_scan(state, expired, &mut finding);
         finding.wrong
     }
 
     #[test]
-    fn what_must_be_there_is_there_and_nothing_else() {
+    fn expected_keys_depend_on_expiry() {
         let keys = Keys::new(100, 7);
         for expired in [false, true] {
             assert!(wrong(&keys, &state(&keys, expired), expired).is_empty());
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn one_key_that_is_not_as_it_must_be_is_seen() {
+    fn a_single_wrong_key_is_detected() {
         let keys = Keys::new(100, 7);
         let good = state(&keys, true);
         let with = |key: &Bytes, value: Option<&Bytes>| {

@@ -25,17 +25,17 @@ const KEYSPACE: u32 = 1;
 /// Size of the preloaded values.
 const VALUE_BYTES: u64 = 8 << 10;
 /// One key in this many stays live.
-const LIVES: u64 = 20;
+const LIVE_ONE_IN: u64 = 20;
 /// Keys per write batch.
 const BATCH: u64 = 64;
 /// Size of the incompressible block that values are sliced from.
 const NOISE_BYTES: usize = 64 << 20;
 /// Background writes: value size, keys per batch, and batches per second; 10 MB/s in total.
-const BESIDE: (usize, u64, u32) = (1_000, 20, 500);
+const BACKGROUND: (usize, u64, u32) = (1_000, 20, 500);
 /// Measurement time for writes before reclamation starts.
-const BEFORE: Duration = Duration::from_secs(10);
+const BASELINE: Duration = Duration::from_secs(10);
 /// Disk space needed per stored byte during loading and compaction.
-const ROOM: f64 = 1.5;
+const SPACE_FACTOR: f64 = 1.5;
 /// Time limit for reclaiming the garbage.
 const CLEARED_MAX: Duration = Duration::from_secs(900);
 /// Time for which a store's size must be unchanged to count as settled.
@@ -48,7 +48,7 @@ const SLOW: f64 = 0.5;
 /// Runs the test with `gib` GiB of garbage, of which at most `left_max` percent may remain. Prints
 /// the results and returns whether it passed.
 pub fn run(gib: u64, left_max: f64, seed: u64) -> Result<bool, String> {
-    let temporary = Scratch::make((gib * GIB) as f64 * ROOM)?;
+    let temporary = Scratch::make((gib * GIB) as f64 * SPACE_FACTOR)?;
     let dir = temporary.dir.join("store");
     let options = StateOptions { seed, ..StateOptions::default() };
     let on_fatal = Arc::new(|error: &coracle_storage::Error| eprintln!("WRONG: {error}"));
@@ -60,36 +60,36 @@ pub fn run(gib: u64, left_max: f64, seed: u64) -> Result<bool, String> {
     let before = settled(&dir)?;
     println!("{:.1} GiB on disk, written in {:.0?}", gibibytes(before), began.elapsed());
     let cleared = AtomicBool::new(false);
-    let (paces, took, reclaimed) = std::thread::scope(|scope| {
-        let writes = scope.spawn(|| write_beside(&store, keys, clock, &cleared, seed));
-        std::thread::sleep(BEFORE);
+    let (rates, took, reclaimed) = std::thread::scope(|scope| {
+        let writes = scope.spawn(|| background_writes(&store, keys, clock, &cleared, seed));
+        std::thread::sleep(BASELINE);
         // Set the filter state that a node would have after its next flush.
         let threshold = clock;
         store.filter().set(FilterState { clock, threshold, index: 1, ..FilterState::default() });
         let began = Instant::now();
-        let reclaimed = clear(&store);
+        let reclaimed = compact_garbage(&store);
         let took = began.elapsed();
         cleared.store(true, Ordering::Release);
         (writes.join().expect("the writer does not panic"), took, reclaimed)
     });
     reclaimed.map_err(text)?;
-    let paces = paces.map_err(text)?;
+    let rates = rates.map_err(text)?;
     store.flush().map_err(text)?;
     let after = settled(&dir)?;
     // All background writes are live, because each key is written once.
-    let beside = paces.iter().map(|(bytes, _)| *bytes).sum::<u64>();
-    let lives = before / LIVES;
-    let left = after.saturating_sub(beside + lives) as f64 * 100.0 / (before - lives) as f64;
+    let background = rates.iter().map(|(bytes, _)| *bytes).sum::<u64>();
+    let lives = before / LIVE_ONE_IN;
+    let left = after.saturating_sub(background + lives) as f64 * 100.0 / (before - lives) as f64;
     println!(
         "{:.1} GiB after {took:.0?}, including {:.1} GiB live and {:.1} GiB newly written: \
          {left:.1} % of the garbage remains",
         gibibytes(after),
         gibibytes(lives),
-        gibibytes(beside)
+        gibibytes(background)
     );
-    let (quiet, busy) = paces.split_at((BEFORE.as_secs() as usize).min(paces.len()));
-    let slow = tell("before", quiet) + tell("meanwhile", busy);
-    let lost = missing(&store, keys).map_err(text)?;
+    let (quiet, busy) = rates.split_at((BASELINE.as_secs() as usize).min(rates.len()));
+    let slow = print_rates("before", quiet) + print_rates("meanwhile", busy);
+    let lost = wrong_keys(&store, keys).map_err(text)?;
     if lost > 0 {
         println!("WRONG: {lost} keys are live but missing, or dead but present");
     }
@@ -99,9 +99,9 @@ pub fn run(gib: u64, left_max: f64, seed: u64) -> Result<bool, String> {
     if left > left_max {
         println!("WRONG: more than {left_max} % is left");
     }
-    let held = lost == 0 && slow == 0 && left <= left_max;
-    println!("{}", if held { "PASS" } else { "FAIL" });
-    Ok(held)
+    let passed = lost == 0 && slow == 0 && left <= left_max;
+    println!("{}", if passed { "PASS" } else { "FAIL" });
+    Ok(passed)
 }
 
 /// A large scratch directory that is removed however this process exits.
@@ -168,7 +168,7 @@ fn user_key(number: u64) -> [u8; 8] {
 }
 
 fn expires(number: u64) -> bool {
-    !number.is_multiple_of(LIVES) && !number.is_multiple_of(2)
+    !number.is_multiple_of(LIVE_ONE_IN) && !number.is_multiple_of(2)
 }
 
 /// Writes all keys in order and deletes half of those that do not stay live. Returns a version at
@@ -189,7 +189,8 @@ fn fill(store: &ReplicaState, keys: u64, seed: u64) -> Result<u64, coracle_stora
         store.write(batch)?;
     }
     let marker = value::Value { tombstone: true, expires_at: 0, bytes: Bytes::new() }.encode();
-    let deleted = (0..keys).filter(|number| !number.is_multiple_of(LIVES) && !expires(*number));
+    let deleted =
+        (0..keys).filter(|number| !number.is_multiple_of(LIVE_ONE_IN) && !expires(*number));
     for numbers in deleted.collect::<Vec<_>>().chunks(4_096) {
         let mut batch = Batch::new();
         for number in numbers {
@@ -203,7 +204,7 @@ fn fill(store: &ReplicaState, keys: u64, seed: u64) -> Result<u64, coracle_stora
 }
 
 /// Compacts garbage ranges as a node does, until none is worth compacting.
-fn clear(store: &ReplicaState) -> Result<(), coracle_storage::Error> {
+fn compact_garbage(store: &ReplicaState) -> Result<(), coracle_storage::Error> {
     let began = Instant::now();
     while began.elapsed() < CLEARED_MAX {
         let ranges = store.garbage()?;
@@ -218,14 +219,14 @@ fn clear(store: &ReplicaState) -> Result<(), coracle_storage::Error> {
 
 /// Inserts keys between the existing ones at a constant rate until `stop` is set. Returns the bytes
 /// written and the slowest write for each second.
-fn write_beside(
+fn background_writes(
     store: &ReplicaState,
     keys: u64,
     clock: u64,
     stop: &AtomicBool,
     seed: u64,
 ) -> Result<Vec<(u64, Duration)>, coracle_storage::Error> {
-    let (value_bytes, batch_keys, a_second) = BESIDE;
+    let (value_bytes, batch_keys, per_second) = BACKGROUND;
     let noise = noise(seed ^ 1, NOISE_BYTES);
     let mut random = SmallRng::seed_from_u64(seed ^ 1);
     let (began, mut seconds) = (Instant::now(), Vec::new());
@@ -235,7 +236,7 @@ fn write_beside(
             seconds.pop();
             break;
         }
-        let due = Duration::from_secs(1) * number / a_second;
+        let due = Duration::from_secs(1) * number / per_second;
         std::thread::sleep(due.saturating_sub(began.elapsed()));
         let mut batch = Batch::new();
         for _ in 0..batch_keys {
@@ -260,28 +261,28 @@ fn write_beside(
 }
 
 /// Prints the write rate and returns the number of stalled seconds.
-fn tell(when: &str, seconds: &[(u64, Duration)]) -> usize {
-    let (value_bytes, batch_keys, a_second) = BESIDE;
-    let asked = value_bytes as u64 * batch_keys * u64::from(a_second);
-    let paces: Vec<u64> = seconds.iter().map(|(bytes, _)| *bytes).collect();
+fn print_rates(when: &str, seconds: &[(u64, Duration)]) -> usize {
+    let (value_bytes, batch_keys, per_second) = BACKGROUND;
+    let asked = value_bytes as u64 * batch_keys * u64::from(per_second);
+    let rates: Vec<u64> = seconds.iter().map(|(bytes, _)| *bytes).collect();
     let longest: Vec<Duration> = seconds.iter().map(|(_, longest)| *longest).collect();
-    let mean = paces.iter().sum::<u64>() / (paces.len() as u64).max(1);
+    let mean = rates.iter().sum::<u64>() / (rates.len() as u64).max(1);
     println!(
         "writes {when}: {:.1} MB/s, slowest of {} seconds {:.1} MB/s; the longest write of each second: {}",
         mean as f64 / 1e6,
-        paces.len(),
-        paces.iter().min().copied().unwrap_or(0) as f64 / 1e6,
+        rates.len(),
+        rates.iter().min().copied().unwrap_or(0) as f64 / 1e6,
         Quantiles::of(&longest),
     );
-    paces.iter().filter(|pace| (**pace as f64) < asked as f64 * SLOW).count()
+    rates.iter().filter(|rate| (**rate as f64) < asked as f64 * SLOW).count()
 }
 
 /// Counts the preloaded keys that are wrongly present or absent.
-fn missing(store: &ReplicaState, keys: u64) -> Result<u64, coracle_storage::Error> {
+fn wrong_keys(store: &ReplicaState, keys: u64) -> Result<u64, coracle_storage::Error> {
     let mut wrong = 0;
     for number in 0..keys {
         // Check all live keys and a sample of the others.
-        let lives = number.is_multiple_of(LIVES);
+        let lives = number.is_multiple_of(LIVE_ONE_IN);
         if lives || number.is_multiple_of(97) {
             let found = store.get_at(KEYSPACE, &user_key(number), u64::MAX)?;
             let is_there = found.is_some_and(|found| !found.is_absent_at(u64::MAX));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::block_on;
-use super::load::Load;
+use super::load::WriteLoad;
 use crate::cluster::process::Cluster;
 
 /// Interval between progress lines.
@@ -18,7 +18,7 @@ const SETTLE: Duration = Duration::from_secs(3);
 
 /// Options of the test.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct Options {
     /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
     /// Number of nodes.
@@ -26,24 +26,24 @@ pub struct Plan {
     /// Number of writers, each with one write in flight.
     pub writers: u32,
     /// Duration of the load.
-    pub lasts: Duration,
+    pub duration: Duration,
 }
 
 /// Runs the test and prints the results. Passes if no election occurs and no write is lost.
-pub fn run(plan: &Plan) -> Result<bool, String> {
-    block_on(measure(plan))
+pub fn run(opts: &Options) -> Result<bool, String> {
+    block_on(measure(opts))
 }
 
-async fn measure(plan: &Plan) -> Result<bool, String> {
-    let cluster = Cluster::start(plan.program.as_deref(), plan.nodes).await?;
+async fn measure(opts: &Options) -> Result<bool, String> {
+    let cluster = Cluster::start(opts.program.as_deref(), opts.nodes).await?;
     let client = cluster.client().clone();
     let map = client.admin().map().await.map_err(|error| error.to_string())?;
     let shards = map.shards.len().saturating_sub(1).max(1);
-    let per_shard = (plan.writers as usize).div_ceil(shards);
-    let load = Load::start(&client, per_shard, Duration::ZERO).await?;
+    let per_shard = (opts.writers as usize).div_ceil(shards);
+    let load = WriteLoad::start(&client, per_shard, Duration::ZERO).await?;
     tokio::time::sleep(SETTLE).await;
     let (before, began) = (cluster.terms().await?, Instant::now());
-    let end = began + plan.lasts;
+    let end = began + opts.duration;
     let mut acknowledged = 0;
     while Instant::now() < end {
         let from = Instant::now();
@@ -65,7 +65,7 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
     println!(
         "{acknowledged} writes by {} writers in {:.0} s, {} failed, {} lost; {elections} elections",
         per_shard * shards,
-        plan.lasts.as_secs_f64(),
+        opts.duration.as_secs_f64(),
         ledger.failed().len(),
         lost.len()
     );

@@ -14,9 +14,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::block_on;
-use super::memory::Watch;
-use super::scan_load::{Book, Writers};
-use super::scan_reader::{Manners, Reader, Told};
+use super::memory::MemorySampler;
+use super::scan_load::{WriteLog, Writers};
+use super::scan_reader::{Reader, ReaderOptions, ScanResult};
 use crate::cluster::process::{Cluster, Setup};
 
 /// Memory limits above the baseline, for the client and for each server.
@@ -37,7 +37,7 @@ const SCAN_MAX: Duration = Duration::from_secs(600);
 
 /// Options of the test.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct Options {
     /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
     /// Number of nodes.
@@ -55,86 +55,86 @@ pub struct Plan {
 }
 
 /// Runs all phases, prints the results, and returns whether they passed.
-pub fn run(plan: &Plan) -> Result<bool, String> {
-    block_on(measure(plan))
+pub fn run(opts: &Options) -> Result<bool, String> {
+    block_on(measure(opts))
 }
 
 /// Runs the scanning child process (see [`Reader`]).
-pub fn read(manners: &Manners) -> Result<bool, String> {
-    block_on(async { super::scan_reader::read(manners).await.map(|()| true) })
+pub fn read(config: &ReaderOptions) -> Result<bool, String> {
+    block_on(async { super::scan_reader::read(config).await.map(|()| true) })
 }
 
 /// Budget for the servers' caches and write buffers. Small, so that cache growth is not attributed
 /// to a scan. The write buffers of a restarted server still keep growing for longer.
 const MEMORY_BUDGET: &str = "96MiB";
 
-async fn measure(plan: &Plan) -> Result<bool, String> {
+async fn measure(opts: &Options) -> Result<bool, String> {
     let setup = Setup {
-        program: plan.program.clone(),
-        nodes: plan.nodes,
-        shards: plan.shards,
+        program: opts.program.clone(),
+        nodes: opts.nodes,
+        shards: opts.shards,
         settings: vec![format!("storage.memory_budget={MEMORY_BUDGET}")],
         ..Setup::default()
     };
-    let mut rig = Rig {
-        cluster: Cluster::start_as(setup).await?,
-        book: Book::new(plan.keys),
-        watch: Watch::start(),
-        rate: plan.rate,
+    let mut test = ScanRun {
+        cluster: Cluster::start_with(setup).await?,
+        writes: WriteLog::new(opts.keys),
+        watch: MemorySampler::start(),
+        rate: opts.rate,
         round: 0,
-        points: Vec::new(),
+        checks: Vec::new(),
         idle: Vec::new(),
     };
-    for at in 0..rig.cluster.len() {
-        rig.watch.set(at, rig.cluster.pid(at));
+    for at in 0..test.cluster.len() {
+        test.watch.set(at, test.cluster.pid(at));
     }
     let began = Instant::now();
-    rig.book.fill(rig.cluster.client()).await?;
+    test.writes.fill(test.cluster.client()).await?;
     let filled = began.elapsed().as_secs_f64();
-    println!("{} keys over {} shards, written in {filled:.0} s", plan.keys, plan.shards);
-    let seeds = rig.cluster.addresses().join(",");
-    let manners = Manners { seeds, ..Manners::default() };
+    println!("{} keys over {} shards, written in {filled:.0} s", opts.keys, opts.shards);
+    let seeds = test.cluster.addresses().join(",");
+    let config = ReaderOptions { seeds, ..ReaderOptions::default() };
     for warm_up in ["warm-up", "again"] {
-        rig.scan(warm_up, &manners, 0).await?;
+        test.scan(warm_up, &config, 0).await?;
     }
-    rig.rest(0).await?;
-    rig.scan("plain", &manners, 0).await?;
-    rig.rest(plan.kills).await?;
-    let per_second = plan.keys / PACED.as_secs();
-    rig.scan("failovers", &Manners { per_second, ..manners.clone() }, plan.kills).await?;
-    let (stop_after, stop_for) = (plan.keys / 2, plan.pause);
+    test.baseline(0).await?;
+    test.scan("plain", &config, 0).await?;
+    test.baseline(opts.kills).await?;
+    let per_second = opts.keys / PACED.as_secs();
+    test.scan("failovers", &ReaderOptions { per_second, ..config.clone() }, opts.kills).await?;
+    let (stop_after, stop_for) = (opts.keys / 2, opts.pause);
     // The servers have restarted, so the baseline no longer applies.
-    rig.idle.clear();
+    test.idle.clear();
     for warm_up in ["warm-up of the new processes", "again"] {
-        rig.scan(warm_up, &manners, 0).await?;
+        test.scan(warm_up, &config, 0).await?;
     }
-    rig.rest(0).await?;
-    rig.scan("stalled reader", &Manners { stop_after, stop_for, ..manners }, 0).await?;
-    let (acknowledged, unknown) = rig.book.ledger().counts();
+    test.baseline(0).await?;
+    test.scan("stalled reader", &ReaderOptions { stop_after, stop_for, ..config }, 0).await?;
+    let (acknowledged, unknown) = test.writes.ledger().counts();
     println!("{acknowledged} writes acknowledged, {unknown} of unknown outcome");
-    rig.book.failed().iter().take(10).for_each(|line| println!("  {line}"));
+    test.writes.failed().iter().take(10).for_each(|line| println!("  {line}"));
     println!();
-    for (holds, point) in &rig.points {
+    for (holds, point) in &test.checks {
         println!("{}  {point}", if *holds { "PASS" } else { "FAIL" });
     }
-    Ok(rig.points.iter().all(|(holds, _)| *holds))
+    Ok(test.checks.iter().all(|(holds, _)| *holds))
 }
 
 /// State shared by all phases.
-struct Rig {
+struct ScanRun {
     cluster: Cluster,
-    book: Arc<Book>,
-    watch: Watch,
+    writes: Arc<WriteLog>,
+    watch: MemorySampler,
     rate: u32,
     round: u64,
-    points: Vec<(bool, String)>,
+    checks: Vec<(bool, String)>,
     /// Each server's peak memory in the baseline period.
     idle: Vec<u64>,
 }
 
-impl Rig {
+impl ScanRun {
     /// Measures baseline memory with writers and `kills` failovers, but no scan.
-    async fn rest(&mut self, kills: u32) -> Result<(), String> {
+    async fn baseline(&mut self, kills: u32) -> Result<(), String> {
         let writers = self.writers();
         self.watch.take();
         tokio::time::sleep(IDLE).await;
@@ -152,20 +152,20 @@ impl Rig {
 
     fn writers(&mut self) -> Writers {
         self.round += 1;
-        Writers::start(&self.book, self.cluster.client(), self.rate, self.round)
+        Writers::start(&self.writes, self.cluster.client(), self.rate, self.round)
     }
 
     /// Runs and checks one scan during writes.
-    async fn scan(&mut self, name: &str, manners: &Manners, kills: u32) -> Result<(), String> {
+    async fn scan(&mut self, name: &str, config: &ReaderOptions, kills: u32) -> Result<(), String> {
         let writers = self.writers();
-        let reader = Reader::start(manners).await?;
+        let reader = Reader::start(config).await?;
         self.watch.take();
         let (began, seen) = (Instant::now(), Arc::new(AtomicUsize::new(0)));
-        let reading = tokio::spawn(reader.read(self.book.now_us(), seen.clone()));
+        let reading = tokio::spawn(reader.read(self.writes.now_us(), seen.clone()));
         let mut killed = 0;
         for kill in 0..kills {
             // Spread the kills over the scan, away from its end.
-            let due = self.book.ledger().present() * (kill as usize + 1) / (kills as usize + 2);
+            let due = self.writes.ledger().present() * (kill as usize + 1) / (kills as usize + 2);
             while seen.load(Ordering::Relaxed) < due && !reading.is_finished() {
                 tokio::time::sleep(POLL).await;
             }
@@ -175,33 +175,33 @@ impl Rig {
             self.fail_over(kill as usize % self.cluster.len()).await?;
             killed += 1;
         }
-        let told = tokio::time::timeout(SCAN_MAX, reading).await;
-        let told = told.map_err(|_| format!("{name}: the scan hangs"))?;
-        let told = told.map_err(|error| error.to_string())??;
+        let result = tokio::time::timeout(SCAN_MAX, reading).await;
+        let result = result.map_err(|_| format!("{name}: the scan hangs"))?;
+        let result = result.map_err(|error| error.to_string())??;
         let took = began.elapsed();
         let grown = self.watch.take();
         let (sent, per_second) = writers.stop().await;
         println!(
             "{name}: {} keys at version {} in {:.1} s, {sent} concurrent writes \
              ({per_second:.0} per second)",
-            told.scan.entries.len(),
-            told.scan.version,
+            result.scan.entries.len(),
+            result.scan.version,
             took.as_secs_f64()
         );
-        self.judge(name, &told);
+        self.check(name, &result);
         if kills > 0 {
             let point = format!("{name}: {killed} of {kills} servers killed during the scan");
-            self.points.push((killed == kills, point));
+            self.checks.push((killed == kills, point));
         }
         if !self.idle.is_empty() {
             let above = |(at, most): (usize, u64)| most.saturating_sub(self.idle[at]);
             let above: Vec<u64> = grown.into_iter().map(above).collect();
             let most = above.iter().copied().max().unwrap_or(0);
             let servers = above.into_iter().map(mib).collect::<Vec<_>>().join(", ");
-            println!("  servers above idle: {servers}; client: {}", mib(told.grown_bytes));
-            self.points.push(bound(name, "a server", most, SERVER_BYTES_MAX));
+            println!("  servers above idle: {servers}; client: {}", mib(result.grown_bytes));
+            self.checks.push(bound(name, "a server", most, SERVER_BYTES_MAX));
         }
-        self.points.push(bound(name, "the client", told.grown_bytes, CLIENT_BYTES_MAX));
+        self.checks.push(bound(name, "the client", result.grown_bytes, CLIENT_BYTES_MAX));
         Ok(())
     }
 
@@ -212,17 +212,17 @@ impl Rig {
         tokio::time::sleep(DOWN).await;
         self.cluster.restart(at)?;
         self.watch.set(at, self.cluster.pid(at));
-        self.cluster.wait_back(at).await
+        self.cluster.wait_restarted(at).await
     }
 
-    fn judge(&mut self, name: &str, told: &Told) {
-        let verdict = self.book.ledger().judge(&told.scan);
-        verdict.told.iter().for_each(|line| println!("  {line}"));
-        told.foreign.iter().take(10).for_each(|line| println!("  unknown key: {line}"));
-        if let Some(why) = &told.error {
+    fn check(&mut self, name: &str, result: &ScanResult) {
+        let verdict = self.writes.ledger().check_scan(&result.scan);
+        verdict.reported.iter().for_each(|line| println!("  {line}"));
+        result.unknown.iter().take(10).for_each(|line| println!("  unknown key: {line}"));
+        if let Some(why) = &result.error {
             println!("  the scan ended early: {why}");
         }
-        let holds = verdict.holds() && told.foreign.is_empty() && told.error.is_none();
+        let holds = verdict.holds() && result.unknown.is_empty() && result.error.is_none();
         let broken: Vec<String> =
             verdict.broken.iter().map(|(rule, times)| format!("{rule} {times}")).collect();
         let found = match (holds, broken.is_empty()) {
@@ -231,7 +231,7 @@ impl Rig {
             (false, true) => "the scan did not complete".to_owned(),
         };
         let expected = verdict.expected;
-        self.points.push((holds, format!("{name}: {found} ({expected} expected)")));
+        self.checks.push((holds, format!("{name}: {found} ({expected} expected)")));
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::checker::scans::{Ledger, Left};
+use crate::checker::scans::{Effect, Ledger};
 
 /// Concurrent writes during the preload.
 const FILLERS: u64 = 256;
@@ -41,12 +41,12 @@ pub fn fingerprint(value: &[u8]) -> u64 {
 }
 
 /// Returns a value unique to this write.
-fn value(key: u64, turn: u64) -> String {
-    format!("{key}-{turn}-").repeat(VALUE_BYTES)[..VALUE_BYTES].to_owned()
+fn value(key: u64, seq: u64) -> String {
+    format!("{key}-{seq}-").repeat(VALUE_BYTES)[..VALUE_BYTES].to_owned()
 }
 
 /// Record of all writes and their acknowledgement times.
-pub struct Book {
+pub struct WriteLog {
     began: Instant,
     /// Number of preloaded keys. They have the even numbers below twice this; inserts fill the
     /// gaps.
@@ -55,11 +55,11 @@ pub struct Book {
     failed: Mutex<Vec<String>>,
 }
 
-impl Book {
+impl WriteLog {
     /// Creates an empty record for `keys` preloaded keys.
-    pub fn new(keys: u64) -> Arc<Book> {
+    pub fn new(keys: u64) -> Arc<WriteLog> {
         let (ledger, failed) = (Mutex::default(), Mutex::default());
-        Arc::new(Book { began: Instant::now(), keys, ledger, failed })
+        Arc::new(WriteLog { began: Instant::now(), keys, ledger, failed })
     }
 
     /// Returns the current time on the ledger's clock.
@@ -81,10 +81,10 @@ impl Book {
     pub async fn fill(self: &Arc<Self>, client: &Client) -> Result<(), String> {
         let mut fillers = JoinSet::new();
         for filler in 0..FILLERS {
-            let (book, client) = (self.clone(), client.clone());
+            let (log, client) = (self.clone(), client.clone());
             fillers.spawn(async move {
-                for at in (filler..book.keys).step_by(FILLERS as usize) {
-                    book.write(&client, 2 * at, Some(value(2 * at, 0))).await;
+                for at in (filler..log.keys).step_by(FILLERS as usize) {
+                    log.write(&client, 2 * at, Some(value(2 * at, 0))).await;
                 }
             });
         }
@@ -98,7 +98,7 @@ impl Book {
     }
 
     async fn write(&self, client: &Client, number: u64, what: Option<String>) {
-        let left: Left = what.as_ref().map(|value| fingerprint(value.as_bytes()));
+        let left: Effect = what.as_ref().map(|value| fingerprint(value.as_bytes()));
         let written = match what {
             Some(value) => client.put(key(number), value).timeout(WRITE_TIMEOUT).await,
             None => client.delete(key(number)).timeout(WRITE_TIMEOUT).await,
@@ -108,7 +108,7 @@ impl Book {
             Ok(written) => ledger.acknowledge(number, written.version.0, left, self.now_us()),
             Err(error) => {
                 if error.outcome() != Outcome::NotApplied {
-                    ledger.lose(number, left);
+                    ledger.record_unknown(number, left);
                 }
                 self.failed.lock().push(format!("key {number}: {error}"));
             }
@@ -125,13 +125,13 @@ pub struct Writers {
 
 impl Writers {
     /// Starts the writers at a total rate of `per_second`. `round` keeps their values unique.
-    pub fn start(book: &Arc<Book>, client: &Client, per_second: u32, round: u64) -> Writers {
+    pub fn start(log: &Arc<WriteLog>, client: &Client, per_second: u32, round: u64) -> Writers {
         let (stop, stopped) = watch::channel(false);
         let mut tasks = JoinSet::new();
         for writer in 0..WRITERS {
-            let (book, client, stopped) = (book.clone(), client.clone(), stopped.clone());
+            let (log, client, stopped) = (log.clone(), client.clone(), stopped.clone());
             let every = Duration::from_secs(1) * WRITERS as u32 / per_second.max(1);
-            tasks.spawn(write(book, client, stopped, every, (round, writer)));
+            tasks.spawn(write(log, client, stopped, every, (round, writer)));
         }
         Writers { stop, tasks, began: Instant::now() }
     }
@@ -151,7 +151,7 @@ impl Writers {
 /// Runs one writer on its own keys, so that each key's writes are sequential. Half of the writes
 /// overwrite, a quarter insert a new or deleted key, and a quarter delete.
 async fn write(
-    book: Arc<Book>,
+    log: Arc<WriteLog>,
     client: Client,
     stopped: watch::Receiver<bool>,
     every: Duration,
@@ -163,10 +163,10 @@ async fn write(
     let mut sent = 0;
     while !*stopped.borrow() {
         ticks.tick().await;
-        let number = random.random_range(0..2 * book.keys) / WRITERS * WRITERS + writer;
+        let number = random.random_range(0..2 * log.keys) / WRITERS * WRITERS + writer;
         let (open, there) = {
-            let ledger = book.ledger.lock();
-            (ledger.is_open(number), ledger.is_there(number))
+            let ledger = log.ledger.lock();
+            (ledger.is_writable(number), ledger.exists(number))
         };
         if !open {
             continue;
@@ -174,7 +174,7 @@ async fn write(
         sent += 1;
         let deletes = there && random.random_range(0..3) == 0;
         let what = (!deletes).then(|| value(number, round << 32 | sent));
-        book.write(&client, number, what).await;
+        log.write(&client, number, what).await;
     }
     sent
 }
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_have_sixteen_bytes_and_their_numbers_order() {
+    fn keys_have_sixteen_bytes_and_sort_numerically() {
         assert_eq!((key(7).len(), number(key(7).as_bytes())), (16, Some(7)));
         assert!(key(999) < key(1_000));
         for foreign in ["k7", "x000000000000007", "k00000000000000x", ""] {
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn values_differ_by_key_and_turn() {
-        let of = |key, turn| fingerprint(value(key, turn).as_bytes());
+        let of = |key, seq| fingerprint(value(key, seq).as_bytes());
         assert_eq!(value(1, 2).len(), VALUE_BYTES);
         assert!(of(1, 2) != of(1, 3) && of(1, 2) != of(2, 2) && of(1, 2) == of(1, 2));
     }

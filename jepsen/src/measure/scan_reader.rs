@@ -18,14 +18,14 @@ use tokio::time::Instant;
 
 use super::memory;
 use super::scan_load::{fingerprint, key, number};
-use crate::checker::scans::{Scanned, Shown};
+use crate::checker::scans::{ObservedScan, ScanEntry};
 
 /// Timeout per page; longer than several failovers.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options of a reader.
 #[derive(Clone, Debug, Default)]
-pub struct Manners {
+pub struct ReaderOptions {
     /// Seed nodes.
     pub seeds: String,
     /// Entries per second; 0 for no limit.
@@ -37,34 +37,34 @@ pub struct Manners {
 }
 
 /// Runs the child side: scans once and prints the entries.
-pub async fn read(manners: &Manners) -> Result<(), String> {
-    let told = |error: &dyn std::fmt::Display| error.to_string();
-    let client = Client::connect(&manners.seeds).await.map_err(|error| told(&error))?;
+pub async fn read(opts: &ReaderOptions) -> Result<(), String> {
+    let report = |error: &dyn std::fmt::Display| error.to_string();
+    let client = Client::connect(&opts.seeds).await.map_err(|error| report(&error))?;
     // Warm up the connection, so that further memory growth is due to the scan.
-    client.get(key(0)).await.map_err(|error| told(&error))?;
+    client.get(key(0)).await.map_err(|error| report(&error))?;
     let mut out = BufWriter::new(std::io::stdout());
     let mut say = |line: &str| writeln!(out, "{line}").and_then(|()| out.flush());
-    say("ready").map_err(|error| told(&error))?;
-    a_line().await?;
-    match scan(&client, manners).await {
+    say("ready").map_err(|error| report(&error))?;
+    wait_for_line().await?;
+    match scan(&client, opts).await {
         Ok(()) => say("end"),
         Err(why) => say(&format!("error {why}")),
     }
-    .map_err(|error| told(&error))?;
-    a_line().await
+    .map_err(|error| report(&error))?;
+    wait_for_line().await
 }
 
 /// Waits for a line or for the end of the input.
-async fn a_line() -> Result<(), String> {
+async fn wait_for_line() -> Result<(), String> {
     let read = tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new()));
     let read = read.await.map_err(|error| error.to_string())?;
     read.map(drop).map_err(|error| error.to_string())
 }
 
-async fn scan(client: &Client, manners: &Manners) -> Result<(), String> {
+async fn scan(client: &Client, opts: &ReaderOptions) -> Result<(), String> {
     let mut out = BufWriter::new(std::io::stdout());
     let mut pages = client.scan(..).timeout(PAGE_TIMEOUT).pages();
-    let (began, mut seen, mut stops) = (Instant::now(), 0_u64, manners.stop_after > 0);
+    let (began, mut seen, mut stops) = (Instant::now(), 0_u64, opts.stop_after > 0);
     while let Some(page) = pages.try_next().await.map_err(|error| error.to_string())? {
         let failed = |error: std::io::Error| error.to_string();
         writeln!(out, "version {}", page.version).map_err(failed)?;
@@ -75,12 +75,12 @@ async fn scan(client: &Client, manners: &Manners) -> Result<(), String> {
             seen += 1;
         }
         out.flush().map_err(failed)?;
-        if stops && seen >= manners.stop_after {
+        if stops && seen >= opts.stop_after {
             stops = false;
-            tokio::time::sleep(manners.stop_for).await;
+            tokio::time::sleep(opts.stop_for).await;
         }
-        if manners.per_second > 0 {
-            let due = Duration::from_secs_f64(seen as f64 / manners.per_second as f64);
+        if opts.per_second > 0 {
+            let due = Duration::from_secs_f64(seen as f64 / opts.per_second as f64);
             tokio::time::sleep_until(began + due).await;
         }
     }
@@ -96,11 +96,11 @@ pub struct Reader {
 }
 
 /// Result of a reader's scan.
-pub struct Told {
+pub struct ScanResult {
     /// The scanned entries.
-    pub scan: Scanned,
+    pub scan: ObservedScan,
     /// Keys that the test did not write.
-    pub foreign: Vec<String>,
+    pub unknown: Vec<String>,
     /// The error, if the scan ended early.
     pub error: Option<String>,
     /// Peak memory above the level before the scan.
@@ -109,15 +109,15 @@ pub struct Told {
 
 impl Reader {
     /// Starts the process; returns when it is connected.
-    pub async fn start(manners: &Manners) -> Result<Reader, String> {
+    pub async fn start(opts: &ReaderOptions) -> Result<Reader, String> {
         let failed = |error: std::io::Error| format!("reader process: {error}");
         let program = std::env::current_exe().map_err(failed)?;
         let mut child = Command::new(program)
             .arg("scan-reader")
-            .arg(format!("--seeds={}", manners.seeds))
-            .arg(format!("--per-second={}", manners.per_second))
-            .arg(format!("--stop-after={}", manners.stop_after))
-            .arg(format!("--stop-ms={}", manners.stop_for.as_millis()))
+            .arg(format!("--seeds={}", opts.seeds))
+            .arg(format!("--per-second={}", opts.per_second))
+            .arg(format!("--stop-after={}", opts.stop_after))
+            .arg(format!("--stop-ms={}", opts.stop_for.as_millis()))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)
@@ -135,12 +135,16 @@ impl Reader {
     }
 
     /// Starts the scan and collects its entries, updating the count in `seen`.
-    pub async fn read(mut self, began_us: u64, seen: Arc<AtomicUsize>) -> Result<Told, String> {
+    pub async fn read(
+        mut self,
+        began_us: u64,
+        seen: Arc<AtomicUsize>,
+    ) -> Result<ScanResult, String> {
         let failed = |error: std::io::Error| format!("reader process: {error}");
         let mut input = self.input.take().ok_or("the reader has no input")?;
         input.write_all(b"go\n").await.map_err(failed)?;
-        let mut scan = Scanned { began_us, ..Scanned::default() };
-        let mut told = (Vec::new(), None);
+        let mut scan = ObservedScan { began_us, ..ObservedScan::default() };
+        let mut report = (Vec::new(), None);
         loop {
             let line = self.lines.next_line().await.map_err(failed)?;
             let line = line.ok_or("the reader exited unexpectedly")?;
@@ -148,20 +152,20 @@ impl Reader {
                 break;
             }
             if let Some(why) = line.strip_prefix("error ") {
-                told.1 = Some(why.to_owned());
+                report.1 = Some(why.to_owned());
                 break;
             }
             match line.strip_prefix("version ") {
                 Some(version) => {
                     let version = version.parse().map_err(|_| format!("invalid line: {line}"))?;
                     if scan.version != 0 && scan.version != version {
-                        told.1 = Some(format!("versions {} and {version}", scan.version));
+                        report.1 = Some(format!("versions {} and {version}", scan.version));
                     }
                     scan.version = version;
                 }
-                None => match shown(&line) {
+                None => match parse_entry(&line) {
                     Some(entry) => scan.entries.push(entry),
-                    None => told.0.push(line),
+                    None => report.0.push(line),
                 },
             }
             seen.store(scan.entries.len(), Ordering::Relaxed);
@@ -170,15 +174,15 @@ impl Reader {
         drop(input);
         let _ = self.child.wait().await;
         let grown_bytes = most.saturating_sub(self.idle_bytes);
-        Ok(Told { scan, foreign: told.0, error: told.1, grown_bytes })
+        Ok(ScanResult { scan, unknown: report.0, error: report.1, grown_bytes })
     }
 }
 
-fn shown(line: &str) -> Option<Shown> {
+fn parse_entry(line: &str) -> Option<ScanEntry> {
     let mut words = line.split(' ');
     let key = number(words.next()?.as_bytes())?;
     let (version, value) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
-    Some(Shown { key, version, value })
+    Some(ScanEntry { key, version, value })
 }
 
 #[cfg(test)]
@@ -188,7 +192,7 @@ mod tests {
     #[test]
     fn entries_are_read_as_they_are_written() {
         let line = format!("{} 17 18446744073709551615", key(42));
-        assert_eq!(shown(&line), Some(Shown { key: 42, version: 17, value: u64::MAX }));
-        assert_eq!(shown("unknown key 1 2"), None);
+        assert_eq!(parse_entry(&line), Some(ScanEntry { key: 42, version: 17, value: u64::MAX }));
+        assert_eq!(parse_entry("unknown key 1 2"), None);
     }
 }

@@ -1,6 +1,6 @@
 //! Kills a process at each failpoint of moves, splits and merges, and checks that the operation
 //! completes or rolls back. `steps_work` defines the operation that reaches each failpoint and its
-//! valid outcomes. The failpoints come from the server (`coracle_server::cluster::Point`).
+//! valid outcomes. The failpoints come from the server (`coracle_server::cluster::Failpoint`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -10,40 +10,40 @@ use std::time::Duration;
 
 use coracle_client::admin::{BalancingChange, ClusterOperation, Control, OperationId};
 use coracle_client::{ClusterMap, ShardId};
-use coracle_server::cluster::Point;
+use coracle_server::cluster::Failpoint;
 use tokio::time::Instant;
 
 use super::block_on;
-use super::load::Load;
+use super::load::WriteLoad;
 use super::moves::{self, MapWatch};
-use super::steps_work::{Cast, Crew, Work, ending, pair_on_the_same_nodes, works_at};
+use super::steps_work::{RolePicker, Roles, Work, colocated_pair, outcome, works_at};
 use crate::cluster::process::{Cluster, Setup};
 
 /// Delay at each failpoint, during which the harness sees the log line and kills a node.
-const HOLD: Duration = Duration::from_millis(250);
+const DELAY: Duration = Duration::from_millis(250);
 /// Polling interval for the logs.
-const LISTEN: Duration = Duration::from_millis(10);
+const POLL: Duration = Duration::from_millis(10);
 /// Timeout for reaching a failpoint.
-const REACH: Duration = Duration::from_secs(45);
+const REACH_MAX: Duration = Duration::from_secs(45);
 /// Timeout for failpoints that require abandoning a replica. That happens when its node has been
 /// unreachable for a minute, or sooner with failpoints enabled.
-const REACH_LATE: Duration = Duration::from_secs(120);
+const REACH_SLOW_MAX: Duration = Duration::from_secs(120);
 /// Downtime of a killed node; long enough for its peers to notice.
-const AWAY: Duration = Duration::from_secs(1);
+const DOWNTIME: Duration = Duration::from_secs(1);
 /// Deadline for removing orphaned replicas after an operation ends.
-const LEFT_OVER: Duration = Duration::from_secs(40);
+const CLEANUP_MAX: Duration = Duration::from_secs(40);
 /// Pause between writes. One writer per shard keeps the moving replicas in use.
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
 /// Maximum number of shards, including the meta group.
 const SHARDS_MAX: usize = 8;
 /// Maximum attempts to kill a leader in a joint configuration; each kill comes slightly later than
 /// the last.
-const HALVES: u32 = 40;
-const HALVES_APART: Duration = Duration::from_millis(1);
+const JOINT_ATTEMPTS: u32 = 40;
+const JOINT_STEP: Duration = Duration::from_millis(1);
 
 /// Options of the test.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct Options {
     /// Server binary; `None` for the one next to the harness.
     pub program: Option<PathBuf>,
     /// Roles to kill at each failpoint.
@@ -64,25 +64,25 @@ pub enum Victim {
 }
 
 /// Runs the test, prints the results, and returns whether it passed.
-pub fn run(plan: &Plan) -> Result<bool, String> {
-    block_on(measure(plan))
+pub fn run(opts: &Options) -> Result<bool, String> {
+    block_on(measure(opts))
 }
 
-async fn measure(plan: &Plan) -> Result<bool, String> {
-    let points = Point::WORK.into_iter();
-    let asked = |point: &Point| plan.only.as_ref().is_none_or(|only| *only == point.name());
-    let points: Vec<Point> = points.filter(asked).collect();
+async fn measure(opts: &Options) -> Result<bool, String> {
+    let points = Failpoint::CONTROLLER.into_iter();
+    let asked = |point: &Failpoint| opts.only.as_ref().is_none_or(|only| *only == point.name());
+    let points: Vec<Failpoint> = points.filter(asked).collect();
     if points.is_empty() {
-        let names = Point::WORK.map(Point::name).join(", ");
+        let names = Failpoint::CONTROLLER.map(Failpoint::name).join(", ");
         return Err(format!("unknown failpoint; available: {names}"));
     }
     let mut reached = BTreeMap::new();
-    let mut held = true;
+    let mut passed = true;
     let acts = points.iter().flat_map(|point| works_at(*point).iter().map(|work| (*work, *point)));
     let (alone, others): (Vec<_>, Vec<_>) = acts.partition(|(work, _)| *work == Work::OnlyVoter);
     for (nodes, replicas, acts) in [(5, 3, others), (3, 1, alone)] {
         if !acts.is_empty() {
-            held &= rounds(plan, nodes, replicas, &acts, &mut reached).await?;
+            passed &= rounds(opts, nodes, replicas, &acts, &mut reached).await?;
         }
     }
     println!("\nhits per failpoint:");
@@ -90,17 +90,17 @@ async fn measure(plan: &Plan) -> Result<bool, String> {
         let times = reached.get(&point.name()).copied().unwrap_or(0);
         let verdict = if times > 0 { "" } else { "  NEVER REACHED" };
         println!("{times:>6}: {}{verdict}", point.name());
-        held &= times > 0;
+        passed &= times > 0;
     }
-    println!("{}", if held { "PASS" } else { "FAIL" });
-    Ok(held)
+    println!("{}", if passed { "PASS" } else { "FAIL" });
+    Ok(passed)
 }
 
 /// A cluster and the state of its rounds.
-struct Rig {
+struct StepsRun {
     cluster: Cluster,
     /// Read offset in each node's log.
-    heard: Vec<u64>,
+    log_offsets: Vec<u64>,
     /// Hits per failpoint name, over all rounds.
     reached: BTreeMap<String, u64>,
     /// Number of rounds so far; rotates the choice of shard.
@@ -109,18 +109,18 @@ struct Rig {
 }
 
 async fn rounds(
-    plan: &Plan,
+    opts: &Options,
     nodes: usize,
     replicas: u32,
-    acts: &[(Work, Point)],
+    acts: &[(Work, Failpoint)],
     reached: &mut BTreeMap<String, u64>,
 ) -> Result<bool, String> {
-    let cluster = Cluster::start_as(Setup {
-        program: plan.program.clone(),
+    let cluster = Cluster::start_with(Setup {
+        program: opts.program.clone(),
         nodes,
         replicas,
         shards: 4,
-        settings: vec![format!("test.hold_steps={}ms", HOLD.as_millis())],
+        settings: vec![format!("test.hold_steps={}ms", DELAY.as_millis())],
         ..Setup::default()
     });
     let cluster = cluster.await?;
@@ -128,55 +128,60 @@ async fn rounds(
     // No pause between splits is needed: this test does not measure latency.
     let (automatic, split_pause) = (Some(false), Some(Duration::ZERO));
     let change = BalancingChange { automatic, split_pause, ..BalancingChange::default() };
-    moves::balancing(cluster.client(), change).await?;
+    moves::set_balancing(cluster.client(), change).await?;
     let client = cluster.client().clone();
-    let load = Load::start(&client, 1, WRITE_PAUSE).await?;
+    let load = WriteLoad::start(&client, 1, WRITE_PAUSE).await?;
     let watch = MapWatch::start(&cluster)?;
-    let (heard, replicas) = (vec![0; nodes], replicas as usize);
-    let mut rig = Rig { cluster, heard, reached: BTreeMap::new(), round: 0, replicas };
-    let mut held = true;
+    let (log_offsets, replicas) = (vec![0; nodes], replicas as usize);
+    let mut test = StepsRun { cluster, log_offsets, reached: BTreeMap::new(), round: 0, replicas };
+    let mut passed = true;
     for (work, point) in acts {
         match work {
-            Work::Half if rig.reached.contains_key(&point.name()) => continue,
-            Work::Half => held &= rig.halves(*point).await?,
+            Work::JointConfig if test.reached.contains_key(&point.name()) => continue,
+            Work::JointConfig => passed &= test.kill_in_joint(*point).await?,
             _ => {
-                for victim in &plan.victims {
-                    held &= rig.round(*work, *point, *victim).await?;
+                for victim in &opts.victims {
+                    passed &= test.round(*work, *point, *victim).await?;
                 }
             }
         }
     }
     let ledger = load.stop().await;
     let lost = ledger.lost(&client).await?;
-    let (looks, faults) = watch.stop().await?;
-    println!("{looks} maps checked, {} violations; {} writes lost", faults.len(), lost.len());
+    let (checks, faults) = watch.stop().await?;
+    println!("{checks} maps checked, {} violations; {} writes lost", faults.len(), lost.len());
     faults.iter().chain(&lost).take(20).for_each(|line| println!("  {line}"));
-    for (point, times) in rig.reached {
+    for (point, times) in test.reached {
         *reached.entry(point).or_default() += times;
     }
-    Ok(held && lost.is_empty() && faults.is_empty())
+    Ok(passed && lost.is_empty() && faults.is_empty())
 }
 
-impl Rig {
+impl StepsRun {
     /// Starts an operation, kills a node at the failpoint, and checks the outcome.
-    async fn round(&mut self, work: Work, point: Point, victim: Victim) -> Result<bool, String> {
+    async fn round(
+        &mut self,
+        work: Work,
+        point: Failpoint,
+        victim: Victim,
+    ) -> Result<bool, String> {
         self.round += 1;
         let began = Instant::now();
-        let cast = self.prepare(work).await?;
+        let roles = self.prepare(work).await?;
         let before = moves::settle(self.cluster.client()).await?;
-        self.listen()?;
-        let id = self.begin(work, cast).await?;
-        let hit = self.wait_for(work, point, cast, id).await?;
+        self.poll_logs()?;
+        let id = self.begin(work, roles).await?;
+        let hit = self.wait_for(work, point, roles, id).await?;
         let at = match victim {
-            Victim::Controller => cast.controller,
-            Victim::Source => cast.source,
-            Victim::Target => cast.target,
+            Victim::Controller => roles.controller,
+            Victim::Source => roles.source,
+            Victim::Target => roles.target,
         };
         match hit {
-            true => self.strike(at).await?,
-            false => self.revive().await?,
+            true => self.inject(at).await?,
+            false => self.restart_all().await?,
         }
-        let (ended, mut wrong) = self.aftermath(work, cast, &before, id).await?;
+        let (ended, mut wrong) = self.check_outcome(work, roles, &before, id).await?;
         if !hit {
             wrong.push("the failpoint was not reached".to_owned());
         }
@@ -186,7 +191,7 @@ impl Rig {
             point.name(),
             format!("{victim:?}").to_lowercase(),
             at + 1,
-            cast.told(work),
+            roles.describe(work),
             began.elapsed().as_secs_f64()
         );
         wrong.iter().for_each(|line| println!("         {line}"));
@@ -195,23 +200,23 @@ impl Rig {
 
     /// Repeatedly kills a leader during a membership change, until it leaves a joint configuration
     /// that the cluster has to finish.
-    async fn halves(&mut self, point: Point) -> Result<bool, String> {
+    async fn kill_in_joint(&mut self, point: Failpoint) -> Result<bool, String> {
         let mut good = true;
-        for turn in 0..HALVES {
+        for turn in 0..JOINT_ATTEMPTS {
             self.round += 1;
-            let cast = self.prepare(Work::Half).await?;
+            let roles = self.prepare(Work::JointConfig).await?;
             let before = moves::settle(self.cluster.client()).await?;
-            self.listen()?;
-            let id = self.begin(Work::Half, cast).await?;
-            if !self.wait_for(Work::Half, Point::Promote, cast, id).await? {
+            self.poll_logs()?;
+            let id = self.begin(Work::JointConfig, roles).await?;
+            if !self.wait_for(Work::JointConfig, Failpoint::Promote, roles, id).await? {
                 return Ok(false);
             }
             let leaders = self.cluster.leaders().await;
-            let leader = leaders.get(&cast.shard).ok_or("no leader")?.at;
-            tokio::time::sleep(HOLD.saturating_sub(LISTEN * 3) + HALVES_APART * turn).await;
-            self.strike(leader).await?;
-            let (ended, wrong) = self.aftermath(Work::Half, cast, &before, id).await?;
-            self.listen()?;
+            let leader = leaders.get(&roles.shard).ok_or("no leader")?.at;
+            tokio::time::sleep(DELAY.saturating_sub(POLL * 3) + JOINT_STEP * turn).await;
+            self.inject(leader).await?;
+            let (ended, wrong) = self.check_outcome(Work::JointConfig, roles, &before, id).await?;
+            self.poll_logs()?;
             good &= wrong.is_empty();
             wrong.iter().for_each(|line| println!("         {line}"));
             let found = self.reached.contains_key(&point.name());
@@ -220,7 +225,7 @@ impl Rig {
                     "{:>5}: {:<20} leader of shard {} killed, attempt {}: {ended}",
                     if wrong.is_empty() { "ok" } else { "WRONG" },
                     point.name(),
-                    cast.shard,
+                    roles.shard,
                     turn + 1
                 );
             }
@@ -232,7 +237,7 @@ impl Rig {
     }
 
     /// Prepares the cluster for the next round and chooses the participants.
-    async fn prepare(&mut self, work: Work) -> Result<Cast, String> {
+    async fn prepare(&mut self, work: Work) -> Result<Roles, String> {
         let client = self.cluster.client().clone();
         let map = moves::settle(&client).await?;
         let mut ids = Vec::new();
@@ -242,18 +247,18 @@ impl Rig {
         let pair = match work.is_merge() {
             true => Some(self.neighbours(map, work).await?),
             false => {
-                self.room(map).await?;
+                self.limit_shards(map).await?;
                 None
             }
         };
         let map = moves::settle(&client).await?;
         let leaders = self.cluster.leaders().await;
         let controller = leaders.get(&ShardId(0)).ok_or("the meta group has no leader")?.at;
-        let crew = Crew { ids: &ids, leaders: &leaders, controller, round: self.round };
+        let picker = RolePicker { ids: &ids, leaders: &leaders, controller, round: self.round };
         match pair {
-            Some((left, right)) => crew.of_merge(left, right),
-            None if work.is_split() => crew.of_split(&map),
-            None => crew.of_move(&map),
+            Some((left, right)) => picker.for_merge(left, right),
+            None if work.is_split() => picker.for_split(&map),
+            None => picker.for_move(&map),
         }
     }
 
@@ -261,11 +266,11 @@ impl Rig {
     /// merge is to colocate them first.
     async fn neighbours(&self, map: ClusterMap, work: Work) -> Result<(ShardId, ShardId), String> {
         let client = self.cluster.client();
-        let mut pair = pair_on_the_same_nodes(&map, self.round);
+        let mut pair = colocated_pair(&map, self.round);
         if pair.is_none() {
             let shards: Vec<ShardId> = moves::arcs(client).await?.into_keys().collect();
             moves::halve(client, shards[self.round % shards.len()]).await?;
-            pair = pair_on_the_same_nodes(&moves::settle(client).await?, self.round);
+            pair = colocated_pair(&moves::settle(client).await?, self.round);
         }
         let (left, right) = pair.ok_or("no colocated shards after a split")?;
         if work == Work::Gather {
@@ -281,11 +286,11 @@ impl Rig {
     }
 
     /// Merges two shards if splits have created too many.
-    async fn room(&self, map: ClusterMap) -> Result<(), String> {
+    async fn limit_shards(&self, map: ClusterMap) -> Result<(), String> {
         if map.shards.len() <= SHARDS_MAX {
             return Ok(());
         }
-        match pair_on_the_same_nodes(&map, self.round) {
+        match colocated_pair(&map, self.round) {
             Some((left, right)) => moves::merge(self.cluster.client(), left, right).await,
             None => Ok(()),
         }
@@ -293,7 +298,7 @@ impl Rig {
 
     /// Starts the operation. Takes its id from the records, because the response may be lost with
     /// the killed node.
-    async fn begin(&self, work: Work, cast: Cast) -> Result<Option<OperationId>, String> {
+    async fn begin(&self, work: Work, roles: Roles) -> Result<Option<OperationId>, String> {
         let admin = self.cluster.client().admin();
         if work == Work::ReadReplicas {
             let set = admin.set_read_replicas("", 1, false).await;
@@ -303,7 +308,7 @@ impl Rig {
         let known = admin.operations().await.map_err(|error| error.to_string())?;
         let last = known.operations.iter().map(|known| known.id).max();
         let asking = admin.clone();
-        let asked = tokio::spawn(async move { cast.ask(work, &asking).await });
+        let asked = tokio::spawn(async move { roles.start(work, &asking).await });
         let began = Instant::now();
         loop {
             let known = admin.operations().await.map_err(|error| error.to_string())?;
@@ -311,11 +316,11 @@ impl Rig {
             if new.is_some() {
                 return Ok(new);
             }
-            if began.elapsed() >= REACH {
+            if began.elapsed() >= REACH_MAX {
                 let why = asked.await.map_err(|error| error.to_string())?.err();
                 return Err(format!("{work:?} is not recorded: {why:?}"));
             }
-            tokio::time::sleep(LISTEN).await;
+            tokio::time::sleep(POLL).await;
         }
     }
 
@@ -323,59 +328,60 @@ impl Rig {
     async fn wait_for(
         &mut self,
         work: Work,
-        point: Point,
-        cast: Cast,
+        point: Failpoint,
+        roles: Roles,
         id: Option<OperationId>,
     ) -> Result<bool, String> {
         let began = Instant::now();
         let (mut cancelled, mut seen) = (false, Vec::new());
-        let patience = if work == Work::GiveUp { REACH_LATE } else { REACH };
-        while began.elapsed() < patience {
-            seen.extend(self.listen()?);
+        let timeout = if work == Work::GiveUp { REACH_SLOW_MAX } else { REACH_MAX };
+        while began.elapsed() < timeout {
+            seen.extend(self.poll_logs()?);
             let of_it = |(_, shard): &&(String, u64)| {
-                *shard == 0 || *shard == cast.shard.0 || Some(*shard) == cast.right.map(|id| id.0)
+                *shard == 0 || *shard == roles.shard.0 || Some(*shard) == roles.right.map(|id| id.0)
             };
             let mine = seen.iter().filter(|seen| work == Work::ReadReplicas || of_it(seen));
             if mine.clone().any(|(name, _)| *name == point.name()) {
                 return Ok(true);
             }
-            let at = |name: Point| mine.clone().any(|(seen, _)| *seen == name.name());
+            let at = |name: Failpoint| mine.clone().any(|(seen, _)| *seen == name.name());
             let admin = self.cluster.client().admin();
             if !cancelled && work.cancelled_at().is_some_and(at) {
                 cancelled = true;
                 let cancel = admin.control(id, Control::Cancel).await;
                 cancel.map_err(|error| format!("cancel: {error}"))?;
             }
-            if work == Work::GiveUp && at(Point::Made) && self.cluster.is_running(cast.target) {
-                self.cluster.kill(cast.target)?;
+            if work == Work::GiveUp && at(Failpoint::Made) && self.cluster.is_running(roles.target)
+            {
+                self.cluster.kill(roles.target)?;
             }
-            tokio::time::sleep(LISTEN).await;
+            tokio::time::sleep(POLL).await;
         }
         Ok(false)
     }
 
     /// Kills a node, waits, and restarts all nodes that are down.
-    async fn strike(&mut self, at: usize) -> Result<(), String> {
+    async fn inject(&mut self, at: usize) -> Result<(), String> {
         self.cluster.kill(at)?;
-        tokio::time::sleep(AWAY).await;
-        self.revive().await
+        tokio::time::sleep(DOWNTIME).await;
+        self.restart_all().await
     }
 
     /// Restarts all nodes that are down.
-    async fn revive(&mut self) -> Result<(), String> {
+    async fn restart_all(&mut self) -> Result<(), String> {
         let away = (0..self.cluster.len()).filter(|at| !self.cluster.is_running(*at));
         for at in away.collect::<Vec<_>>() {
             self.cluster.restart(at)?;
-            self.cluster.wait_back(at).await?;
+            self.cluster.wait_restarted(at).await?;
         }
         Ok(())
     }
 
     /// Waits for the cluster to settle and checks it. Returns the outcome and the violations.
-    async fn aftermath(
+    async fn check_outcome(
         &mut self,
         work: Work,
-        cast: Cast,
+        roles: Roles,
         before: &ClusterMap,
         id: Option<OperationId>,
     ) -> Result<(String, Vec<String>), String> {
@@ -396,7 +402,7 @@ impl Rig {
             None => None,
         };
         let state = operation.as_ref().map(|operation| operation.state);
-        let ended = ending(work, cast, state, &then, &now).unwrap_or_else(|| {
+        let ended = outcome(work, roles, state, &then, &now).unwrap_or_else(|| {
             wrong.push(format!("{state:?}, voters before: {then:?}, after: {now:?}"));
             "neither done nor undone"
         });
@@ -405,8 +411,8 @@ impl Rig {
             wrong.push(format!("{short} shards do not have {} voters", self.replicas));
         }
         wrong.extend(learners(&map));
-        wrong.extend(moves::left_over(&self.cluster, LEFT_OVER).await?);
-        self.listen()?;
+        wrong.extend(moves::wait_no_orphans(&self.cluster, CLEANUP_MAX).await?);
+        self.poll_logs()?;
         let message = operation.map(|known: ClusterOperation| known.message).unwrap_or_default();
         Ok((
             if message.is_empty() { ended.to_owned() } else { format!("{ended} ({message})") },
@@ -417,30 +423,32 @@ impl Rig {
     /// Waits until the shard map has no read replicas. A later check reports any that remain.
     async fn no_learners(&self) -> Result<(), String> {
         let began = Instant::now();
-        while began.elapsed() < LEFT_OVER {
+        while began.elapsed() < CLEANUP_MAX {
             let map = self.cluster.client().admin().map().await;
             if learners(&map.map_err(|error| error.to_string())?).is_none() {
                 break;
             }
-            tokio::time::sleep(LISTEN).await;
+            tokio::time::sleep(POLL).await;
         }
         Ok(())
     }
 
     /// Returns the name and shard of each failpoint logged since the last call.
-    fn listen(&mut self) -> Result<Vec<(String, u64)>, String> {
+    fn poll_logs(&mut self) -> Result<Vec<(String, u64)>, String> {
         let mut found = Vec::new();
         for at in 0..self.cluster.len() {
             let path = self.cluster.log(at);
             let failed = |error: std::io::Error| format!("{}: {error}", path.display());
             let mut file = File::open(path).map_err(failed)?;
-            file.seek(SeekFrom::Start(self.heard[at])).map_err(failed)?;
+            file.seek(SeekFrom::Start(self.log_offsets[at])).map_err(failed)?;
             let mut bytes = Vec::new();
             file.read_to_end(&mut bytes).map_err(failed)?;
             // The last line may be incomplete.
             let whole = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-            self.heard[at] += whole as u64;
-            found.extend(String::from_utf8_lossy(&bytes[..whole]).lines().filter_map(point_of));
+            self.log_offsets[at] += whole as u64;
+            found.extend(
+                String::from_utf8_lossy(&bytes[..whole]).lines().filter_map(parse_failpoint),
+            );
         }
         for (name, _) in &found {
             *self.reached.entry(name.clone()).or_default() += 1;
@@ -457,13 +465,13 @@ fn learners(map: &ClusterMap) -> Option<String> {
 }
 
 /// Parses the failpoint name and shard from a log line.
-fn point_of(line: &str) -> Option<(String, u64)> {
+fn parse_failpoint(line: &str) -> Option<(String, u64)> {
     let (_, fields) = line.split_once("held between two steps")?;
     let field = |name: &str| {
         let mut fields = fields.split_whitespace();
         fields.find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
     };
-    let names: BTreeSet<String> = Point::WORK.iter().map(|point| point.name()).collect();
+    let names: BTreeSet<String> = Failpoint::CONTROLLER.iter().map(|point| point.name()).collect();
     let name = field("point")?.trim_matches('"').to_owned();
     names.contains(&name).then_some(())?;
     Some((name, field("shard")?.parse().ok()?))
@@ -474,11 +482,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn points_are_read_from_lines_of_logs() {
+    fn failpoints_are_parsed_from_log_lines() {
         let line = "2026-01-01T00:00:00Z  WARN coracle_server::cluster::points: held between two \
                     steps point=\"move-begun\" shard=3 replica=17";
-        assert_eq!(point_of(line), Some(("move-begun".to_owned(), 3)));
-        assert_eq!(point_of("WARN held between two steps point=\"nothing\" shard=3"), None);
-        assert_eq!(point_of("WARN something else point=\"move-begun\" shard=3"), None);
+        assert_eq!(parse_failpoint(line), Some(("move-begun".to_owned(), 3)));
+        assert_eq!(parse_failpoint("WARN held between two steps point=\"nothing\" shard=3"), None);
+        assert_eq!(parse_failpoint("WARN something else point=\"move-begun\" shard=3"), None);
     }
 }

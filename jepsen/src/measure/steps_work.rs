@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use coracle_client::admin::{Admin, OperationState, SplitAt};
 use coracle_client::topology::Shard;
 use coracle_client::{ClusterMap, Error, NodeId, ShardId};
-use coracle_server::cluster::Point;
+use coracle_server::cluster::Failpoint;
 
 use super::moves::{self, Placement};
-use crate::cluster::process::Leads;
+use crate::cluster::process::Leader;
 
 /// An operation started to reach a failpoint.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -25,7 +25,7 @@ pub(super) enum Work {
     /// A group's only voter moves.
     OnlyVoter,
     /// A group's leader is killed during a membership change.
-    Half,
+    JointConfig,
     /// A shard is split.
     Split,
     /// A split is cancelled before its group receives the command.
@@ -39,39 +39,46 @@ pub(super) enum Work {
 }
 
 /// Returns the operations to interrupt at a failpoint.
-pub(super) fn works_at(point: Point) -> &'static [Work] {
+pub(super) fn works_at(point: Failpoint) -> &'static [Work] {
     match point {
-        Point::Settle | Point::Settled => &[Work::ReadReplicas],
-        Point::Withdraw | Point::Withdrawn => &[Work::GiveUp],
-        Point::Remove | Point::Removed => &[Work::Cancel],
-        Point::Retire | Point::Retired => &[Work::OnlyVoter],
-        Point::Finish | Point::Finished => &[Work::Half],
-        Point::SplitPlanned | Point::Split | Point::SplitDone | Point::SplitRecorded => {
-            &[Work::Split]
+        Failpoint::Settle | Failpoint::Settled => &[Work::ReadReplicas],
+        Failpoint::Withdraw | Failpoint::Withdrawn => &[Work::GiveUp],
+        Failpoint::Remove | Failpoint::Removed => &[Work::Cancel],
+        Failpoint::Retire | Failpoint::Retired => &[Work::OnlyVoter],
+        Failpoint::Finish | Failpoint::Finished => &[Work::JointConfig],
+        Failpoint::SplitPlanned
+        | Failpoint::Split
+        | Failpoint::SplitDone
+        | Failpoint::SplitRecorded => &[Work::Split],
+        Failpoint::SplitCancel | Failpoint::SplitCancelled | Failpoint::SplitTakenBack => {
+            &[Work::CancelSplit]
         }
-        Point::SplitCancel | Point::SplitCancelled | Point::SplitTakenBack => &[Work::CancelSplit],
-        Point::GatherBegun => &[Work::Gather],
-        Point::MergePlanned
-        | Point::Announce
-        | Point::Announced
-        | Point::FreezePlanned
-        | Point::Freeze
-        | Point::Frozen
-        | Point::AbsorbDecided
-        | Point::Absorb
-        | Point::Absorbed
-        | Point::MergeRecorded
-        | Point::MergeFlushed
-        | Point::EndMerge
-        | Point::MergeEnded => &[Work::Merge],
-        Point::CancelDecided
-        | Point::Thaw
-        | Point::Thawed
-        | Point::Release
-        | Point::Released
-        | Point::MergeTakenBack => &[Work::CancelMerge],
-        Point::OperationRecorded | Point::OperationEnded => &[Work::Move, Work::Split, Work::Merge],
-        Point::Destroy | Point::Destroyed | Point::Forgotten => &[Work::Move, Work::Merge],
+        Failpoint::GatherBegun => &[Work::Gather],
+        Failpoint::MergePlanned
+        | Failpoint::Announce
+        | Failpoint::Announced
+        | Failpoint::FreezePlanned
+        | Failpoint::Freeze
+        | Failpoint::Frozen
+        | Failpoint::AbsorbDecided
+        | Failpoint::Absorb
+        | Failpoint::Absorbed
+        | Failpoint::MergeRecorded
+        | Failpoint::MergeFlushed
+        | Failpoint::EndMerge
+        | Failpoint::MergeEnded => &[Work::Merge],
+        Failpoint::CancelDecided
+        | Failpoint::Thaw
+        | Failpoint::Thawed
+        | Failpoint::Release
+        | Failpoint::Released
+        | Failpoint::MergeTakenBack => &[Work::CancelMerge],
+        Failpoint::OperationRecorded | Failpoint::OperationEnded => {
+            &[Work::Move, Work::Split, Work::Merge]
+        }
+        Failpoint::Destroy | Failpoint::Destroyed | Failpoint::Forgotten => {
+            &[Work::Move, Work::Merge]
+        }
         _ => &[Work::Move],
     }
 }
@@ -86,11 +93,11 @@ impl Work {
     }
 
     /// Returns the failpoint at which the harness cancels the operation.
-    pub(super) fn cancelled_at(self) -> Option<Point> {
+    pub(super) fn cancelled_at(self) -> Option<Failpoint> {
         match self {
-            Work::Cancel => Some(Point::Added),
-            Work::CancelSplit => Some(Point::SplitPlanned),
-            Work::CancelMerge => Some(Point::Announced),
+            Work::Cancel => Some(Failpoint::Added),
+            Work::CancelSplit => Some(Failpoint::SplitPlanned),
+            Work::CancelMerge => Some(Failpoint::Announced),
             _ => None,
         }
     }
@@ -98,7 +105,7 @@ impl Work {
 
 /// The shards and nodes involved in a round.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Cast {
+pub(super) struct Roles {
     /// The shard that moves, is split, or survives the merge.
     pub(super) shard: ShardId,
     /// For a merge, the absorbed shard.
@@ -118,9 +125,9 @@ pub(super) struct Cast {
     pub(super) target: usize,
 }
 
-impl Cast {
+impl Roles {
     /// Starts the operation.
-    pub(super) async fn ask(self, work: Work, admin: &Admin) -> Result<(), Error> {
+    pub(super) async fn start(self, work: Work, admin: &Admin) -> Result<(), Error> {
         match self.right {
             Some(right) => admin.merge_shards(self.shard, right, false).await.map(drop),
             None if work.is_split() => {
@@ -131,7 +138,7 @@ impl Cast {
     }
 
     /// Describes the operation.
-    pub(super) fn told(&self, work: Work) -> String {
+    pub(super) fn describe(&self, work: Work) -> String {
         match self.right {
             Some(right) => format!("shard {right} into shard {}", self.shard),
             None if work.is_split() => format!("shard {} split", self.shard),
@@ -141,19 +148,19 @@ impl Cast {
 }
 
 /// Cluster state from which a round's participants are chosen.
-pub(super) struct Crew<'a> {
+pub(super) struct RolePicker<'a> {
     /// Node id of each process.
     pub(super) ids: &'a [NodeId],
-    pub(super) leaders: &'a BTreeMap<ShardId, Leads>,
+    pub(super) leaders: &'a BTreeMap<ShardId, Leader>,
     /// The process that leads the meta group.
     pub(super) controller: usize,
     /// Round number, which rotates the choice.
     pub(super) round: usize,
 }
 
-impl Crew<'_> {
+impl RolePicker<'_> {
     /// Chooses a move that avoids the controller's node, if there are enough nodes.
-    pub(super) fn of_move(&self, map: &ClusterMap) -> Result<Cast, String> {
+    pub(super) fn for_move(&self, map: &ClusterMap) -> Result<Roles, String> {
         let (shard, turn) = self.shard(map);
         let holds = |node: &NodeId| shard.replicas.iter().any(|replica| replica.node == *node);
         let pick = |wanted: bool| {
@@ -163,11 +170,11 @@ impl Crew<'_> {
         let (source, target) = (pick(true)?, pick(false)?);
         let (from, to) = (self.ids[source], self.ids[target]);
         let controller = self.controller;
-        Ok(Cast { shard: shard.id, right: None, at: 0, from, to, controller, source, target })
+        Ok(Roles { shard: shard.id, right: None, at: 0, from, to, controller, source, target })
     }
 
     /// Chooses a shard to split, with one of its followers as the target.
-    pub(super) fn of_split(&self, map: &ClusterMap) -> Result<Cast, String> {
+    pub(super) fn for_split(&self, map: &ClusterMap) -> Result<Roles, String> {
         let (shard, turn) = self.shard(map);
         let source = self.leader(shard.id)?;
         let holds = |node: &NodeId| shard.replicas.iter().any(|replica| replica.node == *node);
@@ -176,15 +183,15 @@ impl Crew<'_> {
         let (from, to) = (self.ids[source], self.ids[target]);
         let at = moves::middle(shard.start, shard.end);
         let controller = self.controller;
-        Ok(Cast { shard: shard.id, right: None, at, from, to, controller, source, target })
+        Ok(Roles { shard: shard.id, right: None, at, from, to, controller, source, target })
     }
 
     /// Returns the participants of a merge of two adjacent shards.
-    pub(super) fn of_merge(&self, left: ShardId, right: ShardId) -> Result<Cast, String> {
+    pub(super) fn for_merge(&self, left: ShardId, right: ShardId) -> Result<Roles, String> {
         let (source, target) = (self.leader(right)?, self.leader(left)?);
         let (from, to) = (self.ids[source], self.ids[target]);
         let (right, controller) = (Some(right), self.controller);
-        Ok(Cast { shard: left, right, at: 0, from, to, controller, source, target })
+        Ok(Roles { shard: left, right, at: 0, from, to, controller, source, target })
     }
 
     fn shard<'m>(&self, map: &'m ClusterMap) -> (&'m Shard, usize) {
@@ -207,7 +214,7 @@ impl Crew<'_> {
 }
 
 /// Chooses two adjacent shards with voters on the same nodes, rotating by `round`.
-pub(super) fn pair_on_the_same_nodes(map: &ClusterMap, round: usize) -> Option<(ShardId, ShardId)> {
+pub(super) fn colocated_pair(map: &ClusterMap, round: usize) -> Option<(ShardId, ShardId)> {
     let placement = moves::placement(map);
     let mut arcs: Vec<&Shard> = map.shards.iter().filter(|shard| shard.id.0 != 0).collect();
     arcs.sort_by_key(|shard| shard.start);
@@ -219,17 +226,17 @@ pub(super) fn pair_on_the_same_nodes(map: &ClusterMap, round: usize) -> Option<(
 
 /// Classifies an outcome by the operation's state and the placement before and after; `None` if it
 /// is invalid.
-pub(super) fn ending(
+pub(super) fn outcome(
     work: Work,
-    cast: Cast,
+    roles: Roles,
     state: Option<OperationState>,
     then: &Placement,
     now: &Placement,
 ) -> Option<&'static str> {
-    let wanted = wanted(work, cast, then, now);
+    let wanted = wanted(work, roles, then, now);
     let is_done = wanted.as_ref() == Some(now);
     // Replicas that were moved to colocate the shards are not moved back.
-    let is_undone = match (work, cast.right) {
+    let is_undone = match (work, roles.right) {
         (Work::Gather, Some(right)) => {
             let without = |placement: &Placement| {
                 let others = placement.iter().filter(|(shard, _)| **shard != right);
@@ -250,20 +257,20 @@ pub(super) fn ending(
 }
 
 /// Returns the expected placement after success; `None` if `now` has the wrong set of shards.
-fn wanted(work: Work, cast: Cast, then: &Placement, now: &Placement) -> Option<Placement> {
+fn wanted(work: Work, roles: Roles, then: &Placement, now: &Placement) -> Option<Placement> {
     let mut wanted = then.clone();
-    match cast.right {
+    match roles.right {
         Some(right) => drop(wanted.remove(&right)?),
         None if work.is_split() => {
             let mut new = now.keys().filter(|shard| !then.contains_key(shard));
             let (child, None) = (*new.next()?, new.next()) else { return None };
-            let voters = wanted.get(&cast.shard)?.clone();
+            let voters = wanted.get(&roles.shard)?.clone();
             wanted.insert(child, voters);
         }
         None => {
-            let voters = wanted.get_mut(&cast.shard)?;
-            voters.remove(&cast.from);
-            voters.insert(cast.to);
+            let voters = wanted.get_mut(&roles.shard)?;
+            voters.remove(&roles.from);
+            voters.insert(roles.to);
         }
     }
     Some(wanted)
@@ -280,16 +287,18 @@ mod tests {
         shards.iter().map(|(id, ids)| (ShardId(*id), nodes(ids))).collect()
     }
 
-    fn cast(right: Option<u64>) -> Cast {
+    fn roles(right: Option<u64>) -> Roles {
         let (from, to, right) = (NodeId(1), NodeId(4), right.map(ShardId));
-        Cast { shard: ShardId(1), right, at: 7, from, to, controller: 0, source: 1, target: 2 }
+        Roles { shard: ShardId(1), right, at: 7, from, to, controller: 0, source: 1, target: 2 }
     }
 
     #[test]
-    fn every_point_is_come_by_and_every_work_is_cut_short() {
-        let works: Vec<Work> =
-            Point::WORK.into_iter().flat_map(|point| works_at(point).iter().copied()).collect();
-        assert!(Point::WORK.into_iter().all(|point| !works_at(point).is_empty()));
+    fn every_failpoint_and_operation_is_covered() {
+        let works: Vec<Work> = Failpoint::CONTROLLER
+            .into_iter()
+            .flat_map(|point| works_at(point).iter().copied())
+            .collect();
+        assert!(Failpoint::CONTROLLER.into_iter().all(|point| !works_at(point).is_empty()));
         for work in [Work::Move, Work::Cancel, Work::ReadReplicas, Work::GiveUp, Work::OnlyVoter] {
             assert!(works.contains(&work), "{work:?}");
         }
@@ -299,28 +308,28 @@ mod tests {
     }
 
     #[test]
-    fn work_is_done_or_undone_and_nothing_between() {
+    fn operations_complete_or_roll_back_fully() {
         let (done, off) = (Some(OperationState::Done), Some(OperationState::Cancelled));
         let then = placement(&[(1, [1, 2, 3]), (2, [1, 2, 3])]);
         let moved = placement(&[(1, [4, 2, 3]), (2, [1, 2, 3])]);
         let split = placement(&[(1, [1, 2, 3]), (2, [1, 2, 3]), (3, [1, 2, 3])]);
         let strays = placement(&[(1, [1, 2, 3]), (2, [1, 2, 3]), (3, [1, 2, 4])]);
         let merged = placement(&[(1, [1, 2, 3])]);
-        let (alone, pair) = (cast(None), cast(Some(2)));
-        assert_eq!(ending(Work::Move, alone, done, &then, &moved), Some("done"));
-        assert_eq!(ending(Work::Move, alone, done, &then, &then), None);
-        assert_eq!(ending(Work::Cancel, alone, off, &then, &then), Some("undone"));
-        assert_eq!(ending(Work::Cancel, alone, off, &then, &moved), Some("done after all"));
-        assert_eq!(ending(Work::Split, alone, done, &then, &split), Some("done"));
-        assert_eq!(ending(Work::Split, alone, done, &then, &strays), None, "wrong nodes");
-        assert_eq!(ending(Work::Split, alone, done, &then, &then), None);
-        assert_eq!(ending(Work::CancelSplit, alone, off, &then, &then), Some("undone"));
-        assert_eq!(ending(Work::Merge, pair, done, &then, &merged), Some("done"));
-        assert_eq!(ending(Work::Merge, pair, done, &then, &then), None);
-        assert_eq!(ending(Work::CancelMerge, pair, off, &then, &then), Some("undone"));
+        let (alone, pair) = (roles(None), roles(Some(2)));
+        assert_eq!(outcome(Work::Move, alone, done, &then, &moved), Some("done"));
+        assert_eq!(outcome(Work::Move, alone, done, &then, &then), None);
+        assert_eq!(outcome(Work::Cancel, alone, off, &then, &then), Some("undone"));
+        assert_eq!(outcome(Work::Cancel, alone, off, &then, &moved), Some("done after all"));
+        assert_eq!(outcome(Work::Split, alone, done, &then, &split), Some("done"));
+        assert_eq!(outcome(Work::Split, alone, done, &then, &strays), None, "wrong nodes");
+        assert_eq!(outcome(Work::Split, alone, done, &then, &then), None);
+        assert_eq!(outcome(Work::CancelSplit, alone, off, &then, &then), Some("undone"));
+        assert_eq!(outcome(Work::Merge, pair, done, &then, &merged), Some("done"));
+        assert_eq!(outcome(Work::Merge, pair, done, &then, &then), None);
+        assert_eq!(outcome(Work::CancelMerge, pair, off, &then, &then), Some("undone"));
         let apart = placement(&[(1, [1, 2, 3]), (2, [1, 2, 4])]);
-        assert_eq!(ending(Work::Gather, pair, off, &apart, &then), Some("undone"), "moved");
-        assert_eq!(ending(Work::Gather, pair, done, &apart, &merged), Some("done"));
-        assert_eq!(ending(Work::Move, alone, None, &then, &then), None, "no operation recorded");
+        assert_eq!(outcome(Work::Gather, pair, off, &apart, &then), Some("undone"), "moved");
+        assert_eq!(outcome(Work::Gather, pair, done, &apart, &merged), Some("done"));
+        assert_eq!(outcome(Work::Move, alone, None, &then, &then), None, "no operation recorded");
     }
 }

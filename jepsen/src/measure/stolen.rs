@@ -5,19 +5,19 @@ use std::fs;
 
 /// CPU ticks of all cores since boot.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct Processors {
+pub struct CpuTicks {
     all: u64,
     stolen: u64,
 }
 
-impl Processors {
+impl CpuTicks {
     /// Reads the current counters; zero if they are unavailable.
-    pub fn now() -> Processors {
+    pub fn now() -> CpuTicks {
         fs::read_to_string("/proc/stat").ok().and_then(|text| read(&text)).unwrap_or_default()
     }
 
     /// Returns the fraction of CPU time stolen since `before`, from 0 to 1.
-    pub fn stolen_since(self, before: Processors) -> f64 {
+    pub fn stolen_since(self, before: CpuTicks) -> f64 {
         let all = self.all.saturating_sub(before.all);
         self.stolen.saturating_sub(before.stolen) as f64 / all.max(1) as f64
     }
@@ -25,10 +25,10 @@ impl Processors {
 
 /// Parses the first line of `/proc/stat`: user, nice, system, idle, iowait, irq, softirq, steal.
 /// The first two include guest time.
-fn read(text: &str) -> Option<Processors> {
+fn read(text: &str) -> Option<CpuTicks> {
     let ticks = text.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
     let ticks: Vec<u64> = ticks.map(|ticks| ticks.parse().ok()).collect::<Option<_>>()?;
-    Some(Processors { all: ticks.iter().sum(), stolen: *ticks.get(7)? })
+    Some(CpuTicks { all: ticks.iter().sum(), stolen: *ticks.get(7)? })
 }
 
 #[cfg(test)]
@@ -36,10 +36,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_stolen_is_a_part_of_all_that_passed() {
+    fn steal_time_is_a_fraction_of_elapsed_ticks() {
         let at = |text| read(text).expect("valid /proc/stat text");
         let before = at("cpu  10 0 10 70 5 0 1 4 9 9\ncpu0 1 2 3");
-        assert_eq!(before, Processors { all: 100, stolen: 4 });
+        assert_eq!(before, CpuTicks { all: 100, stolen: 4 });
         let after = at("cpu  40 0 20 120 5 0 1 14 9 9\n");
         assert!((after.stolen_since(before) - 0.1).abs() < 1e-9);
         assert_eq!(before.stolen_since(before), 0.0);

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use coracle_storage::Point;
+use coracle_storage::Failpoint;
 use tokio::time::Instant;
 
-use super::Hand;
+use super::Injector;
 use crate::situation::Situation;
 
 /// Maximum wait for a split or merge to start.
@@ -16,38 +16,38 @@ const LOST_FOR: Duration = Duration::from_millis(300);
 /// Maximum wait for the reshape to complete.
 const DONE_WITHIN: Duration = Duration::from_millis(1_500);
 
-impl Hand<'_> {
+impl Injector<'_> {
     /// Lets writes through but drops all responses, from the split or freeze command until the keys
     /// have moved.
-    pub(super) async fn lose_answers_before_a_reshape(&self, end: Instant) {
-        let passed_since = |since: Instant, points: &[Point]| {
-            let last = points.iter().filter_map(|point| self.cluster.points.last_pass(*point));
+    pub(super) async fn drop_responses_in_reshape(&self, end: Instant) {
+        let passed_since = |since: Instant, points: &[Failpoint]| {
+            let last = points.iter().filter_map(|point| self.cluster.points.last_hit(*point));
             last.max().is_some_and(|last| last >= since)
         };
-        let (began, orders) = (Instant::now(), [Point::Split, Point::Freeze]);
-        self.cluster.points.hold(&orders, LOST_FOR);
+        let (began, orders) = (Instant::now(), [Failpoint::Split, Failpoint::Freeze]);
+        self.cluster.points.delay(&orders, LOST_FOR);
         let is_due = self.wait(RESHAPE_WAIT, end, || passed_since(began, &orders)).await;
-        self.cluster.points.hold(&[], LOST_FOR);
+        self.cluster.points.delay(&[], LOST_FOR);
         if !is_due {
             return;
         }
         // Earlier completions belong to an earlier command.
         let ordered = Instant::now();
-        self.note("responses lost before a reshape");
+        self.count("responses lost before a reshape");
         let (nodes, clients) = (self.names(), &self.clients);
         self.trace.event(format_args!("responses to clients are blocked"));
         for node in &nodes {
             clients.iter().for_each(|client| self.cluster.net.block(node, client));
         }
-        let done = [Point::SplitDone, Point::Absorbed];
+        let done = [Failpoint::SplitDone, Failpoint::Absorbed];
         if self.wait(DONE_WITHIN, end, || passed_since(ordered, &done)).await {
-            self.cluster.points.sightings.saw(Situation::AnswersLostBeforeAReshape);
+            self.cluster.points.coverage.record(Situation::AnswersLostBeforeAReshape);
         }
         // Reset the connections, or the held responses would only be delayed.
         for node in &nodes {
             clients.iter().for_each(|client| self.cluster.net.reset(node, client));
         }
-        self.cluster.net.lift(|from, to| {
+        self.cluster.net.unblock(|from, to| {
             nodes.iter().any(|node| node == from) && clients.iter().any(|client| client == to)
         });
         self.trace.event(format_args!("responses reach clients again"));

@@ -8,21 +8,21 @@ use std::time::Duration;
 use coracle_storage::fs::faulty::Loss;
 use tokio::time::{Instant, sleep};
 
-use super::disks::ROOM_BYTES;
-use super::{Fault, Hand};
+use super::disks::CAPACITY_BYTES;
+use super::{Fault, Injector};
 use crate::cluster::sim::net::Down;
 use crate::situation::Situation;
 
 /// Time for peers to learn a node's log position, which it sends at least once a second.
-const TOLD_WITHIN: Duration = Duration::from_millis(1_500);
+const GOSSIP_WAIT: Duration = Duration::from_millis(1_500);
 /// Time for the restarted node to learn of its rollback from all peers.
-const HEARD_WITHIN: Duration = Duration::from_secs(2);
+const DETECTION_WAIT: Duration = Duration::from_secs(2);
 /// Maximum wait for a moment without other faults.
-const CALM_WAIT: Duration = Duration::from_secs(20);
+const HEALTHY_WAIT: Duration = Duration::from_secs(20);
 
-impl Hand<'_> {
+impl Injector<'_> {
     /// Rolls back one disk, once: writes lost on two disks may be undetectable.
-    pub(super) async fn go_back(&self, end: Instant) {
+    pub(super) async fn roll_back_disk(&self, end: Instant) {
         if !self.mix.has(Fault::Copies) || self.one_in(2) || !self.pause(0, 8_000, end).await {
             return;
         }
@@ -33,34 +33,35 @@ impl Hand<'_> {
         }
         let copy = files.fork();
         self.trace.event(format_args!("the disk of n{} is copied", at + 1));
-        if !self.pause(200, 6_000, end).await || !self.wait(CALM_WAIT, end, || self.is_calm()).await
+        if !self.pause(200, 6_000, end).await
+            || !self.wait(HEALTHY_WAIT, end, || self.is_healthy()).await
         {
             return;
         }
-        self.begin_calm();
+        self.suspend_faults();
         self.claimed.borrow_mut().insert(at);
-        sleep(TOLD_WITHIN).await;
-        self.note("disk rollback");
-        self.cluster.points.sightings.saw(Situation::DiskWentBack);
+        sleep(GOSSIP_WAIT).await;
+        self.count("disk rollback");
+        self.cluster.points.coverage.record(Situation::DiskWentBack);
         self.cluster.crash(at, Down::Power, Loss::Nothing);
         copy.set_capacity(self.cluster.files(at).capacity());
         self.cluster.replace_files(at, copy);
         sleep(Duration::from_millis(self.below(1_000))).await;
-        self.revive(at, false).await;
-        sleep(HEARD_WITHIN).await;
+        self.restart(at, false).await;
+        sleep(DETECTION_WAIT).await;
         self.claimed.borrow_mut().remove(&at);
-        self.calm.set(false);
+        self.suspended.set(false);
     }
 
     /// Returns whether every node is running, reaches all peers and has all its replicas.
-    fn is_calm(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         let runs = |at: usize| {
             let (files, disk) = (self.cluster.files(at), self.cluster.disk(at));
             let is_up = self.cluster.node(at).is_some() && self.cluster.why_stopped(at).is_none();
-            is_up && !files.crashed() && files.capacity() == ROOM_BYTES && !disk.is_stalled()
+            is_up && !files.crashed() && files.capacity() == CAPACITY_BYTES && !disk.is_stalled()
         };
         self.claimed.borrow().is_empty()
-            && self.cluster.net.is_whole()
+            && self.cluster.net.is_healthy()
             && (0..self.cluster.len()).all(runs)
             && self.has_all_replicas()
     }
@@ -82,9 +83,9 @@ impl Hand<'_> {
     }
 
     /// Suspends all other injectors and disarms pending faults.
-    fn begin_calm(&self) {
-        self.calm.set(true);
-        self.cluster.points.withdraw();
+    fn suspend_faults(&self) {
+        self.suspended.set(true);
+        self.cluster.points.disarm();
         (0..self.cluster.len()).for_each(|at| self.cluster.files(at).crash_at(u64::MAX));
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use coracle_storage::fs::faulty::Loss;
 use tokio::time::Instant;
 
-use super::{Fault, Hand};
+use super::{Fault, Injector};
 use crate::cluster::sim::net::Down;
 use crate::situation::Situation;
 
@@ -19,7 +19,7 @@ const POINT_WAIT: Duration = Duration::from_secs(1);
 /// Number of boots after which a recovery is no longer crashed.
 const BOOTS_MAX: u32 = 5;
 
-impl Hand<'_> {
+impl Injector<'_> {
     /// Crashes and restarts nodes until `end`.
     pub(super) async fn crash_nodes(&self, end: Instant) {
         if !self.mix.has(Fault::Crashes) {
@@ -31,7 +31,7 @@ impl Hand<'_> {
             if let [at] = victims[..]
                 && self.one_in(4)
             {
-                self.note("graceful stop");
+                self.count("graceful stop");
                 self.cluster.stop(at, STOP_WITHIN).await;
             }
             if self.mix.has(Fault::CrashPoints) && self.one_in(2) {
@@ -43,7 +43,7 @@ impl Hand<'_> {
             // Nodes that are still down at `end` are restarted then.
             self.pause(0, 2_500, end).await;
             for at in victims {
-                self.revive(at, self.mix.has(Fault::CrashPoints)).await;
+                self.restart(at, self.mix.has(Fault::CrashPoints)).await;
                 self.claimed.borrow_mut().remove(&at);
             }
         }
@@ -61,7 +61,7 @@ impl Hand<'_> {
         let claimed = self.claimed.borrow().clone();
         let victims: Vec<usize> = victims.into_iter().filter(|at| !claimed.contains(at)).collect();
         if !victims.is_empty() {
-            self.note(kind);
+            self.count(kind);
         }
         victims
     }
@@ -86,7 +86,7 @@ impl Hand<'_> {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         if reached() && !victims.is_empty() {
-            self.note("crash point");
+            self.count("crash point");
         }
     }
 
@@ -101,23 +101,23 @@ impl Hand<'_> {
     fn kill(&self, at: usize) {
         let loss = self.draw_loss();
         // Peers get no reset after a power loss, or if the link fails with the process.
-        let is_told = loss == Loss::Nothing && !self.one_in(3);
-        self.cluster.crash(at, if is_told { Down::Process } else { Down::Power }, loss);
+        let sends_reset = loss == Loss::Nothing && !self.one_in(3);
+        self.cluster.crash(at, if sends_reset { Down::Process } else { Down::Power }, loss);
     }
 
     /// Cleans up a node that has stopped itself or is already down.
-    pub(super) fn bury(&self, at: usize) {
+    pub(super) fn reap(&self, at: usize) {
         let loss = if self.cluster.files(at).crashed() { self.draw_loss() } else { Loss::Nothing };
         self.cluster.crash(at, Down::Process, loss);
     }
 
     /// Restarts a node, optionally crashing its recovery too.
-    pub(super) async fn revive(&self, at: usize, may_crash_again: bool) {
+    pub(super) async fn restart(&self, at: usize, may_crash_again: bool) {
         for boots in 1.. {
             let may_crash = may_crash_again && boots < BOOTS_MAX;
             if boots > 2 {
                 // A node cannot start on a full disk; an operator would free space.
-                self.make_room(at);
+                self.free_space(at);
             }
             if may_crash && self.one_in(3) {
                 let files = self.cluster.files(at);
@@ -125,16 +125,16 @@ impl Hand<'_> {
             }
             let boot = self.cluster.boot(at);
             let booted = if may_crash && self.one_in(6) {
-                let patience = Duration::from_millis(self.below(20));
-                let booted = tokio::time::timeout(patience, boot).await;
+                let limit = Duration::from_millis(self.below(20));
+                let booted = tokio::time::timeout(limit, boot).await;
                 booted.unwrap_or_else(|_| Err("crashed while it was starting".to_owned()))
             } else {
                 boot.await.map_err(|why| self.explain_boot(at, why))
             };
             let Err(why) = booted else { return };
             self.trace.event(format_args!("{why}"));
-            self.note("crash in recovery");
-            self.cluster.points.sightings.saw(Situation::DiesInRecovery);
+            self.count("crash in recovery");
+            self.cluster.points.coverage.record(Situation::DiesInRecovery);
             self.kill(at);
             if boots > 2 * BOOTS_MAX {
                 self.unexplained.borrow_mut().push(format!("a node fails to restart: {why}"));
@@ -144,19 +144,19 @@ impl Hand<'_> {
     }
 
     fn explain_boot(&self, at: usize, why: String) -> String {
-        if !self.cluster.files(at).crashed() && !self.is_excused(at) {
+        if !self.cluster.files(at).crashed() && !self.may_stop(at) {
             self.unexplained.borrow_mut().push(why.clone());
         }
         why
     }
 
     /// Returns whether a disk stall or an injected error permits the node to stop itself.
-    fn is_excused(&self, at: usize) -> bool {
+    fn may_stop(&self, at: usize) -> bool {
         self.stalled.borrow().contains(&at) || self.cluster.points.was_refused(at)
     }
 
     /// Restarts nodes that stopped themselves, as a process supervisor would.
-    pub(super) async fn keep_alive(&self, end: Instant) {
+    pub(super) async fn supervise(&self, end: Instant) {
         while Instant::now() < end {
             tokio::time::sleep(Duration::from_millis(50)).await;
             for at in 0..self.cluster.len() {
@@ -166,14 +166,14 @@ impl Hand<'_> {
                 if !self.claimed.borrow_mut().insert(at) {
                     continue;
                 }
-                if !self.cluster.files(at).crashed() && !self.is_excused(at) {
+                if !self.cluster.files(at).crashed() && !self.may_stop(at) {
                     let name = self.cluster.name(at);
                     self.unexplained.borrow_mut().push(format!("{name} stopped: {why}"));
                 }
                 self.trace.event(format_args!("{} stopped: {why}", self.cluster.name(at)));
-                self.note("stopped by itself");
-                self.bury(at);
-                self.revive(at, self.mix.has(Fault::CrashPoints)).await;
+                self.count("stopped by itself");
+                self.reap(at);
+                self.restart(at, self.mix.has(Fault::CrashPoints)).await;
                 self.claimed.borrow_mut().remove(&at);
             }
         }

@@ -7,16 +7,16 @@ use coracle_client::net::Net;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::{Fault, Hand};
+use super::{Fault, Injector};
 use crate::cluster::sim::CONNECTIONS_MAX;
 use crate::situation::Situation;
 
 /// Connect timeout; beyond it the node is unreachable.
 const CONNECT_WITHIN: Duration = Duration::from_millis(500);
 
-impl Hand<'_> {
+impl Injector<'_> {
     /// Exhausts the connections of one node at a time until `end`.
-    pub(super) async fn crowd(&self, end: Instant) {
+    pub(super) async fn exhaust_connections(&self, end: Instant) {
         if !self.mix.has(Fault::Crowds) {
             return;
         }
@@ -26,11 +26,11 @@ impl Hand<'_> {
             let connect = || tokio::time::timeout(CONNECT_WITHIN, Net::connect(&*host, &address));
             let crowd = join_all((0..CONNECTIONS_MAX).map(|_| connect())).await;
             // Connections beyond the limit were closed immediately.
-            let standing = crowd.iter().filter(|one| matches!(one, Ok(Ok(_)))).count();
-            self.trace.event(format_args!("{standing} idle clients connect to n{}", at + 1));
-            if standing == CONNECTIONS_MAX {
-                self.note("connections exhausted");
-                self.cluster.points.sightings.saw(Situation::ConnectionsRunOut);
+            let connected = crowd.iter().filter(|one| matches!(one, Ok(Ok(_)))).count();
+            self.trace.event(format_args!("{connected} idle clients connect to n{}", at + 1));
+            if connected == CONNECTIONS_MAX {
+                self.count("connections exhausted");
+                self.cluster.points.coverage.record(Situation::ConnectionsRunOut);
             }
             self.pause(1_000, 6_000, end).await;
             drop(crowd);

@@ -3,18 +3,18 @@
 
 use tokio::time::Instant;
 
-use super::{Fault, Hand};
+use super::{Fault, Injector};
 
 /// Normal disk capacity.
-pub(super) const ROOM_BYTES: u64 = 1 << 40;
+pub(super) const CAPACITY_BYTES: u64 = 1 << 40;
 
 /// Maximum free space on a full disk: a few log segments.
-const LEFT_BYTES_MAX: u64 = 3 << 20;
+const FREE_BYTES_MAX: u64 = 3 << 20;
 
 /// Free space on a disk below its 64 MiB reserve: enough to keep running.
 const LOW_BYTES: std::ops::Range<u64> = 40 << 20..60 << 20;
 
-impl Hand<'_> {
+impl Injector<'_> {
     /// Fills and frees disks until `end`.
     pub(super) async fn fill_disks(&self, end: Instant) {
         if !self.mix.has(Fault::FullDisks) {
@@ -23,30 +23,30 @@ impl Hand<'_> {
         while self.pause(2_000, 9_000, end).await {
             let at = if self.one_in(2) { self.some_leader() } else { self.any_node() };
             if self.one_in(2) {
-                self.note("disk below its reserve");
+                self.count("disk below its reserve");
                 self.trace.event(format_args!("the disk of n{} is below its reserve", at + 1));
                 let left = LOW_BYTES.start + self.below(LOW_BYTES.end - LOW_BYTES.start);
                 let files = self.cluster.files(at);
                 files.set_capacity(files.used_bytes() + left);
                 self.pause(1_000, 8_000, end).await;
                 // The disk may have been replaced meanwhile.
-                self.cluster.files(at).set_capacity(ROOM_BYTES);
+                self.cluster.files(at).set_capacity(CAPACITY_BYTES);
                 continue;
             }
-            self.note("full disk");
+            self.count("full disk");
             self.trace.event(format_args!("the disk of n{} is full", at + 1));
             self.cluster.points.fill(at, true);
             let files = self.cluster.files(at);
-            files.set_capacity(files.used_bytes() + self.below(LEFT_BYTES_MAX));
+            files.set_capacity(files.used_bytes() + self.below(FREE_BYTES_MAX));
             self.pause(200, 3_000, end).await;
-            self.make_room(at);
+            self.free_space(at);
         }
     }
 
     /// Restores a machine's free space.
-    pub(super) fn make_room(&self, at: usize) {
+    pub(super) fn free_space(&self, at: usize) {
         self.trace.event(format_args!("the disk of n{} has free space", at + 1));
-        self.cluster.files(at).set_capacity(ROOM_BYTES);
+        self.cluster.files(at).set_capacity(CAPACITY_BYTES);
         self.cluster.points.fill(at, false);
     }
 }

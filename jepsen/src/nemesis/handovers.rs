@@ -3,17 +3,17 @@
 
 use std::time::Duration;
 
-use coracle_raft::leadership::Standing;
+use coracle_raft::leadership::RaftRole;
 use tokio::time::Instant;
 
-use super::{Fault, Hand};
+use super::{Fault, Injector};
 
 /// Transfer timeout, for groups without an eligible voter.
-const HAND_OVER_WITHIN: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Hand<'_> {
+impl Injector<'_> {
     /// Transfers leaderships at random intervals until `end`.
-    pub(super) async fn hand_over(&self, end: Instant) {
+    pub(super) async fn transfer_leaderships(&self, end: Instant) {
         if !self.mix.has(Fault::Handovers) {
             return;
         }
@@ -22,16 +22,17 @@ impl Hand<'_> {
             let host = self.cluster.node(at).and_then(|node| node.host());
             let groups = host.iter().flat_map(|host| host.groups());
             let led: Vec<_> =
-                groups.filter(|group| group.status().state == Standing::Leader).collect();
+                groups.filter(|group| group.status().state == RaftRole::Leader).collect();
             if led.is_empty() {
                 continue;
             }
             let group = led[self.below(led.len() as u64) as usize].clone();
             self.trace.event(format_args!("n{} transfers leadership of {}", at + 1, group.shard()));
-            let within = Instant::now() + HAND_OVER_WITHIN;
-            let handed = tokio::time::timeout_at(within, group.hand_over(None, within)).await;
-            if matches!(handed, Ok(Ok(_))) {
-                self.note("leadership transfer");
+            let within = Instant::now() + TRANSFER_TIMEOUT;
+            let result =
+                tokio::time::timeout_at(within, group.transfer_leadership(None, within)).await;
+            if matches!(result, Ok(Ok(_))) {
+                self.count("leadership transfer");
             }
         }
     }

@@ -2,10 +2,10 @@
 
 use tokio::time::Instant;
 
-use super::{Fault, Hand};
+use super::{Fault, Injector};
 use crate::situation::Situation;
 
-impl Hand<'_> {
+impl Injector<'_> {
     /// Cuts and heals links until `end`.
     pub(super) async fn cut_links(&self, end: Instant) {
         if !self.mix.has(Fault::Partitions) {
@@ -26,7 +26,7 @@ impl Hand<'_> {
                 4..=5 => self.split(),
                 6 => {
                     let (deaf, other) = (self.some_leader(), self.any_node());
-                    self.note("one-way cut");
+                    self.count("one-way cut");
                     self.trace.event(format_args!("inbound traffic to n{} is blocked", deaf + 1));
                     for from in nodes.iter().filter(|name| **name != nodes[deaf]) {
                         if other == deaf || *from == nodes[other] {
@@ -36,13 +36,13 @@ impl Hand<'_> {
                 }
                 _ => {
                     let (one, other) = (self.some_leader(), self.any_node());
-                    self.note("partial cut");
+                    self.count("partial cut");
                     self.cut(&nodes[one], &nodes[other]);
                 }
             }
             self.pause(200, 5_000, end).await;
             if reached.is_some_and(|(at, led)| self.is_replaced(at, &led)) {
-                self.cluster.points.sightings.saw(Situation::CutOffLeaderIsReplaced);
+                self.cluster.points.coverage.record(Situation::CutOffLeaderIsReplaced);
             }
             self.trace.event(format_args!("links are healed"));
             self.cluster.net.heal();
@@ -58,7 +58,7 @@ impl Hand<'_> {
     /// Isolates a node from its peers, and half of the time from clients too. Returns whether
     /// clients still reach it.
     fn isolate(&self, at: usize, kind: &'static str) -> bool {
-        self.note(kind);
+        self.count(kind);
         let nodes = self.names();
         let mut others: Vec<String> = nodes.clone();
         let is_read = !self.one_in(2);
@@ -73,7 +73,7 @@ impl Hand<'_> {
 
     /// Partitions nodes and clients into two random sides.
     fn split(&self) {
-        self.note("split in two");
+        self.count("split in two");
         let mut hosts = self.names();
         hosts.extend(self.clients.iter().cloned());
         let sides: Vec<bool> = hosts.iter().map(|_| self.one_in(2)).collect();
@@ -87,7 +87,7 @@ impl Hand<'_> {
     }
 
     /// Resets connections and slows links until `end`.
-    pub(super) async fn shake_links(&self, end: Instant) {
+    pub(super) async fn degrade_links(&self, end: Instant) {
         if !self.mix.has(Fault::FlakyLinks) {
             return;
         }
@@ -97,13 +97,13 @@ impl Hand<'_> {
             let one = self.cluster.name(self.any_node());
             let other = hosts[self.below(hosts.len() as u64) as usize].clone();
             if self.one_in(2) {
-                self.note("connections reset");
+                self.count("connections reset");
                 self.trace.event(format_args!("connections of {one} and {other} are reset"));
                 self.cluster.net.reset(&one, &other);
                 continue;
             }
             let times = [3, 10, 40][self.below(3) as usize];
-            self.note("slow link");
+            self.count("slow link");
             self.trace
                 .event(format_args!("the link from {one} to {other} is {times} times slower"));
             self.cluster.net.slow(&one, &other, times);

@@ -8,12 +8,12 @@ use coracle_client::admin::Control;
 use coracle_client::topology::{ClusterMap, NodeId, ShardId};
 use tokio::time::Instant;
 
-use super::{Fault, Hand};
+use super::{Fault, Injector};
 
 /// Timeout of an admin request. It is not repeated, so its outcome may stay unknown.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Hand<'_> {
+impl Injector<'_> {
     /// Moves voters at random intervals until `end`. Also pauses, cancels or undoes some moves, and
     /// drains nodes.
     pub(super) async fn move_voters(&self, end: Instant) {
@@ -29,7 +29,7 @@ impl Hand<'_> {
         };
         while self.pause(100, 1_500, end).await {
             let admin = client.admin();
-            let Ok(Ok(map)) = tokio::time::timeout(ASK_TIMEOUT, admin.map()).await else {
+            let Ok(Ok(map)) = tokio::time::timeout(ADMIN_TIMEOUT, admin.map()).await else {
                 continue;
             };
             match self.below(6) {
@@ -48,15 +48,15 @@ impl Hand<'_> {
         if shard.replicas.iter().any(|replica| replica.node == to) {
             return;
         }
-        self.asked(client, shard.id, from, to).await;
+        self.request_move(client, shard.id, from, to).await;
     }
 
-    async fn asked(&self, client: &Client, shard: ShardId, from: NodeId, to: NodeId) {
+    async fn request_move(&self, client: &Client, shard: ShardId, from: NodeId, to: NodeId) {
         self.trace.event(format_args!("a voter of {shard} moves from n{from} to n{to}"));
         let admin = client.admin();
-        let moved = tokio::time::timeout(ASK_TIMEOUT, admin.move_replica(shard, from, to)).await;
+        let moved = tokio::time::timeout(ADMIN_TIMEOUT, admin.move_replica(shard, from, to)).await;
         if matches!(moved, Ok(Ok(_))) {
-            self.note("voter moved");
+            self.count("voter moved");
         }
     }
 
@@ -69,8 +69,8 @@ impl Hand<'_> {
         };
         self.trace.event(format_args!("{control:?} an operation"));
         let admin = client.admin();
-        if let Ok(Ok(_)) = tokio::time::timeout(ASK_TIMEOUT, admin.control(None, control)).await {
-            self.note("operation interfered with");
+        if let Ok(Ok(_)) = tokio::time::timeout(ADMIN_TIMEOUT, admin.control(None, control)).await {
+            self.count("operation interfered with");
         }
     }
 
@@ -78,11 +78,11 @@ impl Hand<'_> {
         let node = map.nodes[self.below(map.nodes.len() as u64) as usize].id;
         self.trace.event(format_args!("n{node} is drained, then undrained"));
         let admin = client.admin();
-        if let Ok(Ok(_)) = tokio::time::timeout(ASK_TIMEOUT, admin.drain(node)).await {
-            self.note("node drained");
+        if let Ok(Ok(_)) = tokio::time::timeout(ADMIN_TIMEOUT, admin.drain(node)).await {
+            self.count("node drained");
         }
         tokio::time::sleep(Duration::from_millis(200 + self.below(2_000))).await;
         // If this request is lost, the end of the run repeats it.
-        let _ = tokio::time::timeout(ASK_TIMEOUT, admin.undrain(node)).await;
+        let _ = tokio::time::timeout(ADMIN_TIMEOUT, admin.undrain(node)).await;
     }
 }

@@ -1,100 +1,100 @@
-//! Triggers random failpoints (`coracle_storage::Point`), which kill a node, delay it, or fail its
+//! Triggers random failpoints (`coracle_storage::Failpoint`), which kill a node, delay it, or fail its
 //! next step.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coracle_storage::Point;
-use coracle_storage::point::Course;
+use coracle_storage::Failpoint;
+use coracle_storage::point::FailAction;
 use tokio::time::Instant;
 
-use super::{Fault, Hand};
-use crate::cluster::sim::points::Order;
+use super::{Fault, Injector};
+use crate::cluster::sim::points::Trigger;
 
 /// Time after which a trigger that has not fired is disarmed.
-const ORDER_LASTS: Duration = Duration::from_secs(2);
+const TRIGGER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same timeout for rare failpoints.
-const RARE_ORDER_LASTS: Duration = Duration::from_secs(8);
+const RARE_TRIGGER_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Failpoints that nodes reach constantly. The others need a cluster operation or a fault.
-const COMMON: [Point; 12] = [
-    Point::LogWrite,
-    Point::LogSync,
-    Point::LogSynced,
-    Point::VoteSave,
-    Point::VoteSaved,
-    Point::EntriesQueued,
-    Point::EntriesFlushed,
-    Point::ReadAsked,
-    Point::ReadChecked,
-    Point::Apply,
-    Point::Applied,
-    Point::Flush,
+const COMMON: [Failpoint; 12] = [
+    Failpoint::LogWrite,
+    Failpoint::LogSync,
+    Failpoint::LogSynced,
+    Failpoint::VoteSave,
+    Failpoint::VoteSaved,
+    Failpoint::EntriesQueued,
+    Failpoint::EntriesFlushed,
+    Failpoint::ReadAsked,
+    Failpoint::ReadChecked,
+    Failpoint::Apply,
+    Failpoint::Applied,
+    Failpoint::Flush,
 ];
 
 /// Rare failpoints at which a crash leaves the state half replaced.
-const RARE: [Point; 6] = [
-    Point::SnapshotBegun,
-    Point::SnapshotSwap,
-    Point::NeighbourFound,
-    Point::ForeignDropped,
-    Point::NeighbourIngested,
-    Point::NeighbourAbsorbed,
+const RARE: [Failpoint; 6] = [
+    Failpoint::SnapshotBegun,
+    Failpoint::SnapshotSwap,
+    Failpoint::NeighbourFound,
+    Failpoint::ForeignDropped,
+    Failpoint::NeighbourIngested,
+    Failpoint::NeighbourAbsorbed,
 ];
 
-impl Hand<'_> {
+impl Injector<'_> {
     /// Triggers failpoints until `end`.
-    pub(super) async fn cut_short(&self, end: Instant) {
+    pub(super) async fn trigger_failpoints(&self, end: Instant) {
         if !self.mix.has(Fault::Points) {
             return;
         }
         while self.pause(100, 1_500, end).await {
-            let (order, lasts) = match self.one_in(6) {
-                true => (self.draw_rare_order(), RARE_ORDER_LASTS),
-                false => (self.draw_order(), ORDER_LASTS),
+            let (trigger, lasts) = match self.one_in(6) {
+                true => (self.draw_rare_trigger(), RARE_TRIGGER_TIMEOUT),
+                false => (self.draw_trigger(), TRIGGER_TIMEOUT),
             };
-            let course = order.course;
-            self.cluster.points.order(order);
+            let course = trigger.course;
+            self.cluster.points.trigger(trigger);
             let until = end.min(Instant::now() + lasts);
-            while self.cluster.points.taken().is_none() && Instant::now() < until {
+            while self.cluster.points.fired().is_none() && Instant::now() < until {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
-            self.cluster.points.withdraw();
-            if let Some((at, point)) = self.cluster.points.taken() {
+            self.cluster.points.disarm();
+            if let Some((at, point)) = self.cluster.points.fired() {
                 let name = point.name();
                 self.trace.event(format_args!("n{} hits failpoint {name}: {course:?}", at + 1));
-                self.note("failpoint triggered");
+                self.count("failpoint triggered");
             }
         }
     }
 
-    fn draw_rare_order(&self) -> Order {
+    fn draw_rare_trigger(&self) -> Trigger {
         let point = RARE[self.below(RARE.len() as u64) as usize];
-        Order { points: [point].into(), node: None, skips: 0, course: Course::End }
+        Trigger { points: [point].into(), node: None, skips: 0, course: FailAction::End }
     }
 
     /// Draws a trigger for one common failpoint, or for the first reached of several uncommon ones.
-    fn draw_order(&self) -> Order {
-        let of = |points: &[Point]| points[self.below(points.len() as u64) as usize];
-        let (points, skips): (BTreeSet<Point>, u64) = if self.one_in(3) {
+    fn draw_trigger(&self) -> Trigger {
+        let of = |points: &[Failpoint]| points[self.below(points.len() as u64) as usize];
+        let (points, skips): (BTreeSet<Failpoint>, u64) = if self.one_in(3) {
             ([of(&COMMON)].into(), self.below(20))
         } else {
-            let others = Point::ALL.iter().copied().filter(|point| !COMMON.contains(point));
-            let others: Vec<Point> = others.collect();
+            let others = Failpoint::ALL.iter().copied().filter(|point| !COMMON.contains(point));
+            let others: Vec<Failpoint> = others.collect();
             ((0..others.len() / 2).map(|_| of(&others)).collect(), self.below(3))
         };
         let course = match self.below(5) {
-            0 => Course::Wait(Duration::from_millis(1 + self.below(1_500))),
-            1 => Course::Fail,
-            _ => Course::End,
+            0 => FailAction::Wait(Duration::from_millis(1 + self.below(1_500))),
+            1 => FailAction::Fail,
+            _ => FailAction::End,
         };
         let points = match course {
-            Course::Fail => {
-                let fallible = Point::ALL.iter().copied().filter(|point| point.can_fail());
+            FailAction::Fail => {
+                let fallible = Failpoint::ALL.iter().copied().filter(|point| point.can_fail());
                 [of(&fallible.collect::<Vec<_>>())].into()
             }
             _ => points,
         };
-        Order { points, node: None, skips, course }
+        Trigger { points, node: None, skips, course }
     }
 }

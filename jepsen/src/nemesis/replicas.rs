@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Fault, Hand};
+use super::{Fault, Injector};
 
 /// Timeout of an admin request. It is not repeated, so its outcome may stay unknown.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Hand<'_> {
+impl Injector<'_> {
     /// Changes the read replica setting at random intervals until `end`.
     pub(super) async fn set_read_replicas(&self, end: Instant) {
         if !self.mix.has(Fault::Replicas) {
@@ -26,12 +26,12 @@ impl Hand<'_> {
         while self.pause(300, 5_000, end).await {
             let zone = ["", "z0", "z1"][self.below(3) as usize];
             let learners = self.below(3) as u32;
-            self.note("read replicas set");
+            self.count("read replicas set");
             self.trace.event(format_args!("{learners} read replicas in zone {zone:?}"));
             let asked = client.admin();
             let asked = asked.set_read_replicas(zone, learners, false);
             // The outcome does not matter: the next round picks a new setting.
-            let _ = tokio::time::timeout(ASK_TIMEOUT, asked).await;
+            let _ = tokio::time::timeout(ADMIN_TIMEOUT, asked).await;
         }
         client.close().await;
     }

@@ -5,15 +5,15 @@ use std::time::Duration;
 use coracle_client::Client;
 use coracle_client::admin::{BalancingChange, Control, SplitAt};
 use coracle_client::topology::{ClusterMap, Shard};
-use coracle_storage::Point;
-use coracle_storage::point::Course;
+use coracle_storage::Failpoint;
+use coracle_storage::point::FailAction;
 use tokio::time::Instant;
 
-use super::{Fault, Hand};
-use crate::cluster::sim::points::Order;
+use super::{Fault, Injector};
+use crate::cluster::sim::points::Trigger;
 
 /// Timeout of an admin request. It is not repeated, so its outcome may stay unknown.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Shard count at which only merges are requested, to bound the cost of a run.
 const SHARDS_MAX: usize = 8;
@@ -22,7 +22,7 @@ const SHARDS_MAX: usize = 8;
 /// every shard.
 const ARC_PARTS_MAX: u64 = 16;
 
-impl Hand<'_> {
+impl Injector<'_> {
     /// Requests splits and merges at random intervals until `end`.
     pub(super) async fn reshape(&self, end: Instant) {
         if !self.mix.has(Fault::Reshapes) {
@@ -39,12 +39,12 @@ impl Hand<'_> {
         let seconds = [0, 0, 1, 5][self.below(4) as usize];
         let split_pause = Some(Duration::from_secs(seconds));
         let change = BalancingChange { split_pause, ..BalancingChange::default() };
-        let set = tokio::time::timeout(ASK_TIMEOUT, client.admin().set_balancing(change)).await;
+        let set = tokio::time::timeout(ADMIN_TIMEOUT, client.admin().set_balancing(change)).await;
         self.trace
             .event(format_args!("splits are {split_pause:?} apart: {}", matches!(set, Ok(Ok(_)))));
         while self.pause(100, 3_000, end).await {
             let admin = client.admin();
-            let Ok(Ok(map)) = tokio::time::timeout(ASK_TIMEOUT, admin.map()).await else {
+            let Ok(Ok(map)) = tokio::time::timeout(ADMIN_TIMEOUT, admin.map()).await else {
                 continue;
             };
             let ring = on_the_ring(&map);
@@ -75,18 +75,24 @@ impl Hand<'_> {
         if is_cancelled && self.mix.has(Fault::Points) {
             // Kill the controller just before the split command, so that its successor sees the
             // cancellation first.
-            let points = [Point::Split].into();
-            self.cluster.points.order(Order { points, node: None, skips: 0, course: Course::End });
+            let points = [Failpoint::Split].into();
+            self.cluster.points.trigger(Trigger {
+                points,
+                node: None,
+                skips: 0,
+                course: FailAction::End,
+            });
         }
         let admin = client.admin();
-        let asked = tokio::time::timeout(ASK_TIMEOUT, admin.split_shard(shard.id, at, false)).await;
+        let asked =
+            tokio::time::timeout(ADMIN_TIMEOUT, admin.split_shard(shard.id, at, false)).await;
         let Ok(Ok(begun)) = asked else { return };
-        self.note("shard split");
+        self.count("shard split");
         if let Some(operation) = begun.operation.filter(|_| is_cancelled) {
             tokio::time::sleep(Duration::from_millis(self.below(300))).await;
             let cancelled = admin.control(Some(operation.id), Control::Cancel);
-            if let Ok(Ok(_)) = tokio::time::timeout(ASK_TIMEOUT, cancelled).await {
-                self.note("split cancelled");
+            if let Ok(Ok(_)) = tokio::time::timeout(ADMIN_TIMEOUT, cancelled).await {
+                self.count("split cancelled");
             }
         }
     }
@@ -96,9 +102,10 @@ impl Hand<'_> {
         let (left, right) = (ring[at].id, ring[at + 1].id);
         self.trace.event(format_args!("{left} and {right} are merged"));
         let admin = client.admin();
-        let asked = tokio::time::timeout(ASK_TIMEOUT, admin.merge_shards(left, right, false)).await;
+        let asked =
+            tokio::time::timeout(ADMIN_TIMEOUT, admin.merge_shards(left, right, false)).await;
         if matches!(asked, Ok(Ok(_))) {
-            self.note("shards merged");
+            self.count("shards merged");
         }
     }
 }

@@ -8,28 +8,28 @@ use coracle_raft::types::{Role, ShardId};
 use coracle_storage::fs::faulty::Loss;
 use tokio::time::Instant;
 
-use super::{Fault, Hand, SHARDS_LOOKED_AT};
+use super::{Fault, Injector, TARGET_SHARDS};
 use crate::cluster::sim::net::Down;
 
 /// Maximum wait for an acknowledged write to trigger the power loss.
-const ANSWER_WAIT: Duration = Duration::from_millis(500);
+const ACK_WAIT: Duration = Duration::from_millis(500);
 /// Maximum wait for a joint configuration.
 const CHANGE_WAIT: Duration = Duration::from_secs(3);
 
-impl Hand<'_> {
+impl Injector<'_> {
     /// Runs scenarios until `end`.
-    pub(super) async fn play(&self, end: Instant) {
+    pub(super) async fn run_scenarios(&self, end: Instant) {
         if !self.mix.has(Fault::Scenes) {
             return;
         }
         while self.pause(500, 4_000, end).await {
             match self.below(12) {
-                0..=2 => self.lose_power_behind_an_answer(end).await,
-                3 if self.mix.has(Fault::Moves) => self.leave_a_change_half_done(end).await,
+                0..=2 => self.lose_power_after_ack(end).await,
+                3 if self.mix.has(Fault::Moves) => self.crash_in_joint_config(end).await,
                 4..=6 if self.mix.has(Fault::Reshapes) => {
-                    self.lose_answers_before_a_reshape(end).await;
+                    self.drop_responses_in_reshape(end).await;
                 }
-                7..=8 => self.hand_over_to_one_that_is_behind(end).await,
+                7..=8 => self.transfer_to_lagging_follower(end).await,
                 _ => self.read_from_a_deposed_leader(end).await,
             }
         }
@@ -37,19 +37,19 @@ impl Hand<'_> {
 
     /// Cuts the power of all nodes or a majority just after a write is acknowledged, which must
     /// therefore be durable. Restarts the nodes one by one.
-    async fn lose_power_behind_an_answer(&self, end: Instant) {
+    async fn lose_power_after_ack(&self, end: Instant) {
         let shard = 1 + self.below(4);
         let began = Instant::now();
-        let sightings = &self.cluster.points.sightings;
-        while sightings.last_answer(shard).is_none_or(|answered| answered < began) {
-            if began.elapsed() > ANSWER_WAIT || Instant::now() >= end {
+        let coverage = &self.cluster.points.coverage;
+        while coverage.last_ack(shard).is_none_or(|answered| answered < began) {
+            if began.elapsed() > ACK_WAIT || Instant::now() >= end {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         let mut victims: Vec<usize> = (0..self.cluster.len()).collect();
         if self.one_in(2) {
-            let leader = self.watch.borrow().leader(shard);
+            let leader = self.monitor.borrow().leader(shard);
             while victims.len() > self.cluster.len() / 2 + 1 {
                 let at = self.below(victims.len() as u64) as usize;
                 if Some(victims[at]) != leader {
@@ -61,20 +61,20 @@ impl Hand<'_> {
         if victims.is_empty() {
             return;
         }
-        self.note("power lost after an acknowledgement");
+        self.count("power lost after an acknowledgement");
         for at in &victims {
             self.cluster.crash(*at, Down::Power, Loss::All);
         }
         while !victims.is_empty() {
             let at = victims.remove(self.below(victims.len() as u64) as usize);
             self.pause(0, 1_200, end).await;
-            self.revive(at, false).await;
+            self.restart(at, false).await;
             self.claimed.borrow_mut().remove(&at);
         }
     }
 
     /// Kills a leader while its group is in a joint configuration.
-    async fn leave_a_change_half_done(&self, end: Instant) {
+    async fn crash_in_joint_config(&self, end: Instant) {
         let until = end.min(Instant::now() + CHANGE_WAIT);
         while Instant::now() < until {
             let is_joint = |(shard, leader): &(u64, usize)| {
@@ -82,17 +82,17 @@ impl Hand<'_> {
                 let group = host.and_then(|host| host.group(ShardId(*shard)));
                 group.is_some_and(|group| group.leads() && group.status().joint)
             };
-            let leaders = (0..SHARDS_LOOKED_AT)
-                .filter_map(|shard| Some((shard, self.watch.borrow().leader(shard)?)))
+            let leaders = (0..TARGET_SHARDS)
+                .filter_map(|shard| Some((shard, self.monitor.borrow().leader(shard)?)))
                 .find(is_joint);
             if let Some((_, at)) = leaders {
                 if !self.claim(at) {
                     return;
                 }
-                self.note("leader killed in a joint configuration");
+                self.count("leader killed in a joint configuration");
                 self.cluster.crash(at, Down::Process, Loss::Nothing);
                 self.pause(200, 2_000, end).await;
-                self.revive(at, false).await;
+                self.restart(at, false).await;
                 self.claimed.borrow_mut().remove(&at);
                 return;
             }
@@ -105,7 +105,7 @@ impl Hand<'_> {
     /// leader takes writes while clients on the old leader's side keep reading there.
     async fn read_from_a_deposed_leader(&self, end: Instant) {
         let shard = self.below(4);
-        let Some(leader) = self.watch.borrow().leader(shard) else { return };
+        let Some(leader) = self.monitor.borrow().leader(shard) else { return };
         let voters = self.other_voters(leader, shard);
         if voters.is_empty() {
             return;
@@ -114,7 +114,7 @@ impl Hand<'_> {
         if !self.claim(kept) {
             return;
         }
-        self.note("deposed leader read");
+        self.count("deposed leader read");
         let names = self.names();
         let others = names.iter().filter(|name| **name != names[leader] && **name != names[kept]);
         others.for_each(|other| self.cut(&names[leader], other));
@@ -130,7 +130,7 @@ impl Hand<'_> {
             }
         }
         self.cluster.crash(kept, Down::Process, Loss::Nothing);
-        self.revive(kept, false).await;
+        self.restart(kept, false).await;
         self.claimed.borrow_mut().remove(&kept);
         self.pause(500, 4_000, end).await;
         self.trace.event(format_args!("links are healed"));

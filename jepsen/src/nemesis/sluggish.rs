@@ -3,9 +3,9 @@
 
 use tokio::time::Instant;
 
-use super::{Fault, Hand};
+use super::{Fault, Injector};
 
-impl Hand<'_> {
+impl Injector<'_> {
     /// Slows one node at a time until `end`.
     pub(super) async fn slow_down(&self, end: Instant) {
         if !self.mix.has(Fault::Sluggish) {
@@ -16,7 +16,7 @@ impl Hand<'_> {
             let leader = self.some_leader();
             let at = (leader + self.below(self.cluster.len() as u64) as usize) % self.cluster.len();
             let times = [5, 20, 80][self.below(3) as usize];
-            self.note("slow node");
+            self.count("slow node");
             let on_disk = self.one_in(2);
             let what = if on_disk { "disk" } else { "links" };
             self.trace

@@ -6,27 +6,27 @@ use std::time::Duration;
 use coracle_raft::types::{NodeId, ShardId};
 use tokio::time::Instant;
 
-use super::{Fault, Hand};
+use super::{Fault, Injector};
 use crate::situation::Situation;
 
 /// Maximum clock lag; below the offset that nodes detect.
 const BEHIND_MS_MAX: u64 = 450;
 /// Transfer timeout; a transfer waits for the target to catch up.
-const HAND_OVER_WITHIN: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Hand<'_> {
+impl Injector<'_> {
     /// Makes a follower's log and clock lag while clients write and read at future versions. Then
     /// transfers leadership to it, and immediately onward.
-    pub(super) async fn hand_over_to_one_that_is_behind(&self, end: Instant) {
+    pub(super) async fn transfer_to_lagging_follower(&self, end: Instant) {
         let shard = 1 + self.below(4);
-        let Some(leader) = self.watch.borrow().leader(shard) else { return };
+        let Some(leader) = self.monitor.borrow().leader(shard) else { return };
         let voters = self.other_voters(leader, shard);
         if voters.is_empty() {
             return;
         }
         let next = voters[self.below(voters.len() as u64) as usize];
         let (from, to) = (self.cluster.name(leader), self.cluster.name(next));
-        self.note("transfer to a lagging follower");
+        self.count("transfer to a lagging follower");
         // Leave a clock alone if it is already wrong.
         let is_right = self.cluster.clock(next).error_ms().unsigned_abs() <= BEHIND_MS_MAX / 2;
         if self.mix.has(Fault::Clocks) && is_right {
@@ -48,13 +48,14 @@ impl Hand<'_> {
                 at + 1,
                 group.shard()
             ));
-            let within = Instant::now() + HAND_OVER_WITHIN;
-            let handed = tokio::time::timeout_at(within, group.hand_over(to, within)).await;
-            if !matches!(handed, Ok(Ok(_))) {
+            let within = Instant::now() + TRANSFER_TIMEOUT;
+            let result =
+                tokio::time::timeout_at(within, group.transfer_leadership(to, within)).await;
+            if !matches!(result, Ok(Ok(_))) {
                 return;
             }
             self.pause(0, 30, end).await;
         }
-        self.cluster.points.sightings.saw(Situation::LedForAMoment);
+        self.cluster.points.coverage.record(Situation::LedForAMoment);
     }
 }

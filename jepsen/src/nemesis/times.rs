@@ -2,8 +2,8 @@
 
 use tokio::time::Instant;
 
-use super::{Fault, Hand, Mix};
-use crate::cluster::sim::Cluster;
+use super::{Fault, Injector, Mix};
+use crate::cluster::sim::SimCluster;
 use crate::luck;
 use crate::situation::Situation;
 
@@ -11,29 +11,29 @@ use crate::situation::Situation;
 const FIRST_ERRORS_MS: [i64; 3] = [2_000, 3_600_000, 86_400_000];
 
 /// Skews one clock before the cluster starts, in a third of the runs with clock faults.
-pub fn set_one_wrong(cluster: &Cluster, mix: &Mix, seed: u64) {
-    let mut dice = luck::of(seed, "first clock");
-    if !mix.has(Fault::Clocks) || !dice.one_in(3) {
+pub fn skew_initial_clock(cluster: &SimCluster, mix: &Mix, seed: u64) {
+    let mut rng = luck::of(seed, "first clock");
+    if !mix.has(Fault::Clocks) || !rng.one_in(3) {
         return;
     }
-    let at = dice.below(cluster.len() as u64) as usize;
-    let by_ms = FIRST_ERRORS_MS[dice.below(FIRST_ERRORS_MS.len() as u64) as usize];
-    cluster.clock(at).jump(if dice.one_in(2) { -by_ms } else { by_ms });
+    let at = rng.below(cluster.len() as u64) as usize;
+    let by_ms = FIRST_ERRORS_MS[rng.below(FIRST_ERRORS_MS.len() as u64) as usize];
+    cluster.clock(at).jump(if rng.one_in(2) { -by_ms } else { by_ms });
 }
 
-impl Hand<'_> {
+impl Injector<'_> {
     /// Corrects the initially wrong clock at a random time before `end`.
-    pub(super) async fn set_first_right(&self, end: Instant) {
+    pub(super) async fn correct_initial_clock(&self, end: Instant) {
         let Some(at) = self.wrong_clock.get() else { return };
-        self.note("clock wrong from the start");
+        self.count("clock wrong from the start");
         self.pause(0, 15_000, end).await;
         self.trace.event(format_args!("the clock of n{} is corrected", at + 1));
-        self.cluster.clock(at).set_right();
+        self.cluster.clock(at).correct();
         self.wrong_clock.set(None);
     }
 
     /// Makes wall clocks jump until `end`.
-    pub(super) async fn set_clocks(&self, end: Instant) {
+    pub(super) async fn jump_clocks(&self, end: Instant) {
         if !self.mix.has(Fault::Clocks) {
             return;
         }
@@ -45,11 +45,11 @@ impl Hand<'_> {
             let far = [50, 400, 3_000, 60_000][self.below(4) as usize];
             let by_ms = 1 + self.below(far) as i64;
             let by_ms = if self.one_in(2) { -by_ms } else { by_ms };
-            self.note("clock jump");
+            self.count("clock jump");
             self.trace.event(format_args!("the clock of n{} jumps by {by_ms} ms", at + 1));
             self.cluster.clock(at).jump(by_ms);
             self.pause(200, 4_000, end).await;
-            self.cluster.clock(at).set_right();
+            self.cluster.clock(at).correct();
         }
     }
 
@@ -63,14 +63,14 @@ impl Hand<'_> {
             // Most stalls are short; one in eight is long enough to stop the process.
             let most_ms =
                 if self.one_in(8) { 25_000 } else { [300, 1_500, 4_000][self.below(3) as usize] };
-            self.note("disk stall");
+            self.count("disk stall");
             self.trace.event(format_args!("the disk of n{} hangs", at + 1));
             self.stalled.borrow_mut().insert(at);
             let led = self.led_by(at);
             self.cluster.disk(at).stall(true);
             self.pause(most_ms / 2, most_ms, end).await;
             if self.is_replaced(at, &led) {
-                self.cluster.points.sightings.saw(Situation::HungLeaderIsReplaced);
+                self.cluster.points.coverage.record(Situation::HungLeaderIsReplaced);
             }
             self.cluster.disk(at).stall(false);
             self.trace.event(format_args!("the disk of n{} works again", at + 1));

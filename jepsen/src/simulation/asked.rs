@@ -7,7 +7,7 @@ use crate::nemesis::Fault;
 
 /// The parameters of a run, other than its seed.
 #[derive(Clone, Debug, PartialEq, clap::Args)]
-pub struct Asked {
+pub struct RunParams {
     /// Duration of fault injection, in virtual seconds
     #[arg(long, value_name = "N", default_value_t = 20)]
     pub seconds: u64,
@@ -30,22 +30,22 @@ pub struct Asked {
     #[arg(long)]
     pub lying_disks: bool,
     /// Enable a deliberate bug (see `mutants`); the run must fail
-    #[arg(long, value_name = "NAME", value_parser = named)]
+    #[arg(long, value_name = "NAME", value_parser = parse_mutant)]
     pub mutant: Option<Mutant>,
 }
 
 /// Parses a mutant's name.
-pub fn named(name: &str) -> Result<Mutant, String> {
+pub fn parse_mutant(name: &str) -> Result<Mutant, String> {
     let names = || Mutant::ALL.iter().map(|mutant| mutant.name()).collect::<Vec<_>>().join(", ");
-    Mutant::named(name).ok_or_else(|| format!("expected one of {}", names()))
+    Mutant::from_name(name).ok_or_else(|| format!("expected one of {}", names()))
 }
 
-impl Asked {
+impl RunParams {
     /// Sets only the duration.
-    pub fn seconds(seconds: u64) -> Asked {
+    pub fn seconds(seconds: u64) -> RunParams {
         let (nodes, shards, clients, keys) = (None, None, None, None);
         let (without, lying_disks, mutant) = (Vec::new(), false, None);
-        Asked { seconds, nodes, shards, clients, keys, without, lying_disks, mutant }
+        RunParams { seconds, nodes, shards, clients, keys, without, lying_disks, mutant }
     }
 
     /// Returns the equivalent command-line arguments.

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::{OPERATION_TIMEOUT, Run};
 use crate::history::calls::Calls;
 use crate::luck;
-use crate::workload::{Seat, Workload, bank, counter, expiry, list, range, scan, set};
+use crate::workload::{Actor, Workload, bank, counter, expiry, list, range, scan, set};
 
 /// Number of clients; fewer than with real processes, to bound the cost of a run.
 const CLIENTS: u32 = 2;
@@ -21,20 +21,20 @@ const CLIENTS: u32 = 2;
 const PAUSE: Duration = Duration::from_millis(60);
 
 /// A type-erased workload.
-pub(super) struct Beside {
+pub(super) struct SideWorkload {
     /// The name of the workload and its keyspace.
     pub(super) name: &'static str,
     /// The host names of its clients.
     pub(super) clients: Vec<String>,
     keyspace: fn() -> NewKeyspace,
-    work: Box<dyn Fn(Seat) -> BoxFuture<'static, ()>>,
-    look: Box<dyn Fn(Client) -> BoxFuture<'static, Result<(), String>>>,
-    judge: Box<dyn Fn() -> Vec<String>>,
+    work: Box<dyn Fn(Actor) -> BoxFuture<'static, ()>>,
+    read_final: Box<dyn Fn(Client) -> BoxFuture<'static, Result<(), String>>>,
+    check: Box<dyn Fn() -> Vec<String>>,
 }
 
 /// Draws a seed's workload. Counters have double weight, because they best expose writes applied
 /// twice.
-pub(super) fn draw(seed: u64) -> Beside {
+pub(super) fn draw(seed: u64) -> SideWorkload {
     let all = [
         of::<counter::Counter>,
         of::<counter::Counter>,
@@ -48,23 +48,23 @@ pub(super) fn draw(seed: u64) -> Beside {
     all[luck::of(seed, "beside").below(all.len() as u64) as usize]()
 }
 
-fn of<W: Workload>() -> Beside {
+fn of<W: Workload>() -> SideWorkload {
     let calls = Calls::since(Instant::now());
-    let (worked, looked, judged) = (calls.clone(), calls.clone(), calls);
-    Beside {
+    let (for_work, for_read, for_check) = (calls.clone(), calls.clone(), calls);
+    SideWorkload {
         name: W::NAME,
         clients: (1..=CLIENTS).map(|number| format!("{}-{number}", W::NAME)).collect(),
         keyspace: W::keyspace,
-        work: Box::new(move |seat| Box::pin(W::work(seat, worked.clone()))),
-        look: Box::new(move |client| Box::pin(W::look(client, looked.clone()))),
-        judge: Box::new(move || {
-            let broken = W::judge(&judged.all());
+        work: Box::new(move |actor| Box::pin(W::work(actor, for_work.clone()))),
+        read_final: Box::new(move |client| Box::pin(W::read_final(client, for_read.clone()))),
+        check: Box::new(move || {
+            let broken = W::check(&for_check.all());
             broken.iter().map(|violation| format!("{}: {violation}", W::NAME)).collect()
         }),
     }
 }
 
-impl Beside {
+impl SideWorkload {
     /// Returns the keyspace that the workload needs.
     pub(super) fn keyspace(&self) -> NewKeyspace {
         (self.keyspace)()
@@ -80,20 +80,20 @@ impl Beside {
         for (number, name) in (1..).zip(&self.clients) {
             let client = run.cluster.client(name).operation_timeout(OPERATION_TIMEOUT);
             let client = client.connect_lazy().map_err(|error| format!("{name}: {error}"))?;
-            let dice = luck::of(run.seed, name);
-            let seat = Seat { number, client, dice, stop: stop.clone(), pause: PAUSE };
-            workers.spawn((self.work)(seat));
+            let rng = luck::of(run.seed, name);
+            let actor = Actor { number, client, rng, stop: stop.clone(), pause: PAUSE };
+            workers.spawn((self.work)(actor));
         }
         Ok(())
     }
 
     /// Reads the final state, retrying until the timeout.
-    pub(super) async fn look(&self, run: &Run, within: Duration) -> Result<(), String> {
+    pub(super) async fn read_final(&self, run: &Run, within: Duration) -> Result<(), String> {
         let client = run.cluster.client(&format!("{} in the end", self.name));
         let client = client.connect_lazy().map_err(|error| format!("a client: {error}"))?;
         let until = Instant::now() + within;
         loop {
-            match (self.look)(client.clone()).await {
+            match (self.read_final)(client.clone()).await {
                 Ok(()) => break,
                 Err(why) if Instant::now() >= until => {
                     return Err(format!("the keys of {} can be read: {why}", self.name));
@@ -106,7 +106,7 @@ impl Beside {
     }
 
     /// Returns the violations in the workload's history.
-    pub(super) fn judge(&self) -> Vec<String> {
-        (self.judge)()
+    pub(super) fn check(&self) -> Vec<String> {
+        (self.check)()
     }
 }

@@ -1,7 +1,7 @@
 //! Draws a seed's sizes, latencies, timeouts and load. Each aspect has its own RNG, so overriding
 //! one leaves the others unchanged.
 
-use super::Asked;
+use super::RunParams;
 use crate::cluster::sim::Settings;
 use crate::cluster::sim::exec::DiskSpeed;
 use crate::cluster::sim::net::LinkSpeed;
@@ -12,11 +12,11 @@ use crate::workload::register::Load;
 /// simulate, because idle groups mostly send heartbeats.
 const RAFT_MS: [[u64; 3]; 2] = [[100, 250, 500], [200, 500, 1_000]];
 
-pub(super) fn settings(seed: u64, asked: &Asked) -> Settings {
+pub(super) fn settings(seed: u64, params: &RunParams) -> Settings {
     let draw = |aspect, choices| one_of(seed, aspect, choices);
     Settings {
-        nodes: asked.nodes.unwrap_or(draw("nodes", [3, 3, 5]) as usize),
-        shards: asked.shards.unwrap_or(draw("shards", [1, 2, 4]) as u32),
+        nodes: params.nodes.unwrap_or(draw("nodes", [3, 3, 5]) as usize),
+        shards: params.shards.unwrap_or(draw("shards", [1, 2, 4]) as u32),
         raft_ms: RAFT_MS[one_of(seed, "raft", [0, 1]) as usize],
         link: LinkSpeed {
             latency_ms_min: 1,
@@ -29,13 +29,13 @@ pub(super) fn settings(seed: u64, asked: &Asked) -> Settings {
         },
         clock_offset_ms_max: draw("clock offset", [0, 20, 200]),
         clock_drift_ppm_max: draw("clock drift", [0, 50, 2_000]),
-        lying_disks: asked.lying_disks,
+        lying_disks: params.lying_disks,
     }
 }
 
-pub(super) fn load(seed: u64, asked: &Asked) -> Load {
+pub(super) fn load(seed: u64, params: &RunParams) -> Load {
     Load {
-        keys: asked.keys.unwrap_or(one_of(seed, "keys", [3, 8, 24])),
+        keys: params.keys.unwrap_or(one_of(seed, "keys", [3, 8, 24])),
         // The largest size makes the log flush, purge and clean.
         value_bytes: one_of(seed, "value", [0, 100, 16 << 10]) as usize,
         pause_ms_max: one_of(seed, "pause", [20, 50, 100]),
@@ -49,8 +49,8 @@ pub(super) fn history_ms(seed: u64) -> Option<u64> {
     [None, Some(0), Some(2_000), Some(10_000)][luck::of(seed, "history").below(4) as usize]
 }
 
-pub(super) fn clients(seed: u64, asked: &Asked) -> u32 {
-    asked.clients.unwrap_or(one_of(seed, "clients", [2, 3, 4, 5]) as u32)
+pub(super) fn clients(seed: u64, params: &RunParams) -> u32 {
+    params.clients.unwrap_or(one_of(seed, "clients", [2, 3, 4, 5]) as u32)
 }
 
 fn one_of<const N: usize>(seed: u64, aspect: &str, choices: [u64; N]) -> u64 {

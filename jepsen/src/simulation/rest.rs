@@ -6,22 +6,22 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cluster::sim::Cluster;
+use crate::cluster::sim::SimCluster;
 
 /// Time for all gauges to reach zero. Nodes release a vanished client's state and abandoned
 /// transfers within 30 s, and a connection within 40 s.
-const REST_WITHIN: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Sampling interval. Short and odd, because peer traffic continues and each gauge is zero at a
 /// different moment.
-const LOOK_INTERVAL: Duration = Duration::from_millis(7);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(7);
 
 /// Waits until every gauge of every node has been zero; returns those that have not.
-pub(super) async fn check(cluster: &Cluster) -> Vec<String> {
-    let until = Instant::now() + REST_WITHIN;
-    let mut held = under_way(cluster);
+pub(super) async fn check(cluster: &SimCluster) -> Vec<String> {
+    let until = Instant::now() + IDLE_TIMEOUT;
+    let mut held = in_flight(cluster);
     while !held.is_empty() && Instant::now() < until {
-        tokio::time::sleep(LOOK_INTERVAL).await;
-        let now = under_way(cluster);
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        let now = in_flight(cluster);
         held.retain(|what, number| {
             *number = now.get(what).copied().unwrap_or(0);
             *number > 0
@@ -34,10 +34,10 @@ pub(super) async fn check(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Returns the nonzero gauges by machine and name.
-fn under_way(cluster: &Cluster) -> BTreeMap<(usize, &'static str), u64> {
+fn in_flight(cluster: &SimCluster) -> BTreeMap<(usize, &'static str), u64> {
     let mut held = BTreeMap::new();
     for at in 0..cluster.len() {
-        let numbers = cluster.node(at).map(|node| node.under_way());
+        let numbers = cluster.node(at).map(|node| node.in_flight());
         let numbers = numbers.into_iter().flatten().filter(|(_, number)| *number > 0);
         held.extend(numbers.map(|(what, number)| ((at, what), number)));
     }
@@ -47,18 +47,19 @@ fn under_way(cluster: &Cluster) -> BTreeMap<(usize, &'static str), u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::simulation::{Asked, draw};
+    use crate::simulation::{RunParams, draw};
     use crate::trace::{Detail, Trace};
 
     #[test]
-    fn what_is_held_for_good_is_found() {
+    fn leak_is_found() {
         coracle_raft::runtime::seed_thread(Some(7));
         let runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");
         runtime.block_on(async {
-            let settings = draw::settings(7, &Asked { nodes: Some(3), ..Asked::seconds(1) });
-            let cluster = Cluster::new(settings, 7, Trace::begin(Detail::Silent));
-            cluster.form().await.expect("a cluster");
+            let settings =
+                draw::settings(7, &RunParams { nodes: Some(3), ..RunParams::seconds(1) });
+            let cluster = SimCluster::new(settings, 7, Trace::begin(Detail::Silent));
+            cluster.bootstrap().await.expect("a cluster");
             let client = cluster.client("load").connect().await.expect("a client");
             client.put("k", "v").await.expect("a put");
             let held = check(&cluster).await;

@@ -7,14 +7,14 @@ use std::time::Duration;
 use coracle_client::admin::{BalancingChange, ClusterOperation, Control, OperationState};
 use coracle_client::topology::NodeState;
 use coracle_client::{Client, Error};
-use coracle_raft::leadership::{Member, Standing};
+use coracle_raft::leadership::{Member, RaftRole};
 use coracle_raft::types::Role;
 use coracle_storage::fs::faulty::Loss;
 
 use super::{Run, rest, until};
-use crate::cluster::sim::Cluster;
+use crate::cluster::sim::SimCluster;
 use crate::cluster::sim::net::Down;
-use crate::history::{Action, Answer, History, Kind};
+use crate::history::{Action, EventKind, History, Response};
 use crate::invariant::{arcs_tile, replicas_agree};
 use crate::luck;
 use crate::workload::register::Worker;
@@ -27,7 +27,7 @@ const REPLICAS_WITHIN: Duration = Duration::from_secs(60);
 const LEADERS_WITHIN: Duration = Duration::from_secs(20);
 
 /// Timeout for calls after the elections; one may still hit a leader change.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(20);
+const RESPONSES_WITHIN: Duration = Duration::from_secs(20);
 
 /// Timeout for lagging followers to catch up, by snapshot if necessary.
 const AGREEMENT_WITHIN: Duration = Duration::from_secs(30);
@@ -53,7 +53,7 @@ pub(super) async fn check(run: &mut Run) {
         run.violations.push(format!("every group has one leader again: {lacking}"));
         return;
     }
-    run.watch.borrow_mut().look(&run.cluster);
+    run.monitor.borrow_mut().sample(&run.cluster);
     run.trace.event(format_args!("every group has a leader"));
     // Lost replicas are rebuilt one at a time.
     if !until(REPLICAS_WITHIN, || without_voters(&run.cluster).is_empty()).await {
@@ -62,14 +62,14 @@ pub(super) async fn check(run: &mut Run) {
         return;
     }
     serve_without_one(run).await;
-    serve(run, ANSWERS_WITHIN, "when all faults have ended").await;
+    serve(run, RESPONSES_WITHIN, "when all faults have ended").await;
     let revision = u64::from(run.history_ms.is_some());
     if !until(AGREEMENT_WITHIN, || without_settings(&run.cluster, revision).is_empty()).await {
         let lacking = without_settings(&run.cluster, revision).join("; ");
         run.violations.push(format!("every replica has its keyspaces' settings: {lacking}"));
     }
-    let looked = run.beside.look(run, ANSWERS_WITHIN).await;
-    run.violations.extend(looked.err());
+    let final_read = run.side.read_final(run, RESPONSES_WITHIN).await;
+    run.violations.extend(final_read.err());
     run.violations.extend(replicas_agree::check(&run.cluster, AGREEMENT_WITHIN).await);
     run.violations.extend(rest::check(&run.cluster).await);
     for at in 0..run.cluster.len() {
@@ -90,7 +90,7 @@ pub(super) async fn check(run: &mut Run) {
 }
 
 /// Returns the damage that nodes report.
-fn damaged(cluster: &Cluster) -> Vec<String> {
+fn damaged(cluster: &SimCluster) -> Vec<String> {
     let mut damaged = Vec::new();
     for at in 0..cluster.len() {
         let status = cluster.node(at).map(|node| node.status());
@@ -160,7 +160,7 @@ async fn settle_replicas(run: &mut Run) {
     client.close().await;
 }
 
-fn misplaced(cluster: &Cluster, replicas: &coracle_client::admin::Replicas) -> String {
+fn misplaced(cluster: &SimCluster, replicas: &coracle_client::admin::Replicas) -> String {
     let wanted: BTreeSet<(u64, u64, u64)> = replicas
         .places
         .iter()
@@ -184,7 +184,7 @@ fn misplaced(cluster: &Cluster, replicas: &coracle_client::admin::Replicas) -> S
 }
 
 /// Returns the groups whose replicas do not agree on one leader.
-fn without_leader(cluster: &Cluster) -> Vec<String> {
+fn without_leader(cluster: &SimCluster) -> Vec<String> {
     let mut leaders: BTreeMap<u64, BTreeSet<Option<u64>>> = BTreeMap::new();
     let mut leading: BTreeMap<u64, u64> = BTreeMap::new();
     let mut lacking = Vec::new();
@@ -199,7 +199,7 @@ fn without_leader(cluster: &Cluster) -> Vec<String> {
                 lacking.push(format!("shard {shard} on n{} has failed: {why}", at + 1));
             }
             leaders.entry(shard).or_default().insert(status.leader.map(|node| node.0));
-            *leading.entry(shard).or_default() += u64::from(status.state == Standing::Leader);
+            *leading.entry(shard).or_default() += u64::from(status.state == RaftRole::Leader);
         }
     }
     for (shard, known) in leaders {
@@ -213,13 +213,13 @@ fn without_leader(cluster: &Cluster) -> Vec<String> {
 
 /// Returns the groups that could not lose a node: those with too few voters, a joint configuration
 /// or a lagging voter.
-fn without_voters(cluster: &Cluster) -> Vec<String> {
+fn without_voters(cluster: &SimCluster) -> Vec<String> {
     let mut lacking = Vec::new();
     for at in 0..cluster.len() {
         let host = cluster.node(at).and_then(|node| node.host());
         for group in host.iter().flat_map(|host| host.groups()) {
             let (shard, status) = (group.shard().0, group.status());
-            if status.state != Standing::Leader {
+            if status.state != RaftRole::Leader {
                 continue;
             }
             let voters = status.members.iter().filter(|(_, member)| member.role == Role::Voter);
@@ -237,7 +237,7 @@ fn without_voters(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Returns the replicas that lack this revision of the keyspace's settings.
-fn without_settings(cluster: &Cluster, revision: u64) -> Vec<String> {
+fn without_settings(cluster: &SimCluster, revision: u64) -> Vec<String> {
     let mut lacking = Vec::new();
     for at in 0..cluster.len() {
         let host = cluster.node(at).and_then(|node| node.host());
@@ -253,11 +253,11 @@ fn without_settings(cluster: &Cluster, revision: u64) -> Vec<String> {
 
 /// Breaks one node in one of four ways, checks that the others serve, then repairs it.
 async fn serve_without_one(run: &mut Run) {
-    let mut dice = luck::of(run.seed, "broken node");
-    let at = dice.below(run.cluster.len() as u64) as usize;
+    let mut rng = luck::of(run.seed, "broken node");
+    let at = rng.below(run.cluster.len() as u64) as usize;
     let name = run.cluster.name(at);
     let others: Vec<String> = (0..run.cluster.len()).map(|at| run.cluster.name(at)).collect();
-    let how = dice.below(4);
+    let how = rng.below(4);
     match how {
         0 => run.cluster.crash(at, Down::Power, Loss::Nothing),
         1 => run.cluster.disk(at).stall(true),
@@ -314,7 +314,7 @@ async fn serve(run: &mut Run, within: Duration, when: &str) {
         }
     }
     let closed = worker.client().clone().close();
-    if tokio::time::timeout(ANSWERS_WITHIN, closed).await.is_err() {
+    if tokio::time::timeout(RESPONSES_WITHIN, closed).await.is_err() {
         run.violations.push("closing a client completes".to_owned());
     }
 }
@@ -341,7 +341,7 @@ async fn write_to_all(run: &Run, worker: &mut Worker) -> BTreeSet<u64> {
         // Values must be unique, also among the probing clients.
         let value = format!("{}-{}-{attempt}", key(probe), run.helpers);
         match worker.perform(&key(probe), Action::Put { value }).await {
-            Some(Answer::Written { at, .. }) => {
+            Some(Response::Written { at, .. }) => {
                 written.insert(at.shard);
             }
             // An election may be in progress. The caller's timeout bounds the retries.
@@ -354,7 +354,9 @@ async fn write_to_all(run: &Run, worker: &mut Worker) -> BTreeSet<u64> {
 /// Returns the key and version of each acknowledged write.
 pub(super) fn acknowledged(history: &History) -> impl Iterator<Item = (&str, u64)> {
     history.events.iter().filter_map(|event| match (&event.kind, &event.answer) {
-        (Kind::Ok, Some(Answer::Written { version, .. })) => Some((event.key.as_str(), *version)),
+        (EventKind::Ok, Some(Response::Written { version, .. })) => {
+            Some((event.key.as_str(), *version))
+        }
         _ => None,
     })
 }
@@ -370,7 +372,7 @@ fn lost(history: &History) -> Vec<String> {
     let mut read: BTreeMap<&str, Option<u64>> = BTreeMap::new();
     for event in &history.events {
         let past = matches!(event.action, Action::GetAt { .. });
-        if let (Kind::Ok, Some(Answer::Read { seen, .. }), false) =
+        if let (EventKind::Ok, Some(Response::Read { seen, .. }), false) =
             (event.kind, &event.answer, past)
         {
             read.insert(&event.key, seen.as_ref().map(|seen| seen.version));

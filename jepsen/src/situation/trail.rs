@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_storage::Point;
+use coracle_storage::Failpoint;
 use tokio::time::Instant;
 
 use super::Situation;
@@ -19,8 +19,8 @@ pub struct Unfinished {
 
 /// The tracked state of all nodes.
 #[derive(Default)]
-pub(super) struct Trail {
-    lives: BTreeMap<usize, Life>,
+pub(super) struct Tracker {
+    processes: BTreeMap<usize, ProcessState>,
     /// Replicas that have applied an entry, in any boot.
     applied: BTreeSet<u64>,
     /// Replicas that have started to absorb their neighbour and have not flushed the result.
@@ -31,66 +31,66 @@ pub(super) struct Trail {
     leaders: BTreeMap<u64, (u64, u64)>,
     /// The shard of every replica that ever led.
     led: BTreeMap<u64, u64>,
-    pub(super) answered: BTreeMap<u64, Instant>,
+    pub(super) acknowledged: BTreeMap<u64, Instant>,
     /// When each replica last passed a leadership check.
     pub(super) checked: BTreeMap<u64, Instant>,
 }
 
 /// The tracked state of one node process.
 #[derive(Default)]
-struct Life {
+struct ProcessState {
     /// Number of unsynced appends, by replica.
     appends: BTreeMap<u64, u64>,
     /// Steps in progress: the situation that a crash would cover, and the replica.
     open: BTreeSet<(Situation, u64)>,
 }
 
-impl Trail {
+impl Tracker {
     /// Records a failpoint and returns the situation that it implies.
-    pub(super) fn pass(&mut self, node: usize, point: Point, of: u64) -> Option<Situation> {
-        let life = self.lives.entry(node).or_default();
-        if let Some((situation, begins)) = stretch(point) {
+    pub(super) fn pass(&mut self, node: usize, point: Failpoint, of: u64) -> Option<Situation> {
+        let process = self.processes.entry(node).or_default();
+        if let Some((situation, begins)) = crash_window(point) {
             match begins {
-                true => life.open.insert((situation, of)),
-                false => life.open.remove(&(situation, of)),
+                true => process.open.insert((situation, of)),
+                false => process.open.remove(&(situation, of)),
             };
         }
         match point {
-            Point::TornTailCut => return Some(Situation::TornTailCut),
-            Point::LogFull => return Some(Situation::LogFull),
-            Point::Truncated => return Some(Situation::EntriesCutOff),
-            Point::RetryKnown => return Some(Situation::RetryFindsItsResult),
-            Point::SplitExpected => return Some(Situation::ChildMadeAhead),
-            Point::SplitRepeated => return Some(Situation::SplitRepeated),
-            Point::Finished => return Some(Situation::JointLeftBehind),
-            Point::EntriesQueued => *life.appends.entry(of).or_default() += 1,
-            Point::EntriesFlushed => {
-                let appends = life.appends.entry(of).or_default();
+            Failpoint::TornTailCut => return Some(Situation::TornTailCut),
+            Failpoint::LogFull => return Some(Situation::LogFull),
+            Failpoint::Truncated => return Some(Situation::EntriesCutOff),
+            Failpoint::RetryKnown => return Some(Situation::RetryFindsItsResult),
+            Failpoint::SplitExpected => return Some(Situation::ChildMadeAhead),
+            Failpoint::SplitRepeated => return Some(Situation::SplitRepeated),
+            Failpoint::Finished => return Some(Situation::JointLeftBehind),
+            Failpoint::EntriesQueued => *process.appends.entry(of).or_default() += 1,
+            Failpoint::EntriesFlushed => {
+                let appends = process.appends.entry(of).or_default();
                 *appends = appends.saturating_sub(1);
             }
-            Point::SnapshotInstalled if self.applied.contains(&of) => {
+            Failpoint::SnapshotInstalled if self.applied.contains(&of) => {
                 return Some(Situation::SnapshotBehindThePurge);
             }
-            Point::Applied => {
+            Failpoint::Applied => {
                 self.applied.insert(of);
             }
-            Point::NeighbourFound if !self.absorbing.insert(of) => {
+            Failpoint::NeighbourFound if !self.absorbing.insert(of) => {
                 return Some(Situation::AbsorbRepeated);
             }
-            Point::NeighbourFlushed => {
+            Failpoint::NeighbourFlushed => {
                 self.absorbing.remove(&of);
             }
-            Point::Frozen => {
+            Failpoint::Frozen => {
                 self.frozen.insert(of);
             }
-            Point::Absorbed => self.frozen.clear(),
-            Point::Thawed if self.frozen.remove(&of) => {
+            Failpoint::Absorbed => self.frozen.clear(),
+            Failpoint::Thawed if self.frozen.remove(&of) => {
                 return Some(Situation::CancelledWhenFrozen);
             }
-            Point::ReadChecked => {
+            Failpoint::ReadChecked => {
                 self.checked.insert(of, Instant::now());
             }
-            Point::ReadAsked if self.is_deposed(of) => {
+            Failpoint::ReadAsked if self.is_deposed(of) => {
                 return Some(Situation::DeposedLeaderIsAsked);
             }
             _ => {}
@@ -112,7 +112,7 @@ impl Trail {
     }
 
     pub(super) fn die(&mut self, node: usize) -> Unfinished {
-        let Life { appends, open } = self.lives.remove(&node).unwrap_or_default();
+        let ProcessState { appends, open } = self.processes.remove(&node).unwrap_or_default();
         let unsynced = appends.into_iter().filter(|(_, appends)| *appends > 0);
         Unfinished {
             unsynced: unsynced.map(|(replica, _)| replica).collect(),
@@ -123,20 +123,20 @@ impl Trail {
 
 /// Returns the situation for a crash between a pair of failpoints, and whether `point` is the first
 /// of the pair.
-fn stretch(point: Point) -> Option<(Situation, bool)> {
+fn crash_window(point: Failpoint) -> Option<(Situation, bool)> {
     Some(match point {
-        Point::VoteSave => (Situation::DiesWithAVote, true),
-        Point::VoteSaved => (Situation::DiesWithAVote, false),
-        Point::Flush => (Situation::DiesInAFlush, true),
-        Point::Flushed => (Situation::DiesInAFlush, false),
-        Point::SnapshotBegun => (Situation::DiesInASnapshot, true),
-        Point::SnapshotReceived => (Situation::DiesInASnapshot, false),
-        Point::SnapshotSwap => (Situation::DiesInASnapshot, true),
-        Point::SnapshotInstalled => (Situation::DiesInASnapshot, false),
-        Point::SplitJudged => (Situation::DiesInASplit, true),
-        Point::SplitApplied => (Situation::DiesInASplit, false),
-        Point::NeighbourFound => (Situation::DiesInAMerge, true),
-        Point::NeighbourFlushed => (Situation::DiesInAMerge, false),
+        Failpoint::VoteSave => (Situation::DiesWithAVote, true),
+        Failpoint::VoteSaved => (Situation::DiesWithAVote, false),
+        Failpoint::Flush => (Situation::DiesInAFlush, true),
+        Failpoint::Flushed => (Situation::DiesInAFlush, false),
+        Failpoint::SnapshotBegun => (Situation::DiesInASnapshot, true),
+        Failpoint::SnapshotReceived => (Situation::DiesInASnapshot, false),
+        Failpoint::SnapshotSwap => (Situation::DiesInASnapshot, true),
+        Failpoint::SnapshotInstalled => (Situation::DiesInASnapshot, false),
+        Failpoint::SplitJudged => (Situation::DiesInASplit, true),
+        Failpoint::SplitApplied => (Situation::DiesInASplit, false),
+        Failpoint::NeighbourFound => (Situation::DiesInAMerge, true),
+        Failpoint::NeighbourFlushed => (Situation::DiesInAMerge, false),
         _ => return None,
     })
 }
@@ -146,37 +146,47 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_begun_and_not_ended_is_told_of_a_death() {
-        let mut trail = Trail::default();
-        for point in [Point::VoteSave, Point::VoteSaved, Point::Flush, Point::EntriesQueued] {
-            assert_eq!(trail.pass(0, point, 7), None);
+    fn crash_reports_work_in_progress() {
+        let mut tracker = Tracker::default();
+        for point in
+            [Failpoint::VoteSave, Failpoint::VoteSaved, Failpoint::Flush, Failpoint::EntriesQueued]
+        {
+            assert_eq!(tracker.pass(0, point, 7), None);
         }
-        let unfinished = trail.die(0);
+        let unfinished = tracker.die(0);
         assert_eq!(unfinished.situations, [Situation::DiesInAFlush].into());
         assert_eq!(unfinished.unsynced, [7].into());
-        assert_eq!(trail.die(0), Unfinished::default(), "the next process has no work in progress");
+        assert_eq!(
+            tracker.die(0),
+            Unfinished::default(),
+            "the next process has no work in progress"
+        );
     }
 
     #[test]
-    fn what_is_done_again_is_told() {
-        let mut trail = Trail::default();
-        assert_eq!(trail.pass(0, Point::NeighbourFound, 7), None);
-        trail.die(0);
-        assert_eq!(trail.pass(0, Point::NeighbourFound, 7), Some(Situation::AbsorbRepeated));
-        assert_eq!(trail.pass(0, Point::SnapshotInstalled, 7), None, "the replica had no log");
-        trail.pass(0, Point::Applied, 7);
-        let known = trail.pass(0, Point::SnapshotInstalled, 7);
+    fn repeated_steps_are_reported() {
+        let mut tracker = Tracker::default();
+        assert_eq!(tracker.pass(0, Failpoint::NeighbourFound, 7), None);
+        tracker.die(0);
+        assert_eq!(tracker.pass(0, Failpoint::NeighbourFound, 7), Some(Situation::AbsorbRepeated));
+        assert_eq!(
+            tracker.pass(0, Failpoint::SnapshotInstalled, 7),
+            None,
+            "the replica had no log"
+        );
+        tracker.pass(0, Failpoint::Applied, 7);
+        let known = tracker.pass(0, Failpoint::SnapshotInstalled, 7);
         assert_eq!(known, Some(Situation::SnapshotBehindThePurge));
     }
 
     #[test]
     fn a_leader_is_deposed_once_another_leads() {
-        let mut trail = Trail::default();
-        trail.leads(1, 3, 11);
-        assert_eq!(trail.pass(0, Point::ReadAsked, 11), None);
-        trail.leads(1, 4, 12);
-        let asked = trail.pass(0, Point::ReadAsked, 11);
+        let mut tracker = Tracker::default();
+        tracker.leads(1, 3, 11);
+        assert_eq!(tracker.pass(0, Failpoint::ReadAsked, 11), None);
+        tracker.leads(1, 4, 12);
+        let asked = tracker.pass(0, Failpoint::ReadAsked, 11);
         assert_eq!(asked, Some(Situation::DeposedLeaderIsAsked));
-        assert_eq!(trail.pass(1, Point::ReadAsked, 12), None);
+        assert_eq!(tracker.pass(1, Failpoint::ReadAsked, 12), None);
     }
 }

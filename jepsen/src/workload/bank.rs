@@ -7,10 +7,10 @@ use coracle_client::admin::NewKeyspace;
 use coracle_client::{Client, EntityRule, Error, Keyspace, Operation};
 use futures_util::TryStreamExt;
 
-use super::{Seat, Workload, end_of};
+use super::{Actor, Workload, end_of};
 use crate::checker::Violation;
-use crate::checker::banks::{self, Act};
-use crate::history::calls::{Call, Calls, End};
+use crate::checker::banks::{self, BankOp};
+use crate::history::calls::{Call, CallEnd, Calls};
 
 /// Number of banks: a few per shard.
 const BANKS: u64 = 6;
@@ -25,7 +25,7 @@ fn account(bank: u64, account: u64) -> String {
 }
 
 impl Workload for Bank {
-    type Act = Act;
+    type Op = BankOp;
     const NAME: &'static str = "bank";
     const CLIENTS: u32 = 3;
     const PAUSE: Duration = Duration::from_millis(60);
@@ -34,32 +34,32 @@ impl Workload for Bank {
         NewKeyspace { entity_rule: EntityRule::Delimiter(b'/'), ..NewKeyspace::new(Self::NAME) }
     }
 
-    async fn work(mut seat: Seat, calls: Calls<Act>) {
-        let keyspace = seat.client.keyspace(Self::NAME);
-        while seat.goes_on().await {
-            let (began, bank) = (calls.now_us(), seat.dice.below(BANKS));
-            if seat.dice.one_in(3) {
-                let _ = read(&keyspace, &calls, seat.number, bank).await;
+    async fn work(mut actor: Actor, calls: Calls<BankOp>) {
+        let keyspace = actor.client.keyspace(Self::NAME);
+        while actor.proceed().await {
+            let (began, bank) = (calls.now_us(), actor.rng.below(BANKS));
+            if actor.rng.one_in(3) {
+                let _ = read(&keyspace, &calls, actor.number, bank).await;
                 continue;
             }
-            let from = seat.dice.below(ACCOUNTS);
-            let to = (from + 1 + seat.dice.below(ACCOUNTS - 1)) % ACCOUNTS;
-            let amount = 1 + seat.dice.below(100) as i64;
+            let from = actor.rng.below(ACCOUNTS);
+            let to = (from + 1 + actor.rng.below(ACCOUNTS - 1)) % ACCOUNTS;
+            let amount = 1 + actor.rng.below(100) as i64;
             let sent = keyspace.batch([
                 Operation::increment(account(bank, from), -amount),
                 Operation::increment(account(bank, to), amount),
             ]);
             let end = match sent.await {
-                Ok(outcome) if outcome.applied.is_some() => End::Ok,
-                Ok(_) => End::Fail,
+                Ok(outcome) if outcome.applied.is_some() => CallEnd::Ok,
+                Ok(_) => CallEnd::Fail,
                 Err(error) => end_of(&error),
             };
             let (from, to) = (from as usize, to as usize);
-            calls.push(seat.number, began, end, Act::Transfer { bank, from, to, amount });
+            calls.push(actor.number, began, end, BankOp::Transfer { bank, from, to, amount });
         }
     }
 
-    async fn look(client: Client, calls: Calls<Act>) -> Result<(), String> {
+    async fn read_final(client: Client, calls: Calls<BankOp>) -> Result<(), String> {
         let keyspace = client.keyspace(Self::NAME);
         for bank in 0..BANKS {
             read(&keyspace, &calls, 0, bank).await.map_err(|error| error.to_string())?;
@@ -67,14 +67,14 @@ impl Workload for Bank {
         Ok(())
     }
 
-    fn judge(calls: &[Call<Act>]) -> Vec<Violation> {
+    fn check(calls: &[Call<BankOp>]) -> Vec<Violation> {
         banks::check(calls)
     }
 }
 
 async fn read(
     keyspace: &Keyspace,
-    calls: &Calls<Act>,
+    calls: &Calls<BankOp>,
     client: u32,
     bank: u64,
 ) -> Result<(), Error> {
@@ -86,6 +86,6 @@ async fn read(
         // An unparsable value breaks the sum, so the checker reports it.
         balances[number] = text.parse().unwrap_or(i64::from(i32::MAX));
     }
-    calls.push(client, began, End::Ok, Act::Read { bank, balances });
+    calls.push(client, began, CallEnd::Ok, BankOp::Read { bank, balances });
     Ok(())
 }

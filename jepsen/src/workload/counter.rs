@@ -6,10 +6,10 @@ use coracle_client::{Client, Entry, Error, Keyspace};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use super::{Seat, Workload, end_of};
+use super::{Actor, Workload, end_of};
 use crate::checker::Violation;
-use crate::checker::counters::{self, Act};
-use crate::history::calls::{Call, Calls, End};
+use crate::checker::counters::{self, CounterOp};
+use crate::history::calls::{Call, CallEnd, Calls};
 
 /// Number of counters: a few per shard, with several clients on each.
 const KEYS: u64 = 8;
@@ -17,46 +17,46 @@ const KEYS: u64 = 8;
 const OPEN_MAX: usize = 4;
 /// Timeouts for some increments: a short one that often leaves the outcome unknown, and a long one
 /// that keeps retrying while later calls complete.
-const PATIENCE: [Duration; 2] = [Duration::from_millis(60), Duration::from_secs(10)];
+const TIMEOUTS: [Duration; 2] = [Duration::from_millis(60), Duration::from_secs(10)];
 
 /// The counter workload.
 pub struct Counter;
 
 impl Workload for Counter {
-    type Act = Act;
+    type Op = CounterOp;
     const NAME: &'static str = "counter";
     const CLIENTS: u32 = 4;
     const PAUSE: Duration = Duration::from_millis(60);
 
-    async fn work(mut seat: Seat, calls: Calls<Act>) {
-        let (keyspace, mut open) = (seat.client.keyspace(Self::NAME), FuturesUnordered::new());
-        while seat.goes_on_beside(&mut open, OPEN_MAX).await {
-            let (key, reads) = (seat.dice.below(KEYS), seat.dice.one_in(5));
-            let patience = PATIENCE.get(seat.dice.below(16) as usize).copied();
-            let (keyspace, calls, client) = (keyspace.clone(), calls.clone(), seat.number);
+    async fn work(mut actor: Actor, calls: Calls<CounterOp>) {
+        let (keyspace, mut open) = (actor.client.keyspace(Self::NAME), FuturesUnordered::new());
+        while actor.proceed_polling(&mut open, OPEN_MAX).await {
+            let (key, reads) = (actor.rng.below(KEYS), actor.rng.one_in(5));
+            let timeout = TIMEOUTS.get(actor.rng.below(16) as usize).copied();
+            let (keyspace, calls, client) = (keyspace.clone(), calls.clone(), actor.number);
             open.push(async move {
                 if reads {
                     // A failed read observes nothing, so it is not recorded.
                     let _ = read_two(&keyspace, &calls, client, [key, (key + 1) % KEYS]).await;
                 } else {
-                    add(&keyspace, &calls, client, key, patience).await;
+                    add(&keyspace, &calls, client, key, timeout).await;
                 }
             });
         }
         while open.next().await.is_some() {}
     }
 
-    async fn look(client: Client, calls: Calls<Act>) -> Result<(), String> {
+    async fn read_final(client: Client, calls: Calls<CounterOp>) -> Result<(), String> {
         let keyspace = client.keyspace(Self::NAME);
         for key in 0..KEYS {
             let began = calls.now_us();
             let entry = keyspace.get(key.to_string()).await.map_err(|error| error.to_string())?;
-            calls.push(0, began, End::Ok, Act::Read { key, value: value(entry) });
+            calls.push(0, began, CallEnd::Ok, CounterOp::Read { key, value: value(entry) });
         }
         Ok(())
     }
 
-    fn judge(calls: &[Call<Act>]) -> Vec<Violation> {
+    fn check(calls: &[Call<CounterOp>]) -> Vec<Violation> {
         counters::check(calls)
     }
 }
@@ -69,34 +69,34 @@ fn value(entry: Option<Entry>) -> u64 {
 
 async fn add(
     keyspace: &Keyspace,
-    calls: &Calls<Act>,
+    calls: &Calls<CounterOp>,
     client: u32,
     key: u64,
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
 ) {
     let (began, increment) = (calls.now_us(), keyspace.increment(key.to_string(), 1));
-    let increment = match patience {
-        Some(patience) => increment.timeout(patience),
+    let increment = match timeout {
+        Some(timeout) => increment.timeout(timeout),
         None => increment,
     };
     let (value, end) = match increment.await {
-        Ok(counter) => (counter.value as u64, End::Ok),
+        Ok(counter) => (counter.value as u64, CallEnd::Ok),
         Err(error) => (0, end_of(&error)),
     };
-    calls.push(client, began, end, Act::Add { key, value });
+    calls.push(client, began, end, CounterOp::Add { key, value });
 }
 
 /// Reads two counters in one call, possibly across shards.
 async fn read_two(
     keyspace: &Keyspace,
-    calls: &Calls<Act>,
+    calls: &Calls<CounterOp>,
     client: u32,
     keys: [u64; 2],
 ) -> Result<(), Error> {
     let began = calls.now_us();
     let entries = keyspace.multi_get(keys.map(|key| key.to_string())).await?;
     for (key, entry) in keys.into_iter().zip(entries) {
-        calls.push(client, began, End::Ok, Act::Read { key, value: value(entry) });
+        calls.push(client, began, CallEnd::Ok, CounterOp::Read { key, value: value(entry) });
     }
     Ok(())
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 use coracle_client::{Client, Error, Keyspace, Operation};
 use futures_util::TryStreamExt;
 
-use super::{Seat, Workload, end_of};
+use super::{Actor, Workload, end_of};
 use crate::checker::Violation;
-use crate::checker::expiry::{self, Act};
-use crate::history::calls::{Call, Calls, End};
+use crate::checker::expiry::{self, ExpiryOp};
+use crate::history::calls::{Call, CallEnd, Calls};
 
 /// TTLs, from shorter than a fault to longer than most faults.
 const TTL_MS: [u64; 4] = [500, 2_000, 5_000, 15_000];
@@ -18,53 +18,53 @@ const TTL_MS: [u64; 4] = [500, 2_000, 5_000, 15_000];
 pub struct Expiry;
 
 impl Workload for Expiry {
-    type Act = Act;
+    type Op = ExpiryOp;
     const NAME: &'static str = "expiry";
     const CLIENTS: u32 = 3;
     const PAUSE: Duration = Duration::from_millis(60);
 
     /// The first client scans, the others write.
-    async fn work(mut seat: Seat, calls: Calls<Act>) {
-        let (keyspace, mut turn) = (seat.client.keyspace(Self::NAME), 0);
-        while seat.goes_on().await {
-            if seat.number == 1 {
-                let _ = read(&keyspace, &calls, seat.number).await;
+    async fn work(mut actor: Actor, calls: Calls<ExpiryOp>) {
+        let (keyspace, mut turn) = (actor.client.keyspace(Self::NAME), 0);
+        while actor.proceed().await {
+            if actor.number == 1 {
+                let _ = read(&keyspace, &calls, actor.number).await;
                 tokio::time::sleep(Duration::from_millis(500)).await;
                 continue;
             }
-            if turn > 0 && seat.dice.one_in(4) {
-                let earlier = 1 + seat.dice.below(turn);
-                let (began, key) = (calls.now_us(), seat.own(earlier));
+            if turn > 0 && actor.rng.one_in(4) {
+                let earlier = 1 + actor.rng.below(turn);
+                let (began, key) = (calls.now_us(), actor.unique(earlier));
                 let free = Operation::check(format!("{key:016}")).if_absent();
                 // A failed read observes nothing, so it is not recorded.
-                if let Ok(told) = keyspace.batch([free]).await {
-                    let free_at = told.applied.map(|version| version.0);
-                    calls.push(seat.number, began, End::Ok, Act::Ask { key, free_at });
+                if let Ok(response) = keyspace.batch([free]).await {
+                    let free_at = response.applied.map(|version| version.0);
+                    calls.push(actor.number, began, CallEnd::Ok, ExpiryOp::Ask { key, free_at });
                 }
                 continue;
             }
             turn += 1;
-            let (began, key) = (calls.now_us(), seat.own(turn));
-            let ttl_ms = TTL_MS[seat.dice.below(TTL_MS.len() as u64) as usize];
+            let (began, key) = (calls.now_us(), actor.unique(turn));
+            let ttl_ms = TTL_MS[actor.rng.below(TTL_MS.len() as u64) as usize];
             let put = keyspace.put(format!("{key:016}"), "").ttl(Duration::from_millis(ttl_ms));
             let (version, end) = match put.await {
-                Ok(written) => (written.version.0, End::Ok),
+                Ok(written) => (written.version.0, CallEnd::Ok),
                 Err(error) => (0, end_of(&error)),
             };
-            calls.push(seat.number, began, end, Act::Write { key, ttl_ms, version });
+            calls.push(actor.number, began, end, ExpiryOp::TtlWrite { key, ttl_ms, version });
         }
     }
 
-    async fn look(client: Client, calls: Calls<Act>) -> Result<(), String> {
+    async fn read_final(client: Client, calls: Calls<ExpiryOp>) -> Result<(), String> {
         read(&client.keyspace(Self::NAME), &calls, 0).await.map_err(|error| error.to_string())
     }
 
-    fn judge(calls: &[Call<Act>]) -> Vec<Violation> {
+    fn check(calls: &[Call<ExpiryOp>]) -> Vec<Violation> {
         expiry::check(calls)
     }
 }
 
-async fn read(keyspace: &Keyspace, calls: &Calls<Act>, client: u32) -> Result<(), Error> {
+async fn read(keyspace: &Keyspace, calls: &Calls<ExpiryOp>, client: u32) -> Result<(), Error> {
     let (began, mut version, mut shown) = (calls.now_us(), 0, Vec::new());
     let mut pages = keyspace.scan(..).pages();
     while let Some(page) = pages.try_next().await? {
@@ -74,6 +74,6 @@ async fn read(keyspace: &Keyspace, calls: &Calls<Act>, client: u32) -> Result<()
             (number.unwrap_or(u64::MAX), entry.version.0)
         }));
     }
-    calls.push(client, began, End::Ok, Act::Scan { version, shown });
+    calls.push(client, began, CallEnd::Ok, ExpiryOp::Scan { version, shown });
     Ok(())
 }

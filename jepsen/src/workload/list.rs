@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use coracle_client::{Cas, Client, Error, Keyspace, Version};
 
-use super::{Seat, Workload, end_of};
+use super::{Actor, Workload, end_of};
 use crate::checker::Violation;
-use crate::checker::lists::{self, Act};
-use crate::history::calls::{Call, Calls, End};
+use crate::checker::lists::{self, ListOp};
+use crate::history::calls::{Call, CallEnd, Calls};
 
 /// Number of lists in use at a time.
 const OPEN: u64 = 4;
@@ -18,18 +18,18 @@ const LENGTH_MAX: usize = 100;
 pub struct List;
 
 impl Workload for List {
-    type Act = Act;
+    type Op = ListOp;
     const NAME: &'static str = "list";
     const CLIENTS: u32 = 3;
     const PAUSE: Duration = Duration::from_millis(60);
 
-    async fn work(mut seat: Seat, calls: Calls<Act>) {
-        let (keyspace, mut turn) = (seat.client.keyspace(Self::NAME), 0);
+    async fn work(mut actor: Actor, calls: Calls<ListOp>) {
+        let (keyspace, mut turn) = (actor.client.keyspace(Self::NAME), 0);
         let mut open: Vec<u64> = (0..OPEN).collect();
-        while seat.goes_on().await {
-            let place = seat.dice.below(OPEN) as usize;
+        while actor.proceed().await {
+            let place = actor.rng.below(OPEN) as usize;
             let list = open[place];
-            let Ok((version, mut elements)) = read(&keyspace, &calls, seat.number, list).await
+            let Ok((version, mut elements)) = read(&keyspace, &calls, actor.number, list).await
             else {
                 continue;
             };
@@ -38,7 +38,7 @@ impl Workload for List {
                 continue;
             }
             turn += 1;
-            let element = seat.own(turn);
+            let element = actor.unique(turn);
             elements.push(element);
             let began = calls.now_us();
             let put = keyspace.put(list.to_string(), text(&elements));
@@ -47,18 +47,18 @@ impl Workload for List {
                 None => put.if_absent().await,
             };
             let end = match put {
-                Ok(Cas::Applied(_)) => End::Ok,
-                Ok(Cas::Mismatch { .. }) => End::Fail,
+                Ok(Cas::Applied(_)) => CallEnd::Ok,
+                Ok(Cas::Mismatch { .. }) => CallEnd::Fail,
                 Err(error) => end_of(&error),
             };
-            calls.push(seat.number, began, end, Act::Append { list, element });
+            calls.push(actor.number, began, end, ListOp::Append { list, element });
         }
     }
 
-    async fn look(client: Client, calls: Calls<Act>) -> Result<(), String> {
+    async fn read_final(client: Client, calls: Calls<ListOp>) -> Result<(), String> {
         let keyspace = client.keyspace(Self::NAME);
         let lists = calls.all().into_iter().map(|call| match call.act {
-            Act::Append { list, .. } | Act::Read { list, .. } => list,
+            ListOp::Append { list, .. } | ListOp::Read { list, .. } => list,
         });
         for list in 0..=lists.max().unwrap_or_default() {
             read(&keyspace, &calls, 0, list).await.map_err(|error| error.to_string())?;
@@ -66,7 +66,7 @@ impl Workload for List {
         Ok(())
     }
 
-    fn judge(calls: &[Call<Act>]) -> Vec<Violation> {
+    fn check(calls: &[Call<ListOp>]) -> Vec<Violation> {
         lists::check(calls)
     }
 }
@@ -77,7 +77,7 @@ fn text(elements: &[u64]) -> String {
 
 async fn read(
     keyspace: &Keyspace,
-    calls: &Calls<Act>,
+    calls: &Calls<ListOp>,
     client: u32,
     list: u64,
 ) -> Result<(Option<Version>, Vec<u64>), Error> {
@@ -89,6 +89,6 @@ async fn read(
     let number = |word: &str| word.parse().unwrap_or(u64::MAX);
     let elements: Vec<u64> =
         text.unwrap_or_default().split_ascii_whitespace().map(number).collect();
-    calls.push(client, began, End::Ok, Act::Read { list, elements: elements.clone() });
+    calls.push(client, began, CallEnd::Ok, ListOp::Read { list, elements: elements.clone() });
     Ok((version, elements))
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use coracle_client::{Client, Error, Keyspace};
 use futures_util::TryStreamExt;
 
-use super::{Seat, Workload, end_of};
+use super::{Actor, Workload, end_of};
 use crate::checker::Violation;
-use crate::checker::ranges::{self, Act};
-use crate::history::calls::{Call, Calls, End};
+use crate::checker::ranges::{self, RangeOp};
+use crate::history::calls::{Call, CallEnd, Calls};
 
 /// Number of ranges; each has keys in every shard.
 const RANGES: u64 = 4;
@@ -19,34 +19,34 @@ const STEP_KEYS: u32 = 3;
 pub struct Range;
 
 impl Workload for Range {
-    type Act = Act;
+    type Op = RangeOp;
     const NAME: &'static str = "range";
     const CLIENTS: u32 = 3;
     const PAUSE: Duration = Duration::from_millis(60);
 
     /// The first client deletes and scans ranges. The others write each key once.
-    async fn work(mut seat: Seat, calls: Calls<Act>) {
-        let (keyspace, mut turn) = (seat.client.keyspace(Self::NAME), 0);
-        while seat.goes_on().await {
-            let range = seat.dice.below(RANGES);
-            if seat.number == 1 {
-                match seat.dice.one_in(3) {
+    async fn work(mut actor: Actor, calls: Calls<RangeOp>) {
+        let (keyspace, mut turn) = (actor.client.keyspace(Self::NAME), 0);
+        while actor.proceed().await {
+            let range = actor.rng.below(RANGES);
+            if actor.number == 1 {
+                match actor.rng.one_in(3) {
                     true => clear(&keyspace, &calls, range).await,
                     // A failed read observes nothing, so it is not recorded.
-                    false => drop(read(&keyspace, &calls, seat.number, range).await),
+                    false => drop(read(&keyspace, &calls, actor.number, range).await),
                 }
                 tokio::time::sleep(Duration::from_millis(200)).await;
                 continue;
             }
             turn += 1;
-            let (began, key) = (calls.now_us(), seat.own(turn));
+            let (began, key) = (calls.now_us(), actor.unique(turn));
             let put = keyspace.put(format!("{range}/{key:016}"), "").await;
-            let end = put.map_or_else(|error| end_of(&error), |_| End::Ok);
-            calls.push(seat.number, began, end, Act::Write { range, key });
+            let end = put.map_or_else(|error| end_of(&error), |_| CallEnd::Ok);
+            calls.push(actor.number, began, end, RangeOp::Write { range, key });
         }
     }
 
-    async fn look(client: Client, calls: Calls<Act>) -> Result<(), String> {
+    async fn read_final(client: Client, calls: Calls<RangeOp>) -> Result<(), String> {
         let keyspace = client.keyspace(Self::NAME);
         for range in 0..RANGES {
             read(&keyspace, &calls, 0, range).await.map_err(|error| error.to_string())?;
@@ -54,31 +54,31 @@ impl Workload for Range {
         Ok(())
     }
 
-    fn judge(calls: &[Call<Act>]) -> Vec<Violation> {
+    fn check(calls: &[Call<RangeOp>]) -> Vec<Violation> {
         ranges::check(calls)
     }
 }
 
 /// Deletes a range, and records when the first response confirmed the fence: later writes survive.
-async fn clear(keyspace: &Keyspace, calls: &Calls<Act>, range: u64) {
+async fn clear(keyspace: &Keyspace, calls: &Calls<RangeOp>, range: u64) {
     let (began, mut fixed_us) = (calls.now_us(), None);
     let deleted = keyspace.delete_range(..).prefix(format!("{range}/")).step_keys(STEP_KEYS);
     let mut steps = deleted.stream();
     let end = loop {
         match steps.try_next().await {
             Ok(Some(_)) => fixed_us = fixed_us.or_else(|| Some(calls.now_us())),
-            Ok(None) => break End::Ok,
+            Ok(None) => break CallEnd::Ok,
             // The range may be partly deleted.
-            Err(_) => break End::Unknown,
+            Err(_) => break CallEnd::Unknown,
         }
     };
     let fixed_us = fixed_us.unwrap_or_else(|| calls.now_us());
-    calls.push(1, began, end, Act::Clear { range, fixed_us });
+    calls.push(1, began, end, RangeOp::Clear { range, fixed_us });
 }
 
 async fn read(
     keyspace: &Keyspace,
-    calls: &Calls<Act>,
+    calls: &Calls<RangeOp>,
     client: u32,
     range: u64,
 ) -> Result<(), Error> {
@@ -89,6 +89,6 @@ async fn read(
         // Unparsable data maps to a number that no client writes, so the checker reports it.
         keys.push(key.and_then(|(_, key)| key.parse().ok()).unwrap_or(u64::MAX));
     }
-    calls.push(client, began, End::Ok, Act::Scan { range, keys });
+    calls.push(client, began, CallEnd::Ok, RangeOp::Scan { range, keys });
     Ok(())
 }

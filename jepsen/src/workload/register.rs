@@ -5,26 +5,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_client::{Cas, Client, Consistency, Entry, Error, Outcome, Served, Version};
-use coracle_storage::fs::faulty::Dice;
+use coracle_storage::fs::faulty::SeededRng;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::history::{Action, Answer, Position, Recorder, Seen};
-use crate::situation::Sightings;
+use crate::history::{Action, Position, Recorder, Response, SeenValue};
+use crate::situation::Coverage;
 use crate::trace::Trace;
 
 /// Staleness bounds: about a round trip, a heartbeat, a failover, and longer.
 const BOUNDS_MS: [u64; 6] = [5, 12, 30, 100, 700, 3_000];
 
 /// Short timeouts: most writes are in flight when they expire, and some have not been sent.
-const HURRY_MS: [u64; 3] = [20, 60, 200];
+const SHORT_TIMEOUTS_MS: [u64; 3] = [20, 60, 200];
 
 /// Long timeout: the write keeps retrying while many later writes of its client complete.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout and maximum pause of the read-only client.
-const LOOK_MS: [u64; 2] = [150, 20];
+const READER_MS: [u64; 2] = [150, 20];
 
 /// How far a read's version may be ahead of those its client has seen: slightly beyond the version
 /// ceiling. A version's upper 48 bits are milliseconds.
@@ -55,29 +55,29 @@ pub struct Caller {
     /// The human-readable trace.
     pub trace: Trace,
     /// Situation coverage, notified of acknowledged writes.
-    pub sightings: Sightings,
+    pub coverage: Coverage,
 }
 
 /// One client of the workload.
 pub struct Worker {
     caller: Caller,
-    dice: Dice,
+    rng: SeededRng,
     load: Load,
     written: u64,
     /// The last version seen for each key.
     versions: BTreeMap<String, u64>,
-    /// Up to [`PAST_MAX`] versions seen, of any key.
-    past: Vec<u64>,
+    /// Up to [`SEEN_MAX`] versions seen, of any key.
+    seen_versions: Vec<u64>,
 }
 
 /// Number of versions kept for historical reads; enough to reach well beyond every retention.
-const PAST_MAX: usize = 500;
+const SEEN_MAX: usize = 500;
 
 impl Worker {
     /// Creates an idle worker.
-    pub fn new(caller: Caller, dice: Dice, load: Load) -> Worker {
-        let (written, versions, past) = (0, BTreeMap::new(), Vec::new());
-        Worker { caller, dice, load, written, versions, past }
+    pub fn new(caller: Caller, rng: SeededRng, load: Load) -> Worker {
+        let (written, versions, seen_versions) = (0, BTreeMap::new(), Vec::new());
+        Worker { caller, rng, load, written, versions, seen_versions }
     }
 
     /// Returns the cluster client.
@@ -92,16 +92,16 @@ impl Worker {
         while !*stop.borrow() {
             let key = self.draw_key_but(&busy);
             let action = self.draw_action(&key);
-            let patience = self.draw_patience();
+            let timeout = self.draw_timeout();
             busy.insert(key.clone());
-            open.push(self.caller.clone().perform(key, action, patience));
+            open.push(self.caller.clone().perform(key, action, timeout));
             while open.len() >= open_max
                 && let Some(done) = open.next().await
             {
                 busy.remove(&done.key);
                 self.remember(&done);
             }
-            let pause = Duration::from_millis(self.dice.below(self.load.pause_ms_max + 1));
+            let pause = Duration::from_millis(self.rng.below(self.load.pause_ms_max + 1));
             let until = Instant::now() + pause;
             while let Ok(Some(done)) = tokio::time::timeout_at(until, open.next()).await {
                 busy.remove(&done.key);
@@ -115,24 +115,24 @@ impl Worker {
 
     /// Issues sequential reads with short timeouts until the stop signal. If partitioned with a
     /// leader, this client keeps reading from it while other clients block on writes.
-    pub async fn look_on(mut self, stop: watch::Receiver<bool>) {
-        let [patience, pause] = LOOK_MS;
+    pub async fn run_read_only(mut self, stop: watch::Receiver<bool>) {
+        let [timeout, pause] = READER_MS;
         while !*stop.borrow() {
-            let key = key_name(self.dice.below(self.load.keys));
-            let action = if self.dice.one_in(4) { self.read_ahead() } else { Action::Get };
-            let patience = Some(Duration::from_millis(patience));
-            let done = self.caller.clone().perform(key, action, patience).await;
+            let key = key_name(self.rng.below(self.load.keys));
+            let action = if self.rng.one_in(4) { self.read_ahead() } else { Action::Get };
+            let timeout = Some(Duration::from_millis(timeout));
+            let done = self.caller.clone().perform(key, action, timeout).await;
             self.remember(&done);
-            tokio::time::sleep(Duration::from_millis(self.dice.below(pause + 1))).await;
+            tokio::time::sleep(Duration::from_millis(self.rng.below(pause + 1))).await;
         }
         self.caller.client.close().await;
     }
 
     /// Returns a read at a future version.
     fn read_ahead(&mut self) -> Action {
-        match self.past.iter().max() {
+        match self.seen_versions.iter().max() {
             Some(newest) => {
-                Action::GetAt { version: newest + (self.dice.below(AHEAD_MS_MAX) << 16) }
+                Action::GetAt { version: newest + (self.rng.below(AHEAD_MS_MAX) << 16) }
             }
             None => Action::Get,
         }
@@ -148,7 +148,7 @@ impl Worker {
     }
 
     /// Performs and records one operation; returns `None` if it failed.
-    pub async fn perform(&mut self, key: &str, action: Action) -> Option<Answer> {
+    pub async fn perform(&mut self, key: &str, action: Action) -> Option<Response> {
         let done = self.caller.clone().perform(key.to_owned(), action, None).await;
         self.remember(&done);
         done.answer
@@ -157,33 +157,33 @@ impl Worker {
     /// Draws a key on which this client has no operation in flight.
     fn draw_key_but(&mut self, busy: &BTreeSet<String>) -> String {
         let keys = self.load.keys;
-        let first = self.dice.below(keys);
+        let first = self.rng.below(keys);
         let mut from_there = (first..first + keys).map(|number| key_name(number % keys));
         let free = from_there.find(|key| !busy.contains(key));
         free.expect("there are more keys than operations in flight")
     }
 
-    fn draw_patience(&mut self) -> Option<Duration> {
-        match self.dice.below(16) {
-            0..=1 => Some(Duration::from_millis(HURRY_MS[self.dice.below(3) as usize])),
-            2 => Some(PATIENCE),
+    fn draw_timeout(&mut self) -> Option<Duration> {
+        match self.rng.below(16) {
+            0..=1 => Some(Duration::from_millis(SHORT_TIMEOUTS_MS[self.rng.below(3) as usize])),
+            2 => Some(LONG_TIMEOUT),
             _ => None,
         }
     }
 
     fn draw_action(&mut self, key: &str) -> Action {
-        match self.dice.below(27) {
+        match self.rng.below(27) {
             0..=3 => Action::Get,
             4..=6 => Action::ReplicaGet,
             7..=8 => Action::SessionGet,
             9..=10 => Action::BoundedGet {
-                ms: BOUNDS_MS[self.dice.below(BOUNDS_MS.len() as u64) as usize],
+                ms: BOUNDS_MS[self.rng.below(BOUNDS_MS.len() as u64) as usize],
             },
-            11..=12 => match self.past.len() as u64 {
+            11..=12 => match self.seen_versions.len() as u64 {
                 0 => Action::Get,
                 // A version that was seen, or the one just below it.
                 seen => Action::GetAt {
-                    version: self.past[self.dice.below(seen) as usize] - self.dice.below(2),
+                    version: self.seen_versions[self.rng.below(seen) as usize] - self.rng.below(2),
                 },
             },
             13..=18 => Action::Put { value: self.fresh_value() },
@@ -208,20 +208,20 @@ impl Worker {
         value
     }
 
-    fn remember(&mut self, Done { key, action, answer }: &Done) {
+    fn remember(&mut self, Completed { key, action, answer }: &Completed) {
         let (Some(answer), false) = (answer, matches!(action, Action::GetAt { .. })) else {
             return;
         };
         let version = match answer {
-            Answer::Written { version, .. } => Some(*version),
-            Answer::Read { seen, .. } | Answer::Mismatch { seen, .. } => {
+            Response::Written { version, .. } => Some(*version),
+            Response::Read { seen, .. } | Response::Mismatch { seen, .. } => {
                 seen.as_ref().map(|seen| seen.version)
             }
         };
         if let Some(version) = version {
-            match self.past.len() {
-                PAST_MAX => self.past[self.dice.below(PAST_MAX as u64) as usize] = version,
-                _ => self.past.push(version),
+            match self.seen_versions.len() {
+                SEEN_MAX => self.seen_versions[self.rng.below(SEEN_MAX as u64) as usize] = version,
+                _ => self.seen_versions.push(version),
             }
         }
         match version {
@@ -232,25 +232,25 @@ impl Worker {
 }
 
 /// A completed operation.
-struct Done {
+struct Completed {
     key: String,
     action: Action,
-    answer: Option<Answer>,
+    answer: Option<Response>,
 }
 
 impl Caller {
-    /// Performs and records one operation. `patience` overrides the timeout of reads and puts.
-    async fn perform(self, key: String, action: Action, patience: Option<Duration>) -> Done {
+    /// Performs and records one operation. `timeout` overrides the timeout of reads and puts.
+    async fn perform(self, key: String, action: Action, timeout: Option<Duration>) -> Completed {
         let call = self.recorder.invoke(self.trace.now_us(), self.number, &key, &action);
-        let answer = self.ask(key.clone(), &action, patience).await;
+        let answer = self.send(key.clone(), &action, timeout).await;
         let (now, number, verb) = (self.trace.now_us(), self.number, verb(&action));
         let answer = match answer {
             Ok(answer) => {
-                if let Answer::Written { at, .. } = &answer {
-                    self.sightings.answered(at.shard);
+                if let Response::Written { at, .. } = &answer {
+                    self.coverage.acknowledged(at.shard);
                 }
-                let told = brief(&answer);
-                self.trace.event(format_args!("c{number} #{call} {verb} {key}: {told}"));
+                let summary = brief(&answer);
+                self.trace.event(format_args!("c{number} #{call} {verb} {key}: {summary}"));
                 self.recorder.ok(now, call, answer.clone());
                 Some(answer)
             }
@@ -262,31 +262,31 @@ impl Caller {
                 None
             }
         };
-        Done { key, action, answer }
+        Completed { key, action, answer }
     }
 
-    async fn ask(
+    async fn send(
         &self,
         key: String,
         action: &Action,
-        patience: Option<Duration>,
-    ) -> Result<Answer, Error> {
-        let judged = |cas: Cas| match cas {
+        timeout: Option<Duration>,
+    ) -> Result<Response, Error> {
+        let from_cas = |cas: Cas| match cas {
             Cas::Applied(written) => {
-                Answer::Written { version: written.version.0, at: position(&written.served) }
+                Response::Written { version: written.version.0, at: position(&written.served) }
             }
             Cas::Mismatch { current, served } => {
-                Answer::Mismatch { seen: current.as_ref().map(seen), at: position(&served) }
+                Response::Mismatch { seen: current.as_ref().map(seen), at: position(&served) }
             }
         };
         let put = |key: String, value: &String| {
             let put = self.client.put(key, value.clone());
-            if let Some(most) = patience { put.timeout(most) } else { put }
+            if let Some(most) = timeout { put.timeout(most) } else { put }
         };
         Ok(match action {
             Action::Get | Action::ReplicaGet | Action::SessionGet | Action::BoundedGet { .. } => {
                 let get = self.client.get(key);
-                let get = if let Some(most) = patience { get.timeout(most) } else { get };
+                let get = if let Some(most) = timeout { get.timeout(most) } else { get };
                 let get = match action {
                     Action::ReplicaGet => get.from_any_replica(),
                     Action::SessionGet => get.consistency(Consistency::Session),
@@ -301,30 +301,30 @@ impl Caller {
                 self.trace.event(format_args!("{} by {who}: {staleness:?}", verb(action)));
                 let age_ms = Some(staleness.as_millis() as u64);
                 let at = position(&read.served);
-                Answer::Read { seen: read.entry.as_ref().map(seen), at, age_ms }
+                Response::Read { seen: read.entry.as_ref().map(seen), at, age_ms }
             }
             Action::GetAt { version } => {
                 let read = self.client.get(key).at(Version(*version)).read().await?;
                 let at = position(&read.served);
-                Answer::Read { seen: read.entry.as_ref().map(seen), at, age_ms: None }
+                Response::Read { seen: read.entry.as_ref().map(seen), at, age_ms: None }
             }
             Action::Put { value } => {
                 let written = put(key, value).await?;
-                Answer::Written { version: written.version.0, at: position(&written.served) }
+                Response::Written { version: written.version.0, at: position(&written.served) }
             }
             Action::Delete => {
                 let written = self.client.delete(key).await?;
-                Answer::Written { version: written.version.0, at: position(&written.served) }
+                Response::Written { version: written.version.0, at: position(&written.served) }
             }
             Action::DeleteRange => {
                 let behind = format!("{key}\0");
                 let gone = self.client.delete_range(key..behind).atomic().await?;
                 let at = gone.served.as_ref().map(position).unwrap_or_default();
-                Answer::Written { version: gone.version.0, at }
+                Response::Written { version: gone.version.0, at }
             }
-            Action::PutIfAbsent { value } => judged(put(key, value).if_absent().await?),
+            Action::PutIfAbsent { value } => from_cas(put(key, value).if_absent().await?),
             Action::PutIfVersion { value, version } => {
-                judged(put(key, value).if_version(Version(*version)).await?)
+                from_cas(put(key, value).if_version(Version(*version)).await?)
             }
         })
     }
@@ -350,15 +350,17 @@ fn verb(action: &Action) -> &'static str {
     }
 }
 
-fn brief(answer: &Answer) -> String {
-    let shown = |seen: &Option<Seen>| match seen {
-        Some(Seen { value, version }) => format!("{}@{version}", value.trim_end_matches('.')),
+fn brief(answer: &Response) -> String {
+    let shown = |seen: &Option<SeenValue>| match seen {
+        Some(SeenValue { value, version }) => format!("{}@{version}", value.trim_end_matches('.')),
         None => "absent".to_owned(),
     };
     match answer {
-        Answer::Read { seen, at, .. } => format!("{} ({}/{})", shown(seen), at.shard, at.index),
-        Answer::Written { version, at } => format!("@{version} ({}/{})", at.shard, at.index),
-        Answer::Mismatch { seen, at } => format!("no: {} ({}/{})", shown(seen), at.shard, at.index),
+        Response::Read { seen, at, .. } => format!("{} ({}/{})", shown(seen), at.shard, at.index),
+        Response::Written { version, at } => format!("@{version} ({}/{})", at.shard, at.index),
+        Response::Mismatch { seen, at } => {
+            format!("no: {} ({}/{})", shown(seen), at.shard, at.index)
+        }
     }
 }
 
@@ -371,7 +373,7 @@ fn position(served: &Served) -> Position {
     }
 }
 
-fn seen(entry: &Entry) -> Seen {
+fn seen(entry: &Entry) -> SeenValue {
     let value = String::from_utf8_lossy(&entry.value).into_owned();
-    Seen { value, version: entry.version.0 }
+    SeenValue { value, version: entry.version.0 }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle_client::{Client, Error};
 use coracle_jepsen::cluster::sim::exec::DiskSpeed;
 use coracle_jepsen::cluster::sim::net::{Down, LinkSpeed};
-use coracle_jepsen::cluster::sim::{Cluster, Settings};
+use coracle_jepsen::cluster::sim::{Settings, SimCluster};
 use coracle_jepsen::trace::{Detail, Trace, log_by_env};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::host::Host;
@@ -34,21 +34,21 @@ fn settings(nodes: usize) -> Settings {
     }
 }
 
-pub(crate) fn run<T>(nodes: usize, test: impl AsyncFnOnce(&Cluster) -> T) -> T {
+pub(crate) fn run<T>(nodes: usize, test: impl AsyncFnOnce(&SimCluster) -> T) -> T {
     log_by_env();
     coracle_raft::runtime::seed_thread(Some(7));
     let runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");
     runtime.block_on(async {
-        let cluster = Cluster::new(settings(nodes), 7, Trace::begin(Detail::Silent));
+        let cluster = SimCluster::new(settings(nodes), 7, Trace::begin(Detail::Silent));
         test(&cluster).await
     })
 }
 
 /// Writes and deletes forty keys, each with a new client, as the CLI does.
-pub(crate) async fn writes_are_taken(cluster: &Cluster) {
+pub(crate) async fn assert_writable(cluster: &SimCluster) {
     for n in 0..40 {
-        let client = a_client(cluster, &format!("writer {n}")).await;
+        let client = new_client(cluster, &format!("writer {n}")).await;
         let key = format!("k{n}");
         client.put(key.clone(), "v").await.unwrap_or_else(|error| panic!("put {n}: {error}"));
         client.delete(key).await.unwrap_or_else(|error| panic!("delete {n}: {error}"));
@@ -62,90 +62,93 @@ thread_local! {
 }
 
 /// Connects a client under a unique name, because the name determines its id.
-pub(crate) async fn a_client(cluster: &Cluster, name: &str) -> Client {
+pub(crate) async fn new_client(cluster: &SimCluster, name: &str) -> Client {
     let number = CLIENTS.replace(CLIENTS.get() + 1);
     cluster.client(&format!("{name}, {number}")).connect().await.expect("a client")
 }
 
 /// Asserts that keys with a TTL of one second exist for that second and expire soon after.
-async fn a_second_lasts_a_second(client: &Client) -> Result<(), Error> {
+async fn assert_ttl_is_exact(client: &Client) -> Result<(), Error> {
     for n in 0..16 {
         let key = format!("t{n}");
         client.put(key.clone(), "v").ttl(SECOND).await?;
-        let born = Instant::now();
+        let written_at = Instant::now();
         assert!(client.get(key.clone()).await?.is_some(), "{key} exists");
-        sleep(Duration::from_millis(800).saturating_sub(born.elapsed())).await;
+        sleep(Duration::from_millis(800).saturating_sub(written_at.elapsed())).await;
         assert!(client.get(key.clone()).await?.is_some(), "{key} exists for a second");
-        sleep(Duration::from_millis(1_200).saturating_sub(born.elapsed())).await;
+        sleep(Duration::from_millis(1_200).saturating_sub(written_at.elapsed())).await;
         assert!(client.get(key.clone()).await?.is_none(), "{key} is gone after a second");
     }
     Ok(())
 }
 
-pub(crate) fn host(cluster: &Cluster, at: usize) -> Arc<Host> {
+pub(crate) fn host(cluster: &SimCluster, at: usize) -> Arc<Host> {
     cluster.node(at).and_then(|node| node.host()).expect("a member")
 }
 
 /// Returns the number of groups that a node leads.
-pub(crate) fn led_by(cluster: &Cluster, at: usize) -> usize {
+pub(crate) fn led_by(cluster: &SimCluster, at: usize) -> usize {
     host(cluster, at).groups().iter().filter(|group| group.leads()).count()
 }
 
 /// Returns how far the highest group clock is ahead of a correct clock.
-fn ahead_ms(cluster: &Cluster, right: usize) -> i64 {
+fn ahead_ms(cluster: &SimCluster, right: usize) -> i64 {
     let now_ms = cluster.clock(right).now_ms() as i64;
     let groups = (0..cluster.len()).flat_map(|at| host(cluster, at).groups());
     let clocks = groups.map(|group| group.clock());
     clocks.map(|clock| HybridTime(clock).ms() as i64 - now_ms).max().expect("groups")
 }
 
-async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + 20 * SECOND;
-    while !is_so() {
+    while !holds() {
         assert!(Instant::now() < deadline, "{what}");
         sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[test]
-fn a_clock_that_is_wrong_from_the_first_start_stops_nobody() {
+fn initially_wrong_clock_does_not_stop_the_cluster() {
     for wrong_ms in [2_000, -2_000, DAY_MS, -DAY_MS] {
         for at in 0..3 {
             run(3, async |cluster| {
                 cluster.clock(at).jump(wrong_ms);
-                cluster.form().await.unwrap_or_else(|why| panic!("{wrong_ms} ms: {why}"));
-                writes_are_taken(cluster).await;
+                cluster.bootstrap().await.unwrap_or_else(|why| panic!("{wrong_ms} ms: {why}"));
+                assert_writable(cluster).await;
                 until("the node leads no group", || led_by(cluster, at) == 0).await;
                 assert!(ahead_ms(cluster, (at + 1) % 3) < 1_000, "no group clock ran ahead");
-                cluster.clock(at).set_right();
-                a_second_lasts_a_second(&a_client(cluster, "after").await).await.expect("served");
+                cluster.clock(at).correct();
+                assert_ttl_is_exact(&new_client(cluster, "after").await).await.expect("served");
             });
         }
     }
 }
 
-async fn the_first_leads_all(cluster: &Cluster) {
+async fn move_leaders_to_first(cluster: &SimCluster) {
     let first = host(cluster, 0).groups().remove(0);
     let own = first.status().members[&first.replica().0].node;
     for group in (1..3).flat_map(|at| host(cluster, at).groups()) {
         if group.leads() {
             let deadline = Instant::now() + 5 * SECOND;
-            group.hand_over(Some(own), deadline).await.expect("leadership is transferred");
+            group
+                .transfer_leadership(Some(own), deadline)
+                .await
+                .expect("leadership is transferred");
         }
     }
 }
 
 #[test]
-fn a_leader_of_all_whose_clock_jumps_gives_everything_away() {
+fn clock_jump_sheds_all_leaderships() {
     for wrong_ms in [1_500, DAY_MS, -DAY_MS] {
         run(3, async |cluster| {
-            cluster.form().await.expect("a cluster");
-            the_first_leads_all(cluster).await;
+            cluster.bootstrap().await.expect("a cluster");
+            move_leaders_to_first(cluster).await;
             // Longer than a silent peer's clock reading is kept.
             sleep(16 * SECOND).await;
             assert_eq!(led_by(cluster, 0), 9, "the node leads all groups");
             cluster.clock(0).jump(wrong_ms);
-            writes_are_taken(cluster).await;
+            assert_writable(cluster).await;
             until("the node leads no group", || led_by(cluster, 0) == 0).await;
             sleep(10 * SECOND).await;
             assert_eq!(led_by(cluster, 0), 0, "the node regains no leadership");
@@ -155,11 +158,11 @@ fn a_leader_of_all_whose_clock_jumps_gives_everything_away() {
 }
 
 #[test]
-fn a_wrong_clock_that_was_cut_off_with_its_leaderships_carries_nobody_away() {
+fn partitioned_wrong_clock_does_not_advance_cluster_time() {
     run(3, async |cluster| {
-        cluster.form().await.expect("a cluster");
-        the_first_leads_all(cluster).await;
-        let client = a_client(cluster, "before").await;
+        cluster.bootstrap().await.expect("a cluster");
+        move_leaders_to_first(cluster).await;
+        let client = new_client(cluster, "before").await;
         client.put("short", "v").ttl(Duration::from_secs(3_600)).await.expect("a put");
         client.close().await;
         for other in [1, 2].map(|at| cluster.name(at)) {
@@ -176,19 +179,19 @@ fn a_wrong_clock_that_was_cut_off_with_its_leaderships_carries_nobody_away() {
         cluster.net.heal();
         until("the node steps down", || led_by(cluster, 0) == 0).await;
         sleep(2 * SECOND).await;
-        writes_are_taken(cluster).await;
+        assert_writable(cluster).await;
         assert!(ahead_ms(cluster, 1) < 1_000, "no group clock ran ahead");
-        let client = a_client(cluster, "after").await;
+        let client = new_client(cluster, "after").await;
         assert!(client.get("short").await.expect("served").is_some(), "the key has not expired");
         client.close().await;
     });
 }
 
 #[test]
-fn nobody_stamps_behind_a_restart_of_all_before_it_knows_who_is_wrong() {
+fn full_restart_checks_clocks_before_timestamping() {
     run(3, async |cluster| {
-        cluster.form().await.expect("a cluster");
-        let client = a_client(cluster, "before").await;
+        cluster.bootstrap().await.expect("a cluster");
+        let client = new_client(cluster, "before").await;
         client.put("short", "v").ttl(Duration::from_secs(600)).await.expect("a put");
         client.close().await;
         for wrong in [0, 1, 2] {
@@ -200,13 +203,13 @@ fn nobody_stamps_behind_a_restart_of_all_before_it_knows_who_is_wrong() {
             for at in [wrong, (wrong + 1) % 3, (wrong + 2) % 3] {
                 cluster.boot(at).await.expect("the node starts");
             }
-            writes_are_taken(cluster).await;
+            assert_writable(cluster).await;
             assert!(ahead_ms(cluster, (wrong + 1) % 3) < 1_000, "no group clock ran ahead");
-            let client = a_client(cluster, "after").await;
+            let client = new_client(cluster, "after").await;
             let found = client.get("short").await.expect("served");
             assert!(found.is_some(), "the key has not expired");
             client.close().await;
-            cluster.clock(wrong).set_right();
+            cluster.clock(wrong).correct();
         }
     });
 }
@@ -214,53 +217,53 @@ fn nobody_stamps_behind_a_restart_of_all_before_it_knows_who_is_wrong() {
 #[test]
 fn of_two_nodes_the_one_that_jumps_is_the_wrong_one() {
     run(2, async |cluster| {
-        cluster.form().await.expect("a cluster");
+        cluster.bootstrap().await.expect("a cluster");
         sleep(2 * SECOND).await;
         cluster.clock(1).jump(HOUR_MS);
-        writes_are_taken(cluster).await;
+        assert_writable(cluster).await;
         until("the node leads no group", || led_by(cluster, 1) == 0).await;
         assert!(ahead_ms(cluster, 0) < 1_000, "no group clock ran ahead");
     });
 }
 
 #[test]
-fn time_goes_on_when_the_only_clock_is_set_back() {
+fn time_advances_when_the_only_clock_is_set_back() {
     for wrong_ms in [3_000, 2 * HOUR_MS, 3 * DAY_MS] {
         run(1, async |cluster| {
             cluster.clock(0).jump(wrong_ms);
-            cluster.form().await.expect("a cluster");
-            let client = a_client(cluster, "before").await;
+            cluster.bootstrap().await.expect("a cluster");
+            let client = new_client(cluster, "before").await;
             let first = client.put("a", "1").await.expect("a put").version;
             client.put("long", "v").ttl(Duration::from_secs(60)).await.expect("a put");
             client.close().await;
             cluster.crash(0, Down::Process, Loss::All);
-            cluster.clock(0).set_right();
+            cluster.clock(0).correct();
             cluster.boot(0).await.expect("the node starts");
-            is_well_after(cluster, first).await;
+            assert_time_works(cluster, first).await;
             // The same without a restart.
             cluster.clock(0).jump(wrong_ms);
-            let client = a_client(cluster, "again").await;
+            let client = new_client(cluster, "again").await;
             let second = client.put("a", "2").await.expect("a put").version;
             client.close().await;
-            cluster.clock(0).set_right();
-            is_well_after(cluster, second).await;
+            cluster.clock(0).correct();
+            assert_time_works(cluster, second).await;
         });
     }
 }
 
 #[test]
-fn time_that_passed_while_nobody_wrote_is_kept_over_a_restart() {
+fn idle_time_survives_a_restart() {
     run(1, async |cluster| {
         cluster.clock(0).jump(2 * HOUR_MS);
-        cluster.form().await.expect("a cluster");
-        cluster.clock(0).set_right();
-        let client = a_client(cluster, "before").await;
+        cluster.bootstrap().await.expect("a cluster");
+        cluster.clock(0).correct();
+        let client = new_client(cluster, "before").await;
         client.put("k", "v").ttl(Duration::from_secs(600)).await.expect("a put");
         client.close().await;
         sleep(Duration::from_secs(540)).await;
         cluster.crash(0, Down::Process, Loss::All);
         cluster.boot(0).await.expect("the node starts");
-        let client = a_client(cluster, "after").await;
+        let client = new_client(cluster, "after").await;
         assert!(client.get("k").await.expect("served").is_some(), "a minute is left");
         sleep(Duration::from_secs(180)).await;
         assert!(client.get("k").await.expect("served").is_none(), "the key has expired");
@@ -269,34 +272,34 @@ fn time_that_passed_while_nobody_wrote_is_kept_over_a_restart() {
 }
 
 #[test]
-fn time_goes_on_when_all_clocks_are_set_back_one_by_one() {
+fn time_advances_when_all_clocks_are_set_back() {
     run(5, async |cluster| {
         (0..5).for_each(|at| cluster.clock(at).jump(HOUR_MS));
-        cluster.form().await.expect("a cluster");
-        let client = a_client(cluster, "before").await;
+        cluster.bootstrap().await.expect("a cluster");
+        let client = new_client(cluster, "before").await;
         let first = client.put("a", "1").await.expect("a put").version;
         client.close().await;
         for at in 0..5 {
-            cluster.clock(at).set_right();
-            writes_are_taken(cluster).await;
+            cluster.clock(at).correct();
+            assert_writable(cluster).await;
         }
-        is_well_after(cluster, first).await;
+        assert_time_works(cluster, first).await;
         for at in 0..5 {
             cluster.crash(at, Down::Process, Loss::All);
             cluster.boot(at).await.expect("the node starts");
         }
-        is_well_after(cluster, first).await;
+        assert_time_works(cluster, first).await;
     });
 }
 
 /// Asserts that all time-dependent features work, for new clients and for one that has used other
 /// shards.
-async fn is_well_after(cluster: &Cluster, version: coracle_client::Version) {
-    writes_are_taken(cluster).await;
-    let client = a_client(cluster, "after").await;
+async fn assert_time_works(cluster: &SimCluster, version: coracle_client::Version) {
+    assert_writable(cluster).await;
+    let client = new_client(cluster, "after").await;
     let written = client.put("a", "3").await.expect("a put");
     assert!(written.version > version, "versions never decrease");
-    a_second_lasts_a_second(&client).await.expect("served");
+    assert_ttl_is_exact(&client).await.expect("served");
     for n in 0..30 {
         client.put(format!("{}/{n}", written.version.0), "v").await.expect("a put");
     }

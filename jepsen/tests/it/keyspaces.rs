@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use coracle_client::admin::{ClusterOperation, NewKeyspace, OperationState, SplitAt};
 use coracle_client::{Client, ErrorKind, ShardId};
-use coracle_jepsen::cluster::sim::Cluster;
+use coracle_jepsen::cluster::sim::SimCluster;
 use coracle_jepsen::cluster::sim::net::Down;
 use coracle_raft::group::Group;
-use coracle_raft::state_machine::ReadState;
+use coracle_raft::state_machine::ReadView;
 use coracle_storage::fs::faulty::Loss;
 use tokio::time::{Instant, sleep};
 
-use crate::clocks::{a_client, host, led_by, run, writes_are_taken};
+use crate::clocks::{assert_writable, host, led_by, new_client, run};
 
 const KEYS: usize = 100;
 
 /// Counts the keyspace's keys that a node still stores.
-async fn held(cluster: &Cluster, at: usize, keyspace: u32) -> usize {
+async fn held(cluster: &SimCluster, at: usize, keyspace: u32) -> usize {
     let mut held = 0;
     for group in host(cluster, at).groups() {
         held += count(&group, keyspace, false).await;
@@ -27,7 +27,7 @@ async fn held(cluster: &Cluster, at: usize, keyspace: u32) -> usize {
 /// Counts the keyspace's live keys in a replica, or its tombstones.
 async fn count(group: &Group, keyspace: u32, deleted: bool) -> usize {
     let deadline = Instant::now() + Duration::from_secs(5);
-    let count = move |state: &ReadState| {
+    let count = move |state: &ReadView| {
         let has = |n: &usize| {
             let key = format!("k{n}");
             let found = state.reader.get_at(keyspace, key.as_bytes(), u64::MAX);
@@ -46,8 +46,8 @@ async fn is_unknown(client: &Client) -> bool {
 #[test]
 fn a_deleted_keyspace_leaves_nothing_behind_and_its_name_is_free() {
     run(3, async |cluster| {
-        cluster.form().await.expect("a cluster");
-        let client = a_client(cluster, "operator").await;
+        cluster.bootstrap().await.expect("a cluster");
+        let client = new_client(cluster, "operator").await;
         let admin = client.admin();
         let old = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("created");
         for n in 0..KEYS {
@@ -58,7 +58,7 @@ fn a_deleted_keyspace_leaves_nothing_behind_and_its_name_is_free() {
         admin.delete_keyspace(&old, true).await.expect("the dry run succeeds");
         assert!(client.keyspace("orders").get("k1").await.expect("a read").is_some());
         admin.delete_keyspace(&old, false).await.expect("deleted");
-        assert!(is_unknown(&a_client(cluster, "reader").await).await);
+        assert!(is_unknown(&new_client(cluster, "reader").await).await);
         let new = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("recreated");
         assert!(new.id > old.id, "{new:?}, {old:?}");
         admin.delete_keyspace(&old, false).await.expect("deletion is idempotent");
@@ -97,10 +97,10 @@ async fn ended(client: &Client, begun: Option<ClusterOperation>) -> ClusterOpera
 }
 
 #[test]
-fn shards_merge_though_they_still_store_what_a_deleted_keyspace_held() {
+fn shards_merge_with_tombstones_of_a_deleted_keyspace() {
     run(3, async |cluster| {
-        cluster.form().await.expect("a cluster");
-        let client = a_client(cluster, "operator").await;
+        cluster.bootstrap().await.expect("a cluster");
+        let client = new_client(cluster, "operator").await;
         let admin = client.admin();
         let map = admin.map().await.expect("a map");
         let whole = map.shard(ShardId(1)).expect("the shard exists");
@@ -125,6 +125,6 @@ fn shards_merge_though_they_still_store_what_a_deleted_keyspace_held() {
         let merge = admin.merge_shards(ShardId(1), child, false).await.expect("the merge starts");
         let merge = ended(&client, merge.operation).await;
         assert_eq!(merge.state, OperationState::Done, "{merge:?}");
-        writes_are_taken(cluster).await;
+        assert_writable(cluster).await;
     });
 }

@@ -4,27 +4,27 @@
 use std::collections::BTreeSet;
 
 use coracle_jepsen::checker::{search, shrink};
-use coracle_jepsen::history::{Action, Answer, History, Operation, Outcome, Position, Seen};
+use coracle_jepsen::history::{Action, History, Operation, Outcome, Position, Response, SeenValue};
 use coracle_jepsen::timeline;
-use coracle_storage::fs::faulty::Dice;
+use coracle_storage::fs::faulty::SeededRng;
 
 const KEY: &str = "k";
 
-fn seen(value: u64) -> Option<Seen> {
-    (value > 0).then(|| Seen { value: value.to_string(), version: value })
+fn seen(value: u64) -> Option<SeenValue> {
+    (value > 0).then(|| SeenValue { value: value.to_string(), version: value })
 }
 
 fn read(value: u64) -> Outcome {
-    Outcome::Ok(Answer::Read { seen: seen(value), at: Position::default(), age_ms: None })
+    Outcome::Ok(Response::Read { seen: seen(value), at: Position::default(), age_ms: None })
 }
 
 fn refused(value: u64) -> Outcome {
-    Outcome::Ok(Answer::Mismatch { seen: seen(value), at: Position::default() })
+    Outcome::Ok(Response::Mismatch { seen: seen(value), at: Position::default() })
 }
 
 /// Uses the value as the version, because versions serve only as names.
 fn written(value: u64) -> Outcome {
-    Outcome::Ok(Answer::Written { version: value, at: Position::default() })
+    Outcome::Ok(Response::Written { version: value, at: Position::default() })
 }
 
 fn operation(
@@ -54,9 +54,11 @@ fn perform(one: &Operation, value: u64) -> Option<u64> {
         _ => value,
     };
     let fits = match &one.outcome {
-        Outcome::Ok(Answer::Read { seen: told, .. }) => *told == seen(value),
-        Outcome::Ok(Answer::Mismatch { seen: told, .. }) => !holds && *told == seen(value),
-        Outcome::Ok(Answer::Written { .. }) => holds,
+        Outcome::Ok(Response::Read { seen: reported, .. }) => *reported == seen(value),
+        Outcome::Ok(Response::Mismatch { seen: reported, .. }) => {
+            !holds && *reported == seen(value)
+        }
+        Outcome::Ok(Response::Written { .. }) => holds,
         Outcome::Unknown => true,
         Outcome::Fail => false,
     };
@@ -64,7 +66,7 @@ fn perform(one: &Operation, value: u64) -> Option<u64> {
 }
 
 /// Decides linearizability by trying every order.
-fn explained(left: &[&Operation], value: u64) -> bool {
+fn is_linearizable(left: &[&Operation], value: u64) -> bool {
     let open = |one: &&Operation| one.outcome == Outcome::Unknown;
     if left.iter().all(open) {
         return true;
@@ -79,24 +81,24 @@ fn explained(left: &[&Operation], value: u64) -> bool {
             .collect();
         // No operation may precede one that ended before it started.
         let may_be_next = others.iter().all(|other| other.end > one.begin);
-        may_be_next && perform(one, value).is_some_and(|value| explained(&others, value))
+        may_be_next && perform(one, value).is_some_and(|value| is_linearizable(&others, value))
     })
 }
 
-fn draw(dice: &mut Dice) -> Vec<Operation> {
-    let count = 2 + dice.below(5) as usize;
+fn draw(rng: &mut SeededRng) -> Vec<Operation> {
+    let count = 2 + rng.below(5) as usize;
     // Shuffle the starts and ends.
     let mut places: Vec<usize> = (0..2 * count).collect();
     for at in (1..places.len()).rev() {
-        places.swap(at, dice.below(at as u64 + 1) as usize);
+        places.swap(at, rng.below(at as u64 + 1) as usize);
     }
     let mut all = Vec::new();
     for call in 0..count {
         let (first, second) = (places[2 * call], places[2 * call + 1]);
         let own = call as u64 + 1;
-        let other = dice.below(count as u64 + 1);
+        let other = rng.below(count as u64 + 1);
         let put = || own.to_string();
-        let (action, mut outcome) = match dice.below(8) {
+        let (action, mut outcome) = match rng.below(8) {
             0..=2 => (Action::Get, read(other)),
             3 => (Action::Put { value: put() }, written(own)),
             4 => (Action::PutIfAbsent { value: put() }, written(own)),
@@ -104,9 +106,9 @@ fn draw(dice: &mut Dice) -> Vec<Operation> {
             6 => (Action::Delete, written(own + 100)),
             _ => (Action::PutIfAbsent { value: put() }, refused(other)),
         };
-        if dice.below(4) == 0 {
+        if rng.below(4) == 0 {
             outcome = Outcome::Unknown;
-        } else if dice.below(12) == 0 {
+        } else if rng.below(12) == 0 {
             outcome = Outcome::Fail;
         }
         all.push(operation(call as u64, action, (first.min(second), first.max(second)), outcome));
@@ -117,33 +119,33 @@ fn draw(dice: &mut Dice) -> Vec<Operation> {
 
 /// Returns whether all conditions use reported versions. For other versions the checker knows less
 /// than the model.
-fn names_what_was_told(all: &[Operation]) -> bool {
-    let told: BTreeSet<u64> = all
+fn uses_reported_versions(all: &[Operation]) -> bool {
+    let reported: BTreeSet<u64> = all
         .iter()
         .flat_map(|one| match &one.outcome {
-            Outcome::Ok(Answer::Written { version, .. }) => Some(*version),
-            Outcome::Ok(Answer::Read { seen, .. } | Answer::Mismatch { seen, .. }) => {
+            Outcome::Ok(Response::Written { version, .. }) => Some(*version),
+            Outcome::Ok(Response::Read { seen, .. } | Response::Mismatch { seen, .. }) => {
                 seen.as_ref().map(|seen| seen.version)
             }
             _ => None,
         })
         .collect();
     all.iter().all(|one| match one.action {
-        Action::PutIfVersion { version, .. } => told.contains(&version),
+        Action::PutIfVersion { version, .. } => reported.contains(&version),
         _ => true,
     })
 }
 
 #[test]
-fn it_agrees_with_trying_every_order() {
+fn search_agrees_with_brute_force() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..60_000 {
-        let all = draw(&mut Dice::new(seed));
-        if !names_what_was_told(&all) {
+        let all = draw(&mut SeededRng::new(seed));
+        if !uses_reported_versions(&all) {
             continue;
         }
         let left: Vec<&Operation> = all.iter().filter(|one| one.outcome != Outcome::Fail).collect();
-        let expected = explained(&left, 0);
+        let expected = is_linearizable(&left, 0);
         let found = search::check_key(KEY.to_owned(), &all);
         assert_eq!(found.is_none(), expected, "seed {seed}: {found:?} in {all:#?}");
         if expected {
@@ -157,20 +159,20 @@ fn it_agrees_with_trying_every_order() {
 
 /// Generates a valid history: each client has one operation in flight, which takes effect between
 /// its start and end. Some outcomes are unknown.
-fn made(seed: u64, count: u64, clients: usize) -> Vec<Operation> {
-    let mut dice = Dice::new(seed);
+fn valid_history(seed: u64, count: u64, clients: usize) -> Vec<Operation> {
+    let mut rng = SeededRng::new(seed);
     let (mut value, mut place) = (0, 0);
     let mut all: Vec<Operation> = Vec::new();
     // By client: its pending operation, and whether that took effect.
     let mut open: Vec<Option<(Operation, bool)>> = vec![None; clients];
     while all.len() < count as usize {
-        let client = dice.below(clients as u64) as usize;
+        let client = rng.below(clients as u64) as usize;
         place += 1;
         match open[client].take() {
             None => {
                 let call = place as u64;
                 let put = call.to_string();
-                let action = match dice.below(6) {
+                let action = match rng.below(6) {
                     0 | 1 => Action::Get,
                     2 => Action::Put { value: put },
                     3 => Action::PutIfAbsent { value: put },
@@ -197,7 +199,7 @@ fn made(seed: u64, count: u64, clients: usize) -> Vec<Operation> {
             }
             Some((mut one, true)) => {
                 one.end = place;
-                if dice.below(50) == 0 {
+                if rng.below(50) == 0 {
                     (one.outcome, one.end) = (Outcome::Unknown, usize::MAX);
                 }
                 all.push(one);
@@ -214,22 +216,22 @@ fn made(seed: u64, count: u64, clients: usize) -> Vec<Operation> {
 }
 
 #[test]
-fn what_a_register_did_is_explained_and_one_wrong_answer_is_found_and_made_small() {
+fn valid_history_passes_and_stale_read_is_minimized() {
     let mut found = 0;
     for seed in 0..40 {
-        let all = made(seed, 400, 5);
+        let all = valid_history(seed, 400, 5);
         assert_eq!(search::check_key(KEY.to_owned(), &all), None, "seed {seed}");
         // Make one read return a long-overwritten value.
-        let mut dice = Dice::new(seed + 1_000);
+        let mut rng = SeededRng::new(seed + 1_000);
         let mut wrong = all.clone();
         let reads: Vec<usize> = (200..wrong.len())
             .filter(|at| {
-                matches!(wrong[*at].outcome, Outcome::Ok(Answer::Read { seen: Some(_), .. }))
+                matches!(wrong[*at].outcome, Outcome::Ok(Response::Read { seen: Some(_), .. }))
             })
             .collect();
-        let at = reads[dice.below(reads.len() as u64) as usize];
+        let at = reads[rng.below(reads.len() as u64) as usize];
         let old = wrong[..100].iter().find_map(|one| match &one.outcome {
-            Outcome::Ok(Answer::Written { version, .. }) if one.action.value().is_some() => {
+            Outcome::Ok(Response::Written { version, .. }) if one.action.value().is_some() => {
                 Some(*version)
             }
             _ => None,
@@ -250,11 +252,11 @@ fn what_a_register_did_is_explained_and_one_wrong_answer_is_found_and_made_small
 
 /// Checks a history the size of a long run. The time depends on the machine, so it is only printed.
 #[test]
-fn a_long_history_is_walked_once() {
+fn long_history_is_checked_in_one_pass() {
     let began = std::time::Instant::now();
     let (mut operations, mut keys) = (0, 0);
     while operations < 100_000 {
-        let all = made(10_000 + keys, 10_000, 5);
+        let all = valid_history(10_000 + keys, 10_000, 5);
         assert_eq!(search::check_key(KEY.to_owned(), &all), None, "seed {keys}");
         (operations, keys) = (operations + all.len(), keys + 1);
     }
@@ -262,7 +264,7 @@ fn a_long_history_is_walked_once() {
 }
 
 #[test]
-fn too_many_open_operations_are_no_pass() {
+fn too_many_concurrent_operations_fail_the_check() {
     let mut all: Vec<Operation> = (0..70)
         .map(|call| {
             operation(

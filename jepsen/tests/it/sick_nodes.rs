@@ -6,40 +6,40 @@ use std::time::Duration;
 
 use coracle_client::admin::{Init, OperationKind, SplitAt};
 use coracle_client::{Outcome, ShardId};
-use coracle_jepsen::cluster::sim::Cluster;
+use coracle_jepsen::cluster::sim::SimCluster;
 use coracle_jepsen::cluster::sim::net::Down;
-use coracle_jepsen::cluster::sim::points::Order;
+use coracle_jepsen::cluster::sim::points::Trigger;
 use coracle_raft::group::Group;
-use coracle_raft::leadership::Standing;
-use coracle_storage::Point;
+use coracle_raft::leadership::RaftRole;
+use coracle_storage::Failpoint;
 use coracle_storage::fs::faulty::Loss;
-use coracle_storage::point::Course;
+use coracle_storage::point::FailAction;
 use tokio::time::{Instant, sleep};
 
-use crate::clocks::{a_client, host, led_by, run, writes_are_taken};
+use crate::clocks::{assert_writable, host, led_by, new_client, run};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Less than the reserve of a simulated node, 64 MiB, and more than half of it.
-const LITTLE: u64 = 48 << 20;
-const MUCH: u64 = 1 << 40;
+const BELOW_RESERVE: u64 = 48 << 20;
+const AMPLE: u64 = 1 << 40;
 /// Less than half of the reserve.
-const HARDLY_ANY: u64 = 24 << 20;
+const NEARLY_FULL: u64 = 24 << 20;
 
 /// Polls long enough for nodes to settle and for sequential moves.
-async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + 90 * SECOND;
-    while !is_so() {
+    while !holds() {
         assert!(Instant::now() < deadline, "{what}");
         sleep(SECOND / 10).await;
     }
 }
 
-fn held_by(cluster: &Cluster, at: usize) -> usize {
+fn held_by(cluster: &SimCluster, at: usize) -> usize {
     host(cluster, at).groups().len()
 }
 
 #[test]
-fn a_new_node_under_its_reserve_gets_no_replica_before_it_has_room() {
+fn new_node_below_its_reserve_gets_no_replica() {
     run(4, async |cluster| {
         for at in 0..3 {
             cluster.boot(at).await.expect("the node starts");
@@ -47,37 +47,37 @@ fn a_new_node_under_its_reserve_gets_no_replica_before_it_has_room() {
         let client = cluster.client("operator").connect_lazy().expect("a client");
         let made = client.admin().init(Init { shards: 8, replicas: 3, nodes: 3 }).await;
         made.expect("a cluster of three");
-        cluster.files(3).set_capacity(LITTLE);
+        cluster.files(3).set_capacity(BELOW_RESERVE);
         cluster.boot(3).await.expect("the node starts");
         until("the node joins", || cluster.node(3).is_some_and(|node| node.host().is_some())).await;
         sleep(60 * SECOND).await;
         assert_eq!(held_by(cluster, 3), 0, "the node has no free space");
-        writes_are_taken(cluster).await;
-        cluster.files(3).set_capacity(MUCH);
+        assert_writable(cluster).await;
+        cluster.files(3).set_capacity(AMPLE);
         // It shares its zone with one node; together they hold one replica of each of nine shards.
         until("the node gets its share", || held_by(cluster, 3) >= 4).await;
-        writes_are_taken(cluster).await;
+        assert_writable(cluster).await;
     });
 }
 
 #[test]
-fn a_node_whose_disk_fills_up_leads_nothing_and_gives_replicas_away() {
+fn full_node_sheds_leaderships_and_replicas() {
     run(4, async |cluster| {
-        cluster.form().await.expect("a cluster");
+        cluster.bootstrap().await.expect("a cluster");
         until("the node leads a group", || led_by(cluster, 0) > 0).await;
         let files = cluster.files(0);
-        files.set_capacity(files.used_bytes() + LITTLE);
+        files.set_capacity(files.used_bytes() + BELOW_RESERVE);
         let before = held_by(cluster, 0);
-        writes_are_taken(cluster).await;
+        assert_writable(cluster).await;
         until("the node leads no group", || led_by(cluster, 0) == 0).await;
         until("replicas move to other nodes", || held_by(cluster, 0) < before).await;
-        writes_are_taken(cluster).await;
+        assert_writable(cluster).await;
         assert_eq!(led_by(cluster, 0), 0, "the node regains no leadership");
     });
 }
 
 #[test]
-fn a_node_that_dies_during_init_holds_up_no_shard() {
+fn crash_during_init_blocks_no_shard() {
     run(3, async |cluster| {
         for at in 0..3 {
             cluster.boot(at).await.expect("the node starts");
@@ -94,47 +94,47 @@ fn a_node_that_dies_during_init_holds_up_no_shard() {
         };
         let (made, ()) = tokio::join!(init, dies);
         made.expect("the others are a majority of every shard");
-        writes_are_taken(cluster).await;
+        assert_writable(cluster).await;
     });
 }
 
 #[test]
-fn a_replica_that_is_lost_beside_a_nearly_full_disk_is_made_anew() {
+fn lost_replica_is_rebuilt_despite_a_nearly_full_peer() {
     run(3, async |cluster| {
-        cluster.form().await.expect("a cluster");
+        cluster.bootstrap().await.expect("a cluster");
         let files = cluster.files(0);
-        files.set_capacity(files.used_bytes() + HARDLY_ANY);
+        files.set_capacity(files.used_bytes() + NEARLY_FULL);
         until("the node leads no group", || led_by(cluster, 0) == 0).await;
         // The node refuses entries for one second in ten, and lags from then on.
         for _ in 0..12 {
-            writes_are_taken(cluster).await;
+            assert_writable(cluster).await;
             sleep(SECOND).await;
         }
         let lost: Vec<_> = host(cluster, 2).groups().iter().map(|it| it.replica()).collect();
-        host(cluster, 2).lose(&lost, "dropped by a test").await;
+        host(cluster, 2).quarantine(&lost, "dropped by a test").await;
         // Writes need free space on a majority of the voters.
-        let votes = |group: &&Arc<Group>| group.status().state != Standing::Learner;
+        let votes = |group: &&Arc<Group>| group.status().state != RaftRole::Learner;
         let voting = || host(cluster, 2).groups().iter().filter(votes).count();
         until("the replicas are rebuilt", || voting() == lost.len()).await;
         sleep(5 * SECOND).await;
-        writes_are_taken(cluster).await;
+        assert_writable(cluster).await;
     });
 }
 
 #[test]
-fn a_split_that_is_asked_for_again_because_the_answer_was_lost_happens_once() {
+fn retried_split_happens_once() {
     run(3, async |cluster| {
-        cluster.form().await.expect("a cluster");
-        let client = a_client(cluster, "operator").await;
-        let mut told = 0;
+        cluster.bootstrap().await.expect("a cluster");
+        let client = new_client(cluster, "operator").await;
+        let mut answered = 0;
         for shard in 1..=6 {
             sleep(15 * SECOND).await;
             // The controller records the operation and is killed before it responds.
-            cluster.points.order(Order {
-                points: [Point::OperationRecorded].into(),
+            cluster.points.trigger(Trigger {
+                points: [Failpoint::OperationRecorded].into(),
                 node: None,
                 skips: 0,
-                course: Course::End,
+                course: FailAction::End,
             });
             let map = client.admin().map().await.expect("a map");
             let whole = map.shard(ShardId(shard)).expect("the shard exists");
@@ -143,17 +143,17 @@ fn a_split_that_is_asked_for_again_because_the_answer_was_lost_happens_once() {
                 client.admin().split_shard(ShardId(shard), SplitAt::Position(at), false).await;
             match asked {
                 Ok(split) => {
-                    told += 1;
+                    answered += 1;
                     assert!(split.operation.is_some_and(|known| known.split.is_some()));
                 }
                 // The client was connected to the killed node.
                 Err(error) => assert_eq!(error.outcome(), Outcome::Unknown, "{error}"),
             }
-            let (dead, _) = cluster.points.taken().expect("the failpoint fired");
+            let (dead, _) = cluster.points.fired().expect("the failpoint fired");
             cluster.crash(dead, Down::Power, Loss::All);
             cluster.boot(dead).await.expect("the node restarts");
         }
-        assert!(told >= 2, "{told} of 6 were answered by another node");
+        assert!(answered >= 2, "{answered} of 6 were answered by another node");
         let known = client.admin().operations().await.expect("a list").operations;
         let splits = known.iter().filter(|known| known.kind == OperationKind::Split);
         assert_eq!(splits.count(), 6, "each split runs once: {known:?}");

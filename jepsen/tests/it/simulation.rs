@@ -18,7 +18,7 @@ fn text(output: &Output) -> String {
 }
 
 #[test]
-fn all_holds_on_fifty_seeds() {
+fn fifty_seeds_pass() {
     let seeds = std::env::var("CORACLE_SIM_SEEDS").unwrap_or_else(|_| SEEDS_DEFAULT.to_owned());
     let output = sim(&["--seeds", &seeds, "--nodes", "3"]);
     println!("{}", text(&output));
@@ -31,7 +31,7 @@ fn all_holds_on_fifty_seeds() {
 }
 
 #[test]
-fn two_processes_with_one_seed_leave_one_trace() {
+fn same_seed_gives_the_same_trace() {
     for seed in ["3", "8"] {
         let args = ["--seed", seed, "--seconds", "10", "--trace"];
         let (one, other) = (text(&sim(&args)), text(&sim(&args)));
@@ -45,10 +45,10 @@ fn two_processes_with_one_seed_leave_one_trace() {
     }
 }
 
-/// A minimized seed that violates `the_deposed_read_nothing` without `MISTAKEN_PART` in the raft
+/// A minimized seed that violates `the_deposed_read_nothing` without `ACK_AGE_DIVISOR` in the raft
 /// crate's network.
 #[test]
-fn an_old_answer_confirms_no_leader_whose_link_comes_back() {
+fn old_response_does_not_confirm_a_deposed_leader() {
     let without = "power-cuts,crash-points,points,flaky-links,clocks,full-disks,scenes";
     let args = ["--seed", "40", "--seconds", "10", "--shards", "1", "--without", without];
     let output = sim(&args);

@@ -2,7 +2,7 @@
 //! that look suspicious.
 
 use coracle_jepsen::checker::witness;
-use coracle_jepsen::history::{Action, Answer, History, Position, Recorder, Seen};
+use coracle_jepsen::history::{Action, History, Position, Recorder, Response, SeenValue};
 
 /// A builder for the history of one key, with explicit entries and versions.
 #[derive(Default)]
@@ -15,11 +15,11 @@ impl Script {
         self.recorder.invoke(0, 1, "k", &action)
     }
 
-    fn end(&self, call: u64, answer: Answer) {
+    fn end(&self, call: u64, answer: Response) {
         self.recorder.ok(0, call, answer);
     }
 
-    fn lose_track(&self, call: u64) {
+    fn end_unknown(&self, call: u64) {
         self.recorder.failed(0, call, true, "no answer".to_owned());
     }
 
@@ -72,16 +72,16 @@ fn at(index: u64) -> Position {
     Position { shard: 1, term: 1, index, or_earlier: false }
 }
 
-fn written(version: u64, index: u64) -> Answer {
-    Answer::Written { version, at: at(index) }
+fn written(version: u64, index: u64) -> Response {
+    Response::Written { version, at: at(index) }
 }
 
-fn seen(seen: Option<(&str, u64)>) -> Option<Seen> {
-    seen.map(|(value, version)| Seen { value: value.to_owned(), version })
+fn seen(seen: Option<(&str, u64)>) -> Option<SeenValue> {
+    seen.map(|(value, version)| SeenValue { value: value.to_owned(), version })
 }
 
-fn read(found: Option<(&str, u64)>, index: u64) -> Answer {
-    Answer::Read { seen: seen(found), at: at(index), age_ms: None }
+fn read(found: Option<(&str, u64)>, index: u64) -> Response {
+    Response::Read { seen: seen(found), at: at(index), age_ms: None }
 }
 
 #[test]
@@ -113,12 +113,12 @@ fn a_read_that_is_older_than_an_earlier_read_is_found() {
     let lost = script.begin(put("b"));
     script.get(Some(("b", 20)), 2);
     script.get(Some(("a", 10)), 1);
-    script.lose_track(lost);
+    script.end_unknown(lost);
     script.expect("respects real time");
 }
 
 #[test]
-fn reads_of_concurrent_writes_may_differ_while_they_go_on() {
+fn reads_during_a_write_may_differ() {
     let script = Script::default();
     script.put("a", 10, 1);
     let (writing, reading) = (script.begin(put("b")), script.begin(Action::Get));
@@ -154,7 +154,7 @@ fn a_condition_that_held_and_was_refused_is_found() {
     let script = Script::default();
     script.put("a", 10, 1);
     let call = script.begin(Action::PutIfVersion { value: "b".to_owned(), version: 10 });
-    script.end(call, Answer::Mismatch { seen: seen(Some(("a", 10))), at: at(2) });
+    script.end(call, Response::Mismatch { seen: seen(Some(("a", 10))), at: at(2) });
     script.expect("the preceding version");
 }
 
@@ -173,7 +173,7 @@ fn a_creator_after_a_delete_of_unknown_outcome_is_good() {
     let script = Script::default();
     script.put("a", 10, 1);
     let deleting = script.begin(Action::Delete);
-    script.lose_track(deleting);
+    script.end_unknown(deleting);
     let creating = script.begin(Action::PutIfAbsent { value: "b".to_owned() });
     script.end(creating, written(30, 3));
     script.expect_none();
@@ -206,12 +206,12 @@ fn a_lost_write_is_found_when_the_log_was_lost_with_it() {
 }
 
 #[test]
-fn an_absent_key_may_be_the_work_of_a_delete_of_unknown_outcome() {
+fn unknown_delete_explains_an_absent_key() {
     let script = Script::default();
     script.put("a", 10, 1);
     let deleting = script.begin(Action::Delete);
     script.get(None, 2);
-    script.lose_track(deleting);
+    script.end_unknown(deleting);
     script.expect_none();
 }
 
@@ -221,7 +221,7 @@ fn a_delete_that_began_later_explains_nothing() {
     script.put("a", 10, 1);
     script.get(None, 2);
     let deleting = script.begin(Action::Delete);
-    script.lose_track(deleting);
+    script.end_unknown(deleting);
     script.expect("an absent key was deleted, or never written");
 }
 
@@ -232,12 +232,12 @@ fn a_write_that_is_applied_twice_is_found() {
     script.get(Some(("a", 10)), 1);
     script.put("b", 20, 2);
     script.get(Some(("a", 30)), 3);
-    script.lose_track(lost);
+    script.end_unknown(lost);
     script.expect("a write is applied once");
 }
 
 #[test]
-fn an_acknowledged_write_that_comes_again_is_found() {
+fn reapplied_acknowledged_write_is_found() {
     let script = Script::default();
     script.put("a", 10, 1);
     script.put("b", 20, 2);
@@ -274,7 +274,7 @@ fn a_version_that_is_given_twice_is_found() {
 }
 
 #[test]
-fn a_value_that_nobody_wrote_is_found() {
+fn unwritten_value_is_found() {
     let script = Script::default();
     script.get(Some(("ghost", 10)), 1);
     script.expect("a read returns a value that was written");
@@ -294,7 +294,7 @@ fn a_write_whose_condition_failed_and_that_is_seen_is_found() {
     let script = Script::default();
     script.put("a", 10, 1);
     let call = script.begin(Action::PutIfVersion { value: "b".to_owned(), version: 7 });
-    script.end(call, Answer::Mismatch { seen: seen(Some(("a", 10))), at: at(2) });
+    script.end(call, Response::Mismatch { seen: seen(Some(("a", 10))), at: at(2) });
     script.get(Some(("b", 20)), 2);
     script.expect("a write that was refused is never seen");
 }
@@ -308,7 +308,7 @@ fn a_read_before_the_write_is_found() {
 }
 
 #[test]
-fn a_read_of_an_entry_that_it_does_not_reach_is_found() {
+fn read_beyond_its_applied_index_is_found() {
     let script = Script::default();
     let reading = script.begin(Action::Get);
     script.put("a", 10, 5);
@@ -321,7 +321,7 @@ fn an_unknown_write_may_stay_unseen() {
     let script = Script::default();
     script.put("a", 10, 1);
     let lost = script.begin(put("b"));
-    script.lose_track(lost);
+    script.end_unknown(lost);
     script.get(Some(("a", 10)), 9);
     script.expect_none();
 }
@@ -330,7 +330,7 @@ fn an_unknown_write_may_stay_unseen() {
 fn an_unknown_write_may_be_applied_late() {
     let script = Script::default();
     let lost = script.begin(put("b"));
-    script.lose_track(lost);
+    script.end_unknown(lost);
     script.put("a", 10, 1);
     script.get(Some(("a", 10)), 1);
     script.get(Some(("b", 20)), 4);
@@ -344,19 +344,19 @@ fn an_unknown_write_is_not_applied_before_it_began() {
     script.put("c", 30, 3);
     let lost = script.begin(put("b"));
     let reading = script.begin(Action::Get);
-    script.lose_track(lost);
+    script.end_unknown(lost);
     script.end(reading, read(Some(("b", 20)), 2));
     script.expect("respects real time");
 }
 
 #[test]
-fn a_condition_is_judged_in_the_middle_of_its_entry() {
+fn condition_is_evaluated_inside_its_entry() {
     let script = Script::default();
     script.put("a", 10, 1);
     let cas = script.begin(Action::PutIfVersion { value: "c".to_owned(), version: 7 });
     let writing = script.begin(put("b"));
     script.end(writing, written(20, 2));
-    script.end(cas, Answer::Mismatch { seen: seen(Some(("a", 10))), at: at(2) });
+    script.end(cas, Response::Mismatch { seen: seen(Some(("a", 10))), at: at(2) });
     script.expect_none();
 }
 
@@ -365,7 +365,7 @@ fn a_history_is_read_back_as_it_was_written() {
     let script = Script::default();
     script.put("a", 10, 1);
     let lost = script.begin(Action::Delete);
-    script.lose_track(lost);
+    script.end_unknown(lost);
     script.get(None, 2);
     let mut lines = Vec::new();
     script.history().write(&mut lines).expect("writing to memory cannot fail");
@@ -392,7 +392,7 @@ fn a_session_read_may_be_behind_others_but_not_behind_its_own_client() {
 }
 
 #[test]
-fn a_session_read_shows_the_newest_write_up_to_its_place() {
+fn session_read_returns_the_newest_write_at_its_position() {
     let script = Script::default();
     script.put("a", 10, 1);
     script.put("b", 20, 2);
@@ -404,7 +404,7 @@ fn a_session_read_shows_the_newest_write_up_to_its_place() {
 #[test]
 fn a_bounded_read_may_be_behind_by_its_bound_and_no_more() {
     let script = Script::default();
-    let at = |ms: u64, client, action: Action, answer: Answer| {
+    let at = |ms: u64, client, action: Action, answer: Response| {
         let call = script.recorder.invoke(ms * 1_000, client, "k", &action);
         script.recorder.ok(ms * 1_000 + 500, call, answer);
     };
@@ -421,7 +421,7 @@ fn a_bounded_read_may_be_behind_by_its_bound_and_no_more() {
     );
 
     let script = Script::default();
-    let at = |ms: u64, action: Action, answer: Answer| {
+    let at = |ms: u64, action: Action, answer: Response| {
         let call = script.recorder.invoke(ms * 1_000, 1, "k", &action);
         script.recorder.ok(ms * 1_000 + 500, call, answer);
     };
@@ -434,7 +434,7 @@ fn a_bounded_read_may_be_behind_by_its_bound_and_no_more() {
 }
 
 #[test]
-fn a_read_that_is_older_than_it_tells_is_found() {
+fn understated_staleness_is_found() {
     // The first write is acknowledged at 100 ms, overwritten at 200 ms, and read at 300 ms.
     let rules = |action: Action, age_ms| {
         let script = Script::default();
@@ -444,21 +444,22 @@ fn a_read_that_is_older_than_it_tells_is_found() {
             script.recorder.ok(ended_ms * 1_000, call, written(version, index));
         }
         let call = script.recorder.invoke(300_000, 2, "k", &action);
-        let answer = Answer::Read { seen: seen(Some(("a", 10))), at: at(1), age_ms: Some(age_ms) };
+        let answer =
+            Response::Read { seen: seen(Some(("a", 10))), at: at(1), age_ms: Some(age_ms) };
         script.recorder.ok(300_000, call, answer);
         script.rules()
     };
-    let told = "a read misses nothing older than its reported staleness";
+    let staleness = "a read misses nothing older than its reported staleness";
     let bound = "a bounded read misses nothing older than its bound";
     for action in [Action::SessionGet, Action::BoundedGet { ms: 150 }] {
         assert_eq!(rules(action.clone(), 100), [""; 0]);
-        assert_eq!(rules(action, 99), [told]);
+        assert_eq!(rules(action, 99), [staleness]);
     }
     assert_eq!(rules(Action::BoundedGet { ms: 150 }, 151), [bound], "staler than the bound");
 }
 
 #[test]
-fn of_what_is_told_while_a_session_read_is_open_nothing_is_promised() {
+fn session_read_may_miss_concurrent_writes() {
     let script = Script::default();
     script.put("a", 10, 1);
     let read_first = script.begin(Action::SessionGet);
@@ -480,7 +481,7 @@ fn a_bounded_read_sees_nothing_that_is_not_yet_written() {
 }
 
 #[test]
-fn a_replicas_linearizable_read_is_judged_as_one() {
+fn replica_read_must_be_linearizable() {
     let script = Script::default();
     script.put("a", 10, 1);
     script.put("b", 20, 2);
@@ -490,7 +491,7 @@ fn a_replicas_linearizable_read_is_judged_as_one() {
 }
 
 #[test]
-fn read_at_a_version_that_returns_another_than_the_newest_up_to_it() {
+fn wrong_read_at_a_version_is_found() {
     let script = |at: u64, seen: Option<(&str, u64)>| {
         let script = Script::default();
         script.put("a", 10, 1);
@@ -516,7 +517,7 @@ fn read_at_a_version_that_returns_another_than_the_newest_up_to_it() {
 }
 
 #[test]
-fn write_that_appears_below_a_version_that_was_read_at() {
+fn write_below_a_read_version_is_found() {
     let script = Script::default();
     script.put("a", 10, 1);
     let call = script.begin(Action::GetAt { version: 15 });
@@ -526,24 +527,24 @@ fn write_that_appears_below_a_version_that_was_read_at() {
 }
 
 /// Returns the same response from another shard.
-fn by(shard: u64, answer: Answer) -> Answer {
+fn by(shard: u64, answer: Response) -> Response {
     let moved = |at: Position| Position { shard, ..at };
     match answer {
-        Answer::Read { seen, at, age_ms } => Answer::Read { seen, at: moved(at), age_ms },
-        Answer::Written { version, at } => Answer::Written { version, at: moved(at) },
-        Answer::Mismatch { seen, at } => Answer::Mismatch { seen, at: moved(at) },
+        Response::Read { seen, at, age_ms } => Response::Read { seen, at: moved(at), age_ms },
+        Response::Written { version, at } => Response::Written { version, at: moved(at) },
+        Response::Mismatch { seen, at } => Response::Mismatch { seen, at: moved(at) },
     }
 }
 
 impl Script {
-    fn of_shard(&self, shard: u64, action: Action, answer: Answer) {
+    fn of_shard(&self, shard: u64, action: Action, answer: Response) {
         let call = self.begin(action);
         self.end(call, by(shard, answer));
     }
 }
 
 #[test]
-fn a_key_that_goes_to_a_younger_log_and_back_is_good() {
+fn key_may_move_between_shards() {
     let script = Script::default();
     script.put("a", 10, 50);
     script.of_shard(2, Action::Get, read(Some(("a", 10)), 1));
@@ -559,23 +560,25 @@ fn a_key_that_goes_to_a_younger_log_and_back_is_good() {
 
 /// The shard merged before the retry arrived, and no longer knows the write's log position.
 #[test]
-fn a_retry_may_be_told_a_later_place_than_readers_saw() {
-    let judged = |or_earlier: bool| {
+fn retry_may_report_a_later_position() {
+    let build = |or_earlier: bool| {
         let script = Script::default();
         let write = script.begin(put("a"));
         script.get(Some(("a", 10)), 72);
-        script.end(write, Answer::Written { version: 10, at: Position { or_earlier, ..at(73) } });
+        script.end(write, Response::Written { version: 10, at: Position { or_earlier, ..at(73) } });
         script.get(Some(("a", 10)), 73);
         script
     };
-    judged(true).expect_none();
-    judged(false).expect("no read returns what was not yet written");
+    build(true).expect_none();
+    build(false).expect("no read returns what was not yet written");
     let script = Script::default();
     script.put("a", 10, 60);
     let delete = script.begin(Action::Delete);
     script.get(None, 72);
-    script
-        .end(delete, Answer::Written { version: 20, at: Position { or_earlier: true, ..at(73) } });
+    script.end(
+        delete,
+        Response::Written { version: 20, at: Position { or_earlier: true, ..at(73) } },
+    );
     script.expect_none();
     // Such a delete does not explain the loss of a later write.
     script.put("b", 30, 74);
@@ -585,8 +588,8 @@ fn a_retry_may_be_told_a_later_place_than_readers_saw() {
 
 /// The delete precedes the condition within one entry, which log positions cannot show.
 #[test]
-fn a_condition_beside_a_delete_in_a_young_log_is_good() {
-    let judged = |is_deleted: bool| {
+fn condition_may_see_a_delete_in_its_entry() {
+    let build = |is_deleted: bool| {
         let script = Script::default();
         script.put("a", 10, 50);
         let delete = script.begin(Action::Delete);
@@ -596,11 +599,11 @@ fn a_condition_beside_a_delete_in_a_young_log_is_good() {
         } else {
             script.refuse(delete);
         }
-        script.end(condition, by(2, Answer::Mismatch { seen: None, at: at(3) }));
+        script.end(condition, by(2, Response::Mismatch { seen: None, at: at(3) }));
         script
     };
-    judged(true).expect_none();
-    judged(false).expect("respects real time");
+    build(true).expect_none();
+    build(false).expect("respects real time");
 }
 
 #[test]
@@ -627,7 +630,7 @@ fn a_delete_that_is_lost_in_a_merge_is_found() {
 }
 
 #[test]
-fn what_was_seen_in_a_young_log_is_not_forgotten_there() {
+fn stale_read_in_a_child_shard_is_found() {
     let script = Script::default();
     script.put("a", 10, 50);
     script.put("b", 20, 51);
@@ -638,7 +641,7 @@ fn what_was_seen_in_a_young_log_is_not_forgotten_there() {
 }
 
 #[test]
-fn a_session_that_goes_back_over_a_split_is_found() {
+fn stale_session_read_after_a_split_is_found() {
     let script = Script::default();
     script.put("a", 10, 50);
     script.put("b", 20, 51);

@@ -89,7 +89,7 @@ impl DeleteToken {
         if let Some(next) = next {
             self.lanes.insert(at, Lane { arc: done, from: next });
         }
-        self.unite();
+        self.merge_excess_lanes();
         true
     }
 
@@ -100,12 +100,12 @@ impl DeleteToken {
             return false;
         };
         self.lanes.splice(at..=at, left);
-        self.unite();
+        self.merge_excess_lanes();
         true
     }
 
     /// Enforces the lane limit by merging neighbours, which resume from the lower key.
-    fn unite(&mut self) {
+    fn merge_excess_lanes(&mut self) {
         while self.lanes.len() > DELETE_RANGE_LANES_MAX {
             let last = self.lanes.pop().expect("more than the limit");
             let before = self.lanes.last_mut().expect("more than the limit");
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ring_is_begun_arc_by_arc_to_its_end() {
+    fn lanes_open_arc_by_arc() {
         let mut token = DeleteToken::begin(&request(), KeyspaceId(7));
         token.open_lane(arc(0, 10));
         token.open_lane(arc(5, 20));
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_lanes_go_on_as_one_from_the_lower_key() {
+    fn excess_lanes_merge_at_the_lower_key() {
         let most = DELETE_RANGE_LANES_MAX as u64;
         let mut lanes: Vec<_> = (0..most - 1).map(|at| lane(at, at + 1, "x")).collect();
         lanes.push(lane(most, most + 9, "k"));

@@ -37,7 +37,7 @@ fn each_rule_by_example() {
 }
 
 #[test]
-fn rules_that_cannot_be_are_refused() {
+fn invalid_rules_are_rejected() {
     use v1::entity_rule::Kind;
     let parse = |kind| EntityRule::try_from(&v1::EntityRule { kind });
     assert_eq!(parse(None), Err(EntityRuleError::Unknown));
@@ -81,7 +81,7 @@ proptest! {
     }
 
     #[test]
-    fn an_entity_stands_together_in_key_order(rule in rule(), keys in [key(), key(), key()]) {
+    fn entity_keys_are_contiguous(rule in rule(), keys in [key(), key(), key()]) {
         let mut keys = keys;
         keys.sort();
         let [first, between, last] = &keys;
@@ -116,7 +116,7 @@ proptest! {
     }
 
     #[test]
-    fn the_successor_is_the_first_key_behind(prefix in key(), key in key()) {
+    fn successor_is_the_end_of_the_prefix(prefix in key(), key in key()) {
         let inside = key.starts_with(&prefix);
         let before = successor(&prefix).is_none_or(|behind| key < behind);
         prop_assert_eq!(inside, key >= prefix && before);

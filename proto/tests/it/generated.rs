@@ -41,13 +41,13 @@ fn generated_code_is_what_the_proto_files_say() {
 /// Published numbers, types and names must not change or disappear. The baseline only grows, so a
 /// deliberate break needs a manual edit that shows in review.
 #[test]
-fn nothing_promised_is_taken_back() {
+fn protos_are_backward_compatible() {
     let mut files = PUBLIC.to_vec();
     files.push(PEER);
     let now = listing(&compile(&files));
     let path = crate_dir().join("tests/it/baseline.txt");
     let mut promised = read_baseline(&path);
-    let broken = broken_promises(&promised, &now);
+    let broken = breaking_changes(&promised, &now);
     assert!(broken.is_empty(), "breaking changes:\n{}", broken.join("\n"));
     if regenerating() {
         promised.extend(now.clone());
@@ -59,22 +59,22 @@ fn nothing_promised_is_taken_back() {
 }
 
 #[test]
-fn the_gate_sees_each_kind_of_break() {
+fn check_detects_each_kind_of_break() {
     let now = listing(&compile(&PUBLIC));
     let key = "field coracle.v1.GetRequest 2";
     assert_eq!(now[key], "bytes key");
 
     let mut vanished = now.clone();
     vanished.remove(key);
-    assert_eq!(broken_promises(&now, &vanished).len(), 1);
+    assert_eq!(breaking_changes(&now, &vanished).len(), 1);
 
     let mut retyped = now.clone();
     retyped.insert(key.into(), "string key".into());
-    assert_eq!(broken_promises(&now, &retyped).len(), 1);
+    assert_eq!(breaking_changes(&now, &retyped).len(), 1);
 
     let mut grown = now.clone();
     grown.insert("field coracle.v1.GetRequest 99".into(), "uint64 new".into());
-    assert!(broken_promises(&now, &grown).is_empty());
+    assert!(breaking_changes(&now, &grown).is_empty());
 
     for expected in [
         "rpc coracle.v1.KvService.Scan",
@@ -87,7 +87,7 @@ fn the_gate_sees_each_kind_of_break() {
 
 /// Applies breaking edits to the `.proto` files and checks that each is detected.
 #[test]
-fn a_proto_file_that_takes_something_back_does_not_pass() {
+fn breaking_proto_edits_are_detected() {
     let kv = PUBLIC[0];
     for (what, file, from, to) in [
         ("a changed number", kv, "RequestId request_id = 6;", "RequestId request_id = 60;"),
@@ -114,11 +114,11 @@ fn a_proto_file_that_takes_something_back_does_not_pass() {
 
 /// A reserved number must never be reused.
 #[test]
-fn what_is_reserved_stays_reserved() {
+fn reservations_are_permanent() {
     let (file, from) = (PUBLIC[0], "message CheckOperation {}");
     let with = |to| listing(&edited(file, from, to));
     let promised = with("message CheckOperation { reserved 3, 5 to 6; reserved \"old\"; }");
-    let broken = |to| broken_promises(&promised, &with(to)).len();
+    let broken = |to| breaking_changes(&promised, &with(to)).len();
     assert_eq!(broken("message CheckOperation { reserved 3 to 6; reserved \"old\"; }"), 0);
     assert_eq!(broken("message CheckOperation { reserved 3, 5; reserved \"old\"; }"), 1);
     assert_eq!(broken("message CheckOperation { reserved 3, 5 to 6; }"), 1);
@@ -135,7 +135,7 @@ fn a_packed_field_stays_packed() {
 }
 
 fn broken_by(file: &str, from: &str, to: &str, promised: BTreeMap<String, String>) -> Vec<String> {
-    broken_promises(&promised, &listing(&edited(file, from, to)))
+    breaking_changes(&promised, &listing(&edited(file, from, to)))
 }
 
 /// Compiles `file` with one replacement, next to the unchanged other files. Unused definitions
@@ -320,7 +320,7 @@ fn read_baseline(path: &Path) -> BTreeMap<String, String> {
         .collect()
 }
 
-fn broken_promises(
+fn breaking_changes(
     promised: &BTreeMap<String, String>,
     now: &BTreeMap<String, String>,
 ) -> Vec<String> {

@@ -149,7 +149,7 @@ fn assert_fits(name: &str, message: &impl Message) {
 }
 
 /// Asserts that the operation fits into a pipeline message after a full batch of others.
-fn assert_ask_fits(name: &str, operation: v1::pipeline_request::Operation) {
+fn assert_request_fits(name: &str, operation: v1::pipeline_request::Operation) {
     let key = vec![0; PIPELINE_FRAME_BYTES].into();
     let before = v1::GetRequest { key, ..Default::default() };
     let before = Some(v1::pipeline_request::Operation::Get(before));
@@ -159,8 +159,8 @@ fn assert_ask_fits(name: &str, operation: v1::pipeline_request::Operation) {
     assert_fits(name, &v1::PipelineRequests { requests });
 }
 
-/// See [`assert_ask_fits`].
-fn assert_answer_fits(name: &str, result: v1::pipeline_response::Result) {
+/// See [`assert_request_fits`].
+fn assert_response_fits(name: &str, result: v1::pipeline_response::Result) {
     let value = vec![0; PIPELINE_FRAME_BYTES].into();
     let entry = Some(v1::Entry { value, ..Default::default() });
     let before = v1::GetResponse { entry, served: served() };
@@ -221,8 +221,8 @@ fn the_largest_write_fits_into_a_message() {
         results: vec![result; BATCH_OPERATIONS_MAX],
         served: served(),
     };
-    assert_ask_fits("write", v1::pipeline_request::Operation::Write(write));
-    assert_answer_fits("written", v1::pipeline_response::Result::Write(written));
+    assert_request_fits("write", v1::pipeline_request::Operation::Write(write));
+    assert_response_fits("written", v1::pipeline_response::Result::Write(written));
 }
 
 #[test]
@@ -243,8 +243,8 @@ fn the_largest_read_fits_into_a_message() {
         served: served(),
     };
     let got = v1::BatchGetResponse { items: vec![item; BATCH_GET_KEYS_MAX] };
-    assert_ask_fits("batch get", v1::pipeline_request::Operation::BatchGet(get));
-    assert_answer_fits("batch get response", v1::pipeline_response::Result::BatchGet(got));
+    assert_request_fits("batch get", v1::pipeline_request::Operation::BatchGet(get));
+    assert_response_fits("batch get response", v1::pipeline_response::Result::BatchGet(got));
 
     let page = |entries: usize, key: usize, value: usize| v1::ScanResponse {
         entries: vec![v1::KeyValue { key: vec![0; key].into(), entry: entry(value) }; entries],

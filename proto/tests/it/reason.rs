@@ -23,12 +23,12 @@ fn every_reason_survives_status_and_pipeline() {
                 .with(metadata::LEADER_ADDR, "127.0.0.1:7401")
                 .with_retry_after(Duration::from_millis(1_234));
             let status = fault.to_status();
-            let told = Fault { reason: fault.sent_as(), ..fault.clone() };
-            assert_eq!(status.code(), told.reason.code());
-            assert_eq!(Fault::from_status(&status), told);
+            let sent = Fault { reason: fault.sent_as(), ..fault.clone() };
+            assert_eq!(status.code(), sent.reason.code());
+            assert_eq!(Fault::from_status(&status), sent);
             let answer = fault.to_pipeline();
-            assert_eq!(answer.code, told.reason.code() as i32);
-            assert_eq!(Fault::from_pipeline(&answer), told);
+            assert_eq!(answer.code, sent.reason.code() as i32);
+            assert_eq!(Fault::from_pipeline(&answer), sent);
             assert_eq!(fault.number(metadata::SHARD), Some(7));
             assert_eq!(fault.number(metadata::LEADER_ADDR), None);
         }
@@ -46,7 +46,7 @@ fn names_are_unique_and_in_one_style() {
 }
 
 #[test]
-fn no_reason_invites_a_blind_retry_of_what_may_have_happened() {
+fn unknown_outcomes_require_the_same_request_id() {
     for &reason in Reason::ALL {
         assert_ne!(reason.code(), Code::Ok, "{reason}");
         assert_ne!(reason.outcome(), Outcome::Applied, "{reason}");
@@ -61,7 +61,7 @@ fn no_reason_invites_a_blind_retry_of_what_may_have_happened() {
 
 /// Proxies and libraries retry these codes automatically.
 #[test]
-fn what_is_repeated_by_others_was_not_applied() {
+fn auto_retried_codes_mean_not_applied() {
     for &reason in Reason::ALL {
         for outcome in outcomes() {
             let fault = Fault::new(reason, "").with_outcome(outcome);
@@ -122,7 +122,7 @@ fn codes_and_meanings_as_published() {
 
 /// Clients in other languages depend on these metadata keys.
 #[test]
-fn facts_go_by_the_names_as_published() {
+fn metadata_keys_are_stable() {
     use metadata::*;
     let names = [
         OUTCOME,
@@ -262,9 +262,9 @@ proptest! {
         let mut facts = facts;
         facts.remove(metadata::OUTCOME);
         let fault = Fault { reason: Reason::ALL[at], message, outcome, metadata: facts, retry_after_ms };
-        let told = Fault { reason: fault.sent_as(), ..fault.clone() };
-        prop_assert_eq!(&Fault::from_status(&fault.to_status()), &told);
-        prop_assert_eq!(&Fault::from_pipeline(&fault.to_pipeline()), &told);
+        let sent = Fault { reason: fault.sent_as(), ..fault.clone() };
+        prop_assert_eq!(&Fault::from_status(&fault.to_status()), &sent);
+        prop_assert_eq!(&Fault::from_pipeline(&fault.to_pipeline()), &sent);
     }
 
     #[test]

@@ -54,7 +54,7 @@ fn the_ends_of_the_ring() {
 }
 
 #[test]
-fn tilings_that_are_not() {
+fn gaps_and_overlaps_are_detected() {
     let arc = |start, end| Arc::new(start, end).unwrap();
     let gap = |at| Err(TilingError::Gap(Position(at)));
     let overlap = |at| Err(TilingError::Overlap(Position(at)));

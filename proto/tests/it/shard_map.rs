@@ -97,7 +97,7 @@ fn parts_are_found() {
 }
 
 #[test]
-fn a_map_tells_shards_that_are_gone_from_those_that_are_newer() {
+fn map_distinguishes_merged_from_newer_shards() {
     let map = checked(&map(4));
     let at = map.shard(ShardId(4)).expect("last").epoch.0;
     let covers = |shard, epoch| map.covers(ShardId(shard), epoch);
@@ -156,7 +156,7 @@ fn bad_maps_are_refused_by_name() {
 
 /// Clients of the first release reject a whole map that exceeds one of these limits.
 #[test]
-fn limits_on_counts_are_those_of_the_first_release_and_hold_for_writers_alone() {
+fn count_limits_match_the_first_release_and_bind_only_writers() {
     type Fill = fn(&mut v1::ShardMap, u64);
     let cases: [(&str, u64, Fill); 5] = [
         ("shards", 4_097, |given, count| given.shards = map(count as u32 - 1).shards),
@@ -189,7 +189,7 @@ fn limits_on_counts_are_those_of_the_first_release_and_hold_for_writers_alone() 
 }
 
 #[test]
-fn an_old_client_does_without_what_it_does_not_understand() {
+fn old_client_skips_unknown_parts() {
     let mut newer = map(4);
     newer.keyspaces[2].entity_rule = Some(v1::EntityRule { kind: None });
     newer.keyspaces.push(keyspace(3, "Über", EntityRule::Whole));
@@ -212,7 +212,7 @@ fn an_old_client_does_without_what_it_does_not_understand() {
 }
 
 #[test]
-fn maps_that_lack_something_are_refused() {
+fn incomplete_maps_are_rejected() {
     let mut renamed = map(1);
     renamed.keyspaces[2].id = 0;
     renamed.keyspaces.remove(0);

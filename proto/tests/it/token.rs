@@ -143,7 +143,7 @@ fn a_scan_token_belongs_to_its_scan() {
 }
 
 #[test]
-fn what_is_wrong_is_said() {
+fn decode_errors_name_the_defect() {
     let token = ScanToken::begin(&request(), KeyspaceId(1), 42).encode();
     let mut newer = token.to_vec();
     newer[1] = 2;
@@ -169,7 +169,7 @@ proptest! {
     }
 
     #[test]
-    fn merging_is_the_most_of_both(a in session(), b in session(), c in session()) {
+    fn merge_takes_the_maximum(a in session(), b in session(), c in session()) {
         let merge = |a: &SessionToken, b: &SessionToken| {
             let mut merged = a.clone();
             merged.merge(b);

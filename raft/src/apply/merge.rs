@@ -15,10 +15,10 @@
 //! delayed commands fail.
 
 use bytes::{BufMut, BytesMut};
-use coracle_storage::state::{Overlay, View};
+use coracle_storage::state::{IndexedBatch, View};
 
 use super::reshape::planned;
-use super::{ApplyError, Entry, GroupState, NotReshaped, Reshaped};
+use super::{ApplyError, EntryContext, GroupState, ReshapeRefusal, Reshaped};
 use crate::command::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard};
 use crate::descriptor::Descriptor;
 use crate::history::physical_ms;
@@ -81,97 +81,97 @@ impl MergeState {
         Ok(MergeState { merging, frozen, absorbed, changed: false })
     }
 
-    pub(super) fn touch(&mut self) {
+    pub(super) fn mark_changed(&mut self) {
         self.changed = true;
     }
 }
 
-fn done(state: &GroupState) -> Reshaped {
+fn reshaped(state: &GroupState) -> Reshaped {
     let descriptor = state.descriptor.clone().expect("a reshaped group has a descriptor");
-    Reshaped { descriptor, child: None, version: state.clock, place: 0 }
+    Reshaped { descriptor, child: None, version: state.clock, index: 0 }
 }
 
 /// Announces a merge. Idempotent.
 pub(super) fn announce(
     state: &mut GroupState,
     plan: &AnnounceMerge,
-) -> Result<Reshaped, NotReshaped> {
+) -> Result<Reshaped, ReshapeRefusal> {
     let announced = Some((plan.merge, plan.absorbs));
     if state.merge.merging != announced {
         if state.merge.merging.is_some() || state.merge.frozen.is_some() {
-            return Err(NotReshaped::Merging);
+            return Err(ReshapeRefusal::Merging);
         }
         planned(state, &plan.planned)?;
         // Membership is fixed from here on. The merge decision lists the replicas and could not be
         // executed on an unlisted one.
         if plan.replicas != state.membership.replicas {
-            return Err(NotReshaped::Replicas);
+            return Err(ReshapeRefusal::Replicas);
         }
-        state.kin.learn(&plan.rules);
+        state.lineage.add_rules(&plan.rules);
         state.merge.merging = announced;
-        state.merge.touch();
+        state.merge.mark_changed();
     }
-    Ok(done(state))
+    Ok(reshaped(state))
 }
 
 /// Freezes the group. Idempotent.
 pub(super) fn freeze(
     state: &mut GroupState,
-    at: &Entry,
+    at: &EntryContext,
     plan: &FreezeShard,
-) -> Result<Reshaped, NotReshaped> {
+) -> Result<Reshaped, ReshapeRefusal> {
     match (state.merge.frozen, state.merge.merging) {
         (Some((merge, _)), _) if merge == plan.merge => {}
-        (Some(_), _) => return Err(NotReshaped::Merging),
+        (Some(_), _) => return Err(ReshapeRefusal::Merging),
         (None, Some((merge, absorbs))) if merge != plan.merge || absorbs => {
-            return Err(NotReshaped::Merging);
+            return Err(ReshapeRefusal::Merging);
         }
         (None, _) => {
             planned(state, &plan.planned)?;
-            state.clock = at.stamp.max(state.clock + 1);
+            state.clock = at.timestamp.max(state.clock + 1);
             state.merge.frozen = Some((plan.merge, at.index));
-            state.merge.touch();
+            state.merge.mark_changed();
         }
     }
     let place = state.merge.frozen.map_or(0, |(_, index)| index);
-    Ok(Reshaped { place, ..done(state) })
+    Ok(Reshaped { index: place, ..reshaped(state) })
 }
 
 /// Ends a merge on either side, even one never announced to this group. A frozen group resumes
 /// serving.
-pub(super) fn end(state: &mut GroupState, plan: &EndMerge) -> Result<Reshaped, NotReshaped> {
+pub(super) fn end(state: &mut GroupState, plan: &EndMerge) -> Result<Reshaped, ReshapeRefusal> {
     let other = |merge: u64| merge != plan.merge;
     if state.merge.merging.is_some_and(|(merge, _)| other(merge))
         || state.merge.frozen.is_some_and(|(merge, _)| other(merge))
     {
-        return Err(NotReshaped::Merging);
+        return Err(ReshapeRefusal::Merging);
     }
-    let descriptor = state.descriptor.as_mut().ok_or(NotReshaped::Epoch { epoch: 0 })?;
+    let descriptor = state.descriptor.as_mut().ok_or(ReshapeRefusal::Epoch { epoch: 0 })?;
     if descriptor.epoch != plan.epoch {
-        return Err(NotReshaped::Epoch { epoch: descriptor.epoch });
+        return Err(ReshapeRefusal::Epoch { epoch: descriptor.epoch });
     }
     descriptor.epoch += 1;
     (state.merge.merging, state.merge.frozen) = (None, None);
-    state.merge.touch();
-    Ok(done(state))
+    state.merge.mark_changed();
+    Ok(reshaped(state))
 }
 
 /// Checks that the group may absorb its neighbour and returns the merged descriptor.
 pub(super) fn may_absorb(
     state: &GroupState,
     plan: &AbsorbShard,
-) -> Result<Descriptor, NotReshaped> {
+) -> Result<Descriptor, ReshapeRefusal> {
     let own = planned(state, &plan.planned)?;
     if state.merge.merging != Some((plan.merge, true)) || state.merge.frozen.is_some() {
-        return Err(NotReshaped::Merging);
+        return Err(ReshapeRefusal::Merging);
     }
     let arcs = own.arc.zip(plan.other.arc);
-    let ((start, middle), (begin, end)) = arcs.ok_or(NotReshaped::Position)?;
+    let ((start, middle), (begin, end)) = arcs.ok_or(ReshapeRefusal::Position)?;
     if middle != begin || middle == 0 {
-        return Err(NotReshaped::Position);
+        return Err(ReshapeRefusal::Position);
     }
     if !plan.replicas.keys().eq(&state.membership.replicas) {
-        return Err(NotReshaped::Replicas);
+        return Err(ReshapeRefusal::Replicas);
     }
     let epoch = own.epoch.max(plan.other.epoch) + 1;
     Ok(Descriptor { arc: Some((start, end)), epoch, ..own })
@@ -179,14 +179,14 @@ pub(super) fn may_absorb(
 
 /// Absorbs all of the neighbour's state except its keys.
 pub(super) fn absorb(
-    overlay: &mut Overlay,
+    overlay: &mut IndexedBatch,
     state: &mut GroupState,
-    at: &Entry,
+    at: &EntryContext,
     plan: &AbsorbShard,
     neighbour: &Neighbour<'_>,
-) -> Result<Result<Reshaped, NotReshaped>, ApplyError> {
-    let united = match may_absorb(state, plan) {
-        Ok(united) => united,
+) -> Result<Result<Reshaped, ReshapeRefusal>, ApplyError> {
+    let merged = match may_absorb(state, plan) {
+        Ok(merged) => merged,
         Err(refused) => return Ok(Err(refused)),
     };
     let other = neighbour.state;
@@ -195,21 +195,21 @@ pub(super) fn absorb(
         (Some((plan.merge, plan.frozen_at)), Some(&plan.other)),
         "the neighbour must be unchanged since its freeze"
     );
-    let now_ms = physical_ms(at.stamp.max(state.clock).max(other.clock));
-    state.dedup.unite(overlay, &other.dedup, neighbour.view, now_ms)?;
-    state.history.unite(&other.history);
-    state.kin.learn(&plan.rules);
+    let now_ms = physical_ms(at.timestamp.max(state.clock).max(other.clock));
+    state.dedup.merge(overlay, &other.dedup, neighbour.view, now_ms)?;
+    state.history.merge(&other.history);
+    state.lineage.add_rules(&plan.rules);
     // Exceed every version at which the neighbour served reads: this group's leader continues with
     // its own timestamps.
-    let version = at.stamp.max(state.clock.max(other.clock).max(other.ceiling) + 1);
+    let version = at.timestamp.max(state.clock.max(other.clock).max(other.ceiling) + 1);
     state.clock = version;
     state.ceiling = state.ceiling.max(other.ceiling);
     let place = Position { term: at.term, index: at.index };
-    state.kin.take_over(version, place);
-    state.descriptor = Some(united);
+    state.lineage.inherit(version, place);
+    state.descriptor = Some(merged);
     state.merge.absorbed = Some(plan.merge);
-    state.merge.touch();
-    Ok(Ok(Reshaped { place: at.index, ..done(state) }))
+    state.merge.mark_changed();
+    Ok(Ok(Reshaped { index: at.index, ..reshaped(state) }))
 }
 
 #[cfg(test)]

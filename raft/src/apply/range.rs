@@ -26,18 +26,18 @@
 
 use bytes::Bytes;
 use coracle_storage::Mutant;
-use coracle_storage::state::{KeyRange, Overlay};
+use coracle_storage::state::{IndexedBatch, KeyRange};
 
 use super::ApplyError;
 use super::result::Verdict;
-use crate::command::{Change, DeleteRange, NO_FENCE, Request};
+use crate::command::{Change, DeleteRange, NO_FENCE, Write};
 use crate::descriptor::Descriptor;
 
 const NOT_ALONE: &str = "a delete-range must be the only operation and have no condition";
 const NO_LIMIT: &str = "a delete-range's key limit must be at least 1";
 
 /// Returns the delete-range of a valid write, if it has one.
-pub(super) fn of(request: &Request) -> Option<&DeleteRange> {
+pub(super) fn of(request: &Write) -> Option<&DeleteRange> {
     request.operations.iter().find_map(|operation| match &operation.change {
         Change::DeleteRange(range) => Some(range),
         _ => None,
@@ -45,7 +45,7 @@ pub(super) fn of(request: &Request) -> Option<&DeleteRange> {
 }
 
 /// Validates a delete-range independently of the state.
-pub(super) fn malformed(request: &Request) -> Option<&'static str> {
+pub(super) fn malformed(request: &Write) -> Option<&'static str> {
     let range = of(request)?;
     let alone = request.operations.len() == 1 && request.operations[0].condition.is_none();
     if !alone {
@@ -59,30 +59,30 @@ pub(super) fn malformed(request: &Request) -> Option<&'static str> {
 
 /// Returns whether a delete-range's fence is at or above the version that it would get. Never true
 /// for a duplicate: the group clock has passed its fence.
-pub(super) fn is_ahead(request: &Request, version: u64) -> bool {
+pub(super) fn is_ahead(request: &Write, version: u64) -> bool {
     of(request).is_some_and(|range| range.fence != NO_FENCE && range.fence >= version)
 }
 
 /// Evaluates a delete-range at its version and, if it succeeds, writes its tombstones.
-pub(super) fn judge(
-    overlay: &mut Overlay,
+pub(super) fn evaluate(
+    overlay: &mut IndexedBatch,
     descriptor: &Descriptor,
-    request: &Request,
+    request: &Write,
     range: &DeleteRange,
     version: u64,
 ) -> Result<Verdict, ApplyError> {
     let limit = range.limit as usize;
     // An atomic delete-range reads one extra key to detect that it exceeds the limit.
-    let wanted = limit.saturating_add(usize::from(range.whole));
-    let keys = live(overlay, descriptor, request, range, version, wanted)?;
-    if range.whole && keys.len() > limit {
+    let wanted = limit.saturating_add(usize::from(range.atomic));
+    let keys = live_keys(overlay, descriptor, request, range, version, wanted)?;
+    if range.atomic && keys.len() > limit {
         return Ok(Verdict::RangeTooLarge { limit: range.limit });
     }
     let next = match keys.last() {
-        Some(last) if !range.whole && keys.len() == limit => behind(last),
+        Some(last) if !range.atomic && keys.len() == limit => next_key(last),
         _ => range.end.clone(),
     };
-    let left = usize::from(Mutant::LeavesFirstKeys.is_in() && keys.len() == limit);
+    let left = usize::from(Mutant::LeavesFirstKeys.enabled() && keys.len() == limit);
     for key in &keys[left..] {
         overlay.delete(request.keyspace, key, version);
     }
@@ -91,10 +91,10 @@ pub(super) fn judge(
 
 /// Returns the first keys of the range that are live at `version`, not newer than the fence, and
 /// inside the arc.
-fn live(
-    overlay: &mut Overlay,
+fn live_keys(
+    overlay: &mut IndexedBatch,
     descriptor: &Descriptor,
-    request: &Request,
+    request: &Write,
     range: &DeleteRange,
     version: u64,
     wanted: usize,
@@ -114,10 +114,10 @@ fn live(
             continue;
         }
         let key = found.key;
-        let owned = |owned: &crate::command::Owned| {
+        let owned = |owned: &crate::command::KeyHashing| {
             descriptor.owns(keyspace, owned.position(keyspace, &key))
         };
-        if range.owned.as_ref().is_none_or(owned) {
+        if range.hashing.as_ref().is_none_or(owned) {
             keys.push(key);
             if keys.len() == wanted {
                 break;
@@ -128,9 +128,9 @@ fn live(
 }
 
 /// Returns the smallest key greater than `key`.
-fn behind(key: &Bytes) -> Bytes {
-    let mut behind = Vec::with_capacity(key.len() + 1);
-    behind.extend_from_slice(key);
-    behind.push(0);
-    behind.into()
+fn next_key(key: &Bytes) -> Bytes {
+    let mut next_key = Vec::with_capacity(key.len() + 1);
+    next_key.extend_from_slice(key);
+    next_key.push(0);
+    next_key.into()
 }

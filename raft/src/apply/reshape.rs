@@ -13,14 +13,14 @@
 
 use std::collections::BTreeSet;
 
-use super::{Entry, GroupState};
-use crate::command::{Planned, SplitShard};
+use super::{EntryContext, GroupState};
+use crate::command::{PlannedState, SplitShard};
 use crate::descriptor::Descriptor;
 use crate::position::Position;
 
 /// The initial log position of a split child. No leader has term 0, so the first elected leader's
 /// entries compare higher. The log is purged up to here, so new members need a snapshot.
-pub const BIRTH: Position = Position { term: 0, index: 1 };
+pub const CHILD_START: Position = Position { term: 0, index: 1 };
 
 /// The membership as commands see it. Derived from the Raft membership, not stored separately.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,12 +43,12 @@ pub struct Reshaped {
     /// The version of the change.
     pub version: u64,
     /// For a freeze or absorb, the entry's index; otherwise 0.
-    pub place: u64,
+    pub index: u64,
 }
 
 /// The reason why a reshape command had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotReshaped {
+pub enum ReshapeRefusal {
     /// The command was planned for another epoch.
     Epoch {
         /// The group's current epoch.
@@ -61,14 +61,14 @@ pub enum NotReshaped {
     /// The position is outside the arc or at its start.
     Position,
     /// The child is the group itself, or the meta group.
-    Child,
+    SplitChild,
     /// The command conflicts with a merge in progress.
     Merging,
 }
 
 /// The group created by a split.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Child {
+pub struct SplitChild {
     /// Its replicated state.
     pub state: GroupState,
     /// Child replica ids, by parent replica id.
@@ -78,51 +78,55 @@ pub struct Child {
 /// Splits a group; `state` becomes the parent's. A refusal leaves it unchanged.
 pub(super) fn split(
     state: &mut GroupState,
-    at: &Entry,
+    at: &EntryContext,
     plan: &SplitShard,
-) -> Result<(Reshaped, Child), NotReshaped> {
+) -> Result<(Reshaped, SplitChild), ReshapeRefusal> {
     let descriptor = planned(state, &plan.planned)?;
     if state.merge.merging.is_some() || state.merge.frozen.is_some() {
-        return Err(NotReshaped::Merging);
+        return Err(ReshapeRefusal::Merging);
     }
-    let (start, end) = descriptor.arc.ok_or(NotReshaped::Position)?;
+    let (start, end) = descriptor.arc.ok_or(ReshapeRefusal::Position)?;
     if plan.at <= start || end != 0 && plan.at >= end {
-        return Err(NotReshaped::Position);
+        return Err(ReshapeRefusal::Position);
     }
     if plan.child == descriptor.shard || plan.child == coracle_proto::shard_map::META_SHARD.0 {
-        return Err(NotReshaped::Child);
+        return Err(ReshapeRefusal::SplitChild);
     }
     let children: BTreeSet<u64> = plan.replicas.values().copied().collect();
     if !plan.replicas.keys().eq(&state.membership.replicas)
         || children.len() < plan.replicas.len()
         || !children.is_disjoint(&state.membership.replicas)
     {
-        return Err(NotReshaped::Replicas);
+        return Err(ReshapeRefusal::Replicas);
     }
     let epoch = descriptor.epoch + 1;
-    let version = at.stamp.max(state.clock + 1);
+    let version = at.timestamp.max(state.clock + 1);
     state.clock = version;
     state.ceiling = state.ceiling.max(version);
-    state.kin.learn(&plan.rules);
+    state.lineage.add_rules(&plan.rules);
     let mut child = state.clone();
-    let born = Descriptor { shard: plan.child, arc: Some((plan.at, end)), epoch };
+    let child_descriptor = Descriptor { shard: plan.child, arc: Some((plan.at, end)), epoch };
     let parent = Descriptor { arc: Some((start, plan.at)), epoch, ..descriptor };
     state.descriptor = Some(parent.clone());
-    child.descriptor = Some(born.clone());
-    child.kin.take_over(version, BIRTH);
+    child.descriptor = Some(child_descriptor.clone());
+    child.lineage.inherit(version, CHILD_START);
     child.history.end_entry(version);
-    let reshaped = Reshaped { descriptor: parent, child: Some(born), version, place: 0 };
-    Ok((reshaped, Child { state: child, replicas: plan.replicas.clone() }))
+    let reshaped =
+        Reshaped { descriptor: parent, child: Some(child_descriptor), version, index: 0 };
+    Ok((reshaped, SplitChild { state: child, replicas: plan.replicas.clone() }))
 }
 
 /// Checks that the group still has the epoch and membership that a command was planned for.
-pub(super) fn planned(state: &GroupState, planned: &Planned) -> Result<Descriptor, NotReshaped> {
-    let descriptor = state.descriptor.clone().ok_or(NotReshaped::Epoch { epoch: 0 })?;
+pub(super) fn planned(
+    state: &GroupState,
+    planned: &PlannedState,
+) -> Result<Descriptor, ReshapeRefusal> {
+    let descriptor = state.descriptor.clone().ok_or(ReshapeRefusal::Epoch { epoch: 0 })?;
     if descriptor.epoch != planned.epoch {
-        return Err(NotReshaped::Epoch { epoch: descriptor.epoch });
+        return Err(ReshapeRefusal::Epoch { epoch: descriptor.epoch });
     }
     if state.membership.joint || state.membership.at != planned.membership {
-        return Err(NotReshaped::Members);
+        return Err(ReshapeRefusal::Members);
     }
     Ok(descriptor)
 }

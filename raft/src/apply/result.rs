@@ -35,7 +35,7 @@ pub(super) enum Verdict {
     /// The index of each operation whose condition failed, with the key's state.
     ConditionFailed {
         operations: u32,
-        failed: Vec<(u32, Option<Met>)>,
+        failed: Vec<(u32, Option<FoundVersion>)>,
     },
     Invalid(Invalid),
     /// The end key and arc of a delete-range; neither follows from the request alone.
@@ -51,7 +51,7 @@ pub(super) enum Verdict {
 
 /// The state of a key whose condition failed, without its value.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) struct Met {
+pub(super) struct FoundVersion {
     pub(super) version: u64,
     /// Expiry version; 0 means never.
     pub(super) expires_at: u64,
@@ -142,7 +142,7 @@ impl StoredResult {
             }
             VERDICT_CONDITION_FAILED => {
                 let (operations, failed) =
-                    get_details(&mut reader, |reader| reader.option(Met::get))?;
+                    get_details(&mut reader, |reader| reader.option(FoundVersion::get))?;
                 Verdict::ConditionFailed { operations, failed }
             }
             VERDICT_INVALID => Verdict::Invalid(match reader.u8()? {
@@ -163,9 +163,9 @@ impl StoredResult {
     }
 }
 
-impl Met {
-    fn get(reader: &mut Reader) -> Result<Met, Malformed> {
-        Ok(Met { version: reader.u64()?, expires_at: reader.u64()? })
+impl FoundVersion {
+    fn get(reader: &mut Reader) -> Result<FoundVersion, Malformed> {
+        Ok(FoundVersion { version: reader.u64()?, expires_at: reader.u64()? })
     }
 }
 
@@ -211,7 +211,7 @@ mod tests {
             (
                 Verdict::ConditionFailed {
                     operations: 2,
-                    failed: vec![(0, Some(Met { version: 7, expires_at: 9 })), (1, None)],
+                    failed: vec![(0, Some(FoundVersion { version: 7, expires_at: 9 })), (1, None)],
                 },
                 b"\x02\0\0\0\x02\0\0\0\x02\0\0\0\0\x01\0\0\0\0\0\0\0\x07\
                   \0\0\0\0\0\0\0\x09\0\0\0\x01\0",

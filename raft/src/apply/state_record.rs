@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 use coracle_proto::entity::EntityRule;
-use coracle_storage::state::{ArcFilter, MetaName, Overlay, Sample};
+use coracle_storage::state::{ArcFilter, IndexedBatch, MetaName, Sample};
 
 use crate::apply::{ApplyError, Membership, MergeState};
 use crate::dedup::Dedup;
 use crate::descriptor::Descriptor;
 use crate::history::{History, Keyspaces, Pins};
-use crate::kin::{Kin, Lineage};
-use crate::rules::Rules;
+use crate::kin::{Lineage, LineageRecord};
+use crate::rules::EntityRules;
 use crate::wire::{Malformed, Reader};
 
 const FORMAT_VERSION: u8 = 1;
@@ -39,7 +39,7 @@ pub struct GroupState {
     /// Request deduplication state.
     pub dedup: Dedup,
     /// The group's lineage and entity rules.
-    pub(crate) kin: Kin,
+    pub(crate) lineage: Lineage,
     /// Merge progress.
     pub merge: MergeState,
     /// The membership as of the last applied entry. Set by the state machine.
@@ -50,7 +50,7 @@ pub struct GroupState {
 
 impl GroupState {
     /// Reads the state written by [`GroupState::store`]. An empty store yields a new group's state.
-    pub fn load(overlay: &mut Overlay) -> Result<GroupState, ApplyError> {
+    pub fn load(overlay: &mut IndexedBatch) -> Result<GroupState, ApplyError> {
         let mut number = |name, record| {
             record_of(overlay, name, record, |reader| {
                 format(reader)?;
@@ -58,16 +58,17 @@ impl GroupState {
             })
         };
         let clock = number(MetaName::CLOCK, "clock")?.unwrap_or_default();
-        let ceiling = number(MetaName::CEILING, "ceiling")?.unwrap_or_default();
+        let ceiling = number(MetaName::VERSION_CEILING, "ceiling")?.unwrap_or_default();
         let keyspaces = record_of(overlay, MetaName::KEYSPACES, "keyspaces", Keyspaces::get)?;
         let pins = record_of(overlay, MetaName::PINS, "pins", Pins::get)?;
         let (keyspaces, pins) = (keyspaces.unwrap_or_default(), pins.unwrap_or_default());
         let history = History::load(clock, keyspaces, pins);
         let descriptor = record_of(overlay, MetaName::DESCRIPTOR, "descriptor", Descriptor::get)?;
-        let dedup = record_of(overlay, MetaName::FLOOR, "floor", Dedup::get)?.unwrap_or_default();
-        let lineage = record_of(overlay, MetaName::LINEAGE, "lineage", Lineage::get)?;
-        let rules = record_of(overlay, MetaName::RULES, "rules", Rules::get)?;
-        let kin = Kin::load(lineage.unwrap_or_default(), rules.unwrap_or_default());
+        let dedup = record_of(overlay, MetaName::EVICTION_WATERMARK, "floor", Dedup::get)?
+            .unwrap_or_default();
+        let lineage = record_of(overlay, MetaName::LINEAGE, "lineage", LineageRecord::get)?;
+        let rules = record_of(overlay, MetaName::RULES, "rules", EntityRules::get)?;
+        let lineage = Lineage::load(lineage.unwrap_or_default(), rules.unwrap_or_default());
         let merge = record_of(overlay, MetaName::MERGE, "merge", MergeState::get)?;
         let (merge, membership) = (merge.unwrap_or_default(), Membership::default());
         let stored = descriptor.clone();
@@ -77,7 +78,7 @@ impl GroupState {
             history,
             descriptor,
             dedup,
-            kin,
+            lineage,
             merge,
             membership,
             stored,
@@ -86,9 +87,9 @@ impl GroupState {
 
     /// Writes the state into the batch. Once per batch, after its last entry and before it is
     /// written.
-    pub fn store(&mut self, overlay: &mut Overlay) {
+    pub fn store(&mut self, overlay: &mut IndexedBatch) {
         assert!(self.clock <= self.ceiling, "the group clock must not exceed the version ceiling");
-        let numbers = [(MetaName::CLOCK, self.clock), (MetaName::CEILING, self.ceiling)];
+        let numbers = [(MetaName::CLOCK, self.clock), (MetaName::VERSION_CEILING, self.ceiling)];
         for (name, number) in numbers {
             let mut out = BytesMut::with_capacity(9);
             out.put_u8(FORMAT_VERSION);
@@ -99,7 +100,7 @@ impl GroupState {
             overlay.put_meta(MetaName::KEYSPACES, keyspaces.freeze());
             overlay.put_meta(MetaName::PINS, pins.freeze());
         }
-        if let Some((lineage, rules)) = self.kin.take_changed() {
+        if let Some((lineage, rules)) = self.lineage.take_changed() {
             overlay.put_meta(MetaName::LINEAGE, lineage.freeze());
             overlay.put_meta(MetaName::RULES, rules.freeze());
         }
@@ -108,7 +109,7 @@ impl GroupState {
         }
         let mut out = BytesMut::new();
         self.dedup.put(&mut out);
-        overlay.put_meta(MetaName::FLOOR, out.freeze());
+        overlay.put_meta(MetaName::EVICTION_WATERMARK, out.freeze());
         if let Some(descriptor) = &self.descriptor
             && self.descriptor != self.stored
         {
@@ -127,7 +128,7 @@ impl GroupState {
     /// Returns a filter for the keys inside the arc, or `None` without an arc or entity rules. Keys
     /// of a keyspace with an unknown rule count as inside.
     pub fn arc_filter(&self) -> Option<ArcFilter> {
-        let rules = self.kin.rules().clone();
+        let rules = self.lineage.rules().clone();
         let descriptor = self.descriptor.clone().filter(|descriptor| descriptor.arc.is_some())?;
         if rules.keyspaces.is_empty() {
             return None;
@@ -144,23 +145,23 @@ impl GroupState {
     }
 
     /// Returns whether the group has entity rules, which it gets with its first split or merge.
-    pub(crate) fn can_tell_keys(&self) -> bool {
-        !self.kin.rules().keyspaces.is_empty()
+    pub(crate) fn has_entity_rules(&self) -> bool {
+        !self.lineage.rules().keyspaces.is_empty()
     }
 
     /// Returns the keyspaces whose entity rules are known.
     pub(crate) fn known_keyspaces(&self) -> &BTreeMap<u32, EntityRule> {
-        &self.kin.rules().keyspaces
+        &self.lineage.rules().keyspaces
     }
 
-    pub(crate) fn has_the_arc_of(&self, other: &GroupState) -> bool {
+    pub(crate) fn has_same_arc(&self, other: &GroupState) -> bool {
         let arc = |state: &GroupState| state.descriptor.as_ref().map(|descriptor| descriptor.arc);
         arc(self) == arc(other)
     }
 
     /// Returns the position that best halves the bytes of the samples inside the arc, and their
     /// total bytes. There is no position unless they span several entities.
-    pub(crate) fn median(&self, samples: &[Sample], rules: &Rules) -> (Option<u64>, u64) {
+    pub(crate) fn median(&self, samples: &[Sample], rules: &EntityRules) -> (Option<u64>, u64) {
         let mut by_position: BTreeMap<u64, u64> = BTreeMap::new();
         for sample in samples {
             let position = rules.position(sample.keyspace, &sample.key);
@@ -186,10 +187,10 @@ impl GroupState {
     }
 
     /// Writes all records to the batch, changed or not.
-    pub(crate) fn store_whole(&mut self, overlay: &mut Overlay) {
-        self.history.touch();
-        self.kin.touch();
-        self.merge.touch();
+    pub(crate) fn store_all(&mut self, overlay: &mut IndexedBatch) {
+        self.history.mark_changed();
+        self.lineage.mark_changed();
+        self.merge.mark_changed();
         self.stored = None;
         self.store(overlay);
     }
@@ -205,7 +206,7 @@ impl GroupState {
 }
 
 fn record_of<T>(
-    overlay: &mut Overlay,
+    overlay: &mut IndexedBatch,
     name: MetaName,
     record: &'static str,
     read: impl FnOnce(&mut Reader) -> Result<T, Malformed>,

@@ -30,23 +30,23 @@ pub struct DeleteRange {
     pub fence: u64,
     /// Whether the deletion is atomic: nothing is deleted if the range has more than `limit` live
     /// keys.
-    pub whole: bool,
+    pub atomic: bool,
     /// Maps keys to ring positions if the range spans entities; out-of-range keys are neither
     /// counted nor deleted. `None` if all keys have the write's position.
-    pub owned: Option<Owned>,
+    pub hashing: Option<KeyHashing>,
 }
 
 /// The constants that map a keyspace's keys to the ring. The write carries them because apply reads
 /// no settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Owned {
+pub struct KeyHashing {
     /// The keyspace's entity rule.
     pub rule: EntityRule,
     /// The cluster's hash seed.
     pub hash_seed: u64,
 }
 
-impl Owned {
+impl KeyHashing {
     /// Returns a key's ring position.
     pub fn position(&self, keyspace: u32, key: &[u8]) -> u64 {
         ring::position(self.hash_seed, keyspace, self.rule.entity(key)).0
@@ -55,7 +55,7 @@ impl Owned {
 
 impl DeleteRange {
     pub(super) fn size(&self) -> usize {
-        4 + self.end.len() + 4 + 8 + 1 + 1 + self.owned.map_or(0, |_| 1 + 4 + 8)
+        4 + self.end.len() + 4 + 8 + 1 + 1 + self.hashing.map_or(0, |_| 1 + 4 + 8)
     }
 
     pub(super) fn weight(&self) -> usize {
@@ -66,9 +66,9 @@ impl DeleteRange {
         put_bytes(out, &self.end);
         out.put_u32(self.limit);
         out.put_u64(self.fence);
-        out.put_u8(u8::from(self.whole));
-        out.put_u8(u8::from(self.owned.is_some()));
-        let Some(Owned { rule, hash_seed }) = self.owned else { return };
+        out.put_u8(u8::from(self.atomic));
+        out.put_u8(u8::from(self.hashing.is_some()));
+        let Some(KeyHashing { rule, hash_seed }) = self.hashing else { return };
         put_rule(out, &rule);
         out.put_u64(hash_seed);
     }
@@ -84,10 +84,10 @@ impl DeleteRange {
             0 => None,
             1 => {
                 let rule = get_rule(reader)?;
-                Some(Owned { rule, hash_seed: reader.u64()? })
+                Some(KeyHashing { rule, hash_seed: reader.u64()? })
             }
             found => return Err(DecodeError::UnknownKind { what: "ownership", found }),
         };
-        Ok(DeleteRange { end, limit, fence, whole, owned })
+        Ok(DeleteRange { end, limit, fence, atomic: whole, hashing: owned })
     }
 }

@@ -7,14 +7,14 @@ use bytes::{BufMut, BytesMut};
 
 use crate::descriptor::Descriptor;
 use crate::position::Position;
-use crate::rules::Rules;
+use crate::rules::EntityRules;
 use crate::wire::{Malformed, Reader};
 
 /// A command that moves the arc from a position onward to a new group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitShard {
     /// The expected epoch and membership.
-    pub planned: Planned,
+    pub planned: PlannedState,
     /// The child's first position.
     pub at: u64,
     /// The child's shard.
@@ -22,14 +22,14 @@ pub struct SplitShard {
     /// Child replica ids, by parent replica id.
     pub replicas: BTreeMap<u64, u64>,
     /// Entity rules of all keyspaces.
-    pub rules: Rules,
+    pub rules: EntityRules,
 }
 
 /// Announces a merge to one of its two groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AnnounceMerge {
     /// The expected epoch and membership.
-    pub planned: Planned,
+    pub planned: PlannedState,
     /// The merge id.
     pub merge: u64,
     /// Whether this group is the absorbing side.
@@ -37,14 +37,14 @@ pub struct AnnounceMerge {
     /// The group's replicas.
     pub replicas: BTreeSet<u64>,
     /// Entity rules of all keyspaces.
-    pub rules: Rules,
+    pub rules: EntityRules,
 }
 
 /// A command that stops the group from serving.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FreezeShard {
     /// The expected epoch and membership.
-    pub planned: Planned,
+    pub planned: PlannedState,
     /// The merge id.
     pub merge: u64,
 }
@@ -62,7 +62,7 @@ pub struct EndMerge {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AbsorbShard {
     /// The expected epoch and membership.
-    pub planned: Planned,
+    pub planned: PlannedState,
     /// The merge id.
     pub merge: u64,
     /// The frozen neighbour's descriptor.
@@ -72,19 +72,19 @@ pub struct AbsorbShard {
     /// For each replica of this group, the neighbour's replica on the same node.
     pub replicas: BTreeMap<u64, u64>,
     /// Entity rules of all keyspaces.
-    pub rules: Rules,
+    pub rules: EntityRules,
 }
 
 /// The group state that a command was planned for. In any other state the command has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Planned {
+pub struct PlannedState {
     /// The group's epoch.
     pub epoch: u64,
     /// Log position of the membership entry.
     pub membership: Position,
 }
 
-impl Planned {
+impl PlannedState {
     const BYTES: usize = 24;
 
     fn put(&self, out: &mut BytesMut) {
@@ -93,16 +93,16 @@ impl Planned {
         out.put_u64(self.membership.index);
     }
 
-    fn get(reader: &mut Reader) -> Result<Planned, Malformed> {
+    fn get(reader: &mut Reader) -> Result<PlannedState, Malformed> {
         let epoch = reader.u64()?;
         let membership = Position { term: reader.u64()?, index: reader.u64()? };
-        Ok(Planned { epoch, membership })
+        Ok(PlannedState { epoch, membership })
     }
 }
 
 impl SplitShard {
     pub(super) fn size(&self) -> usize {
-        Planned::BYTES + 8 + 8 + 4 + 16 * self.replicas.len() + self.rules.size()
+        PlannedState::BYTES + 8 + 8 + 4 + 16 * self.replicas.len() + self.rules.size()
     }
 
     pub(super) fn put(&self, out: &mut BytesMut) {
@@ -114,16 +114,16 @@ impl SplitShard {
     }
 
     pub(super) fn get(reader: &mut Reader) -> Result<SplitShard, Malformed> {
-        let planned = Planned::get(reader)?;
+        let planned = PlannedState::get(reader)?;
         let (at, child) = (reader.u64()?, reader.u64()?);
         let replicas = get_pairs(reader)?;
-        Ok(SplitShard { planned, at, child, replicas, rules: Rules::get(reader)? })
+        Ok(SplitShard { planned, at, child, replicas, rules: EntityRules::get(reader)? })
     }
 }
 
 impl AnnounceMerge {
     pub(super) fn size(&self) -> usize {
-        Planned::BYTES + 8 + 1 + 4 + 8 * self.replicas.len() + self.rules.size()
+        PlannedState::BYTES + 8 + 1 + 4 + 8 * self.replicas.len() + self.rules.size()
     }
 
     pub(super) fn put(&self, out: &mut BytesMut) {
@@ -136,17 +136,17 @@ impl AnnounceMerge {
     }
 
     pub(super) fn get(reader: &mut Reader) -> Result<AnnounceMerge, Malformed> {
-        let (planned, merge) = (Planned::get(reader)?, reader.u64()?);
+        let (planned, merge) = (PlannedState::get(reader)?, reader.u64()?);
         let (absorbs, mut replicas) = (reader.bool()?, BTreeSet::new());
         for _ in 0..reader.count(8)? {
             replicas.insert(reader.u64()?);
         }
-        Ok(AnnounceMerge { planned, merge, absorbs, replicas, rules: Rules::get(reader)? })
+        Ok(AnnounceMerge { planned, merge, absorbs, replicas, rules: EntityRules::get(reader)? })
     }
 }
 
 impl FreezeShard {
-    pub(super) const BYTES: usize = Planned::BYTES + 8;
+    pub(super) const BYTES: usize = PlannedState::BYTES + 8;
 
     pub(super) fn put(&self, out: &mut BytesMut) {
         self.planned.put(out);
@@ -154,7 +154,7 @@ impl FreezeShard {
     }
 
     pub(super) fn get(reader: &mut Reader) -> Result<FreezeShard, Malformed> {
-        Ok(FreezeShard { planned: Planned::get(reader)?, merge: reader.u64()? })
+        Ok(FreezeShard { planned: PlannedState::get(reader)?, merge: reader.u64()? })
     }
 }
 
@@ -173,7 +173,7 @@ impl EndMerge {
 
 impl AbsorbShard {
     pub(super) fn size(&self) -> usize {
-        Planned::BYTES + 8 + 34 + 8 + 4 + 16 * self.replicas.len() + self.rules.size()
+        PlannedState::BYTES + 8 + 34 + 8 + 4 + 16 * self.replicas.len() + self.rules.size()
     }
 
     pub(super) fn put(&self, out: &mut BytesMut) {
@@ -186,10 +186,10 @@ impl AbsorbShard {
     }
 
     pub(super) fn get(reader: &mut Reader) -> Result<AbsorbShard, Malformed> {
-        let (planned, merge) = (Planned::get(reader)?, reader.u64()?);
+        let (planned, merge) = (PlannedState::get(reader)?, reader.u64()?);
         let (other, frozen_at) = (Descriptor::get(reader)?, reader.u64()?);
         let replicas = get_pairs(reader)?;
-        let rules = Rules::get(reader)?;
+        let rules = EntityRules::get(reader)?;
         Ok(AbsorbShard { planned, merge, other, frozen_at, replicas, rules })
     }
 }

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use parking_lot::Mutex;
 
-use super::{DROP_STEP, Mark};
+use super::{ClientWatermark, DROP_STEP};
 
 /// Cached clients, sized for a group's concurrent writers. Beyond it clients are evicted
 /// round-robin.
@@ -20,67 +20,67 @@ const CLIENTS_MAX: usize = 1_024;
 /// write, and the next write is newer than all of them.
 const RESULTS_MAX: usize = 16_384;
 /// Capacity below which a client's result queue is not shrunk: 1.5 KB.
-const ROOM_MIN: usize = 64;
+const CAPACITY_MIN: usize = 64;
 /// Results loaded per client: twice the writes that our client has in flight to a node, because the
 /// slowest write on any node holds back its watermark.
-pub(super) const LEARNT_MAX: usize = 2_048;
+pub(super) const LOADED_MAX: usize = 2_048;
 
 /// A group's dedup cache.
 #[derive(Debug, Default)]
-pub(crate) struct Recent(Mutex<Clients>);
+pub(crate) struct DedupCache(Mutex<Clients>);
 
 #[derive(Debug, Default)]
 struct Clients {
     /// By id.
-    clients: BTreeMap<u64, Client>,
+    clients: BTreeMap<u64, CachedClient>,
     /// Total number of cached results.
     results: usize,
     /// The client id at which round-robin eviction resumes.
-    next_out: u64,
+    next_evicted: u64,
     /// Clients evicted with many results, each with the watermark that it must reach before they
     /// are reloaded: one write, to any group, per result.
-    put_off: VecDeque<(u64, u64)>,
+    deferred: VecDeque<(u64, u64)>,
 }
 
 #[derive(Debug)]
-struct Client {
-    mark: Mark,
+struct CachedClient {
+    watermark: ClientWatermark,
     /// The cache has exactly the results with this sequence or a higher one.
     complete_from: u64,
     /// Sorted by key.
-    results: VecDeque<Stored>,
+    results: VecDeque<ResultInfo>,
 }
 
 /// The key and size of a stored result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stored {
+pub(super) struct ResultInfo {
     pub(super) sequence: u64,
-    pub(super) birth_ms: u64,
+    pub(super) created_ms: u64,
     pub(super) bytes: u64,
 }
 
 /// A clone starts empty.
-impl Clone for Recent {
-    fn clone(&self) -> Recent {
-        Recent::default()
+impl Clone for DedupCache {
+    fn clone(&self) -> DedupCache {
+        DedupCache::default()
     }
 }
 
-impl PartialEq for Recent {
-    fn eq(&self, _: &Recent) -> bool {
+impl PartialEq for DedupCache {
+    fn eq(&self, _: &DedupCache) -> bool {
         true
     }
 }
 
-impl Eq for Recent {}
+impl Eq for DedupCache {}
 
-impl Recent {
-    pub(super) fn take(&self) -> Recent {
-        Recent(Mutex::new(std::mem::take(&mut *self.0.lock())))
+impl DedupCache {
+    pub(super) fn take(&self) -> DedupCache {
+        DedupCache(Mutex::new(std::mem::take(&mut *self.0.lock())))
     }
 
-    pub(super) fn mark(&self, client: u64) -> Option<Mark> {
-        self.0.lock().clients.get(&client).map(|client| client.mark)
+    pub(super) fn watermark(&self, client: u64) -> Option<ClientWatermark> {
+        self.0.lock().clients.get(&client).map(|client| client.watermark)
     }
 
     /// Returns whether the cache proves that no result with this sequence is stored.
@@ -99,9 +99,9 @@ impl Recent {
         client: u64,
         sequences: Range<u64>,
         max: usize,
-    ) -> Option<Vec<Stored>> {
+    ) -> Option<Vec<ResultInfo>> {
         let clients = self.0.lock();
-        let Client { complete_from, results, .. } = clients.clients.get(&client)?;
+        let CachedClient { complete_from, results, .. } = clients.clients.get(&client)?;
         if sequences.start < *complete_from {
             return None;
         }
@@ -112,56 +112,60 @@ impl Recent {
 
     /// Returns whether to load a client's results at this watermark. False if its newest are
     /// cached: the watermark will pass the others.
-    pub(super) fn may_learn(&self, id: u64, mark: Mark) -> bool {
+    pub(super) fn should_load(&self, id: u64, watermark: ClientWatermark) -> bool {
         let clients = self.0.lock();
         !clients.clients.contains_key(&id)
             && !clients
-                .put_off
+                .deferred
                 .iter()
-                .any(|(of, until)| *of == id && mark.lowest_unanswered < *until)
+                .any(|(of, until)| *of == id && watermark.lowest_unanswered < *until)
     }
 
     /// Caches a client's records. `results` must be all that have not been deleted, in order.
-    pub(super) fn learn(&mut self, id: u64, mark: Mark, results: Vec<Stored>) {
+    pub(super) fn load(&mut self, id: u64, watermark: ClientWatermark, results: Vec<ResultInfo>) {
         self.forget(id);
         let clients = self.0.get_mut();
-        if results.len() > LEARNT_MAX {
-            return clients.put_off(id, mark, results.len());
+        if results.len() > LOADED_MAX {
+            return clients.deferred(id, watermark, results.len());
         }
         clients.results += results.len();
-        let client = Client { mark, complete_from: mark.dropped_below, results: results.into() };
+        let client = CachedClient {
+            watermark,
+            complete_from: watermark.dropped_below,
+            results: results.into(),
+        };
         clients.clients.insert(id, client);
         clients.trim();
     }
 
-    pub(super) fn set_mark(&mut self, client: u64, mark: Mark) {
+    pub(super) fn set_watermark(&mut self, client: u64, watermark: ClientWatermark) {
         if let Some(client) = self.0.get_mut().clients.get_mut(&client) {
-            client.mark = mark;
+            client.watermark = watermark;
         }
     }
 
     /// Records a newly stored result.
-    pub(super) fn store(&mut self, client: u64, stored: Stored) {
+    pub(super) fn store(&mut self, client: u64, stored: ResultInfo) {
         let clients = self.0.get_mut();
         let Some(client) = clients.clients.get_mut(&client) else { return };
         if stored.sequence < client.complete_from {
             return;
         }
-        let at = client.place(stored.sequence, stored.birth_ms);
+        let at = client.index_of(stored.sequence, stored.created_ms);
         client.results.insert(at, stored);
         clients.results += 1;
         clients.trim();
     }
 
     /// Removes a deleted result.
-    pub(super) fn forget_result(&mut self, client: u64, (sequence, birth_ms): (u64, u64)) {
+    pub(super) fn forget_result(&mut self, client: u64, (sequence, created_ms): (u64, u64)) {
         let clients = self.0.get_mut();
         let Some(client) = clients.clients.get_mut(&client) else { return };
-        let at = client.place(sequence, birth_ms);
+        let at = client.index_of(sequence, created_ms);
         let found = client.results.get(at);
-        if found.is_some_and(|known| (known.sequence, known.birth_ms) == (sequence, birth_ms)) {
+        if found.is_some_and(|known| (known.sequence, known.created_ms) == (sequence, created_ms)) {
             client.results.remove(at);
-            client.give_back();
+            client.shrink();
             clients.results -= 1;
         }
     }
@@ -174,30 +178,30 @@ impl Recent {
     }
 }
 
-impl Client {
+impl CachedClient {
     /// Returns a result's index or insertion point.
-    fn place(&self, sequence: u64, birth_ms: u64) -> usize {
-        let key = (sequence, birth_ms);
-        self.results.partition_point(|known| (known.sequence, known.birth_ms) < key)
+    fn index_of(&self, sequence: u64, created_ms: u64) -> usize {
+        let key = (sequence, created_ms);
+        self.results.partition_point(|known| (known.sequence, known.created_ms) < key)
     }
 
     /// Keeps the newer half of the results and returns the number removed.
     fn halve(&mut self) -> usize {
-        let Some(Stored { sequence, .. }) = self.results.get(self.results.len() / 2) else {
+        let Some(ResultInfo { sequence, .. }) = self.results.get(self.results.len() / 2) else {
             return 0;
         };
         // Results that share a sequence are kept or removed together.
         self.complete_from = sequence + 1;
-        let older = self.place(self.complete_from, 0);
+        let older = self.index_of(self.complete_from, 0);
         let gone = self.results.drain(..older).len();
-        self.give_back();
+        self.shrink();
         gone
     }
 
     /// Halves the capacity if it is mostly unused.
-    fn give_back(&mut self) {
+    fn shrink(&mut self) {
         let capacity = self.results.capacity();
-        if capacity > ROOM_MIN && self.results.len() <= capacity / 4 {
+        if capacity > CAPACITY_MIN && self.results.len() <= capacity / 4 {
             self.results.shrink_to(capacity / 2);
         }
     }
@@ -206,13 +210,14 @@ impl Client {
 impl Clients {
     fn trim(&mut self) {
         while self.clients.len() > CLIENTS_MAX {
-            let next = self.clients.range(self.next_out..).next().or(self.clients.iter().next());
+            let next =
+                self.clients.range(self.next_evicted..).next().or(self.clients.iter().next());
             let id = *next.expect("the cache is not empty").0;
-            self.next_out = id.wrapping_add(1);
-            let Client { mark, results, .. } =
+            self.next_evicted = id.wrapping_add(1);
+            let CachedClient { watermark, results, .. } =
                 self.clients.remove(&id).expect("the client was just found");
             self.results -= results.len();
-            self.put_off(id, mark, results.len());
+            self.deferred(id, watermark, results.len());
         }
         while self.results > RESULTS_MAX {
             let most = self.clients.values_mut().max_by_key(|client| client.results.len());
@@ -220,15 +225,15 @@ impl Clients {
         }
     }
 
-    fn put_off(&mut self, id: u64, mark: Mark, results: usize) {
+    fn deferred(&mut self, id: u64, watermark: ClientWatermark, results: usize) {
         // The watermark advances further than this before the next load anyway.
         if (results as u64) < DROP_STEP {
             return;
         }
-        self.put_off.retain(|(of, _)| *of != id);
-        self.put_off.push_back((id, mark.lowest_unanswered.saturating_add(results as u64)));
-        if self.put_off.len() > CLIENTS_MAX {
-            self.put_off.pop_front();
+        self.deferred.retain(|(of, _)| *of != id);
+        self.deferred.push_back((id, watermark.lowest_unanswered.saturating_add(results as u64)));
+        if self.deferred.len() > CLIENTS_MAX {
+            self.deferred.pop_front();
         }
     }
 }
@@ -240,47 +245,48 @@ mod tests {
 
     use super::*;
 
-    fn mark(lowest_unanswered: u64) -> Mark {
-        Mark { lowest_unanswered, dropped_below: lowest_unanswered, newest_ms: 1 }
+    fn watermark(lowest_unanswered: u64) -> ClientWatermark {
+        ClientWatermark { lowest_unanswered, dropped_below: lowest_unanswered, newest_ms: 1 }
     }
 
-    fn results(sequences: Range<u64>) -> Vec<Stored> {
-        sequences.map(|sequence| Stored { sequence, birth_ms: 1, bytes: 100 }).collect()
+    fn results(sequences: Range<u64>) -> Vec<ResultInfo> {
+        sequences.map(|sequence| ResultInfo { sequence, created_ms: 1, bytes: 100 }).collect()
     }
 
     #[test]
-    fn results_are_read_again_after_as_many_writes() {
-        let (mut recent, max) = (Recent::default(), LEARNT_MAX as u64);
-        recent.learn(1, mark(0), results(0..max + 1));
+    fn reload_waits_one_write_per_result() {
+        let (mut recent, max) = (DedupCache::default(), LOADED_MAX as u64);
+        recent.load(1, watermark(0), results(0..max + 1));
         assert!(!recent.lacks(1, 0), "a client above the load limit is not cached");
-        assert!(!recent.may_learn(1, mark(max)));
-        assert!(recent.may_learn(1, mark(max + 1)));
-        assert!(recent.may_learn(2, mark(0)));
+        assert!(!recent.should_load(1, watermark(max)));
+        assert!(recent.should_load(1, watermark(max + 1)));
+        assert!(recent.should_load(2, watermark(0)));
 
         // One client too many: one is evicted, and reloaded once its watermark has advanced by its
         // number of results.
         for id in 1..=CLIENTS_MAX as u64 + 1 {
-            recent.learn(id, mark(0), results(0..if id == 1 { 100 } else { 0 }));
+            recent.load(id, watermark(0), results(0..if id == 1 { 100 } else { 0 }));
         }
-        assert!(recent.mark(1).is_none() && recent.results(1, 0..1, 1).is_none());
-        assert!(!recent.may_learn(1, mark(99)) && recent.may_learn(1, mark(100)));
+        assert!(recent.watermark(1).is_none() && recent.results(1, 0..1, 1).is_none());
+        assert!(!recent.should_load(1, watermark(99)) && recent.should_load(1, watermark(100)));
         assert!(recent.lacks(2, 0) && recent.lacks(CLIENTS_MAX as u64 + 1, 0));
     }
 
     /// Compares with a model: every answer is correct, and the newest results stay cached at any
     /// count.
     #[test]
-    fn of_too_many_results_the_newest_are_at_hand() {
-        let (mut recent, mut all) = (Recent::default(), std::collections::BTreeSet::new());
+    fn newest_results_stay_cached() {
+        let (mut recent, mut all) = (DedupCache::default(), std::collections::BTreeSet::new());
         let mut random = SmallRng::seed_from_u64(1);
-        recent.learn(1, mark(0), Vec::new());
-        recent.learn(2, mark(0), results(0..100));
+        recent.load(1, watermark(0), Vec::new());
+        recent.load(2, watermark(0), results(0..100));
         let count = 3 * RESULTS_MAX as u64;
         for at in 0..count {
             // Nearly in order, with some sequences repeated at other creation times.
-            let (sequence, birth_ms) = (at + random.random_range(0..50), random.random_range(1..3));
-            if all.insert((sequence, birth_ms)) {
-                recent.store(1, Stored { sequence, birth_ms, bytes: 100 });
+            let (sequence, created_ms) =
+                (at + random.random_range(0..50), random.random_range(1..3));
+            if all.insert((sequence, created_ms)) {
+                recent.store(1, ResultInfo { sequence, created_ms, bytes: 100 });
             }
             if random.random_ratio(1, 4) {
                 let old = *all.iter().nth(random.random_range(0..all.len().min(30))).unwrap();
@@ -292,13 +298,16 @@ mod tests {
             assert!(!recent.lacks(1, asked) || !is_stored(asked), "{asked} is stored");
             assert!(recent.lacks(1, at + 50), "{at}: a higher sequence is known to be new");
             if let Some(found) = recent.results(1, asked..asked + 64, 8) {
-                let found: Vec<_> = found.iter().map(|it| (it.sequence, it.birth_ms)).collect();
+                let found: Vec<_> = found.iter().map(|it| (it.sequence, it.created_ms)).collect();
                 let stored = all.range((asked, 0)..(asked + 64, 0)).take(8).copied();
                 assert_eq!(found, stored.collect::<Vec<_>>(), "{asked}");
             }
         }
         assert!(all.len() > RESULTS_MAX && recent.results(1, 0..64, 8).is_none());
-        assert!(!recent.may_learn(1, mark(count)), "the watermark will pass the uncached results");
+        assert!(
+            !recent.should_load(1, watermark(count)),
+            "the watermark will pass the uncached results"
+        );
         assert_eq!(recent.results(2, 0..200, 200).unwrap().len(), 100, "other clients stay cached");
     }
 }

@@ -13,7 +13,7 @@ use openraft::EntryPayload;
 
 use super::Group;
 use crate::entry::encode_payload;
-use crate::types::{Entry, Membership, NodeId, Place, Position, id_bytes, log_id};
+use crate::types::{Entry, MemberNode, Membership, NodeId, Position, id_bytes, log_id};
 
 /// Wait for the planned leader before an initial follower campaigns. Long enough to create the other
 /// replicas on slow disks, so that leaders start where placement put them.
@@ -21,8 +21,8 @@ const PLANNED_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Builds log entry 0. It must equal the entry that [`Group::initialize`] writes on the planned leader.
 pub(crate) fn bootstrap_entry(members: BTreeMap<u64, NodeId>) -> LogEntry {
-    let members: BTreeMap<u64, Place> =
-        members.into_iter().map(|(replica, node)| (replica, Place { node })).collect();
+    let members: BTreeMap<u64, MemberNode> =
+        members.into_iter().map(|(replica, node)| (replica, MemberNode { node })).collect();
     let entry = Entry {
         log_id: log_id(Position { term: 0, index: 0 }),
         payload: EntryPayload::Membership(Membership::from(members)),
@@ -48,6 +48,6 @@ impl Group {
         // After a timeout the followers elect one of themselves.
         let _ = tokio::time::timeout(PLANNED_LEADER_TIMEOUT, elected).await;
         self.defers_election.store(false, Ordering::Release);
-        self.set_duties();
+        self.update_toggles();
     }
 }

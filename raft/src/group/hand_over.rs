@@ -11,30 +11,30 @@ use tokio::time::Instant;
 
 use super::Group;
 use crate::error::GroupError;
-use crate::leadership::Standing;
+use crate::leadership::RaftRole;
 use crate::membership;
-use crate::message::{Answer, Question};
+use crate::message::{PeerRequest, PeerResponse};
 use crate::transport::{Address, Lane};
 use crate::types::{NodeId, Vote};
 
 /// Leases without contact to any other voter after which a transfer gives up.
-const PATIENCE_LEASES: u32 = 2;
+const GIVE_UP_LEASES: u32 = 2;
 
 impl Group {
     /// Transfers leadership to the replica on `to`, or to the best voter. The target must be a
     /// voter, have the whole log, and confirm that it can be elected. Returns once this replica
     /// knows the new leader.
-    pub async fn hand_over(
+    pub async fn transfer_leadership(
         &self,
         to: Option<NodeId>,
         deadline: Instant,
     ) -> Result<NodeId, GroupError> {
         let mut leadership = self.leadership.clone();
-        let patience = self.timing.lease() * PATIENCE_LEASES;
+        let patience = self.timing.lease() * GIVE_UP_LEASES;
         let entered = Instant::now();
         loop {
             let status = self.status();
-            if status.state != Standing::Leader {
+            if status.state != RaftRole::Leader {
                 return match status.leader {
                     Some(leader) => Ok(leader),
                     None => Err(GroupError::NotLeader { leader: None }),
@@ -43,8 +43,8 @@ impl Group {
             if !membership::has_other_voter(&status, self.replica, to) {
                 return Err(GroupError::NotLeader { leader: None });
             }
-            if let Some(target) = self.willing_target(to).await {
-                self.transfer(target).await?;
+            if let Some(target) = self.ready_target(to).await {
+                self.start_transfer(target).await?;
                 break;
             }
             // A new leader has had no heartbeat responses yet.
@@ -52,16 +52,16 @@ impl Group {
             if Instant::now() >= deadline || alone && entered.elapsed() >= patience {
                 return Err(GroupError::TooStale);
             }
-            let look = deadline.min(Instant::now() + self.timing.heartbeat);
+            let next_check = deadline.min(Instant::now() + self.timing.heartbeat);
             // The loop checks again after a change or a timeout.
-            if let Ok(false) = tokio::time::timeout_at(look, leadership.changed()).await {
+            if let Ok(false) = tokio::time::timeout_at(next_check, leadership.changed()).await {
                 return Err(GroupError::Stopped);
             }
         }
-        let deadline = deadline.min(Instant::now() + self.transfer_max());
+        let deadline = deadline.min(Instant::now() + self.transfer_timeout());
         loop {
             let status = self.status();
-            if let (false, Some(leader)) = (status.state == Standing::Leader, status.leader) {
+            if let (false, Some(leader)) = (status.state == RaftRole::Leader, status.leader) {
                 return Ok(leader);
             }
             if !matches!(tokio::time::timeout_at(deadline, leadership.changed()).await, Ok(true)) {
@@ -71,7 +71,7 @@ impl Group {
     }
 
     /// Returns the time within which the target or another voter will have campaigned.
-    fn transfer_max(&self) -> Duration {
+    fn transfer_timeout(&self) -> Duration {
         (self.timing.lease() + self.timing.election_max) * 2
     }
 
@@ -79,12 +79,12 @@ impl Group {
     /// heartbeats. If the target misses the request or dies, a third voter that is still catching
     /// up blocks elections for as long as it receives entries. So this leader steps down after a
     /// timeout; it may be re-elected.
-    pub(super) async fn transfer(&self, target: u64) -> Result<(), GroupError> {
+    pub(super) async fn start_transfer(&self, target: u64) -> Result<(), GroupError> {
         let Ok(term) = self.leadership.leads() else { return Ok(()) };
         let asked = self.raft.trigger().transfer_leader(target).await;
         asked.map_err(|_| GroupError::Stopped)?;
         let (raft, leadership, wait) =
-            (self.raft.clone(), self.leadership.clone(), self.transfer_max());
+            (self.raft.clone(), self.leadership.clone(), self.transfer_timeout());
         let step_down = async move {
             tokio::time::sleep(wait).await;
             if leadership.leads() != Ok(term) {
@@ -104,13 +104,13 @@ impl Group {
         let run = async move {
             let _ = stop.run_until_cancelled(step_down).await;
         };
-        self.environment.exec.spawn("transfer", Box::pin(run));
+        self.context.exec.spawn("transfer", Box::pin(run));
         Ok(())
     }
 
     /// Returns the first eligible voter that confirms it can be elected. Writes stop once the
     /// transfer starts, so a target under vote embargo would cost a full election timeout.
-    async fn willing_target(&self, to: Option<NodeId>) -> Option<u64> {
+    async fn ready_target(&self, to: Option<NodeId>) -> Option<u64> {
         let fresh = self.timing.heartbeat * 3;
         let eligible = || membership::transfer_targets(&self.status(), self.replica, to, fresh);
         let mut has_declined = false;
@@ -132,9 +132,9 @@ impl Group {
 
     async fn may_lead(&self, replica: u64, node: NodeId, within: Duration) -> bool {
         let to = Address { node, shard: self.shard, replica: ReplicaId(replica) };
-        let question = Question::MayLead.encode();
-        let answer = self.environment.transport.ask(to, Lane::Control, question, within).await;
-        let answer = answer.ok().and_then(|bytes| Answer::decode(bytes).ok());
-        matches!(answer, Some(Answer::Transfer(true)))
+        let request = PeerRequest::MayLead.encode();
+        let answer = self.context.transport.ask(to, Lane::Control, request, within).await;
+        let answer = answer.ok().and_then(|bytes| PeerResponse::decode(bytes).ok());
+        matches!(answer, Some(PeerResponse::Transfer(true)))
     }
 }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::Group;
-use crate::message::Answer;
+use crate::message::PeerResponse;
 use crate::types::Vote;
 
 type Installed = Result<Vote, String>;
@@ -28,17 +28,17 @@ struct Install {
 impl Group {
     /// Installs a transfer's snapshot. Continues if the sender times out or disconnects; a retry
     /// waits for the same installation.
-    pub(super) async fn install(self: &Arc<Self>, vote: Vote, transfer: u64) -> Answer {
+    pub(super) async fn install(self: &Arc<Self>, vote: Vote, transfer: u64) -> PeerResponse {
         let mut ended = {
             let mut latest = self.installs.0.lock();
             let is_this = |other: &&Install| (other.vote, other.transfer) == (vote, transfer);
             match latest.as_ref().filter(is_this) {
                 Some(known) => known.ended.clone(),
                 None if !self.snapshots.receives(transfer) => {
-                    return Answer::SnapshotRefused("unknown snapshot transfer".to_owned());
+                    return PeerResponse::SnapshotRefused("unknown snapshot transfer".to_owned());
                 }
                 None => {
-                    let ended = self.begin_to_install(vote, transfer);
+                    let ended = self.start_install(vote, transfer);
                     *latest = Some(Install { vote, transfer, ended: ended.clone() });
                     ended
                 }
@@ -46,13 +46,13 @@ impl Group {
         };
         let result = ended.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
         match result {
-            Some(Ok(vote)) => Answer::SnapshotInstalled(vote),
-            Some(Err(why)) => Answer::SnapshotRefused(why),
-            None => Answer::SnapshotRefused("the replica is being stopped".to_owned()),
+            Some(Ok(vote)) => PeerResponse::SnapshotInstalled(vote),
+            Some(Err(why)) => PeerResponse::SnapshotRefused(why),
+            None => PeerResponse::SnapshotRefused("the replica is being stopped".to_owned()),
         }
     }
 
-    fn begin_to_install(
+    fn start_install(
         self: &Arc<Self>,
         vote: Vote,
         transfer: u64,
@@ -71,7 +71,7 @@ impl Group {
                 let _ = end.send(Some(result));
             }
         };
-        self.environment.exec.spawn("install", Box::pin(run));
+        self.context.exec.spawn("install", Box::pin(run));
         ended
     }
 }

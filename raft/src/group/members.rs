@@ -24,12 +24,12 @@ use tokio::time::Instant;
 use super::Group;
 use crate::error::{ChangeError, GroupError};
 use crate::lag::Lag;
-use crate::leadership::{GroupStatus, Standing};
-use crate::types::{NodeId, Place, Role, StoredMembership, TypeConfig};
+use crate::leadership::{GroupStatus, RaftRole};
+use crate::types::{MemberNode, NodeId, Role, StoredMembership, TypeConfig};
 
 /// A requested membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Change {
+enum MemberChange {
     Add { replica: u64, node: NodeId },
     Remove { replica: u64 },
     Voters { add: Option<u64>, remove: Option<u64> },
@@ -68,14 +68,14 @@ impl Group {
         deadline: Instant,
     ) -> Result<(u64, Arc<StoredMembership>), ChangeError> {
         // Any replica can read linearizably, but only the leader knows replication progress.
-        self.leadership.leads().map_err(unchanged)?;
-        let look = |state: &crate::state_machine::ReadState| {
-            (state.held.as_ref().map(|known| known.epoch), state.membership.clone())
+        self.leadership.leads().map_err(not_proposed)?;
+        let look = |state: &crate::state_machine::ReadView| {
+            (state.raw_descriptor.as_ref().map(|known| known.epoch), state.membership.clone())
         };
-        match self.reads.linearizable(deadline, look).await.map_err(unchanged)? {
+        match self.reads.linearizable(deadline, look).await.map_err(not_proposed)? {
             (Some(epoch), stored) => Ok((epoch, stored)),
             // The first leader has not applied the descriptor yet.
-            (None, _) => Err(ChangeError::UnderWay),
+            (None, _) => Err(ChangeError::InProgress),
         }
     }
 
@@ -88,7 +88,7 @@ impl Group {
         epoch: u64,
         deadline: Instant,
     ) -> Result<u64, ChangeError> {
-        self.change(Change::Add { replica: replica.0, node }, epoch, deadline).await
+        self.change(MemberChange::Add { replica: replica.0, node }, epoch, deadline).await
     }
 
     /// Removes a learner without notifying it. Returns the resulting epoch. Leader only;
@@ -99,7 +99,7 @@ impl Group {
         epoch: u64,
         deadline: Instant,
     ) -> Result<u64, ChangeError> {
-        self.change(Change::Remove { replica: replica.0 }, epoch, deadline).await
+        self.change(MemberChange::Remove { replica: replica.0 }, epoch, deadline).await
     }
 
     /// Promotes a learner, removes a voter without notifying it, or both. Returns the resulting
@@ -117,19 +117,19 @@ impl Group {
         deadline: Instant,
     ) -> Result<u64, ChangeError> {
         let (add, remove) = (add.map(|id| id.0), remove.map(|id| id.0));
-        self.change(Change::Voters { add, remove }, epoch, deadline).await
+        self.change(MemberChange::Voters { add, remove }, epoch, deadline).await
     }
 
     /// Completes a joint configuration left by a failed leader, if any, and returns the resulting
     /// epoch. Leader only. Needs no epoch, because the change was already decided.
     pub async fn finish_change(&self, deadline: Instant) -> Result<u64, ChangeError> {
-        self.change(Change::Finish, 0, deadline).await
+        self.change(MemberChange::Finish, 0, deadline).await
     }
 
     /// Returns each member's replication lag; empty on a non-leader.
     pub fn lags(&self) -> BTreeMap<u64, Lag> {
         let status = self.status();
-        let (Standing::Leader, Some(last)) = (status.state, status.last_index) else {
+        let (RaftRole::Leader, Some(last)) = (status.state, status.last_index) else {
             return BTreeMap::new();
         };
         let (now, growth) = (Instant::now(), self.growth.lock());
@@ -146,11 +146,14 @@ impl Group {
     pub(crate) fn sample_growth(&self) {
         let status = self.status();
         match (status.state, status.last_index) {
-            (Standing::Leader, Some(last)) => {
+            (RaftRole::Leader, Some(last)) => {
                 let (now, mut growth) = (Instant::now(), self.growth.lock());
                 growth.sample(now, status.term, last);
                 let others = status.members.iter().filter(|(id, _)| **id != self.replica.0);
-                growth.follow(now, others.filter_map(|(id, it)| Some((*id, it.matched?.index))));
+                growth.record_matched(
+                    now,
+                    others.filter_map(|(id, it)| Some((*id, it.matched?.index))),
+                );
             }
             _ => self.growth.lock().forget(),
         }
@@ -160,23 +163,25 @@ impl Group {
     fn proposal(
         &self,
         stored: &StoredMembership,
-        change: Change,
-    ) -> Result<ChangeMembers<u64, Place>, ChangeError> {
+        change: MemberChange,
+    ) -> Result<ChangeMembers<u64, MemberNode>, ChangeError> {
         Ok(match change {
-            Change::Add { replica, node } => {
-                ChangeMembers::AddNodes(BTreeMap::from([(replica, Place { node })]))
+            MemberChange::Add { replica, node } => {
+                ChangeMembers::AddNodes(BTreeMap::from([(replica, MemberNode { node })]))
             }
-            Change::Remove { replica } => ChangeMembers::RemoveNodes(BTreeSet::from([replica])),
-            Change::Finish => ChangeMembers::AddVoterIds(BTreeSet::new()),
-            Change::Voters { add, remove } => {
+            MemberChange::Remove { replica } => {
+                ChangeMembers::RemoveNodes(BTreeSet::from([replica]))
+            }
+            MemberChange::Finish => ChangeMembers::AddVoterIds(BTreeSet::new()),
+            MemberChange::Voters { add, remove } => {
                 let mut voters: BTreeSet<u64> = stored.membership().voter_ids().collect();
                 voters.extend(add);
                 voters.retain(|id| Some(*id) != remove);
                 let lease = self.timing.lease();
                 check_voters(&self.status(), self.replica, add, &voters, lease)?;
-                let comes = add.and_then(|add| stored.membership().get_node(&add));
-                if let Some(Place { node }) =
-                    comes.filter(|at| !self.environment.clock.may_vote(at.node))
+                let promoted = add.and_then(|add| stored.membership().get_node(&add));
+                if let Some(MemberNode { node }) =
+                    promoted.filter(|at| !self.context.clock.may_vote(at.node))
                 {
                     return Err(ChangeError::Refused(format!(
                         "the clock of n{node} disagrees with the cluster's clocks: check \
@@ -190,32 +195,32 @@ impl Group {
 
     async fn change(
         &self,
-        change: Change,
+        change: MemberChange,
         epoch: u64,
         deadline: Instant,
     ) -> Result<u64, ChangeError> {
         let Ok(_one) = self.changing.try_lock() else {
-            return Err(ChangeError::UnderWay);
+            return Err(ChangeError::InProgress);
         };
-        let term = self.leadership.leads().map_err(unchanged)?;
+        let term = self.leadership.leads().map_err(not_proposed)?;
         let (known, stored) = self.confirmed(deadline).await?;
-        let (joint, finish) = (is_joint(&stored), change == Change::Finish);
+        let (joint, finish) = (is_joint(&stored), change == MemberChange::Finish);
         let merge = self.merge_status();
         // A merge requires stable membership.
         let merges = merge.merging.is_some() || merge.frozen.is_some();
         if (joint || merges) && !finish {
-            return Err(ChangeError::UnderWay);
+            return Err(ChangeError::InProgress);
         }
         if is_done(&stored, change)? {
             return Ok(known);
         }
-        if matches!(change, Change::Add { .. }) && self.may_send_what_it_took() {
+        if matches!(change, MemberChange::Add { .. }) && self.log_has_absorb_entry() {
             // The learner would receive the absorb entry, which only the original members can
             // apply. The purge is in progress.
-            return Err(ChangeError::UnderWay);
+            return Err(ChangeError::InProgress);
         }
         if !finish && known != epoch {
-            return Err(ChangeError::EpochPassed { epoch: known });
+            return Err(ChangeError::StaleEpoch { epoch: known });
         }
         let change = self.proposal(&stored, change)?;
         let conditions = [
@@ -242,13 +247,13 @@ fn is_joint(stored: &StoredMembership) -> bool {
 }
 
 /// Returns whether the membership already reflects the change. Fails if the change is invalid.
-fn is_done(stored: &StoredMembership, change: Change) -> Result<bool, ChangeError> {
+fn is_done(stored: &StoredMembership, change: MemberChange) -> Result<bool, ChangeError> {
     let membership = stored.membership();
     let votes = |replica: u64| membership.voter_ids().any(|id| id == replica);
     let refused = |why: String| Err(ChangeError::Refused(why));
     match change {
-        Change::Finish => Ok(!is_joint(stored)),
-        Change::Voters { add, remove } => {
+        MemberChange::Finish => Ok(!is_joint(stored)),
+        MemberChange::Voters { add, remove } => {
             let is_member = |replica: u64| membership.get_node(&replica).is_some();
             let added = add.is_none_or(votes);
             let removed = remove.is_none_or(|replica| !is_member(replica));
@@ -266,11 +271,11 @@ fn is_done(stored: &StoredMembership, change: Change) -> Result<bool, ChangeErro
                 _ => Ok(false),
             }
         }
-        Change::Remove { replica } if votes(replica) => {
+        MemberChange::Remove { replica } if votes(replica) => {
             refused(format!("replica {replica} is a voter, not a read replica"))
         }
-        Change::Remove { replica } => Ok(membership.get_node(&replica).is_none()),
-        Change::Add { replica, node } => {
+        MemberChange::Remove { replica } => Ok(membership.get_node(&replica).is_none()),
+        MemberChange::Add { replica, node } => {
             let other =
                 membership.nodes().find(|(id, place)| **id != replica && place.node == node);
             match (membership.get_node(&replica), other) {
@@ -309,23 +314,23 @@ fn check_voters(
             ));
         }
     }
-    let heard = |id: &&u64| {
-        let heard = status.members.get(id).and_then(|member| member.heard);
-        **id == own.0 || heard.is_some_and(|heard| heard <= fresh)
+    let reachable = |id: &&u64| {
+        let reachable = status.members.get(id).and_then(|member| member.last_contact);
+        **id == own.0 || reachable.is_some_and(|reachable| reachable <= fresh)
     };
-    if let Some(add) = add.filter(|add| !heard(&add)) {
+    if let Some(add) = add.filter(|add| !reachable(&add)) {
         // In an idle group a dead replica shows no lag.
         return refused(format!("replica {add} is unreachable: it is not ready to vote"));
     }
-    let (heard, all) = (voters.iter().filter(heard).count(), voters.len());
-    if heard * 2 <= all {
-        return refused(format!("only {heard} of the {all} new voters are reachable"));
+    let (reachable, all) = (voters.iter().filter(reachable).count(), voters.len());
+    if reachable * 2 <= all {
+        return refused(format!("only {reachable} of the {all} new voters are reachable"));
     }
     Ok(())
 }
 
 /// Converts an error that occurred before anything was proposed.
-pub(super) fn unchanged(error: GroupError) -> ChangeError {
+pub(super) fn not_proposed(error: GroupError) -> ChangeError {
     match error {
         GroupError::NotLeader { leader } => ChangeError::NotLeader { leader },
         GroupError::Stopped => ChangeError::NotLeader { leader: None },
@@ -342,7 +347,7 @@ fn refusal(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Change
             ChangeError::Unknown("another leader was elected meanwhile".to_owned())
         }
         // The log has a newer membership entry, committed or not.
-        RaftError::APIError(_) => ChangeError::UnderWay,
+        RaftError::APIError(_) => ChangeError::InProgress,
         RaftError::Fatal(fatal) => ChangeError::Unknown(fatal.to_string()),
     }
 }

@@ -2,7 +2,7 @@
 //! group's leader, at the planned epoch.
 //!
 //! 1. [`Group::prepare_merge`] on L (`absorbs`), then on R. Both now refuse splits and membership
-//!    changes. Their replicas drop out-of-range keys and report it ([`MergeStatus::foreign_free`]).
+//!    changes. Their replicas drop out-of-range keys and report it ([`MergeStatus::clean_epoch`]).
 //!    R must not be frozen before all have: L would drop them while both groups are blocked, and
 //!    R's would be read needlessly.
 //! 2. [`Group::freeze`] on R. A replica that has applied it serves nothing, even after a crash, and
@@ -16,22 +16,22 @@
 //!    the merge.
 //!
 //! Both groups are blocked while step 4 copies R, so its size is limited to [`MERGE_BYTES_MAX`] and
-//! its dedup table to [`crate::dedup::MERGE_MEMORY_MAX`].
+//! its dedup table to [`crate::dedup::MERGE_DEDUP_MAX`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_storage::ReplicaId;
 use tokio::time::Instant;
 
-use super::members::unchanged;
-use crate::birth::Sealed;
+use super::members::not_proposed;
+use crate::birth::FrozenReplica;
 use crate::command::{AbsorbShard, AnnounceMerge, Command, EndMerge, FreezeShard};
-use crate::dedup::Remembered;
+use crate::dedup::DedupSize;
 use crate::descriptor::Descriptor;
 use crate::error::ChangeError;
 use crate::group::Group;
 pub use crate::merge_status::{Absorbed, Frozen, MergeStatus};
-use crate::rules::Rules;
+use crate::rules::EntityRules;
 use crate::types::ShardId;
 
 /// Maximum size of an absorbed group. Neither group serves during the copy: a few seconds on a 100
@@ -52,8 +52,8 @@ pub struct PrepareMerge {
     /// All of this group's replicas in the shard map. Membership is fixed from then on, so it still
     /// matches the merge decision.
     pub replicas: BTreeSet<ReplicaId>,
-    /// Entity rules of all keyspaces, read after the epoch: see [`Rules::of`].
-    pub rules: Rules,
+    /// Entity rules of all keyspaces, read after the epoch: see [`EntityRules::of`].
+    pub rules: EntityRules,
 }
 
 /// The decision to absorb a frozen neighbour.
@@ -70,7 +70,7 @@ pub struct MergePlan {
     /// For each replica of L, that of R on the same node.
     pub replicas: BTreeMap<ReplicaId, ReplicaId>,
     /// Entity rules of all keyspaces, read after observing the freeze.
-    pub rules: Rules,
+    pub rules: EntityRules,
 }
 
 impl Group {
@@ -82,7 +82,7 @@ impl Group {
         deadline: Instant,
     ) -> Result<u64, ChangeError> {
         let Ok(_one) = self.changing.try_lock() else {
-            return Err(ChangeError::UnderWay);
+            return Err(ChangeError::InProgress);
         };
         let planned = self.planned(plan.epoch, deadline).await?;
         if self.merge_status().merging != Some(plan.merge) {
@@ -104,7 +104,7 @@ impl Group {
         deadline: Instant,
     ) -> Result<Frozen, ChangeError> {
         let Ok(_one) = self.changing.try_lock() else {
-            return Err(ChangeError::UnderWay);
+            return Err(ChangeError::InProgress);
         };
         let planned = self.planned(epoch, deadline).await?;
         if self.merge_status().frozen.is_none() {
@@ -112,7 +112,7 @@ impl Group {
         }
         let freeze = Command::Freeze(FreezeShard { planned, merge });
         let reshaped = self.reshape(freeze, deadline).await?;
-        Ok(Frozen { merge, index: reshaped.place })
+        Ok(Frozen { merge, index: reshaped.index })
     }
 
     /// Cancels the merge on R, frozen or not. Raises the epoch and returns it.
@@ -122,7 +122,7 @@ impl Group {
         epoch: u64,
         deadline: Instant,
     ) -> Result<u64, ChangeError> {
-        self.leads_here()?;
+        self.check_leader()?;
         let reshaped = self.reshape(Command::Thaw(EndMerge { merge, epoch }), deadline).await?;
         Ok(reshaped.descriptor.epoch)
     }
@@ -135,11 +135,11 @@ impl Group {
         deadline: Instant,
     ) -> Result<Descriptor, ChangeError> {
         let Ok(_one) = self.changing.try_lock() else {
-            return Err(ChangeError::UnderWay);
+            return Err(ChangeError::InProgress);
         };
         let planned = self.planned(plan.epoch, deadline).await?;
         if self.merge_status().merging != Some(plan.merge) {
-            return Err(ChangeError::UnderWay);
+            return Err(ChangeError::InProgress);
         }
         let above = self.check_neighbour(&plan, deadline).await?;
         let replicas = plan.replicas.iter().map(|(own, other)| (own.0, other.0)).collect();
@@ -156,7 +156,7 @@ impl Group {
         epoch: u64,
         deadline: Instant,
     ) -> Result<u64, ChangeError> {
-        self.leads_here()?;
+        self.check_leader()?;
         let end = Command::EndMerge(EndMerge { merge, epoch });
         Ok(self.reshape(end, deadline).await?.descriptor.epoch)
     }
@@ -165,23 +165,23 @@ impl Group {
     pub fn merge_status(&self) -> MergeStatus {
         let mut status = self.state.merge_status();
         if let Some(absorbed) = &mut status.absorbed {
-            absorbed.flushed &= !self.may_send_what_it_took();
+            absorbed.flushed &= !self.log_has_absorb_entry();
         }
         status
     }
 
-    fn size(&self) -> Size {
-        Size {
+    fn size(&self) -> MergeSize {
+        MergeSize {
             shard: self.shard,
             bytes: self.state_bytes(),
-            is_foreign_free: self.merge_status().foreign_free.is_some(),
-            remembered: self.state.remembered(),
+            is_clean: self.merge_status().clean_epoch.is_some(),
+            dedup_size: self.state.dedup_size(),
         }
     }
 
-    /// See [`crate::birth::Nursery::sealed`].
-    pub(crate) fn sealed(&self, merge: u64) -> Option<Sealed> {
-        self.state.sealed(merge)
+    /// See [`crate::birth::LocalGroups::wait_frozen`].
+    pub(crate) fn frozen_replica(&self, merge: u64) -> Option<FrozenReplica> {
+        self.state.frozen_replica(merge)
     }
 
     /// Validates the local neighbour before proposing, because the entry blocks every replica until
@@ -197,47 +197,47 @@ impl Group {
             return refused("the plan has no neighbour replica for this replica");
         };
         let shard = ShardId(plan.other.shard);
-        let sealed = self.environment.births.sealed(shard, *replica, plan.merge);
-        let sealed = match tokio::time::timeout_at(deadline, sealed).await {
-            Ok(Ok(sealed)) => sealed,
+        let frozen_replica = self.context.local_groups.wait_frozen(shard, *replica, plan.merge);
+        let frozen_replica = match tokio::time::timeout_at(deadline, frozen_replica).await {
+            Ok(Ok(frozen_replica)) => frozen_replica,
             Ok(Err(error)) => return Err(ChangeError::Refused(error.to_string())),
             Err(_) => return refused("the neighbour is not frozen on this node"),
         };
         let frozen = (plan.merge, plan.frozen_at);
-        if sealed.state.merge.frozen != Some(frozen)
-            || sealed.state.descriptor.as_ref() != Some(&plan.other)
+        if frozen_replica.state.merge.frozen != Some(frozen)
+            || frozen_replica.state.descriptor.as_ref() != Some(&plan.other)
         {
             return refused("the neighbour does not match the plan");
         }
-        Ok(sealed.state.ceiling.max(sealed.state.clock))
+        Ok(frozen_replica.state.ceiling.max(frozen_replica.state.clock))
     }
 
-    fn leads_here(&self) -> Result<(), ChangeError> {
-        self.leadership.leads().map(drop).map_err(unchanged)
+    fn check_leader(&self) -> Result<(), ChangeError> {
+        self.leadership.leads().map(drop).map_err(not_proposed)
     }
 }
 
 /// The amount of data that a merge would copy, as one replica measures it.
-struct Size {
+struct MergeSize {
     shard: ShardId,
     bytes: u64,
-    is_foreign_free: bool,
-    remembered: Remembered,
+    is_clean: bool,
+    dedup_size: DedupSize,
 }
 
-impl Size {
+impl MergeSize {
     fn may_be_announced(&self, absorbs: bool) -> Result<(), String> {
         match absorbs {
-            true if !self.remembered.has_room_for_another() => Err(self.remembers_too_much()),
+            true if !self.dedup_size.can_absorb() => Err(self.dedup_too_large()),
             // The size is unknown until out-of-range keys are dropped.
-            false if self.is_foreign_free => self.may_be_frozen(),
+            false if self.is_clean => self.may_be_frozen(),
             _ => Ok(()),
         }
     }
 
     fn may_be_frozen(&self) -> Result<(), String> {
         let shard = self.shard;
-        if !self.is_foreign_free {
+        if !self.is_clean {
             return Err(format!(
                 "shard {shard} still has out-of-range keys left behind by earlier splits: \
                  they must be dropped first"
@@ -250,14 +250,14 @@ impl Size {
                  shards are unavailable during the copy"
             ));
         }
-        if !self.remembered.may_come_along() {
-            return Err(self.remembers_too_much());
+        if !self.dedup_size.can_be_absorbed() {
+            return Err(self.dedup_too_large());
         }
         Ok(())
     }
 
-    fn remembers_too_much(&self) -> String {
-        let (shard, Remembered { results, marks, .. }) = (self.shard, self.remembered);
+    fn dedup_too_large(&self) -> String {
+        let (shard, DedupSize { results, watermarks: marks, .. }) = (self.shard, self.dedup_size);
         format!(
             "shard {shard} stores {results} request results of {marks} clients, too many for \
              a merge: try again in a few minutes"
@@ -268,35 +268,35 @@ impl Size {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dedup::MERGE_MEMORY_MAX;
+    use crate::dedup::MERGE_DEDUP_MAX;
 
     #[test]
-    fn what_is_too_much_is_refused_before_the_freeze() {
-        let small = || Size {
+    fn oversized_merge_is_refused_before_the_freeze() {
+        let small = || MergeSize {
             shard: ShardId(4),
             bytes: MERGE_BYTES_MAX,
-            is_foreign_free: true,
-            remembered: MERGE_MEMORY_MAX,
+            is_clean: true,
+            dedup_size: MERGE_DEDUP_MAX,
         };
         for absorbs in [false, true] {
             assert_eq!(small().may_be_announced(absorbs), Ok(()));
         }
         assert_eq!(small().may_be_frozen(), Ok(()));
-        let refused = |size: Size, why: &str| {
+        let refused = |size: MergeSize, why: &str| {
             let error = size.may_be_frozen().expect_err(why);
             assert!(error.contains(why) && error.starts_with("shard 4 "), "{error}");
         };
-        refused(Size { bytes: MERGE_BYTES_MAX + 1, ..small() }, "at most 256 MiB");
-        refused(Size { is_foreign_free: false, ..small() }, "left behind");
-        let clients = Remembered { marks: MERGE_MEMORY_MAX.marks + 1, ..MERGE_MEMORY_MAX };
-        refused(Size { remembered: clients, ..small() }, "too many for a merge");
-        let fat = || Size { bytes: MERGE_BYTES_MAX + 1, ..small() };
+        refused(MergeSize { bytes: MERGE_BYTES_MAX + 1, ..small() }, "at most 256 MiB");
+        refused(MergeSize { is_clean: false, ..small() }, "left behind");
+        let clients = DedupSize { watermarks: MERGE_DEDUP_MAX.watermarks + 1, ..MERGE_DEDUP_MAX };
+        refused(MergeSize { dedup_size: clients, ..small() }, "too many for a merge");
+        let fat = || MergeSize { bytes: MERGE_BYTES_MAX + 1, ..small() };
         assert!(fat().may_be_announced(false).is_err(), "refused once the size is known");
-        let untidy = Size { is_foreign_free: false, ..fat() };
-        assert_eq!(untidy.may_be_announced(false), Ok(()), "most keys may be out of range");
+        let unclean = MergeSize { is_clean: false, ..fat() };
+        assert_eq!(unclean.may_be_announced(false), Ok(()), "most keys may be out of range");
         assert_eq!(fat().may_be_announced(true), Ok(()), "only the absorbed side is copied");
-        let full = Remembered { results: crate::dedup::RESULTS_MAX, ..Remembered::default() };
-        let full = Size { remembered: full, ..small() };
+        let full = DedupSize { results: crate::dedup::RESULTS_MAX, ..DedupSize::default() };
+        let full = MergeSize { dedup_size: full, ..small() };
         assert!(full.may_be_announced(true).is_err(), "no space for the neighbour's results");
     }
 }

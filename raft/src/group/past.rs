@@ -12,8 +12,8 @@ use crate::command::Command;
 use crate::descriptor::Descriptor;
 use crate::error::GroupError;
 use crate::group::Group;
-use crate::history::{Pin, Pinned, Settings};
-use crate::leadership::Standing;
+use crate::history::{Pin, PinOutcome, Settings};
+use crate::leadership::RaftRole;
 use crate::snapshot::background;
 
 /// A store's size before and after a full compaction.
@@ -33,8 +33,8 @@ impl Group {
 
     /// Returns the GC threshold and the descriptor, which is `None` while frozen. Never older than
     /// a previously read view.
-    pub fn kept(&self, keyspace: u32) -> (u64, Option<Descriptor>) {
-        self.state.kept(keyspace)
+    pub fn threshold_and_descriptor(&self, keyspace: u32) -> (u64, Option<Descriptor>) {
+        self.state.threshold_and_descriptor(keyspace)
     }
 
     /// Returns the applied revision of a keyspace's settings; 0 if there are none.
@@ -43,14 +43,14 @@ impl Group {
     }
 
     /// Replicates keyspace settings. Outdated revisions have no effect. Leader only.
-    pub async fn adopt(&self, settings: Vec<Settings>) -> Result<(), GroupError> {
-        self.proposer.own(Command::Settings(settings)).await.map(drop)
+    pub async fn update_settings(&self, settings: Vec<Settings>) -> Result<(), GroupError> {
+        self.proposer.internal(Command::Settings(settings)).await.map(drop)
     }
 
     /// Keeps a version of a keyspace readable for a time. Leader only. Safe to retry after an
     /// unknown outcome, because pins are shared.
-    pub async fn pin(&self, pin: Pin) -> Result<Pinned, GroupError> {
-        let replies = self.proposer.own(Command::Pin(pin)).await?;
+    pub async fn pin(&self, pin: Pin) -> Result<PinOutcome, GroupError> {
+        let replies = self.proposer.internal(Command::Pin(pin)).await?;
         match replies.0.into_iter().next().map(|reply| reply.outcome) {
             Some(Outcome::Pinned(pinned)) => Ok(pinned),
             // The group is frozen; it will soon be absorbed or thawed.
@@ -64,12 +64,12 @@ impl Group {
     /// installs a snapshot. A leader first advances the group clock, because data in an idle group
     /// does not age.
     pub async fn reclaim(self: &Arc<Self>) -> Result<Reclaimed, GroupError> {
-        if self.status().state == Standing::Leader {
-            self.adopt(Vec::new()).await?;
+        if self.status().state == RaftRole::Leader {
+            self.update_settings(Vec::new()).await?;
         }
         let (answer, done) = oneshot::channel();
         let state = self.state.clone();
-        self.environment.exec.blocking(Box::new(move || {
+        self.context.exec.blocking(Box::new(move || {
             let _ = answer.send(state.reclaim());
         }));
         let done = done.await.map_err(|_| GroupError::Stopped)?;
@@ -81,8 +81,8 @@ impl Group {
     }
 
     /// Advances the group clock so that data ages. Leader only.
-    pub(crate) async fn grow_older(&self) -> Result<(), GroupError> {
-        self.adopt(Vec::new()).await
+    pub(crate) async fn advance_clock(&self) -> Result<(), GroupError> {
+        self.update_settings(Vec::new()).await
     }
 
     /// Returns the key ranges of the store that are worth compacting.
@@ -92,16 +92,16 @@ impl Group {
     }
 
     /// Compacts one such range.
-    pub(crate) async fn rewrite_range(&self, range: Range<Vec<u8>>) -> Result<(), GroupError> {
+    pub(crate) async fn compact_range(&self, range: Range<Vec<u8>>) -> Result<(), GroupError> {
         let state = self.state.clone();
-        self.in_background(move || state.rewrite_range(range)).await
+        self.in_background(move || state.compact_range(range)).await
     }
 
     async fn in_background<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, GroupError> {
-        let done = background(&*self.environment.exec, job).await;
+        let done = background(&*self.context.exec, job).await;
         let failed = |error: io::Error| GroupError::Storage(error.to_string());
         done.map_err(|_| GroupError::Stopped)?.map_err(failed)
     }

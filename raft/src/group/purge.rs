@@ -25,7 +25,7 @@ const FLUSH_MAX: Duration = Duration::from_secs(60);
 /// Interval at which a flush is requested again until it completes.
 const FLUSH_RETRY: Duration = Duration::from_secs(1);
 /// Stagger between the flushes of a group's replicas after a merge; longer than most flushes take.
-const FLUSH_APART: Duration = Duration::from_millis(100);
+const FLUSH_STAGGER: Duration = Duration::from_millis(100);
 /// Interval at which a purge is requested again until it completes.
 const PURGE_RETRY: Duration = Duration::from_secs(1);
 
@@ -59,17 +59,17 @@ pub(crate) enum WaitsFor {
     /// All reachable followers.
     All,
     /// Followers that are catching up. Others that are far behind get a snapshot.
-    ThoseWhoCatchUp,
+    CatchingUp,
     /// None. Every follower that is far behind gets a snapshot.
-    Nobody,
+    NoFollower,
 }
 
 impl Group {
     /// Purges log entries that the durable state covers.
     pub(crate) async fn compact(&self, purge: Purge) -> Result<(), GroupError> {
-        let given_up = self.given_up(purge.waits_for);
+        let abandoned = self.abandoned(purge.waits_for);
         let wanted =
-            [self.followed(), self.read_by_followers(&given_up)].into_iter().flatten().min();
+            [self.snapshot_index(), self.min_active_match(&abandoned)].into_iter().flatten().min();
         let upto = |durable: u64| match purge.keep {
             Keep::Last(entries) => durable.saturating_sub(entries).min(wanted.unwrap_or(u64::MAX)),
             Keep::Nothing => durable,
@@ -80,29 +80,29 @@ impl Group {
             let flushed = self.raft.metrics().borrow_watched().snapshot;
             self.purge(upto(flushed.map_or(0, |id| id.index()))).await?
         };
-        for replica in given_up {
+        for replica in abandoned {
             self.snapshots.abandon(replica, upto);
         }
         Ok(())
     }
 
     /// Returns the members that will get a snapshot instead of the log.
-    fn given_up(&self, waits_for: WaitsFor) -> Vec<u64> {
+    fn abandoned(&self, waits_for: WaitsFor) -> Vec<u64> {
         if waits_for == WaitsFor::All {
             return Vec::new();
         }
-        let (mut lags, hurry) = (self.lags(), waits_for == WaitsFor::Nobody);
+        let (mut lags, hurry) = (self.lags(), waits_for == WaitsFor::NoFollower);
         // Lag peaks right after a large snapshot. Sending another before the replica has had time
         // to catch up would not help.
-        lags.retain(|replica, _| hurry || !self.snapshots.is_followed_by(*replica));
-        self.stragglers.lock().look(Instant::now(), &lags, hurry)
+        lags.retain(|replica, _| hurry || !self.snapshots.is_recipient(*replica));
+        self.stragglers.lock().select(Instant::now(), &lags, hurry)
     }
 
     /// Returns the lowest matched index of the followers that are receiving entries. A purge beyond
     /// it would wait for them, and force a snapshot as soon as a connection broke. Leader only.
-    fn read_by_followers(&self, given_up: &[u64]) -> Option<u64> {
+    fn min_active_match(&self, abandoned: &[u64]) -> Option<u64> {
         let purged = self.leadership.applied_and_purged().1;
-        self.growth.lock().read(Instant::now(), purged, given_up)
+        self.growth.lock().min_active_match(Instant::now(), purged, abandoned)
     }
 
     /// Resets straggler tracking once the node's log is short enough.
@@ -111,8 +111,8 @@ impl Group {
     }
 
     /// Returns the index after which snapshot receivers need the log.
-    pub(crate) fn followed(&self) -> Option<u64> {
-        self.snapshots.followed(self.leadership.applied_and_purged().1)
+    pub(crate) fn snapshot_index(&self) -> Option<u64> {
+        self.snapshots.retained(self.leadership.applied_and_purged().1)
     }
 
     /// Flushes the state and purges up to the index that `upto` chooses, at most the durable index.
@@ -143,7 +143,7 @@ impl Group {
             };
             match tokio::time::timeout(FLUSH_RETRY, built).await {
                 Ok(built) => break built?,
-                Err(_) if self.state.lacks_room() => {
+                Err(_) if self.state.disk_full() => {
                     return Err(GroupError::Storage(
                         "not enough disk space for a flush".to_owned(),
                     ));
@@ -157,7 +157,7 @@ impl Group {
         }
         // Never purge beyond the durable index: recovery replays from there.
         let state = self.state.clone();
-        let durable = blocking(&*self.environment.exec, move || state.durable_index()).await;
+        let durable = blocking(&*self.context.exec, move || state.durable_index()).await;
         let durable = durable.map_err(|_| GroupError::Stopped)?.unwrap_or(0);
         let durable = applied.index.min(durable);
         self.purge(upto(durable).min(durable)).await
@@ -178,23 +178,23 @@ impl Group {
 
     /// Returns whether the log still has the entry at which the group inherited another group's
     /// data.
-    pub(super) fn may_send_what_it_took(&self) -> bool {
-        self.leadership.applied_and_purged().1 < self.state.taken_over_at()
+    pub(super) fn log_has_absorb_entry(&self) -> bool {
+        self.leadership.applied_and_purged().1 < self.state.inherited_at()
     }
 
     /// Purges the log through each entry at which the group inherits another group's data.
-    pub(super) async fn purge_what_came_before(&self) {
+    pub(super) async fn purge_after_merges(&self) {
         let mut leadership = self.leadership.clone();
         loop {
-            let place = self.state.taken_over_at();
+            let index = self.state.inherited_at();
             let (applied, purged) = leadership.applied_and_purged();
-            if purged >= place {
-                self.state.takes_over_after(place).await;
+            if purged >= index {
+                self.state.wait_inherited_after(index).await;
                 continue;
             }
             // Wait until openraft reports the entry as applied; until then the state machine is
             // busy with it.
-            if applied < place {
+            if applied < index {
                 if !leadership.changed().await {
                     return;
                 }
@@ -203,9 +203,9 @@ impl Group {
             if self.state.merge_status().absorbed.is_some_and(|absorbed| !absorbed.flushed) {
                 // Stagger the replicas so that the others' disks stay free.
                 let before = self.status().members.range(..self.replica().0).count() as u32;
-                tokio::time::sleep(FLUSH_APART * before).await;
+                tokio::time::sleep(FLUSH_STAGGER * before).await;
             }
-            match self.flush_and_purge(|_| place).await {
+            match self.flush_and_purge(|_| index).await {
                 Ok(_) => {}
                 // Every further call would fail immediately, and the loop would spin.
                 Err(GroupError::Stopped) => return,
@@ -215,11 +215,11 @@ impl Group {
             }
             let mut seen = self.leadership.clone();
             let done =
-                async { while seen.applied_and_purged().1 < place && seen.changed().await {} };
+                async { while seen.applied_and_purged().1 < index && seen.changed().await {} };
             if tokio::time::timeout(PURGE_RETRY, done).await.is_err() && self.leads() {
                 // openraft defers purging entries that it may still send, and rechecks only on
                 // follower progress. An idle group has none.
-                let _ = self.proposer.own(Command::Advance).await;
+                let _ = self.proposer.internal(Command::Advance).await;
             }
             if leadership.status().failed.is_some() {
                 return;

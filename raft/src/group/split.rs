@@ -7,16 +7,16 @@ use std::io;
 use coracle_storage::ReplicaId;
 use tokio::time::Instant;
 
-use super::members::unchanged;
-use crate::apply::{NotReshaped, Outcome, Reshaped};
-use crate::command::{Command, Planned, SplitShard};
+use super::members::not_proposed;
+use crate::apply::{Outcome, ReshapeRefusal, Reshaped};
+use crate::command::{Command, PlannedState, SplitShard};
 use crate::descriptor::Descriptor;
 use crate::error::{ChangeError, GroupError};
 use crate::group::Group;
 use crate::load::LoadBucket;
-use crate::rules::Rules;
+use crate::rules::EntityRules;
 use crate::snapshot::{background, blocking};
-use crate::state_machine::SharedState;
+use crate::state_machine::AppliedState;
 use crate::types::{ShardId, position};
 
 /// The parameters of a split.
@@ -31,8 +31,8 @@ pub struct SplitPlan {
     /// For each voter and learner of the parent, an unused id for the child's replica on the same
     /// node.
     pub replicas: BTreeMap<ReplicaId, ReplicaId>,
-    /// Entity rules of all keyspaces: see [`Rules::of`].
-    pub rules: Rules,
+    /// Entity rules of all keyspaces: see [`EntityRules::of`].
+    pub rules: EntityRules,
 }
 
 /// A split that was applied.
@@ -63,12 +63,12 @@ impl Group {
     /// check the group's epoch.
     pub async fn split(&self, plan: SplitPlan, deadline: Instant) -> Result<Split, ChangeError> {
         let Ok(_one) = self.changing.try_lock() else {
-            return Err(ChangeError::UnderWay);
+            return Err(ChangeError::InProgress);
         };
         // Without a prepared child store, reads and writes wait for a checkpoint, which starts with
         // a flush. Flushing now keeps that one small.
         let state = self.state.clone();
-        let flushed = blocking(&*self.environment.exec, move || state.seal()).await;
+        let flushed = blocking(&*self.context.exec, move || state.flush()).await;
         flushed
             .map_err(ChangeError::Refused)?
             .map_err(|why| ChangeError::Refused(why.to_string()))?;
@@ -87,14 +87,14 @@ impl Group {
         &self,
         epoch: u64,
         deadline: Instant,
-    ) -> Result<Planned, ChangeError> {
+    ) -> Result<PlannedState, ChangeError> {
         let (known, stored) = self.confirmed(deadline).await?;
         if known != epoch {
-            return Err(ChangeError::EpochPassed { epoch: known });
+            return Err(ChangeError::StaleEpoch { epoch: known });
         }
         let membership = stored.log_id().as_ref().map(position);
-        let membership = membership.ok_or(ChangeError::UnderWay)?;
-        Ok(Planned { epoch, membership })
+        let membership = membership.ok_or(ChangeError::InProgress)?;
+        Ok(PlannedState { epoch, membership })
     }
 
     /// Proposes a reshape command and waits for its result.
@@ -115,11 +115,11 @@ impl Group {
     ) -> Result<Reshaped, ChangeError> {
         let unknown =
             || ChangeError::Unknown("the change was proposed but is not applied yet".to_owned());
-        let proposed = self.proposer.own_above(version, command);
+        let proposed = self.proposer.internal_above(version, command);
         let replies = match tokio::time::timeout_at(deadline, proposed).await {
             Ok(Ok(replies)) => replies,
             Ok(Err(GroupError::Unknown(why))) => return Err(ChangeError::Unknown(why)),
-            Ok(Err(error)) => return Err(unchanged(error)),
+            Ok(Err(error)) => return Err(not_proposed(error)),
             Err(_) => return Err(unknown()),
         };
         match replies.0.into_iter().next().map(|reply| reply.outcome) {
@@ -131,9 +131,9 @@ impl Group {
 
     /// Returns this replica's statistics for choosing a split point. Keyspaces missing from `rules`
     /// are ignored.
-    pub async fn split_points(&self, rules: Rules) -> Result<SplitPoints, GroupError> {
+    pub async fn split_points(&self, rules: EntityRules) -> Result<SplitPoints, GroupError> {
         let state = self.state.clone();
-        let sampled = blocking(&*self.environment.exec, move || state.median(&rules));
+        let sampled = blocking(&*self.context.exec, move || state.median(&rules));
         let sampled = sampled.await.map_err(|_| GroupError::Stopped)?;
         let (by_size, bytes) = sampled.map_err(|error| GroupError::Storage(error.to_string()))?;
         let arc = self.descriptor().and_then(|descriptor| descriptor.arc);
@@ -149,45 +149,47 @@ impl Group {
     }
 
     /// Decays the load histogram.
-    pub(crate) fn fade_load(&self) {
-        self.load.fade();
+    pub(crate) fn decay_load(&self) {
+        self.load.decay();
     }
 
     /// Returns whether this replica may have out-of-range keys.
-    pub(crate) fn is_untidy(&self) -> bool {
-        self.state.is_untidy()
+    pub(crate) fn needs_cleanup(&self) -> bool {
+        self.state.needs_cleanup()
     }
 
     /// Returns the replica's applied state.
-    pub(crate) fn state(&self) -> &SharedState {
+    pub(crate) fn state(&self) -> &AppliedState {
         &self.state
     }
 
     /// Returns an id of the store that changes when a snapshot replaces it.
-    pub(crate) fn store_name(&self) -> usize {
+    pub(crate) fn store_id(&self) -> usize {
         self.state.store_marker().as_ptr().addr()
     }
 
     /// Drops out-of-range keys. Occupies a thread for a full compaction.
-    pub(crate) async fn drop_foreign(&self) -> Result<bool, GroupError> {
-        let (exec, state) = (&*self.environment.exec, self.state.clone());
-        let rewritten = background(exec, move || state.rewrite()).await;
+    pub(crate) async fn drop_out_of_range(&self) -> Result<bool, GroupError> {
+        let (exec, state) = (&*self.context.exec, self.state.clone());
+        let rewritten = background(exec, move || state.compact_to_arc()).await;
         let failed = |error: io::Error| GroupError::Storage(error.to_string());
         let rewritten = rewritten.map_err(|_| GroupError::Stopped)?.map_err(failed)?;
         let state = self.state.clone();
-        let dropped = blocking(exec, move || state.is_free_of_foreign(&rewritten)).await;
+        let dropped = blocking(exec, move || state.mark_clean(&rewritten)).await;
         dropped.map_err(|_| GroupError::Stopped)?.map_err(failed)
     }
 }
 
 /// Converts a refused reshape to an error.
-fn refusal(refused: NotReshaped) -> ChangeError {
+fn refusal(refused: ReshapeRefusal) -> ChangeError {
     let why = match refused {
-        NotReshaped::Epoch { epoch } => return ChangeError::EpochPassed { epoch },
-        NotReshaped::Members | NotReshaped::Merging => return ChangeError::UnderWay,
-        NotReshaped::Replicas => "the plan does not list exactly the group's replicas",
-        NotReshaped::Position => "the position is outside the group's arc or at its start",
-        NotReshaped::Child => "the child's shard id is that of the parent or the meta group",
+        ReshapeRefusal::Epoch { epoch } => return ChangeError::StaleEpoch { epoch },
+        ReshapeRefusal::Members | ReshapeRefusal::Merging => return ChangeError::InProgress,
+        ReshapeRefusal::Replicas => "the plan does not list exactly the group's replicas",
+        ReshapeRefusal::Position => "the position is outside the group's arc or at its start",
+        ReshapeRefusal::SplitChild => {
+            "the child's shard id is that of the parent or the meta group"
+        }
     };
     ChangeError::Refused(why.to_owned())
 }

@@ -11,20 +11,20 @@ use openraft::{Config, SnapshotPolicy};
 use tokio_util::sync::CancellationToken;
 
 use crate::descriptor::Descriptor;
-use crate::environment::Environment;
+use crate::environment::HostContext;
 use crate::leadership::Raft;
 use crate::lease::Timing;
 use crate::log_store::LogStore;
-use crate::network::Networks;
-use crate::state_machine::{self, SharedState, Starting, StateMachine};
+use crate::network::NetworkFactory;
+use crate::state_machine::{self, AppliedState, Startup, StateMachine};
 use crate::types::ShardId;
 
 /// The parameters for starting a group.
-pub(crate) struct Start {
+pub(crate) struct GroupSpec {
     pub(crate) shard: ShardId,
     pub(crate) replica: ReplicaId,
     pub(crate) live: PathBuf,
-    pub(crate) state: SharedState,
+    pub(crate) state: AppliedState,
     pub(crate) initial: Descriptor,
     /// Whether the replica existed before this process started.
     pub(crate) restarted: bool,
@@ -34,37 +34,37 @@ pub(crate) struct Start {
 /// another local group, replay stops there and resumes once a leader reports it as committed again.
 /// The node serves its other groups meanwhile.
 pub(super) async fn start_core(
-    start: &Start,
-    environment: &Environment,
-    networks: Networks,
+    start: &GroupSpec,
+    context: &HostContext,
+    networks: NetworkFactory,
     config: Config,
     stop: &CancellationToken,
 ) -> Result<Raft, Error> {
-    let mut log = LogStore::new(environment.log.clone(), start.replica, environment.exec.clone());
+    let mut log = LogStore::new(context.log.clone(), start.replica, context.exec.clone());
     let config = Arc::new(config);
-    let mut starting = Arc::new(Starting::default());
+    let mut starting = Arc::new(Startup::default());
     loop {
-        let machine = StateMachine::new(state_machine::Parts {
+        let machine = StateMachine::new(state_machine::MachineParts {
             shared: start.state.clone(),
-            exec: environment.exec.clone(),
-            engines: environment.engines.clone(),
+            exec: context.exec.clone(),
+            engines: context.engines.clone(),
             live: start.live.clone(),
-            starting: starting.clone(),
-            observer: environment.observer.clone(),
+            startup: starting.clone(),
+            observer: context.observer.clone(),
             replica: start.replica,
-            births: environment.births.clone(),
+            local_groups: context.local_groups.clone(),
             stop: stop.clone(),
         });
         let id = start.replica.0;
         let core = Raft::new(id, config.clone(), networks.clone(), log.clone(), machine);
-        match environment.ticks.over(core).await {
+        match context.ticks.scope(core).await {
             Ok(raft) => {
                 starting.end();
                 return Ok(raft);
             }
             // Happens at most once: the second attempt replays nothing.
-            Err(_) if starting.has_put_off() => {
-                log = log.forgetting_what_is_committed();
+            Err(_) if starting.has_deferred() => {
+                log = log.without_commit_hint();
                 starting = Arc::new(starting.again());
             }
             Err(fatal) => return Err(Error::invalid(format!("group {}: {fatal}", start.shard))),

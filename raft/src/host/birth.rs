@@ -1,7 +1,7 @@
 //! Creates a split child on this node: checkpoints the parent, here or in advance (`expected`),
 //! rewrites the metadata, and registers the child in the log.
 //!
-//! `Point::SPLIT` lists the steps. A crash before registration leaves a directory that the next
+//! `Failpoint::SPLIT` lists the steps. A crash before registration leaves a directory that the next
 //! start removes; the parent's batch is not written yet, so it recreates the child. After
 //! registration, replaying the split leaves the child alone. A child destroyed in the meantime is
 //! remembered by id and not recreated.
@@ -15,20 +15,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_storage::state::{Engines, MetaName, OpenState, ReplicaState, checkpoint, key};
-use coracle_storage::{Error, Mutant, Point, ReplicaId};
+use coracle_storage::{Error, Failpoint, Mutant, ReplicaId};
 use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
-use super::opening::HOME;
-use super::{Condition, Host, Key, ended, home_bytes, make_room, told};
-use crate::apply::{BIRTH, GroupState};
-use crate::birth::{Birth, Nursery, Sealed, Start};
+use super::opening::INITIAL_DESCRIPTOR;
+use super::{Host, LockKey, ReplicaCondition, clear_dir, initial_bytes, log_callback, log_result};
+use crate::apply::{CHILD_START, GroupState};
+use crate::birth::{ChildSpec, FrozenReplica, LocalGroups, StartChild};
 use crate::descriptor::Descriptor;
 use crate::entry::encode_stored_membership;
 use crate::group::Group;
 use crate::snapshot::blocking;
-use crate::state_machine::{SharedState, applied_bytes, store_dir};
-use crate::turns::Turn;
+use crate::state_machine::{AppliedState, applied_bytes, store_dir};
+use crate::turns::KeyGuard;
 use crate::types::{ShardId, StoredMembership, id_bytes, log_id};
 
 /// Time for which the child campaigns on the node of the parent's leader; other replicas apply the
@@ -46,56 +46,59 @@ const PARENT_LOST: &str = "its parent was lost while it was being created";
 
 /// A created child that is not running yet. Holds its locks, so it cannot be created, opened or
 /// destroyed concurrently.
-struct Newborn {
+struct CreatedChild {
     replica: ReplicaId,
-    of: ReplicaId,
+    parent_id: ReplicaId,
     descriptor: Descriptor,
     live: PathBuf,
-    state: SharedState,
-    _turns: [Turn; 2],
+    state: AppliedState,
+    _guards: [KeyGuard; 2],
 }
 
-impl Nursery for Host {
-    fn bear(self: Arc<Self>, birth: Birth) -> BoxFuture<'static, Result<Option<Start>, Error>> {
+impl LocalGroups for Host {
+    fn create_child(
+        self: Arc<Self>,
+        spec: ChildSpec,
+    ) -> BoxFuture<'static, Result<Option<StartChild>, Error>> {
         Box::pin(async move {
-            let born = self.bear_once(birth).await?;
-            Ok(born.map(|newborn| -> Start {
-                let exec = self.environment.exec.clone();
+            let created_child = self.create_child_once(spec).await?;
+            Ok(created_child.map(|created| -> StartChild {
+                let exec = self.context.exec.clone();
                 Box::new(move || {
-                    exec.spawn("birth", Box::pin(async move { self.start_child(newborn).await }))
+                    exec.spawn("birth", Box::pin(async move { self.start_child(created).await }))
                 })
             }))
         })
     }
 
-    fn sealed(
+    fn wait_frozen(
         self: Arc<Self>,
         shard: ShardId,
         replica: ReplicaId,
         merge: u64,
-    ) -> BoxFuture<'static, Result<Sealed, Error>> {
-        Box::pin(async move { self.sealed_here(shard, replica, merge).await })
+    ) -> BoxFuture<'static, Result<FrozenReplica, Error>> {
+        Box::pin(async move { self.poll_frozen(shard, replica, merge).await })
     }
 }
 
 /// Poll interval while waiting for the local neighbour to freeze.
-const SEALED_POLL: Duration = Duration::from_millis(5);
+const FROZEN_POLL: Duration = Duration::from_millis(5);
 
 impl Host {
-    async fn sealed_here(
+    async fn poll_frozen(
         &self,
         shard: ShardId,
         replica: ReplicaId,
         merge: u64,
-    ) -> Result<Sealed, Error> {
+    ) -> Result<FrozenReplica, Error> {
         loop {
             let group = self.group(shard).filter(|group| group.replica() == replica);
-            if let Some(sealed) = group.as_ref().and_then(|group| group.sealed(merge)) {
+            if let Some(sealed) = group.as_ref().and_then(|group| group.frozen_replica(merge)) {
                 return Ok(sealed);
             }
             // A neighbour that is opening or catching up will freeze soon. If it is absent or
             // damaged, this replica cannot continue and is replaced.
-            if self.condition(replica) != Condition::Runs {
+            if self.condition(replica) != ReplicaCondition::Running {
                 let why = format!(
                     "replica {} of {shard}, to be absorbed, is not on this node",
                     replica.0
@@ -103,20 +106,20 @@ impl Host {
                 return Err(Error::invalid(why));
             }
             tokio::select! {
-                () = self.environment.stop.cancelled() => {
+                () = self.context.stop.cancelled() => {
                     return Err(Error::invalid("the node is stopping"));
                 }
-                () = tokio::time::sleep(SEALED_POLL) => {}
+                () = tokio::time::sleep(FROZEN_POLL) => {}
             }
         }
     }
 
-    async fn bear_once(&self, birth: Birth) -> Result<Option<Newborn>, Error> {
-        let Birth { descriptor, replica, of, .. } = &birth;
-        let (replica, of, shard) = (*replica, *of, ShardId(descriptor.shard));
-        let turns = [
-            self.turns.take(Key::Shard(shard)).await,
-            self.turns.take(Key::Replica(replica)).await,
+    async fn create_child_once(&self, spec: ChildSpec) -> Result<Option<CreatedChild>, Error> {
+        let ChildSpec { descriptor, replica, parent: parent_id, .. } = &spec;
+        let (replica, parent_id, shard) = (*replica, *parent_id, ShardId(descriptor.shard));
+        let guards = [
+            self.locks.lock(LockKey::Shard(shard)).await,
+            self.locks.lock(LockKey::Replica(replica)).await,
         ];
         if let Some(running) = self.group(shard) {
             // A plan that reuses a shard id would leave the arc without an owner.
@@ -127,35 +130,35 @@ impl Host {
                 return Err(Error::invalid(why));
             }
         }
-        if self.group(shard).is_some() || self.is_or_was_here(replica)? {
+        if self.group(shard).is_some() || self.ever_existed(replica)? {
             tracing::info!(%shard, replica = replica.0, "split child already exists or was destroyed");
-            self.environment.exec.reach(Point::SplitRepeated, of.0).await;
+            self.context.exec.failpoint(Failpoint::SplitRepeated, parent_id.0).await;
             return Ok(None);
         }
         let (live, descriptor) = (store_dir(&self.shards, replica.0), descriptor.clone());
-        let state = self.make_store(birth, &live).await?;
-        self.environment.exec.reach(Point::SplitMade, of.0).await;
-        if self.is_kept(of) {
+        let state = self.make_store(spec, &live).await?;
+        self.context.exec.failpoint(Failpoint::SplitMade, parent_id.0).await;
+        if self.has_failed(parent_id) {
             return Err(Error::invalid(format!("replica {}: {PARENT_LOST}", replica.0)));
         }
-        let log = &self.environment.log;
+        let log = &self.context.log;
         let (done, created) = oneshot::channel();
-        log.create(replica, told(done));
+        log.create(replica, log_callback(done));
         let (done, purged) = oneshot::channel();
-        log.purge(replica, BIRTH.index, id_bytes(&log_id(BIRTH)), told(done));
-        ended(created.await)?;
-        ended(purged.await)?;
-        self.environment.exec.reach(Point::SplitCreated, of.0).await;
-        Ok(Some(Newborn { replica, of, descriptor, live, state, _turns: turns }))
+        log.purge(replica, CHILD_START.index, id_bytes(&log_id(CHILD_START)), log_callback(done));
+        log_result(created.await)?;
+        log_result(purged.await)?;
+        self.context.exec.failpoint(Failpoint::SplitCreated, parent_id.0).await;
+        Ok(Some(CreatedChild { replica, parent_id, descriptor, live, state, _guards: guards }))
     }
 
     /// Returns whether a replica is in the log, was destroyed, or has only its state left.
-    pub(super) fn is_or_was_here(&self, replica: ReplicaId) -> Result<bool, Error> {
-        if self.is_kept(replica) {
+    pub(super) fn ever_existed(&self, replica: ReplicaId) -> Result<bool, Error> {
+        if self.has_failed(replica) {
             return Ok(true);
         }
-        match self.environment.log.state(replica) {
-            Err(Error::UnknownReplica(_)) => self.environment.log.was_destroyed(replica),
+        match self.context.log.state(replica) {
+            Err(Error::UnknownReplica(_)) => self.context.log.was_destroyed(replica),
             Ok(_) | Err(Error::Recovering { .. }) => Ok(true),
             Err(error) => Err(error),
         }
@@ -164,31 +167,31 @@ impl Host {
     /// Creates and opens the child's store in `live`; durable when it returns. A restart discards
     /// the checkpoint until the child's metadata is flushed, so it is never opened with the
     /// parent's.
-    async fn make_store(&self, birth: Birth, live: &Path) -> Result<SharedState, Error> {
-        let Birth { descriptor, replica, state, membership, of, store } = birth;
-        let child = match self.take_expected(replica).await? {
+    async fn make_store(&self, spec: ChildSpec, live: &Path) -> Result<AppliedState, Error> {
+        let ChildSpec { descriptor, replica, state, membership, parent: parent_id, store } = spec;
+        let child = match self.take_prepared(replica).await? {
             Some(child) => child,
             None => {
-                let (engines, dir) = (self.environment.engines.clone(), live.to_owned());
+                let (engines, dir) = (self.context.engines.clone(), live.to_owned());
                 let copy = move || copy_store(&*engines, &store, &dir);
                 self.off_thread(copy).await?
             }
         };
-        self.environment.exec.reach(Point::SplitCheckpointed, of.0).await;
-        let (fs, dir) = (self.environment.engines.fs(), live.to_owned());
+        self.context.exec.failpoint(Failpoint::SplitCheckpointed, parent_id.0).await;
+        let (fs, dir) = (self.context.engines.fs(), live.to_owned());
         let mut state = state;
-        if Mutant::ChildClockGoesBack.is_in() {
+        if Mutant::ChildClockGoesBack.enabled() {
             (state.clock, state.ceiling) = (0, 0);
         }
         let rewrite = move || {
             write_records(&child, &descriptor, state, &membership)?;
             child.flush()?;
-            SharedState::open(child).map_err(|error| Error::io(&dir, error))
+            AppliedState::open(child).map_err(|error| Error::io(&dir, error))
         };
         let child = self.off_thread(rewrite).await?;
-        self.environment.exec.reach(Point::SplitRewritten, of.0).await;
+        self.context.exec.failpoint(Failpoint::SplitRewritten, parent_id.0).await;
         let dir = live.to_owned();
-        self.off_thread(move || checkpoint::made(&*fs, &dir)).await?;
+        self.off_thread(move || checkpoint::finish_create(&*fs, &dir)).await?;
         Ok(child)
     }
 
@@ -196,32 +199,32 @@ impl Host {
         &self,
         job: impl FnOnce() -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        blocking(&*self.environment.exec, job).await.map_err(Error::invalid)?
+        blocking(&*self.context.exec, job).await.map_err(Error::invalid)?
     }
 
-    async fn start_child(self: Arc<Self>, newborn: Newborn) {
-        let Newborn { replica, of, descriptor, live, state, _turns } = newborn;
+    async fn start_child(self: Arc<Self>, created: CreatedChild) {
+        let CreatedChild { replica, parent_id, descriptor, live, state, _guards } = created;
         let shard = ShardId(descriptor.shard);
-        if self.is_kept(of) {
-            return self.does_not_run(replica, PARENT_LOST);
+        if self.has_failed(parent_id) {
+            return self.mark_failed(replica, PARENT_LOST);
         }
         match self.start(replica, live, state, descriptor, false).await {
             Ok(child) => {
-                self.environment.exec.reach(Point::SplitStarted, of.0).await;
-                let parent = self.groups().into_iter().find(|group| group.replica() == of);
+                self.context.exec.failpoint(Failpoint::SplitStarted, parent_id.0).await;
+                let parent = self.groups().into_iter().find(|group| group.replica() == parent_id);
                 let led_here = parent.is_some_and(|parent| parent.leads());
                 if led_here {
-                    lead_at_once(&child).await;
+                    campaign_until_elected(&child).await;
                 }
             }
-            Err(error) => self.does_not_run(replica, &format!("{shard}: {error}")),
+            Err(error) => self.mark_failed(replica, &format!("{shard}: {error}")),
         }
     }
 }
 
 /// Campaigns until the child has a leader. Its replicas are identical, and its clients are
 /// connected to the parent's leader.
-async fn lead_at_once(child: &Arc<Group>) {
+async fn campaign_until_elected(child: &Arc<Group>) {
     let until = tokio::time::Instant::now() + CAMPAIGN_MAX;
     let mut pause = CAMPAIGN_PAUSE_MIN;
     while child.status().leader.is_none() && tokio::time::Instant::now() < until {
@@ -237,8 +240,8 @@ pub(super) fn copy_store(
     parent: &ReplicaState,
     live: &Path,
 ) -> Result<ReplicaState, Error> {
-    make_room(engines, live)?;
-    checkpoint::making(&*engines.fs(), live)?;
+    clear_dir(engines, live)?;
+    checkpoint::mark_incomplete(&*engines.fs(), live)?;
     parent.checkpoint(live)?;
     ReplicaState::open(engines, live, OpenState { create: false })
 }
@@ -250,12 +253,12 @@ fn write_records(
     mut state: GroupState,
     membership: &StoredMembership,
 ) -> Result<(), Error> {
-    let mut overlay = store.overlay();
-    overlay.delete_raw(key::meta(MetaName::FOREIGN_FREE));
-    state.store_whole(&mut overlay);
-    overlay.put_meta(MetaName::APPLIED, applied_bytes(&log_id(BIRTH)));
+    let mut overlay = store.indexed_batch();
+    overlay.delete_raw(key::meta(MetaName::IN_RANGE_SINCE));
+    state.store_all(&mut overlay);
+    overlay.put_meta(MetaName::APPLIED, applied_bytes(&log_id(CHILD_START)));
     overlay.put_meta(MetaName::MEMBERSHIP, encode_stored_membership(membership));
-    let home: Bytes = home_bytes(descriptor);
-    overlay.put_meta(HOME, home);
+    let home: Bytes = initial_bytes(descriptor);
+    overlay.put_meta(INITIAL_DESCRIPTOR, home);
     store.write(overlay.into_batch())
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use coracle_storage::{ReplicaId, Space};
 use tokio::time::Instant;
 
-use super::log_budget::Fill;
+use super::log_budget::LogPressure;
 use super::{COMPACT_INTERVAL, Host};
 use crate::group::{Group, Keep, Purge, WaitsFor};
 
@@ -25,11 +25,11 @@ const FLUSH_PAUSE: Duration = Duration::from_secs(5);
 const FLUSH_INTERVAL: Duration = Duration::from_secs(300);
 /// Groups per additional flush each second, so that any number of groups is covered in about a
 /// minute.
-const GROUPS_FOR_EACH: usize = 64;
+const GROUPS_PER_FLUSH: usize = 64;
 /// A disk has ample space if at least one part in this many is free.
-const ROOMY_PART: u64 = 4;
+const AMPLE_SPACE_DIVISOR: u64 = 4;
 /// Free space that a store needs to open, or in addition to the data that it flushes.
-const STORE_ROOM: u64 = 16 << 20;
+const STORE_HEADROOM: u64 = 16 << 20;
 
 /// Per replica: the time of its last flush, its oldest segment then, and whether it was allowed to
 /// retain entries.
@@ -40,21 +40,21 @@ impl Host {
     /// entries. Also flushes every replica periodically, so that compaction sees current GC
     /// thresholds. Skips replicas that wait for another group, and flushes few per second to spread
     /// the I/O.
-    pub(super) async fn bound_log(self: Arc<Self>) {
+    pub(super) async fn run_log_purge(self: Arc<Self>) {
         let mut flushed = Flushed::new();
         loop {
             tokio::select! {
-                () = self.environment.stop.cancelled() => return,
+                () = self.context.stop.cancelled() => return,
                 () = tokio::time::sleep(COMPACT_INTERVAL) => {}
             }
             let groups = self.groups();
             for group in &groups {
                 group.forget_idle_transfer();
-                group.fade_load();
+                group.decay_load();
             }
             let kept = self.log_budget.kept(groups.len());
-            for _ in 0..at_once(groups.len()) {
-                if !self.free_oldest(&groups, kept, &mut flushed).await {
+            for _ in 0..flushes_per_round(groups.len()) {
+                if !self.purge_oldest(&groups, kept, &mut flushed).await {
                     break;
                 }
             }
@@ -69,23 +69,24 @@ impl Host {
 
     /// Flushes and purges the replica that pins the oldest segment, if the log is over budget.
     /// Returns false if no replica can free anything now.
-    async fn free_oldest(&self, groups: &[Arc<Group>], kept: u64, flushed: &mut Flushed) -> bool {
-        let roomy = self.space().is_some_and(|it| it.free_bytes >= it.total_bytes / ROOMY_PART);
-        let fill = || self.log_budget.fill(&self.environment.log.stats(), roomy);
-        let is_far_over = fill() >= Fill::FarOver;
-        self.environment.slots.hurries.store(is_far_over, Ordering::Relaxed);
+    async fn purge_oldest(&self, groups: &[Arc<Group>], kept: u64, flushed: &mut Flushed) -> bool {
+        let ample_space =
+            self.space().is_some_and(|it| it.free_bytes >= it.total_bytes / AMPLE_SPACE_DIVISOR);
+        let fill = || self.log_budget.pressure(&self.context.log.stats(), ample_space);
+        let is_far_over = fill() >= LogPressure::FarOver;
+        self.context.slots.unthrottled.store(is_far_over, Ordering::Relaxed);
         if !is_far_over {
             groups.iter().for_each(|group| group.forget_stragglers());
         }
         // One replica per call: the next call sees how much its purge freed.
-        for pin in self.environment.log.pinners() {
+        for pin in self.context.log.pins_by_age() {
             let fill = fill();
-            if fill == Fill::Within {
+            if fill == LogPressure::Within {
                 break;
             }
             let oldest = pin.replica;
             let lately = flushed.get(&oldest).filter(|(at, _, kept)| {
-                at.elapsed() < FLUSH_PAUSE && !(*kept && fill == Fill::Brimful)
+                at.elapsed() < FLUSH_PAUSE && !(*kept && fill == LogPressure::Critical)
             });
             match lately {
                 // Its last purge freed nothing, so try the next replica.
@@ -102,26 +103,28 @@ impl Host {
                 continue;
             }
             let keep = match fill {
-                Fill::Within | Fill::Over => Keep::Last(kept),
+                LogPressure::Within | LogPressure::Over => Keep::Last(kept),
                 // A snapshot in flight pins the log, so purging other groups further would free
                 // nothing.
-                Fill::FarOver if groups.iter().any(|group| group.followed().is_some()) => {
+                LogPressure::FarOver
+                    if groups.iter().any(|group| group.snapshot_index().is_some()) =>
+                {
                     Keep::Last(kept)
                 }
-                Fill::FarOver => Keep::Last(0),
-                Fill::Brimful => Keep::Nothing,
+                LogPressure::FarOver => Keep::Last(0),
+                LogPressure::Critical => Keep::Nothing,
             };
             let keeps = keep != Keep::Nothing;
             flushed.insert(oldest, (Instant::now(), pin.oldest_segment, keeps));
             let waits_for = match fill {
-                Fill::Within | Fill::Over => WaitsFor::All,
-                Fill::FarOver => WaitsFor::ThoseWhoCatchUp,
-                Fill::Brimful => WaitsFor::Nobody,
+                LogPressure::Within | LogPressure::Over => WaitsFor::All,
+                LogPressure::FarOver => WaitsFor::CatchingUp,
+                LogPressure::Critical => WaitsFor::NoFollower,
             };
             // A flush that runs out of space would stop the node.
             let needed = group.unflushed_bytes() + FLUSH_MARGIN;
             let flushes = self.space().is_some_and(|space| space.free_bytes >= needed);
-            free_log(group, Purge { keep, flushes, waits_for }).await;
+            purge_log(group, Purge { keep, flushes, waits_for }).await;
             return true;
         }
         false
@@ -132,36 +135,36 @@ impl Host {
         let space = self.space();
         let may_flush = |group: &&Arc<Group>| {
             let bytes = group.unflushed_bytes();
-            bytes > 0 && !group.is_busy() && has_room(space, bytes)
+            bytes > 0 && !group.is_busy() && has_space(space, bytes)
         };
         let replicas = groups.iter().filter(may_flush).map(|group| group.replica());
-        for replica in due(replicas, flushed, Instant::now(), at_once(groups.len())) {
+        for replica in due(replicas, flushed, Instant::now(), flushes_per_round(groups.len())) {
             let group = groups.iter().find(|group| group.replica() == replica);
             let group = group.expect("the replica is in the list");
             flushed.insert(replica, (Instant::now(), 0, true));
             let (keep, waits_for) = (Keep::Last(kept), WaitsFor::All);
-            free_log(group, Purge { keep, flushes: true, waits_for }).await;
+            purge_log(group, Purge { keep, flushes: true, waits_for }).await;
         }
     }
 
     /// Returns whether the disk has space for `bytes` plus a store's overhead.
-    pub(super) fn has_room(&self, bytes: u64) -> bool {
-        has_room(self.space(), bytes)
+    pub(super) fn has_space(&self, bytes: u64) -> bool {
+        has_space(self.space(), bytes)
     }
 
     fn space(&self) -> Option<Space> {
-        self.environment.engines.fs().space(&self.shards).ok()
+        self.context.engines.fs().space(&self.shards).ok()
     }
 }
 
-fn has_room(space: Option<Space>, bytes: u64) -> bool {
-    let needed = bytes.saturating_add(STORE_ROOM);
+fn has_space(space: Option<Space>, bytes: u64) -> bool {
+    let needed = bytes.saturating_add(STORE_HEADROOM);
     space.is_some_and(|space| space.free_bytes >= needed)
 }
 
 /// Returns the number of replicas that may be flushed per round.
-fn at_once(groups: usize) -> usize {
-    1 + groups / GROUPS_FOR_EACH
+fn flushes_per_round(groups: usize) -> usize {
+    1 + groups / GROUPS_PER_FLUSH
 }
 
 /// Returns up to `most` replicas that are due for a flush, longest-waiting first so that busy ones
@@ -181,7 +184,7 @@ fn due(
     due
 }
 
-async fn free_log(group: &Group, purge: Purge) {
+async fn purge_log(group: &Group, purge: Purge) {
     tracing::debug!(shard = %group.shard(), ?purge, "purging the log");
     if let Err(error) = group.compact(purge).await {
         tracing::warn!(shard = %group.shard(), %error, "failed to purge the log");
@@ -199,7 +202,7 @@ mod tests {
         for second in 1..=700 {
             let now = start + COMPACT_INTERVAL * second;
             let replicas = (0..REPLICAS).map(ReplicaId);
-            for replica in due(replicas, &flushed, now, at_once(REPLICAS as usize)) {
+            for replica in due(replicas, &flushed, now, flushes_per_round(REPLICAS as usize)) {
                 flushed.insert(replica, (now, 0, true));
             }
         }
@@ -210,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn where_they_are_more_than_the_disk_can_flush_each_has_its_turn() {
+    fn no_replica_starves_when_flushes_fall_behind() {
         let (start, mut flushed) = (Instant::now(), Flushed::new());
         for second in 1..=2_000 {
             let now = start + COMPACT_INTERVAL * second;

@@ -14,20 +14,20 @@ use super::Host;
 use crate::group::Group;
 
 /// Interval between checks for a replica that is due.
-const TURN_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between garbage scans of a replica.
-const LOOK_INTERVAL: Duration = Duration::from_secs(60);
+const SCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// Store bytes per additional second between scans. A scan reads 1% of the store and competes for
 /// the disk.
-const LOOKED_AT_A_SECOND: u64 = 64 << 20;
+const SCAN_BYTES_PER_SEC: u64 = 64 << 20;
 /// Interval at which an idle group's clock is advanced. Each advance costs every replica an entry
 /// and a flush.
 const AGE_INTERVAL: Duration = Duration::from_secs(600);
 /// Timeout of that advance, which delays the node's other groups.
-const AGE_MAX: Duration = Duration::from_secs(1);
+const AGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A replica's scan schedule.
-struct Looked {
+struct ScanState {
     at: Instant,
     /// The time of the group's last observed activity, and its applied index then.
     active: Instant,
@@ -36,45 +36,45 @@ struct Looked {
 
 impl Host {
     /// Collects garbage one replica at a time, yielding to manual compactions between ranges.
-    pub(super) async fn clear_garbage(self: Arc<Self>) {
-        let mut looked: BTreeMap<ReplicaId, Looked> = BTreeMap::new();
+    pub(super) async fn run_gc(self: Arc<Self>) {
+        let mut scanned: BTreeMap<ReplicaId, ScanState> = BTreeMap::new();
         loop {
             tokio::select! {
-                () = self.environment.stop.cancelled() => return,
-                () = tokio::time::sleep(TURN_INTERVAL) => {}
+                () = self.context.stop.cancelled() => return,
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
             let (groups, now) = (self.groups(), Instant::now());
-            looked.retain(|replica, _| groups.iter().any(|group| group.replica() == *replica));
+            scanned.retain(|replica, _| groups.iter().any(|group| group.replica() == *replica));
             for group in &groups {
                 let applied = group.status().applied.map_or(0, |applied| applied.index);
-                let first = Looked { at: now, active: now, applied };
-                let looked = looked.entry(group.replica()).or_insert(first);
-                if looked.applied != applied {
-                    (looked.applied, looked.active) = (applied, now);
-                } else if looked.active.elapsed() >= AGE_INTERVAL && group.leads() {
-                    looked.active = now;
+                let first = ScanState { at: now, active: now, applied };
+                let scanned = scanned.entry(group.replica()).or_insert(first);
+                if scanned.applied != applied {
+                    (scanned.applied, scanned.active) = (applied, now);
+                } else if scanned.active.elapsed() >= AGE_INTERVAL && group.leads() {
+                    scanned.active = now;
                     // This would block without a quorum. It is retried while the group stays idle.
-                    let _ = tokio::time::timeout(AGE_MAX, group.grow_older()).await;
+                    let _ = tokio::time::timeout(AGE_TIMEOUT, group.advance_clock()).await;
                 }
             }
             let is_due = |group: &&Arc<Group>| {
-                let pause = Duration::from_secs(group.state_bytes() / LOOKED_AT_A_SECOND);
+                let pause = Duration::from_secs(group.state_bytes() / SCAN_BYTES_PER_SEC);
                 let merge = group.merge_status();
-                looked[&group.replica()].at.elapsed() >= LOOK_INTERVAL + pause
+                scanned[&group.replica()].at.elapsed() >= SCAN_INTERVAL + pause
                     && merge.merging.is_none()
                     && merge.frozen.is_none()
             };
             // Pick the replica that has waited longest.
-            let due = groups.iter().filter(is_due).min_by_key(|group| looked[&group.replica()].at);
+            let due = groups.iter().filter(is_due).min_by_key(|group| scanned[&group.replica()].at);
             let Some(group) = due else { continue };
-            self.clear(group).await;
-            if let Some(looked) = looked.get_mut(&group.replica()) {
-                looked.at = Instant::now();
+            self.collect_garbage(group).await;
+            if let Some(scanned) = scanned.get_mut(&group.replica()) {
+                scanned.at = Instant::now();
             }
         }
     }
 
-    async fn clear(&self, group: &Group) {
+    async fn collect_garbage(&self, group: &Group) {
         let ranges = match group.garbage().await {
             Ok(ranges) => ranges,
             Err(error) => {
@@ -85,8 +85,8 @@ impl Host {
         let before = group.state_bytes();
         let count = ranges.len();
         for range in ranges {
-            let Ok(_turn) = self.reclaiming.clone().try_lock_owned() else { return };
-            if let Err(error) = group.rewrite_range(range).await {
+            let Ok(_guard) = self.reclaiming.clone().try_lock_owned() else { return };
+            if let Err(error) = group.compact_range(range).await {
                 // The disk may be full or the replica stopping. The next scan finds the rest.
                 tracing::info!(shard = %group.shard(), %error, "garbage collection postponed");
                 return;

@@ -23,39 +23,39 @@ pub struct LogBudget {
 
 /// The log's size relative to its budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fill {
+pub(super) enum LogPressure {
     Within,
     Over,
     /// Retained entries are purged too, and followers that need them get a snapshot. Only entries
     /// after a snapshot in flight stay, and it is sent unthrottled.
     FarOver,
     /// Entries after a snapshot in flight are purged too.
-    Brimful,
+    Critical,
 }
 
 impl LogBudget {
-    /// Classifies the log's size. With ample disk space (`roomy`) the log may keep growing for
+    /// Classifies the log's size. With ample disk space (`ample_space`) the log may keep growing for
     /// snapshot receivers: a large snapshot takes long, and without the following entries they
     /// would never catch up.
-    pub(super) fn fill(&self, log: &LogStats, roomy: bool) -> Fill {
-        let of = |used: u64, budget: u64, brim: u64| match used {
-            used if used <= budget => Fill::Within,
-            used if used <= budget.saturating_mul(2) => Fill::Over,
-            used if used <= budget.saturating_mul(brim) => Fill::FarOver,
-            _ => Fill::Brimful,
+    pub(super) fn pressure(&self, log: &LogStats, ample_space: bool) -> LogPressure {
+        let of = |used: u64, budget: u64, factor: u64| match used {
+            used if used <= budget => LogPressure::Within,
+            used if used <= budget.saturating_mul(2) => LogPressure::Over,
+            used if used <= budget.saturating_mul(factor) => LogPressure::FarOver,
+            _ => LogPressure::Critical,
         };
         // Disk use may overshoot more than memory, unless the disk is full.
-        let brim = match (log.full, roomy) {
+        let factor = match (log.full, ample_space) {
             (true, _) => 2,
             (false, false) => 4,
             (false, true) => u64::MAX,
         };
-        let used = of(log.bytes_on_disk, self.disk_bytes, brim);
+        let used = of(log.bytes_on_disk, self.disk_bytes, factor);
         // A full disk needs every segment that can be freed. The last one never can.
         let wanted = match log.segments {
-            2.. if log.waits_for_room => Fill::Brimful,
-            2.. if log.full => Fill::FarOver,
-            _ => Fill::Within,
+            2.. if log.waits_for_space => LogPressure::Critical,
+            2.. if log.full => LogPressure::FarOver,
+            _ => LogPressure::Within,
         };
         used.max(of(log.index_bytes, self.index_bytes, 2)).max(wanted)
     }
@@ -82,7 +82,7 @@ mod tests {
             queue_bytes: 0,
             last_sync: std::time::Duration::ZERO,
             full: false,
-            waits_for_room: false,
+            waits_for_space: false,
             pins: Vec::new(),
         }
     }
@@ -90,30 +90,36 @@ mod tests {
     #[test]
     fn either_limit_fills_the_log() {
         let budget = LogBudget { disk_bytes: 100, index_bytes: 10 };
-        for (disk, index, fill) in [
-            (100, 10, Fill::Within),
-            (101, 10, Fill::Over),
-            (100, 11, Fill::Over),
-            (200, 20, Fill::Over),
-            (201, 0, Fill::FarOver),
-            (400, 0, Fill::FarOver),
-            (401, 0, Fill::Brimful),
-            (0, 21, Fill::Brimful),
+        for (disk, index, pressure) in [
+            (100, 10, LogPressure::Within),
+            (101, 10, LogPressure::Over),
+            (100, 11, LogPressure::Over),
+            (200, 20, LogPressure::Over),
+            (201, 0, LogPressure::FarOver),
+            (400, 0, LogPressure::FarOver),
+            (401, 0, LogPressure::Critical),
+            (0, 21, LogPressure::Critical),
         ] {
-            assert_eq!(budget.fill(&log(disk, index), false), fill, "{disk} and {index}");
+            assert_eq!(budget.pressure(&log(disk, index), false), pressure, "{disk} and {index}");
         }
-        assert_eq!(budget.fill(&log(4_000, 0), true), Fill::FarOver);
+        assert_eq!(budget.pressure(&log(4_000, 0), true), LogPressure::FarOver);
         assert_eq!(
-            budget.fill(&log(0, 21), true),
-            Fill::Brimful,
+            budget.pressure(&log(0, 21), true),
+            LogPressure::Critical,
             "disk space does not raise the memory limit"
         );
-        assert_eq!(budget.fill(&LogStats { full: true, ..log(201, 0) }, true), Fill::Brimful);
+        assert_eq!(
+            budget.pressure(&LogStats { full: true, ..log(201, 0) }, true),
+            LogPressure::Critical
+        );
         let full = |segments, waits_for_room| {
-            budget.fill(&LogStats { full: true, segments, waits_for_room, ..log(10, 0) }, false)
+            budget.pressure(
+                &LogStats { full: true, segments, waits_for_space: waits_for_room, ..log(10, 0) },
+                false,
+            )
         };
-        assert_eq!([full(1, true), full(2, false)], [Fill::Within, Fill::FarOver]);
-        assert_eq!(full(2, true), Fill::Brimful);
+        assert_eq!([full(1, true), full(2, false)], [LogPressure::Within, LogPressure::FarOver]);
+        assert_eq!(full(2, true), LogPressure::Critical);
     }
 
     #[test]

@@ -15,16 +15,16 @@ use crate::snapshot::blocking;
 
 impl Host {
     /// Stops these replicas and prevents unopened ones from starting.
-    pub async fn lose(&self, replicas: &[ReplicaId], why: &str) {
+    pub async fn quarantine(&self, replicas: &[ReplicaId], why: &str) {
         let is_here = |replica: &&ReplicaId| {
-            !matches!(self.environment.log.state(**replica), Err(Error::UnknownReplica(_)))
+            !matches!(self.context.log.state(**replica), Err(Error::UnknownReplica(_)))
         };
         let here: Vec<ReplicaId> = replicas.iter().filter(is_here).copied().collect();
         let ended: Vec<Arc<Group>> = {
             // Hold the lock over both steps, so that none can start in between, or appear absent
             // and be recreated under its id.
             let mut groups = self.groups.write();
-            here.iter().for_each(|replica| self.does_not_run(*replica, why));
+            here.iter().for_each(|replica| self.mark_failed(*replica, why));
             let is_lost = |group: &Arc<Group>| here.contains(&group.replica());
             let ended = groups.values().filter(|group| is_lost(group)).cloned().collect();
             groups.retain(|_, group| !is_lost(group));
@@ -42,14 +42,14 @@ impl Host {
 
     /// Returns all replicas with a local store, including split children being created.
     pub async fn stores(&self) -> Vec<ReplicaId> {
-        let (engines, shards) = (self.environment.engines.clone(), self.shards.clone());
-        let names = blocking(&*self.environment.exec, move || engines.fs().read_dir(&shards)).await;
+        let (engines, shards) = (self.context.engines.clone(), self.shards.clone());
+        let names = blocking(&*self.context.exec, move || engines.fs().read_dir(&shards)).await;
         let names = names.ok().and_then(Result::ok).unwrap_or_default();
         names.iter().filter_map(|name| u64::from_str_radix(name, 16).ok().map(ReplicaId)).collect()
     }
 
     /// Returns the number of the log's newest durable batch.
     pub fn log_end(&self) -> u64 {
-        self.environment.log.durable_batch()
+        self.context.log.durable_batch()
     }
 }

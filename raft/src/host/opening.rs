@@ -12,23 +12,23 @@ use coracle_storage::log::Recovery;
 use coracle_storage::state::{Engines, MetaName, OpenState, ReplicaState, checkpoint};
 use coracle_storage::{Error, ReplicaId};
 
-use super::{Host, Key};
-use crate::apply::BIRTH;
+use super::{Host, LockKey};
+use crate::apply::CHILD_START;
 use crate::descriptor::Descriptor;
 use crate::snapshot::blocking;
-use crate::state_machine::{SharedState, applied_bytes, store_dir};
+use crate::state_machine::{AppliedState, applied_bytes, store_dir};
 use crate::types::log_id;
 use crate::wire::Reader;
 
 /// The local record of a replica's initial descriptor.
-pub(super) const HOME: MetaName = MetaName(0x80);
+pub(super) const INITIAL_DESCRIPTOR: MetaName = MetaName(0x80);
 
 impl Host {
     /// Starts every intact replica, concurrently so that one waiting for a merge neighbour blocks
     /// no other. Removes the leftovers of creations and destructions that a crash interrupted. Call
     /// it once, before creating or destroying any replica.
     pub async fn open_all(&self, recovery: &Recovery) -> Result<(), Error> {
-        let (engines, shards) = (self.environment.engines.clone(), self.shards.clone());
+        let (engines, shards) = (self.context.engines.clone(), self.shards.clone());
         let settle = move || {
             let fs = engines.fs();
             let made = fs.create_dir_all(&shards).and_then(|()| match shards.parent() {
@@ -37,9 +37,9 @@ impl Host {
                 None => Ok(()),
             });
             made.map_err(|error| Error::io(&shards, error))?;
-            checkpoint::settle(&*fs, &shards)
+            checkpoint::recover(&*fs, &shards)
         };
-        let names = blocking(&*self.environment.exec, settle).await.map_err(Error::invalid)??;
+        let names = blocking(&*self.context.exec, settle).await.map_err(Error::invalid)??;
         let damaged: Vec<ReplicaId> = recovery.recovering.iter().map(|d| d.replica).collect();
         // A damaged log may have lost replicas without a trace.
         let may_have_lost = recovery.lossy || !damaged.is_empty();
@@ -51,7 +51,7 @@ impl Host {
                 tracing::warn!(name, "ignoring a directory that is not a replica's");
                 continue;
             };
-            if damaged.contains(&replica) || self.is_kept(replica) {
+            if damaged.contains(&replica) || self.has_failed(replica) {
                 missing.remove(&replica);
                 continue;
             }
@@ -59,24 +59,24 @@ impl Host {
                 missing.remove(&replica);
                 whole.push(replica);
             } else if recovery.destroyed.contains(&replica) {
-                let (engines, dir) = (self.environment.engines.clone(), self.shards.join(&name));
-                let removed = blocking(&*self.environment.exec, move || engines.destroy(&dir));
+                let (engines, dir) = (self.context.engines.clone(), self.shards.join(&name));
+                let removed = blocking(&*self.context.exec, move || engines.destroy(&dir));
                 removed.await.map_err(Error::invalid)??;
             } else if may_have_lost {
-                self.does_not_run(replica, "its state exists, but the log has lost some replicas");
+                self.mark_failed(replica, "its state exists, but the log has lost some replicas");
             } else {
                 self.remove_unknown(replica, self.shards.join(&name)).await?;
             }
         }
         // Mark these first: an opening replica may look one of them up.
         for replica in missing {
-            self.does_not_run(replica, "its log exists, but its state is missing");
+            self.mark_failed(replica, "its log exists, but its state is missing");
         }
         // Open only after the cleanup, because a parent recreates its child as soon as it runs.
         let opened = whole.into_iter().map(|replica| async move {
             // The node serves its other replicas.
             if let Err(error) = self.open(replica).await {
-                self.did_not_open(replica, &error);
+                self.on_open_error(replica, &error);
             }
         });
         futures_util::future::join_all(opened).await;
@@ -85,35 +85,35 @@ impl Host {
 
     /// Handles a failed open. On a full disk the replica may be intact, so it is retried once space
     /// is free.
-    fn did_not_open(&self, replica: ReplicaId, error: &Error) {
-        if matches!(error, Error::Full { .. }) || !self.has_room(0) {
+    fn on_open_error(&self, replica: ReplicaId, error: &Error) {
+        if matches!(error, Error::Full { .. }) || !self.has_space(0) {
             tracing::error!(replica = replica.0, %error, "replica needs free disk space to open");
-            self.without_room.lock().insert(replica);
+            self.awaiting_space.lock().insert(replica);
         } else {
-            self.does_not_run(replica, &error.to_string());
+            self.mark_failed(replica, &error.to_string());
         }
     }
 
     /// Opens the replicas that lacked disk space at startup.
-    pub(super) async fn open_what_waits_for_room(&self) {
-        let waiting: Vec<ReplicaId> = self.without_room.lock().iter().copied().collect();
+    pub(super) async fn open_awaiting_space(&self) {
+        let waiting: Vec<ReplicaId> = self.awaiting_space.lock().iter().copied().collect();
         for replica in waiting {
-            let _turn = self.turns.take(Key::Replica(replica)).await;
+            let _guard = self.locks.lock(LockKey::Replica(replica)).await;
             // The disk is still full, or the replica was destroyed meanwhile.
-            if !self.has_room(0) || !self.without_room.lock().remove(&replica) {
+            if !self.has_space(0) || !self.awaiting_space.lock().remove(&replica) {
                 continue;
             }
             match self.open(replica).await {
                 Ok(()) => {
                     tracing::info!(replica = replica.0, "replica opened after disk space was freed")
                 }
-                Err(error) => self.did_not_open(replica, &error),
+                Err(error) => self.on_open_error(replica, &error),
             }
         }
     }
 
-    pub(super) fn does_not_run(&self, replica: ReplicaId, why: &str) {
-        if self.is_kept(replica) {
+    pub(super) fn mark_failed(&self, replica: ReplicaId, why: &str) {
+        if self.has_failed(replica) {
             return;
         }
         tracing::error!(replica = replica.0, why, "replica is not running");
@@ -125,32 +125,32 @@ impl Host {
     /// inspection. Requires an intact log, because the state shows a replica's activity only after
     /// a flush.
     async fn remove_unknown(&self, replica: ReplicaId, dir: PathBuf) -> Result<(), Error> {
-        let engines = self.environment.engines.clone();
-        let removed = blocking(&*self.environment.exec, move || {
-            let never_took_part = never_took_part(&*engines, &dir);
-            if never_took_part {
+        let engines = self.context.engines.clone();
+        let removed = blocking(&*self.context.exec, move || {
+            let was_never_active = was_never_active(&*engines, &dir);
+            if was_never_active {
                 tracing::info!(dir = %dir.display(), "removing a replica whose creation was interrupted");
                 engines.destroy(&dir)?;
             }
-            Ok::<bool, Error>(never_took_part)
+            Ok::<bool, Error>(was_never_active)
         });
         if !removed.await.map_err(Error::invalid)?? {
-            self.does_not_run(replica, "its state exists, but the log has lost it");
+            self.mark_failed(replica, "its state exists, but the log has lost it");
         }
         Ok(())
     }
 
     async fn open(&self, replica: ReplicaId) -> Result<(), Error> {
         let live = store_dir(&self.shards, replica.0);
-        let (engines, dir) = (self.environment.engines.clone(), live.clone());
-        let opened = blocking(&*self.environment.exec, move || {
+        let (engines, dir) = (self.context.engines.clone(), live.clone());
+        let opened = blocking(&*self.context.exec, move || {
             let store = ReplicaState::open(&*engines, &dir, OpenState { create: false })?;
-            let home = read_home(&store, &dir)?;
-            let state = SharedState::open(store).map_err(|error| Error::io(&dir, error))?;
+            let home = read_initial(&store, &dir)?;
+            let state = AppliedState::open(store).map_err(|error| Error::io(&dir, error))?;
             Ok::<_, Error>((home, state))
         });
         let (initial, state) = opened.await.map_err(Error::invalid)??;
-        let purged = self.environment.log.state(replica)?.purged.map(|(index, _)| index);
+        let purged = self.context.log.state(replica)?.purged.map(|(index, _)| index);
         let applied = state.applied().index;
         if purged.is_some_and(|purged| purged > applied) {
             return Err(Error::invalid(format!(
@@ -163,48 +163,48 @@ impl Host {
 
 /// Removes the leftovers of a failed creation from the directory of a replica unknown to the log.
 /// Fails if the replica may have been active.
-pub(super) fn make_room(engines: &dyn Engines, dir: &Path) -> Result<(), Error> {
+pub(super) fn clear_dir(engines: &dyn Engines, dir: &Path) -> Result<(), Error> {
     let fs = engines.fs();
     // A failed child creation leaves a copy of the parent's state.
-    let was_never_made = checkpoint::is_making(&*fs, dir)?;
-    if !was_never_made && !never_took_part(engines, dir) {
+    let was_never_made = checkpoint::is_incomplete(&*fs, dir)?;
+    if !was_never_made && !was_never_active(engines, dir) {
         let why = format!("{}: the log has lost the replica of this state", dir.display());
         return Err(Error::invalid(why));
     }
     engines.destroy(dir)?;
-    if was_never_made { checkpoint::made(&*fs, dir) } else { Ok(()) }
+    if was_never_made { checkpoint::finish_create(&*fs, dir) } else { Ok(()) }
 }
 
 /// Returns whether a directory has no store, or a new or split-off store that never applied an
 /// entry. False if it cannot be read.
-fn never_took_part(engines: &dyn Engines, dir: &Path) -> bool {
+fn was_never_active(engines: &dyn Engines, dir: &Path) -> bool {
     match ReplicaState::open(engines, dir, OpenState { create: false }) {
         Ok(store) => {
             let applied = store.applied_bytes();
-            applied.is_none_or(|applied| applied == applied_bytes(&log_id(BIRTH)))
+            applied.is_none_or(|applied| applied == applied_bytes(&log_id(CHILD_START)))
         }
         Err(Error::Io { source, .. }) => source.kind() == ErrorKind::NotFound,
         Err(_) => false,
     }
 }
 
-pub(super) fn write_home(store: &ReplicaState, initial: &Descriptor) -> Result<(), Error> {
-    let mut overlay = store.overlay();
-    overlay.put_meta(HOME, home_bytes(initial));
+pub(super) fn write_initial(store: &ReplicaState, initial: &Descriptor) -> Result<(), Error> {
+    let mut overlay = store.indexed_batch();
+    overlay.put_meta(INITIAL_DESCRIPTOR, initial_bytes(initial));
     store.write(overlay.into_batch())?;
     store.flush().map(drop)
 }
 
-pub(super) fn home_bytes(descriptor: &Descriptor) -> Bytes {
+pub(super) fn initial_bytes(descriptor: &Descriptor) -> Bytes {
     let mut bytes = BytesMut::new();
     bytes.put_u8(1);
     descriptor.put(&mut bytes);
     bytes.freeze()
 }
 
-fn read_home(store: &ReplicaState, dir: &Path) -> Result<Descriptor, Error> {
+fn read_initial(store: &ReplicaState, dir: &Path) -> Result<Descriptor, Error> {
     let damaged = |why: &str| Error::corruption(dir, 0, why.to_owned());
-    let bytes = store.meta(HOME)?;
+    let bytes = store.meta(INITIAL_DESCRIPTOR)?;
     let mut bytes = bytes.ok_or_else(|| damaged("the store has no initial descriptor"))?;
     if bytes.try_get_u8() != Ok(1) {
         return Err(damaged("the store's initial descriptor has an unknown format"));

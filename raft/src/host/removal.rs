@@ -11,7 +11,7 @@ use coracle_storage::{Error, ReplicaId};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{Host, Key, ended, told};
+use super::{Host, LockKey, log_callback, log_result};
 use crate::snapshot::blocking;
 use crate::state_machine::store_dir;
 use crate::types::ShardId;
@@ -22,15 +22,15 @@ const REMEMBERED: usize = 1_024;
 /// Interval at which older ids are forgotten, and the minimum time that each is remembered.
 const FORGET_INTERVAL: Duration = Duration::from_secs(3_600);
 
-type Answer = oneshot::Sender<Result<(), Arc<Error>>>;
+type Waiter = oneshot::Sender<Result<(), Arc<Error>>>;
 
 /// Destructions in progress and their waiters.
 #[derive(Default)]
-pub(super) struct Destroying(Mutex<BTreeMap<ReplicaId, Vec<Answer>>>);
+pub(super) struct Destroying(Mutex<BTreeMap<ReplicaId, Vec<Waiter>>>);
 
 impl Destroying {
     /// Registers a waiter. Returns true for the first, which runs the destruction.
-    fn join(&self, replica: ReplicaId, answer: Answer) -> bool {
+    fn join(&self, replica: ReplicaId, answer: Waiter) -> bool {
         let mut destroying = self.0.lock();
         let first = !destroying.contains_key(&replica);
         let waiting = destroying.entry(replica).or_default();
@@ -40,25 +40,25 @@ impl Destroying {
         first
     }
 
-    fn end(&self, replica: ReplicaId) -> Vec<Answer> {
+    fn end(&self, replica: ReplicaId) -> Vec<Waiter> {
         self.0.lock().remove(&replica).unwrap_or_default()
     }
 }
 
 /// A guard that releases a destruction's waiters, even if its task is dropped.
-struct Ending {
+struct DestroyGuard {
     host: Arc<Host>,
     replica: ReplicaId,
     result: Option<Result<(), Arc<Error>>>,
 }
 
-impl Ending {
-    fn tell(mut self, result: Result<(), Error>) {
+impl DestroyGuard {
+    fn finish(mut self, result: Result<(), Error>) {
         self.result = Some(result.map_err(Arc::new));
     }
 }
 
-impl Drop for Ending {
+impl Drop for DestroyGuard {
     fn drop(&mut self) {
         for answer in self.host.destroying.end(self.replica) {
             // Without a result, dropping the sender wakes the waiter.
@@ -80,22 +80,22 @@ impl Host {
     ) -> Result<(), Error> {
         let (answer, destroyed) = oneshot::channel();
         if self.destroying.join(replica, answer) {
-            let ending = Ending { host: self.clone(), replica, result: None };
+            let guard = DestroyGuard { host: self.clone(), replica, result: None };
             let destroy = async move {
-                let result = ending.host.destroy_whole(shard, replica).await;
-                ending.tell(result);
+                let result = guard.host.destroy_replica(shard, replica).await;
+                guard.finish(result);
             };
-            self.environment.exec.spawn("destroy", Box::pin(destroy));
+            self.context.exec.spawn("destroy", Box::pin(destroy));
         }
         let destroyed =
             destroyed.await.map_err(|_| Error::invalid("the node is stopping".to_owned()))?;
         destroyed.map_err(|error| Error::invalid(error.to_string()))
     }
 
-    async fn destroy_whole(&self, shard: ShardId, replica: ReplicaId) -> Result<(), Error> {
-        let _shard = self.turns.take(Key::Shard(shard)).await;
-        let _replica = self.turns.take(Key::Replica(replica)).await;
-        self.remove_expected(replica).await?;
+    async fn destroy_replica(&self, shard: ShardId, replica: ReplicaId) -> Result<(), Error> {
+        let _shard = self.locks.lock(LockKey::Shard(shard)).await;
+        let _replica = self.locks.lock(LockKey::Replica(replica)).await;
+        self.remove_prepared(replica).await?;
         let running = self.groups().into_iter().find(|group| group.replica() == replica);
         if let Some(group) = running {
             let its = group.shard();
@@ -107,20 +107,20 @@ impl Host {
             group.shutdown().await;
             group.close().await?;
         }
-        let log = &self.environment.log;
+        let log = &self.context.log;
         if !log.was_destroyed(replica)? {
             if matches!(log.state(replica), Err(Error::UnknownReplica(_))) {
                 // Never created. A delayed create command must find it destroyed.
                 let (done, created) = oneshot::channel();
-                log.create(replica, told(done));
-                ended(created.await)?;
+                log.create(replica, log_callback(done));
+                log_result(created.await)?;
             }
             let (done, destroyed) = oneshot::channel();
-            log.destroy(replica, told(done));
-            ended(destroyed.await)?;
+            log.destroy(replica, log_callback(done));
+            log_result(destroyed.await)?;
         }
         self.failed.lock().retain(|(failed, _)| *failed != replica);
-        self.without_room.lock().remove(&replica);
+        self.awaiting_space.lock().remove(&replica);
         // After a crash here, the next start sees the destroy record and deletes the directory.
         self.remove_dir(store_dir(&self.shards, replica.0)).await
     }
@@ -130,21 +130,21 @@ impl Host {
         let mut seen = BTreeSet::new();
         loop {
             tokio::select! {
-                () = self.environment.stop.cancelled() => return,
+                () = self.context.stop.cancelled() => return,
                 () = tokio::time::sleep(FORGET_INTERVAL) => {}
             }
-            let destroyed = self.environment.log.destroyed();
+            let destroyed = self.context.log.destroyed();
             for replica in forgettable(&destroyed, &seen) {
                 // A failure is retried in the next round.
-                self.environment.log.forget(replica, Box::new(|_| {}));
+                self.context.log.forget(replica, Box::new(|_| {}));
             }
             seen = destroyed.into_iter().collect();
         }
     }
 
     async fn remove_dir(&self, dir: PathBuf) -> Result<(), Error> {
-        let engines = self.environment.engines.clone();
-        let removed = blocking(&*self.environment.exec, move || engines.destroy(&dir)).await;
+        let engines = self.context.engines.clone();
+        let removed = blocking(&*self.context.exec, move || engines.destroy(&dir)).await;
         removed.map_err(Error::invalid)?
     }
 }
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_destroyed_replicas_and_those_of_a_moment_ago_are_remembered() {
+    fn newest_and_recently_destroyed_ids_are_kept() {
         let ids = |range: std::ops::Range<u64>| range.map(ReplicaId).collect::<Vec<_>>();
         let all = REMEMBERED as u64 + 10;
         let seen = ids(5..all).into_iter().collect();

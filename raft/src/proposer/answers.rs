@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use coracle_storage::Mutant;
 
-use super::queue::Item;
-use super::{Answer, Written};
+use super::queue::QueueItem;
+use super::{WriteSender, Written};
 use crate::error::{GroupError, Outcome};
-use crate::leadership::Leadership;
+use crate::leadership::RaftStatus;
 use crate::types::Replies;
 
 /// An entry submitted to openraft.
@@ -16,23 +16,25 @@ pub(super) struct Proposed {
         crate::types::TypeConfig,
         openraft::raft::ClientWriteResult<crate::types::TypeConfig>,
     >,
-    pub(super) leadership: Leadership,
+    pub(super) leadership: RaftStatus,
     pub(super) lease: Duration,
 }
 
 /// Waits until the entry is applied, is refused, or has an unknown outcome.
-pub(super) async fn applied(proposed: Result<Proposed, GroupError>) -> Result<Replies, GroupError> {
+pub(super) async fn wait_applied(
+    proposed: Result<Proposed, GroupError>,
+) -> Result<Replies, GroupError> {
     use openraft::errors::ClientWriteError;
     let Proposed { mut receiver, leadership, lease } = proposed?;
-    let mut patience = lease;
+    let mut timeout = lease;
     let answer = loop {
-        match tokio::time::timeout(patience, &mut receiver).await {
+        match tokio::time::timeout(timeout, &mut receiver).await {
             Ok(answer) => break answer,
             // The caller learns the outcome sooner by retrying the request id on the next leader.
-            Err(_) if leadership.has_lost_its_majority(lease) => {
+            Err(_) if leadership.has_lost_quorum(lease) => {
                 return Err(GroupError::Unknown("the leader has lost its majority".to_owned()));
             }
-            Err(_) => patience = lease / 5,
+            Err(_) => timeout = lease / 5,
         }
     };
     match answer {
@@ -45,14 +47,14 @@ pub(super) async fn applied(proposed: Result<Proposed, GroupError>) -> Result<Re
     }
 }
 
-pub(super) fn answer_all(
-    answers: Vec<(Answer, Duration)>,
+pub(super) fn reply_all(
+    answers: Vec<(WriteSender, Duration)>,
     result: Result<Replies, GroupError>,
     replicated: Duration,
 ) {
     match result {
         Ok(mut replies) => {
-            if Mutant::SwapsAnswers.is_in() {
+            if Mutant::SwapsAnswers.enabled() {
                 replies.0.reverse();
             }
             assert_eq!(
@@ -73,10 +75,10 @@ pub(super) fn answer_all(
     }
 }
 
-pub(super) fn refuse(item: Item, error: &GroupError) {
+pub(super) fn refuse(item: QueueItem, error: &GroupError) {
     assert!(error.outcome() == Outcome::NotApplied, "an unproposed write must fail as not applied");
     match item {
-        Item::Write(waiting) => drop(waiting.answer.send(Err(error.clone()))),
-        Item::Own(_, _, answer) => drop(answer.send(Err(error.clone()))),
+        QueueItem::Write(waiting) => drop(waiting.answer.send(Err(error.clone()))),
+        QueueItem::Internal(_, _, answer) => drop(answer.send(Err(error.clone()))),
     }
 }

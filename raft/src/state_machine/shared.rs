@@ -10,19 +10,21 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use coracle_storage::state::{AtHand, Batch, Engine, Filter, FilterState, MetaName, ReplicaState};
+use coracle_storage::state::{
+    Batch, CachedReads, Engine, Filter, FilterState, MetaName, ReplicaState,
+};
 use openraft::EntryPayload;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::BATCH_BYTES_MAX;
-use crate::apply::{Applied, Child, GroupState, Membership, MergeState, Neighbour, apply};
+use crate::apply::{Applied, GroupState, Membership, MergeState, Neighbour, SplitChild, apply};
 use crate::command::{self, AbsorbShard};
-use crate::dedup::Remembered;
+use crate::dedup::DedupSize;
 use crate::descriptor::Descriptor;
 use crate::entry::{decode_stored_membership, encode_stored_membership, get_log_id, put_log_id};
 use crate::history::History;
-use crate::rules::Rules;
+use crate::rules::EntityRules;
 use crate::types::{Entry, LogId, Position, Replies, StoredMembership, position};
 
 /// Keys sampled to find the median: about 1% error, in a few milliseconds.
@@ -32,53 +34,53 @@ mod ahead;
 mod merge;
 mod view;
 
-use ahead::Later;
-pub(crate) use merge::Sealing;
-use merge::{Durable, foreign_free_from};
-pub use view::ReadState;
+use ahead::ChildBacklog;
+pub(crate) use merge::PendingFlush;
+use merge::{DurableProgress, decode_clean_epoch};
+pub use view::ReadView;
 
 /// A shared handle to a replica's applied state.
 #[derive(Clone)]
-pub(crate) struct SharedState(pub(super) Arc<Shared>);
+pub(crate) struct AppliedState(pub(super) Arc<Inner>);
 
-pub(super) struct Shared {
+pub(super) struct Inner {
     /// The store and its metadata. Locked during store writes, so only blocking threads may take
     /// it.
-    pub(super) current: RwLock<Current>,
+    pub(super) current: RwLock<LiveState>,
     /// A summary as of the last batch, for async tasks; never locked during a write. Updated under
     /// `current`, so it is never older than an earlier view.
-    seen: RwLock<Seen>,
+    summary: RwLock<Summary>,
     applied: watch::Sender<Position>,
-    /// See [`SharedState::taken_over_at`].
-    taken_over_at: watch::Sender<u64>,
+    /// See [`AppliedState::inherited_at`].
+    inherited_at: watch::Sender<u64>,
     /// Whether the store is permanently closed. Locked throughout a swap, so closing waits for it
     /// and prevents later swaps.
     closed: Mutex<bool>,
     /// Whether the state machine is waiting on another local group, for an unbounded time.
     busy: AtomicBool,
     /// Whether the last flush failed for lack of disk space.
-    lacks_room: AtomicBool,
+    disk_full: AtomicBool,
 }
 
 /// A guard that marks the state machine as waiting on another group.
-pub(super) struct Busy(SharedState);
+pub(super) struct BusyGuard(AppliedState);
 
-impl Busy {
-    pub(super) fn new(shared: &SharedState) -> Busy {
+impl BusyGuard {
+    pub(super) fn new(shared: &AppliedState) -> BusyGuard {
         shared.0.busy.store(true, Ordering::Release);
-        Busy(shared.clone())
+        BusyGuard(shared.clone())
     }
 }
 
-impl Drop for Busy {
+impl Drop for BusyGuard {
     fn drop(&mut self) {
         self.0.0.busy.store(false, Ordering::Release);
     }
 }
 
-struct Seen {
+struct Summary {
     /// The handle for cached reads; `None` once the store is closing.
-    at_hand: Option<AtHand>,
+    cached_reads: Option<CachedReads>,
     position: Position,
     membership: Arc<StoredMembership>,
     filter: Arc<Filter>,
@@ -90,24 +92,24 @@ struct Seen {
     engine: Weak<dyn Engine>,
     /// Expires when the store is closed.
     open: Weak<()>,
-    foreign_free: Option<u64>,
-    can_tell: bool,
+    clean_epoch: Option<u64>,
+    has_rules: bool,
     merge: MergeState,
-    durable: Durable,
-    remembered: Remembered,
+    durable: DurableProgress,
+    dedup_size: DedupSize,
 }
 
-pub(super) struct Current {
+pub(super) struct LiveState {
     /// `None` during a snapshot swap and after closing.
     pub(super) store: Option<ReplicaState>,
     group: GroupState,
     pub(super) last_applied: Option<LogId>,
     pub(super) membership: Arc<StoredMembership>,
-    durable: Durable,
+    durable: DurableProgress,
     /// The epoch at which this store had no out-of-range keys. Not replicated.
-    foreign_free: Option<u64>,
+    clean_epoch: Option<u64>,
     /// The batches retained for a prepared child store.
-    later: Option<Later>,
+    backlog: Option<ChildBacklog>,
 }
 
 /// A group's replicated clock and version ceiling.
@@ -120,23 +122,24 @@ pub(crate) struct ClockAndCeiling {
     pub(crate) frozen: bool,
 }
 
-impl SharedState {
+impl AppliedState {
     /// Loads the durable state from a store.
     pub(crate) fn open(store: ReplicaState) -> io::Result<Self> {
-        let current = Current::load(store)?;
+        let current = LiveState::load(store)?;
         let at = current.last_applied.as_ref().map(position).unwrap_or_default();
-        let seen = current.seen();
-        let (applied, taken_over_at) =
-            (watch::Sender::new(at), watch::Sender::new(current.taken_over_at()));
-        let (current, seen, closed) = (RwLock::new(current), RwLock::new(seen), Mutex::default());
-        let (busy, lacks_room) = Default::default();
-        let shared = Shared { current, seen, applied, taken_over_at, closed, busy, lacks_room };
+        let summary = current.summary();
+        let (applied, inherited_at) =
+            (watch::Sender::new(at), watch::Sender::new(current.inherited_at()));
+        let (current, summary, closed) =
+            (RwLock::new(current), RwLock::new(summary), Mutex::default());
+        let (busy, disk_full) = Default::default();
+        let shared = Inner { current, summary, applied, inherited_at, closed, busy, disk_full };
         Ok(Self(Arc::new(shared)))
     }
 
     /// Returns whether the last flush failed for lack of disk space.
-    pub(crate) fn lacks_room(&self) -> bool {
-        self.0.lacks_room.load(Ordering::Acquire)
+    pub(crate) fn disk_full(&self) -> bool {
+        self.0.disk_full.load(Ordering::Acquire)
     }
 
     /// Returns whether a flush would wait for a split or merge with another local group.
@@ -162,52 +165,52 @@ impl SharedState {
     }
 
     pub(crate) fn clock_and_ceiling(&self) -> ClockAndCeiling {
-        let seen = self.0.seen.read();
+        let summary = self.0.summary.read();
         ClockAndCeiling {
-            clock: seen.clock,
-            ceiling: seen.ceiling,
-            term: seen.position.term,
-            frozen: seen.merge.frozen.is_some(),
+            clock: summary.clock,
+            ceiling: summary.ceiling,
+            term: summary.position.term,
+            frozen: summary.merge.frozen.is_some(),
         }
     }
 
     pub(crate) fn descriptor(&self) -> Option<Descriptor> {
-        self.0.seen.read().descriptor.clone()
+        self.0.summary.read().descriptor.clone()
     }
 
     /// Returns a keyspace's GC threshold and the descriptor, which is `None` while frozen.
-    pub(crate) fn kept(&self, keyspace: u32) -> (u64, Option<Descriptor>) {
-        let seen = self.0.seen.read();
-        let descriptor = seen.descriptor.clone().filter(|_| seen.merge.frozen.is_none());
-        (seen.history.threshold(keyspace), descriptor)
+    pub(crate) fn threshold_and_descriptor(&self, keyspace: u32) -> (u64, Option<Descriptor>) {
+        let summary = self.0.summary.read();
+        let descriptor = summary.descriptor.clone().filter(|_| summary.merge.frozen.is_none());
+        (summary.history.threshold(keyspace), descriptor)
     }
 
     /// Returns the retention state as of the last batch.
     pub(crate) fn history(&self) -> History {
-        self.0.seen.read().history.clone()
+        self.0.summary.read().history.clone()
     }
 
     /// Flushes and compacts the whole store. Returns its size before and after. Blocks.
     pub(crate) fn reclaim(&self) -> io::Result<(u64, u64)> {
         let store = self.store()?;
-        self.seal()?;
+        self.flush()?;
         let before = store.engine().approximate_bytes();
         store.compact(None).map_err(io::Error::other)?;
         Ok((before, store.engine().approximate_bytes()))
     }
 
-    /// Returns the ranges that are worth a [`SharedState::rewrite_range`]. Blocks.
+    /// Returns the ranges that are worth a [`AppliedState::compact_range`]. Blocks.
     pub(crate) fn garbage(&self) -> io::Result<Vec<Range<Vec<u8>>>> {
         self.store()?.garbage().map_err(io::Error::other)
     }
 
     /// Compacts a range of the store. Blocks for a few seconds.
-    pub(crate) fn rewrite_range(&self, range: Range<Vec<u8>>) -> io::Result<()> {
+    pub(crate) fn compact_range(&self, range: Range<Vec<u8>>) -> io::Result<()> {
         self.store()?.compact(Some(range)).map_err(io::Error::other)
     }
 
     /// Estimates the position that halves the bytes, and the total bytes, by sampling. Blocks.
-    pub(crate) fn median(&self, rules: &Rules) -> io::Result<(Option<u64>, u64)> {
+    pub(crate) fn median(&self, rules: &EntityRules) -> io::Result<(Option<u64>, u64)> {
         let (store, group) = {
             let current = self.0.current.read();
             (current.store.clone().ok_or_else(no_store)?, current.group.clone())
@@ -225,49 +228,49 @@ impl SharedState {
 
     /// Returns a marker that expires when the store is closed.
     pub(crate) fn store_marker(&self) -> Weak<()> {
-        self.0.seen.read().open.clone()
+        self.0.summary.read().open.clone()
     }
 
     /// Cancels compactions so that they do not delay closing. Blocks briefly.
     pub(crate) fn end_compactions(&self) {
         if let Some(engine) = self.engine() {
-            engine.end_compactions();
+            engine.cancel_compactions();
         }
     }
 
     /// Releases the store permanently, after any swap in progress. Other handles may remain
-    /// briefly, see [`SharedState::store_marker`]. Blocks.
+    /// briefly, see [`AppliedState::store_marker`]. Blocks.
     pub(crate) fn close(&self) {
         self.end_compactions();
         *self.0.closed.lock() = true;
         if let Some(store) = self.take_store() {
             // Another store may have been swapped in meanwhile.
-            store.engine().end_compactions();
+            store.engine().cancel_compactions();
         }
     }
 
     /// Removes the store, so that no new read can use it.
     pub(super) fn take_store(&self) -> Option<ReplicaState> {
         let mut current = self.0.current.write();
-        self.0.seen.write().at_hand = None;
+        self.0.summary.write().cached_reads = None;
         current.store.take()
     }
 
     /// Replaces the closed store with the one that `open` returns. Blocks.
-    pub(super) fn swap(&self, open: impl FnOnce() -> io::Result<Current>) -> io::Result<()> {
+    pub(super) fn swap(&self, open: impl FnOnce() -> io::Result<LiveState>) -> io::Result<()> {
         let closed = self.0.closed.lock();
         if *closed {
             return Err(no_store());
         }
         let current = open()?;
         let at = current.last_applied.as_ref().map(position).unwrap_or_default();
-        let (seen, taken_over_at) = (current.seen(), current.taken_over_at());
+        let (summary, inherited_at) = (current.summary(), current.inherited_at());
         {
             let mut slot = self.0.current.write();
             *slot = current;
-            *self.0.seen.write() = seen;
+            *self.0.summary.write() = summary;
         }
-        self.0.taken_over_at.send_replace(taken_over_at);
+        self.0.inherited_at.send_replace(inherited_at);
         self.0.applied.send_replace(at);
         Ok(())
     }
@@ -283,7 +286,7 @@ impl SharedState {
     }
 
     fn engine(&self) -> Option<Arc<dyn Engine>> {
-        self.0.seen.read().engine.upgrade()
+        self.0.summary.read().engine.upgrade()
     }
 
     /// Returns the last index whose state survives a crash. Blocks while a batch is written.
@@ -314,7 +317,7 @@ impl SharedState {
     pub(super) fn apply_batch(
         &self,
         mut entries: &[Entry],
-    ) -> io::Result<(Vec<Replies>, Option<Prepared>)> {
+    ) -> io::Result<(Vec<Replies>, Option<PreparedBatch>)> {
         let mut replies = Vec::with_capacity(entries.len());
         while !entries.is_empty() {
             let prepared = self.prepare(entries, None)?;
@@ -333,7 +336,7 @@ impl SharedState {
         &self,
         entries: &[Entry],
         neighbour: Option<&Neighbour<'_>>,
-    ) -> io::Result<Prepared> {
+    ) -> io::Result<PreparedBatch> {
         // Only the state machine writes, one batch at a time, so this copy stays current.
         let (store, mut group, mut membership) = {
             let current = self.0.current.read();
@@ -343,10 +346,10 @@ impl SharedState {
             (store, group, membership)
         };
         let (was_frozen, members_before) = (group.is_frozen(), membership.clone());
-        let mut overlay = store.overlay();
+        let mut overlay = store.indexed_batch();
         let (mut replies, mut wait) = (Vec::with_capacity(entries.len()), None);
         for entry in entries {
-            let full = overlay.bytes() >= BATCH_BYTES_MAX as u64 || stands_alone(entry);
+            let full = overlay.bytes() >= BATCH_BYTES_MAX as u64 || needs_own_batch(entry);
             if !replies.is_empty() && full {
                 break;
             }
@@ -356,8 +359,8 @@ impl SharedState {
                 EntryPayload::Normal(proposal) => {
                     let applied = apply(&mut overlay, &mut group, at, &proposal.0, neighbour);
                     let applied: Applied = applied.map_err(io::Error::other)?;
-                    let child = applied.child.map(Wait::Child);
-                    wait = child.or(applied.wants.map(Wait::Neighbour));
+                    let child = applied.child.map(ExtraStep::Child);
+                    wait = child.or(applied.needs_neighbour.map(ExtraStep::Neighbour));
                     Replies(applied.replies)
                 }
                 EntryPayload::Membership(new) => {
@@ -367,7 +370,7 @@ impl SharedState {
                     Replies::default()
                 }
             });
-            if stands_alone(entry) {
+            if needs_own_batch(entry) {
                 break;
             }
         }
@@ -375,22 +378,23 @@ impl SharedState {
         let last = entries.last().expect("a batch holds at least one entry").log_id;
         self.check_order(entries);
         if group.is_frozen() && !was_frozen {
-            wait = Some(Wait::Seal);
+            wait = Some(ExtraStep::Flush);
         }
         // A split leaves out-of-range keys. A merge copies only keys inside the arc.
-        let splits = matches!(wait, Some(Wait::Child(_)));
+        let splits = matches!(wait, Some(ExtraStep::Child(_)));
         group.store(&mut overlay);
         overlay.put_meta(MetaName::APPLIED, applied_bytes(&last));
         if !Arc::ptr_eq(&membership, &members_before) {
             overlay.put_meta(MetaName::MEMBERSHIP, encode_stored_membership(&membership));
         }
         let batch = overlay.into_batch();
-        Ok(Prepared { store, group, membership, last, batch, replies, splits, wait })
+        Ok(PreparedBatch { store, group, membership, last, batch, replies, splits, wait })
     }
 
     /// Writes a batch and makes it visible.
-    pub(super) fn commit(&self, prepared: Prepared) -> io::Result<Vec<Replies>> {
-        let Prepared { store, group, membership, last, batch, replies, splits, wait } = prepared;
+    pub(super) fn commit(&self, prepared: PreparedBatch) -> io::Result<Vec<Replies>> {
+        let PreparedBatch { store, group, membership, last, batch, replies, splits, wait } =
+            prepared;
         assert!(wait.is_none(), "a batch's prerequisite must be met before it is written");
         {
             // Write under the lock, so that a read sees both the batch and its descriptor, or
@@ -399,24 +403,24 @@ impl SharedState {
             if current.store.is_none() {
                 return Err(no_store());
             }
-            current.later.take_if(|later| !later.keep(last, &batch));
+            current.backlog.take_if(|backlog| !backlog.push(last, &batch));
             store.write(batch).map_err(io::Error::other)?;
             // Reset only on a split: a cleanup may have finished since the batch was prepared.
             if splits {
-                current.foreign_free = None;
+                current.clean_epoch = None;
             }
             let ends_a_merge =
                 current.group.merge.merging.is_some() && group.merge.merging.is_none();
             current.group = group;
-            if ends_a_merge && current.owns_all_that_is_durable() {
+            if ends_a_merge && current.may_resume_compaction() {
                 // The merge was cancelled. After an absorb, the flush resumes compaction instead.
-                store.filter().hold(false);
+                store.filter().set_paused(false);
             }
             current.membership = membership;
             current.last_applied = Some(last);
-            *self.0.seen.write() = current.seen();
-            let now = current.taken_over_at();
-            self.0.taken_over_at.send_if_modified(|at| std::mem::replace(at, now) != now);
+            *self.0.summary.write() = current.summary();
+            let now = current.inherited_at();
+            self.0.inherited_at.send_if_modified(|at| std::mem::replace(at, now) != now);
         }
         self.0.applied.send_replace(position(&last));
         Ok(replies)
@@ -424,7 +428,7 @@ impl SharedState {
 }
 
 /// A batch that is evaluated but not yet written.
-pub(super) struct Prepared {
+pub(super) struct PreparedBatch {
     pub(super) store: ReplicaState,
     group: GroupState,
     pub(super) membership: Arc<StoredMembership>,
@@ -434,22 +438,22 @@ pub(super) struct Prepared {
     /// Whether the batch leaves out-of-range keys.
     splits: bool,
     /// An extra step required before or right after the write.
-    pub(super) wait: Option<Wait>,
+    pub(super) wait: Option<ExtraStep>,
 }
 
 /// An extra step that a batch requires.
-pub(super) enum Wait {
+pub(super) enum ExtraStep {
     /// Create the split's child first.
-    Child(Box<Child>),
+    Child(Box<SplitChild>),
     /// Flush afterwards; only then may the group be reported as frozen.
-    Seal,
+    Flush,
     /// Copy the neighbour's keys, then evaluate the entry again.
     Neighbour(Box<AbsorbShard>),
 }
 
-fn stands_alone(entry: &Entry) -> bool {
+fn needs_own_batch(entry: &Entry) -> bool {
     match &entry.payload {
-        EntryPayload::Normal(proposal) => command::stands_alone(&proposal.0),
+        EntryPayload::Normal(proposal) => command::needs_own_batch(&proposal.0),
         _ => false,
     }
 }
@@ -464,13 +468,13 @@ fn members(stored: &StoredMembership) -> Membership {
     }
 }
 
-impl Current {
-    fn seen(&self) -> Seen {
+impl LiveState {
+    fn summary(&self) -> Summary {
         let store = self.store.as_ref().expect("the store is open");
-        Seen {
+        Summary {
             clock: self.group.clock,
             ceiling: self.group.ceiling,
-            at_hand: Some(store.at_hand()),
+            cached_reads: Some(store.cached_reads()),
             position: self.last_applied.as_ref().map(position).unwrap_or_default(),
             membership: self.membership.clone(),
             filter: store.filter().clone(),
@@ -478,16 +482,16 @@ impl Current {
             history: self.group.history.clone(),
             engine: Arc::downgrade(store.engine()),
             open: store.engine().open_marker(),
-            foreign_free: self.foreign_free,
-            can_tell: self.group.can_tell_keys(),
+            clean_epoch: self.clean_epoch,
+            has_rules: self.group.has_entity_rules(),
             merge: self.group.merge,
             durable: self.durable,
-            remembered: self.group.dedup.remembered(),
+            dedup_size: self.group.dedup.size(),
         }
     }
 
-    fn taken_over_at(&self) -> u64 {
-        self.group.kin.lineage().place().index
+    fn inherited_at(&self) -> u64 {
+        self.group.lineage.record().position().index
     }
 
     /// Returns the compaction filter state to install once this state is durable.
@@ -504,28 +508,28 @@ impl Current {
     }
 
     pub(super) fn load(store: ReplicaState) -> io::Result<Self> {
-        let mut group = GroupState::load(&mut store.overlay()).map_err(io::Error::other)?;
-        let last_applied = stands_at(&store)?;
+        let mut group = GroupState::load(&mut store.indexed_batch()).map_err(io::Error::other)?;
+        let last_applied = read_applied(&store)?;
         let membership = match store.meta(MetaName::MEMBERSHIP).map_err(io::Error::other)? {
             Some(bytes) => decode_stored_membership(bytes)
                 .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?,
             None => StoredMembership::default(),
         };
         group.membership = members(&membership);
-        let foreign_free = match store.meta(MetaName::FOREIGN_FREE).map_err(io::Error::other)? {
-            Some(bytes) => Some(foreign_free_from(bytes)?),
+        let clean_epoch = match store.meta(MetaName::IN_RANGE_SINCE).map_err(io::Error::other)? {
+            Some(bytes) => Some(decode_clean_epoch(bytes)?),
             None => None,
         };
-        let (membership, durable) = (Arc::new(membership), Durable::default());
-        let (store, later) = (Some(store), None);
+        let (membership, durable) = (Arc::new(membership), DurableProgress::default());
+        let (store, backlog) = (Some(store), None);
         let mut loaded =
-            Self { store, group, last_applied, membership, foreign_free, durable, later };
+            Self { store, group, last_applied, membership, clean_epoch, durable, backlog };
         // Freshly loaded state is durable.
         loaded.durable = loaded.once_durable();
-        if loaded.may_be_taking_in()
+        if loaded.may_be_absorbing()
             && let Some(store) = &loaded.store
         {
-            store.filter().hold(true);
+            store.filter().set_paused(true);
         }
         Ok(loaded)
     }
@@ -542,7 +546,7 @@ pub(crate) fn applied_bytes(id: &LogId) -> Bytes {
 }
 
 /// Returns the last entry applied to a store.
-fn stands_at(store: &ReplicaState) -> io::Result<Option<LogId>> {
+fn read_applied(store: &ReplicaState) -> io::Result<Option<LogId>> {
     let applied = store.meta(MetaName::APPLIED).map_err(io::Error::other)?;
     Ok(applied.map(applied_from).transpose()?.flatten())
 }

@@ -6,31 +6,32 @@ use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_raft::command::{
     AbsorbShard, AnnounceMerge, Change, Command, Condition, DecodeError, DeleteRange, EndMerge,
-    FreezeShard, NO_FENCE, Operation, Owned, Planned, Request, RequestId, SplitShard, Stamped,
+    FreezeShard, KeyHashing, NO_FENCE, Operation, PlannedState, RequestId, SplitShard,
+    TimestampedCommand, Write,
 };
 use coracle_raft::descriptor::Descriptor;
 use coracle_raft::history::{Pin, Settings};
-use coracle_raft::rules::Rules;
+use coracle_raft::rules::EntityRules;
 use coracle_raft::types::Position;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 /// Returns the entry for the golden bytes, with each condition and single-key change.
-fn sample() -> Stamped {
+fn sample() -> TimestampedCommand {
     let operation = |key: &'static [u8], condition, change| Operation {
         key: Bytes::from_static(key),
         condition,
         change,
     };
-    let request = |sequence, operations| Request {
-        id: RequestId { client: 0xC1, sequence, birth_ms: 0xB1, lowest_unanswered: 1 },
+    let request = |sequence, operations| Write {
+        id: RequestId { client: 0xC1, sequence, created_ms: 0xB1, lowest_unanswered: 1 },
         keyspace: 2,
         position: 0x0102_0304_0506_0708,
         epoch: 5,
         operations,
     };
-    Stamped {
-        stamp: 0x0A_0000,
+    TimestampedCommand {
+        timestamp: 0x0A_0000,
         ceiling: 0x0B_0000,
         command: Command::Requests(vec![
             request(
@@ -93,7 +94,7 @@ fn golden_bytes_of_every_command() {
         + "04"; // check
     assert_eq!(hex(&sample().encode()), requests);
 
-    let stamped = |command| Stamped { stamp: 1, ceiling: 2, command };
+    let stamped = |command| TimestampedCommand { timestamp: 1, ceiling: 2, command };
     assert_eq!(hex(&stamped(Command::Advance).encode()), "010200000000000000010000000000000002");
     let shard = Descriptor { shard: 3, arc: Some((4, 0)), epoch: 1 };
     assert_eq!(
@@ -136,14 +137,14 @@ fn golden_bytes_of_every_command() {
 
 #[test]
 fn golden_bytes_of_the_commands_of_a_merge() {
-    let stamped = |command| hex(&Stamped { stamp: 1, ceiling: 2, command }.encode());
+    let stamped = |command| hex(&TimestampedCommand { timestamp: 1, ceiling: 2, command }.encode());
     let head = |kind: &str| format!("01{kind}00000000000000010000000000000002");
     let planned = "0000000000000005" // epoch
         .to_owned()
         + "00000000000000030000000000000009"; // membership: term, index
     let no_rules = "01000000000000000700000000";
-    let rules = Rules { hash_seed: 7, keyspaces: BTreeMap::new() };
-    let plan = Planned { epoch: 5, membership: Position { term: 3, index: 9 } };
+    let rules = EntityRules { hash_seed: 7, keyspaces: BTreeMap::new() };
+    let plan = PlannedState { epoch: 5, membership: Position { term: 3, index: 9 } };
     let merge = "000000000000004d";
     let announce = AnnounceMerge {
         planned: plan,
@@ -189,11 +190,11 @@ fn golden_bytes_of_the_commands_of_a_merge() {
 
 fn split() -> SplitShard {
     SplitShard {
-        planned: Planned { epoch: 5, membership: Position { term: 3, index: 9 } },
+        planned: PlannedState { epoch: 5, membership: Position { term: 3, index: 9 } },
         at: 1 << 63,
         child: 2,
         replicas: BTreeMap::from([(11, 21), (12, 22)]),
-        rules: Rules {
+        rules: EntityRules {
             hash_seed: 7,
             keyspaces: BTreeMap::from([
                 (1, EntityRule::Whole),
@@ -212,16 +213,16 @@ fn delete_range(range: DeleteRange) -> Operation {
 #[test]
 fn golden_bytes_of_delete_ranges() {
     let bytes = |operation| {
-        let id = RequestId { client: 1, sequence: 1, birth_ms: 1, lowest_unanswered: 1 };
+        let id = RequestId { client: 1, sequence: 1, created_ms: 1, lowest_unanswered: 1 };
         let operations = vec![operation];
-        let request = Request { id, keyspace: 1, position: 0, epoch: 0, operations };
+        let request = Write { id, keyspace: 1, position: 0, epoch: 0, operations };
         let command = Command::Requests(vec![request]);
-        let encoded = Stamped { stamp: 0, ceiling: 0, command }.encode();
+        let encoded = TimestampedCommand { timestamp: 0, ceiling: 0, command }.encode();
         // Skip the entry and request headers.
         hex(&encoded[22 + 56..])
     };
     let (fence, end) = (NO_FENCE, Bytes::new());
-    let whole = DeleteRange { end, limit: 10_000, fence, whole: true, owned: None };
+    let whole = DeleteRange { end, limit: 10_000, fence, atomic: true, hashing: None };
     assert_eq!(
         bytes(delete_range(whole)),
         "0000000161".to_string() + "00" + "050000000000002710" + "ffffffffffffffff" + "0100"
@@ -232,9 +233,9 @@ fn golden_bytes_of_delete_ranges() {
         (EntityRule::Prefix(4_096), "0300001000"),
     ];
     for (rule, code) in rules {
-        let owned = Some(Owned { rule, hash_seed: 0x2A });
+        let owned = Some(KeyHashing { rule, hash_seed: 0x2A });
         let end = Bytes::from_static(b"z");
-        let range = DeleteRange { end, limit: 1, fence: 7, whole: false, owned };
+        let range = DeleteRange { end, limit: 1, fence: 7, atomic: false, hashing: owned };
         let golden = "0000000161".to_string()
             + "00"
             + "05000000017a"
@@ -252,7 +253,7 @@ fn unknown_version_and_unknown_kinds_are_errors() {
     let changed = |at: usize, to: u8| {
         let mut bytes = good.to_vec();
         bytes[at] = to;
-        Stamped::decode(&Bytes::from(bytes))
+        TimestampedCommand::decode(&Bytes::from(bytes))
     };
     assert_eq!(changed(0, 2), Err(DecodeError::UnknownVersion { found: 2 }));
     assert_eq!(changed(1, 99), Err(DecodeError::UnknownKind { what: "command", found: 99 }));
@@ -266,13 +267,15 @@ fn unknown_version_and_unknown_kinds_are_errors() {
         changed(operation + 6, 9),
         Err(DecodeError::UnknownKind { what: "change", found: 9 })
     );
-    assert!(matches!(Stamped::decode(&Bytes::new()), Err(DecodeError::Malformed(_))));
+    assert!(matches!(TimestampedCommand::decode(&Bytes::new()), Err(DecodeError::Malformed(_))));
 }
 
 #[test]
 fn decoded_keys_and_values_share_the_entrys_memory() {
     let entry = sample().encode();
-    let Command::Requests(requests) = Stamped::decode(&entry).expect("valid bytes").command else {
+    let Command::Requests(requests) =
+        TimestampedCommand::decode(&entry).expect("valid bytes").command
+    else {
         panic!("requests decoded as another command");
     };
     let span = entry.as_ptr_range();
@@ -285,14 +288,14 @@ fn bytes_up_to(len: usize) -> impl Strategy<Value = Bytes> {
     vec(any::<u8>(), 0..len).prop_map(Bytes::from)
 }
 
-fn owned() -> impl Strategy<Value = Option<Owned>> {
+fn owned() -> impl Strategy<Value = Option<KeyHashing>> {
     let rule = prop_oneof![
         Just(EntityRule::Whole),
         any::<u8>().prop_map(EntityRule::Delimiter),
         any::<u32>().prop_map(EntityRule::Prefix),
     ];
     proptest::option::of(
-        (rule, any::<u64>()).prop_map(|(rule, hash_seed)| Owned { rule, hash_seed }),
+        (rule, any::<u64>()).prop_map(|(rule, hash_seed)| KeyHashing { rule, hash_seed }),
     )
 }
 
@@ -310,7 +313,13 @@ fn operations() -> impl Strategy<Value = Operation> {
         Just(Change::Check),
         (bytes_up_to(20), any::<u32>(), any::<u64>(), any::<bool>(), owned()).prop_map(
             |(end, limit, fence, whole, owned)| {
-                Change::DeleteRange(DeleteRange { end, limit, fence, whole, owned })
+                Change::DeleteRange(DeleteRange {
+                    end,
+                    limit,
+                    fence,
+                    atomic: whole,
+                    hashing: owned,
+                })
             }
         ),
     ];
@@ -321,16 +330,16 @@ fn operations() -> impl Strategy<Value = Operation> {
     })
 }
 
-fn requests() -> impl Strategy<Value = Request> {
+fn requests() -> impl Strategy<Value = Write> {
     let numbers = (any::<[u64; 6]>(), any::<u32>());
     (numbers, vec(operations(), 0..4)).prop_map(|((numbers, keyspace), operations)| {
         let [client, sequence, birth_ms, lowest_unanswered, position, epoch] = numbers;
-        let id = RequestId { client, sequence, birth_ms, lowest_unanswered };
-        Request { id, keyspace, position, epoch, operations }
+        let id = RequestId { client, sequence, created_ms: birth_ms, lowest_unanswered };
+        Write { id, keyspace, position, epoch, operations }
     })
 }
 
-fn entries() -> impl Strategy<Value = Stamped> {
+fn entries() -> impl Strategy<Value = TimestampedCommand> {
     let command = prop_oneof![
         4 => vec(requests(), 0..4).prop_map(Command::Requests),
         1 => Just(Command::Advance),
@@ -347,15 +356,15 @@ fn entries() -> impl Strategy<Value = Stamped> {
             Command::Pin(Pin { keyspace, version, until_ms })
         }),
         1 => any::<[u64; 8]>().prop_map(|[epoch, term, index, at, child, one, other, hash_seed]| {
-            let planned = Planned { epoch, membership: Position { term, index } };
+            let planned = PlannedState { epoch, membership: Position { term, index } };
             let replicas = BTreeMap::from([(one, other)]);
             let keyspaces = BTreeMap::from([(at as u32, EntityRule::Prefix(child as u32))]);
-            let rules = Rules { hash_seed, keyspaces };
+            let rules = EntityRules { hash_seed, keyspaces };
             Command::Split(SplitShard { planned, at, child, replicas, rules })
         }),
     ];
-    (any::<u64>(), any::<u64>(), command).prop_map(|(stamp, ceiling, command)| Stamped {
-        stamp,
+    (any::<u64>(), any::<u64>(), command).prop_map(|(stamp, ceiling, command)| TimestampedCommand {
+        timestamp: stamp,
         ceiling,
         command,
     })
@@ -363,18 +372,18 @@ fn entries() -> impl Strategy<Value = Stamped> {
 
 proptest! {
     #[test]
-    fn what_was_encoded_comes_back_and_its_length_was_foretold(entry in entries()) {
+    fn entries_round_trip_with_the_predicted_size(entry in entries()) {
         let bytes = entry.encode();
         if let Command::Requests(_) | Command::Settings(_) = &entry.command {
             prop_assert_eq!(bytes.len(), entry.command.size());
         }
         prop_assert!(bytes.len() <= entry.command.size());
-        prop_assert_eq!(Stamped::decode(&bytes), Ok(entry));
+        prop_assert_eq!(TimestampedCommand::decode(&bytes), Ok(entry));
     }
 
     #[test]
     fn decoding_any_bytes_never_panics(bytes in vec(any::<u8>(), 0..200)) {
-        let _ = Stamped::decode(&Bytes::from(bytes));
+        let _ = TimestampedCommand::decode(&Bytes::from(bytes));
     }
 
     /// An entry with one changed byte, or a truncated one, either decodes or is rejected.
@@ -388,11 +397,11 @@ proptest! {
         let bytes = entry.encode();
         let at = at.index(bytes.len());
         if cut {
-            prop_assert!(Stamped::decode(&bytes.slice(..at)).is_err());
+            prop_assert!(TimestampedCommand::decode(&bytes.slice(..at)).is_err());
         } else {
             let mut bytes = bytes.to_vec();
             bytes[at] = to;
-            let _ = Stamped::decode(&Bytes::from(bytes));
+            let _ = TimestampedCommand::decode(&Bytes::from(bytes));
         }
     }
 }

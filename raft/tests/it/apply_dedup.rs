@@ -2,26 +2,26 @@
 //! watermark, and memory limits.
 
 use bytes::Bytes;
-use coracle_raft::apply::{Current, Outcome, Reply};
+use coracle_raft::apply::{CurrentValue, Outcome, Reply};
 use coracle_raft::command::{Command, Condition, RequestId};
-use coracle_raft::dedup::{AGE_MS_MAX, AGE_MS_MIN, BIRTH_AHEAD_MS_MAX, Bounds};
+use coracle_raft::dedup::{AGE_MS_MAX, AGE_MS_MIN, Bounds, CREATED_AHEAD_MS_MAX};
 use coracle_raft::descriptor::Descriptor;
 use coracle_storage::state::Kind;
 
 use crate::apply_words::{
-    Group, START_MS, applied_version, counter, increment, put, request, when,
+    START_MS, TestGroup, applied_version, counter, increment, put, request, when,
 };
 
-const SMALL: Bounds = Bounds { results: 10, result_bytes: 1 << 20, marks: 10 };
+const SMALL: Bounds = Bounds { results: 10, result_bytes: 1 << 20, watermarks: 10 };
 
 /// Increments a counter, which exposes a write applied twice.
-fn count(group: &mut Group, id: RequestId) -> Reply {
+fn count(group: &mut TestGroup, id: RequestId) -> Reply {
     group.write(request(id, vec![increment("n", 1)]))
 }
 
 #[test]
-fn a_retry_gets_the_first_answer_with_its_term_index_and_version() {
-    let mut group = Group::new(Bounds::DEFAULT);
+fn retry_gets_the_original_reply() {
+    let mut group = TestGroup::new(Bounds::DEFAULT);
     let id = group.id(1, 1);
     let first = count(&mut group, id);
     assert_eq!((first.term, first.index, first.duplicate), (1, 2, false));
@@ -39,13 +39,13 @@ fn a_retry_gets_the_first_answer_with_its_term_index_and_version() {
 }
 
 #[test]
-fn a_retry_of_a_failed_condition_gets_the_value_that_it_met_then() {
-    let mut group = Group::new(Bounds::DEFAULT);
+fn retried_failed_condition_returns_the_original_value() {
+    let mut group = TestGroup::new(Bounds::DEFAULT);
     let version = applied_version(&group.write(request(group.id(1, 1), vec![put("k", "old")])));
     let late = request(group.id(1, 2), vec![when(Condition::IfAbsent, put("k", "mine"))]);
     let first = group.write(late.clone());
     let Outcome::ConditionFailed { results } = &first.outcome else { panic!("{first:?}") };
-    let met = Current { version, expires_at: 0, value: Some(Bytes::from_static(b"old")) };
+    let met = CurrentValue { version, expires_at: 0, value: Some(Bytes::from_static(b"old")) };
     assert_eq!(results[0].current, Some(met));
     group.write(request(group.id(1, 3), vec![put("k", "new")]));
     assert_eq!(group.write(late.clone()), Reply { duplicate: true, ..first });
@@ -55,18 +55,18 @@ fn a_retry_of_a_failed_condition_gets_the_value_that_it_met_then() {
     let Outcome::ConditionFailed { results } = group.write(late).outcome else {
         panic!("the stored result is lost")
     };
-    assert_eq!(results[0].current, Some(Current { version, expires_at: 0, value: None }));
+    assert_eq!(results[0].current, Some(CurrentValue { version, expires_at: 0, value: None }));
 }
 
 #[test]
-fn client_sequence_and_birth_together_are_the_id() {
-    let mut group = Group::new(Bounds::DEFAULT);
+fn id_is_client_sequence_and_creation_time() {
+    let mut group = TestGroup::new(Bounds::DEFAULT);
     let id = group.id(1, 1);
     count(&mut group, id);
     for other in [
         RequestId { client: 2, ..id },
         RequestId { sequence: 2, ..id },
-        RequestId { birth_ms: id.birth_ms - 1, ..id },
+        RequestId { created_ms: id.created_ms - 1, ..id },
     ] {
         assert!(!count(&mut group, other).duplicate);
     }
@@ -74,8 +74,8 @@ fn client_sequence_and_birth_together_are_the_id() {
 }
 
 #[test]
-fn below_the_mark_everything_is_refused_and_the_mark_only_rises() {
-    let mut group = Group::new(Bounds::DEFAULT);
+fn client_watermark_refuses_lower_ids_and_only_rises() {
+    let mut group = TestGroup::new(Bounds::DEFAULT);
     let id = group.id(1, 1);
     count(&mut group, id);
     count(&mut group, RequestId { sequence: 9, lowest_unanswered: 5, ..id });
@@ -95,26 +95,26 @@ fn below_the_mark_everything_is_refused_and_the_mark_only_rises() {
         count(&mut group, RequestId { sequence: 6, ..id }).outcome,
         Outcome::RetryWindowPassed
     );
-    assert_eq!(group.store.state().dedup.floor_ms, 0, "the eviction watermark is unchanged");
+    assert_eq!(group.store.state().dedup.evicted_ms, 0, "the eviction watermark is unchanged");
 }
 
 #[test]
-fn births_beyond_the_bound_on_clocks_are_refused() {
-    let mut group = Group::new(Bounds::DEFAULT);
+fn future_creation_times_are_refused() {
+    let mut group = TestGroup::new(Bounds::DEFAULT);
     let id = group.id(1, 1);
-    let bound = START_MS + BIRTH_AHEAD_MS_MAX;
-    let beyond = RequestId { birth_ms: bound + 1, ..id };
-    assert_eq!(count(&mut group, beyond).outcome, Outcome::BirthBeyondClock);
-    applied_version(&count(&mut group, RequestId { birth_ms: bound, ..id }));
+    let bound = START_MS + CREATED_AHEAD_MS_MAX;
+    let beyond = RequestId { created_ms: bound + 1, ..id };
+    assert_eq!(count(&mut group, beyond).outcome, Outcome::CreatedInFuture);
+    applied_version(&count(&mut group, RequestId { created_ms: bound, ..id }));
     // If the leader's clock is behind, the group clock applies.
     group.now_ms -= 400;
-    let again = RequestId { birth_ms: bound, sequence: 2, ..id };
+    let again = RequestId { created_ms: bound, sequence: 2, ..id };
     applied_version(&count(&mut group, again));
 }
 
 #[test]
-fn full_of_young_results_it_refuses_new_writes_until_they_have_aged() {
-    let mut group = Group::new(SMALL);
+fn writes_are_refused_until_results_can_be_evicted() {
+    let mut group = TestGroup::new(SMALL);
     let first = group.id(1, 1);
     for sequence in 1..=10 {
         count(&mut group, RequestId { sequence, ..first });
@@ -126,21 +126,21 @@ fn full_of_young_results_it_refuses_new_writes_until_they_have_aged() {
     assert!(matches!(count(&mut group, late).outcome, Outcome::Overloaded { .. }), "60 s: young");
     // One more millisecond.
     group.now_ms += 1;
-    let late = RequestId { birth_ms: group.now_ms, ..late };
+    let late = RequestId { created_ms: group.now_ms, ..late };
     applied_version(&count(&mut group, late));
-    assert_eq!(group.store.state().dedup.floor_ms, first.birth_ms);
+    assert_eq!(group.store.state().dedup.evicted_ms, first.created_ms);
     assert_eq!(count(&mut group, first).outcome, Outcome::RetryWindowPassed);
     assert_eq!(group.read("n").as_deref(), Some(b"11".as_slice()));
     // A new id created at the eviction watermark is indistinguishable from an evicted one.
     let unseen = RequestId { client: 7, ..first };
     assert_eq!(count(&mut group, unseen).outcome, Outcome::RetryWindowPassed);
-    let younger = RequestId { client: 7, birth_ms: first.birth_ms + 1, ..first };
+    let younger = RequestId { client: 7, created_ms: first.created_ms + 1, ..first };
     applied_version(&count(&mut group, younger));
 }
 
 #[test]
-fn the_clock_by_which_ids_age_never_steps_back() {
-    let mut group = Group::new(SMALL);
+fn eviction_clock_is_monotonic() {
+    let mut group = TestGroup::new(SMALL);
     for sequence in 1..=10 {
         let id = group.id(1, sequence);
         count(&mut group, id);
@@ -148,9 +148,9 @@ fn the_clock_by_which_ids_age_never_steps_back() {
     // A refused write gets no version, but ids still age to its leader timestamp, even if a later
     // leader's clock is behind.
     group.now_ms += AGE_MS_MIN;
-    let mut unborn = group.id(2, 1);
-    unborn.birth_ms += BIRTH_AHEAD_MS_MAX + 1;
-    assert_eq!(count(&mut group, unborn).outcome, Outcome::BirthBeyondClock);
+    let mut future = group.id(2, 1);
+    future.created_ms += CREATED_AHEAD_MS_MAX + 1;
+    assert_eq!(count(&mut group, future).outcome, Outcome::CreatedInFuture);
     let clock = group.store.state().clock;
     assert_eq!(clock, group.now_ms << 16);
     group.now_ms -= 400;
@@ -160,8 +160,8 @@ fn the_clock_by_which_ids_age_never_steps_back() {
 }
 
 #[test]
-fn bytes_are_bounded_like_numbers() {
-    let mut group = Group::new(Bounds { result_bytes: 2_000, ..Bounds::DEFAULT });
+fn result_bytes_are_bounded() {
+    let mut group = TestGroup::new(Bounds { result_bytes: 2_000, ..Bounds::DEFAULT });
     let mut sequence = 0;
     let overloaded = loop {
         sequence += 1;
@@ -176,8 +176,8 @@ fn bytes_are_bounded_like_numbers() {
 }
 
 #[test]
-fn what_a_client_needs_no_more_makes_room_at_once_and_leaves_the_floor() {
-    let mut group = Group::new(SMALL);
+fn client_watermark_frees_results_without_eviction() {
+    let mut group = TestGroup::new(SMALL);
     for sequence in 1..=10 {
         let id = group.id(1, sequence);
         count(&mut group, id);
@@ -185,12 +185,12 @@ fn what_a_client_needs_no_more_makes_room_at_once_and_leaves_the_floor() {
     let id = RequestId { lowest_unanswered: 11, ..group.id(1, 11) };
     applied_version(&count(&mut group, id));
     let dedup = group.store.state().dedup;
-    assert_eq!((dedup.results, dedup.floor_ms), (1, 0));
+    assert_eq!((dedup.results, dedup.evicted_ms), (1, 0));
 }
 
 #[test]
-fn new_clients_find_no_room_among_young_marks_but_known_ones_do() {
-    let mut group = Group::new(Bounds { marks: 3, ..Bounds::DEFAULT });
+fn client_limit_refuses_only_new_clients() {
+    let mut group = TestGroup::new(Bounds { watermarks: 3, ..Bounds::DEFAULT });
     for client in 1..=3 {
         let id = group.id(client, 1);
         count(&mut group, id);
@@ -199,7 +199,7 @@ fn new_clients_find_no_room_among_young_marks_but_known_ones_do() {
     assert!(matches!(count(&mut group, id).outcome, Outcome::Overloaded { .. }));
     let id = group.id(3, 2);
     applied_version(&count(&mut group, id));
-    assert_eq!(group.store.count(Kind::Mark), 3);
+    assert_eq!(group.store.count(Kind::Watermark), 3);
     // Client watermarks age in whole minutes.
     group.now_ms += 2 * AGE_MS_MIN + 1;
     let id = group.id(4, 1);
@@ -207,8 +207,8 @@ fn new_clients_find_no_room_among_young_marks_but_known_ones_do() {
 }
 
 #[test]
-fn a_mark_that_goes_hands_over_to_the_floor() {
-    let mut group = Group::new(Bounds { marks: 1, ..Bounds::DEFAULT });
+fn evicting_a_client_raises_the_eviction_watermark() {
+    let mut group = TestGroup::new(Bounds { watermarks: 1, ..Bounds::DEFAULT });
     let id = group.id(1, 1);
     count(&mut group, id);
     // Drop the result of sequence 1, so that only the client watermark covers it. The remaining
@@ -217,7 +217,7 @@ fn a_mark_that_goes_hands_over_to_the_floor() {
         let above = RequestId {
             sequence,
             lowest_unanswered: sequence,
-            birth_ms: id.birth_ms - 1_000,
+            created_ms: id.created_ms - 1_000,
             ..id
         };
         count(&mut group, above);
@@ -227,14 +227,17 @@ fn a_mark_that_goes_hands_over_to_the_floor() {
     let other = group.id(2, 1);
     applied_version(&count(&mut group, other));
     let state = group.store.state();
-    assert!(state.dedup.floor_ms >= id.birth_ms, "the eviction watermark covers the client's ids");
-    assert!(state.dedup.floor_ms < group.now_ms - AGE_MS_MIN, "recent ids are not covered");
+    assert!(
+        state.dedup.evicted_ms >= id.created_ms,
+        "the eviction watermark covers the client's ids"
+    );
+    assert!(state.dedup.evicted_ms < group.now_ms - AGE_MS_MIN, "recent ids are not covered");
     assert_eq!(count(&mut group, id).outcome, Outcome::RetryWindowPassed);
 }
 
 #[test]
-fn results_and_marks_leave_at_their_age_without_any_need_of_room() {
-    let mut group = Group::new(Bounds::DEFAULT);
+fn results_and_client_watermarks_expire_by_age() {
+    let mut group = TestGroup::new(Bounds::DEFAULT);
     for client in 1..=5 {
         let id = group.id(client, 1);
         count(&mut group, id);
@@ -246,13 +249,13 @@ fn results_and_marks_leave_at_their_age_without_any_need_of_room() {
         count(&mut group, id);
     }
     let dedup = group.store.state().dedup;
-    assert_eq!((dedup.results, dedup.marks), (300, 1));
-    assert!(dedup.floor_ms >= START_MS && dedup.floor_ms < group.now_ms - AGE_MS_MAX);
+    assert_eq!((dedup.results, dedup.watermarks), (300, 1));
+    assert!(dedup.evicted_ms >= START_MS && dedup.evicted_ms < group.now_ms - AGE_MS_MAX);
 }
 
 #[test]
-fn no_request_drops_or_evicts_more_than_a_bounded_number_and_still_it_catches_up() {
-    let mut group = Group::new(Bounds::DEFAULT);
+fn cleanup_per_request_is_bounded_and_catches_up() {
+    let mut group = TestGroup::new(Bounds::DEFAULT);
     let many = 1_000;
     let ids: Vec<_> = (0..many).map(|sequence| group.id(1, sequence)).collect();
     let writes = ids.iter().map(|id| request(*id, vec![increment("n", 1)]));
@@ -271,7 +274,7 @@ fn no_request_drops_or_evicts_more_than_a_bounded_number_and_still_it_catches_up
     }
 
     // The same for eviction by age.
-    let mut group = Group::new(Bounds::DEFAULT);
+    let mut group = TestGroup::new(Bounds::DEFAULT);
     let writes = ids.iter().map(|id| request(*id, vec![increment("n", 1)]));
     group.entry(Command::Requests(writes.collect()));
     group.now_ms += AGE_MS_MAX + 10_000;
@@ -289,11 +292,11 @@ fn no_request_drops_or_evicts_more_than_a_bounded_number_and_still_it_catches_up
 
 #[test]
 fn golden_bytes_of_the_records() {
-    let mut group = Group::fresh(Bounds::DEFAULT);
+    let mut group = TestGroup::fresh(Bounds::DEFAULT);
     group.now_ms = 0x1_0000;
     let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
     group.entry(Command::Describe(descriptor));
-    let id = RequestId { client: 0xC1, sequence: 9, birth_ms: 0x1_0000, lowest_unanswered: 3 };
+    let id = RequestId { client: 0xC1, sequence: 9, created_ms: 0x1_0000, lowest_unanswered: 3 };
     count(&mut group, id);
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let lines: Vec<_> = group

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use coracle_raft::apply::{Outcome, Reply};
 use coracle_raft::dedup::Dedup;
-use coracle_raft::history::Pinned;
+use coracle_raft::history::PinOutcome;
 use coracle_storage::state::{Key, Kind};
 use proptest::prelude::*;
 
-use crate::apply_history::{Writer, steps};
+use crate::apply_history::{LogBuilder, steps};
 use crate::apply_model::{BOUNDS, Cell, KEYSPACES, Model, mark, number};
 use crate::apply_store::{Entry, Raw, Store};
 
@@ -24,19 +24,20 @@ fn check_records(store: &Store, model: &Model, floor_before: u64) -> u64 {
         let found = state.history.threshold(*keyspace);
         assert_eq!(found, *threshold, "the GC threshold of keyspace {keyspace}");
     }
-    assert!(dedup.floor_ms >= floor_before, "the eviction watermark never decreases");
+    assert!(dedup.evicted_ms >= floor_before, "the eviction watermark never decreases");
 
     // The exactly-once property: an evaluated id never counts as new again.
-    for (client, sequence, birth) in model.judged.keys().copied() {
-        let stored = raw.contains_key(&Key::Result { client, sequence, birth }.encode()[..]);
+    for (client, sequence, birth) in model.evaluated.keys().copied() {
+        let stored =
+            raw.contains_key(&Key::Result { client, sequence, created: birth }.encode()[..]);
         let below = mark(&raw, client).is_some_and(|mark| sequence < mark.lowest);
         assert!(
-            stored || below || birth <= dedup.floor_ms,
+            stored || below || birth <= dedup.evicted_ms,
             "client {client} sequence {sequence} created {birth} was evaluated and is new again"
         );
     }
     check_counts(&raw, dedup);
-    dedup.floor_ms
+    dedup.evicted_ms
 }
 
 /// Checks that the counters match the records, every record is in the age index, and the limits
@@ -46,32 +47,32 @@ fn check_counts(raw: &Raw, dedup: &Dedup) {
     let oldest_ms = number(&raw[&Bytes::from_static(b"\x01\x06")], 33);
     for (key, value) in raw {
         match Key::decode(key).expect("every record is of a known kind") {
-            Key::Result { client, sequence, birth } => {
+            Key::Result { client, sequence, created: birth } => {
                 results += 1;
-                let age = &raw[&Key::ResultAge { birth, client, sequence }.encode()[..]];
+                let age = &raw[&Key::ResultAge { created: birth, client, sequence }.encode()[..]];
                 bytes += number(age, 1);
                 assert!(birth >= oldest_ms, "the eviction cursor skipped a result");
                 assert!(value.len() as u64 <= number(age, 1));
             }
-            Key::Mark { client } => {
+            Key::Watermark { client } => {
                 marks += 1;
                 let birth = number(value, 17);
                 assert!(birth >= oldest_ms, "the eviction cursor skipped a client watermark");
                 assert!(raw.contains_key(
-                    &Key::ResultAge { birth, client, sequence: u64::MAX }.encode()[..]
+                    &Key::ResultAge { created: birth, client, sequence: u64::MAX }.encode()[..]
                 ));
             }
             Key::ResultAge { .. } => ages += 1,
             Key::Meta(_) | Key::Data { .. } => {}
         }
     }
-    assert_eq!((dedup.results, dedup.result_bytes, dedup.marks), (results, bytes, marks));
+    assert_eq!((dedup.results, dedup.result_bytes, dedup.watermarks), (results, bytes, marks));
     assert_eq!(ages, results + marks, "every age entry has its record");
-    assert!(results <= BOUNDS.results && marks <= BOUNDS.marks, "the bounds hold");
+    assert!(results <= BOUNDS.results && marks <= BOUNDS.watermarks, "the bounds hold");
 }
 
 fn check_reads(store: &Store, model: &Model) {
-    let mut versions: Vec<_> = model.judged.values().map(|judged| judged.version).collect();
+    let mut versions: Vec<_> = model.evaluated.values().map(|judged| judged.version).collect();
     versions.push(model.clock + (1 << 16));
     for key in model.cells.keys() {
         for version in versions.iter().flat_map(|version| [version - 1, *version]) {
@@ -92,7 +93,7 @@ proptest! {
         let mut store = Store::new(BOUNDS);
         let mut model = Model::default();
         let mut floor_ms = 0;
-        for entry in Writer::log(&steps) {
+        for entry in LogBuilder::log(&steps) {
             let before = store.raw();
             let replies = store.apply(std::slice::from_ref(&entry)).expect("a valid entry");
             model.follow(&entry, &replies, &before);
@@ -103,10 +104,10 @@ proptest! {
 
     /// A running replica's cached client state matches what a restarted replica loads.
     #[test]
-    fn what_a_running_replica_knows_shows_nowhere(steps in prop::collection::vec(steps(), 1..120)) {
+    fn cached_state_matches_reloaded_state(steps in prop::collection::vec(steps(), 1..120)) {
         let (mut starts, mut runs) = (Store::new(BOUNDS), Store::new(BOUNDS));
-        runs.runs_on = true;
-        for entry in Writer::log(&steps) {
+        runs.keeps_state = true;
+        for entry in LogBuilder::log(&steps) {
             let wanted = starts.apply(std::slice::from_ref(&entry)).expect("a valid entry");
             let replies = runs.apply(std::slice::from_ref(&entry)).expect("a valid entry");
             prop_assert_eq!(replies, wanted);
@@ -120,7 +121,7 @@ proptest! {
         steps in prop::collection::vec(steps(), 1..120),
         compactions in prop::collection::vec(any::<prop::sample::Index>(), 1..12),
     ) {
-        let log = Writer::log(&steps);
+        let log = LogBuilder::log(&steps);
         let compactions: Vec<_> = compactions.iter().map(|at| at.index(log.len())).collect();
         let (mut keeps, mut compacts) = (Store::new(BOUNDS), Store::new(BOUNDS));
         for (at, entry) in log.iter().enumerate() {
@@ -143,7 +144,7 @@ proptest! {
         cuts in prop::collection::vec(1..8usize, 1..20),
         (snapshot, flushed, crash) in any::<[prop::sample::Index; 3]>().prop_map(<(_, _, _)>::from),
     ) {
-        let log = Writer::log(&steps);
+        let log = LogBuilder::log(&steps);
         let (snapshot, flushed) = (snapshot.index(log.len()), flushed.index(log.len()));
         let crash = flushed + crash.index(log.len() - flushed);
         let one_by_one = |store: &mut Store, log: &[Entry]| -> Vec<Vec<Reply>> {
@@ -194,7 +195,7 @@ proptest! {
         steps in prop::collection::vec(steps(), 1..120),
         (flushed, crash) in any::<[prop::sample::Index; 2]>().prop_map(<(_, _)>::from),
     ) {
-        let log = Writer::log(&steps);
+        let log = LogBuilder::log(&steps);
         let flushed = flushed.index(log.len());
         let crash = flushed + crash.index(log.len() - flushed);
         let apply = |store: &mut Store, entry: &Entry| {
@@ -222,7 +223,7 @@ proptest! {
         }
         compacted.flush_and_compact(KEYSPACES);
         let threshold = compacted.state().history.threshold(1);
-        let versions = model.judged.values().map(|judged| judged.version);
+        let versions = model.evaluated.values().map(|judged| judged.version);
         let versions = versions.flat_map(|version| [version - 1, version]).chain([threshold]);
         for version in versions.filter(|version| *version >= threshold) {
             for key in model.cells.keys() {
@@ -241,7 +242,7 @@ proptest! {
 
 /// Checks that the generator covers the outcomes under test.
 #[test]
-fn histories_meet_every_outcome() {
+fn histories_cover_every_outcome() {
     use proptest::strategy::ValueTree;
     use proptest::test_runner::TestRunner;
 
@@ -251,7 +252,7 @@ fn histories_meet_every_outcome() {
     for _ in 0..100 {
         let steps = prop::collection::vec(steps(), 120).new_tree(&mut runner).expect("no filters");
         let mut store = Store::new(BOUNDS);
-        for entry in Writer::log(&steps.current()) {
+        for entry in LogBuilder::log(&steps.current()) {
             for reply in store.apply(&[entry]).expect("a valid entry") {
                 let name = match (&reply.outcome, reply.duplicate) {
                     (_, true) => "duplicate",
@@ -259,23 +260,23 @@ fn histories_meet_every_outcome() {
                     (Outcome::ConditionFailed { .. }, _) => "condition failed",
                     (Outcome::StaleRoute { .. }, _) => "stale route",
                     (Outcome::RetryWindowPassed, _) => "window passed",
-                    (Outcome::BirthBeyondClock, _) => "birth beyond clock",
+                    (Outcome::CreatedInFuture, _) => "birth beyond clock",
                     (Outcome::FenceBeyondClock, _) => "fence beyond clock",
                     (Outcome::Overloaded { .. }, _) => "overloaded",
                     (Outcome::Invalid { .. }, _) => "invalid",
                     (Outcome::RangeDeleted { deleted: 0, .. }, _) => "nothing in the range",
                     (Outcome::RangeDeleted { .. }, _) => "range deleted",
                     (Outcome::RangeTooLarge { .. }, _) => "range too large",
-                    (Outcome::Pinned(Pinned::Held { .. }), _) => "pinned",
-                    (Outcome::Pinned(Pinned::Gone { .. }), _) => "pinned too late",
-                    (Outcome::Pinned(Pinned::OutOfRange), _) => "pinned out of range",
-                    (Outcome::Pinned(Pinned::Full), _) => "pinned beyond the bound",
+                    (Outcome::Pinned(PinOutcome::Held { .. }), _) => "pinned",
+                    (Outcome::Pinned(PinOutcome::Gone { .. }), _) => "pinned too late",
+                    (Outcome::Pinned(PinOutcome::OutOfRange), _) => "pinned out of range",
+                    (Outcome::Pinned(PinOutcome::Full), _) => "pinned beyond the bound",
                     (Outcome::Reshaped(_), _) => unreachable!("the generator creates no splits"),
                 };
                 *met.entry(name).or_default() += 1;
             }
         }
-        evicted += u32::from(store.state().dedup.floor_ms > 0);
+        evicted += u32::from(store.state().dedup.evicted_ms > 0);
     }
     // All but "pinned beyond the bound", which `apply_past` covers.
     assert_eq!(met.len(), 15, "{met:?}");

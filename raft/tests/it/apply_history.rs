@@ -7,21 +7,21 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_raft::command::{
-    Change, Command, Condition, DeleteRange, NO_FENCE, Operation, Owned, Request, RequestId,
-    Stamped,
+    Change, Command, Condition, DeleteRange, KeyHashing, NO_FENCE, Operation, RequestId,
+    TimestampedCommand, Write,
 };
 use coracle_raft::descriptor::Descriptor;
 use coracle_raft::history::{Pin, Settings};
 use proptest::prelude::*;
 
-use crate::apply_store::{Entry, Logged};
+use crate::apply_store::{Entry, Payload};
 use crate::apply_words::START_MS;
 
 /// The group's arc in every history.
 pub(crate) const ARC: (u64, u64) = (100, 1 << 63);
 
 #[derive(Clone, Debug)]
-pub(crate) enum Step {
+pub(crate) enum HistoryStep {
     /// A client's next write; its watermark trails by `lag`.
     Write {
         client: u8,
@@ -30,12 +30,12 @@ pub(crate) enum Step {
         route: Route,
     },
     /// A retry of an earlier write, with its original or the current client watermark.
-    Again {
+    Retry {
         which: prop::sample::Index,
         newer_mark: bool,
     },
     /// A reused sequence number with another creation time.
-    Rebirth {
+    ReusedSequence {
         which: prop::sample::Index,
         birth_ms: i64,
     },
@@ -81,10 +81,10 @@ fn settings() -> impl Strategy<Value = Settings> {
     })
 }
 
-fn pin() -> impl Strategy<Value = Step> {
+fn pin() -> impl Strategy<Value = HistoryStep> {
     let ago = prop_oneof![-600..2_000i64, 0..70_000i64, 500_000..700_000i64];
     let long = prop_oneof![-100..100i64, 0..100_000i64, 590_000..610_000i64];
-    (1..4u32, ago, long).prop_map(|(keyspace, ago_ms, for_ms)| Step::Pin {
+    (1..4u32, ago, long).prop_map(|(keyspace, ago_ms, for_ms)| HistoryStep::Pin {
         keyspace,
         ago_ms,
         for_ms,
@@ -124,13 +124,14 @@ fn ranges() -> impl Strategy<Value = Operation> {
     let fence = prop_oneof![3 => Just(NO_FENCE), 1 => 0..60u64, 1 => 60..60_000u64];
     (0..4u8, end, 1..4u32, fence, how).prop_map(|(start, end, limit, fence, (whole, seed))| {
         let end = end.map_or_else(Bytes::new, |end| Bytes::from(vec![b'k', end]));
-        let owned = seed.map(|hash_seed| Owned { rule: EntityRule::Whole, hash_seed });
-        let change = Change::DeleteRange(DeleteRange { end, limit, fence, whole, owned });
+        let owned = seed.map(|hash_seed| KeyHashing { rule: EntityRule::Whole, hash_seed });
+        let change =
+            Change::DeleteRange(DeleteRange { end, limit, fence, atomic: whole, hashing: owned });
         Operation { key: Bytes::from(vec![b'k', start]), condition: None, change }
     })
 }
 
-pub(crate) fn steps() -> impl Strategy<Value = Step> {
+pub(crate) fn steps() -> impl Strategy<Value = HistoryStep> {
     let route = prop_oneof![
         12 => Just(Route::Unnamed),
         12 => Just(Route::Current),
@@ -153,29 +154,29 @@ pub(crate) fn steps() -> impl Strategy<Value = Step> {
     let index = any::<prop::sample::Index>();
     prop_oneof![
         20 => (0..5u8, lag, operations, route).prop_map(
-            |(client, lag, operations, route)| Step::Write { client, lag, operations, route }
+            |(client, lag, operations, route)| HistoryStep::Write { client, lag, operations, route }
         ),
         10 => (index, any::<bool>())
-            .prop_map(|(which, newer_mark)| Step::Again { which, newer_mark }),
+            .prop_map(|(which, newer_mark)| HistoryStep::Retry { which, newer_mark }),
         2 => (any::<prop::sample::Index>(), -2_000..1_000i64)
-            .prop_map(|(which, birth_ms)| Step::Rebirth { which, birth_ms }),
-        6 => time.prop_map(Step::Time),
-        10 => Just(Step::Cut),
-        1 => (-450..450i64).prop_map(Step::Leader),
-        1 => Just(Step::Advance),
-        1 => Just(Step::Membership),
-        1 => Just(Step::Describe),
-        2 => prop::collection::vec(settings(), 0..3).prop_map(Step::Settings),
+            .prop_map(|(which, birth_ms)| HistoryStep::ReusedSequence { which, birth_ms }),
+        6 => time.prop_map(HistoryStep::Time),
+        10 => Just(HistoryStep::Cut),
+        1 => (-450..450i64).prop_map(HistoryStep::Leader),
+        1 => Just(HistoryStep::Advance),
+        1 => Just(HistoryStep::Membership),
+        1 => Just(HistoryStep::Describe),
+        2 => prop::collection::vec(settings(), 0..3).prop_map(HistoryStep::Settings),
         3 => pin(),
     ]
 }
 
 /// A builder that turns steps into a log, without access to the state.
 #[derive(Default)]
-pub(crate) struct Writer {
+pub(crate) struct LogBuilder {
     log: Vec<Entry>,
-    requests: Vec<Request>,
-    sent: Vec<Request>,
+    requests: Vec<Write>,
+    sent: Vec<Write>,
     next_sequence: BTreeMap<u64, u64>,
     lowest: BTreeMap<u64, u64>,
     now_ms: u64,
@@ -184,21 +185,22 @@ pub(crate) struct Writer {
     epoch: u64,
 }
 
-impl Writer {
-    pub(crate) fn log(steps: &[Step]) -> Vec<Entry> {
-        let mut writer = Writer { now_ms: START_MS, term: 1, epoch: 1, ..Writer::default() };
+impl LogBuilder {
+    pub(crate) fn log(steps: &[HistoryStep]) -> Vec<Entry> {
+        let mut writer =
+            LogBuilder { now_ms: START_MS, term: 1, epoch: 1, ..LogBuilder::default() };
         writer.push(Command::Describe(Descriptor { shard: 1, arc: Some(ARC), epoch: 1 }));
         steps.iter().for_each(|step| writer.step(step));
         writer.cut();
         writer.log
     }
 
-    fn step(&mut self, step: &Step) {
+    fn step(&mut self, step: &HistoryStep) {
         match step {
-            Step::Write { client, lag, operations, route } => {
+            HistoryStep::Write { client, lag, operations, route } => {
                 self.write(u64::from(*client), *lag, operations, *route);
             }
-            Step::Again { which, newer_mark } if !self.sent.is_empty() => {
+            HistoryStep::Retry { which, newer_mark } if !self.sent.is_empty() => {
                 let mut request = which.get(&self.sent).clone();
                 if *newer_mark {
                     let lowest = self.lowest[&request.id.client].min(request.id.sequence);
@@ -206,42 +208,42 @@ impl Writer {
                 }
                 self.requests.push(request);
             }
-            Step::Rebirth { which, birth_ms } if !self.sent.is_empty() => {
+            HistoryStep::ReusedSequence { which, birth_ms } if !self.sent.is_empty() => {
                 let mut request = which.get(&self.sent).clone();
-                request.id.birth_ms = self.now_ms.saturating_add_signed(*birth_ms);
+                request.id.created_ms = self.now_ms.saturating_add_signed(*birth_ms);
                 self.sent.push(request.clone());
                 self.requests.push(request);
             }
-            Step::Again { .. } | Step::Rebirth { .. } => {}
-            Step::Time(ms) => {
+            HistoryStep::Retry { .. } | HistoryStep::ReusedSequence { .. } => {}
+            HistoryStep::Time(ms) => {
                 self.cut();
                 self.now_ms = self.now_ms.saturating_add_signed(*ms);
             }
-            Step::Cut => self.cut(),
-            Step::Leader(skew_ms) => {
+            HistoryStep::Cut => self.cut(),
+            HistoryStep::Leader(skew_ms) => {
                 self.cut();
                 self.term += 1;
                 self.skew_ms = *skew_ms;
             }
-            Step::Advance => {
+            HistoryStep::Advance => {
                 self.cut();
                 self.push(Command::Advance);
             }
-            Step::Membership => {
+            HistoryStep::Membership => {
                 self.cut();
                 self.epoch += 1;
                 let index = self.log.len() as u64 + 1;
-                self.log.push((self.term, index, Logged::Membership));
+                self.log.push((self.term, index, Payload::Membership));
             }
-            Step::Describe => {
+            HistoryStep::Describe => {
                 self.cut();
                 self.push(Command::Describe(Descriptor { shard: 9, arc: None, epoch: 77 }));
             }
-            Step::Settings(settings) => {
+            HistoryStep::Settings(settings) => {
                 self.cut();
                 self.push(Command::Settings(settings.clone()));
             }
-            Step::Pin { keyspace, ago_ms, for_ms } => {
+            HistoryStep::Pin { keyspace, ago_ms, for_ms } => {
                 self.cut();
                 let version = self.now_ms.saturating_add_signed(-ago_ms) << 16;
                 let until_ms = self.now_ms.saturating_add_signed(*for_ms);
@@ -258,7 +260,7 @@ impl Writer {
         let id = RequestId {
             client,
             sequence: *sequence,
-            birth_ms: self.now_ms,
+            created_ms: self.now_ms,
             lowest_unanswered: *lowest,
         };
         let (keyspace, position, epoch) = match route {
@@ -280,7 +282,7 @@ impl Writer {
                 range.fence = (self.now_ms - range.fence) << 16;
             }
         }
-        let request = Request { id, keyspace, position, epoch, operations };
+        let request = Write { id, keyspace, position, epoch, operations };
         self.sent.push(request.clone());
         self.requests.push(request);
     }
@@ -294,8 +296,9 @@ impl Writer {
 
     fn push(&mut self, command: Command) {
         let stamp = self.now_ms.saturating_add_signed(self.skew_ms) << 16;
-        let entry = Stamped { stamp, ceiling: stamp + (250 << 16), command }.encode();
+        let entry =
+            TimestampedCommand { timestamp: stamp, ceiling: stamp + (250 << 16), command }.encode();
         let index = self.log.len() as u64 + 1;
-        self.log.push((self.term, index, Logged::Command(entry)));
+        self.log.push((self.term, index, Payload::Command(entry)));
     }
 }

@@ -5,18 +5,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use coracle_raft::apply::{Current, OperationResult, Outcome, Reply};
-use coracle_raft::command::{Change, Command, Condition, DeleteRange, NO_FENCE, Request, Stamped};
+use coracle_raft::apply::{CurrentValue, OperationResult, Outcome, Reply};
+use coracle_raft::command::{
+    Change, Command, Condition, DeleteRange, NO_FENCE, TimestampedCommand, Write,
+};
 use coracle_raft::dedup::Bounds;
 use coracle_raft::descriptor::Descriptor;
-use coracle_raft::history::{Pin, Pinned, Settings};
+use coracle_raft::history::{Pin, PinOutcome, Settings};
 use coracle_storage::state::Key;
 
 use crate::apply_history::ARC;
-use crate::apply_store::{Entry, Logged, Raw};
+use crate::apply_store::{Entry, Payload, Raw};
 
 /// Limits small enough for every history to reach.
-pub(crate) const BOUNDS: Bounds = Bounds { results: 12, result_bytes: 3_000, marks: 3 };
+pub(crate) const BOUNDS: Bounds = Bounds { results: 12, result_bytes: 3_000, watermarks: 3 };
 /// The keyspaces that the histories use, and one more.
 pub(crate) const KEYSPACES: std::ops::Range<u32> = 0..5;
 
@@ -30,7 +32,7 @@ pub(crate) struct Cell {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Judged {
+pub(crate) struct Evaluated {
     term: u64,
     index: u64,
     pub(crate) version: u64,
@@ -60,7 +62,7 @@ pub(crate) struct Model {
     epoch: u64,
     pub(crate) cells: BTreeMap<Bytes, Vec<Cell>>,
     /// Every request ever evaluated; only these can have duplicates.
-    pub(crate) judged: BTreeMap<(u64, u64, u64), Judged>,
+    pub(crate) evaluated: BTreeMap<(u64, u64, u64), Evaluated>,
     /// The highest watermark that each client has sent.
     lowest: BTreeMap<u64, u64>,
 }
@@ -69,19 +71,19 @@ impl Model {
     /// Applies one entry and checks its replies. `before` holds the records before the entry.
     pub(crate) fn follow(&mut self, entry: &Entry, replies: &[Reply], before: &Raw) {
         let (term, index, logged) = entry;
-        let Logged::Command(bytes) = logged else {
+        let Payload::Command(bytes) = logged else {
             self.epoch += 1;
             assert!(replies.is_empty());
             return;
         };
-        let stamped = Stamped::decode(bytes).expect("valid bytes");
+        let stamped = TimestampedCommand::decode(bytes).expect("valid bytes");
         match stamped.command {
             Command::Requests(requests) => {
                 assert_eq!(replies.len(), requests.len(), "one reply per request");
                 for (request, reply) in requests.iter().zip(replies) {
-                    self.follow_request(stamped.stamp, (*term, *index), request, reply, before);
+                    self.follow_request(stamped.timestamp, (*term, *index), request, reply, before);
                 }
-                self.clock = self.clock.max(stamped.stamp);
+                self.clock = self.clock.max(stamped.timestamp);
             }
             Command::Advance => assert!(replies.is_empty()),
             // Only the first one counts.
@@ -97,10 +99,10 @@ impl Model {
                     // Apply them sequentially, as if each were an entry without a leader timestamp.
                     self.end_entry();
                 }
-                self.clock = self.clock.max(stamped.stamp);
+                self.clock = self.clock.max(stamped.timestamp);
             }
             Command::Pin(pin) => {
-                self.clock = self.clock.max(stamped.stamp);
+                self.clock = self.clock.max(stamped.timestamp);
                 let outcome = Outcome::Pinned(self.pin(&pin));
                 let [reply] = replies else { panic!("one reply to a pin") };
                 let wanted = Reply {
@@ -132,25 +134,25 @@ impl Model {
         }
     }
 
-    fn pin(&mut self, pin: &Pin) -> Pinned {
+    fn pin(&mut self, pin: &Pin) -> PinOutcome {
         let (now_ms, oldest) = (self.clock >> 16, self.thresholds[&pin.keyspace]);
         if pin.version < oldest {
-            return Pinned::Gone { oldest };
+            return PinOutcome::Gone { oldest };
         }
         let too_far = |from_ms: u64| pin.until_ms > from_ms + 600_000;
         if pin.until_ms <= now_ms || too_far(now_ms) || too_far(pin.version >> 16) {
-            return Pinned::OutOfRange;
+            return PinOutcome::OutOfRange;
         }
         self.pins.push((pin.keyspace, pin.version, pin.until_ms));
         let same = self.pins.iter().filter(|held| (held.0, held.1) == (pin.keyspace, pin.version));
-        Pinned::Held { until_ms: same.map(|held| held.2).max().expect("just added") }
+        PinOutcome::Held { until_ms: same.map(|held| held.2).max().expect("just added") }
     }
 
     fn follow_request(
         &mut self,
         stamp: u64,
         at: (u64, u64),
-        request: &Request,
+        request: &Write,
         reply: &Reply,
         before: &Raw,
     ) {
@@ -174,32 +176,32 @@ impl Model {
         let lowest = self.lowest.get(&id.client).copied().unwrap_or_default();
         let lowest = lowest.max(id.lowest_unanswered);
         self.lowest.insert(id.client, lowest);
-        let judged = self.judged.get(&(id.client, id.sequence, id.birth_ms)).cloned();
-        let young = id.birth_ms >= now_ms.saturating_sub(60_000);
-        check_mark(before, request, reply, now_ms);
+        let evaluated = self.evaluated.get(&(id.client, id.sequence, id.created_ms)).cloned();
+        let young = id.created_ms >= now_ms.saturating_sub(60_000);
+        check_watermark(before, request, reply, now_ms);
         match &reply.outcome {
             Outcome::RetryWindowPassed => assert!(
                 id.sequence < lowest || !young,
                 "a recent id above its client watermark has not expired: {request:?}"
             ),
             _ if reply.duplicate => {
-                let judged = judged.expect("a duplicate has an original");
+                let evaluated = evaluated.expect("a duplicate has an original");
                 assert_eq!(
-                    nameless(reply),
-                    self.reply(&judged, request, true),
+                    without_message(reply),
+                    self.reply(&evaluated, request, true),
                     "differs from the first reply"
                 );
             }
             _ => {
-                assert!(judged.is_none(), "evaluated twice: {request:?} {reply:?}");
-                let beyond = id.birth_ms > now_ms + 500;
-                assert_eq!(reply.outcome == Outcome::BirthBeyondClock, beyond, "{request:?}");
+                assert!(evaluated.is_none(), "evaluated twice: {request:?} {reply:?}");
+                let beyond = id.created_ms > now_ms + 500;
+                assert_eq!(reply.outcome == Outcome::CreatedInFuture, beyond, "{request:?}");
                 if let Outcome::Overloaded { .. } = reply.outcome {
                     assert!(self.may_be_full(now_ms), "overloaded below the limits");
                 } else if !beyond {
-                    let judged = self.judge(stamp, at, request);
-                    assert_eq!(nameless(reply), self.reply(&judged, request, false));
-                    self.judged.insert((id.client, id.sequence, id.birth_ms), judged);
+                    let evaluated = self.evaluate(stamp, at, request);
+                    assert_eq!(without_message(reply), self.reply(&evaluated, request, false));
+                    self.evaluated.insert((id.client, id.sequence, id.created_ms), evaluated);
                 }
             }
         }
@@ -208,14 +210,14 @@ impl Model {
     /// Returns whether results or client watermarks too recent to evict may have reached a limit.
     fn may_be_full(&self, now_ms: u64) -> bool {
         let since = |age_ms| {
-            let ids = self.judged.keys();
+            let ids = self.evaluated.keys();
             ids.filter(move |(_, _, birth_ms)| birth_ms + age_ms >= now_ms)
         };
         // A client watermark ages from the minute of its newest request.
         let clients: BTreeSet<_> = since(120_000).map(|id| id.0).collect();
         // The largest results of these histories take a quarter of a kilobyte.
         since(60_000).count() as u64 >= BOUNDS.results.min(BOUNDS.result_bytes / 250)
-            || clients.len() as u64 >= BOUNDS.marks
+            || clients.len() as u64 >= BOUNDS.watermarks
     }
 
     pub(crate) fn at(&self, key: &Bytes, version: u64) -> Option<Cell> {
@@ -225,16 +227,16 @@ impl Model {
         (cell.value.is_some() && !expired).then(|| cell.clone())
     }
 
-    fn judge(&mut self, stamp: u64, (term, index): (u64, u64), request: &Request) -> Judged {
+    fn evaluate(&mut self, stamp: u64, (term, index): (u64, u64), request: &Write) -> Evaluated {
         let version = stamp.max(self.clock + 1);
         self.clock = version;
         let verdict = self.verdict(version, request);
-        Judged { term, index, version, verdict }
+        Evaluated { term, index, version, verdict }
     }
 
     fn delete_range(&mut self, version: u64, start: &Bytes, range: &DeleteRange) -> Verdict {
         let own = |key: &Bytes| {
-            let position = range.owned.map(|owned| {
+            let position = range.hashing.map(|owned| {
                 let entity = owned.rule.entity(key);
                 coracle_proto::ring::position(owned.hash_seed, 1, entity).0
             });
@@ -245,10 +247,10 @@ impl Model {
             self.cells.keys().filter(|key| inside(key) && own(key)).cloned().collect();
         live.retain(|key| self.at(key, version).is_some_and(|cell| cell.version <= range.fence));
         let limit = range.limit as usize;
-        if range.whole && live.len() > limit {
+        if range.atomic && live.len() > limit {
             return Verdict::RangeTooLarge(range.limit);
         }
-        let next = match live.get(limit - 1).filter(|_| !range.whole) {
+        let next = match live.get(limit - 1).filter(|_| !range.atomic) {
             Some(last) => [last, &b"\0"[..]].concat().into(),
             None => range.end.clone(),
         };
@@ -260,7 +262,7 @@ impl Model {
         Verdict::RangeDeleted(live.len() as u32, next)
     }
 
-    fn verdict(&mut self, version: u64, request: &Request) -> Verdict {
+    fn verdict(&mut self, version: u64, request: &Write) -> Verdict {
         if let Change::DeleteRange(range) = &request.operations[0].change {
             return self.delete_range(version, &request.operations[0].key, range);
         }
@@ -324,10 +326,10 @@ impl Model {
         Verdict::Applied(counters)
     }
 
-    fn reply(&self, judged: &Judged, request: &Request, duplicate: bool) -> Reply {
-        let outcome = match &judged.verdict {
+    fn reply(&self, evaluated: &Evaluated, request: &Write, duplicate: bool) -> Reply {
+        let outcome = match &evaluated.verdict {
             Verdict::Applied(counters) => Outcome::Applied {
-                version: judged.version,
+                version: evaluated.version,
                 results: counters
                     .iter()
                     .map(|counter| OperationResult {
@@ -338,10 +340,10 @@ impl Model {
             },
             Verdict::Failed(met) => {
                 assert_eq!(met.len(), request.operations.len());
-                let reachable = judged.version >= self.thresholds[&request.keyspace];
+                let reachable = evaluated.version >= self.thresholds[&request.keyspace];
                 let results = met.iter().map(|met| OperationResult {
                     condition_failed: met.is_some(),
-                    current: met.clone().flatten().map(|cell| Current {
+                    current: met.clone().flatten().map(|cell| CurrentValue {
                         version: cell.version,
                         expires_at: cell.expires_ms.map_or(0, |ms| ms << 16),
                         value: if reachable { cell.value } else { None },
@@ -352,20 +354,26 @@ impl Model {
             }
             Verdict::Invalid => Outcome::Invalid { why: "" },
             Verdict::RangeDeleted(deleted, next) => Outcome::RangeDeleted {
-                version: judged.version,
+                version: evaluated.version,
                 deleted: *deleted,
                 next: next.clone(),
                 arc: Some(ARC),
             },
             Verdict::RangeTooLarge(limit) => Outcome::RangeTooLarge { limit: *limit },
         };
-        Reply { outcome, term: judged.term, index: judged.index, or_earlier: false, duplicate }
+        Reply {
+            outcome,
+            term: evaluated.term,
+            index: evaluated.index,
+            or_earlier: false,
+            duplicate,
+        }
     }
 }
 
 /// Checks that a request below its client watermark is refused, unless this entry could have
 /// evicted the watermark.
-fn check_mark(before: &Raw, request: &Request, reply: &Reply, now_ms: u64) {
+fn check_watermark(before: &Raw, request: &Write, reply: &Reply, now_ms: u64) {
     let Some(mark) = mark(before, request.id.client) else {
         return;
     };
@@ -377,14 +385,14 @@ fn check_mark(before: &Raw, request: &Request, reply: &Reply, now_ms: u64) {
 }
 
 /// Returns the reply without its error message.
-fn nameless(reply: &Reply) -> Reply {
+fn without_message(reply: &Reply) -> Reply {
     match &reply.outcome {
         Outcome::Invalid { .. } => Reply { outcome: Outcome::Invalid { why: "" }, ..reply.clone() },
         _ => reply.clone(),
     }
 }
 
-pub(crate) struct Mark {
+pub(crate) struct Watermark {
     pub(crate) lowest: u64,
     pub(crate) newest_ms: u64,
 }
@@ -393,7 +401,7 @@ pub(crate) fn number(bytes: &Bytes, at: usize) -> u64 {
     u64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-pub(crate) fn mark(raw: &Raw, client: u64) -> Option<Mark> {
-    let bytes = raw.get(&Key::Mark { client }.encode()[..])?;
-    Some(Mark { lowest: number(bytes, 1), newest_ms: number(bytes, 17) })
+pub(crate) fn mark(raw: &Raw, client: u64) -> Option<Watermark> {
+    let bytes = raw.get(&Key::Watermark { client }.encode()[..])?;
+    Some(Watermark { lowest: number(bytes, 1), newest_ms: number(bytes, 17) })
 }

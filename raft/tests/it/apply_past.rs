@@ -5,30 +5,30 @@ use coracle_raft::apply::{Outcome, Reply};
 use coracle_raft::command::{Command, Condition};
 use coracle_raft::dedup::Bounds;
 use coracle_raft::history::{
-    HISTORY_MS, HISTORY_MS_MIN, KEYSPACES_MAX, PIN_MS_MAX, PINS_MAX, Pin, Pinned, Settings,
+    HISTORY_MS, HISTORY_MS_MIN, KEYSPACES_MAX, PIN_MS_MAX, PINS_MAX, Pin, PinOutcome, Settings,
 };
 use coracle_storage::state::{Key, MetaName};
 
 use crate::apply_store::Store;
-use crate::apply_words::{Group, KEYSPACE, START_MS, put, request, when};
+use crate::apply_words::{KEYSPACE, START_MS, TestGroup, put, request, when};
 
-fn group() -> Group {
-    let mut group = Group::new(Bounds::DEFAULT);
+fn group() -> TestGroup {
+    let mut group = TestGroup::new(Bounds::DEFAULT);
     tick(&mut group);
     group
 }
 
 /// Advances the group clock to the leader's clock.
-fn tick(group: &mut Group) {
+fn tick(group: &mut TestGroup) {
     assert!(group.entry(Command::Settings(Vec::new())).is_empty());
 }
 
-fn set(group: &mut Group, history_ms: u64, revision: u64) {
+fn set(group: &mut TestGroup, history_ms: u64, revision: u64) {
     let settings = Settings { keyspace: KEYSPACE, history_ms, revision };
     assert!(group.entry(Command::Settings(vec![settings])).is_empty());
 }
 
-fn pin(group: &mut Group, version: u64, until_ms: u64) -> Pinned {
+fn pin(group: &mut TestGroup, version: u64, until_ms: u64) -> PinOutcome {
     let mut replies = group.entry(Command::Pin(Pin { keyspace: KEYSPACE, version, until_ms }));
     match replies.pop() {
         Some(Reply { outcome: Outcome::Pinned(pinned), .. }) if replies.is_empty() => pinned,
@@ -36,7 +36,7 @@ fn pin(group: &mut Group, version: u64, until_ms: u64) -> Pinned {
     }
 }
 
-fn threshold_ms(group: &Group) -> u64 {
+fn threshold_ms(group: &TestGroup) -> u64 {
     let threshold = group.store.state().history.threshold(KEYSPACE);
     assert_eq!(threshold % (1 << 16), 0, "the first version of a millisecond");
     threshold >> 16
@@ -56,7 +56,7 @@ fn threshold_follows_the_clock_and_never_falls() {
 }
 
 #[test]
-fn shorter_history_counts_at_once_and_a_longer_one_from_there_on() {
+fn retention_shrinks_immediately_and_grows_gradually() {
     let mut group = group();
     set(&mut group, 10_000, 1);
     assert_eq!(threshold_ms(&group), START_MS - 10_000);
@@ -85,18 +85,18 @@ fn older_or_equal_revision_changes_nothing() {
 }
 
 #[test]
-fn keyspace_without_history_keeps_what_requests_under_way_need() {
+fn zero_retention_keeps_the_minimum() {
     let mut group = group();
     set(&mut group, 0, 1);
     assert_eq!(threshold_ms(&group), START_MS - HISTORY_MS_MIN);
 }
 
 #[test]
-fn pin_holds_the_threshold_until_its_time_and_then_lets_it_go() {
+fn pin_holds_the_threshold_until_it_expires() {
     let mut group = group();
     let version = (START_MS - 1_000) << 16;
     let until_ms = START_MS + 100_000;
-    assert_eq!(pin(&mut group, version, until_ms), Pinned::Held { until_ms });
+    assert_eq!(pin(&mut group, version, until_ms), PinOutcome::Held { until_ms });
     for (now_ms, wanted) in [
         (START_MS + 40_000, START_MS - 20_000),
         (START_MS + 80_000, START_MS - 1_000),
@@ -114,55 +114,55 @@ fn pin_holds_the_threshold_until_its_time_and_then_lets_it_go() {
 fn pin_of_one_version_is_shared_until_the_latest_time() {
     let mut group = group();
     let (version, late) = (START_MS << 16, START_MS + 200_000);
-    assert_eq!(pin(&mut group, version, late), Pinned::Held { until_ms: late });
+    assert_eq!(pin(&mut group, version, late), PinOutcome::Held { until_ms: late });
     let soon = START_MS + 100_000;
-    assert_eq!(pin(&mut group, version, soon), Pinned::Held { until_ms: late });
+    assert_eq!(pin(&mut group, version, soon), PinOutcome::Held { until_ms: late });
     group.now_ms = late - 1;
     tick(&mut group);
     assert_eq!(threshold_ms(&group), START_MS);
     let later = late + 50_000;
-    assert_eq!(pin(&mut group, version, later), Pinned::Held { until_ms: later });
+    assert_eq!(pin(&mut group, version, later), PinOutcome::Held { until_ms: later });
     group.now_ms = later - 1;
     tick(&mut group);
     assert_eq!(threshold_ms(&group), START_MS);
 }
 
 #[test]
-fn pin_of_what_may_be_gone_is_refused_with_the_oldest() {
+fn pin_below_the_threshold_is_refused() {
     let mut group = group();
     let oldest = (START_MS - HISTORY_MS) << 16;
     let until_ms = START_MS + 10_000;
-    assert_eq!(pin(&mut group, oldest - 1, until_ms), Pinned::Gone { oldest });
-    assert_eq!(pin(&mut group, oldest, until_ms), Pinned::Held { until_ms });
+    assert_eq!(pin(&mut group, oldest - 1, until_ms), PinOutcome::Gone { oldest });
+    assert_eq!(pin(&mut group, oldest, until_ms), PinOutcome::Held { until_ms });
 }
 
 #[test]
-fn pin_that_reaches_too_far_or_nowhere_is_refused() {
+fn overlong_or_expired_pin_is_refused() {
     let mut group = group();
     let version = (START_MS - 20_000) << 16;
     let farthest = START_MS - 20_000 + PIN_MS_MAX;
-    assert_eq!(pin(&mut group, version, farthest + 1), Pinned::OutOfRange);
-    assert_eq!(pin(&mut group, version, START_MS), Pinned::OutOfRange);
-    assert_eq!(pin(&mut group, version, farthest), Pinned::Held { until_ms: farthest });
+    assert_eq!(pin(&mut group, version, farthest + 1), PinOutcome::OutOfRange);
+    assert_eq!(pin(&mut group, version, START_MS), PinOutcome::OutOfRange);
+    assert_eq!(pin(&mut group, version, farthest), PinOutcome::Held { until_ms: farthest });
     let ahead = (START_MS + 400_000) << 16;
-    assert_eq!(pin(&mut group, ahead, START_MS + PIN_MS_MAX + 1), Pinned::OutOfRange);
+    assert_eq!(pin(&mut group, ahead, START_MS + PIN_MS_MAX + 1), PinOutcome::OutOfRange);
 }
 
 #[test]
-fn pins_are_bounded_and_make_room_when_they_run_out() {
+fn pins_are_bounded_and_freed_on_expiry() {
     let mut group = group();
     let until_ms = START_MS + 10_000;
     for number in 0..PINS_MAX as u64 {
         let pinned = pin(&mut group, (START_MS << 16) + number, until_ms);
-        assert_eq!(pinned, Pinned::Held { until_ms });
+        assert_eq!(pinned, PinOutcome::Held { until_ms });
     }
-    assert_eq!(pin(&mut group, (START_MS + 1) << 16, until_ms), Pinned::Full);
+    assert_eq!(pin(&mut group, (START_MS + 1) << 16, until_ms), PinOutcome::Full);
     let longer = until_ms + 1_000;
-    assert_eq!(pin(&mut group, START_MS << 16, longer), Pinned::Held { until_ms: longer });
+    assert_eq!(pin(&mut group, START_MS << 16, longer), PinOutcome::Held { until_ms: longer });
     group.now_ms = until_ms;
     tick(&mut group);
     let pinned = pin(&mut group, until_ms << 16, until_ms + 1_000);
-    assert_eq!(pinned, Pinned::Held { until_ms: until_ms + 1_000 });
+    assert_eq!(pinned, PinOutcome::Held { until_ms: until_ms + 1_000 });
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn keyspaces_are_bounded() {
 /// With a short retention, the value that failed a condition is dropped before the result. A retry
 /// gets the same version but no value.
 #[test]
-fn retry_is_told_no_value_from_beyond_the_history() {
+fn retry_omits_a_value_below_the_threshold() {
     let mut group = group();
     set(&mut group, 0, 1);
     group.write(request(group.id(1, 1), vec![put("k", "first")]));

@@ -5,21 +5,21 @@ use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_raft::apply::{Outcome, Reply};
 use coracle_raft::command::{
-    Change, Command, Condition, DeleteRange, NO_FENCE, Operation, Owned, Request,
+    Change, Command, Condition, DeleteRange, KeyHashing, NO_FENCE, Operation, Write,
 };
 use coracle_raft::dedup::Bounds;
 use coracle_raft::descriptor::Descriptor;
 use coracle_raft::history::HISTORY_MS;
 use coracle_storage::state::Kind;
 
-use crate::apply_words::{Group, KEYSPACE, operation, put, put_for, request, when};
+use crate::apply_words::{KEYSPACE, TestGroup, operation, put, put_for, request, when};
 
 fn range(end: &str, limit: u32) -> DeleteRange {
-    DeleteRange { end: end.to_owned().into(), limit, fence: NO_FENCE, whole: false, owned: None }
+    DeleteRange { end: end.to_owned().into(), limit, fence: NO_FENCE, atomic: false, hashing: None }
 }
 
 fn whole(end: &str, limit: u32) -> DeleteRange {
-    DeleteRange { whole: true, ..range(end, limit) }
+    DeleteRange { atomic: true, ..range(end, limit) }
 }
 
 fn delete(start: &str, range: DeleteRange) -> Operation {
@@ -27,8 +27,8 @@ fn delete(start: &str, range: DeleteRange) -> Operation {
 }
 
 /// Returns a group that holds these keys.
-fn filled(keys: &[&str]) -> Group {
-    let mut group = Group::new(Bounds::DEFAULT);
+fn filled(keys: &[&str]) -> TestGroup {
+    let mut group = TestGroup::new(Bounds::DEFAULT);
     for (sequence, key) in (1..).zip(keys) {
         let write = request(group.id(9, sequence), vec![put(key, "v")]);
         group.write(write);
@@ -43,12 +43,12 @@ fn deleted(reply: &Reply) -> (u32, &[u8]) {
     }
 }
 
-fn left<'a>(group: &Group, keys: &[&'a str]) -> Vec<&'a str> {
+fn left<'a>(group: &TestGroup, keys: &[&'a str]) -> Vec<&'a str> {
     keys.iter().filter(|key| group.read(key).is_some()).copied().collect()
 }
 
 #[test]
-fn step_deletes_up_to_its_limit_and_says_where_to_go_on() {
+fn step_deletes_up_to_its_limit_and_returns_the_next_key() {
     let keys = ["a", "b", "c", "d", "e"];
     let mut group = filled(&keys);
     let step = request(group.id(1, 1), vec![delete("b", range("e", 2))]);
@@ -68,7 +68,7 @@ fn step_deletes_up_to_its_limit_and_says_where_to_go_on() {
 }
 
 #[test]
-fn whole_range_goes_at_one_version_or_not_at_all() {
+fn whole_range_is_deleted_atomically() {
     let keys = ["a", "b", "c", "d"];
     let mut group = filled(&keys);
     let before = group.store.count(Kind::Data);
@@ -111,7 +111,7 @@ fn late_step_deletes_nothing_that_was_written_above_its_fence() {
     let keys = ["a", "b", "c"];
     let mut group = filled(&keys);
     let fence = group.store.state().clock;
-    let step = |group: &Group, client| {
+    let step = |group: &TestGroup, client| {
         let range = DeleteRange { fence, ..range("", 2) };
         request(group.id(client, 1), vec![delete("", range)])
     };
@@ -134,7 +134,7 @@ fn late_step_deletes_nothing_that_was_written_above_its_fence() {
 fn step_under_a_fence_that_the_clock_has_not_passed_does_nothing() {
     let mut group = filled(&["a"]);
     let next = (group.now_ms << 16).max(group.store.state().clock + 1);
-    let step = |group: &Group, fence| {
+    let step = |group: &TestGroup, fence| {
         let range = DeleteRange { fence, ..range("", 2) };
         request(group.id(1, 1), vec![delete("", range)])
     };
@@ -152,7 +152,7 @@ fn step_under_a_fence_that_the_clock_has_not_passed_does_nothing() {
 }
 
 #[test]
-fn what_is_deleted_or_expired_is_not_counted() {
+fn deleted_and_expired_keys_are_not_counted() {
     let mut group = filled(&["a", "b", "c"]);
     let gone = request(group.id(1, 1), vec![operation("a", Change::Delete)]);
     group.write(gone);
@@ -179,13 +179,13 @@ fn earlier_writes_of_the_same_entry_are_seen_and_later_ones_stay() {
 
 #[test]
 fn keys_of_other_arcs_are_not_touched_and_not_counted() {
-    let owned = Owned { rule: EntityRule::Whole, hash_seed: 3 };
+    let owned = KeyHashing { rule: EntityRule::Whole, hash_seed: 3 };
     let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
     let position = |key: &str| owned.position(KEYSPACE, key.as_bytes());
     let mut positions: Vec<_> = keys.iter().map(|key| position(key)).collect();
     positions.sort();
     // As after a split, the store still holds out-of-range keys.
-    let mut group = Group::fresh(Bounds::DEFAULT);
+    let mut group = TestGroup::fresh(Bounds::DEFAULT);
     let arc = Some((0, positions[4]));
     group.entry(Command::Describe(Descriptor { shard: 1, arc, epoch: 1 }));
     for (sequence, key) in (1..).zip(keys) {
@@ -196,11 +196,11 @@ fn keys_of_other_arcs_are_not_touched_and_not_counted() {
     let (own, foreign): (Vec<_>, Vec<_>) =
         keys.into_iter().partition(|key| position(key) < positions[4]);
     assert_eq!((own.len(), foreign.len()), (4, 4));
-    let step = |group: &Group, sequence, limit| Request {
+    let step = |group: &TestGroup, sequence, limit| Write {
         position: 0,
         ..request(
             group.id(1, sequence),
-            vec![delete("", DeleteRange { owned: Some(owned), ..whole("", limit) })],
+            vec![delete("", DeleteRange { hashing: Some(owned), ..whole("", limit) })],
         )
     };
     let few = step(&group, 1, 3);
@@ -208,12 +208,14 @@ fn keys_of_other_arcs_are_not_touched_and_not_counted() {
     let all = step(&group, 2, 4);
     let reply = group.write(all);
     assert_eq!(deleted(&reply), (4, &b""[..]));
-    assert!(matches!(reply.outcome, Outcome::RangeDeleted { arc: told, .. } if told == arc));
+    assert!(
+        matches!(reply.outcome, Outcome::RangeDeleted { arc: reported, .. } if reported == arc)
+    );
     assert_eq!(left(&group, &keys), foreign);
 }
 
 #[test]
-fn range_with_company_or_a_condition_or_no_limit_is_refused_and_keeps_nothing() {
+fn batched_conditional_or_zero_limit_range_is_invalid() {
     let mut group = filled(&["a"]);
     let company = vec![put("b", "v"), delete("a", range("", 1))];
     let condition = vec![when(Condition::IfAbsent, delete("x", range("", 1)))];
@@ -230,9 +232,9 @@ fn range_with_company_or_a_condition_or_no_limit_is_refused_and_keeps_nothing() 
 
 /// A compacted and an uncompacted replica must give the same reply.
 #[test]
-fn dead_versions_decide_nothing() {
+fn compaction_does_not_change_the_reply() {
     let run = |compacted: bool| {
-        let mut group = Group::new(Bounds::DEFAULT);
+        let mut group = TestGroup::new(Bounds::DEFAULT);
         for sequence in 1..=300 {
             let key = format!("k{:03}", sequence % 100);
             let write = request(group.id(9, sequence), vec![put(&key, "v")]);

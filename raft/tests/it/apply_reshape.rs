@@ -6,31 +6,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_raft::apply::{
-    Applied, BIRTH, Child, GroupState, Membership, Neighbour, NotReshaped, Outcome, Reshaped, apply,
+    Applied, CHILD_START, GroupState, Membership, Neighbour, Outcome, ReshapeRefusal, Reshaped,
+    SplitChild, apply,
 };
 use coracle_raft::command::{
-    AbsorbShard, AnnounceMerge, Change, Command, EndMerge, FreezeShard, Operation, Planned,
-    Request, RequestId, SplitShard, Stamped,
+    AbsorbShard, AnnounceMerge, Change, Command, EndMerge, FreezeShard, Operation, PlannedState,
+    RequestId, SplitShard, TimestampedCommand, Write,
 };
 use coracle_raft::dedup::{AGE_MS_MIN, Bounds};
 use coracle_raft::descriptor::Descriptor;
-use coracle_raft::history::{Pin, Pinned, Settings};
-use coracle_raft::rules::Rules;
+use coracle_raft::history::{Pin, PinOutcome, Settings};
+use coracle_raft::rules::EntityRules;
 use coracle_raft::types::Position;
 use coracle_storage::state::Kind;
 
-use crate::apply_words::{Group, KEYSPACE, applied_version, put, request};
+use crate::apply_words::{KEYSPACE, TestGroup, applied_version, put, request};
 
 const AT: u64 = 1 << 63;
 const MEMBERSHIP: Position = Position { term: 3, index: 9 };
 
-fn rules() -> Rules {
-    Rules { hash_seed: 7, keyspaces: BTreeMap::from([(KEYSPACE, EntityRule::Whole)]) }
+fn rules() -> EntityRules {
+    EntityRules { hash_seed: 7, keyspaces: BTreeMap::from([(KEYSPACE, EntityRule::Whole)]) }
 }
 
 fn plan() -> SplitShard {
     SplitShard {
-        planned: Planned { epoch: 1, membership: MEMBERSHIP },
+        planned: PlannedState { epoch: 1, membership: MEMBERSHIP },
         at: AT,
         child: 2,
         replicas: BTreeMap::from([(11, 21), (12, 22)]),
@@ -45,15 +46,17 @@ fn members() -> Membership {
 /// Applies a split to a group with these members, without writing. Returns the new state, the
 /// outcome and the child.
 fn split(
-    group: &Group,
+    group: &TestGroup,
     members: Membership,
     plan: SplitShard,
-) -> (GroupState, Result<Reshaped, NotReshaped>, Option<Child>) {
+) -> (GroupState, Result<Reshaped, ReshapeRefusal>, Option<SplitChild>) {
     let mut overlay = group.store.overlay();
     let mut state = group.store.state();
     state.membership = members;
     let stamp = group.now_ms << 16;
-    let entry = Stamped { stamp, ceiling: stamp + 5, command: Command::Split(plan) }.encode();
+    let entry =
+        TimestampedCommand { timestamp: stamp, ceiling: stamp + 5, command: Command::Split(plan) }
+            .encode();
     let at = Position { term: group.term, index: group.index + 1 };
     let applied = apply(&mut overlay, &mut state, at, &entry, None);
     let Applied { replies, child, .. } = applied.expect("a valid entry");
@@ -63,8 +66,8 @@ fn split(
 }
 
 #[test]
-fn a_split_happens_only_on_what_it_was_planned_on() {
-    let group = Group::new(Bounds::DEFAULT);
+fn split_checks_its_preconditions() {
+    let group = TestGroup::new(Bounds::DEFAULT);
     let before = group.store.state();
     let refused = |members: Membership, plan: SplitShard| {
         let (after, reshaped, child) = split(&group, members, plan);
@@ -79,42 +82,42 @@ fn a_split_happens_only_on_what_it_was_planned_on() {
         plan
     };
     let epoch = with(&|plan| plan.planned.epoch = 2);
-    assert_eq!(refused(members(), epoch), NotReshaped::Epoch { epoch: 1 });
+    assert_eq!(refused(members(), epoch), ReshapeRefusal::Epoch { epoch: 1 });
     let joint = Membership { joint: true, ..members() };
-    assert_eq!(refused(joint, plan()), NotReshaped::Members);
+    assert_eq!(refused(joint, plan()), ReshapeRefusal::Members);
     let later = Membership { at: Position { term: 3, index: 10 }, ..members() };
-    assert_eq!(refused(later, plan()), NotReshaped::Members);
+    assert_eq!(refused(later, plan()), ReshapeRefusal::Members);
     let third = Membership { replicas: BTreeSet::from([11, 12, 13]), ..members() };
-    assert_eq!(refused(third, plan()), NotReshaped::Replicas);
+    assert_eq!(refused(third, plan()), ReshapeRefusal::Replicas);
     let other = with(&|plan| plan.replicas = BTreeMap::from([(11, 21), (13, 22)]));
-    assert_eq!(refused(members(), other), NotReshaped::Replicas);
+    assert_eq!(refused(members(), other), ReshapeRefusal::Replicas);
     let twice = with(&|plan| plan.replicas = BTreeMap::from([(11, 21), (12, 21)]));
-    assert_eq!(refused(members(), twice), NotReshaped::Replicas);
+    assert_eq!(refused(members(), twice), ReshapeRefusal::Replicas);
     let own = with(&|plan| plan.replicas = BTreeMap::from([(11, 12), (12, 22)]));
-    assert_eq!(refused(members(), own), NotReshaped::Replicas);
-    assert_eq!(refused(members(), with(&|plan| plan.at = 0)), NotReshaped::Position);
-    assert_eq!(refused(members(), with(&|plan| plan.child = 1)), NotReshaped::Child);
-    assert_eq!(refused(members(), with(&|plan| plan.child = 0)), NotReshaped::Child);
+    assert_eq!(refused(members(), own), ReshapeRefusal::Replicas);
+    assert_eq!(refused(members(), with(&|plan| plan.at = 0)), ReshapeRefusal::Position);
+    assert_eq!(refused(members(), with(&|plan| plan.child = 1)), ReshapeRefusal::SplitChild);
+    assert_eq!(refused(members(), with(&|plan| plan.child = 0)), ReshapeRefusal::SplitChild);
 }
 
 #[test]
 fn a_position_outside_the_arc_splits_nothing() {
-    let mut group = Group::fresh(Bounds::DEFAULT);
+    let mut group = TestGroup::fresh(Bounds::DEFAULT);
     group.entry(Command::Describe(Descriptor { shard: 1, arc: Some((10, 20)), epoch: 1 }));
     for (at, inside) in [(9, false), (10, false), (11, true), (19, true), (20, false), (21, false)]
     {
         let (_, reshaped, _) = split(&group, members(), SplitShard { at, ..plan() });
         assert_eq!(reshaped.is_ok(), inside, "{at}");
     }
-    let mut meta = Group::fresh(Bounds::DEFAULT);
+    let mut meta = TestGroup::fresh(Bounds::DEFAULT);
     meta.entry(Command::Describe(Descriptor { shard: 0, arc: None, epoch: 1 }));
     let (_, reshaped, _) = split(&meta, members(), plan());
-    assert_eq!(reshaped, Err(NotReshaped::Position), "the meta group never splits");
+    assert_eq!(reshaped, Err(ReshapeRefusal::Position), "the meta group never splits");
 }
 
 #[test]
-fn the_child_begins_with_all_that_the_parent_had() {
-    let mut group = Group::new(Bounds::DEFAULT);
+fn child_inherits_the_parents_state() {
+    let mut group = TestGroup::new(Bounds::DEFAULT);
     let written = applied_version(&group.write(request(group.id(1, 1), vec![put("k", "v")])));
     let until_ms = group.now_ms + 300_000;
     group.entry(Command::Pin(Pin { keyspace: KEYSPACE, version: written, until_ms }));
@@ -139,8 +142,8 @@ fn the_child_begins_with_all_that_the_parent_had() {
 }
 
 #[test]
-fn every_position_is_of_one_half() {
-    let group = Group::new(Bounds::DEFAULT);
+fn every_position_belongs_to_one_half() {
+    let group = TestGroup::new(Bounds::DEFAULT);
     let (parent, _, child) = split(&group, members(), plan());
     let halves = [parent, child.expect("a child").state];
     let owns = |position| {
@@ -160,32 +163,35 @@ fn every_position_is_of_one_half() {
 }
 
 #[test]
-fn results_that_came_along_are_told_with_a_place_in_the_childs_log() {
-    let mut group = Group::new(Bounds::DEFAULT);
+fn inherited_results_report_a_position_in_the_childs_log() {
+    let mut group = TestGroup::new(Bounds::DEFAULT);
     group.index = 500;
     let operation = Operation {
         key: Bytes::from_static(b"n"),
         condition: None,
         change: Change::Increment { by: 1 },
     };
-    let upper = |id| Request { position: AT, ..request(id, vec![operation.clone()]) };
+    let upper = |id| Write { position: AT, ..request(id, vec![operation.clone()]) };
     let (old, new) = (upper(group.id(1, 1)), upper(group.id(1, 2)));
     let first = group.write(old.clone());
     assert_eq!(first.index, 501);
     let (_, _, child) = split(&group, members(), plan());
     let mut child = child.expect("a child").state;
     let mut overlay = group.store.overlay();
-    let mut write = |request: Request, index| {
+    let mut write = |request: Write, index| {
         let stamp = (group.now_ms + 1) << 16;
         let command = Command::Requests(vec![request]);
-        let entry = Stamped { stamp, ceiling: stamp, command }.encode();
+        let entry = TimestampedCommand { timestamp: stamp, ceiling: stamp, command }.encode();
         let at = Position { term: 1, index };
         let applied = apply(&mut overlay, &mut child, at, &entry, None).expect("a valid entry");
         applied.replies.into_iter().next().expect("one reply")
     };
     let again = write(old, 2);
     assert_eq!((again.duplicate, &again.outcome), (true, &first.outcome));
-    assert_eq!((again.term, again.index, again.or_earlier), (BIRTH.term, BIRTH.index, true));
+    assert_eq!(
+        (again.term, again.index, again.or_earlier),
+        (CHILD_START.term, CHILD_START.index, true)
+    );
     let other = write(new.clone(), 3);
     assert_eq!((other.duplicate, other.index), (false, 3));
     let again = write(new, 4);
@@ -193,17 +199,18 @@ fn results_that_came_along_are_told_with_a_place_in_the_childs_log() {
     assert_eq!(exact, (true, 3, false), "the child's own results have exact positions");
 }
 
-const PLANNED: Planned = Planned { epoch: 1, membership: Position { term: 0, index: 0 } };
+const PLANNED: PlannedState = PlannedState { epoch: 1, membership: Position { term: 0, index: 0 } };
 
 /// Returns two adjacent groups with independent histories.
-fn neighbours() -> (Group, Group) {
-    let (mut left, mut right) = (Group::fresh(Bounds::DEFAULT), Group::fresh(Bounds::DEFAULT));
+fn neighbours() -> (TestGroup, TestGroup) {
+    let (mut left, mut right) =
+        (TestGroup::fresh(Bounds::DEFAULT), TestGroup::fresh(Bounds::DEFAULT));
     left.entry(Command::Describe(Descriptor { shard: 1, arc: Some((0, AT)), epoch: 1 }));
     right.entry(Command::Describe(Descriptor { shard: 2, arc: Some((AT, 0)), epoch: 1 }));
     (left, right)
 }
 
-fn announce(group: &mut Group, absorbs: bool) {
+fn announce(group: &mut TestGroup, absorbs: bool) {
     let replicas = BTreeSet::new();
     let plan = AnnounceMerge { planned: PLANNED, merge: 7, absorbs, replicas, rules: rules() };
     let replies = group.entry(Command::Announce(plan));
@@ -211,17 +218,17 @@ fn announce(group: &mut Group, absorbs: bool) {
 }
 
 /// Absorbs the right group; returns the left group's new state and the outcome.
-fn absorb(left: &mut Group, right: &Group, plan: &AbsorbShard) -> (GroupState, Outcome) {
+fn absorb(left: &mut TestGroup, right: &TestGroup, plan: &AbsorbShard) -> (GroupState, Outcome) {
     let mut overlay = left.store.overlay();
     let mut state = left.store.state();
     let (stamp, at) = (left.now_ms << 16, Position { term: left.term, index: left.index + 1 });
     let command = Command::Absorb(plan.clone());
-    let entry = Stamped { stamp, ceiling: stamp, command }.encode();
+    let entry = TimestampedCommand { timestamp: stamp, ceiling: stamp, command }.encode();
     let first = apply(&mut overlay, &mut state, at, &entry, None).expect("a valid entry");
     if let [refused] = &first.replies[..] {
         return (state, refused.outcome.clone());
     }
-    assert_eq!(first.wants.as_deref(), Some(plan), "apply first requests the keys");
+    assert_eq!(first.needs_neighbour.as_deref(), Some(plan), "apply first requests the keys");
     assert_eq!(state, left.store.state(), "nothing was done yet");
     let (theirs, mut below) = (right.store.state(), right.store.overlay());
     let reader = below.reader().expect("a healthy disk");
@@ -233,7 +240,7 @@ fn absorb(left: &mut Group, right: &Group, plan: &AbsorbShard) -> (GroupState, O
     (state, outcome)
 }
 
-fn plan_to_absorb(right: &Group) -> AbsorbShard {
+fn plan_to_absorb(right: &TestGroup) -> AbsorbShard {
     AbsorbShard {
         planned: PLANNED,
         merge: 7,
@@ -245,11 +252,11 @@ fn plan_to_absorb(right: &Group) -> AbsorbShard {
 }
 
 #[test]
-fn who_takes_a_neighbour_in_is_what_both_were() {
+fn merge_combines_both_states() {
     let (mut left, mut right) = neighbours();
     // The right group's clock is ahead, and its version ceiling further still.
     right.now_ms += 2_000;
-    let upper = |id| Request { position: AT, ..request(id, vec![put("u", "v")]) };
+    let upper = |id| Write { position: AT, ..request(id, vec![put("u", "v")]) };
     left.write(request(left.id(1, 4), vec![put("l", "v")]));
     let mut id = right.id(1, 9);
     id.lowest_unanswered = 6;
@@ -266,7 +273,10 @@ fn who_takes_a_neighbour_in_is_what_both_were() {
         let until_ms = group.now_ms + 100_000;
         let pin = Pin { keyspace: KEYSPACE, version: ms << 16, until_ms };
         let replies = group.entry(Command::Pin(pin));
-        assert!(matches!(replies[0].outcome, Outcome::Pinned(Pinned::Held { .. })), "{replies:?}");
+        assert!(
+            matches!(replies[0].outcome, Outcome::Pinned(PinOutcome::Held { .. })),
+            "{replies:?}"
+        );
     }
     announce(&mut left, true);
     announce(&mut right, false);
@@ -288,14 +298,14 @@ fn who_takes_a_neighbour_in_is_what_both_were() {
     assert_eq!((&reshaped.descriptor, state.descriptor.as_ref()), (&wanted, Some(&wanted)));
     assert!(reshaped.version > others.ceiling && reshaped.version > ours.clock);
     assert_eq!(state.dedup.results, ours.dedup.results + others.dedup.results);
-    assert_eq!(state.dedup.marks, 2, "one client is known to both");
+    assert_eq!(state.dedup.watermarks, 2, "one client is known to both");
     let threshold = state.history.threshold(KEYSPACE);
     assert!(threshold >= others.history.threshold(KEYSPACE), "never below that of either");
     assert!(low << 16 < threshold && threshold <= high << 16);
     // A retry finds its result, and the higher client watermark applies.
     let again = left.write(upper(id));
     assert_eq!((again.duplicate, &again.outcome), (true, &theirs.outcome));
-    assert_eq!((again.index, again.or_earlier), (reshaped.place, true));
+    assert_eq!((again.index, again.or_earlier), (reshaped.index, true));
     let answered = left.write(request(left.id(1, 5), vec![put("l", "w")]));
     assert_eq!(answered.outcome, Outcome::RetryWindowPassed, "below the right group's watermark");
     left.now_ms += 60_000;
@@ -305,17 +315,17 @@ fn who_takes_a_neighbour_in_is_what_both_were() {
 }
 
 #[test]
-fn only_a_neighbour_on_the_right_is_taken_in_for_the_merge_that_was_announced() {
+fn absorb_requires_the_announced_right_neighbour() {
     let (mut left, mut right) = neighbours();
     right.entry(Command::Freeze(FreezeShard { planned: PLANNED, merge: 7 }));
     let plan = plan_to_absorb(&right);
-    let refused = |left: &mut Group, plan: &AbsorbShard| {
+    let refused = |left: &mut TestGroup, plan: &AbsorbShard| {
         let (state, outcome) = absorb(left, &right, plan);
         assert_eq!(state.descriptor.and_then(|known| known.arc), Some((0, AT)));
         let Outcome::Reshaped(Err(refused)) = outcome else { panic!("{outcome:?}") };
         refused
     };
-    assert_eq!(refused(&mut left, &plan), NotReshaped::Merging, "not announced");
+    assert_eq!(refused(&mut left, &plan), ReshapeRefusal::Merging, "not announced");
     announce(&mut left, true);
     let with = |change: &dyn Fn(&mut AbsorbShard)| {
         let mut plan = plan.clone();
@@ -323,13 +333,13 @@ fn only_a_neighbour_on_the_right_is_taken_in_for_the_merge_that_was_announced() 
         plan
     };
     let another = with(&|plan| plan.merge = 8);
-    assert_eq!(refused(&mut left, &another), NotReshaped::Merging);
+    assert_eq!(refused(&mut left, &another), ReshapeRefusal::Merging);
     let apart = with(&|plan| plan.other.arc = Some((AT + 1, 0)));
-    assert_eq!(refused(&mut left, &apart), NotReshaped::Position);
+    assert_eq!(refused(&mut left, &apart), ReshapeRefusal::Position);
     let more = with(&|plan| plan.replicas = BTreeMap::from([(11, 21)]));
-    assert_eq!(refused(&mut left, &more), NotReshaped::Replicas);
+    assert_eq!(refused(&mut left, &more), ReshapeRefusal::Replicas);
     let late = with(&|plan| plan.planned.epoch = 2);
-    assert_eq!(refused(&mut left, &late), NotReshaped::Epoch { epoch: 1 });
+    assert_eq!(refused(&mut left, &late), ReshapeRefusal::Epoch { epoch: 1 });
     let (_, outcome) = absorb(&mut left, &right, &plan);
     assert!(matches!(outcome, Outcome::Reshaped(Ok(_))), "{outcome:?}");
 }
@@ -340,11 +350,16 @@ fn a_merge_is_announced_only_with_exactly_the_members() {
     let announced = |replicas: &[u64]| {
         let (mut overlay, mut state) = (left.store.overlay(), left.store.state());
         state.membership = members();
-        let planned = Planned { membership: MEMBERSHIP, ..PLANNED };
+        let planned = PlannedState { membership: MEMBERSHIP, ..PLANNED };
         let replicas = replicas.iter().copied().collect();
         let plan = AnnounceMerge { planned, merge: 7, absorbs: true, replicas, rules: rules() };
         let stamp = left.now_ms << 16;
-        let entry = Stamped { stamp, ceiling: stamp, command: Command::Announce(plan) }.encode();
+        let entry = TimestampedCommand {
+            timestamp: stamp,
+            ceiling: stamp,
+            command: Command::Announce(plan),
+        }
+        .encode();
         let at = Position { term: left.term, index: left.index + 1 };
         let done = apply(&mut overlay, &mut state, at, &entry, None).expect("a valid entry");
         let Outcome::Reshaped(reshaped) = done.replies[0].outcome.clone() else {
@@ -354,14 +369,14 @@ fn a_merge_is_announced_only_with_exactly_the_members() {
         reshaped.map(|reshaped| reshaped.descriptor.epoch)
     };
     for other in [&[][..], &[11], &[11, 13], &[11, 12, 13]] {
-        assert_eq!(announced(other), Err(NotReshaped::Replicas), "{other:?}");
+        assert_eq!(announced(other), Err(ReshapeRefusal::Replicas), "{other:?}");
     }
     assert_eq!(announced(&[11, 12]), Ok(PLANNED.epoch));
 }
 
 /// Returns one command of each kind, and for those that end a merge one per refusal reason. The
 /// match has no wildcard, so that new commands must be added here.
-fn all_commands(group: &Group) -> Vec<Command> {
+fn all_commands(group: &TestGroup) -> Vec<Command> {
     let now_ms = group.now_ms;
     let epoch = PLANNED.epoch;
     let announce = |merge, absorbs| {
@@ -376,7 +391,7 @@ fn all_commands(group: &Group) -> Vec<Command> {
     };
     let freeze = |merge| Command::Freeze(FreezeShard { planned: PLANNED, merge });
     let mut all = vec![
-        Command::Requests(vec![Request {
+        Command::Requests(vec![Write {
             position: AT,
             ..request(group.id(5, 1), vec![put("u", "late")])
         }]),
@@ -412,10 +427,10 @@ fn all_commands(group: &Group) -> Vec<Command> {
 }
 
 #[test]
-fn a_frozen_group_changes_by_no_command_but_the_thaw_that_is_done() {
+fn only_a_valid_thaw_changes_a_frozen_group() {
     for announced in [true, false] {
         let (_, mut right) = neighbours();
-        let first = Request { position: AT, ..request(right.id(1, 1), vec![put("u", "v")]) };
+        let first = Write { position: AT, ..request(right.id(1, 1), vec![put("u", "v")]) };
         applied_version(&right.write(first));
         if announced {
             announce(&mut right, false);
@@ -437,16 +452,16 @@ fn a_frozen_group_changes_by_no_command_but_the_thaw_that_is_done() {
 }
 
 #[test]
-fn what_both_remember_is_cut_to_the_bounds_when_they_become_one() {
-    let bounds = Bounds { results: 100, result_bytes: 1 << 20, marks: 100 };
-    let fill = |group: &mut Group, clients: std::ops::Range<u64>, position| {
+fn merge_evicts_results_down_to_the_limits() {
+    let bounds = Bounds { results: 100, result_bytes: 1 << 20, watermarks: 100 };
+    let fill = |group: &mut TestGroup, clients: std::ops::Range<u64>, position| {
         for client in clients {
             let write = request(group.id(client, 1), vec![put("k", "v")]);
-            applied_version(&group.write(Request { position, ..write }));
+            applied_version(&group.write(Write { position, ..write }));
         }
     };
     for (old, left_over) in [(90, 99), (20, 120)] {
-        let (mut left, mut right) = (Group::fresh(bounds), Group::fresh(bounds));
+        let (mut left, mut right) = (TestGroup::fresh(bounds), TestGroup::fresh(bounds));
         left.entry(Command::Describe(Descriptor { shard: 1, arc: Some((0, AT)), epoch: 1 }));
         right.entry(Command::Describe(Descriptor { shard: 2, arc: Some((AT, 0)), epoch: 1 }));
         // Ties in creation time are broken by client id, so that all replicas evict the same
@@ -465,11 +480,13 @@ fn what_both_remember_is_cut_to_the_bounds_when_they_become_one() {
         // Eviction proceeds in steps and spares recent results.
         let kept = state.dedup.results;
         assert!(kept <= left_over && kept + 64 > left_over, "{kept}");
-        assert_eq!(state.dedup.marks, kept);
+        assert_eq!(state.dedup.watermarks, kept);
         assert_eq!(left.store.count(Kind::Result) as u64, kept);
         assert_eq!(left.store.count(Kind::ResultAge) as u64, 2 * kept);
-        let late =
-            request(RequestId { birth_ms: left.now_ms, ..left.id(5_000, 1) }, vec![put("k", "v")]);
+        let late = request(
+            RequestId { created_ms: left.now_ms, ..left.id(5_000, 1) },
+            vec![put("k", "v")],
+        );
         let reply = left.write(late);
         let refused = matches!(reply.outcome, Outcome::Overloaded { .. });
         assert_eq!(refused, left_over >= bounds.results, "{reply:?}");

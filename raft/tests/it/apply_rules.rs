@@ -2,23 +2,23 @@
 //! `apply_dedup` tests retries, and `apply_model` all rules together.
 
 use bytes::Bytes;
-use coracle_raft::apply::{ApplyError, CURRENT_BYTES_MAX, Current, OperationResult, Outcome};
-use coracle_raft::command::{Change, Command, Condition, RequestId, Stamped};
+use coracle_raft::apply::{ApplyError, CURRENT_BYTES_MAX, CurrentValue, OperationResult, Outcome};
+use coracle_raft::command::{Change, Command, Condition, RequestId, TimestampedCommand};
 use coracle_raft::dedup::Bounds;
 use coracle_raft::descriptor::Descriptor;
 
-use crate::apply_store::{Logged, Store};
+use crate::apply_store::{Payload, Store};
 use crate::apply_words::{
-    Group, applied_version, counter, increment, operation, put, put_for, request, when,
+    TestGroup, applied_version, counter, increment, operation, put, put_for, request, when,
 };
 
-fn group() -> Group {
-    Group::new(Bounds::DEFAULT)
+fn group() -> TestGroup {
+    TestGroup::new(Bounds::DEFAULT)
 }
 
 #[test]
 fn group_without_a_descriptor_serves_nothing_and_the_first_one_stays() {
-    let mut group = Group::fresh(Bounds::DEFAULT);
+    let mut group = TestGroup::fresh(Bounds::DEFAULT);
     let write = request(group.id(1, 1), vec![put("k", "v")]);
     assert_eq!(group.write(write).outcome, Outcome::StaleRoute { descriptor: None });
     let first = Descriptor { shard: 1, arc: Some((10, 20)), epoch: 1 };
@@ -28,8 +28,8 @@ fn group_without_a_descriptor_serves_nothing_and_the_first_one_stays() {
 }
 
 #[test]
-fn stale_route_leaves_nothing_and_the_same_id_may_come_again() {
-    let mut group = Group::fresh(Bounds::DEFAULT);
+fn stale_route_stores_no_result() {
+    let mut group = TestGroup::fresh(Bounds::DEFAULT);
     let narrow = Descriptor { shard: 1, arc: Some((0, 10)), epoch: 1 };
     group.entry(Command::Describe(narrow.clone()));
     // Every entry with requests advances the clock, version ceiling and GC threshold; nothing else
@@ -56,11 +56,11 @@ fn stale_route_leaves_nothing_and_the_same_id_may_come_again() {
 }
 
 #[test]
-fn membership_raises_the_epoch_so_that_what_was_planned_before_fails() {
+fn membership_change_invalidates_the_old_epoch() {
     let mut group = group();
     let mut planned = request(group.id(1, 1), vec![put("k", "v")]);
     planned.epoch = 1;
-    group.store.apply(&[(1, 50, Logged::Membership)]).expect("no command");
+    group.store.apply(&[(1, 50, Payload::Membership)]).expect("no command");
     assert!(matches!(
         group.write(planned.clone()).outcome,
         Outcome::StaleRoute { descriptor: Some(Descriptor { epoch: 2, .. }) }
@@ -70,7 +70,7 @@ fn membership_raises_the_epoch_so_that_what_was_planned_before_fails() {
 }
 
 #[test]
-fn versions_rise_with_the_log_whatever_the_stamps_say() {
+fn versions_rise_regardless_of_leader_timestamps() {
     let mut group = group();
     let mut versions = Vec::new();
     for (sequence, step) in [(1, 0), (2, 5), (3, -400), (4, 0), (5, 1)] {
@@ -108,12 +108,13 @@ fn no_version_that_is_used_lies_above_the_ceiling() {
     let stamp = group.now_ms << 16;
     let writes = [1, 2].map(|sequence| request(group.id(1, sequence), vec![put("k", "v")]));
     let command = Command::Requests(writes.to_vec());
-    let entry = Stamped { stamp, ceiling: stamp, command };
+    let entry = TimestampedCommand { timestamp: stamp, ceiling: stamp, command };
     // Start without the version ceiling of the entry that described the group.
     group.store = Store::new(Bounds::DEFAULT);
     let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
-    let describe = Stamped { stamp, ceiling: 0, command: Command::Describe(descriptor) };
-    let log = [describe, entry].map(|entry| (1, 1, Logged::Command(entry.encode())));
+    let describe =
+        TimestampedCommand { timestamp: stamp, ceiling: 0, command: Command::Describe(descriptor) };
+    let log = [describe, entry].map(|entry| (1, 1, Payload::Command(entry.encode())));
     group.store.apply(&log).expect("valid entries");
     let state = group.store.state();
     assert_eq!((state.clock, state.ceiling), (stamp + 1, stamp + 1));
@@ -134,7 +135,7 @@ fn requests_of_one_entry_see_each_other() {
     let replies = group.entry(Command::Requests(writes));
     assert_eq!((counter(&replies[0]), counter(&replies[1])), (Some(2), Some(5)));
     let (version, value) = (applied_version(&replies[1]), Some(Bytes::from_static(b"5")));
-    let met = Current { version, expires_at: 0, value };
+    let met = CurrentValue { version, expires_at: 0, value };
     let failed = OperationResult { condition_failed: true, current: Some(met), counter: None };
     assert_eq!(replies[2].outcome, Outcome::ConditionFailed { results: vec![failed] });
     applied_version(&replies[3]);
@@ -142,7 +143,7 @@ fn requests_of_one_entry_see_each_other() {
 }
 
 #[test]
-fn a_failed_condition_undoes_the_whole_request_and_tells_what_it_met() {
+fn failed_condition_aborts_the_request_and_returns_the_value() {
     let mut group = group();
     let version = applied_version(&group.write(request(group.id(1, 1), vec![put("a", "1")])));
     let reply = group.write(request(
@@ -155,7 +156,7 @@ fn a_failed_condition_undoes_the_whole_request_and_tells_what_it_met() {
         ],
     ));
     let Outcome::ConditionFailed { results } = reply.outcome else { panic!("{reply:?}") };
-    let met = Current { version, expires_at: 0, value: Some(Bytes::from_static(b"1")) };
+    let met = CurrentValue { version, expires_at: 0, value: Some(Bytes::from_static(b"1")) };
     let failed = |current| OperationResult { condition_failed: true, current, counter: None };
     let fine = OperationResult::default();
     assert_eq!(results, vec![fine.clone(), failed(Some(met)), fine, failed(None)]);
@@ -164,7 +165,7 @@ fn a_failed_condition_undoes_the_whole_request_and_tells_what_it_met() {
 }
 
 #[test]
-fn conditions_are_judged_before_the_batch_and_its_operations_build_on_each_other() {
+fn conditions_see_prior_state_and_operations_see_each_other() {
     let mut group = group();
     let reply = group.write(request(
         group.id(1, 1),
@@ -186,7 +187,7 @@ fn conditions_are_judged_before_the_batch_and_its_operations_build_on_each_other
 }
 
 #[test]
-fn an_impossible_increment_undoes_the_whole_request_for_good() {
+fn invalid_increment_aborts_the_request_and_its_retries() {
     let mut group = group();
     group
         .write(request(group.id(1, 1), vec![put("text", "x"), put("full", &i64::MAX.to_string())]));
@@ -206,7 +207,7 @@ fn an_impossible_increment_undoes_the_whole_request_for_good() {
 }
 
 #[test]
-fn a_request_that_is_none_is_refused_and_not_kept() {
+fn malformed_request_stores_no_result() {
     let mut group = group();
     let before = group.store.state().dedup;
     let mut contradicts = group.id(1, 5);
@@ -227,23 +228,23 @@ fn a_request_that_is_none_is_refused_and_not_kept() {
 #[test]
 fn an_expired_key_is_absent_from_its_moment_for_reads_conditions_and_counters() {
     let mut group = group();
-    let born = group.now_ms;
+    let start = group.now_ms;
     let version = applied_version(
         &group.write(request(group.id(1, 1), vec![put_for("a", "1", 100), put_for("n", "5", 100)])),
     );
-    let end = (born + 100) << 16;
+    let end = (start + 100) << 16;
     assert!(group.read_at("a", end - 1).is_some() && group.read_at("a", end).is_none());
     assert!(group.read_at("a", version).is_some());
 
-    group.now_ms = born + 99;
+    group.now_ms = start + 99;
     let early =
         group.write(request(group.id(1, 2), vec![when(Condition::IfAbsent, put("a", "2"))]));
     assert!(matches!(early.outcome, Outcome::ConditionFailed { .. }), "{early:?}");
     // The write's version decides expiry, so a leader whose clock is behind also sees the key as
     // expired.
-    group.now_ms = born + 100;
+    group.now_ms = start + 100;
     group.write(request(group.id(1, 3), vec![put("clock", "ahead")]));
-    group.now_ms = born + 50;
+    group.now_ms = start + 50;
     let late = group.write(request(group.id(1, 4), vec![when(Condition::IfAbsent, put("a", "2"))]));
     applied_version(&late);
     let counted = group.write(request(group.id(1, 5), vec![increment("n", 1)]));
@@ -269,9 +270,10 @@ fn values_in_failed_conditions_stop_where_the_reply_is_full() {
     let write = request(group.id(1, 2), vec![absent("a"), absent("b"), absent("c")]);
     let reply = group.write(write);
     let Outcome::ConditionFailed { results } = reply.outcome else { panic!("expected a failure") };
-    let told = |at: usize| results[at].current.as_ref().and_then(|current| current.value.as_ref());
-    assert!(told(0).is_some() && told(1).is_some(), "two halves fit exactly");
-    assert_eq!(told(2), None);
+    let returned =
+        |at: usize| results[at].current.as_ref().and_then(|current| current.value.as_ref());
+    assert!(returned(0).is_some() && returned(1).is_some(), "two halves fit exactly");
+    assert_eq!(returned(2), None);
     assert!(results[2].current.is_some(), "the version is still returned");
 }
 
@@ -279,11 +281,11 @@ fn values_in_failed_conditions_stop_where_the_reply_is_full() {
 fn an_unknown_command_stops_apply_and_changes_nothing() {
     let mut group = group();
     let before = group.store.raw();
-    let good = Stamped { stamp: 1, ceiling: 2, command: Command::Advance }.encode();
+    let good = TimestampedCommand { timestamp: 1, ceiling: 2, command: Command::Advance }.encode();
     for (at, to) in [(0, 2), (1, 77)] {
         let mut bytes = good.to_vec();
         bytes[at] = to;
-        let log = [(1, 9, Logged::Command(Bytes::from(bytes)))];
+        let log = [(1, 9, Payload::Command(Bytes::from(bytes)))];
         let refused = group.store.apply(&log);
         assert!(matches!(refused, Err(ApplyError::Decode { index: 9, .. })), "{refused:?}");
         assert_eq!(group.store.raw(), before);
@@ -291,13 +293,15 @@ fn an_unknown_command_stops_apply_and_changes_nothing() {
 }
 
 #[test]
-fn a_stamp_that_leaves_no_version_stops_apply() {
+fn exhausted_clock_stops_apply() {
     let mut group = group();
-    let entry = |group: &Group, sequence| {
+    let entry = |group: &TestGroup, sequence| {
         // Use a matching creation time, or the id would have expired.
-        let id = RequestId { birth_ms: u64::MAX >> 16, ..group.id(1, sequence) };
+        let id = RequestId { created_ms: u64::MAX >> 16, ..group.id(1, sequence) };
         let command = Command::Requests(vec![request(id, vec![put("k", "v")])]);
-        Logged::Command(Stamped { stamp: u64::MAX, ceiling: u64::MAX, command }.encode())
+        Payload::Command(
+            TimestampedCommand { timestamp: u64::MAX, ceiling: u64::MAX, command }.encode(),
+        )
     };
     let log = [(1, 8, entry(&group, 1)), (1, 9, entry(&group, 2))];
     assert!(matches!(group.store.apply(&log), Err(ApplyError::ClockExhausted { index: 9 })));

@@ -11,7 +11,7 @@ use coracle_raft::dedup::Bounds;
 use coracle_raft::types::Position;
 use coracle_storage::fs::faulty::FaultyFs;
 use coracle_storage::state::{
-    Batch, Engine, Engines, FilterState, Kind, MapEngines, OpenState, Overlay,
+    Batch, Engine, Engines, FilterState, IndexedBatch, Kind, MapEngines, OpenState,
 };
 
 const DIR: &str = "/state";
@@ -20,13 +20,13 @@ pub(crate) type Raw = BTreeMap<Bytes, Bytes>;
 
 /// The payload of a log entry.
 #[derive(Clone, Debug)]
-pub(crate) enum Logged {
+pub(crate) enum Payload {
     Command(Bytes),
     Membership,
 }
 
 /// Term, index, entry.
-pub(crate) type Entry = (u64, u64, Logged);
+pub(crate) type Entry = (u64, u64, Payload);
 
 pub(crate) struct Store {
     engines: MapEngines,
@@ -35,7 +35,7 @@ pub(crate) struct Store {
     bounds: Bounds,
     /// Whether the group state is kept between batches, as in a running replica, or reloaded for
     /// each.
-    pub(crate) runs_on: bool,
+    pub(crate) keeps_state: bool,
     running: Option<GroupState>,
 }
 
@@ -44,7 +44,7 @@ impl Store {
         let engines = MapEngines::new(Arc::new(FaultyFs::new(0)));
         let engine = engines.open(Path::new(DIR), OpenState { create: true });
         let engine = engine.expect("an empty disk");
-        Store { engine, engines, bounds, runs_on: false, running: None }
+        Store { engine, engines, bounds, keeps_state: false, running: None }
     }
 
     pub(crate) fn flush(&self) {
@@ -113,8 +113,8 @@ impl Store {
         self.raw().keys().filter(|key| key[0] == kind as u8).count()
     }
 
-    pub(crate) fn overlay(&self) -> Overlay {
-        Overlay::new(self.engine.clone())
+    pub(crate) fn overlay(&self) -> IndexedBatch {
+        IndexedBatch::new(self.engine.clone())
     }
 
     pub(crate) fn state(&self) -> GroupState {
@@ -130,7 +130,7 @@ impl Store {
     }
 
     /// Writes a batch that the test applied itself.
-    pub(crate) fn write(&self, state: &mut GroupState, mut overlay: Overlay) {
+    pub(crate) fn write(&self, state: &mut GroupState, mut overlay: IndexedBatch) {
         state.store(&mut overlay);
         self.engine.write(overlay.into_batch()).expect("a healthy disk");
     }
@@ -143,16 +143,16 @@ impl Store {
         for (term, index, logged) in log {
             let at = Position { term: *term, index: *index };
             match logged {
-                Logged::Command(entry) => {
+                Payload::Command(entry) => {
                     let applied = apply(&mut overlay, &mut state, at, entry, None)?;
                     replies.extend(applied.replies);
                 }
-                Logged::Membership => state.apply_membership(),
+                Payload::Membership => state.apply_membership(),
             }
         }
         state.store(&mut overlay);
         self.engine.write(overlay.into_batch())?;
-        self.running = self.runs_on.then_some(state);
+        self.running = self.keeps_state.then_some(state);
         Ok(replies)
     }
 }

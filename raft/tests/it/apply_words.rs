@@ -2,47 +2,51 @@
 
 use bytes::Bytes;
 use coracle_raft::apply::{Outcome, Reply};
-use coracle_raft::command::{Change, Command, Condition, Operation, Request, RequestId, Stamped};
+use coracle_raft::command::{
+    Change, Command, Condition, Operation, RequestId, TimestampedCommand, Write,
+};
 use coracle_raft::dedup::Bounds;
 use coracle_raft::descriptor::Descriptor;
 
-use crate::apply_store::{Logged, Store};
+use crate::apply_store::{Payload, Store};
 
 pub(crate) const KEYSPACE: u32 = 1;
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
 
 /// A replica with a fake leader, which timestamps entries with `now_ms` and applies them one at a
 /// time.
-pub(crate) struct Group {
+pub(crate) struct TestGroup {
     pub(crate) store: Store,
     pub(crate) now_ms: u64,
     pub(crate) term: u64,
     pub(crate) index: u64,
 }
 
-impl Group {
+impl TestGroup {
     /// Creates a group that owns the whole ring at epoch 1.
-    pub(crate) fn new(bounds: Bounds) -> Group {
-        let mut group = Group { store: Store::new(bounds), now_ms: START_MS, term: 1, index: 0 };
+    pub(crate) fn new(bounds: Bounds) -> TestGroup {
+        let mut group =
+            TestGroup { store: Store::new(bounds), now_ms: START_MS, term: 1, index: 0 };
         let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
         group.entry(Command::Describe(descriptor));
         group
     }
 
     /// Creates a group without a descriptor.
-    pub(crate) fn fresh(bounds: Bounds) -> Group {
-        Group { store: Store::new(bounds), now_ms: START_MS, term: 1, index: 0 }
+    pub(crate) fn fresh(bounds: Bounds) -> TestGroup {
+        TestGroup { store: Store::new(bounds), now_ms: START_MS, term: 1, index: 0 }
     }
 
     pub(crate) fn entry(&mut self, command: Command) -> Vec<Reply> {
         let stamp = self.now_ms << 16;
         self.index += 1;
-        let entry = Stamped { stamp, ceiling: stamp + (250 << 16), command }.encode();
-        let log = [(self.term, self.index, Logged::Command(entry))];
+        let entry =
+            TimestampedCommand { timestamp: stamp, ceiling: stamp + (250 << 16), command }.encode();
+        let log = [(self.term, self.index, Payload::Command(entry))];
         self.store.apply(&log).expect("a valid entry")
     }
 
-    pub(crate) fn write(&mut self, request: Request) -> Reply {
+    pub(crate) fn write(&mut self, request: Write) -> Reply {
         let mut replies = self.entry(Command::Requests(vec![request]));
         assert_eq!(replies.len(), 1, "one reply per request");
         replies.remove(0)
@@ -59,12 +63,12 @@ impl Group {
 
     /// Returns an id created now, whose client watermark retains all results.
     pub(crate) fn id(&self, client: u64, sequence: u64) -> RequestId {
-        RequestId { client, sequence, birth_ms: self.now_ms, lowest_unanswered: 0 }
+        RequestId { client, sequence, created_ms: self.now_ms, lowest_unanswered: 0 }
     }
 }
 
-pub(crate) fn request(id: RequestId, operations: Vec<Operation>) -> Request {
-    Request { id, keyspace: KEYSPACE, position: 5, epoch: 0, operations }
+pub(crate) fn request(id: RequestId, operations: Vec<Operation>) -> Write {
+    Write { id, keyspace: KEYSPACE, position: 5, epoch: 0, operations }
 }
 
 pub(crate) fn operation(key: &str, change: Change) -> Operation {

@@ -13,21 +13,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_raft::apply::{Outcome, Reply};
 use coracle_raft::clock::Clock;
-use coracle_raft::command::{Change, Operation, Request, RequestId};
+use coracle_raft::command::{Change, Operation, RequestId, Write};
 use coracle_raft::descriptor::Descriptor;
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
-use coracle_raft::host::{Host, LogBudget, Options};
-use coracle_raft::leadership::Standing;
+use coracle_raft::host::{Host, HostOptions, LogBudget};
+use coracle_raft::leadership::RaftRole;
 use coracle_raft::lease::Timing;
 use coracle_raft::observer::{Observer, Stage};
-use coracle_raft::transport::{Address, Answering, Lane, Transport, TransportError};
+use coracle_raft::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::types::{NodeId, ShardId};
-use coracle_storage::exec::{Exec, Job, RealExec, Step, Task, Wake};
+use coracle_storage::exec::{Exec, Job, RealExec, Task, Wake, WorkerStep};
 use coracle_storage::fs::Fs;
-use coracle_storage::fs::faulty::{FaultyFs, Loss, Op};
+use coracle_storage::fs::faulty::{FaultyFs, FsOp, Loss};
 use coracle_storage::log::Log;
-use coracle_storage::point::{Course, Point};
+use coracle_storage::point::{FailAction, Failpoint};
 use coracle_storage::state::MapEngines;
 use coracle_storage::{LogOptions, ReplicaId};
 use parking_lot::Mutex;
@@ -38,24 +38,24 @@ pub(crate) const SHARD: ShardId = ShardId(1);
 
 /// The in-memory network, with its faults and counters.
 #[derive(Default)]
-pub(crate) struct Wires {
+pub(crate) struct TestNet {
     hosts: Mutex<BTreeMap<NodeId, Arc<Host>>>,
     /// Fully isolated nodes.
     pub(crate) cut: Mutex<BTreeSet<NodeId>>,
     /// Nodes that reach only each other.
-    pub(crate) apart: Mutex<BTreeSet<NodeId>>,
+    pub(crate) partitioned: Mutex<BTreeSet<NodeId>>,
     /// Nodes that receive no entries or heartbeats.
     pub(crate) held: Mutex<BTreeSet<NodeId>>,
     /// Nodes that receive one append of at most 1 MiB per second.
     pub(crate) slow: Mutex<BTreeSet<NodeId>>,
     /// Nodes whose clocks are out of bounds.
-    pub(crate) astray: Mutex<BTreeSet<NodeId>>,
+    pub(crate) skewed: Mutex<BTreeSet<NodeId>>,
     /// Serializes appends to slow nodes.
     line: Arc<tokio::sync::Mutex<()>>,
     /// Nodes whose clocks are unknown to peers.
-    pub(crate) unheard: Mutex<BTreeSet<NodeId>>,
+    pub(crate) unknown_clocks: Mutex<BTreeSet<NodeId>>,
     /// Number of read index requests.
-    pub(crate) points: AtomicUsize,
+    pub(crate) read_indexes: AtomicUsize,
     /// Number of leadership transfers sent to a node under the vote embargo.
     pub(crate) to_embargoed: AtomicUsize,
     /// Bytes of appends delivered.
@@ -69,57 +69,57 @@ pub(crate) struct Wires {
 }
 
 /// The encoding of a read index request.
-pub(crate) const READ_POINT: &[u8] = &[1, 8];
+pub(crate) const READ_INDEX: &[u8] = &[1, 8];
 /// The prefix of a leadership transfer request.
 const TRANSFER: &[u8] = &[1, 4];
 /// The prefixes of the requests that begin, continue and end a snapshot transfer.
 const SNAPSHOT: [&[u8]; 3] = [&[1, 5], &[1, 6], &[1, 7]];
 
-struct Wire {
+struct TestTransport {
     from: NodeId,
-    wires: Arc<Wires>,
+    net: Arc<TestNet>,
 }
 
-impl Transport for Wire {
-    fn ask(&self, to: Address, lane: Lane, question: Bytes, timeout: Duration) -> Answering {
-        if question == READ_POINT {
-            self.wires.points.fetch_add(1, Ordering::SeqCst);
+impl Transport for TestTransport {
+    fn ask(&self, to: Address, lane: Lane, question: Bytes, timeout: Duration) -> ResponseFuture {
+        if question == READ_INDEX {
+            self.net.read_indexes.fetch_add(1, Ordering::SeqCst);
         }
-        if question.starts_with(TRANSFER) && self.wires.lose_transfers.load(Ordering::SeqCst) {
-            self.wires.cut.lock().insert(to.node);
+        if question.starts_with(TRANSFER) && self.net.lose_transfers.load(Ordering::SeqCst) {
+            self.net.cut.lock().insert(to.node);
         }
-        let (cut, apart) = (self.wires.cut.lock(), self.wires.apart.lock());
-        let host = self.wires.hosts.lock().get(&to.node).cloned();
+        let (cut, partitioned) = (self.net.cut.lock(), self.net.partitioned.lock());
+        let host = self.net.hosts.lock().get(&to.node).cloned();
         let held = matches!(lane, Lane::Appends | Lane::Heartbeat)
-            && self.wires.held.lock().contains(&to.node);
+            && self.net.held.lock().contains(&to.node);
         let reachable = !cut.contains(&to.node)
             && !cut.contains(&self.from)
             && !held
-            && apart.contains(&to.node) == apart.contains(&self.from);
+            && partitioned.contains(&to.node) == partitioned.contains(&self.from);
         let Some(host) = host.filter(|_| reachable) else {
             let error = TransportError::Unreachable("down".to_owned());
             return Box::pin(std::future::ready(Err(error)));
         };
         let appended = if lane == Lane::Appends { question.len() } else { 0 };
-        self.wires.appended.fetch_add(appended, Ordering::SeqCst);
+        self.net.appended.fetch_add(appended, Ordering::SeqCst);
         let embargoed = host.group(to.shard).is_some_and(|group| group.is_under_embargo());
         if question.starts_with(TRANSFER) && embargoed {
-            self.wires.to_embargoed.fetch_add(1, Ordering::SeqCst);
+            self.net.to_embargoed.fetch_add(1, Ordering::SeqCst);
         }
-        let is_slow = lane == Lane::Appends && self.wires.slow.lock().contains(&to.node);
+        let is_slow = lane == Lane::Appends && self.net.slow.lock().contains(&to.node);
         if is_slow {
-            let (from, line) = (self.from, self.wires.line.clone());
+            let (from, line) = (self.from, self.net.line.clone());
             return Box::pin(async move {
                 let _one = line.lock().await;
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                host.answer(from, to.shard, to.replica, question).await
+                host.handle_request(from, to.shard, to.replica, question).await
             });
         }
         let [begins, brings, ends] = SNAPSHOT.map(|kind| question.starts_with(kind));
-        self.wires.snapshots.fetch_add(usize::from(begins), Ordering::SeqCst);
-        let shorter = self.wires.snapshot_timeout.lock().filter(|_| brings || ends);
+        self.net.snapshots.fetch_add(usize::from(begins), Ordering::SeqCst);
+        let shorter = self.net.snapshot_timeout.lock().filter(|_| brings || ends);
         let timeout = shorter.unwrap_or(timeout);
-        let answer = host.answer(self.from, to.shard, to.replica, question);
+        let answer = host.handle_request(self.from, to.shard, to.replica, question);
         Box::pin(async move {
             tokio::time::timeout(timeout, answer)
                 .await
@@ -142,57 +142,57 @@ impl Clock for WallClock {
 }
 
 /// A node's clock, which a test can put out of bounds.
-struct OwnClock {
+struct NodeClock {
     node: NodeId,
-    wires: Arc<Wires>,
+    net: Arc<TestNet>,
 }
 
-impl Clock for OwnClock {
+impl Clock for NodeClock {
     fn now_ms(&self) -> u64 {
         WallClock.now_ms()
     }
 
     fn check(&self) -> Result<(), GroupError> {
-        match self.wires.astray.lock().contains(&self.node) {
+        match self.net.skewed.lock().contains(&self.node) {
             true => Err(GroupError::ClockOutOfBound),
             false => Ok(()),
         }
     }
 
     fn knows(&self, node: NodeId) -> bool {
-        !self.wires.unheard.lock().contains(&node)
+        !self.net.unknown_clocks.lock().contains(&node)
     }
 
     fn may_vote(&self, node: NodeId) -> bool {
-        !self.wires.astray.lock().contains(&node)
+        !self.net.skewed.lock().contains(&node)
     }
 }
 
-pub(crate) struct Deaf;
+pub(crate) struct NoopObserver;
 
-impl Observer for Deaf {
+impl Observer for NoopObserver {
     fn stage(&self, _: Stage, _: Duration) {}
 
     fn elected(&self) {}
 }
 
 /// A hook called at every failpoint. Returning false halts the caller, as if the node had crashed.
-pub(crate) type Failpoint = Arc<dyn Fn(Point) -> bool + Send + Sync>;
+pub(crate) type FailpointHook = Arc<dyn Fn(Failpoint) -> bool + Send + Sync>;
 
 /// The real executor with a failpoint hook.
-pub(crate) struct Watched {
+pub(crate) struct HookedExec {
     real: RealExec,
-    failpoint: Mutex<Option<Failpoint>>,
+    failpoint: Mutex<Option<FailpointHook>>,
 }
 
-impl Watched {
-    pub(crate) fn set_failpoint(&self, failpoint: Failpoint) {
+impl HookedExec {
+    pub(crate) fn set_failpoint(&self, failpoint: FailpointHook) {
         *self.failpoint.lock() = Some(failpoint);
     }
 }
 
-impl Exec for Watched {
-    fn worker(&self, name: &str, step: Step) -> Wake {
+impl Exec for HookedExec {
+    fn worker(&self, name: &str, step: WorkerStep) -> Wake {
         self.real.worker(name, step)
     }
 
@@ -204,35 +204,35 @@ impl Exec for Watched {
         self.real.spawn(name, task);
     }
 
-    fn course(&self, point: Point, _: u64) -> Course {
+    fn failpoint_action(&self, point: Failpoint, _: u64) -> FailAction {
         let failpoint = self.failpoint.lock().clone();
         match failpoint.is_none_or(|goes_on| goes_on(point)) {
-            true => Course::GoOn,
-            false => Course::End,
+            true => FailAction::GoOn,
+            false => FailAction::End,
         }
     }
 }
 
 pub(crate) struct Node {
     pub(crate) host: Arc<Host>,
-    pub(crate) exec: Arc<Watched>,
+    pub(crate) exec: Arc<HookedExec>,
     log: Log,
     stop: CancellationToken,
 }
 
-async fn start(id: NodeId, disk: &FaultyFs, wires: &Arc<Wires>, start: u64) -> Node {
-    start_with(id, disk, wires, start, None).await
+async fn start(id: NodeId, disk: &FaultyFs, net: &Arc<TestNet>, start: u64) -> Node {
+    start_with(id, disk, net, start, None).await
 }
 
 async fn start_with(
     id: NodeId,
     disk: &FaultyFs,
-    wires: &Arc<Wires>,
+    net: &Arc<TestNet>,
     start: u64,
-    failpoint: Option<Failpoint>,
+    failpoint: Option<FailpointHook>,
 ) -> Node {
     let real = RealExec::new(tokio::runtime::Handle::current(), 8);
-    let watched = Arc::new(Watched { real, failpoint: Mutex::new(failpoint) });
+    let watched = Arc::new(HookedExec { real, failpoint: Mutex::new(failpoint) });
     let exec: Arc<dyn Exec> = watched.clone();
     let fs: Arc<dyn Fs> = Arc::new(disk.clone());
     let dir = PathBuf::from("/log");
@@ -247,52 +247,52 @@ async fn start_with(
     let (log, recovery) =
         Log::open(fs.clone(), exec.clone(), &dir, options).expect("the log opens");
     let stop = CancellationToken::new();
-    let host = Host::new(Options {
+    let host = Host::new(HostOptions {
         shards: PathBuf::from("/shards"),
         timing: Timing::default(),
         log: log.clone(),
         log_budget: LogBudget { disk_bytes: 8 << 20, index_bytes: 8 << 20 },
         engines: Arc::new(MapEngines::new(fs)),
         exec,
-        clock: Arc::new(OwnClock { node: id, wires: wires.clone() }),
-        transport: Arc::new(Wire { from: id, wires: wires.clone() }),
-        observer: Arc::new(Deaf),
+        clock: Arc::new(NodeClock { node: id, net: net.clone() }),
+        transport: Arc::new(TestTransport { from: id, net: net.clone() }),
+        observer: Arc::new(NoopObserver),
         incarnation: start,
         stop: stop.clone(),
         on_hang: Arc::new(|| panic!("the disk hangs")),
     });
     host.open_all(&recovery).await.expect("all replicas open");
-    wires.hosts.lock().insert(id, host.clone());
+    net.hosts.lock().insert(id, host.clone());
     Node { host, exec: watched, log, stop }
 }
 
 impl Node {
-    async fn stop(self, id: NodeId, wires: &Wires) {
-        wires.hosts.lock().remove(&id);
+    async fn stop(self, id: NodeId, net: &TestNet) {
+        net.hosts.lock().remove(&id);
         self.stop.cancel();
         self.host.shutdown().await;
         self.log.close();
     }
 }
 
-pub(crate) struct Cluster {
+pub(crate) struct TestCluster {
     pub(crate) disks: BTreeMap<NodeId, FaultyFs>,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
-    pub(crate) wires: Arc<Wires>,
+    pub(crate) net: Arc<TestNet>,
     sequence: u64,
 }
 
-impl Cluster {
+impl TestCluster {
     pub(crate) async fn new() -> Self {
         Self::of(3).await
     }
 
     pub(crate) async fn of(count: u64) -> Self {
-        let wires = Arc::new(Wires::default());
+        let net = Arc::new(TestNet::default());
         let (mut disks, mut nodes) = (BTreeMap::new(), BTreeMap::new());
         for id in (1..=count).map(NodeId) {
             let disk = FaultyFs::new(id.0);
-            nodes.insert(id, start(id, &disk, &wires, 1).await);
+            nodes.insert(id, start(id, &disk, &net, 1).await);
             disks.insert(id, disk);
         }
         let members: BTreeMap<u64, NodeId> = (1..=count).map(|n| (10 + n, NodeId(n))).collect();
@@ -304,56 +304,56 @@ impl Cluster {
                 group.initialize(members.clone()).await.expect("a new group");
             }
         }
-        Self { disks, nodes, wires, sequence: 0 }
+        Self { disks, nodes, net, sequence: 0 }
     }
 
     /// Stops a node and discards its unsynced writes.
     pub(crate) async fn stop(&mut self, id: NodeId) {
         let node = self.nodes.remove(&id).expect("the node is running");
-        node.stop(id, &self.wires).await;
+        node.stop(id, &self.net).await;
         let after = self.disks[&id].crash(Loss::All);
         self.disks.insert(id, after);
     }
 
     pub(crate) async fn restart(&mut self, id: NodeId, count: u64) {
-        let node = start(id, &self.disks[&id], &self.wires, count).await;
+        let node = start(id, &self.disks[&id], &self.net, count).await;
         self.nodes.insert(id, node);
     }
 
-    /// Like [`Cluster::restart`], with a failpoint hook that is active while the replicas open.
-    pub(crate) async fn restart_with(&mut self, id: NodeId, count: u64, failpoint: Failpoint) {
-        let node = start_with(id, &self.disks[&id], &self.wires, count, Some(failpoint)).await;
+    /// Like [`TestCluster::restart`], with a failpoint hook that is active while the replicas open.
+    pub(crate) async fn restart_with(&mut self, id: NodeId, count: u64, failpoint: FailpointHook) {
+        let node = start_with(id, &self.disks[&id], &self.net, count, Some(failpoint)).await;
         self.nodes.insert(id, node);
     }
 
     /// Adds a node without replicas.
     pub(crate) async fn add(&mut self, id: NodeId) {
         let disk = FaultyFs::new(id.0);
-        self.nodes.insert(id, start(id, &disk, &self.wires, 1).await);
+        self.nodes.insert(id, start(id, &disk, &self.net, 1).await);
         self.disks.insert(id, disk);
     }
 
     pub(crate) fn leader(&self) -> Option<(NodeId, Arc<Group>)> {
         let mut led = self.nodes.iter().filter_map(|(id, node)| {
             let group = node.host.group(SHARD)?;
-            (group.status().state == Standing::Leader).then_some((*id, group))
+            (group.status().state == RaftRole::Leader).then_some((*id, group))
         });
         led.next()
     }
 
     /// Builds a put with a new request id.
-    pub(crate) fn request(&mut self, key: &str, value: &str) -> Request {
+    pub(crate) fn request(&mut self, key: &str, value: &str) -> Write {
         self.sequence += 1;
         let operation = Operation {
             key: Bytes::copy_from_slice(key.as_bytes()),
             condition: None,
             change: Change::Put { value: Bytes::copy_from_slice(value.as_bytes()), ttl_ms: 0 },
         };
-        Request {
+        Write {
             id: RequestId {
                 client: 7,
                 sequence: self.sequence,
-                birth_ms: WallClock.now_ms(),
+                created_ms: WallClock.now_ms(),
                 lowest_unanswered: self.sequence,
             },
             keyspace: 1,
@@ -384,7 +384,7 @@ impl Cluster {
     pub(crate) async fn get(&self, key: &str) -> Option<Bytes> {
         let until = Instant::now() + Duration::from_secs(20);
         loop {
-            assert!(Instant::now() < until, "{key} could not be read: {:#?}", self.told());
+            assert!(Instant::now() < until, "{key} could not be read: {:#?}", self.statuses());
             if let Some((_, group)) = self.leader() {
                 let name = key.to_owned();
                 let deadline = Instant::now() + Duration::from_secs(2);
@@ -400,13 +400,13 @@ impl Cluster {
     }
 
     /// Returns each node's status, for failure messages.
-    fn told(&self) -> Vec<String> {
-        let told = self.nodes.iter().map(|(id, Node { host, .. })| {
+    fn statuses(&self) -> Vec<String> {
+        let statuses = self.nodes.iter().map(|(id, Node { host, .. })| {
             let status = host.group(SHARD).map(|group| group.status());
             let (healthy, failed, log) = (host.healthy(), host.failed(), host.log_stats());
             format!("{id}: healthy: {healthy}, failed: {failed:?}, {log:?}, {status:?}")
         });
-        told.collect()
+        statuses.collect()
     }
 
     /// Waits for a follower that knows the leader.
@@ -426,13 +426,13 @@ impl Cluster {
         }
     }
 
-    pub(crate) async fn another_leads(&self, than: NodeId) {
+    pub(crate) async fn await_new_leader(&self, than: NodeId) {
         let until = Instant::now() + Duration::from_secs(20);
         loop {
             assert!(Instant::now() < until, "no other node was elected");
             let others = self.nodes.iter().filter(|(node, _)| **node != than);
             let mut groups = others.filter_map(|(_, node)| node.host.group(SHARD));
-            if groups.any(|group| group.status().state == Standing::Leader) {
+            if groups.any(|group| group.status().state == RaftRole::Leader) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -449,7 +449,7 @@ impl Cluster {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_the_loss_of_leaders_and_a_restart_of_all() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     let mut version = 0;
     for n in 0..40 {
         if n == 10 || n == 25 {
@@ -478,48 +478,48 @@ async fn acknowledged_writes_survive_the_loss_of_leaders_and_a_restart_of_all() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_cut_off_serves_no_read_after_another_was_elected() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "old").await;
     let (id, old) = cluster.leader().expect("a leader");
-    cluster.wires.cut.lock().insert(id);
-    cluster.another_leads(id).await;
+    cluster.net.cut.lock().insert(id);
+    cluster.await_new_leader(id).await;
     let deadline = Instant::now() + Duration::from_millis(700);
     let stale = old.read(deadline, |state| state.position).await;
     assert!(stale.is_err(), "a deposed leader read at {stale:?}");
-    cluster.wires.cut.lock().clear();
+    cluster.net.cut.lock().clear();
     cluster.put("k0", "new").await;
     assert_eq!(cluster.get("k0").await.as_deref(), Some(&b"new"[..]));
 }
 
 /// Writers should retry at the next leader instead of waiting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_cut_off_gives_up_what_it_has_under_way() {
-    let mut cluster = Cluster::new().await;
+async fn isolated_leader_fails_its_in_flight_writes() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "old").await;
     let (id, old) = cluster.leader().expect("a leader");
-    assert!(!old.leads_in_vain());
-    cluster.wires.cut.lock().insert(id);
-    let (request, patience) = (cluster.request("k0", "new"), Duration::from_secs(20));
+    assert!(!old.leads_without_quorum());
+    cluster.net.cut.lock().insert(id);
+    let (request, timeout) = (cluster.request("k0", "new"), Duration::from_secs(20));
     let began = Instant::now();
-    let written = old.write(request.clone(), began + patience).await;
-    assert!(written.is_err() && began.elapsed() < patience, "{written:?}");
-    assert!(old.leads_in_vain());
-    let again = old.write(request, Instant::now() + patience).await;
+    let written = old.write(request.clone(), began + timeout).await;
+    assert!(written.is_err() && began.elapsed() < timeout, "{written:?}");
+    assert!(old.leads_without_quorum());
+    let again = old.write(request, Instant::now() + timeout).await;
     assert_eq!(again.err(), Some(GroupError::NotLeader { leader: None }), "writes do not queue");
-    cluster.wires.cut.lock().clear();
+    cluster.net.cut.lock().clear();
     cluster.put("k0", "newer").await;
     assert_eq!(cluster.get("k0").await.as_deref(), Some(&b"newer"[..]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_disk_stalls_serves_nothing_and_gives_its_leadership_up() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "old").await;
     let (id, old) = cluster.leader().expect("a leader");
     let stalled = Arc::new(AtomicBool::new(true));
     let stall = stalled.clone();
     cluster.disks[&id].set_hook(Some(Arc::new(move |op, _| {
-        while op != Op::Read && stall.load(Ordering::SeqCst) {
+        while op != FsOp::Read && stall.load(Ordering::SeqCst) {
             std::thread::sleep(Duration::from_millis(5));
         }
     })));
@@ -530,7 +530,7 @@ async fn a_leader_whose_disk_stalls_serves_nothing_and_gives_its_leadership_up()
     }
     let deadline = Instant::now() + Duration::from_millis(500);
     old.read(deadline, |state| state.position).await.expect_err("a read on a stalled leader");
-    cluster.another_leads(id).await;
+    cluster.await_new_leader(id).await;
     let far = Instant::now() + Duration::from_secs(2);
     old.read(far, |state| state.position).await.expect_err("a read on a deposed leader");
     stalled.store(false, Ordering::SeqCst);
@@ -544,18 +544,18 @@ async fn a_leader_whose_disk_stalls_serves_nothing_and_gives_its_leadership_up()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_clock_strays_hands_over_to_one_whose_clock_is_right() {
-    let mut cluster = Cluster::new().await;
+async fn leader_with_a_wrong_clock_transfers_leadership() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "old").await;
     let (id, _) = cluster.leader().expect("a leader");
     let follower = *cluster.nodes.keys().find(|node| **node != id).expect("a follower");
-    cluster.wires.astray.lock().extend([id, follower]);
-    cluster.another_leads(id).await;
+    cluster.net.skewed.lock().extend([id, follower]);
+    cluster.await_new_leader(id).await;
     let (now, _) = cluster.leader().expect("a leader");
     assert!(now != follower, "that node's clock is wrong too");
     cluster.put("k0", "new").await;
     // With no correct clock left, the leader stays and serves reads.
-    cluster.wires.astray.lock().insert(now);
+    cluster.net.skewed.lock().insert(now);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(cluster.leader().map(|(leader, _)| leader), Some(now));
     assert_eq!(cluster.get("k0").await.as_deref(), Some(&b"new"[..]));
@@ -563,7 +563,7 @@ async fn a_leader_whose_clock_strays_hands_over_to_one_whose_clock_is_right() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_behind_the_purged_log_takes_a_snapshot() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
     let (leader, _) = cluster.leader().expect("a leader");
     let id = *cluster.nodes.keys().find(|id| **id != leader).expect("a follower");

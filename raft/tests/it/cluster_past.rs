@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use coracle_raft::clock::{Clock, HybridTime};
 use coracle_raft::group::Group;
-use coracle_raft::history::{Pin, Pinned, Settings};
+use coracle_raft::history::{Pin, PinOutcome, Settings};
 use coracle_raft::types::NodeId;
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, SHARD, WallClock};
+use crate::cluster::{SHARD, TestCluster, WallClock};
 
 const KEYSPACE: u32 = 1;
 
-impl Cluster {
+impl TestCluster {
     /// Proposes the settings at the current leader until it succeeds.
     async fn adopt(&self, history_ms: u64, revision: u64) {
         let settings = Settings { keyspace: KEYSPACE, history_ms, revision };
@@ -23,7 +23,7 @@ impl Cluster {
         loop {
             assert!(Instant::now() < until, "the settings were not adopted");
             if let Some((_, group)) = self.leader()
-                && group.adopt(vec![settings]).await.is_ok()
+                && group.update_settings(vec![settings]).await.is_ok()
             {
                 return;
             }
@@ -31,7 +31,7 @@ impl Cluster {
         }
     }
 
-    async fn pin(&self, version: u64, until_ms: u64) -> Pinned {
+    async fn pin(&self, version: u64, until_ms: u64) -> PinOutcome {
         let until = Instant::now() + Duration::from_secs(20);
         loop {
             assert!(Instant::now() < until, "the version was not pinned");
@@ -63,14 +63,14 @@ impl Cluster {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settings_and_pins_survive_failover_restart_and_snapshot() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     cluster.put("k", "v").await;
     cluster.adopt(3_600_000, 1).await;
     cluster.adopt(6_000, 2).await;
     let now_ms = WallClock.now_ms();
     let version = HybridTime::at_ms(now_ms).0;
     let until_ms = now_ms + 500_000;
-    assert_eq!(cluster.pin(version, until_ms).await, Pinned::Held { until_ms });
+    assert_eq!(cluster.pin(version, until_ms).await, PinOutcome::Held { until_ms });
     // The pin keeps the version beyond the six-second retention.
     let until = Instant::now() + Duration::from_secs(30);
     while WallClock.now_ms() < now_ms + 6_500 {
@@ -82,7 +82,7 @@ async fn settings_and_pins_survive_failover_restart_and_snapshot() {
 
     let (leader, _) = cluster.leader().expect("a leader");
     cluster.stop(leader).await;
-    cluster.another_leads(leader).await;
+    cluster.await_new_leader(leader).await;
     cluster.put("k", "x").await;
     cluster.restart(leader, 2).await;
     cluster.all_have(2, version).await;
@@ -93,7 +93,7 @@ async fn settings_and_pins_survive_failover_restart_and_snapshot() {
     cluster.stop(away).await;
     let body = "x".repeat(200 << 10);
     let until = Instant::now() + Duration::from_secs(60);
-    let applied = |cluster: &Cluster| {
+    let applied = |cluster: &TestCluster| {
         let (_, group) = cluster.leader()?;
         group.status().applied.map(|at| at.index)
     };

@@ -12,14 +12,14 @@ use coracle_raft::types::NodeId;
 use coracle_storage::{Fs, OpenMode};
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, SHARD};
+use crate::cluster::{SHARD, TestCluster};
 
 /// The log size budget of these nodes; see `cluster`.
 const LOG_BYTES: u64 = 8 << 20;
 /// Long enough for the leader to give up on a follower, too short for a slow one to catch up.
 const PURGED_MAX: Duration = Duration::from_secs(30);
 
-async fn write(cluster: &mut Cluster, rounds: std::ops::Range<u32>, bytes: usize) {
+async fn write(cluster: &mut TestCluster, rounds: std::ops::Range<u32>, bytes: usize) {
     let filling = "x".repeat(bytes);
     for n in rounds {
         cluster.put(&format!("k{}", n % 20), &format!("{n}{filling}")).await;
@@ -34,14 +34,14 @@ async fn until(what: &str, within: Duration, holds: impl Fn() -> bool) {
     }
 }
 
-fn applied(cluster: &Cluster, node: NodeId) -> u64 {
+fn applied(cluster: &TestCluster, node: NodeId) -> u64 {
     let group = cluster.nodes[&node].host.group(SHARD).expect("the replica exists");
     group.status().applied.map_or(0, |position| position.index)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_without_room_holds_nobody_up_and_comes_back_by_itself() {
-    let mut cluster = Cluster::new().await;
+async fn full_follower_blocks_no_writes_and_recovers() {
+    let mut cluster = TestCluster::new().await;
     write(&mut cluster, 0..20, 1_000).await;
     let (full, _) = cluster.follower().await;
     let disk = cluster.disks[&full].clone();
@@ -67,14 +67,14 @@ async fn a_follower_without_room_holds_nobody_up_and_comes_back_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_without_room_is_not_sent_the_same_all_the_time() {
-    let mut cluster = Cluster::new().await;
+async fn appends_to_a_full_follower_back_off() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
     let (full, _) = cluster.follower().await;
     let disk = cluster.disks[&full].clone();
     disk.set_capacity(disk.used_bytes());
     write(&mut cluster, 0..100, 50_000).await;
-    let sent = || cluster.wires.appended.load(Ordering::SeqCst);
+    let sent = || cluster.net.appended.load(Ordering::SeqCst);
     let before = sent();
     tokio::time::sleep(Duration::from_secs(3)).await;
     // Without backoff the leader would resend several MiB per second.
@@ -82,8 +82,8 @@ async fn a_follower_without_room_is_not_sent_the_same_all_the_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_without_room_leaves_it_to_others_to_write() {
-    let mut cluster = Cluster::new().await;
+async fn full_leader_transfers_leadership() {
+    let mut cluster = TestCluster::new().await;
     write(&mut cluster, 0..20, 1_000).await;
     let (full, _) = cluster.leader().expect("a leader");
     let disk = cluster.disks[&full].clone();
@@ -98,8 +98,8 @@ async fn a_leader_without_room_leaves_it_to_others_to_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_that_found_no_room_in_time_was_not_applied() {
-    let mut cluster = Cluster::of(1).await;
+async fn write_that_expires_on_a_full_disk_is_not_applied() {
+    let mut cluster = TestCluster::of(1).await;
     cluster.put("k", "v").await;
     let (node, group) = cluster.leader().expect("a leader");
     let disk = cluster.disks[&node].clone();
@@ -117,11 +117,11 @@ async fn a_write_that_found_no_room_in_time_was_not_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_follower_does_not_keep_the_log_of_its_leader() {
-    let mut cluster = Cluster::new().await;
+async fn slow_follower_does_not_block_log_purging() {
+    let mut cluster = TestCluster::new().await;
     write(&mut cluster, 0..20, 1_000).await;
     let (slow, _) = cluster.follower().await;
-    cluster.wires.slow.lock().insert(slow);
+    cluster.net.slow.lock().insert(slow);
     write(&mut cluster, 20..620, 100_000).await;
     let (leader, _) = cluster.leader().expect("a leader");
     let host = cluster.nodes[&leader].host.clone();
@@ -147,8 +147,8 @@ async fn a_slow_follower_does_not_keep_the_log_of_its_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn where_all_disks_are_full_reads_go_on_behind_a_restart() {
-    let mut cluster = Cluster::new().await;
+async fn reads_work_after_a_restart_with_all_disks_full() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k", "old").await;
     for disk in cluster.disks.values() {
         disk.set_capacity(disk.used_bytes());
@@ -179,8 +179,8 @@ async fn where_all_disks_are_full_reads_go_on_behind_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_last_leader_had_under_way_keeps_nobody_from_reading() {
-    let mut cluster = Cluster::new().await;
+async fn uncommitted_entries_do_not_block_reads_on_full_disks() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k", "old").await;
     let (leader, group) = cluster.leader().expect("a leader");
     let followers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|id| *id != leader).collect();

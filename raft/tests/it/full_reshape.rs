@@ -9,20 +9,20 @@ use std::time::Duration;
 
 use coracle_raft::types::NodeId;
 use coracle_storage::fs::faulty::FaultyFs;
-use coracle_storage::{Fs, Point};
+use coracle_storage::{Failpoint, Fs};
 
-use crate::cluster::{Failpoint, SHARD};
+use crate::cluster::{FailpointHook, SHARD};
 use crate::members::until;
 use crate::merge::halves;
 use crate::ring_rig::{AT, CHILD, Ring, child_of};
 
 /// Fills one follower's disk at a failpoint. Returns the node and its disk.
-async fn full_from(ring: &Ring, step: Point) -> (NodeId, FaultyFs) {
+async fn full_from(ring: &Ring, step: Failpoint) -> (NodeId, FaultyFs) {
     let led = ring.leading(SHARD).await.status().leader;
     let node = (1..=3).map(NodeId).find(|node| led != Some(*node)).expect("three nodes");
     let disk = ring.cluster.disks[&node].clone();
     let full = disk.clone();
-    let failpoint: Failpoint = Arc::new(move |at| {
+    let failpoint: FailpointHook = Arc::new(move |at| {
         if at == step {
             full.set_capacity(full.used_bytes());
         }
@@ -37,10 +37,10 @@ fn is_full(disk: &FaultyFs) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_split_waits_for_room() {
+async fn split_waits_for_disk_space() {
     let ring = Ring::new().await;
     ring.fill(0..20).await;
-    let (node, disk) = full_from(&ring, Point::SplitJudged).await;
+    let (node, disk) = full_from(&ring, Failpoint::SplitJudged).await;
     ring.split().await;
     let child = child_of(ring.cluster.nodes[&node].host.group(SHARD).expect("here").replica().0);
     let begun = PathBuf::from(format!("/shards/{child:016x}.making"));
@@ -54,9 +54,9 @@ async fn a_split_waits_for_room() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_merge_takes_in_what_there_is_room_for() {
+async fn merge_waits_for_disk_space() {
     let ring = halves(20).await;
-    let (node, disk) = full_from(&ring, Point::NeighbourFound).await;
+    let (node, disk) = full_from(&ring, Failpoint::NeighbourFound).await;
     let host = ring.cluster.nodes[&node].host.clone();
     let arc_of = |group: Option<Arc<coracle_raft::group::Group>>| {
         group.and_then(|group| group.descriptor()).and_then(|descriptor| descriptor.arc)

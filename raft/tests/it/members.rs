@@ -11,13 +11,13 @@ use coracle_raft::descriptor::Descriptor;
 use coracle_raft::error::ChangeError;
 use coracle_raft::group::Group;
 use coracle_raft::lag::Lag;
-use coracle_raft::leadership::Standing;
+use coracle_raft::leadership::RaftRole;
 use coracle_raft::types::{NodeId, Role};
 use coracle_storage::ReplicaId;
 use coracle_storage::fs::Fs;
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, SHARD};
+use crate::cluster::{SHARD, TestCluster};
 
 pub(crate) const LEARNER: ReplicaId = ReplicaId(14);
 pub(crate) const FOURTH: NodeId = NodeId(4);
@@ -34,7 +34,7 @@ pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-impl Cluster {
+impl TestCluster {
     pub(crate) async fn leading(&self) -> Arc<Group> {
         until("a leader is elected", || self.leader().is_some()).await;
         self.leader().expect("just checked").1
@@ -82,8 +82,8 @@ async fn value(group: &Group, index: u64, key: &'static str) -> Option<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_takes_a_snapshot_of_a_purged_log_and_follows_over_a_restart() {
-    let mut cluster = Cluster::new().await;
+async fn learner_catches_up_by_snapshot_and_survives_a_restart() {
+    let mut cluster = TestCluster::new().await;
     let body = "x".repeat(200 << 10);
     for n in 0..120 {
         cluster.put(&format!("k{n}"), &format!("v{n}")).await;
@@ -99,7 +99,7 @@ async fn a_learner_takes_a_snapshot_of_a_purged_log_and_follows_over_a_restart()
     assert_eq!(value(&learner, at, "k119").await.as_deref(), Some("v119"));
     assert_eq!(learner.descriptor().map(|descriptor| descriptor.epoch), Some(epoch + 1));
     let (status, known) = (learner.status(), leader.status());
-    assert_eq!(status.state, Standing::Learner);
+    assert_eq!(status.state, RaftRole::Learner);
     assert_eq!(known.members[&LEARNER.0].role, Role::Learner);
     assert_eq!(known.members[&LEARNER.0].node, FOURTH);
 
@@ -117,12 +117,12 @@ async fn a_learner_takes_a_snapshot_of_a_purged_log_and_follows_over_a_restart()
     cluster.caught_up().await;
     let at = cluster.leading().await.status().applied.expect("applied").index;
     assert_eq!(value(&learner, at, "k0").await.as_deref(), Some("meanwhile"));
-    assert_eq!(learner.status().state, Standing::Learner);
+    assert_eq!(learner.status().state, RaftRole::Learner);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_counts_for_no_quorum_and_never_campaigns() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
     let learner = cluster.make_learner().await;
     cluster.add_learner().await;
@@ -137,14 +137,17 @@ async fn a_learner_counts_for_no_quorum_and_never_campaigns() {
     let far = Instant::now() + Duration::from_secs(3);
     let refused = group.add_learner(ReplicaId(99), NodeId(9), 2, far).await;
     assert!(refused.is_err(), "a change without a majority: {refused:?}");
-    group.hand_over(None, Instant::now() + Duration::from_secs(1)).await.expect_err("no target");
+    group
+        .transfer_leadership(None, Instant::now() + Duration::from_secs(1))
+        .await
+        .expect_err("no target");
     cluster.stop(leader).await;
     let host = cluster.nodes[&FOURTH].host.clone();
     host.peer_lost(leader);
     let watched = Instant::now() + Duration::from_secs(3);
     while Instant::now() < watched {
         let status = learner.status();
-        assert_eq!(status.state, Standing::Learner, "{status:?}");
+        assert_eq!(status.state, RaftRole::Learner, "{status:?}");
         assert_eq!(status.committed, before, "nothing is committed without a majority");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -156,14 +159,14 @@ async fn a_learner_counts_for_no_quorum_and_never_campaigns() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_planned_on_another_epoch_or_against_what_is_changes_nothing() {
-    let mut cluster = Cluster::new().await;
+async fn stale_or_conflicting_change_is_refused() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
     let _learner = cluster.make_learner().await;
     let epoch = cluster.add_learner().await;
     let leader = cluster.leading().await;
     let members = leader.status().members.len();
-    let passed = Err(ChangeError::EpochPassed { epoch });
+    let passed = Err(ChangeError::StaleEpoch { epoch });
     let other = ReplicaId(15);
     assert_eq!(leader.add_learner(other, NodeId(5), epoch - 1, soon()).await, passed);
     assert_eq!(leader.add_learner(other, NodeId(5), epoch + 1, soon()).await, passed);
@@ -187,7 +190,7 @@ async fn a_change_planned_on_another_epoch_or_against_what_is_changes_nothing() 
     );
     assert!(one.is_ok() != two.is_ok(), "{one:?}, {two:?}");
     let follower = cluster.nodes.values().find_map(|node| {
-        node.host.group(SHARD).filter(|group| group.status().state == Standing::Follower)
+        node.host.group(SHARD).filter(|group| group.status().state == RaftRole::Follower)
     });
     let follower = follower.expect("a follower");
     let asked = follower.members(soon()).await;
@@ -201,7 +204,7 @@ async fn a_change_planned_on_another_epoch_or_against_what_is_changes_nothing() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_learner_is_destroyed_and_its_id_never_comes_back() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
     let learner = cluster.make_learner().await;
     let epoch = cluster.add_learner().await;

@@ -15,13 +15,13 @@ use coracle_raft::descriptor::Descriptor;
 use coracle_raft::error::ChangeError;
 use coracle_raft::group::{MergePlan, PrepareMerge, SplitPlan};
 use coracle_raft::history::Settings;
-use coracle_raft::host::Condition;
-use coracle_raft::leadership::Standing;
-use coracle_raft::state_machine::ReadState;
+use coracle_raft::host::ReplicaCondition;
+use coracle_raft::leadership::RaftRole;
+use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::{NodeId, ShardId};
 use coracle_storage::fs::Fs;
-use coracle_storage::state::{MapEngines, OpenState, Overlay, ReplicaState};
-use coracle_storage::{Point, ReplicaId};
+use coracle_storage::state::{IndexedBatch, MapEngines, OpenState, ReplicaState};
+use coracle_storage::{Failpoint, ReplicaId};
 use tokio::time::{Instant, timeout};
 
 use crate::cluster::{SHARD, WallClock};
@@ -43,10 +43,10 @@ fn upper() -> String {
 impl Ring {
     /// Waits for the GC threshold to pass the present, then compacts every replica, which drops
     /// tombstones and the versions below them.
-    async fn forget_the_past(&self, shard: ShardId) {
+    async fn compact_history(&self, shard: ShardId) {
         let group = self.leading(shard).await;
         let short = Settings { keyspace: KEYSPACE, history_ms: 0, revision: 1 };
-        group.adopt(vec![short]).await.expect("the replica leads");
+        group.update_settings(vec![short]).await.expect("the replica leads");
         let now = group.fix_version(None).await.expect("the replica leads").version;
         let until = Instant::now() + Duration::from_secs(30);
         while nodes().any(|node| {
@@ -54,7 +54,7 @@ impl Ring {
             group.is_none_or(|group| group.threshold(KEYSPACE) <= now)
         }) {
             assert!(Instant::now() < until, "the GC threshold does not advance");
-            let _ = self.leading(shard).await.adopt(Vec::new()).await;
+            let _ = self.leading(shard).await.update_settings(Vec::new()).await;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         for node in nodes() {
@@ -68,19 +68,19 @@ impl Ring {
     }
 
     /// Opens a replica's store on a stopped node.
-    fn on_disk(&self, node: NodeId, replica: u64) -> Overlay {
+    fn on_disk(&self, node: NodeId, replica: u64) -> IndexedBatch {
         let engines = MapEngines::new(Arc::new(self.cluster.disks[&node].clone()));
         let dir = format!("/shards/{replica:016x}");
         let store = ReplicaState::open(&engines, dir.as_ref(), OpenState { create: false });
-        store.expect("the store exists").overlay()
+        store.expect("the store exists").indexed_batch()
     }
 
     /// Runs a merge and crashes a follower of the lower half once it has found its neighbour. Its
     /// log durably records the absorb entry as committed.
-    async fn dies_taking_in(&mut self) -> NodeId {
+    async fn crash_in_absorb(&mut self) -> NodeId {
         let led = self.leading(SHARD).await.status().leader;
         let node = nodes().find(|node| led != Some(*node)).expect("three nodes");
-        let (failpoint, reached) = stop_at(Point::NeighbourFound);
+        let (failpoint, reached) = stop_at(Failpoint::NeighbourFound);
         self.cluster.nodes[&node].exec.set_failpoint(failpoint);
         tokio::select! {
             () = self.merge() => {}
@@ -200,7 +200,7 @@ pub(crate) async fn halves(keys: u32) -> Ring {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_go_on_over_a_merge_and_each_is_applied_once() {
+async fn writes_during_a_merge_apply_once() {
     let ring = halves(20).await;
     let over = AtomicBool::new(false);
     let counting = async {
@@ -227,21 +227,21 @@ async fn writes_go_on_over_a_merge_and_each_is_applied_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frozen_group_serves_nothing_also_after_a_crash_and_serves_again_when_thawed() {
+async fn frozen_group_serves_nothing_until_thawed_even_after_a_crash() {
     let mut ring = halves(10).await;
     let key = upper();
     ring.freeze().await;
     for round in 0..2 {
         for node in nodes() {
             let group = ring.cluster.nodes[&node].host.group(CHILD).expect("the replica exists");
-            let look = |state: &ReadState| state.descriptor.clone();
+            let look = |state: &ReadView| state.descriptor.clone();
             let held = group.read_local(0, soon(), look).await.expect("the replica runs");
             assert_eq!(held, None, "round {round}: n{} serves", node.0);
         }
         let group = ring.leading(CHILD).await;
-        let look = |state: &ReadState| (state.descriptor.clone(), state.reader.may_lack());
-        let at_hand = group.read_keys(soon(), look).await.expect("the replica leads");
-        assert_eq!(at_hand, (None, true), "round {round}: cached reads see the freeze");
+        let look = |state: &ReadView| (state.descriptor.clone(), state.reader.is_cache_only());
+        let cached = group.read_keys(soon(), look).await.expect("the replica leads");
+        assert_eq!(cached, (None, true), "round {round}: cached reads see the freeze");
         let request = ring.request(&key, Change::Increment { by: 1 });
         let written = group.write(request, soon()).await.expect("a reply");
         assert!(matches!(written.reply.outcome, Outcome::StaleRoute { .. }), "{written:?}");
@@ -266,19 +266,19 @@ async fn a_frozen_group_serves_nothing_also_after_a_crash_and_serves_again_when_
     assert_eq!(after, before + 1);
     ring.check(0..10).await;
     let late = child.freeze(MERGE, before, soon()).await;
-    assert!(matches!(late, Err(ChangeError::EpochPassed { .. })), "{late:?}");
+    assert!(matches!(late, Err(ChangeError::StaleEpoch { .. })), "{late:?}");
     ring.put(&key, "again").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whatever_comes_after_a_cancel_fails() {
+async fn commands_after_a_cancel_fail() {
     let ring = halves(5).await;
     let (into, from) = (ring.leading(SHARD).await, ring.leading(CHILD).await);
     let (left, right) = (ring.epoch_of(SHARD), ring.epoch_of(CHILD));
     // Cancel before the first step, so that all commands arrive late.
     from.thaw(MERGE, right, soon()).await.expect("a thaw needs no freeze");
     into.end_merge(MERGE, left, soon()).await.expect("an end needs no announcement");
-    let passed = |error: ChangeError| matches!(error, ChangeError::EpochPassed { .. });
+    let passed = |error: ChangeError| matches!(error, ChangeError::StaleEpoch { .. });
     assert!(passed(into.prepare_merge(ring.prepare(SHARD, left), soon()).await.expect_err("late")));
     assert!(passed(
         from.prepare_merge(ring.prepare(CHILD, right), soon()).await.expect_err("late")
@@ -293,7 +293,7 @@ async fn whatever_comes_after_a_cancel_fails() {
     assert!(passed(into.absorb(plan.clone(), soon()).await.expect_err("late")));
     let newer = MergePlan { epoch: ring.epoch_of(SHARD), ..plan };
     let refused = into.absorb(newer, soon()).await;
-    assert_eq!(refused, Err(ChangeError::UnderWay), "no such merge is in progress");
+    assert_eq!(refused, Err(ChangeError::InProgress), "no such merge is in progress");
     ring.fill(5..10).await;
     ring.check(0..10).await;
     // A new merge can start.
@@ -302,7 +302,7 @@ async fn whatever_comes_after_a_cancel_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_and_arcs_stay_as_they_are_while_a_merge_is_under_way() {
+async fn merge_blocks_membership_changes_and_splits() {
     let mut ring = halves(5).await;
     drop(ring.cluster.make_learner().await);
     let into = ring.leading(SHARD).await;
@@ -310,11 +310,11 @@ async fn members_and_arcs_stay_as_they_are_while_a_merge_is_under_way() {
     into.prepare_merge(ring.prepare(SHARD, epoch), soon()).await.expect("announced");
     into.prepare_merge(ring.prepare(SHARD, epoch), soon()).await.expect("idempotent");
     let refused = into.add_learner(LEARNER, FOURTH, epoch, soon()).await;
-    assert_eq!(refused, Err(ChangeError::UnderWay));
+    assert_eq!(refused, Err(ChangeError::InProgress));
     let plan = SplitPlan { at: 1 << 62, child: ShardId(3), ..Ring::plan(&into) };
-    assert_eq!(into.split(plan, soon()).await, Err(ChangeError::UnderWay));
+    assert_eq!(into.split(plan, soon()).await, Err(ChangeError::InProgress));
     let other = PrepareMerge { merge: MERGE + 1, ..ring.prepare(SHARD, epoch) };
-    assert_eq!(into.prepare_merge(other, soon()).await, Err(ChangeError::UnderWay));
+    assert_eq!(into.prepare_merge(other, soon()).await, Err(ChangeError::InProgress));
     assert!(into.end_merge(MERGE + 1, epoch, soon()).await.is_err(), "another merge's id");
     let now = into.end_merge(MERGE, epoch, soon()).await.expect("ended");
     into.add_learner(LEARNER, FOURTH, now, soon()).await.expect("no merge is in progress");
@@ -328,7 +328,7 @@ async fn a_key_that_was_deleted_in_the_neighbour_does_not_come_back() {
     ring.split().await;
     let request = ring.request(&key, Change::Delete);
     assert_eq!(ring.write(&request).await.0, CHILD);
-    ring.forget_the_past(CHILD).await;
+    ring.compact_history(CHILD).await;
     ring.merge().await;
     assert_eq!(ring.get(&key).await, None, "an out-of-range key was resurrected");
     // A retry of the delete finds the merged result, with a position in this log.
@@ -348,7 +348,7 @@ enum After {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_joins_after_a_merge_holds_what_all_hold() {
+async fn learner_added_after_a_merge_gets_all_data() {
     for after in [After::Nothing, After::AnotherLeads, After::AllDie] {
         let mut ring = halves(20).await;
         ring.merge().await;
@@ -356,7 +356,7 @@ async fn whoever_joins_after_a_merge_holds_what_all_hold() {
             After::Nothing => {}
             After::AnotherLeads => {
                 let before = ring.leading(SHARD).await;
-                before.hand_over(None, soon()).await.expect("the followers are healthy");
+                before.transfer_leadership(None, soon()).await.expect("the followers are healthy");
                 until("the leader changes", || {
                     ring.leader(SHARD).is_some_and(|now| now.replica() != before.replica())
                 })
@@ -384,7 +384,7 @@ async fn whoever_joins_after_a_merge_holds_what_all_hold() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_version_is_fixed_below_what_the_neighbour_has_acknowledged() {
     let ring = halves(10).await;
-    let tidy = || ring.all(CHILD, |it| it.foreign_free.is_some());
+    let tidy = || ring.all(CHILD, |it| it.clean_epoch.is_some());
     until("out-of-range keys are dropped", tidy).await;
     let (into, from) = (ring.leading(SHARD).await, ring.leading(CHILD).await);
     // Advance the neighbour's clock, as a leader or reader with a fast clock could.
@@ -397,7 +397,7 @@ async fn no_version_is_fixed_below_what_the_neighbour_has_acknowledged() {
     ring.freeze().await;
     // The followers absorb the neighbour, but the leader does not.
     let led = into.status().leader.expect("the replica leads");
-    let (failpoint, reached) = stop_at(Point::NeighbourFound);
+    let (failpoint, reached) = stop_at(Failpoint::NeighbourFound);
     ring.cluster.nodes[&led].exec.set_failpoint(failpoint);
     ring.put(&lower, "v").await;
     let plan = ring.plan_to_absorb().expect("both groups have leaders");
@@ -415,10 +415,10 @@ async fn no_version_is_fixed_below_what_the_neighbour_has_acknowledged() {
 }
 
 /// Crashes one node at each step of a merge, losing unsynced writes, and restarts it.
-async fn dies_at_each_step(leads: bool) {
-    for (round, step) in Point::MERGE.into_iter().enumerate() {
+async fn crash_at_each_step(leads: bool) {
+    for (round, step) in Failpoint::MERGE.into_iter().enumerate() {
         let mut ring = halves(20).await;
-        let shard = if step <= Point::FreezeSealed { CHILD } else { SHARD };
+        let shard = if step <= Failpoint::FreezeSealed { CHILD } else { SHARD };
         let led = ring.leading(shard).await.status().leader;
         let node = nodes().find(|node| (led == Some(*node)) == leads).expect("three nodes");
         let (failpoint, reached) = stop_at(step);
@@ -440,18 +440,18 @@ async fn dies_at_each_step(leads: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_dies_at_any_step_comes_to_the_same_end() {
-    dies_at_each_step(false).await;
+async fn merge_survives_a_follower_crash_at_any_step() {
+    crash_at_each_step(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_dies_at_any_step_comes_to_the_same_end() {
-    dies_at_each_step(true).await;
+async fn merge_survives_a_leader_crash_at_any_step() {
+    crash_at_each_step(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_merge_that_is_cancelled_at_any_step_before_it_is_decided_leaves_both_as_they_were() {
-    for step in [Point::FreezeWritten, Point::FreezeSealed] {
+async fn cancelled_merge_leaves_both_shards_intact() {
+    for step in [Failpoint::FreezeWritten, Failpoint::FreezeSealed] {
         let mut ring = halves(10).await;
         let led = ring.leading(CHILD).await.status().leader;
         let node = nodes().find(|node| led != Some(*node)).expect("three nodes");
@@ -480,7 +480,7 @@ async fn a_merge_that_is_cancelled_at_any_step_before_it_is_decided_leaves_both_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_may_hold_keys_of_others_is_not_frozen() {
+async fn freeze_requires_dropped_out_of_range_keys() {
     let ring = Ring::new().await;
     // The first leader writes the descriptor before it accepts writes.
     ring.put("k1", "v1").await;
@@ -492,10 +492,10 @@ async fn what_may_hold_keys_of_others_is_not_frozen() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_starts_while_one_of_its_replicas_takes_its_neighbour_in() {
+async fn node_starts_during_an_absorb() {
     let mut ring = halves(20).await;
-    let node = ring.dies_taking_in().await;
-    let (failpoint, again) = stop_at(Point::NeighbourFound);
+    let node = ring.crash_in_absorb().await;
+    let (failpoint, again) = stop_at(Failpoint::NeighbourFound);
     let started = ring.cluster.restart_with(node, 2, failpoint);
     timeout(Duration::from_secs(20), started).await.expect("the start waits for no replica");
     until("the neighbour is found again", || again.load(Ordering::SeqCst)).await;
@@ -512,33 +512,34 @@ async fn a_node_starts_while_one_of_its_replicas_takes_its_neighbour_in() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_whose_neighbour_is_lost_says_that_it_has_stopped_and_its_node_starts() {
+async fn lost_neighbour_stops_the_replica_but_not_the_node() {
     let mut ring = halves(20).await;
-    let node = ring.dies_taking_in().await;
+    let node = ring.crash_in_absorb().await;
     let (own, other) = (ReplicaId(10 + node.0), ReplicaId(20 + node.0));
     let lost = format!("/shards/{:016x}", other.0);
     ring.cluster.disks[&node].remove_dir_all(lost.as_ref()).expect("the store exists");
     let started = ring.cluster.restart(node, 2);
     timeout(Duration::from_secs(20), started).await.expect("the start waits for no replica");
     let host = ring.cluster.nodes[&node].host.clone();
-    assert_eq!(host.condition(other), Condition::Damaged);
-    until("the replica stops", || host.condition(own) == Condition::Damaged).await;
+    assert_eq!(host.condition(other), ReplicaCondition::Damaged);
+    until("the replica stops", || host.condition(own) == ReplicaCondition::Damaged).await;
     let group = host.group(SHARD).expect("the replica exists");
     let status = group.status();
-    assert_eq!(status.state, Standing::Stopped);
+    assert_eq!(status.state, RaftRole::Stopped);
     assert!(status.failed.is_some_and(|why| why.contains("to be absorbed")));
     assert_eq!(group.merge_status().absorbed, None);
     drop(group);
     // Offer a snapshot with an arbitrary vote and size: the stopped replica cannot install it.
     let mut offer = vec![1, 11];
     offer.extend([0; 25]);
-    let answer = host.answer(NodeId(1), SHARD, own, offer.into()).await.expect("a response");
+    let answer =
+        host.handle_request(NodeId(1), SHARD, own, offer.into()).await.expect("a response");
     assert!(String::from_utf8_lossy(&answer).contains("has failed"));
     // The other nodes continue, and the replica can be removed for a rebuild.
     ring.fill(30..40).await;
     for (shard, replica) in [(SHARD, own), (CHILD, other)] {
         let removed = timeout(Duration::from_secs(20), host.destroy(shard, replica)).await;
         removed.expect("does not block").expect("destroyed");
-        assert_eq!(host.condition(replica), Condition::Absent);
+        assert_eq!(host.condition(replica), ReplicaCondition::Absent);
     }
 }

@@ -4,15 +4,15 @@
 //! | issue | bug | covered by |
 //! |---|---|---|
 //! | #1802 | two of five acknowledgements commit | `entries_that_two_of_five_have_are_not_committed`; in simulation `committed_is_on_a_majority` |
-//! | #1795 | a leader that cannot read its log corrupts its followers' logs | `a_leader_that_cannot_read_its_log_spoils_nobodys` |
-//! | #1747 | a transfer with reads in flight stops all writes | `reads_and_writes_go_on_while_leadership_changes_hands` |
-//! | #2088 | a transfer to a dead voter leaves no leader | `leadership_is_not_handed_to_the_dead_or_to_learners`, `transfers::a_leader_whom_nobody_follows_does_not_wait_for_ever` |
+//! | #1795 | a leader that cannot read its log corrupts its followers' logs | `unreadable_leader_log_does_not_corrupt_followers` |
+//! | #1747 | a transfer with reads in flight stops all writes | `reads_and_writes_continue_during_transfers` |
+//! | #2088 | a transfer to a dead voter leaves no leader | `transfer_to_a_dead_voter_or_learner_is_refused`, `transfers::leader_steps_down_after_a_lost_transfer` |
 //! | #1805 | a transfer to a learner panics | the same |
 //! | open | a restart forgets a lease | `a_voter_that_restarts_keeps_the_lease_that_it_gave`; in simulation `the_deposed_read_nothing` |
-//! | open | an old append response counts for later empty appends, and confirms a deposed leader | in simulation `an_old_answer_confirms_no_leader_whose_link_comes_back` |
-//! | #1828 | a learner behind a fully purged log gets no snapshot | `members::a_learner_takes_a_snapshot_of_a_purged_log_and_follows_over_a_restart`, `split::a_child_begins_without_a_vote_and_its_log_behind_its_birth` |
-//! | #1871 | a joint configuration stays when its leader dies | `voters::a_change_of_voters_that_was_left_half_done_is_ended_by_whoever_leads` |
-//! | by design | a follower that lost acknowledged entries stops its leader | `a_follower_whose_disk_went_back_in_time_ends_no_leader` |
+//! | open | an old append response counts for later empty appends, and confirms a deposed leader | in simulation `old_response_does_not_confirm_a_deposed_leader` |
+//! | #1828 | a learner behind a fully purged log gets no snapshot | `members::learner_catches_up_by_snapshot_and_survives_a_restart`, `split::child_starts_with_a_purged_log` |
+//! | #1871 | a joint configuration stays when its leader dies | `voters::leader_finishes_an_abandoned_joint_configuration` |
+//! | by design | a follower that lost acknowledged entries stops its leader | `rolled_back_follower_does_not_stop_the_leader` |
 //! | #2118 | a new leader counts its unsynced entries | impossible: a vote is durable only after the entries before it (the storage crate's `log_crash`) |
 //! | #1960 | out-of-order completions stall a leader | impossible: the log completes in order (the storage crate's `log_calls`, `log_crash`) |
 //! | #2080 | a leader that receives nothing blocks a healthy majority | in simulation: `serve_without_one`, with a node that can send but not receive |
@@ -25,26 +25,26 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_raft::clock::Clock;
-use coracle_raft::command::{Change, Operation, Request, RequestId};
+use coracle_raft::command::{Change, Operation, RequestId, Write};
 use coracle_raft::group::Group;
-use coracle_raft::leadership::Standing;
+use coracle_raft::leadership::RaftRole;
 use coracle_raft::types::NodeId;
 use coracle_storage::fs::Fs;
-use coracle_storage::fs::faulty::{Dice, Loss};
+use coracle_storage::fs::faulty::{Loss, SeededRng};
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, SHARD, WallClock};
+use crate::cluster::{SHARD, TestCluster, WallClock};
 use crate::members::{FOURTH, soon, until};
 
 /// Builds a write with the given id.
-fn request(client: u64, sequence: u64) -> Request {
+fn request(client: u64, sequence: u64) -> Write {
     let value = Bytes::from(sequence.to_string());
     let change = Change::Put { value, ttl_ms: 0 };
-    Request {
+    Write {
         id: RequestId {
             client,
             sequence,
-            birth_ms: WallClock.now_ms(),
+            created_ms: WallClock.now_ms(),
             lowest_unanswered: sequence,
         },
         keyspace: 1,
@@ -64,9 +64,9 @@ async fn read(group: &Group, within: Duration) -> Option<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_that_two_of_five_have_are_not_committed() {
-    let mut cluster = Cluster::of(5).await;
+    let mut cluster = TestCluster::of(5).await;
     cluster.put("k0", "v0").await;
-    let mut dice = Dice::new(1802);
+    let mut rng = SeededRng::new(1802);
     let mut refused = 0;
     for round in 1..=60 {
         let (led, leader) = {
@@ -75,8 +75,8 @@ async fn entries_that_two_of_five_have_are_not_committed() {
         };
         // Vary which followers get entries, so that they progress in every order.
         let followers = (1..=5).map(NodeId).filter(|node| *node != led);
-        let held = followers.filter(|_| dice.one_in(2)).collect();
-        *cluster.wires.held.lock() = held;
+        let held = followers.filter(|_| rng.one_in(2)).collect();
+        *cluster.net.held.lock() = held;
         let soon = Instant::now() + Duration::from_millis(60);
         refused += u64::from(leader.write(request(8, round), soon).await.is_err());
         let committed = leader.status().committed.map_or(0, |at| at.index);
@@ -87,7 +87,7 @@ async fn entries_that_two_of_five_have_are_not_committed() {
         };
         let holders: Vec<NodeId> = (1..=5).map(NodeId).filter(has).collect();
         assert!(holders.len() >= 3, "round {round}: {committed} is committed on {holders:?} only");
-        cluster.wires.held.lock().clear();
+        cluster.net.held.lock().clear();
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
     assert!(refused > 5, "too few entries reached only a minority");
@@ -95,8 +95,8 @@ async fn entries_that_two_of_five_have_are_not_committed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_cannot_read_its_log_spoils_nobodys() {
-    let mut cluster = Cluster::new().await;
+async fn unreadable_leader_log_does_not_corrupt_followers() {
+    let mut cluster = TestCluster::new().await;
     let body = "x".repeat(10 << 10);
     cluster.put("k0", "v0").await;
     let (away, _) = cluster.follower().await;
@@ -111,7 +111,7 @@ async fn a_leader_that_cannot_read_its_log_spoils_nobodys() {
     }
     // The follower needs entries that the leader has only on disk.
     cluster.restart(away, 2).await;
-    until("the leader hits the read error", || leader.status().state != Standing::Leader).await;
+    until("the leader hits the read error", || leader.status().state != RaftRole::Leader).await;
     drop(leader);
     cluster.put("k60", "v60").await;
     disk.heal_reads();
@@ -129,8 +129,8 @@ async fn a_leader_that_cannot_read_its_log_spoils_nobodys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reads_and_writes_go_on_while_leadership_changes_hands() {
-    let mut cluster = Cluster::new().await;
+async fn reads_and_writes_continue_during_transfers() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
     for round in 1..=12 {
         let (_, leader) = cluster.leader().expect("a leader");
@@ -140,7 +140,7 @@ async fn reads_and_writes_go_on_while_leadership_changes_hands() {
                 let _ = read(&leader, Duration::from_millis(50)).await;
             }
         };
-        let (handed, ()) = tokio::join!(leader.hand_over(None, soon()), reads);
+        let (handed, ()) = tokio::join!(leader.transfer_leadership(None, soon()), reads);
         handed.expect("both followers are healthy");
         let began = Instant::now();
         cluster.put("k0", &format!("v{round}")).await;
@@ -150,8 +150,8 @@ async fn reads_and_writes_go_on_while_leadership_changes_hands() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_is_not_handed_to_the_dead_or_to_learners() {
-    let mut cluster = Cluster::new().await;
+async fn transfer_to_a_dead_voter_or_learner_is_refused() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
     let _ = cluster.make_learner().await;
     cluster.add_learner().await;
@@ -162,28 +162,28 @@ async fn leadership_is_not_handed_to_the_dead_or_to_learners() {
     let term = leader.status().term;
     for to in [dead, FOURTH] {
         let within = Instant::now() + Duration::from_millis(500);
-        leader.hand_over(Some(to), within).await.expect_err("the target cannot lead");
+        leader.transfer_leadership(Some(to), within).await.expect_err("the target cannot lead");
     }
     cluster.put("k1", "v1").await;
     let status = leader.status();
-    assert_eq!((status.state, status.term), (Standing::Leader, term), "the leader is unchanged");
+    assert_eq!((status.state, status.term), (RaftRole::Leader, term), "the leader is unchanged");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_restarts_keeps_the_lease_that_it_gave() {
     let mut elected = 0;
     for round in 0..3 {
-        let mut cluster = Cluster::new().await;
+        let mut cluster = TestCluster::new().await;
         cluster.put("k0", "v0").await;
         let (led, old) = cluster.leader().expect("a leader");
         let others: Vec<NodeId> = (1..=3).map(NodeId).filter(|node| *node != led).collect();
         let [kept, lost] = others[..] else { unreachable!("three nodes") };
         // This node gets no heartbeats and campaigns; the other two refuse.
-        cluster.wires.held.lock().insert(lost);
+        cluster.net.held.lock().insert(lost);
         tokio::time::sleep(Duration::from_millis(1_500)).await;
         cluster.stop(kept).await;
-        *cluster.wires.apart.lock() = [kept, lost].into();
-        cluster.wires.held.lock().clear();
+        *cluster.net.partitioned.lock() = [kept, lost].into();
+        cluster.net.held.lock().clear();
         cluster.restart(kept, 2).await;
         let until = Instant::now() + Duration::from_secs(3);
         let mut sequence = 0;
@@ -202,24 +202,24 @@ async fn a_voter_that_restarts_keeps_the_lease_that_it_gave() {
             }
         }
         elected += u32::from(sequence > 0);
-        cluster.wires.apart.lock().clear();
+        cluster.net.partitioned.lock().clear();
     }
     assert!(elected > 0, "no new leader was elected");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_whose_disk_went_back_in_time_ends_no_leader() {
-    let mut cluster = Cluster::new().await;
+async fn rolled_back_follower_does_not_stop_the_leader() {
+    let mut cluster = TestCluster::new().await;
     for n in 0..5 {
         cluster.put(&format!("k{n}"), &format!("v{n}")).await;
     }
-    all_have_all(&cluster).await;
+    await_catch_up(&cluster).await;
     let (back, _) = cluster.follower().await;
     let copy = cluster.disks[&back].fork();
     for n in 5..40 {
         cluster.put(&format!("k{n}"), &format!("v{n}")).await;
     }
-    all_have_all(&cluster).await;
+    await_catch_up(&cluster).await;
     let (led, leader) = cluster.leader().expect("a leader");
     let term = leader.status().term;
     cluster.stop(back).await;
@@ -228,12 +228,12 @@ async fn a_follower_whose_disk_went_back_in_time_ends_no_leader() {
     for n in 40..45 {
         cluster.put(&format!("k{n}"), &format!("v{n}")).await;
     }
-    all_have_all(&cluster).await;
+    await_catch_up(&cluster).await;
     let status = leader.status();
-    assert_eq!((status.state, status.term), (Standing::Leader, term), "{led} still leads");
+    assert_eq!((status.state, status.term), (RaftRole::Leader, term), "{led} still leads");
 }
 
-async fn all_have_all(cluster: &Cluster) {
+async fn await_catch_up(cluster: &TestCluster) {
     let last = cluster.leading().await.status().applied;
     for (node, has) in &cluster.nodes {
         let group = has.host.group(SHARD).expect("the replica runs");

@@ -12,26 +12,26 @@ use coracle_raft::apply::{Outcome, Reply};
 use coracle_raft::clock::{Clock, HybridTime};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
-use coracle_raft::leadership::Standing;
-use coracle_raft::state_machine::ReadState;
+use coracle_raft::leadership::RaftRole;
+use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::NodeId;
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, READ_POINT, SHARD, WallClock};
+use crate::cluster::{READ_INDEX, SHARD, TestCluster, WallClock};
 
 fn soon(ms: u64) -> Instant {
     Instant::now() + Duration::from_millis(ms)
 }
 
-fn look(key: &'static str, version: u64) -> impl FnOnce(&ReadState) -> Option<Bytes> + Send {
+fn lookup(key: &'static str, version: u64) -> impl FnOnce(&ReadView) -> Option<Bytes> + Send {
     move |state| {
         let found = state.reader.get_at(1, key.as_bytes(), version).expect("readable");
         found.map(|found| found.value)
     }
 }
 
-fn newest(key: &'static str) -> impl FnOnce(&ReadState) -> Option<Bytes> + Send {
-    look(key, u64::MAX)
+fn newest(key: &'static str) -> impl FnOnce(&ReadView) -> Option<Bytes> + Send {
+    lookup(key, u64::MAX)
 }
 
 fn version(reply: &Reply) -> u64 {
@@ -54,13 +54,13 @@ async fn read(group: &Group, key: &'static str) -> Option<Bytes> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_followers_read_waits_for_what_was_acknowledged_before_it() {
-    let mut cluster = Cluster::new().await;
+async fn follower_read_waits_for_acknowledged_writes() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
     let (id, follower) = cluster.follower().await;
     assert_eq!(read(&follower, "k0").await.as_deref(), Some(&b"v0"[..]));
     for n in 1..20 {
-        cluster.wires.held.lock().insert(id);
+        cluster.net.held.lock().insert(id);
         let value = format!("v{n}");
         cluster.put("k0", &value).await;
         let held = follower.clone();
@@ -69,7 +69,7 @@ async fn a_followers_read_waits_for_what_was_acknowledged_before_it() {
         let asked = tokio::spawn(async move { held.read(soon(5_000), newest("k0")).await });
         tokio::time::sleep(Duration::from_millis(20)).await;
         assert!(!asked.is_finished(), "the read must wait for the entry");
-        cluster.wires.held.lock().clear();
+        cluster.net.held.lock().clear();
         match asked.await.expect("no panic") {
             Ok(found) => assert_eq!(found.as_deref(), Some(value.as_bytes())),
             // On a busy machine the entries may arrive too late, but the old value must never be
@@ -78,33 +78,33 @@ async fn a_followers_read_waits_for_what_was_acknowledged_before_it() {
         }
         assert_eq!(read(&follower, "k0").await.as_deref(), Some(value.as_bytes()));
     }
-    cluster.wires.held.lock().insert(id);
+    cluster.net.held.lock().insert(id);
     cluster.put("k0", "last").await;
     let late = follower.read(soon(5_000), newest("k0")).await;
     assert!(matches!(late, Err(GroupError::TooStale | GroupError::NotLeader { .. })), "{late:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deposed_leader_gives_no_point_after_another_was_elected() {
-    let mut cluster = Cluster::of(5).await;
+async fn deposed_leader_returns_no_read_index() {
+    let mut cluster = TestCluster::of(5).await;
     cluster.put("k0", "old").await;
     let (led, old) = cluster.leader().expect("a leader");
     let (with, follower) = cluster.follower().await;
     assert_eq!(read(&follower, "k0").await.as_deref(), Some(&b"old"[..]));
     let asked = |from: NodeId| {
-        let answer = cluster.nodes[&led].host.answer(
+        let answer = cluster.nodes[&led].host.handle_request(
             from,
             SHARD,
             old.replica(),
-            Bytes::from_static(READ_POINT),
+            Bytes::from_static(READ_INDEX),
         );
         async move { answer.await.expect("the replica exists") }
     };
     assert_eq!(asked(with).await[..2], [1, 9], "the leader returns a read index");
     // Partition the leader with one follower; the majority elects a new leader.
-    cluster.wires.apart.lock().extend([led, with]);
-    cluster.another_leads(led).await;
-    assert_eq!(old.status().state, Standing::Leader, "the old leader has not stepped down");
+    cluster.net.partitioned.lock().extend([led, with]);
+    cluster.await_new_leader(led).await;
+    assert_eq!(old.status().state, RaftRole::Leader, "the old leader has not stepped down");
     assert_eq!(asked(with).await[..3], [1, 11, 1], "the lease has expired");
     let stale = follower.read(soon(2_000), newest("k0")).await;
     assert!(matches!(stale, Err(GroupError::NotLeader { .. })), "{stale:?}");
@@ -113,71 +113,71 @@ async fn a_deposed_leader_gives_no_point_after_another_was_elected() {
     let bound = Duration::from_millis(300);
     let stale = follower.read_bounded(bound, soon(2_000), newest("k0")).await;
     assert_eq!(stale.expect_err("no leader confirms freshness"), GroupError::TooStale);
-    cluster.wires.apart.lock().clear();
+    cluster.net.partitioned.lock().clear();
     cluster.put("k0", "new").await;
     assert_eq!(read(&follower, "k0").await.as_deref(), Some(&b"new"[..]));
 }
 
 /// A hot key is served by cached reads, and never older than its last acknowledged write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_of_keys_finds_in_memory_what_was_acknowledged_before_it() {
-    let mut cluster = Cluster::new().await;
+async fn cached_read_sees_acknowledged_writes() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "first").await;
     let (_, follower) = cluster.follower().await;
-    let look = |state: &ReadState| {
+    let lookup = |state: &ReadView| {
         let found = state.reader.get_at(1, b"k0", u64::MAX)?;
-        Ok::<_, coracle_storage::Error>((found.map(|it| it.value), state.reader.may_lack()))
+        Ok::<_, coracle_storage::Error>((found.map(|it| it.value), state.reader.is_cache_only()))
     };
     let mut from_memory = 0;
     for write in 0..100 {
         let value = format!("v{write}");
         cluster.put("k0", &value).await;
         let until = soon(20_000);
-        let (found, at_hand) = loop {
-            match follower.read_keys(soon(2_000), look).await {
+        let (found, cached) = loop {
+            match follower.read_keys(soon(2_000), lookup).await {
                 Ok(found) => break found.expect("a cache miss falls back to a view"),
                 Err(error) => assert!(Instant::now() < until, "{error}"),
             }
         };
         assert_eq!(found.as_deref(), Some(value.as_bytes()));
-        from_memory += u32::from(at_hand);
+        from_memory += u32::from(cached);
     }
     assert!(from_memory > 0, "no read was cached");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bounded_read_needs_no_question_while_an_earlier_answer_is_young_enough() {
-    let mut cluster = Cluster::new().await;
+async fn bounded_read_reuses_a_recent_read_index() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "old").await;
     let (id, follower) = cluster.follower().await;
     assert_eq!(read(&follower, "k0").await.as_deref(), Some(&b"old"[..]));
     let minute = Duration::from_secs(60);
-    let questions = || cluster.wires.points.load(Ordering::SeqCst);
-    let before = questions();
+    let requests = || cluster.net.read_indexes.load(Ordering::SeqCst);
+    let before = requests();
     for _ in 0..100 {
         let found = follower.read_bounded(minute, soon(2_000), newest("k0")).await;
         let (found, age) = found.expect("served locally");
         assert_eq!(found.as_deref(), Some(&b"old"[..]));
         assert!(age < minute, "{age:?}");
     }
-    assert_eq!(questions(), before, "a minute has not passed");
+    assert_eq!(requests(), before, "a minute has not passed");
     // Past half of the bound, a read refreshes the read index in the background, so that later
     // reads need not wait.
     let bound = Duration::from_secs(2);
     assert_eq!(read(&follower, "k0").await.as_deref(), Some(&b"old"[..]));
     tokio::time::sleep(bound * 6 / 10).await;
-    let before = questions();
+    let before = requests();
     let found = follower.read_bounded(bound, soon(2_000), newest("k0")).await;
     assert!(found.expect("the leader is reachable").1 <= bound);
     let until = soon(20_000);
-    while questions() == before {
+    while requests() == before {
         assert!(Instant::now() < until, "the read index is not refreshed");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     // An isolated follower serves within the bound and reports its staleness.
     assert_eq!(read(&follower, "k0").await.as_deref(), Some(&b"old"[..]));
     let known = Instant::now();
-    cluster.wires.cut.lock().insert(id);
+    cluster.net.cut.lock().insert(id);
     cluster.put("k0", "new").await;
     let found = follower.read_bounded(minute, soon(2_000), newest("k0")).await;
     assert_eq!(found.expect("within the bound").0.as_deref(), Some(&b"old"[..]));
@@ -188,7 +188,7 @@ async fn a_bounded_read_needs_no_question_while_an_earlier_answer_is_young_enoug
     let found = follower.read_bounded(minute, soon(2_000), newest("k0")).await;
     let (_, age) = found.expect("within the bound");
     assert!(age >= bound, "{age:?}");
-    cluster.wires.cut.lock().clear();
+    cluster.net.cut.lock().clear();
     let until = soon(20_000);
     loop {
         assert!(Instant::now() < until, "the follower does not recover");
@@ -204,7 +204,7 @@ async fn a_bounded_read_needs_no_question_while_an_earlier_answer_is_young_enoug
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_version_that_a_follower_has_fixed_holds_for_every_later_write() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     for n in 0..20 {
         let written = cluster.put("k0", &format!("v{n}")).await;
         let (_, follower) = cluster.follower().await;
@@ -216,7 +216,7 @@ async fn a_version_that_a_follower_has_fixed_holds_for_every_later_write() {
         let fixed = ahead.expect("within the clock's bound");
         let later = cluster.put("k0", "later").await;
         assert!(version(&later) > fixed.version, "above the fixed version");
-        let found = follower.read_at(fixed, soon(5_000), look("k0", fixed.version)).await;
+        let found = follower.read_at(fixed, soon(5_000), lookup("k0", fixed.version)).await;
         assert_eq!(found.expect("served locally").as_deref(), Some(format!("v{n}").as_bytes()));
     }
     let (_, follower) = cluster.follower().await;
@@ -225,8 +225,8 @@ async fn a_version_that_a_follower_has_fixed_holds_for_every_later_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_fixes_the_version_that_is_proposed_unless_it_lacks_what_was_read_or_written() {
-    let mut cluster = Cluster::new().await;
+async fn leader_fixes_the_proposed_version_unless_it_is_too_low() {
+    let mut cluster = TestCluster::new().await;
     let written = cluster.put("k0", "old").await;
     let (_, leader) = cluster.leader().expect("a leader");
     let too_low = leader.fix_version_from(1).await.expect("the replica leads");
@@ -238,7 +238,7 @@ async fn a_leader_fixes_the_version_that_is_proposed_unless_it_lacks_what_was_re
     assert_eq!(again.version, proposed, "expired keys must stay expired");
     let later = cluster.put("k0", "later").await;
     assert!(version(&later) > proposed, "above the fixed version");
-    let found = leader.read_at(fixed, soon(5_000), look("k0", fixed.version)).await;
+    let found = leader.read_at(fixed, soon(5_000), lookup("k0", fixed.version)).await;
     assert_eq!(found.expect("served locally").as_deref(), Some(&b"old"[..]));
     let above = leader.fix_version_from(proposed).await.expect("the replica leads");
     assert!(above.version >= version(&later), "covers acknowledged writes");
@@ -249,12 +249,12 @@ async fn a_leader_fixes_the_version_that_is_proposed_unless_it_lacks_what_was_re
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_of_all_replicas_follow_the_writes_over_leader_changes() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
     for n in 1..60 {
         if n % 20 == 0 {
             let (led, group) = cluster.leader().expect("a leader");
-            let handed = group.hand_over(None, soon(5_000)).await;
+            let handed = group.transfer_leadership(None, soon(5_000)).await;
             assert!(handed.is_ok() || led == cluster.leader().expect("a leader").0, "{handed:?}");
         }
         let value = format!("v{n}");

@@ -12,15 +12,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_raft::apply::Outcome;
 use coracle_raft::clock::Clock;
-use coracle_raft::command::{Change, Operation, Request, RequestId};
+use coracle_raft::command::{Change, Operation, RequestId, Write};
 use coracle_raft::descriptor::Descriptor;
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::history::Settings;
-use coracle_raft::host::{Host, LogBudget, Options};
-use coracle_raft::leadership::Standing;
+use coracle_raft::host::{Host, HostOptions, LogBudget};
+use coracle_raft::leadership::RaftRole;
 use coracle_raft::lease::Timing;
-use coracle_raft::transport::{Address, Answering, Lane, Transport, TransportError};
+use coracle_raft::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::types::NodeId;
 use coracle_storage::exec::{Exec, RealExec};
 use coracle_storage::fs::RealFs;
@@ -30,16 +30,16 @@ use coracle_storage::{LogOptions, ReplicaId};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Deaf, SHARD, WallClock};
+use crate::cluster::{NoopObserver, SHARD, WallClock};
 
 const KEYS: u64 = 300;
 const ROUNDS: u64 = 6;
 const VALUE_BYTES: usize = 4 << 10;
 
 #[derive(Default)]
-struct MovedClock(AtomicU64);
+struct ManualClock(AtomicU64);
 
-impl Clock for MovedClock {
+impl Clock for ManualClock {
     fn now_ms(&self) -> u64 {
         WallClock.now_ms() + self.0.load(Ordering::SeqCst)
     }
@@ -49,25 +49,25 @@ impl Clock for MovedClock {
     }
 }
 
-struct Nobody;
+struct NoPeers;
 
-impl Transport for Nobody {
-    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> Answering {
+impl Transport for NoPeers {
+    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> ResponseFuture {
         let error = TransportError::Unreachable("a group of one replica".to_owned());
         Box::pin(std::future::ready(Err(error)))
     }
 }
 
-struct Rig {
+struct Harness {
     host: Arc<Host>,
     group: Arc<Group>,
-    clock: Arc<MovedClock>,
+    clock: Arc<ManualClock>,
     log: Log,
     stop: CancellationToken,
     sequence: u64,
 }
 
-async fn start(dir: &Path) -> Rig {
+async fn start(dir: &Path) -> Harness {
     let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 4));
     let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
     let (log, recovery) =
@@ -75,8 +75,8 @@ async fn start(dir: &Path) -> Rig {
     let on_fatal = Arc::new(|error: &coracle_storage::Error| panic!("background error: {error}"));
     let engines =
         RocksEngines::on_disk(&StateOptions::test_min(), on_fatal).expect("valid options");
-    let (clock, stop) = (Arc::new(MovedClock::default()), CancellationToken::new());
-    let host = Host::new(Options {
+    let (clock, stop) = (Arc::new(ManualClock::default()), CancellationToken::new());
+    let host = Host::new(HostOptions {
         shards: dir.join("shards"),
         timing: Timing::default(),
         log: log.clone(),
@@ -84,8 +84,8 @@ async fn start(dir: &Path) -> Rig {
         engines: Arc::new(engines),
         exec,
         clock: clock.clone(),
-        transport: Arc::new(Nobody),
-        observer: Arc::new(Deaf),
+        transport: Arc::new(NoPeers),
+        observer: Arc::new(NoopObserver),
         incarnation: 1,
         stop: stop.clone(),
         on_hang: Arc::new(|| panic!("the disk hangs")),
@@ -95,14 +95,14 @@ async fn start(dir: &Path) -> Rig {
     let group = host.create(ReplicaId(1), initial).await.expect("a new replica");
     group.initialize(BTreeMap::from([(1, NodeId(1))])).await.expect("the only replica");
     let until = Instant::now() + Duration::from_secs(20);
-    while group.status().state != Standing::Leader || group.descriptor().is_none() {
+    while group.status().state != RaftRole::Leader || group.descriptor().is_none() {
         assert!(Instant::now() < until, "the only replica is not elected");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    Rig { host, group, clock, log, stop, sequence: 0 }
+    Harness { host, group, clock, log, stop, sequence: 0 }
 }
 
-impl Rig {
+impl Harness {
     fn advance(&self, by: Duration) {
         self.clock.0.fetch_add(by.as_millis() as u64, Ordering::SeqCst);
     }
@@ -112,12 +112,12 @@ impl Rig {
         let id = RequestId {
             client: 7,
             sequence: self.sequence,
-            birth_ms: self.clock.now_ms(),
+            created_ms: self.clock.now_ms(),
             lowest_unanswered: self.sequence,
         };
         let key = Bytes::from(format!("k{number:04}"));
         let operations = vec![Operation { key, condition: None, change }];
-        let request = Request { id, keyspace, position: 5, epoch: 0, operations };
+        let request = Write { id, keyspace, position: 5, epoch: 0, operations };
         let deadline = Instant::now() + Duration::from_secs(20);
         let written = self.group.write(request, deadline).await.expect("a healthy group");
         assert!(matches!(written.reply.outcome, Outcome::Applied { .. }), "{written:?}");
@@ -158,53 +158,53 @@ impl Rig {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_nobody_can_read_any_more_leaves_the_disk() {
+async fn reclaim_drops_unreadable_versions() {
     let dir = tempfile::tempdir().expect("a scratch directory");
-    let mut rig = start(dir.path()).await;
+    let mut harness = start(dir.path()).await;
     let settings = Settings { keyspace: 2, history_ms: 3_600_000, revision: 1 };
-    rig.group.adopt(vec![settings]).await.expect("a healthy group");
-    rig.fill(1).await;
-    rig.fill(2).await;
+    harness.group.update_settings(vec![settings]).await.expect("a healthy group");
+    harness.fill(1).await;
+    harness.fill(2).await;
     let all = (ROUNDS * KEYS + KEYS / 3) as usize;
 
     // Within the retention, compaction drops nothing.
-    let first = rig.host.reclaim(rig.group.clone()).await.expect("a healthy group");
-    assert_eq!((rig.versions(1).await, rig.versions(2).await), (all, all), "{first:?}");
+    let first = harness.host.reclaim(harness.group.clone()).await.expect("a healthy group");
+    assert_eq!((harness.versions(1).await, harness.versions(2).await), (all, all), "{first:?}");
 
     // Past the first keyspace's retention, a third of its keys remain, with one version each. There
     // were no writes, so the reclaim itself must advance the group clock.
-    rig.advance(Duration::from_secs(120));
-    let second = rig.host.reclaim(rig.group.clone()).await.expect("a healthy group");
-    assert_eq!((rig.versions(1).await, rig.versions(2).await), ((KEYS / 3) as usize, all));
+    harness.advance(Duration::from_secs(120));
+    let second = harness.host.reclaim(harness.group.clone()).await.expect("a healthy group");
+    assert_eq!((harness.versions(1).await, harness.versions(2).await), ((KEYS / 3) as usize, all));
     println!("after one keyspace's retention: {second:?}");
     let value = VALUE_BYTES as u64;
     assert!(second.before >= 2 * ROUNDS * KEYS * value, "{second:?}");
     let gone = (ROUNDS * KEYS - KEYS / 3) * value;
     assert!(second.after + gone <= second.before, "{second:?}");
 
-    rig.advance(Duration::from_secs(3_600));
-    let third = rig.host.reclaim(rig.group.clone()).await.expect("a healthy group");
+    harness.advance(Duration::from_secs(3_600));
+    let third = harness.host.reclaim(harness.group.clone()).await.expect("a healthy group");
     let left = (KEYS / 3) as usize;
-    assert_eq!((rig.versions(1).await, rig.versions(2).await), (left, left));
+    assert_eq!((harness.versions(1).await, harness.versions(2).await), (left, left));
     println!("after both retentions: {third:?}");
     assert!(third.after < second.after / 3, "{third:?}");
     assert!(third.after < 3 * left as u64 * value, "{third:?}");
-    rig.stop.cancel();
-    rig.host.shutdown().await;
-    rig.log.close();
+    harness.stop.cancel();
+    harness.host.shutdown().await;
+    harness.log.close();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_replica_of_a_node_is_rewritten_at_a_time() {
+async fn node_reclaims_one_replica_at_a_time() {
     let dir = tempfile::tempdir().expect("a scratch directory");
-    let mut rig = start(dir.path()).await;
-    rig.fill(1).await;
-    let reclaim = || rig.host.reclaim(rig.group.clone());
+    let mut harness = start(dir.path()).await;
+    harness.fill(1).await;
+    let reclaim = || harness.host.reclaim(harness.group.clone());
     let (first, second) = tokio::join!(reclaim(), reclaim());
     first.expect("the first reclaim runs");
     assert!(matches!(second, Err(GroupError::Overloaded { .. })), "{second:?}");
     reclaim().await.expect("the permit was released");
-    rig.stop.cancel();
-    rig.host.shutdown().await;
-    rig.log.close();
+    harness.stop.cancel();
+    harness.host.shutdown().await;
+    harness.log.close();
 }

@@ -12,13 +12,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_raft::descriptor::Descriptor;
 use coracle_raft::group::Group;
-use coracle_raft::host::{Condition, Host, LogBudget, Options};
+use coracle_raft::host::{Host, HostOptions, LogBudget, ReplicaCondition};
 use coracle_raft::lease::Timing;
-use coracle_raft::transport::{Address, Answering, Lane, Transport, TransportError};
+use coracle_raft::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::types::{NodeId, ShardId};
 use coracle_storage::exec::{Exec, RealExec};
 use coracle_storage::fs::Fs;
-use coracle_storage::fs::faulty::{FaultyFs, Op};
+use coracle_storage::fs::faulty::{FaultyFs, FsOp};
 use coracle_storage::log::{Log, Recovery};
 use coracle_storage::state::{
     Batch, Engine, Engines, Filter, MapEngines, OpenState, RowCache, View,
@@ -28,28 +28,28 @@ use parking_lot::{Condvar, Mutex};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Cluster, Deaf, SHARD, WallClock};
+use crate::cluster::{NoopObserver, SHARD, TestCluster, WallClock};
 
 /// Timeout that is ample for quick steps, yet ends a hung test soon.
 const SOON: Duration = Duration::from_secs(20);
 
-struct Nobody;
+struct NoPeers;
 
-impl Transport for Nobody {
-    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> Answering {
+impl Transport for NoPeers {
+    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> ResponseFuture {
         let error = TransportError::Unreachable("replicas without a group".to_owned());
         Box::pin(std::future::ready(Err(error)))
     }
 }
 
 /// Stores whose compactions run until cancelled, and to which the test holds references.
-struct Endless {
+struct EndlessEngines {
     below: MapEngines,
     compacting: Arc<AtomicBool>,
-    held: Held,
+    held: StoreRefs,
 }
 
-type Held = Arc<Mutex<Vec<Arc<dyn Engine>>>>;
+type StoreRefs = Arc<Mutex<Vec<Arc<dyn Engine>>>>;
 
 struct EndlessStore {
     below: Arc<dyn Engine>,
@@ -57,7 +57,7 @@ struct EndlessStore {
     ended: (Mutex<bool>, Condvar),
 }
 
-impl Engines for Endless {
+impl Engines for EndlessEngines {
     fn open(&self, dir: &Path, options: OpenState) -> Result<Arc<dyn Engine>, Error> {
         let (below, compacting) = (self.below.open(dir, options)?, self.compacting.clone());
         // Hold only the stores that the test creates, not those that the host inspects.
@@ -119,7 +119,7 @@ impl Engine for EndlessStore {
         Err(Error::Stopped { why: "the store is about to be closed".to_owned() })
     }
 
-    fn end_compactions(&self) {
+    fn cancel_compactions(&self) {
         *self.ended.0.lock() = true;
         self.ended.1.notify_all();
     }
@@ -150,22 +150,22 @@ impl Engine for EndlessStore {
 }
 
 /// One node with replicas of groups that have no members.
-struct Rig {
+struct Harness {
     host: Arc<Host>,
     disk: FaultyFs,
     compacting: Arc<AtomicBool>,
-    held: Held,
+    held: StoreRefs,
     log: Log,
     stop: CancellationToken,
 }
 
-impl Rig {
-    async fn start() -> Rig {
-        Rig::on(FaultyFs::new(1), "/log", false).await
+impl Harness {
+    async fn start() -> Harness {
+        Harness::on(FaultyFs::new(1), "/log", false).await
     }
 
     /// Starts on an existing disk; `lossy` makes log recovery report lost records.
-    async fn on(disk: FaultyFs, log: &str, lossy: bool) -> Rig {
+    async fn on(disk: FaultyFs, log: &str, lossy: bool) -> Harness {
         let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
         let fs: Arc<dyn Fs> = Arc::new(disk.clone());
         let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
@@ -173,10 +173,10 @@ impl Rig {
             Log::open(fs.clone(), exec.clone(), Path::new(log), options).expect("a new log");
         let recovery = Recovery { lossy, ..recovery };
         let (stop, compacting) = (CancellationToken::new(), Arc::new(AtomicBool::new(false)));
-        let held = Held::default();
+        let held = StoreRefs::default();
         let below = MapEngines::new(fs);
-        let engines = Endless { below, compacting: compacting.clone(), held: held.clone() };
-        let host = Host::new(Options {
+        let engines = EndlessEngines { below, compacting: compacting.clone(), held: held.clone() };
+        let host = Host::new(HostOptions {
             shards: PathBuf::from("/shards"),
             timing: Timing::default(),
             log: log.clone(),
@@ -184,14 +184,14 @@ impl Rig {
             engines: Arc::new(engines),
             exec,
             clock: Arc::new(WallClock),
-            transport: Arc::new(Nobody),
-            observer: Arc::new(Deaf),
+            transport: Arc::new(NoPeers),
+            observer: Arc::new(NoopObserver),
             incarnation: 1,
             stop: stop.clone(),
             on_hang: Arc::new(|| panic!("the disk hangs")),
         });
         host.open_all(&recovery).await.expect("the host opens");
-        Rig { host, disk, compacting, held, log, stop }
+        Harness { host, disk, compacting, held, log, stop }
     }
 
     async fn create(&self, shard: u64, replica: u64) -> Arc<Group> {
@@ -200,7 +200,7 @@ impl Rig {
         created.expect("does not block").expect("a new replica")
     }
 
-    /// Like [`Rig::create`], without holding a reference to the store.
+    /// Like [`Harness::create`], without holding a reference to the store.
     async fn create_free(&self, shard: u64, replica: u64) -> Arc<Group> {
         let before = self.held.lock().len();
         let group = self.create(shard, replica).await;
@@ -235,81 +235,81 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_is_being_rewritten_is_removed_at_once() {
-    let rig = Rig::start().await;
-    let group = rig.create_free(1, 11).await;
-    let (host, compacting) = (rig.host.clone(), rig.compacting.clone());
+async fn removal_cancels_a_compaction() {
+    let harness = Harness::start().await;
+    let group = harness.create_free(1, 11).await;
+    let (host, compacting) = (harness.host.clone(), harness.compacting.clone());
     let reclaim = tokio::spawn(async move { host.reclaim(group).await });
     until("the compaction starts", || compacting.load(Ordering::SeqCst)).await;
-    rig.destroy(1, 11).await;
+    harness.destroy(1, 11).await;
     let reclaimed = timeout(SOON, reclaim).await.expect("cancelled").expect("no panic");
     assert!(reclaimed.is_err(), "{reclaimed:?}");
 
     // Shutdown does not wait for the compaction either.
-    let group = rig.create_free(2, 12).await;
-    rig.compacting.store(false, Ordering::SeqCst);
-    let (host, compacting) = (rig.host.clone(), rig.compacting.clone());
+    let group = harness.create_free(2, 12).await;
+    harness.compacting.store(false, Ordering::SeqCst);
+    let (host, compacting) = (harness.host.clone(), harness.compacting.clone());
     let reclaim = tokio::spawn(async move { host.reclaim(group).await });
     until("the compaction starts", || compacting.load(Ordering::SeqCst)).await;
-    timeout(SOON, rig.end()).await.expect("does not block");
+    timeout(SOON, harness.end()).await.expect("does not block");
     let _ = timeout(SOON, reclaim).await.expect("cancelled");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removal_that_waits_holds_up_no_other_and_is_joined() {
-    let rig = Rig::start().await;
-    let group = rig.create(1, 11).await;
+async fn blocked_removal_is_shared_and_blocks_no_other() {
+    let harness = Harness::start().await;
+    let group = harness.create(1, 11).await;
     let removal = |host: Arc<Host>| {
         tokio::spawn(async move { host.destroy(ShardId(1), ReplicaId(11)).await })
     };
-    let first = removal(rig.host.clone());
-    until("the replica stops", || rig.host.group(SHARD).is_none()).await;
-    let rest: Vec<_> = (0..50).map(|_| removal(rig.host.clone())).collect();
+    let first = removal(harness.host.clone());
+    until("the replica stops", || harness.host.group(SHARD).is_none()).await;
+    let rest: Vec<_> = (0..50).map(|_| removal(harness.host.clone())).collect();
 
     // Other replicas are created and destroyed meanwhile.
     for replica in 21..24 {
-        rig.create_free(2, replica).await;
-        rig.destroy(2, replica).await;
+        harness.create_free(2, replica).await;
+        harness.destroy(2, replica).await;
     }
     assert!(!first.is_finished() && rest.iter().all(|removal| !removal.is_finished()));
-    assert!(rig.disk.exists(&dir(11)), "the store is still referenced");
-    let wrong = timeout(SOON, rig.host.destroy(ShardId(2), ReplicaId(31))).await;
+    assert!(harness.disk.exists(&dir(11)), "the store is still referenced");
+    let wrong = timeout(SOON, harness.host.destroy(ShardId(2), ReplicaId(31))).await;
     wrong.expect("does not block").expect("an unused id can be destroyed");
 
-    rig.held.lock().clear();
+    harness.held.lock().clear();
     for removal in std::iter::once(first).chain(rest) {
         let removed =
             timeout(SOON, removal).await.expect("the store is released").expect("no panic");
         removed.expect("destroyed");
     }
-    assert!(!rig.disk.exists(&dir(11)));
+    assert!(!harness.disk.exists(&dir(11)));
     drop(group);
-    rig.destroy(1, 11).await;
-    rig.end().await;
+    harness.destroy(1, 11).await;
+    harness.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_is_not_removed_under_the_name_of_another_shard() {
-    let rig = Rig::start().await;
-    let group = rig.create_free(1, 11).await;
-    let refused = rig.host.destroy(ShardId(2), ReplicaId(11)).await;
+    let harness = Harness::start().await;
+    let group = harness.create_free(1, 11).await;
+    let refused = harness.host.destroy(ShardId(2), ReplicaId(11)).await;
     assert!(refused.is_err(), "the replica belongs to another shard");
-    assert!(rig.disk.exists(&dir(11)));
+    assert!(harness.disk.exists(&dir(11)));
     group.read_local(0, Instant::now() + SOON, |_| ()).await.expect("the replica still serves");
     drop(group);
-    rig.destroy(1, 11).await;
-    rig.end().await;
+    harness.destroy(1, 11).await;
+    harness.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_is_being_installed_is_waited_for_and_brings_nothing_back() {
-    let mut cluster = Cluster::new().await;
+async fn removal_waits_for_a_snapshot_installation() {
+    let mut cluster = TestCluster::new().await;
     let body = "x".repeat(200 << 10);
     for n in 0..120 {
         cluster.put(&format!("k{n}"), "v").await;
         cluster.put("body", &body).await;
     }
-    let purged = |cluster: &Cluster| {
+    let purged = |cluster: &TestCluster| {
         let leader = cluster.leader().map(|(_, group)| group.status());
         leader.is_some_and(|status| status.purged.is_some_and(|at| at.index >= 20))
     };
@@ -325,7 +325,7 @@ async fn a_snapshot_that_is_being_installed_is_waited_for_and_brings_nothing_bac
     let hook_gate = gate.clone();
     disk.set_hook(Some(Arc::new(move |op, path| {
         // The old store is gone, and the new one is about to be renamed.
-        if op == Op::Name && path.extension().is_some_and(|extension| extension == "ready") {
+        if op == FsOp::Name && path.extension().is_some_and(|extension| extension == "ready") {
             let _ = reached.send(());
             let mut open = hook_gate.0.lock();
             let until = std::time::Instant::now() + 2 * SOON;
@@ -365,24 +365,24 @@ async fn a_snapshot_that_is_being_installed_is_waited_for_and_brings_nothing_bac
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_state_that_the_log_does_not_know_is_kept_where_the_log_has_lost_something() {
-    let rig = Rig::start().await;
-    rig.create_free(1, 11).await;
-    let disk = rig.disk.clone();
-    rig.end().await;
+async fn unknown_store_is_kept_after_lossy_log_recovery() {
+    let harness = Harness::start().await;
+    harness.create_free(1, 11).await;
+    let disk = harness.disk.clone();
+    harness.end().await;
     // The replica applied nothing, but may have voted.
-    let rig = Rig::on(disk.clone(), "/log2", true).await;
-    assert!(rig.disk.exists(&dir(11)), "the replica was deleted as never used");
-    assert_eq!(rig.host.condition(ReplicaId(11)), Condition::Damaged);
+    let harness = Harness::on(disk.clone(), "/log2", true).await;
+    assert!(harness.disk.exists(&dir(11)), "the replica was deleted as never used");
+    assert_eq!(harness.host.condition(ReplicaId(11)), ReplicaCondition::Damaged);
     let initial = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
-    let again = timeout(SOON, rig.host.create(ReplicaId(11), initial)).await;
+    let again = timeout(SOON, harness.host.create(ReplicaId(11), initial)).await;
     assert!(again.expect("does not block").is_err(), "the replica would lose its vote");
-    rig.create_free(1, 12).await;
-    rig.destroy(1, 12).await;
-    rig.end().await;
+    harness.create_free(1, 12).await;
+    harness.destroy(1, 12).await;
+    harness.end().await;
     // With an intact log, an unknown store means an interrupted creation.
-    let rig = Rig::on(disk, "/log3", false).await;
-    assert!(!rig.disk.exists(&dir(11)));
-    rig.create_free(1, 11).await;
-    rig.end().await;
+    let harness = Harness::on(disk, "/log3", false).await;
+    assert!(!harness.disk.exists(&dir(11)));
+    harness.create_free(1, 11).await;
+    harness.end().await;
 }

@@ -12,24 +12,24 @@ use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_raft::apply::{Outcome, Reply};
 use coracle_raft::clock::Clock;
-use coracle_raft::command::{Change, Operation, Request, RequestId};
+use coracle_raft::command::{Change, Operation, RequestId, Write};
 use coracle_raft::error::ChangeError;
 use coracle_raft::group::{Group, Split, SplitPlan};
-use coracle_raft::rules::Rules;
-use coracle_raft::state_machine::ReadState;
+use coracle_raft::rules::EntityRules;
+use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::{NodeId, ShardId};
 use coracle_storage::ReplicaId;
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, SHARD, WallClock};
+use crate::cluster::{SHARD, TestCluster, WallClock};
 
 pub(crate) const KEYSPACE: u32 = 1;
 pub(crate) const CHILD: ShardId = ShardId(2);
 /// The middle of the ring.
 pub(crate) const AT: u64 = 1 << 63;
 
-pub(crate) fn rules() -> Rules {
-    Rules { hash_seed: 7, keyspaces: BTreeMap::from([(KEYSPACE, EntityRule::Whole)]) }
+pub(crate) fn rules() -> EntityRules {
+    EntityRules { hash_seed: 7, keyspaces: BTreeMap::from([(KEYSPACE, EntityRule::Whole)]) }
 }
 
 pub(crate) fn position(key: &str) -> u64 {
@@ -42,23 +42,23 @@ pub(crate) fn child_of(replica: u64) -> u64 {
 }
 
 pub(crate) struct Ring {
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: TestCluster,
     sequence: AtomicU64,
 }
 
 impl Ring {
     pub(crate) async fn new() -> Ring {
-        Ring { cluster: Cluster::new().await, sequence: AtomicU64::new(0) }
+        Ring { cluster: TestCluster::new().await, sequence: AtomicU64::new(0) }
     }
 
-    pub(crate) fn request(&self, key: &str, change: Change) -> Request {
+    pub(crate) fn request(&self, key: &str, change: Change) -> Write {
         let sequence = self.sequence.fetch_add(1, Ordering::SeqCst) + 1;
         let key = Bytes::copy_from_slice(key.as_bytes());
-        Request {
+        Write {
             id: RequestId {
                 client: 7,
                 sequence,
-                birth_ms: WallClock.now_ms(),
+                created_ms: WallClock.now_ms(),
                 lowest_unanswered: 1,
             },
             keyspace: KEYSPACE,
@@ -74,11 +74,11 @@ impl Ring {
     }
 
     /// Prepares all child stores ahead of a split.
-    pub(crate) async fn expect(&self) {
+    pub(crate) async fn prepare_children(&self) {
         let groups = self.groups().filter(|(_, group)| group.shard() == SHARD);
         let children = groups.map(|(node, group)| async move {
             let child = ReplicaId(child_of(group.replica().0));
-            self.cluster.nodes[&node].host.expect_child(SHARD, child).await
+            self.cluster.nodes[&node].host.prepare_child(SHARD, child).await
         });
         let expected = futures_util::future::join_all(children).await;
         expected.into_iter().for_each(|made| made.expect("a healthy node"));
@@ -103,7 +103,7 @@ impl Ring {
 
     /// Sends a write to the group that owns its key, retrying with the same id until it gets a
     /// reply.
-    pub(crate) async fn write(&self, request: &Request) -> (ShardId, Reply) {
+    pub(crate) async fn write(&self, request: &Write) -> (ShardId, Reply) {
         let until = Instant::now() + Duration::from_secs(30);
         loop {
             assert!(Instant::now() < until, "{request:?} was not acknowledged");
@@ -148,7 +148,7 @@ impl Ring {
             assert!(Instant::now() < until, "{key} could not be read");
             for (_, group) in self.groups().filter(|(_, group)| group.leads()) {
                 let name = key.to_owned();
-                let look = move |state: &ReadState| {
+                let look = move |state: &ReadView| {
                     let known = state.descriptor.as_ref();
                     let owns = known.is_some_and(|known| known.owns(KEYSPACE, position(&name)));
                     let found = state.reader.get_at(KEYSPACE, name.as_bytes(), u64::MAX);
@@ -237,7 +237,7 @@ impl Ring {
             for node in &nodes {
                 let group = self.caught_up(*node, shard).await;
                 let deadline = Instant::now() + Duration::from_secs(5);
-                let look = |state: &ReadState| {
+                let look = |state: &ReadView| {
                     let descriptor = state.descriptor.clone().expect("described");
                     let mine: coracle_storage::state::ArcFilter =
                         Arc::new(move |keyspace, key: &[u8]| {

@@ -9,17 +9,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coracle_storage::fs::faulty::Op;
+use coracle_storage::fs::faulty::FsOp;
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, SHARD};
+use crate::cluster::{SHARD, TestCluster};
 
 /// Timeout far above any step of these tests.
 const SOON: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_that_a_slow_disk_takes_long_to_install_is_sent_once() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     cluster.put("k", "v").await;
     let (leader, _) = cluster.leader().expect("a leader");
     let id = *cluster.nodes.keys().find(|id| **id != leader).expect("a follower");
@@ -36,13 +36,13 @@ async fn a_snapshot_that_a_slow_disk_takes_long_to_install_is_sent_once() {
     }
     // Each chunk's write takes as long as the sender's timeout, and the swap ten times as long.
     let wait = Duration::from_millis(100);
-    *cluster.wires.snapshot_timeout.lock() = Some(wait);
+    *cluster.net.snapshot_timeout.lock() = Some(wait);
     cluster.disks[&id].set_hook(Some(Arc::new(move |op, path| {
         let comes_in = path.to_string_lossy().contains(".incoming");
         let is_ready = path.extension().is_some_and(|extension| extension == "ready");
         match op {
-            Op::Write if comes_in => std::thread::sleep(wait),
-            Op::Name if is_ready => std::thread::sleep(10 * wait),
+            FsOp::Write if comes_in => std::thread::sleep(wait),
+            FsOp::Name if is_ready => std::thread::sleep(10 * wait),
             _ => {}
         }
     })));
@@ -54,15 +54,15 @@ async fn a_snapshot_that_a_slow_disk_takes_long_to_install_is_sent_once() {
         assert!(Instant::now() < until, "no snapshot arrived: {:?}", follower.status());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(cluster.wires.snapshots.load(Ordering::SeqCst), 1);
+    assert_eq!(cluster.net.snapshots.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_catches_up_by_the_log_needs_no_snapshot_when_its_connection_breaks() {
-    let mut cluster = Cluster::new().await;
+async fn brief_disconnect_during_catch_up_needs_no_snapshot() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k", "v").await;
     let (slow, follower) = cluster.follower().await;
-    cluster.wires.slow.lock().insert(slow);
+    cluster.net.slow.lock().insert(slow);
     let body = "x".repeat(200 << 10);
     for _ in 0..120 {
         cluster.put("body", &body).await;
@@ -73,14 +73,14 @@ async fn who_catches_up_by_the_log_needs_no_snapshot_when_its_connection_breaks(
     let target = group.status().applied.expect("applied").index;
     assert!(follower.status().last_index < Some(target), "the follower caught up too early");
     // The follower receives one message per second; make a few fail.
-    cluster.wires.cut.lock().insert(slow);
+    cluster.net.cut.lock().insert(slow);
     tokio::time::sleep(Duration::from_secs(2)).await;
-    cluster.wires.cut.lock().clear();
-    cluster.wires.slow.lock().clear();
+    cluster.net.cut.lock().clear();
+    cluster.net.slow.lock().clear();
     let until = Instant::now() + SOON;
     while follower.status().applied.is_none_or(|applied| applied.index < target) {
         assert!(Instant::now() < until, "the follower does not catch up: {:?}", follower.status());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(cluster.wires.snapshots.load(Ordering::SeqCst), 0);
+    assert_eq!(cluster.net.snapshots.load(Ordering::SeqCst), 0);
 }

@@ -10,17 +10,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_raft::apply::{BIRTH, Outcome};
+use coracle_raft::apply::{CHILD_START, Outcome};
 use coracle_raft::command::Change;
 use coracle_raft::descriptor::Descriptor;
 use coracle_raft::error::ChangeError;
 use coracle_raft::group::{Group, SplitPlan};
-use coracle_raft::host::Condition;
+use coracle_raft::host::ReplicaCondition;
 use coracle_raft::types::{NodeId, Position, Role, ShardId};
-use coracle_storage::{Point, ReplicaId};
+use coracle_storage::{Failpoint, ReplicaId};
 use tokio::time::Instant;
 
-use crate::cluster::{Failpoint, SHARD};
+use crate::cluster::{FailpointHook, SHARD};
 use crate::members::{FOURTH, LEARNER, soon, until};
 use crate::ring_rig::{AT, CHILD, Ring, child_of, position};
 
@@ -30,7 +30,7 @@ fn sides(keys: std::ops::Range<u32>) -> (Vec<u32>, Vec<u32>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_go_on_over_a_split_and_each_is_applied_once() {
+async fn writes_during_a_split_apply_once() {
     let ring = Ring::new().await;
     ring.fill(0..40).await;
     let over = AtomicBool::new(false);
@@ -49,7 +49,7 @@ async fn writes_go_on_over_a_split_and_each_is_applied_once() {
     };
     let splitting = async {
         tokio::time::sleep(Duration::from_millis(50)).await;
-        ring.expect().await;
+        ring.prepare_children().await;
         tokio::time::sleep(Duration::from_millis(50)).await;
         let split = ring.split().await;
         over.store(true, Ordering::SeqCst);
@@ -82,10 +82,10 @@ async fn writes_go_on_over_a_split_and_each_is_applied_once() {
 }
 
 /// Returns a hook that halts at a failpoint, and a flag that is set when it is reached.
-pub(crate) fn stop_at(step: Point) -> (Failpoint, Arc<AtomicBool>) {
+pub(crate) fn stop_at(step: Failpoint) -> (FailpointHook, Arc<AtomicBool>) {
     let reached = Arc::new(AtomicBool::new(false));
     let seen = reached.clone();
-    let failpoint: Failpoint = Arc::new(move |at| {
+    let failpoint: FailpointHook = Arc::new(move |at| {
         if at == step {
             seen.store(true, Ordering::SeqCst);
         }
@@ -100,7 +100,7 @@ async fn split_until(ring: &Ring, ahead: bool, what: &str, come: impl Fn() -> bo
     let splitting = async {
         if ahead {
             // A node halted at the failpoint never returns.
-            let _ = tokio::time::timeout(Duration::from_millis(500), ring.expect()).await;
+            let _ = tokio::time::timeout(Duration::from_millis(500), ring.prepare_children()).await;
         }
         let _ = group.split(Ring::plan(&group), Instant::now() + Duration::from_secs(1)).await;
     };
@@ -108,8 +108,8 @@ async fn split_until(ring: &Ring, ahead: bool, what: &str, come: impl Fn() -> bo
 }
 
 /// Crashes one node at each step of a split, losing unsynced writes, and restarts it.
-async fn dies_at_each_step(leads: bool) {
-    for (round, step) in Point::SPLIT.into_iter().enumerate() {
+async fn crash_at_each_step(leads: bool) {
+    for (round, step) in Failpoint::SPLIT.into_iter().enumerate() {
         let mut ring = Ring::new().await;
         ring.fill(0..20).await;
         let led = ring.leading(SHARD).await.status().leader;
@@ -118,7 +118,7 @@ async fn dies_at_each_step(leads: bool) {
         let (failpoint, reached) = stop_at(step);
         ring.cluster.nodes[&node].exec.set_failpoint(failpoint);
         // Prepared and unprepared children both pass all these steps.
-        let ahead = leads || step == Point::SplitExpected;
+        let ahead = leads || step == Failpoint::SplitExpected;
         let is_there = || reached.load(Ordering::SeqCst);
         split_until(&ring, ahead, &format!("{step:?} is reached"), is_there).await;
         ring.cluster.stop(node).await;
@@ -137,18 +137,18 @@ async fn dies_at_each_step(leads: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_dies_at_any_step_comes_to_the_same_end() {
-    dies_at_each_step(false).await;
+async fn split_survives_a_follower_crash_at_any_step() {
+    crash_at_each_step(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_dies_at_any_step_comes_to_the_same_end() {
-    dies_at_each_step(true).await;
+async fn split_survives_a_leader_crash_at_any_step() {
+    crash_at_each_step(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_nodes_that_die_at_any_step_come_to_the_same_end() {
-    for (round, step) in Point::SPLIT.into_iter().enumerate() {
+async fn split_survives_a_full_crash_at_any_step() {
+    for (round, step) in Failpoint::SPLIT.into_iter().enumerate() {
         let mut ring = Ring::new().await;
         ring.fill(0..10).await;
         let mut all = Vec::new();
@@ -173,15 +173,15 @@ async fn all_nodes_that_die_at_any_step_come_to_the_same_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_made_ahead_goes_where_no_split_comes_and_is_no_replica() {
+async fn unused_prepared_child_is_discarded() {
     let mut ring = Ring::new().await;
     ring.fill(0..10).await;
-    ring.expect().await;
+    ring.prepare_children().await;
     let node = NodeId(1);
     let parent = ring.cluster.nodes[&node].host.group(SHARD).expect("the replica runs").replica();
     let child = ReplicaId(child_of(parent.0));
     let host = ring.cluster.nodes[&node].host.clone();
-    assert_eq!(host.condition(child), Condition::Absent);
+    assert_eq!(host.condition(child), ReplicaCondition::Absent);
     assert!(ring.cluster.disks[&node].exists_under_shards(child.0));
     host.destroy(CHILD, child).await.expect("a prepared child can be destroyed");
     assert!(!ring.cluster.disks[&node].exists_under_shards(child.0));
@@ -197,7 +197,7 @@ async fn what_is_made_ahead_goes_where_no_split_comes_and_is_no_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_planned_on_another_group_changes_nothing() {
+async fn mismatched_split_plan_is_refused() {
     let ring = Ring::new().await;
     ring.fill(0..3).await;
     let group = ring.leading(SHARD).await;
@@ -209,7 +209,7 @@ async fn what_was_planned_on_another_group_changes_nothing() {
         refused
     };
     let late = SplitPlan { epoch: plan.epoch + 1, ..plan.clone() };
-    assert_eq!(refused(late).await, ChangeError::EpochPassed { epoch: plan.epoch });
+    assert_eq!(refused(late).await, ChangeError::StaleEpoch { epoch: plan.epoch });
     for at in [0, u64::MAX] {
         // The last position is inside the arc, the first is not.
         if at == 0 {
@@ -232,11 +232,11 @@ async fn what_was_planned_on_another_group_changes_nothing() {
     assert!(matches!(elsewhere, Err(ChangeError::NotLeader { .. })), "{elsewhere:?}");
     group.split(plan.clone(), soon()).await.expect("a valid plan");
     let again = group.split(plan, soon()).await;
-    assert!(matches!(again, Err(ChangeError::EpochPassed { .. })), "{again:?}");
+    assert!(matches!(again, Err(ChangeError::StaleEpoch { .. })), "{again:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_retry_of_what_was_written_before_a_split_finds_its_result_in_the_child() {
+async fn retry_after_a_split_finds_its_result_in_the_child() {
     let ring = Ring::new().await;
     let upper = (0..).map(|n| format!("k{n}")).find(|key| position(key) >= AT).expect("half");
     let request = ring.request(&upper, Change::Increment { by: 5 });
@@ -246,7 +246,11 @@ async fn a_retry_of_what_was_written_before_a_split_finds_its_result_in_the_chil
     let (shard, again) = ring.write(&request).await;
     assert_eq!((shard, again.duplicate), (CHILD, true));
     assert_eq!(again.outcome, first.outcome);
-    assert_eq!((again.term, again.index), (BIRTH.term, BIRTH.index), "the child's position");
+    assert_eq!(
+        (again.term, again.index),
+        (CHILD_START.term, CHILD_START.index),
+        "the child's position"
+    );
     assert_eq!(ring.get(&upper).await, Some("5".to_owned()));
     let next = ring.count(&upper).await;
     assert_eq!(next, 6);
@@ -260,7 +264,7 @@ async fn a_retry_of_what_was_written_before_a_split_finds_its_result_in_the_chil
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn versions_of_the_child_lie_above_all_that_was_served_before() {
+async fn child_versions_exceed_all_served_versions() {
     let ring = Ring::new().await;
     ring.fill(0..5).await;
     let parent = ring.leading(SHARD).await;
@@ -274,7 +278,7 @@ async fn versions_of_the_child_lie_above_all_that_was_served_before() {
     let child = ring.leading(CHILD).await;
     let old = child.fix_version(Some(fixed.version)).await.expect("the replica leads");
     let name = upper.clone();
-    let look = move |state: &coracle_raft::state_machine::ReadState| {
+    let look = move |state: &coracle_raft::state_machine::ReadView| {
         let found = state.reader.get_at(1, name.as_bytes(), fixed.version).expect("readable");
         found.map(|found| found.value)
     };
@@ -330,7 +334,7 @@ async fn a_replica_that_takes_the_split_by_snapshot_gets_its_child_by_snapshot()
     assert!(host.group(CHILD).is_none(), "the snapshot skipped the split");
     // Act as the controller, which creates replicas that are in the map but missing on their node.
     let replica = ReplicaId(child_of(parent.replica().0));
-    assert_eq!(host.condition(replica), Condition::Absent);
+    assert_eq!(host.condition(replica), ReplicaCondition::Absent);
     let initial = ring.leading(CHILD).await.descriptor().expect("described");
     host.create(replica, initial).await.expect("a new replica");
     ring.caught_up(node, CHILD).await;
@@ -339,14 +343,14 @@ async fn a_replica_that_takes_the_split_by_snapshot_gets_its_child_by_snapshot()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_split_brings_its_child_along_unless_it_was_destroyed() {
+async fn late_split_creates_its_child_unless_destroyed() {
     for destroyed in [false, true] {
         let mut ring = Ring::new().await;
         ring.fill(0..10).await;
         let led = ring.leading(SHARD).await.status().leader;
         let node = (1..=3).map(NodeId).find(|node| led != Some(*node)).expect("three nodes");
         let host = ring.cluster.nodes[&node].host.clone();
-        let (failpoint, reached) = stop_at(Point::SplitJudged);
+        let (failpoint, reached) = stop_at(Failpoint::SplitJudged);
         ring.cluster.nodes[&node].exec.set_failpoint(failpoint);
         ring.split().await;
         until("the node reaches the split", || reached.load(Ordering::SeqCst)).await;
@@ -384,7 +388,7 @@ async fn views_are_whole_at_once_after_a_second_split() {
     let ring = Ring::new().await;
     ring.fill(0..20).await;
     ring.split().await.expect("no node crashed");
-    let tidied = |group: &Group| group.merge_status().foreign_free.is_some();
+    let tidied = |group: &Group| group.merge_status().clean_epoch.is_some();
     let group = ring.leading(SHARD).await;
     until("the first split is flushed", || tidied(&group)).await;
     let plan = Ring::plan(&group);
@@ -396,15 +400,15 @@ async fn views_are_whole_at_once_after_a_second_split() {
         ..plan
     };
     group.split(plan, soon()).await.expect("no node crashed");
-    let whole = group.read(soon(), |state| state.is_whole(1)).await.expect("the replica leads");
+    let whole = group.read(soon(), |state| state.is_complete(1)).await.expect("the replica leads");
     assert!(whole, "the arc kept at the first split covers the current arc");
 }
 
-trait Looks {
+trait ShardDirs {
     fn exists_under_shards(&self, replica: u64) -> bool;
 }
 
-impl Looks for coracle_storage::fs::faulty::FaultyFs {
+impl ShardDirs for coracle_storage::fs::faulty::FaultyFs {
     fn exists_under_shards(&self, replica: u64) -> bool {
         use coracle_storage::fs::Fs as _;
         self.exists(std::path::Path::new(&format!("/shards/{replica:016x}")))
@@ -412,13 +416,13 @@ impl Looks for coracle_storage::fs::faulty::FaultyFs {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_child_begins_without_a_vote_and_its_log_behind_its_birth() {
+async fn child_starts_with_a_purged_log() {
     let ring = Ring::new().await;
     ring.put("k0", "v0").await;
     ring.split().await;
     let child: Arc<Group> = ring.leading(CHILD).await;
     let status = child.status();
-    assert_eq!(status.purged, Some(BIRTH));
+    assert_eq!(status.purged, Some(CHILD_START));
     assert_eq!(status.members.keys().copied().collect::<Vec<_>>(), [21, 22, 23]);
     until("the child applies its leader's first entry", || {
         child.status().applied.is_some_and(|at| at > Position { term: 0, index: 1 })

@@ -11,13 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_raft::apply::Outcome;
 use coracle_raft::clock::Clock;
-use coracle_raft::command::{Change, Operation, Request, RequestId};
+use coracle_raft::command::{Change, Operation, RequestId, Write};
 use coracle_raft::descriptor::Descriptor;
 use coracle_raft::group::{Group, SplitPlan};
-use coracle_raft::host::{Host, LogBudget, Options};
+use coracle_raft::host::{Host, HostOptions, LogBudget};
 use coracle_raft::lease::Timing;
-use coracle_raft::state_machine::ReadState;
-use coracle_raft::transport::{Address, Answering, Lane, Transport, TransportError};
+use coracle_raft::state_machine::ReadView;
+use coracle_raft::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::types::{NodeId, ShardId};
 use coracle_storage::exec::{Exec, RealExec};
 use coracle_storage::fs::{Fs, RealFs};
@@ -26,14 +26,14 @@ use coracle_storage::state::{Engines, Kind, OpenState, RocksEngines, StateOption
 use coracle_storage::{LogOptions, ReplicaId};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Deaf, WallClock};
+use crate::cluster::{NoopObserver, WallClock};
 use crate::members::{soon, until};
 use crate::ring_rig::{AT, CHILD, KEYSPACE, position, rules};
 
-struct Nobody;
+struct NoPeers;
 
-impl Transport for Nobody {
-    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> Answering {
+impl Transport for NoPeers {
+    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> ResponseFuture {
         let error = TransportError::Unreachable("there are no peers".to_owned());
         Box::pin(std::future::ready(Err(error)))
     }
@@ -52,7 +52,7 @@ async fn start(dir: &Path, engines: Arc<dyn Engines>, count: u64) -> Node {
     let (log, recovery) =
         Log::open(fs, exec.clone(), &dir.join("log"), options).expect("the log opens");
     let stop = CancellationToken::new();
-    let host = Host::new(Options {
+    let host = Host::new(HostOptions {
         shards: dir.join("shards"),
         timing: Timing::default(),
         log: log.clone(),
@@ -60,8 +60,8 @@ async fn start(dir: &Path, engines: Arc<dyn Engines>, count: u64) -> Node {
         engines,
         exec,
         clock: Arc::new(WallClock),
-        transport: Arc::new(Nobody),
-        observer: Arc::new(Deaf),
+        transport: Arc::new(NoPeers),
+        observer: Arc::new(NoopObserver),
         incarnation: count,
         stop: stop.clone(),
         on_hang: Arc::new(|| panic!("the disk hangs")),
@@ -96,8 +96,8 @@ async fn put(group: &Group, n: u32) {
     let operation =
         Operation { key: key(n).into(), condition: None, change: Change::Put { value, ttl_ms: 0 } };
     let sequence = u64::from(n) + 1;
-    let request = Request {
-        id: RequestId { client: 7, sequence, birth_ms: WallClock.now_ms(), lowest_unanswered: 1 },
+    let request = Write {
+        id: RequestId { client: 7, sequence, created_ms: WallClock.now_ms(), lowest_unanswered: 1 },
         keyspace: KEYSPACE,
         position: position(&key(n)),
         epoch: 0,
@@ -109,7 +109,7 @@ async fn put(group: &Group, n: u32) {
 
 /// Returns all keys in a store, including out-of-range keys.
 async fn stored(group: &Group) -> Vec<String> {
-    let look = |state: &ReadState| {
+    let look = |state: &ReadView| {
         let view = state.reader.view();
         let mut cursor = view.seek(Kind::Data.range(), false).expect("readable");
         let mut keys = Vec::new();
@@ -124,11 +124,7 @@ async fn stored(group: &Group) -> Vec<String> {
 }
 
 /// Runs a split. `ahead` prepares the child's store first; `survives` adds a restart from disk.
-async fn splits_and_comes_back(
-    engines: impl Fn() -> Arc<dyn Engines>,
-    ahead: bool,
-    survives: bool,
-) {
+async fn split_and_restart(engines: impl Fn() -> Arc<dyn Engines>, ahead: bool, survives: bool) {
     let dir = tempfile::tempdir().expect("a scratch directory");
     let mut node = start(dir.path(), engines(), 1).await;
     let initial = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
@@ -146,7 +142,7 @@ async fn splits_and_comes_back(
     assert!((100..200).contains(&below), "{below} of 300 below the median");
     assert_eq!(points.load.iter().map(|bucket| bucket.writes).sum::<u64>(), 300);
     if ahead {
-        node.host.expect_child(ShardId(1), ReplicaId(21)).await.expect("a healthy disk");
+        node.host.prepare_child(ShardId(1), ReplicaId(21)).await.expect("a healthy disk");
     }
     for n in 300..320 {
         put(&group, n).await;
@@ -201,7 +197,7 @@ async fn on_disk() {
         Arc::new(engines.expect("valid options"))
     };
     for ahead in [true, false] {
-        splits_and_comes_back(engines, ahead, true).await;
+        split_and_restart(engines, ahead, true).await;
     }
 }
 
@@ -213,6 +209,6 @@ async fn in_memory() {
         Arc::new(engines.expect("valid options"))
     };
     for ahead in [true, false] {
-        splits_and_comes_back(engines, ahead, false).await;
+        split_and_restart(engines, ahead, false).await;
     }
 }

@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering;
 
 use coracle_raft::apply::Outcome;
 use coracle_raft::clock::{Clock, HybridTime};
-use coracle_raft::leadership::Standing;
+use coracle_raft::leadership::RaftRole;
 use coracle_raft::types::NodeId;
 
-use crate::cluster::{Cluster, SHARD, WallClock};
+use crate::cluster::{SHARD, TestCluster, WallClock};
 use crate::members::{soon, until};
 
 /// Number of transfers. Each would advance the clock by 250 ms if the version ceiling were based on
@@ -21,8 +21,8 @@ const QUICK_CHANGES: u32 = 12;
 const RESTARTS: u64 = 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_hands_over_to_a_node_under_the_embargo() {
-    let mut cluster = Cluster::new().await;
+async fn transfer_waits_for_the_targets_embargo() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
     let mut caught = 0;
     for start in 2..2 + RESTARTS {
@@ -35,13 +35,14 @@ async fn nobody_hands_over_to_a_node_under_the_embargo() {
         let last = leader.status().last_index;
         until("the restarted replica has the log", || target.status().last_index >= last).await;
         until("the leader has contact with the replica", || {
-            let heard = leader.status().members.get(&target.replica().0).and_then(|m| m.heard);
-            heard.is_some_and(|heard| heard < std::time::Duration::from_millis(100))
+            let contact =
+                leader.status().members.get(&target.replica().0).and_then(|m| m.last_contact);
+            contact.is_some_and(|contact| contact < std::time::Duration::from_millis(100))
                 || !target.is_under_embargo()
         })
         .await;
         caught += u32::from(target.is_under_embargo());
-        let handed = leader.hand_over(Some(to), soon()).await;
+        let handed = leader.transfer_leadership(Some(to), soon()).await;
         assert_eq!(handed, Ok(to), "the transfer waits for its target");
         assert!(!target.is_under_embargo(), "the embargo has ended");
         if leader.status().term == term + 1 && caught >= 3 {
@@ -50,22 +51,23 @@ async fn nobody_hands_over_to_a_node_under_the_embargo() {
         cluster.put("k0", "v1").await;
     }
     assert!(caught > 0, "no restart was quick enough to be caught in the embargo");
-    let sent = cluster.wires.to_embargoed.load(Ordering::SeqCst);
+    let sent = cluster.net.to_embargoed.load(Ordering::SeqCst);
     assert_eq!(sent, 0, "transfers were sent to nodes under the embargo");
 }
 
 /// A successor starts above the version ceiling. A group whose versions run far ahead of the clocks
 /// could not be read together with others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn quick_changes_of_the_leader_do_not_carry_the_clock_away() {
-    let mut cluster = Cluster::new().await;
+async fn rapid_transfers_keep_the_clock_within_bounds() {
+    let mut cluster = TestCluster::new().await;
     let (mut changes, mut turns) = (0, 0);
     while changes < QUICK_CHANGES {
         turns += 1;
         assert!(turns <= 10 * QUICK_CHANGES, "{changes} transfers in {turns} attempts");
         cluster.put("k0", "v0").await;
         // Fails if an election intervenes.
-        changes += u32::from(cluster.leading().await.hand_over(None, soon()).await.is_ok());
+        changes +=
+            u32::from(cluster.leading().await.transfer_leadership(None, soon()).await.is_ok());
     }
     let Outcome::Applied { version, .. } = cluster.put("k0", "v1").await.outcome else {
         panic!("a put is applied")
@@ -75,29 +77,29 @@ async fn quick_changes_of_the_leader_do_not_carry_the_clock_away() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_hands_over_to_a_node_that_is_about_to_stop() {
-    let mut cluster = Cluster::new().await;
+async fn transfer_avoids_a_stopping_node() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
     let leader = cluster.leading().await;
     let (led, _) = cluster.leader().expect("a leader");
     let mut others = (1..=3).map(NodeId).filter(|node| *node != led);
     let (goes, stays) = (others.next().expect("another"), others.next().expect("a third"));
-    cluster.nodes[&goes].host.take_no_leads();
+    cluster.nodes[&goes].host.decline_transfers();
     let short = tokio::time::Instant::now() + std::time::Duration::from_secs(1);
-    leader.hand_over(Some(goes), short).await.expect_err("the target declines");
-    assert_eq!(leader.hand_over(None, soon()).await, Ok(stays));
+    leader.transfer_leadership(Some(goes), short).await.expect_err("the target declines");
+    assert_eq!(leader.transfer_leadership(None, soon()).await, Ok(stays));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whom_nobody_follows_does_not_wait_for_ever() {
-    let mut cluster = Cluster::new().await;
+async fn leader_steps_down_after_a_lost_transfer() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
     let leader = cluster.leading().await;
-    cluster.wires.lose_transfers.store(true, Ordering::SeqCst);
-    leader.hand_over(None, soon()).await.expect_err("the request was lost");
+    cluster.net.lose_transfers.store(true, Ordering::SeqCst);
+    leader.transfer_leadership(None, soon()).await.expect_err("the request was lost");
     // Otherwise it would accept no writes in this term, and could not be elected for another.
-    until("the leader steps down", || leader.status().state != Standing::Leader).await;
-    cluster.wires.lose_transfers.store(false, Ordering::SeqCst);
-    cluster.wires.cut.lock().clear();
+    until("the leader steps down", || leader.status().state != RaftRole::Leader).await;
+    cluster.net.lose_transfers.store(false, Ordering::SeqCst);
+    cluster.net.cut.lock().clear();
     cluster.put("k0", "v1").await;
 }

@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use coracle_raft::error::ChangeError;
-use coracle_raft::leadership::Standing;
+use coracle_raft::leadership::RaftRole;
 use coracle_raft::types::{NodeId, Role};
 use coracle_storage::ReplicaId;
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, SHARD};
+use crate::cluster::{SHARD, TestCluster};
 use crate::members::{FOURTH, LEARNER, soon, until};
 
 /// Returns the id of a node's replica.
@@ -23,7 +23,7 @@ fn is_refused(result: &Result<u64, ChangeError>) -> bool {
     matches!(result, Err(ChangeError::Refused(_)))
 }
 
-impl Cluster {
+impl TestCluster {
     /// Adds a read replica on the fourth node and waits for it to catch up.
     async fn with_learner(&mut self) {
         let _ = self.make_learner().await;
@@ -42,8 +42,8 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_takes_the_place_of_another_and_no_write_is_lost() {
-    let mut cluster = Cluster::new().await;
+async fn replacing_a_voter_loses_no_write() {
+    let mut cluster = TestCluster::new().await;
     for n in 0..20 {
         cluster.put(&format!("k{n}"), &format!("v{n}")).await;
     }
@@ -51,18 +51,18 @@ async fn a_voter_takes_the_place_of_another_and_no_write_is_lost() {
     let (leader, epoch) = (cluster.leading().await, cluster.epoch().await);
     let (led, _) = cluster.leader().expect("a leader");
     let old = (1..=3).map(NodeId).find(|node| *node != led).expect("three nodes");
-    let behind = leader
+    let new_epoch = leader
         .change_voters(Some(LEARNER), Some(on(old)), epoch, soon())
         .await
         .expect("all nodes are healthy");
-    assert!(behind > epoch, "a membership change raises the epoch");
-    let told = leader.members(soon()).await.expect("the replica leads");
-    assert!(!told.joint);
-    assert_eq!(told.members.get(&LEARNER.0), Some(&(FOURTH, Role::Voter)));
-    assert!(!told.members.contains_key(&on(old).0), "the old voter does not become a learner");
-    assert_eq!(told.members.len(), 3);
+    assert!(new_epoch > epoch, "a membership change raises the epoch");
+    let config = leader.members(soon()).await.expect("the replica leads");
+    assert!(!config.joint);
+    assert_eq!(config.members.get(&LEARNER.0), Some(&(FOURTH, Role::Voter)));
+    assert!(!config.members.contains_key(&on(old).0), "the old voter does not become a learner");
+    assert_eq!(config.members.len(), 3);
     let again = leader.change_voters(Some(LEARNER), Some(on(old)), epoch, soon()).await;
-    assert_eq!(again, Ok(behind), "done already");
+    assert_eq!(again, Ok(new_epoch), "done already");
 
     // The old voter no longer counts: with one more node down, the quorum needs the new voter.
     cluster.put("k20", "v20").await;
@@ -78,7 +78,7 @@ async fn a_voter_takes_the_place_of_another_and_no_write_is_lost() {
     }
     // The old voter does not know of its removal. It may campaign, but is never elected.
     let removed = cluster.nodes[&old].host.group(SHARD).expect("not yet destroyed");
-    assert_ne!(removed.status().state, Standing::Leader);
+    assert_ne!(removed.status().state, RaftRole::Leader);
     drop(removed);
     cluster.nodes[&old].host.destroy(SHARD, on(old)).await.expect("no longer a member");
     cluster.put("k23", "v23").await;
@@ -86,23 +86,23 @@ async fn a_voter_takes_the_place_of_another_and_no_write_is_lost() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_gains_a_voter() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
     cluster.with_learner().await;
     let epoch = cluster.epoch().await;
-    let behind = cluster.leading().await.change_voters(Some(LEARNER), None, epoch, soon()).await;
-    assert!(behind.expect("all nodes are healthy") > epoch);
-    let told = cluster.leading().await.members(soon()).await.expect("the replica leads");
-    assert!(told.members.values().all(|(_, role)| *role == Role::Voter));
-    assert_eq!(told.members.len(), 4);
+    let new_epoch = cluster.leading().await.change_voters(Some(LEARNER), None, epoch, soon()).await;
+    assert!(new_epoch.expect("all nodes are healthy") > epoch);
+    let config = cluster.leading().await.members(soon()).await.expect("the replica leads");
+    assert!(config.members.values().all(|(_, role)| *role == Role::Voter));
+    assert_eq!(config.members.len(), 4);
     cluster.put("k1", "v1").await;
 
     // Remove a voter again: two of three are a quorum, two of four were not.
     let (old, epoch) = (cluster.other_voter().await, cluster.epoch().await);
-    let behind = cluster.leading().await.change_voters(None, Some(on(old)), epoch, soon()).await;
-    assert!(behind.expect("all nodes are healthy") > epoch);
-    let told = cluster.leading().await.members(soon()).await.expect("the replica leads");
-    assert!(told.members.len() == 3 && !told.members.contains_key(&on(old).0));
+    let new_epoch = cluster.leading().await.change_voters(None, Some(on(old)), epoch, soon()).await;
+    assert!(new_epoch.expect("all nodes are healthy") > epoch);
+    let config = cluster.leading().await.members(soon()).await.expect("the replica leads");
+    assert!(config.members.len() == 3 && !config.members.contains_key(&on(old).0));
     cluster.stop(old).await;
     let third = cluster.other_voter().await;
     cluster.stop(third).await;
@@ -110,21 +110,21 @@ async fn a_group_gains_a_voter() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_gets_a_vote_whose_clock_could_stop_the_cluster() {
-    let mut cluster = Cluster::new().await;
+async fn learner_with_a_wrong_clock_is_not_promoted() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
     cluster.with_learner().await;
     let (leader, epoch) = (cluster.leading().await, cluster.epoch().await);
-    cluster.wires.astray.lock().insert(FOURTH);
+    cluster.net.skewed.lock().insert(FOURTH);
     let refused = leader.change_voters(Some(LEARNER), None, epoch, soon()).await;
     assert!(is_refused(&refused), "{refused:?}");
-    cluster.wires.astray.lock().clear();
+    cluster.net.skewed.lock().clear();
     leader.change_voters(Some(LEARNER), None, epoch, soon()).await.expect("the clock is correct");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_that_the_group_could_not_stand_is_refused_and_changes_nothing() {
-    let mut cluster = Cluster::new().await;
+async fn unsafe_voter_change_is_refused() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
     cluster.with_learner().await;
     let (leader, epoch) = (cluster.leading().await, cluster.epoch().await);
@@ -132,7 +132,7 @@ async fn a_change_that_the_group_could_not_stand_is_refused_and_changes_nothing(
     let before = leader.members(soon()).await.expect("the replica leads");
 
     let passed = leader.change_voters(Some(LEARNER), Some(on(other)), epoch - 1, soon()).await;
-    assert_eq!(passed, Err(ChangeError::EpochPassed { epoch }));
+    assert_eq!(passed, Err(ChangeError::StaleEpoch { epoch }));
     for (replica, instead_of, why) in [
         (LEARNER, Some(on(led)), "the leader itself"),
         (LEARNER, Some(ReplicaId(99)), "nobody"),
@@ -160,7 +160,8 @@ async fn a_change_that_the_group_could_not_stand_is_refused_and_changes_nothing(
     until("both nodes are unreachable", || {
         let status = leader.status();
         let silent = |id: u64| {
-            status.members.get(&id).and_then(|member| member.heard) > Some(Duration::from_secs(1))
+            status.members.get(&id).and_then(|member| member.last_contact)
+                > Some(Duration::from_secs(1))
         };
         silent(LEARNER.0) && silent(on(third).0)
     })
@@ -172,19 +173,19 @@ async fn a_change_that_the_group_could_not_stand_is_refused_and_changes_nothing(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_of_voters_that_was_left_half_done_is_ended_by_whoever_leads() {
-    let mut cluster = Cluster::new().await;
+async fn leader_finishes_an_abandoned_joint_configuration() {
+    let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
     cluster.with_learner().await;
     let (leader, epoch) = (cluster.leading().await, cluster.epoch().await);
     let old = cluster.other_voter().await;
     // Block replication until the caller times out, so that the second step is never proposed.
     let (led, _) = cluster.leader().expect("a leader");
-    cluster.wires.held.lock().extend((1..=4).map(NodeId).filter(|node| *node != led));
+    cluster.net.held.lock().extend((1..=4).map(NodeId).filter(|node| *node != led));
     let brief = Instant::now() + Duration::from_millis(300);
     let gone = leader.change_voters(Some(LEARNER), Some(on(old)), epoch, brief).await;
     assert!(matches!(gone, Err(ChangeError::Unknown(_))), "{gone:?}");
-    cluster.wires.held.lock().clear();
+    cluster.net.held.lock().clear();
     until("the joint configuration is committed", || {
         cluster.leader().is_some_and(|(_, group)| {
             let status = group.status();
@@ -195,16 +196,16 @@ async fn a_change_of_voters_that_was_left_half_done_is_ended_by_whoever_leads() 
     cluster.put("k1", "v1").await;
 
     let leader = cluster.leading().await;
-    let told = leader.members(soon()).await.expect("the replica leads");
-    assert!(told.joint);
-    let other = leader.change_voters(Some(LEARNER), Some(on(old)), told.epoch, soon()).await;
-    assert_eq!(other, Err(ChangeError::UnderWay), "no change starts in a joint configuration");
+    let config = leader.members(soon()).await.expect("the replica leads");
+    assert!(config.joint);
+    let other = leader.change_voters(Some(LEARNER), Some(on(old)), config.epoch, soon()).await;
+    assert_eq!(other, Err(ChangeError::InProgress), "no change starts in a joint configuration");
     let ended = leader.finish_change(soon()).await.expect("all nodes are healthy");
-    assert!(ended > told.epoch);
-    let told = leader.members(soon()).await.expect("the replica leads");
-    assert!(!told.joint);
-    assert_eq!(told.members.get(&LEARNER.0), Some(&(FOURTH, Role::Voter)));
-    assert!(!told.members.contains_key(&on(old).0));
+    assert!(ended > config.epoch);
+    let config = leader.members(soon()).await.expect("the replica leads");
+    assert!(!config.joint);
+    assert_eq!(config.members.get(&LEARNER.0), Some(&(FOURTH, Role::Voter)));
+    assert!(!config.members.contains_key(&on(old).0));
     assert_eq!(leader.finish_change(soon()).await, Ok(ended), "finishing is idempotent");
     for (key, value) in [("k0", "v0"), ("k1", "v1")] {
         assert_eq!(cluster.get(key).await.as_deref(), Some(value.as_bytes()));

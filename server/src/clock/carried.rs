@@ -6,18 +6,18 @@ use tokio::time::Instant;
 
 /// Divisor by which extrapolated time runs slow until the wall clocks catch up: it loses one hour
 /// in 64, which also bounds the error of any TTL.
-const GIVEN_BACK: u32 = 64;
+const SLEW_DIVISOR: u32 = 64;
 
 /// A timestamp anchored at a monotonic instant. It advances independently of wall clocks.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Carried(Option<(Instant, u64)>);
+pub(super) struct ClusterTime(Option<(Instant, u64)>);
 
-impl Carried {
+impl ClusterTime {
     /// Returns milliseconds since the Unix epoch, or 0 if unset.
     pub(super) fn ms_at(self, now: Instant) -> u64 {
         let Some((since, ms)) = self.0 else { return 0 };
         let passed = now.saturating_duration_since(since);
-        ms.saturating_add(millis(passed - passed / GIVEN_BACK))
+        ms.saturating_add(millis(passed - passed / SLEW_DIVISOR))
     }
 
     /// Advances the time to `ms`; never moves it back.
@@ -37,10 +37,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_passes_a_little_slower_and_never_goes_back() {
+    fn cluster_time_runs_slow_and_is_monotonic() {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
-        let mut carried = Carried::default();
+        let mut carried = ClusterTime::default();
         assert_eq!(carried.ms_at(after(9)), 0);
         carried.raise(start, 1_000_000);
         assert_eq!(carried.ms_at(after(64)), 1_063_000);

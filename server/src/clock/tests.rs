@@ -8,18 +8,18 @@ const BOUND: Duration = Duration::from_millis(500);
 const START: u64 = 1_700_000_000_000;
 
 /// A wall clock that the test sets.
-struct Hand(AtomicU64);
+struct ManualClock(AtomicU64);
 
-impl Clock for Hand {
+impl Clock for ManualClock {
     fn now_ms(&self) -> u64 {
         self.0.load(Ordering::SeqCst)
     }
 }
 
-fn clocks() -> (Arc<Hand>, PeerClocks) {
-    let hand = Arc::new(Hand(AtomicU64::new(START)));
-    let clock: Arc<dyn Clock> = hand.clone();
-    (hand, PeerClocks::new(clock))
+fn clocks() -> (Arc<ManualClock>, PeerClocks) {
+    let wall = Arc::new(ManualClock(AtomicU64::new(START)));
+    let clock: Arc<dyn Clock> = wall.clone();
+    (wall, PeerClocks::new(clock))
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn medians() {
 }
 
 #[test]
-fn alone_a_node_trusts_itself() {
+fn single_node_trusts_its_clock() {
     let (_, clocks) = clocks();
     assert_eq!(clocks.check(BOUND), Ok(()));
 }
@@ -52,21 +52,21 @@ fn one_wrong_peer_of_two_changes_nothing() {
 }
 
 #[test]
-fn the_wrong_one_finds_itself_wrong_also_after_a_jump_of_its_own() {
-    let (hand, clocks) = clocks();
+fn node_detects_its_own_clock_jump() {
+    let (wall, clocks) = clocks();
     let now = Instant::now();
     for peer in [2, 3] {
         clocks.record_at(now, NodeId(peer), START + 21);
     }
     assert_eq!(within(clocks.offset_ms_at(now), BOUND), Ok(()));
-    hand.0.fetch_add(3_000, Ordering::SeqCst);
+    wall.0.fetch_add(3_000, Ordering::SeqCst);
     let error = within(clocks.offset_ms_at(now), BOUND).expect_err("three seconds ahead");
     assert_eq!(
         error.to_string(),
         "this node's clock is 2979 ms ahead of the median of the cluster's clocks, the limit \
          is 500 ms: check that NTP runs on this machine"
     );
-    hand.0.fetch_sub(6_000, Ordering::SeqCst);
+    wall.0.fetch_sub(6_000, Ordering::SeqCst);
     let error = within(clocks.offset_ms_at(now), BOUND).expect_err("three seconds behind");
     assert!(error.to_string().contains("3021 ms behind the median"), "{error}");
 }
@@ -80,11 +80,11 @@ fn the_bound_itself_is_allowed() {
 }
 
 #[test]
-fn samples_age_by_the_runtimes_clock_and_then_end() {
-    let (hand, clocks) = clocks();
+fn samples_age_monotonically_and_expire() {
+    let (wall, clocks) = clocks();
     let start = Instant::now();
     clocks.record_at(start, NodeId(2), START + 2_000);
-    hand.0.fetch_add(4_000, Ordering::SeqCst);
+    wall.0.fetch_add(4_000, Ordering::SeqCst);
     let later = start + Duration::from_secs(4);
     assert_eq!(clocks.offsets_at(later), [(NodeId(2), 2_000)]);
     assert_eq!(clocks.offset_ms_at(later), -1_000, "midpoint of two clocks");
@@ -94,8 +94,8 @@ fn samples_age_by_the_runtimes_clock_and_then_end() {
 }
 
 #[test]
-fn what_was_held_up_on_its_way_makes_no_clock_wrong() {
-    let (hand, clocks) = clocks();
+fn delayed_samples_cause_no_offset() {
+    let (wall, clocks) = clocks();
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
     for peer in [2, 3] {
@@ -103,7 +103,7 @@ fn what_was_held_up_on_its_way_makes_no_clock_wrong() {
     }
     assert_eq!(clocks.offset_ms_at(start), 0);
     // The process is descheduled for 800 ms, then reads the backlog from both peers at once.
-    hand.0.store(START + 800, Ordering::SeqCst);
+    wall.0.store(START + 800, Ordering::SeqCst);
     for sent_ms in (50..=700).step_by(50) {
         for peer in [2, 3] {
             clocks.record_at(at(800), NodeId(peer), START + sent_ms);
@@ -111,7 +111,7 @@ fn what_was_held_up_on_its_way_makes_no_clock_wrong() {
     }
     assert_eq!(clocks.offset_ms_at(at(800)), 0);
     // A clock that really was set back is detected.
-    hand.0.store(START + 2_000, Ordering::SeqCst);
+    wall.0.store(START + 2_000, Ordering::SeqCst);
     clocks.record_at(at(2_000), NodeId(2), START - 5_000);
     assert_eq!(clocks.offsets_at(at(2_000)), [(NodeId(2), -7_000), (NodeId(3), -100)]);
     clocks.forget(NodeId(2));
@@ -119,52 +119,52 @@ fn what_was_held_up_on_its_way_makes_no_clock_wrong() {
 }
 
 /// Returns a clock and a tracker with one peer sample taken at `now`.
-fn pair(peer_ms: i64) -> (Arc<Hand>, PeerClocks, Instant) {
-    let (hand, clocks) = clocks();
+fn pair(peer_ms: i64) -> (Arc<ManualClock>, PeerClocks, Instant) {
+    let (wall, clocks) = clocks();
     let now = Instant::now();
     clocks.record_at(now, NodeId(2), START.saturating_add_signed(peer_ms));
-    (hand, clocks, now)
+    (wall, clocks, now)
 }
 
 #[test]
-fn of_two_that_agreed_the_one_that_jumps_is_wrong() {
+fn two_nodes_blame_the_clock_that_jumped() {
     let (_, clocks, now) = pair(30);
     assert_eq!(clocks.offset_ms_at(now), -15, "half way");
     let later = now + Duration::from_secs(1);
     clocks.record_at(later, NodeId(2), START + 60_000);
     assert_eq!(clocks.offset_ms_at(later), 0, "the peer has jumped");
 
-    let (hand, clocks, now) = pair(30);
+    let (wall, clocks, now) = pair(30);
     assert_eq!(clocks.offset_ms_at(now), -15);
-    hand.0.fetch_add(60_000, Ordering::SeqCst);
+    wall.0.fetch_add(60_000, Ordering::SeqCst);
     let later = now + Duration::from_secs(1);
     clocks.record_at(later, NodeId(2), START + 1_030);
     assert_eq!(clocks.offset_ms_at(later), 58_970, "the local clock has jumped");
 }
 
 #[test]
-fn the_one_of_two_that_has_jumped_is_wrong_for_as_long_as_it_takes() {
-    let (hand, clocks, start) = pair(0);
+fn jumped_clock_stays_blamed_indefinitely() {
+    let (wall, clocks, start) = pair(0);
     assert_eq!(clocks.offset_ms_at(start), 0);
     for minute in 1..=600 {
         let now = start + Duration::from_secs(60 * minute);
-        hand.0.store(START + 60_000 * minute, Ordering::SeqCst);
+        wall.0.store(START + 60_000 * minute, Ordering::SeqCst);
         clocks.record_at(now, NodeId(2), START + 60_000 * minute + 2_000);
         assert_eq!(clocks.offset_ms_at(now), 0, "minute {minute}");
     }
 }
 
 #[test]
-fn of_two_that_never_agreed_or_drift_apart_nobody_knows() {
+fn two_clocks_that_never_agreed_or_drift_are_inconclusive() {
     let (_, clocks, now) = pair(2_000);
     assert_eq!(clocks.offset_ms_at(now), -1_000);
-    assert_eq!(clocks.shards_ms_at(now), START, "the midpoint is not adopted");
+    assert_eq!(clocks.cluster_ms_at(now), START, "the midpoint is not adopted");
 
-    let (hand, clocks, start) = pair(0);
+    let (wall, clocks, start) = pair(0);
     for minute in 1..=400 {
         let now = start + Duration::from_secs(60 * minute);
         // The local clock runs at the monotonic rate, the peer's 100 ppm faster.
-        hand.0.store(START + 60_000 * minute, Ordering::SeqCst);
+        wall.0.store(START + 60_000 * minute, Ordering::SeqCst);
         clocks.record_at(now, NodeId(2), START + 60_006 * minute);
         assert_eq!(clocks.offset_ms_at(now), -3 * minute as i64, "minute {minute}");
     }
@@ -174,161 +174,161 @@ fn of_two_that_never_agreed_or_drift_apart_nobody_knows() {
 fn a_second_node_with_a_wrong_clock_stops_no_cluster_of_one() {
     let day = Duration::from_secs(86_400);
     for wrong_ms in [-86_400_000, -2_000, 2_000, 86_400_000] {
-        let (hand, clocks) = clocks();
+        let (wall, clocks) = clocks();
         let start = Instant::now();
-        assert_eq!(clocks.stamp_ms_at(start, BOUND), Ok(START));
+        assert_eq!(clocks.timestamp_ms_at(start, BOUND), Ok(START));
         // No writes for a day. Leaders still check their clock four times a second.
         let now = start + day;
-        hand.0.store(START + 86_400_000, Ordering::SeqCst);
+        wall.0.store(START + 86_400_000, Ordering::SeqCst);
         assert_eq!(clocks.offset_ms_at(now), 0);
         for minute in 0..60 {
             let now = now + Duration::from_secs(60 * minute);
             let own_ms = START + 86_400_000 + 60_000 * minute;
-            hand.0.store(own_ms, Ordering::SeqCst);
+            wall.0.store(own_ms, Ordering::SeqCst);
             clocks.record_at(now, NodeId(2), own_ms.saturating_add_signed(wrong_ms));
-            assert_eq!(clocks.stamp_ms_at(now, BOUND), Ok(own_ms), "{wrong_ms} ms");
+            assert_eq!(clocks.timestamp_ms_at(now, BOUND), Ok(own_ms), "{wrong_ms} ms");
         }
     }
 }
 
 #[test]
-fn new_nodes_have_no_say_before_they_vote_and_no_vote_while_they_are_too_many() {
+fn new_nodes_cannot_tip_the_median() {
     let nodes = |ids: &[u64]| ids.iter().map(|id| NodeId(*id)).collect::<BTreeSet<_>>();
     for wrong_ms in [-86_400_000, -2_000, 2_000, 86_400_000] {
         let now = Instant::now();
         let wrong = START.saturating_add_signed(wrong_ms);
         // This also holds after a restart, without a previously agreed time.
         let (_, clocks) = self::clocks();
-        clocks.set_judges(1, NodeId(1), || nodes(&[1]));
+        clocks.set_voters(1, NodeId(1), || nodes(&[1]));
         for peer in [2, 3] {
             clocks.record_at(now, NodeId(peer), wrong);
-            assert!(!clocks.may_judge_at(now, NodeId(peer)), "half of the clocks would be wrong");
+            assert!(!clocks.may_vote_at(now, NodeId(peer)), "half of the clocks would be wrong");
         }
-        assert_eq!(clocks.stamp_ms_at(now, BOUND), Ok(START), "{wrong_ms} ms");
+        assert_eq!(clocks.timestamp_ms_at(now, BOUND), Ok(START), "{wrong_ms} ms");
 
         // A new node detects its own offset even though another new node agrees with it.
-        let (hand, clocks) = self::clocks();
-        hand.0.store(wrong, Ordering::SeqCst);
-        clocks.set_judges(1, NodeId(2), || nodes(&[1]));
+        let (wall, clocks) = self::clocks();
+        wall.0.store(wrong, Ordering::SeqCst);
+        clocks.set_voters(1, NodeId(2), || nodes(&[1]));
         clocks.record_at(now, NodeId(1), START);
         clocks.record_at(now, NodeId(3), wrong);
         assert_eq!(clocks.offset_ms_at(now), wrong_ms);
-        clocks.stamp_ms_at(now, BOUND).expect_err("the voters disagree");
+        clocks.timestamp_ms_at(now, BOUND).expect_err("the voters disagree");
 
         // One wrong clock in four is allowed, three in six are not.
         let (_, clocks) = self::clocks();
-        clocks.set_judges(1, NodeId(1), || nodes(&[1, 2, 3]));
+        clocks.set_voters(1, NodeId(1), || nodes(&[1, 2, 3]));
         for (peer, ms) in (2..=7).zip([START, START, wrong, wrong, wrong, START]) {
             clocks.record_at(now, NodeId(peer), ms);
         }
-        assert!(clocks.may_judge_at(now, NodeId(4)) && clocks.may_judge_at(now, NodeId(7)));
-        clocks.set_judges(2, NodeId(1), || nodes(&[1, 2, 3, 4, 5]));
-        assert!(!clocks.may_judge_at(now, NodeId(6)) && clocks.may_judge_at(now, NodeId(7)));
-        assert_eq!(clocks.stamp_ms_at(now, BOUND), Ok(START));
+        assert!(clocks.may_vote_at(now, NodeId(4)) && clocks.may_vote_at(now, NodeId(7)));
+        clocks.set_voters(2, NodeId(1), || nodes(&[1, 2, 3, 4, 5]));
+        assert!(!clocks.may_vote_at(now, NodeId(6)) && clocks.may_vote_at(now, NodeId(7)));
+        assert_eq!(clocks.timestamp_ms_at(now, BOUND), Ok(START));
     }
 }
 
 #[test]
-fn new_nodes_with_wrong_clocks_take_no_shard_along() {
+fn wrong_clocks_of_new_nodes_do_not_advance_cluster_time() {
     const WRONG_MS: u64 = START + 7_200_000;
     let outvoted = || {
-        let (hand, clocks) = clocks();
+        let (wall, clocks) = clocks();
         let start = Instant::now();
-        assert_eq!(clocks.stamp_ms_at(start, BOUND), Ok(START));
+        assert_eq!(clocks.timestamp_ms_at(start, BOUND), Ok(START));
         for peer in [2, 3] {
             clocks.record_at(start, NodeId(peer), WRONG_MS);
         }
-        clocks.stamp_ms_at(start, BOUND).expect_err("outvoted by the majority");
-        assert_eq!(clocks.shards_ms_at(start), WRONG_MS);
-        (hand, clocks, start)
+        clocks.timestamp_ms_at(start, BOUND).expect_err("outvoted by the majority");
+        assert_eq!(clocks.cluster_ms_at(start), WRONG_MS);
+        (wall, clocks, start)
     };
-    let set_right = |hand: &Hand, clocks: &PeerClocks, start: Instant| {
+    let set_right = |wall: &ManualClock, clocks: &PeerClocks, start: Instant| {
         let now = start + Duration::from_secs(64);
-        hand.0.store(START + 64_000, Ordering::SeqCst);
+        wall.0.store(START + 64_000, Ordering::SeqCst);
         for peer in [2, 3] {
             clocks.record_at(now, NodeId(peer), START + 64_000);
         }
-        clocks.stamp_ms_at(now, BOUND)
+        clocks.timestamp_ms_at(now, BOUND)
     };
-    let (hand, clocks, start) = outvoted();
-    assert_eq!(set_right(&hand, &clocks, start), Ok(START + 64_000));
+    let (wall, clocks, start) = outvoted();
+    assert_eq!(set_right(&wall, &clocks, start), Ok(START + 64_000));
 
     // Both peers have disappeared.
-    let (hand, clocks, start) = outvoted();
-    hand.0.store(START + 60_000, Ordering::SeqCst);
-    assert_eq!(clocks.stamp_ms_at(start + Duration::from_secs(60), BOUND), Ok(START + 60_000));
+    let (wall, clocks, start) = outvoted();
+    wall.0.store(START + 60_000, Ordering::SeqCst);
+    assert_eq!(clocks.timestamp_ms_at(start + Duration::from_secs(60), BOUND), Ok(START + 60_000));
 
     // A shard already has a timestamp from the wrong clocks, so cluster time continues from it.
-    let (hand, clocks, start) = outvoted();
+    let (wall, clocks, start) = outvoted();
     clocks.reached_at(start, WRONG_MS - 900);
-    assert_eq!(set_right(&hand, &clocks, start), Ok(WRONG_MS + 63_000));
+    assert_eq!(set_right(&wall, &clocks, start), Ok(WRONG_MS + 63_000));
 }
 
 #[test]
-fn a_clock_that_jumps_while_its_node_is_cut_off_takes_no_shard_along() {
+fn clock_jump_during_a_partition_does_not_advance_cluster_time() {
     for jump_ms in [-86_400_000, 86_400_000] {
-        let (hand, clocks, start) = pair(0);
+        let (wall, clocks, start) = pair(0);
         clocks.record_at(start, NodeId(3), START);
-        assert_eq!(clocks.stamp_ms_at(start, BOUND), Ok(START));
+        assert_eq!(clocks.timestamp_ms_at(start, BOUND), Ok(START));
         let now = start + Duration::from_secs(60);
-        hand.0.store(START + 60_000, Ordering::SeqCst);
-        assert_eq!(clocks.stamp_ms_at(now, BOUND), Ok(START + 60_000));
-        hand.0.store((START + 60_000).saturating_add_signed(jump_ms), Ordering::SeqCst);
-        assert_eq!(clocks.stamp_ms_at(now, BOUND), Ok(START + 60_000), "{jump_ms} ms");
-        assert_eq!(clocks.shards_ms_at(now), START + 60_000);
+        wall.0.store(START + 60_000, Ordering::SeqCst);
+        assert_eq!(clocks.timestamp_ms_at(now, BOUND), Ok(START + 60_000));
+        wall.0.store((START + 60_000).saturating_add_signed(jump_ms), Ordering::SeqCst);
+        assert_eq!(clocks.timestamp_ms_at(now, BOUND), Ok(START + 60_000), "{jump_ms} ms");
+        assert_eq!(clocks.cluster_ms_at(now), START + 60_000);
         // The peers were removed, so only the local clock remains.
         clocks.forget(NodeId(2));
         clocks.forget(NodeId(3));
         let own_ms = (START + 60_000).saturating_add_signed(jump_ms);
-        assert_eq!(clocks.stamp_ms_at(now, BOUND), Ok(own_ms.max(START + 60_000)));
+        assert_eq!(clocks.timestamp_ms_at(now, BOUND), Ok(own_ms.max(START + 60_000)));
     }
 }
 
 #[test]
-fn who_has_run_for_long_still_waits_for_the_others_before_its_first_stamp() {
+fn first_timestamp_waits_for_a_peer_sample_regardless_of_uptime() {
     let (_, clocks) = clocks();
     let first = Instant::now() + Duration::from_secs(3_600);
-    assert!(clocks.is_new_and_alone_at(first));
-    assert!(!clocks.is_new_and_alone_at(first + SAMPLE_AGE_MAX), "the wait is bounded");
+    assert!(clocks.awaits_first_sample_at(first));
+    assert!(!clocks.awaits_first_sample_at(first + SAMPLE_AGE_MAX), "the wait is bounded");
     let (_, clocks, now) = pair(0);
-    assert!(!clocks.is_new_and_alone_at(now));
+    assert!(!clocks.awaits_first_sample_at(now));
 }
 
 #[test]
-fn one_that_is_wrong_is_told_the_time_by_the_others_and_stamps_nothing() {
-    let (hand, clocks, now) = pair(0);
+fn node_with_a_wrong_clock_uses_the_median_and_assigns_no_timestamp() {
+    let (wall, clocks, now) = pair(0);
     clocks.record_at(now, NodeId(3), START + 10);
-    assert_eq!(clocks.stamp_ms_at(now, BOUND), Ok(START));
-    hand.0.fetch_add(86_400_000, Ordering::SeqCst);
-    clocks.stamp_ms_at(now, BOUND).expect_err("a day ahead");
-    assert!(clocks.shards_ms_at(now).abs_diff(START) <= 10);
-    hand.0.store(START, Ordering::SeqCst);
-    assert_eq!(clocks.stamp_ms_at(now, BOUND), Ok(START), "cluster time is unaffected");
+    assert_eq!(clocks.timestamp_ms_at(now, BOUND), Ok(START));
+    wall.0.fetch_add(86_400_000, Ordering::SeqCst);
+    clocks.timestamp_ms_at(now, BOUND).expect_err("a day ahead");
+    assert!(clocks.cluster_ms_at(now).abs_diff(START) <= 10);
+    wall.0.store(START, Ordering::SeqCst);
+    assert_eq!(clocks.timestamp_ms_at(now, BOUND), Ok(START), "cluster time is unaffected");
 }
 
 #[test]
-fn time_goes_on_when_the_clock_is_set_back_and_ends_when_it_has_caught_up() {
-    let (hand, clocks) = clocks();
+fn cluster_time_advances_after_the_clock_is_set_back() {
+    let (wall, clocks) = clocks();
     let start = Instant::now();
-    assert_eq!(clocks.stamp_ms_at(start, BOUND), Ok(START));
-    hand.0.fetch_sub(3_600_000, Ordering::SeqCst);
+    assert_eq!(clocks.timestamp_ms_at(start, BOUND), Ok(START));
+    wall.0.fetch_sub(3_600_000, Ordering::SeqCst);
     let after = |seconds| start + Duration::from_secs(seconds);
-    assert_eq!(clocks.stamp_ms_at(start, BOUND), Ok(START));
-    assert_eq!(clocks.stamp_ms_at(after(64), BOUND), Ok(START + 63_000));
-    hand.0.store(START + 64_000, Ordering::SeqCst);
-    assert_eq!(clocks.stamp_ms_at(after(64), BOUND), Ok(START + 64_000));
+    assert_eq!(clocks.timestamp_ms_at(start, BOUND), Ok(START));
+    assert_eq!(clocks.timestamp_ms_at(after(64), BOUND), Ok(START + 63_000));
+    wall.0.store(START + 64_000, Ordering::SeqCst);
+    assert_eq!(clocks.timestamp_ms_at(after(64), BOUND), Ok(START + 64_000));
 }
 
 #[test]
-fn the_clock_of_a_shard_is_carried_on_where_no_reader_can_have_brought_it_there() {
-    let (hand, clocks) = clocks();
+fn shard_clock_far_ahead_advances_cluster_time() {
+    let (wall, clocks) = clocks();
     let now = Instant::now();
-    clocks.reached_at(now, START + CARRIED_FROM_MS);
-    assert_eq!(clocks.shards_ms_at(now), START);
+    clocks.reached_at(now, START + ADOPT_LEAD_MS);
+    assert_eq!(clocks.cluster_ms_at(now), START);
     clocks.reached_at(now, START + 7_200_000);
-    assert_eq!(clocks.shards_ms_at(now), START + 7_200_000);
-    assert_eq!(clocks.shards_ms_at(now + Duration::from_secs(64)), START + 7_263_000);
+    assert_eq!(clocks.cluster_ms_at(now), START + 7_200_000);
+    assert_eq!(clocks.cluster_ms_at(now + Duration::from_secs(64)), START + 7_263_000);
     // The local clock was behind all along; correcting it does not add the lead twice.
-    hand.0.store(START + 7_201_000, Ordering::SeqCst);
-    assert_eq!(clocks.shards_ms_at(now), START + 7_201_000);
+    wall.0.store(START + 7_201_000, Ordering::SeqCst);
+    assert_eq!(clocks.cluster_ms_at(now), START + 7_201_000);
 }

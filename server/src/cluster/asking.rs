@@ -11,18 +11,18 @@ use peer::cluster_command::Kind;
 use peer::elastic::Kind as Elastic;
 use tokio::time::Instant;
 
-use super::{COMMAND_TIMEOUT, Cluster, NotAnswered, RECONCILE_INTERVAL, Target};
+use super::{COMMAND_TIMEOUT, CommandError, CommandTarget, Controller, RECONCILE_INTERVAL};
 
-impl Cluster {
+impl Controller {
     /// Retries a command on the controller until it succeeds or fails permanently. The error says
     /// if the change may have been applied.
-    pub(super) async fn by_meta_leader(
+    pub(super) async fn call_controller(
         &self,
         kind: Kind,
         deadline: Instant,
     ) -> Result<Bytes, peer::CommandDone> {
         let (mut ask, mut failed) = (None, 0);
-        let mut open = Open { changes: changes(&kind), unknown: false };
+        let mut open = CommandOutcome { changes: changes(&kind), unknown: false };
         loop {
             let own = self.membership.identity().map(|(_, node)| node);
             // Without a meta replica, this node's leader hint may be missing or stale. Any meta
@@ -33,16 +33,16 @@ impl Cluster {
             let asked = async {
                 match leader {
                     Some(leader) if Some(leader) != own => {
-                        let target = Target::Node(leader);
+                        let target = CommandTarget::Node(leader);
                         self.commands.command(target, kind.clone(), COMMAND_TIMEOUT).await
                     }
-                    _ => Ok(self.answer(kind.clone()).await),
+                    _ => Ok(self.handle_command(kind.clone()).await),
                 }
             };
             // Reply to the caller by its deadline, even if the command is still in flight.
             let left = deadline.saturating_duration_since(Instant::now()).max(RECONCILE_INTERVAL);
             let answer = tokio::time::timeout(left, asked).await.unwrap_or_else(|_| {
-                Err(NotAnswered { why: "no answer in time".to_owned(), was_sent: true })
+                Err(CommandError { why: "no answer in time".to_owned(), was_sent: true })
             });
             let refused = match answer {
                 Ok(done) if done.error.is_empty() => return Ok(done.body),
@@ -79,13 +79,13 @@ fn changes(kind: &Kind) -> bool {
 }
 
 /// Outcome of a command across its attempts.
-struct Open {
+struct CommandOutcome {
     changes: bool,
     /// An attempt may have been delivered, and its outcome is unknown.
     unknown: bool,
 }
 
-impl Open {
+impl CommandOutcome {
     /// Marks a refusal as outcome-unknown if any attempt may have been applied. The last refusal
     /// says nothing about earlier lost replies.
     fn settle(&mut self, refused: peer::CommandDone) -> peer::CommandDone {
@@ -103,8 +103,8 @@ impl Open {
     }
 }
 
-impl From<NotAnswered> for peer::CommandDone {
-    fn from(lost: NotAnswered) -> peer::CommandDone {
+impl From<CommandError> for peer::CommandDone {
+    fn from(lost: CommandError) -> peer::CommandDone {
         peer::CommandDone { error: lost.why, unknown: lost.was_sent, ..Default::default() }
     }
 }
@@ -114,11 +114,11 @@ mod tests {
     use super::*;
 
     fn lost(was_sent: bool) -> peer::CommandDone {
-        NotAnswered { why: "gone".to_owned(), was_sent }.into()
+        CommandError { why: "gone".to_owned(), was_sent }.into()
     }
 
     #[test]
-    fn a_change_that_may_have_been_made_is_never_told_as_refused() {
+    fn possibly_applied_change_reports_unknown_outcome() {
         let conflict = || peer::CommandDone {
             error: "operation 3 is in progress".to_owned(),
             reason: Reason::Conflict.as_str().to_owned(),
@@ -128,18 +128,18 @@ mod tests {
             kind: Some(Elastic::Start(Bytes::new())),
             ..Default::default()
         });
-        let mut open = Open { changes: changes(&start), unknown: false };
+        let mut open = CommandOutcome { changes: changes(&start), unknown: false };
         assert_eq!(open.settle(lost(false)).reason, "", "the command was never sent");
         assert_eq!(open.settle(conflict()), conflict());
         assert_eq!(open.settle(lost(true)).reason, "OUTCOME_UNKNOWN");
-        let told = open.settle(conflict());
-        assert_eq!(told.reason, "OUTCOME_UNKNOWN", "a retry may conflict with itself");
-        assert!(told.error.contains("operation 3 is in progress"), "{}", told.error);
+        let reply = open.settle(conflict());
+        assert_eq!(reply.reason, "OUTCOME_UNKNOWN", "a retry may conflict with itself");
+        assert!(reply.error.contains("operation 3 is in progress"), "{}", reply.error);
         let list = Kind::Elastic(peer::Elastic {
             kind: Some(Elastic::Operations(Bytes::new())),
             ..Default::default()
         });
-        let mut open = Open { changes: changes(&list), unknown: false };
+        let mut open = CommandOutcome { changes: changes(&list), unknown: false };
         assert_eq!(open.settle(lost(true)).reason, "", "a query changes nothing");
     }
 }

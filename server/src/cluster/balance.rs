@@ -16,51 +16,57 @@ use coracle_proto::v1;
 use tokio::time::Instant;
 use v1::{NodeState, OperationKind, OperationState};
 
-use super::knowledge::{Knowledge, has_majority};
-use super::operations::{self, Work};
+use super::knowledge::{ObservedState, has_majority};
+use super::operations::{self, OperationSpec};
 use crate::placement;
 use crate::placement::model::{
-    Duty, Goal, NodeView, Plan, Seat, Settings, ShardView, Stall, View, WEIGHT_ONE,
+    ClusterView, Goal, NodeRole, NodeView, PlacementPlan, PlanSettings, ShardView, Stall, Voter,
+    WEIGHT_ONE,
 };
 use crate::records::operations::{has_ended, is_active};
-use crate::records::{Operations, Snapshot};
+use crate::records::{Operations, RecordSet};
 
 /// Initial backoff after a failed operation; doubles with each failure.
-const AGAIN_AFTER: Duration = Duration::from_secs(5);
+const BACKOFF_MIN: Duration = Duration::from_secs(5);
 /// Maximum backoff after a failed operation.
-const AGAIN_MAX: Duration = Duration::from_secs(600);
+const BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// Minimum interval between leader-only rebalances: reported load covers the last 30 s.
-const LEADERS_EVERY: Duration = Duration::from_secs(30);
+const LEADER_INTERVAL: Duration = Duration::from_secs(30);
 /// Free space that suffices on a disk of any size, subject to [`FREE_SHARDS`].
 const FREE_ENOUGH: u64 = 8 << 30;
 /// Minimum of that free space, in multiples of the largest shard: one for a full compaction, one
 /// for an incoming snapshot.
 const FREE_SHARDS: u64 = 2;
 
-/// Builds the planner's view, without lost voters. If `raised`, caught-up read replicas may be
+/// Builds the planner's view, without lost voters. If `promote`, caught-up read replicas may be
 /// promoted, so they do not block a voter from their node.
-pub(super) fn view(snapshot: &Snapshot, known: &Knowledge, now: Instant, raised: bool) -> View {
+pub(super) fn view(
+    snapshot: &RecordSet,
+    known: &ObservedState,
+    now: Instant,
+    promote: bool,
+) -> ClusterView {
     let nodes = snapshot.map.nodes.iter().map(|node| NodeView {
         id: NodeId(node.id),
         zone: node.zone.clone(),
         weight: weight(node.weight),
-        duty: known.duty(node, &snapshot.operations, now),
+        role: known.role(node, &snapshot.operations, now),
         disk: known.disks.get(&node.id).copied(),
     });
     let shards = snapshot.map.shards.iter().filter(|shard| !shard.forming).map(|shard| {
         let (voters, others): (Vec<&v1::Replica>, Vec<&v1::Replica>) =
             shard.replicas.iter().partition(|replica| is_voter(replica));
         let seat =
-            |voter: &v1::Replica| Seat { replica: ReplicaId(voter.id), node: NodeId(voter.node) };
+            |voter: &v1::Replica| Voter { replica: ReplicaId(voter.id), node: NodeId(voter.node) };
         let stays = |voter: &&v1::Replica| !voter.goes && !known.is_lost(voter.id, now);
-        let stands = |replica: &&v1::Replica| !raised || replica.joining;
+        let blocks = |replica: &&v1::Replica| !promote || replica.joining;
         ShardView {
             id: ShardId(shard.id),
             voters: voters.into_iter().filter(stays).map(seat).collect(),
             learners: {
                 let avoided = known.avoided_places.iter().filter(|(id, _)| *id == shard.id);
                 let avoided = avoided.map(|(_, node)| *node);
-                let others = others.into_iter().filter(stands).map(|replica| replica.node);
+                let others = others.into_iter().filter(blocks).map(|replica| replica.node);
                 others.chain(avoided).map(NodeId).collect()
             },
             leader: known.leaders.get(&shard.id).copied().map(NodeId),
@@ -69,7 +75,7 @@ pub(super) fn view(snapshot: &Snapshot, known: &Knowledge, now: Instant, raised:
         }
     });
     let (nodes, shards) = (nodes.collect(), shards.collect());
-    View { epoch: Epoch(snapshot.map.epoch), nodes, shards }
+    ClusterView { epoch: Epoch(snapshot.map.epoch), nodes, shards }
 }
 
 /// Converts a recorded weight, where 0 means the default.
@@ -84,26 +90,31 @@ fn is_voter(replica: &v1::Replica) -> bool {
     replica.role() == v1::ReplicaRole::Voter
 }
 
-pub(super) fn settings(snapshot: &Snapshot, known: &Knowledge, goal: Goal) -> Settings {
+pub(super) fn settings(snapshot: &RecordSet, known: &ObservedState, goal: Goal) -> PlanSettings {
     let largest = known.bytes.values().copied().max().unwrap_or(0);
-    Settings {
+    PlanSettings {
         replicas: match snapshot.map.replicas {
-            0 => Settings::default().replicas,
-            count => (count as usize).min(operations::STANDING_MAX),
+            0 => PlanSettings::default().replicas,
+            count => (count as usize).min(operations::REPLICAS_AT_REST_MAX),
         },
         goal,
         fill_max: snapshot.operations.disk_fill_max(),
         free_enough: FREE_ENOUGH.max(largest.saturating_mul(FREE_SHARDS)),
         moves_at_a_time: snapshot.operations.moves_at_a_time() as usize,
-        ..Settings::default()
+        ..PlanSettings::default()
     }
 }
 
 /// Plans from the records and the observed state.
-pub(super) fn planned(snapshot: &Snapshot, known: &Knowledge, goal: Goal, now: Instant) -> Plan {
+pub(super) fn planned(
+    snapshot: &RecordSet,
+    known: &ObservedState,
+    goal: Goal,
+    now: Instant,
+) -> PlacementPlan {
     let settings = settings(snapshot, known, goal);
     let made = plan_within(&view(snapshot, known, now, false), &settings, threshold(snapshot));
-    let is_short = |plan: &Plan| {
+    let is_short = |plan: &PlacementPlan| {
         let short =
             |stall: &Stall| matches!(stall, Stall::TooFewNodes { .. } | Stall::NotEmptied { .. });
         plan.stalls.iter().filter(|stall| short(stall)).count()
@@ -112,32 +123,32 @@ pub(super) fn planned(snapshot: &Snapshot, known: &Knowledge, goal: Goal, now: I
     if goal == Goal::Balance || is_short(&made) == 0 {
         return made;
     }
-    let raised = placement::plan(&view(snapshot, known, now, true), &settings);
-    match is_short(&raised) < is_short(&made) || raised.copies() > made.copies() {
-        true => raised,
+    let promote = placement::plan(&view(snapshot, known, now, true), &settings);
+    match is_short(&promote) < is_short(&made) || promote.copies() > made.copies() {
+        true => promote,
         false => made,
     }
 }
 
-fn threshold(snapshot: &Snapshot) -> u64 {
+fn threshold(snapshot: &RecordSet) -> u64 {
     u64::from(snapshot.operations.threshold)
 }
 
 /// Reports the balancing moves that full disks prevent.
-fn held_up(view: &View, settings: &Settings, made: &Plan) -> Option<Stall> {
+fn disk_stall(view: &ClusterView, settings: &PlanSettings, made: &PlacementPlan) -> Option<Stall> {
     let largest = view.shards.iter().map(|shard| shard.bytes).max().unwrap_or(0);
     let is_tight = |node: &&NodeView| {
-        let disk = node.disk.filter(|_| node.duty == Duty::Serves);
+        let disk = node.disk.filter(|_| node.role == NodeRole::Serves);
         disk.is_some_and(|disk| disk.used.saturating_add(largest) > settings.limit(disk))
     };
     let tight: Vec<&NodeView> = view.nodes.iter().filter(is_tight).collect();
-    let is_said = made.stalls.iter().any(|stall| matches!(stall, Stall::DisksFull { .. }));
-    if settings.goal == Goal::Repair || tight.is_empty() || is_said {
+    let is_reported = made.stalls.iter().any(|stall| matches!(stall, Stall::DisksFull { .. }));
+    if settings.goal == Goal::Repair || tight.is_empty() || is_reported {
         return None;
     }
-    let mut roomy = view.clone();
-    roomy.nodes.iter_mut().for_each(|node| node.disk = None);
-    let wanted = placement::plan(&roomy, settings).copies();
+    let mut unlimited = view.clone();
+    unlimited.nodes.iter_mut().for_each(|node| node.disk = None);
+    let wanted = placement::plan(&unlimited, settings).copies();
     let full = |node: &NodeView| {
         let disk = node.disk?;
         let part = u128::from(disk.used) * 1_000 / u128::from(disk.capacity.max(1));
@@ -151,17 +162,21 @@ fn held_up(view: &View, settings: &Settings, made: &Plan) -> Option<Stall> {
 }
 
 /// Plans, but only repairs if the imbalance is within `threshold` thousandths of a node's share.
-pub(super) fn plan_within(view: &View, settings: &Settings, threshold: u64) -> Plan {
+pub(super) fn plan_within(
+    view: &ClusterView,
+    settings: &PlanSettings,
+    threshold: u64,
+) -> PlacementPlan {
     let mut made = placement::plan(view, settings);
-    made.stalls.extend(held_up(view, settings, &made));
+    made.stalls.extend(disk_stall(view, settings, &made));
     let most = made.before.replicas.max(made.before.bytes);
     if settings.goal == Goal::Repair || threshold == 0 || most > 1_000 + threshold {
         return made;
     }
-    placement::plan(view, &Settings { goal: Goal::Repair, ..settings.clone() })
+    placement::plan(view, &PlanSettings { goal: Goal::Repair, ..settings.clone() })
 }
 
-pub(super) fn moves_of(plan: &Plan) -> Vec<v1::PlannedMove> {
+pub(super) fn moves_of(plan: &PlacementPlan) -> Vec<v1::PlannedMove> {
     let moves = plan.moves().map(|change| v1::PlannedMove {
         shard: change.shard.0,
         from_node: change.from.map_or(0, |seat| seat.node.0),
@@ -171,7 +186,7 @@ pub(super) fn moves_of(plan: &Plan) -> Vec<v1::PlannedMove> {
     moves.collect()
 }
 
-pub(super) fn transfers_of(plan: &Plan) -> Vec<v1::PlannedTransfer> {
+pub(super) fn transfers_of(plan: &PlacementPlan) -> Vec<v1::PlannedTransfer> {
     let transfers = plan.transfers().map(|transfer| v1::PlannedTransfer {
         shard: transfer.shard.0,
         from_node: transfer.from.0,
@@ -181,7 +196,11 @@ pub(super) fn transfers_of(plan: &Plan) -> Vec<v1::PlannedTransfer> {
 }
 
 /// Converts a plan for the API.
-pub(super) fn told(snapshot: &Snapshot, view: &View, plan: &Plan) -> v1::RebalancePlan {
+pub(super) fn to_proto(
+    snapshot: &RecordSet,
+    view: &ClusterView,
+    plan: &PlacementPlan,
+) -> v1::RebalancePlan {
     let mut nodes: BTreeMap<u64, v1::PlannedNode> = BTreeMap::new();
     for node in &view.nodes {
         nodes.insert(node.id.0, v1::PlannedNode { node: node.id.0, ..Default::default() });
@@ -224,29 +243,34 @@ pub(super) fn told(snapshot: &Snapshot, view: &View, plan: &Plan) -> v1::Rebalan
 
 /// Records automatic operations for departing nodes, missing voters and balance. Returns whether
 /// anything changed.
-pub(super) fn act(snapshot: &mut Snapshot, known: &Knowledge, now: Instant, now_ms: u64) -> bool {
-    let mut changed = end_needless(snapshot, known);
+pub(super) fn schedule(
+    snapshot: &mut RecordSet,
+    known: &ObservedState,
+    now: Instant,
+    now_ms: u64,
+) -> bool {
+    let mut changed = cancel_needless(snapshot, known);
     let leaving: Vec<(u64, OperationKind)> = snapshot
         .map
         .nodes
         .iter()
         .filter_map(|node| match node.state() {
             NodeState::Decommissioning => Some((node.id, OperationKind::Decommission)),
-            _ if known.lost(node, &snapshot.operations, now) => {
+            _ if known.is_node_lost(node, &snapshot.operations, now) => {
                 Some((node.id, OperationKind::Repair))
             }
             _ => None,
         })
         .collect();
-    let mending = Mending::new(snapshot, known, now);
+    let context = RepairContext::new(snapshot, known, now);
     for of_node in leaving {
-        changed |= work_on_node(snapshot, &mending, of_node, now_ms);
+        changed |= empty_node(snapshot, &context, of_node, now_ms);
     }
-    changed |= fill_up(snapshot, &mending, now_ms);
-    changed |= relief::relieve(snapshot, &mending, now_ms);
-    changed |= past::forget(snapshot, known, now);
+    changed |= replace_voters(snapshot, &context, now_ms);
+    changed |= relief::relieve(snapshot, &context, now_ms);
+    changed |= past::prune(snapshot, known, now);
     let is_idle = snapshot.operations.active().next().is_none();
-    if is_idle && !snapshot.operations.manual && known.has_settled(snapshot, now) {
+    if is_idle && !snapshot.operations.manual && known.is_stable(snapshot, now) {
         changed |= balance(snapshot, known, now, now_ms);
     }
     changed
@@ -254,18 +278,18 @@ pub(super) fn act(snapshot: &mut Snapshot, known: &Knowledge, now: Instant, now_
 
 /// Inputs of repair decisions. Starting an operation does not change them, so they are computed
 /// once for all nodes.
-struct Mending<'a> {
-    known: &'a Knowledge,
+struct RepairContext<'a> {
+    known: &'a ObservedState,
     now: Instant,
     /// Shards that can change membership and have no running move.
     free: BTreeSet<u64>,
     /// Shards with a pending or running repair move. Decommissioning waits for these.
     repaired: BTreeSet<u64>,
-    plan: OnceCell<Plan>,
+    plan: OnceCell<PlacementPlan>,
 }
 
-impl<'a> Mending<'a> {
-    fn new(snapshot: &Snapshot, known: &'a Knowledge, now: Instant) -> Self {
+impl<'a> RepairContext<'a> {
+    fn new(snapshot: &RecordSet, known: &'a ObservedState, now: Instant) -> Self {
         let silent: BTreeSet<u64> = known.silent.keys().copied().collect();
         let moving: BTreeSet<u64> =
             snapshot.operations.running().map(|running| running.shard).collect();
@@ -279,18 +303,18 @@ impl<'a> Mending<'a> {
         let steps = repairs.flat_map(|repair| &repair.moves);
         let open = steps.filter(|step| !has_ended(step.state()));
         let repaired = open.map(|step| step.shard).collect();
-        Mending { known, now, free, repaired, plan: OnceCell::new() }
+        RepairContext { known, now, free, repaired, plan: OnceCell::new() }
     }
 
     /// Returns the repair plan, computed on first use.
-    fn plan(&self, snapshot: &Snapshot) -> &Plan {
+    fn plan(&self, snapshot: &RecordSet) -> &PlacementPlan {
         self.plan.get_or_init(|| planned(snapshot, self.known, Goal::Repair, self.now))
     }
 }
 
 /// Cancels repair moves off a node that was lost or full, as far as it is back and has space for
 /// them.
-fn end_needless(snapshot: &mut Snapshot, known: &Knowledge) -> bool {
+fn cancel_needless(snapshot: &mut RecordSet, known: &ObservedState) -> bool {
     let is_gone = |node: u64| {
         let node = snapshot.map.nodes.iter().find(|known| known.id == node);
         node.is_none_or(|node| node.state() == NodeState::Gone)
@@ -299,11 +323,11 @@ fn end_needless(snapshot: &mut Snapshot, known: &Knowledge) -> bool {
     for operation in &mut snapshot.operations.list {
         let (kind, node) = (operation.kind(), operation.node);
         let empties = kind == OperationKind::Repair && node != 0 && is_active(operation);
-        if !empties || operation.cancelling || !known.is_there(node) || is_gone(node) {
+        if !empties || operation.cancelling || !known.is_available(node) || is_gone(node) {
             continue;
         }
         let why = format!("n{node} is available again: it keeps the replicas that fit");
-        let lacking = known.disks.get(&node).map_or(0, |disk| disk.lacking());
+        let lacking = known.disks.get(&node).map_or(0, |disk| disk.shortfall());
         if lacking == 0 {
             (operation.cancelling, operation.message) = (true, why);
             changed = true;
@@ -334,7 +358,7 @@ fn failed_in(operation: &v1::ClusterOperation) -> BTreeSet<u64> {
 }
 
 /// Returns whether all remaining moves wait for a quorum, which may never return.
-fn is_stuck(snapshot: &Snapshot, known: &Knowledge, operation: &v1::ClusterOperation) -> bool {
+fn is_stuck(snapshot: &RecordSet, known: &ObservedState, operation: &v1::ClusterOperation) -> bool {
     let shard = |id: u64| snapshot.map.shards.iter().find(|shard| shard.id == id);
     let mut open = operation.moves.iter().filter(|step| !has_ended(step.state())).peekable();
     open.peek().is_some()
@@ -342,8 +366,8 @@ fn is_stuck(snapshot: &Snapshot, known: &Knowledge, operation: &v1::ClusterOpera
 }
 
 /// Replaces lost voters and adds missing ones, under fresh ids.
-fn fill_up(snapshot: &mut Snapshot, mending: &Mending<'_>, now_ms: u64) -> bool {
-    let (known, now) = (mending.known, mending.now);
+fn replace_voters(snapshot: &mut RecordSet, context: &RepairContext<'_>, now_ms: u64) -> bool {
+    let (known, now) = (context.known, context.now);
     let lost = lost_voters(snapshot, known, now);
     let wanted = settings(snapshot, known, Goal::Repair).voters();
     let voters = |shard: &v1::Shard| {
@@ -351,7 +375,7 @@ fn fill_up(snapshot: &mut Snapshot, mending: &Mending<'_>, now_ms: u64) -> bool 
             |voter: &&v1::Replica| is_voter(voter) && !voter.goes && !known.is_lost(voter.id, now);
         shard.replicas.iter().filter(stays).count()
     };
-    let lacks = |shard: &v1::Shard| mending.free.contains(&shard.id) && voters(shard) < wanted;
+    let lacks = |shard: &v1::Shard| context.free.contains(&shard.id) && voters(shard) < wanted;
     if lost.is_empty() && !snapshot.map.shards.iter().any(|it| !it.forming && lacks(it)) {
         return false;
     }
@@ -364,8 +388,8 @@ fn fill_up(snapshot: &mut Snapshot, mending: &Mending<'_>, now_ms: u64) -> bool 
     let last = last_ended(&snapshot.operations, kind, 0).filter(|_| failures.is_none());
     // Shards with a failed move back off without delaying the others.
     let ends = active.filter(|active| !is_stuck(snapshot, known, active));
-    let rests: BTreeSet<u64> = ends.into_iter().chain(last).flat_map(failed_in).collect();
-    if active.is_none() && failures.is_none() && rests.is_empty() {
+    let backed_off: BTreeSet<u64> = ends.into_iter().chain(last).flat_map(failed_in).collect();
+    if active.is_none() && failures.is_none() && backed_off.is_empty() {
         return false;
     }
     let active = active.map(|operation| operation.id);
@@ -374,9 +398,9 @@ fn fill_up(snapshot: &mut Snapshot, mending: &Mending<'_>, now_ms: u64) -> bool 
         let voters = shard.into_iter().flat_map(|shard| &shard.replicas);
         voters.filter(|voter| is_voter(voter) && known.is_lost(voter.id, now))
     };
-    let fills = |plan: &Plan| {
+    let fills = |plan: &PlacementPlan| {
         let mut fills = moves_of(plan);
-        fills.retain(|fill| fill.from_node == 0 && mending.free.contains(&fill.shard));
+        fills.retain(|fill| fill.from_node == 0 && context.free.contains(&fill.shard));
         fills
     };
     let elsewhere = match lost.is_empty() {
@@ -387,7 +411,7 @@ fn fill_up(snapshot: &mut Snapshot, mending: &Mending<'_>, now_ms: u64) -> bool 
             fills(&planned(snapshot, &known, Goal::Repair, now))
         }
     };
-    let (fills, mut moves) = (fills(mending.plan(snapshot)), Vec::new());
+    let (fills, mut moves) = (fills(context.plan(snapshot)), Vec::new());
     for goes in lost {
         // Other lost voters still occupy their nodes: replace one at a time.
         let has_room = |fill: &&v1::PlannedMove| {
@@ -406,16 +430,16 @@ fn fill_up(snapshot: &mut Snapshot, mending: &Mending<'_>, now_ms: u64) -> bool 
         }
     }
     moves.extend(fills.into_iter().filter(|fill| lost_of(fill.shard).next().is_none()));
-    moves.retain(|step| !rests.contains(&step.shard));
+    moves.retain(|step| !backed_off.contains(&step.shard));
     if let Some(active) = active {
         return operations::extend(snapshot, active, &moves);
     }
     let failures = failures.unwrap_or(0);
-    begin(snapshot, Work { kind, moves, failures, ..Work::default() }, now_ms)
+    begin(snapshot, OperationSpec { kind, moves, failures, ..OperationSpec::default() }, now_ms)
 }
 
 /// Returns removals of lost voters on live nodes whose groups have a quorum without them.
-fn lost_voters(snapshot: &Snapshot, known: &Knowledge, now: Instant) -> Vec<v1::PlannedMove> {
+fn lost_voters(snapshot: &RecordSet, known: &ObservedState, now: Instant) -> Vec<v1::PlannedMove> {
     if known.damaged.is_empty() {
         return Vec::new();
     }
@@ -447,7 +471,7 @@ fn lost_voters(snapshot: &Snapshot, known: &Knowledge, now: Instant) -> Vec<v1::
 }
 
 /// Starts an automatic rebalance. Leader-only rebalances need load and are rate-limited.
-fn balance(snapshot: &mut Snapshot, known: &Knowledge, now: Instant, now_ms: u64) -> bool {
+fn balance(snapshot: &mut RecordSet, known: &ObservedState, now: Instant, now_ms: u64) -> bool {
     let kind = OperationKind::Balance;
     let Some(failures) = may_begin(&snapshot.operations, kind, 0, now_ms) else {
         return false;
@@ -458,7 +482,7 @@ fn balance(snapshot: &mut Snapshot, known: &Knowledge, now: Instant, now_ms: u64
         let load: u64 = snapshot.map.shards.iter().map(|shard| known.load(shard.id)).sum();
         let is_busy = load > settings(snapshot, known, Goal::Balance).load_gap;
         let last = snapshot.operations.list.iter().rev().find(|known| known.kind() == kind);
-        let every = u64::try_from(LEADERS_EVERY.as_millis()).unwrap_or(u64::MAX);
+        let every = u64::try_from(LEADER_INTERVAL.as_millis()).unwrap_or(u64::MAX);
         let is_early = last.is_some_and(|last| now_ms < last.ended_ms.saturating_add(every));
         if transfers.is_empty() || !is_busy || is_early {
             return false;
@@ -469,7 +493,11 @@ fn balance(snapshot: &mut Snapshot, known: &Knowledge, now: Instant, now_ms: u64
             .list
             .retain(|known| known.kind() != kind || known.moves_all > 0 || is_active(known));
     }
-    begin(snapshot, Work { kind, moves, transfers, failures, ..Work::default() }, now_ms)
+    begin(
+        snapshot,
+        OperationSpec { kind, moves, transfers, failures, ..OperationSpec::default() },
+        now_ms,
+    )
 }
 
 /// Returns the last finished operation of this kind and node.
@@ -490,22 +518,22 @@ fn may_begin(operations: &Operations, kind: OperationKind, node: u64, now_ms: u6
     let Some(failed) = last.filter(|last| last.state() == OperationState::Failed) else {
         return Some(0);
     };
-    let wait = AGAIN_AFTER.saturating_mul(1 << failed.failures.min(16)).min(AGAIN_MAX);
+    let wait = BACKOFF_MIN.saturating_mul(1 << failed.failures.min(16)).min(BACKOFF_MAX);
     let wait = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
     (now_ms >= failed.ended_ms.saturating_add(wait)).then(|| failed.failures.saturating_add(1))
 }
 
 /// Starts an operation. A retry replaces its failed predecessor in the history.
-fn begin(snapshot: &mut Snapshot, work: Work, now_ms: u64) -> bool {
+fn begin(snapshot: &mut RecordSet, work: OperationSpec, now_ms: u64) -> bool {
     let (kind, node, failures) = (work.kind, work.node, work.failures);
     if work.moves.is_empty() && work.transfers.is_empty() {
         return false;
     }
-    let mends = kind == OperationKind::Repair;
+    let is_repair = kind == OperationKind::Repair;
     // Record the preemption even if the repair cannot start until the preempted operations end.
-    let has_way = mends
-        && operations::check_room(&snapshot.operations, kind).is_ok()
-        && operations::give_way(&mut snapshot.operations, kind, &work.moves);
+    let preempted = is_repair
+        && operations::check_capacity(&snapshot.operations, kind).is_ok()
+        && operations::preempt(&mut snapshot.operations, kind, &work.moves);
     match operations::begin(snapshot, work, now_ms) {
         Ok(id) => {
             let is_older = |known: &v1::ClusterOperation| {
@@ -518,15 +546,15 @@ fn begin(snapshot: &mut Snapshot, work: Work, now_ms: u64) -> bool {
         }
         Err(why) => {
             tracing::debug!(?kind, node, why, "automatic operation not started");
-            has_way
+            preempted
         }
     }
 }
 
 /// Starts or extends the operation that empties a node. Returns whether anything changed.
-fn work_on_node(
-    snapshot: &mut Snapshot,
-    mending: &Mending<'_>,
+fn empty_node(
+    snapshot: &mut RecordSet,
+    context: &RepairContext<'_>,
     (node, kind): (u64, OperationKind),
     now_ms: u64,
 ) -> bool {
@@ -534,11 +562,11 @@ fn work_on_node(
         operation.node == node && operation.kind() == kind && !operation.cancelling
     };
     let active = snapshot.operations.active().find(its);
-    let is_under_way = |step: &v1::OperationMove| {
+    let is_in_progress = |step: &v1::OperationMove| {
         let shard = snapshot.map.shards.iter().find(|shard| shard.id == step.shard);
-        !has_ended(step.state()) && shard.is_some_and(|shard| mending.known.has_majority(shard))
+        !has_ended(step.state()) && shard.is_some_and(|shard| context.known.has_majority(shard))
     };
-    let is_busy = active.is_some_and(|known| known.moves.iter().any(is_under_way));
+    let is_busy = active.is_some_and(|known| known.moves.iter().any(is_in_progress));
     // Initially blocked shards are added as soon as possible. Failed ones wait for all other moves.
     let named = |operation: &v1::ClusterOperation| -> BTreeSet<u64> {
         let named = operation.moves.iter();
@@ -551,8 +579,8 @@ fn work_on_node(
         voters.any(|voter| voter.node == node)
     };
     let is_open = |shard: u64| {
-        mending.free.contains(&shard)
-            && !mending.repaired.contains(&shard)
+        context.free.contains(&shard)
+            && !context.repaired.contains(&shard)
             && !named.contains(&shard)
     };
     let waits = |shard: &v1::Shard| on_node(shard) && is_open(shard.id);
@@ -565,11 +593,11 @@ fn work_on_node(
     let Some(failures) = may_begin(&snapshot.operations, kind, node, now_ms) else {
         return false;
     };
-    let plan = mending.plan(snapshot);
+    let plan = context.plan(snapshot);
     let its = moves_of(plan).into_iter();
     let its: Vec<_> = its.filter(|step| step.from_node == node && is_open(step.shard)).collect();
     let Some(id) = active else {
-        let work = Work { kind, node, moves: its, failures, ..Work::default() };
+        let work = OperationSpec { kind, node, moves: its, failures, ..OperationSpec::default() };
         return match kind {
             // Runs until the node is empty, waiting while nothing can move.
             OperationKind::Decommission => operations::begin(snapshot, work, now_ms).is_ok(),
@@ -588,7 +616,11 @@ fn work_on_node(
 }
 
 /// Returns the balancer's status for the API.
-pub(super) fn balancing(snapshot: &Snapshot, known: &Knowledge, now: Instant) -> v1::Balancing {
+pub(super) fn balancing(
+    snapshot: &RecordSet,
+    known: &ObservedState,
+    now: Instant,
+) -> v1::Balancing {
     let operations = &snapshot.operations;
     let mut reasons = Vec::new();
     let active: Vec<_> = operations.active().collect();
@@ -607,8 +639,10 @@ pub(super) fn balancing(snapshot: &Snapshot, known: &Knowledge, now: Instant) ->
         }
     } else if operations.manual {
         v1::BalancerState::Off
-    } else if !known.has_settled(snapshot, now) {
-        reasons.extend(known.missed(snapshot, now).map(|node| format!("n{node} is unreachable")));
+    } else if !known.is_stable(snapshot, now) {
+        reasons.extend(
+            known.missing_nodes(snapshot, now).map(|node| format!("n{node} is unreachable")),
+        );
         let lost = known.damaged.len();
         if lost > 0 {
             reasons.push(format!("{lost} replicas are damaged: they are replaced first"));
@@ -616,7 +650,7 @@ pub(super) fn balancing(snapshot: &Snapshot, known: &Knowledge, now: Instant) ->
         v1::BalancerState::Starting
     } else {
         let plan = planned(snapshot, known, Goal::Balance, now);
-        reasons.extend(known.full.iter().map(|node| relief::told(*node)));
+        reasons.extend(known.full.iter().map(|node| relief::describe(*node)));
         reasons.extend(known.unsplit.values().cloned());
         reasons.extend(plan.stalls.iter().map(ToString::to_string));
         match reasons.is_empty() {

@@ -14,11 +14,11 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::keyspaces::keyspace_of;
-use super::knowledge::SILENT;
-use super::{Cluster, PUBLISH_TIMEOUT, done, refused};
+use super::knowledge::UNREACHABLE_AFTER;
+use super::{Controller, PUBLISH_TIMEOUT, done, refused};
 use crate::records::RecordsError;
 
-impl Cluster {
+impl Controller {
     /// Deletes a keyspace through the controller. Callable on any node.
     pub async fn delete_keyspace(
         &self,
@@ -26,10 +26,10 @@ impl Cluster {
         deadline: Instant,
     ) -> Result<v1::Keyspace, peer::CommandDone> {
         let kind = Kind::DeleteKeyspace(Bytes::from(request.encode_to_vec()));
-        keyspace_of(self.by_meta_leader(kind, deadline).await?)
+        keyspace_of(self.call_controller(kind, deadline).await?)
     }
 
-    pub(super) async fn delete_keyspace_here(&self, body: Bytes) -> peer::CommandDone {
+    pub(super) async fn handle_delete_keyspace(&self, body: Bytes) -> peer::CommandDone {
         let request = match v1::DeleteKeyspaceRequest::decode(body) {
             Ok(request) => request,
             Err(error) => return refused(format!("not a request: {error}")),
@@ -51,17 +51,17 @@ impl Cluster {
     /// Ensures that all reachable nodes know which keyspaces are deleted. A stale node would send
     /// writes for a new keyspace to the deleted one of the same name, where they would be lost. The
     /// error is retryable.
-    pub(super) async fn spread_deletions(&self) -> Result<(), peer::CommandDone> {
+    pub(super) async fn publish_deletions(&self) -> Result<(), peer::CommandDone> {
         let map = self.records.load().await.map_err(|error| done(Err(error), self))?.map;
         if map.keyspaces.iter().all(|there| there.revision != REVISION_DELETED) {
             return Ok(());
         }
-        self.tell_map(&map, PUBLISH_TIMEOUT).await;
-        let is_heard = |node: u64| {
-            let silence = self.commands.silence(NodeId(node));
-            silence.is_some_and(|silence| silence < SILENT)
+        self.broadcast_map(&map, PUBLISH_TIMEOUT).await;
+        let is_reachable = |node: u64| {
+            let silence = self.commands.since_contact(NodeId(node));
+            silence.is_some_and(|silence| silence < UNREACHABLE_AFTER)
         };
-        match self.behind(&map).into_iter().find(|(node, _)| is_heard(*node)) {
+        match self.stale_nodes(&map).into_iter().find(|(node, _)| is_reachable(*node)) {
             None => Ok(()),
             Some((node, _)) => {
                 Err(refused(format!("n{node} has not yet acknowledged a keyspace deletion")))

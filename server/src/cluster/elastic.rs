@@ -12,15 +12,15 @@ use prost::Message;
 use tokio::time::Instant;
 use v1::{NodeState, OperationControl, OperationKind, OperationState};
 
-use super::balance::{self, act, balancing, plan_within, planned, settings, told, view};
-use super::knowledge::SILENT;
-use super::operations::{self, Work};
-use super::points::Point;
-use super::{Cluster, done, refused, reshape};
-use crate::placement::cut;
+use super::balance::{self, balancing, plan_within, planned, schedule, settings, to_proto, view};
+use super::knowledge::UNREACHABLE_AFTER;
+use super::operations::{self, OperationSpec};
+use super::points::Failpoint;
+use super::{Controller, done, refused, reshape};
 use crate::placement::model::{Goal, Stall};
+use crate::placement::truncate_plan;
 use crate::records::operations::is_active;
-use crate::records::{RecordsError, Snapshot};
+use crate::records::{RecordSet, RecordsError};
 
 /// Reason code and message of a refused request.
 pub(super) type Refusal = (Reason, String);
@@ -29,35 +29,35 @@ pub(super) fn conflict(why: impl Into<String>) -> Refusal {
     (Reason::Conflict, why.into())
 }
 
-impl Cluster {
+impl Controller {
     /// Sends an operator's request to the controller. Callable on any node.
-    pub async fn elastic(
+    pub async fn admin_request(
         &self,
         asked: Asked,
         deadline: Instant,
     ) -> Result<Bytes, peer::CommandDone> {
         let request = self.records.new_request();
         let asked = peer::Elastic { kind: Some(asked), request };
-        self.by_meta_leader(Kind::Elastic(asked), deadline).await
+        self.call_controller(Kind::Elastic(asked), deadline).await
     }
 
-    pub(super) async fn answer_elastic(&self, asked: peer::Elastic) -> peer::CommandDone {
+    pub(super) async fn handle_admin(&self, asked: peer::Elastic) -> peer::CommandDone {
         let Some(kind) = asked.kind else {
             return refused("request has no kind".to_owned());
         };
         let request = asked.request;
         let answered = match kind {
-            Asked::Plan(bytes) => self.plan_here(bytes).await,
-            Asked::Operations(bytes) => self.operations_here(bytes).await,
-            Asked::Start(bytes) => self.start_here(bytes, request).await,
-            Asked::Move(bytes) => self.move_here(bytes, request).await,
-            Asked::NodeState(bytes) => self.node_state_here(bytes).await,
-            Asked::Control(bytes) => self.control_here(bytes, request).await,
-            Asked::Balancing(bytes) => self.balancing_here(bytes).await,
-            Asked::AddNode(bytes) => self.add_node_here(decode(bytes)).await,
-            Asked::NodeWeight(bytes) => self.node_weight_here(bytes).await,
-            Asked::Split(bytes) => self.split_here(decode(bytes), request).await,
-            Asked::Merge(bytes) => self.merge_here(decode(bytes), request).await,
+            Asked::Plan(bytes) => self.handle_plan(bytes).await,
+            Asked::Operations(bytes) => self.handle_operations(bytes).await,
+            Asked::Start(bytes) => self.handle_start(bytes, request).await,
+            Asked::Move(bytes) => self.handle_move(bytes, request).await,
+            Asked::NodeState(bytes) => self.handle_node_state(bytes).await,
+            Asked::Control(bytes) => self.handle_control(bytes, request).await,
+            Asked::Balancing(bytes) => self.handle_balancing(bytes).await,
+            Asked::AddNode(bytes) => self.handle_add_node(decode(bytes)).await,
+            Asked::NodeWeight(bytes) => self.handle_node_weight(bytes).await,
+            Asked::Split(bytes) => self.handle_split(decode(bytes), request).await,
+            Asked::Merge(bytes) => self.handle_merge(decode(bytes), request).await,
         };
         match answered {
             Ok(body) => peer::CommandDone { body, ..Default::default() },
@@ -65,10 +65,10 @@ impl Cluster {
         }
     }
 
-    async fn plan_here(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_plan(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
         let request: v1::PlanRebalanceRequest = decode(bytes)?;
         let snapshot = self.records.load().await.map_err(|error| done(Err(error), self))?;
-        let (known, now) = (self.knowledge.lock().clone(), Instant::now());
+        let (known, now) = (self.observed.lock().clone(), Instant::now());
         let mut view = view(&snapshot, &known, now, false);
         for asked in &request.weights {
             check_weight(asked)?;
@@ -80,28 +80,28 @@ impl Cluster {
         let settings = settings(&snapshot, &known, Goal::Balance);
         let mut plan = plan_within(&view, &settings, u64::from(threshold));
         if request.moves_max > 0 {
-            plan = cut(&view, &plan, &settings, request.moves_max as usize);
+            plan = truncate_plan(&view, &plan, &settings, request.moves_max as usize);
         }
-        let plan = Some(told(&snapshot, &view, &plan));
+        let plan = Some(to_proto(&snapshot, &view, &plan));
         encode(&v1::PlanRebalanceResponse { plan })
     }
 
-    async fn operations_here(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_operations(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
         let request: v1::ListOperationsRequest = decode(bytes)?;
         let snapshot = self.records.load().await.map_err(|error| done(Err(error), self))?;
         let wanted =
             |operation: &&v1::ClusterOperation| request.id == 0 || operation.id == request.id;
         let operations = snapshot.operations.list.iter().rev().filter(wanted).cloned().collect();
-        let known = self.knowledge.lock().clone();
+        let known = self.observed.lock().clone();
         let balancing = balancing(&snapshot, &known, Instant::now());
         encode(&v1::ListOperationsResponse { operations, balancing: Some(balancing) })
     }
 
-    async fn start_here(&self, bytes: Bytes, id: u64) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_start(&self, bytes: Bytes, id: u64) -> Result<Bytes, peer::CommandDone> {
         let request: v1::StartRebalanceRequest = decode(bytes)?;
         let plan = request.plan.ok_or_else(|| refused_for(Reason::InvalidArgument, "no plan"))?;
         let now_ms = self.records.now_ms();
-        let begun = self.change_elastic(id, |snapshot| {
+        let begun = self.change_once(id, |snapshot| {
             let map = &snapshot.map;
             if plan.cluster_id != map.cluster_id {
                 return Err(conflict("plan is for another cluster"));
@@ -112,11 +112,11 @@ impl Cluster {
                     plan.epoch, map.epoch
                 )));
             }
-            let work = Work {
+            let work = OperationSpec {
                 kind: OperationKind::Rebalance,
                 moves: plan.moves.clone(),
                 transfers: plan.transfers.clone(),
-                ..Work::default()
+                ..OperationSpec::default()
             };
             operations::begin(snapshot, work, now_ms).map_err(conflict)
         });
@@ -124,12 +124,12 @@ impl Cluster {
         encode(&v1::StartRebalanceResponse { operation })
     }
 
-    async fn move_here(&self, bytes: Bytes, id: u64) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_move(&self, bytes: Bytes, id: u64) -> Result<Bytes, peer::CommandDone> {
         let request: v1::MoveReplicaRequest = decode(bytes)?;
         let now_ms = self.records.now_ms();
-        let copies = self.knowledge.lock().bytes.get(&request.shard).copied().unwrap_or(0);
-        let is_full = self.knowledge.lock().full.contains(&request.to_node);
-        let begun = self.change_elastic(id, |snapshot| {
+        let copies = self.observed.lock().bytes.get(&request.shard).copied().unwrap_or(0);
+        let is_full = self.observed.lock().full.contains(&request.to_node);
+        let begun = self.change_once(id, |snapshot| {
             let shard = snapshot.map.shards.iter().find(|shard| shard.id == request.shard);
             let Some(shard) = shard else {
                 return Err((
@@ -161,23 +161,24 @@ impl Cluster {
                 to_node: request.to_node,
                 bytes: copies,
             }];
-            let work = Work { kind: OperationKind::Move, moves, ..Work::default() };
+            let work =
+                OperationSpec { kind: OperationKind::Move, moves, ..OperationSpec::default() };
             operations::begin(snapshot, work, now_ms).map_err(conflict)
         });
         let operation = Some(begun.await?);
         encode(&v1::MoveReplicaResponse { operation })
     }
 
-    async fn node_state_here(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_node_state(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
         let request: v1::SetNodeStateRequest = decode(bytes)?;
         let (now, now_ms) = (Instant::now(), self.records.now_ms());
-        let known = self.knowledge.lock().clone();
-        let silence = self.commands.silence(NodeId(request.node));
-        let is_heard = silence.is_some_and(|silence| silence < SILENT);
+        let known = self.observed.lock().clone();
+        let silence = self.commands.since_contact(NodeId(request.node));
+        let is_reachable = silence.is_some_and(|silence| silence < UNREACHABLE_AFTER);
         let mut node = v1::Node::default();
         let mut begun = None;
         let changed = self.records.change_all(|snapshot| {
-            let refusal = set_node_state(snapshot, &request, is_heard).err();
+            let refusal = set_node_state(snapshot, &request, is_reachable).err();
             if let Some(refusal) = refusal {
                 return Err(packed(refusal));
             }
@@ -195,25 +196,25 @@ impl Cluster {
                     ))));
                 }
             }
-            act(snapshot, &known, now, now_ms);
+            schedule(snapshot, &known, now, now_ms);
             node = find_node(snapshot, request.node).cloned().unwrap_or_default();
             begun = snapshot.operations.active().find(|known| known.node == request.node).cloned();
             Ok(true)
         });
-        let snapshot = changed.await.map_err(|error| self.unpacked(error))?;
+        let snapshot = changed.await.map_err(|error| self.error_reply(error))?;
         self.publish(&snapshot.map).await;
         encode(&v1::SetNodeStateResponse { node: Some(node), operation: begun })
     }
 
-    async fn control_here(&self, bytes: Bytes, id: u64) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_control(&self, bytes: Bytes, id: u64) -> Result<Bytes, peer::CommandDone> {
         let request: v1::ControlOperationRequest = decode(bytes)?;
         let now_ms = self.records.now_ms();
-        let changed = self.change_elastic(id, |snapshot| control(snapshot, &request, now_ms));
+        let changed = self.change_once(id, |snapshot| control(snapshot, &request, now_ms));
         let operation = Some(changed.await?);
         encode(&v1::ControlOperationResponse { operation })
     }
 
-    async fn balancing_here(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_balancing(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
         let request: v1::SetBalancingRequest = decode(bytes)?;
         if request.moves_at_a_time == Some(0) || request.down_after_ms.is_some_and(|ms| ms < 10_000)
         {
@@ -245,13 +246,13 @@ impl Cluster {
             operations.split_pause_ms = request.split_pause_ms.or(operations.split_pause_ms);
             Ok(true)
         });
-        let snapshot = changed.await.map_err(|error| self.unpacked(error))?;
-        let known = self.knowledge.lock().clone();
+        let snapshot = changed.await.map_err(|error| self.error_reply(error))?;
+        let known = self.observed.lock().clone();
         let balancing = Some(balancing(&snapshot, &known, Instant::now()));
         encode(&v1::SetBalancingResponse { balancing })
     }
 
-    async fn node_weight_here(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_node_weight(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
         let request: v1::SetNodeWeightRequest = decode(bytes)?;
         let asked = request.weight.unwrap_or_default();
         check_weight(&asked)?;
@@ -262,7 +263,7 @@ impl Cluster {
             })?;
             Ok(std::mem::replace(&mut node.weight, asked.weight) != asked.weight)
         });
-        let snapshot = changed.await.map_err(|error| self.unpacked(error))?;
+        let snapshot = changed.await.map_err(|error| self.error_reply(error))?;
         self.publish(&snapshot.map).await;
         let node = find_node(&snapshot, asked.node).cloned();
         encode(&v1::SetNodeWeightResponse { node })
@@ -270,14 +271,14 @@ impl Cluster {
 
     /// Applies `change` to the records and returns the operation that it names. Deduplicates by
     /// `request`, since the caller may retry after a lost reply.
-    pub(super) async fn change_elastic(
+    pub(super) async fn change_once(
         &self,
         request: u64,
-        mut change: impl FnMut(&mut Snapshot) -> Result<u64, Refusal> + Send,
+        mut change: impl FnMut(&mut RecordSet) -> Result<u64, Refusal> + Send,
     ) -> Result<v1::ClusterOperation, peer::CommandDone> {
         let mut id = 0;
         let changed = self.records.change_all(|snapshot| {
-            if let Some(known) = snapshot.operations.asked_before(request) {
+            if let Some(known) = snapshot.operations.find_request(request) {
                 id = known;
                 return Ok(false);
             }
@@ -285,14 +286,14 @@ impl Cluster {
             snapshot.operations.remember(request, id);
             Ok(true)
         });
-        let snapshot = changed.await.map_err(|error| self.unpacked(error))?;
-        self.holding.at(Point::OperationRecorded, 0, 0).await;
+        let snapshot = changed.await.map_err(|error| self.error_reply(error))?;
+        self.failpoints.at(Failpoint::OperationRecorded, 0, 0).await;
         self.publish(&snapshot.map).await;
         let operation = snapshot.operations.find(id).cloned();
         operation.ok_or_else(|| refused_for(Reason::Internal, "the operation is not recorded"))
     }
 
-    fn unpacked(&self, error: RecordsError) -> peer::CommandDone {
+    fn error_reply(&self, error: RecordsError) -> peer::CommandDone {
         if let RecordsError::Refused(packed) = &error
             && let Some((reason, why)) = packed.split_once('\n')
         {
@@ -337,15 +338,15 @@ pub(super) fn encode(message: &impl Message) -> Result<Bytes, peer::CommandDone>
     Ok(message.encode_to_vec().into())
 }
 
-fn find_node(snapshot: &Snapshot, id: u64) -> Option<&v1::Node> {
+fn find_node(snapshot: &RecordSet, id: u64) -> Option<&v1::Node> {
     snapshot.map.nodes.iter().find(|node| node.id == id)
 }
 
 /// Records a node's new state if the transition is allowed.
 fn set_node_state(
-    snapshot: &mut Snapshot,
+    snapshot: &mut RecordSet,
     request: &v1::SetNodeStateRequest,
-    is_heard: bool,
+    is_reachable: bool,
 ) -> Result<(), Refusal> {
     use NodeState::{Active, Decommissioned, Decommissioning, Draining, Gone};
     let id = request.node;
@@ -360,7 +361,7 @@ fn set_node_state(
         }
         (_, Active | Draining | Decommissioning) => {}
         (Decommissioned, Gone) => {}
-        (_, Gone) if is_heard => {
+        (_, Gone) if is_reachable => {
             return Err(conflict(format!("n{id} is reachable: decommission it instead")));
         }
         (_, Gone) => {}
@@ -386,7 +387,7 @@ fn set_node_state(
 
 /// Starts the operation that undoes a finished one.
 fn begin_undo(
-    snapshot: &mut Snapshot,
+    snapshot: &mut RecordSet,
     found: &v1::ClusterOperation,
     now_ms: u64,
 ) -> Result<u64, Refusal> {
@@ -412,7 +413,7 @@ fn begin_undo(
 }
 
 pub(super) fn control(
-    snapshot: &mut Snapshot,
+    snapshot: &mut RecordSet,
     request: &v1::ControlOperationRequest,
     now_ms: u64,
 ) -> Result<u64, Refusal> {

@@ -20,10 +20,10 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::elastic::{encode, refused_for};
-use super::operations::STANDING_MAX;
+use super::operations::REPLICAS_AT_REST_MAX;
 use super::{
-    COMMAND_TIMEOUT, Cluster, Commands, FORMING_PAUSE_MAX, Membership, RECONCILE_INTERVAL, Target,
-    done,
+    COMMAND_TIMEOUT, CommandTarget, Controller, FORMING_STALL_MAX, IdentityStore, PeerCommands,
+    RECONCILE_INTERVAL, done,
 };
 use crate::placement::{Candidate, place};
 
@@ -50,10 +50,10 @@ pub struct InitOptions {
 }
 
 /// Runs the first phase of init, on a node that may have no cluster yet: plans the cluster and
-/// adopts every node. The second phase is [`Cluster::found`].
-pub async fn gather(
-    commands: &dyn Commands,
-    membership: &dyn Membership,
+/// adopts every node. The second phase is [`Controller::bootstrap`].
+pub async fn plan_and_adopt(
+    commands: &dyn PeerCommands,
+    membership: &dyn IdentityStore,
     options: InitOptions,
     random: (String, u64),
     deadline: Instant,
@@ -71,18 +71,18 @@ pub async fn gather(
             plan
         }
         (None, Some((cluster, _))) => {
-            let plan = unfinished(commands, |plan| plan.cluster_id == cluster).await;
-            let plan = plan.map_err(|silent| cut_short(&cluster, &silent))?;
-            membership.keep_plan(&plan.encode_to_vec()).map_err(InitError::Failed)?;
+            let plan = fetch_init_plan(commands, |plan| plan.cluster_id == cluster).await;
+            let plan = plan.map_err(|silent| interrupted_init(&cluster, &silent))?;
+            membership.store_plan(&plan.encode_to_vec()).map_err(InitError::Failed)?;
             plan
         }
         (None, None) => {
-            let plan = match commands.hosts().first() {
+            let plan = match commands.seed_members().first() {
                 Some(host) => {
                     let own = commands.own().peer_address;
                     let is_in =
                         |plan: &v1::ShardMap| plan.nodes.iter().any(|n| n.peer_address == own);
-                    unfinished(commands, is_in).await.map_err(|_| {
+                    fetch_init_plan(commands, is_in).await.map_err(|_| {
                         let address = &host.peer_address;
                         InitError::Failed(format!(
                             "{address}, one of the addresses in cluster.join, is in a cluster already: this node joins it by itself"
@@ -95,7 +95,7 @@ pub async fn gather(
                 }
             };
             ShardMap::check_new(&plan).map_err(|error| InitError::Failed(error.to_string()))?;
-            membership.keep_plan(&plan.encode_to_vec()).map_err(InitError::Failed)?;
+            membership.store_plan(&plan.encode_to_vec()).map_err(InitError::Failed)?;
             plan
         }
     };
@@ -105,16 +105,20 @@ pub async fn gather(
 
 /// Fetches the plan of an interrupted init from the node that started it, so that any node can
 /// finish it. The error lists unreachable nodes.
-async fn unfinished(
-    commands: &dyn Commands,
+async fn fetch_init_plan(
+    commands: &dyn PeerCommands,
     fits: impl Fn(&v1::ShardMap) -> bool,
 ) -> Result<v1::ShardMap, Vec<String>> {
-    let others = commands.known().into_iter().chain(commands.strangers()).chain(commands.hosts());
+    let others = commands
+        .known()
+        .into_iter()
+        .chain(commands.unjoined_nodes())
+        .chain(commands.seed_members());
     let mut others: BTreeSet<String> = others.map(|node| node.peer_address).collect();
     others.remove(&commands.own().peer_address);
     let ask = others.into_iter().map(|address| async move {
         let probe = Kind::Probe(peer::Probe { plan: true, ..Default::default() });
-        let target = Target::Address(address.clone());
+        let target = CommandTarget::Address(address.clone());
         let answer = commands.command(target, probe, PROBE_TIMEOUT).await;
         answer.map(|done| v1::ShardMap::decode(done.body).ok()).map_err(|_| address)
     });
@@ -129,7 +133,7 @@ async fn unfinished(
     Err(silent)
 }
 
-fn cut_short(cluster: &str, silent: &[String]) -> InitError {
+fn interrupted_init(cluster: &str, silent: &[String]) -> InitError {
     let silent = match silent {
         [] => String::new(),
         silent => format!(" (no answer from {})", silent.join(", ")),
@@ -142,16 +146,16 @@ fn cut_short(cluster: &str, silent: &[String]) -> InitError {
 }
 
 async fn first_nodes(
-    commands: &dyn Commands,
+    commands: &dyn PeerCommands,
     wanted: u32,
     deadline: Instant,
 ) -> Result<Vec<peer::KnownNode>, InitError> {
     loop {
-        let mut known = commands.strangers();
+        let mut known = commands.unjoined_nodes();
         known.sort_by(|a, b| a.peer_address.cmp(&b.peer_address));
         known.dedup_by(|a, b| a.peer_address == b.peer_address);
         // Probe first: a node that died after its handshake would stay in the plan forever.
-        let answers = known.iter().map(|node| is_there(commands, node));
+        let answers = known.iter().map(|node| is_reachable(commands, node));
         let answers = futures_util::future::join_all(answers).await;
         let there: Vec<_> = known.into_iter().zip(answers).filter(|(_, there)| *there).collect();
         if there.len() >= wanted.max(1) as usize {
@@ -162,17 +166,17 @@ async fn first_nodes(
     }
 }
 
-async fn is_there(commands: &dyn Commands, node: &peer::KnownNode) -> bool {
+async fn is_reachable(commands: &dyn PeerCommands, node: &peer::KnownNode) -> bool {
     if node.peer_address == commands.own().peer_address {
         return true;
     }
-    let target = Target::Address(node.peer_address.clone());
+    let target = CommandTarget::Address(node.peer_address.clone());
     commands.command(target, Kind::Probe(peer::Probe::default()), PROBE_TIMEOUT).await.is_ok()
 }
 
 async fn adopt_all(
-    commands: &dyn Commands,
-    membership: &dyn Membership,
+    commands: &dyn PeerCommands,
+    membership: &dyn IdentityStore,
     plan: &v1::ShardMap,
     deadline: Instant,
 ) -> Result<(), InitError> {
@@ -193,7 +197,7 @@ async fn adopt_all(
             }
             continue;
         }
-        let target = Target::Address(node.peer_address.clone());
+        let target = CommandTarget::Address(node.peer_address.clone());
         loop {
             let kind = Kind::Adopt(adopt.clone());
             match commands.command(target.clone(), kind, COMMAND_TIMEOUT).await {
@@ -207,17 +211,17 @@ async fn adopt_all(
 }
 
 /// Drops the plan if the very first node refused, since that node is in another cluster.
-fn refused_adoption(membership: &dyn Membership, n: usize, error: String) -> InitError {
+fn refused_adoption(membership: &dyn IdentityStore, n: usize, error: String) -> InitError {
     if n == 0 {
         membership.drop_plan();
     }
     InitError::Failed(error)
 }
 
-impl Cluster {
+impl Controller {
     /// Runs the second phase of init, on the same node: forms the meta group, writes the first map
     /// and waits for all shards to form. Returns the map and warnings.
-    pub async fn found(
+    pub async fn bootstrap(
         &self,
         plan: &v1::ShardMap,
         options: InitOptions,
@@ -246,8 +250,8 @@ impl Cluster {
         let meta =
             meta.ok_or_else(|| InitError::Failed("the plan has no meta group".to_owned()))?;
         let began = Instant::now();
-        let is_late = || began.elapsed() >= FORMING_PAUSE_MAX;
-        while let Err(why) = self.make_first(meta, is_late(), &mut BTreeSet::new()).await {
+        let is_late = || began.elapsed() >= FORMING_STALL_MAX;
+        while let Err(why) = self.form_shard(meta, is_late(), &mut BTreeSet::new()).await {
             pause(deadline, &format!("for {why}")).await?;
         }
         Ok(())
@@ -264,7 +268,7 @@ impl Cluster {
             let asked = leader.map_or_else(|| holders.clone(), |leader| vec![leader]);
             let mut why = "it has no replicas".to_owned();
             for node in asked {
-                match self.hand_first_map(node, bytes.clone()).await {
+                match self.send_first_map(node, bytes.clone()).await {
                     Ok(()) => return Ok(()),
                     Err(refused) => why = refused,
                 }
@@ -273,11 +277,12 @@ impl Cluster {
         }
     }
 
-    async fn hand_first_map(&self, to: NodeId, map: Bytes) -> Result<(), String> {
+    async fn send_first_map(&self, to: NodeId, map: Bytes) -> Result<(), String> {
         if self.membership.identity().is_some_and(|(_, own)| own == to) {
-            return self.take_first_map(map).await.map_err(|error| error.to_string());
+            return self.handle_first_map(map).await.map_err(|error| error.to_string());
         }
-        let asked = self.commands.command(Target::Node(to), Kind::FirstMap(map), COMMAND_TIMEOUT);
+        let asked =
+            self.commands.command(CommandTarget::Node(to), Kind::FirstMap(map), COMMAND_TIMEOUT);
         match asked.await {
             Ok(done) if done.error.is_empty() => Ok(()),
             Ok(done) => Err(done.error),
@@ -286,10 +291,10 @@ impl Cluster {
     }
 }
 
-impl Cluster {
+impl Controller {
     /// Adds a node that was started without seed addresses. Once a member contacts it, it asks to
-    /// join ([`join_when_alone`]).
-    pub(super) async fn add_node_here(
+    /// join ([`join_cluster`]).
+    pub(super) async fn handle_add_node(
         &self,
         asked: Result<v1::AddNodeRequest, peer::CommandDone>,
     ) -> Result<Bytes, peer::CommandDone> {
@@ -311,8 +316,8 @@ impl Cluster {
                 self.publish(&snapshot.map).await;
                 return encode(&v1::AddNodeResponse { node: Some(node.clone()) });
             }
-            let (target, greeting) = (Target::Address(address.clone()), peer::Probe::default());
-            let met = self.commands.command(target, Kind::Probe(greeting), PROBE_TIMEOUT).await;
+            let (target, probe) = (CommandTarget::Address(address.clone()), peer::Probe::default());
+            let met = self.commands.command(target, Kind::Probe(probe), PROBE_TIMEOUT).await;
             if Instant::now() >= until {
                 let why = match met {
                     Err(why) => format!("no node without a cluster answers at {address}: {why}"),
@@ -326,17 +331,17 @@ impl Cluster {
 }
 
 /// Sends join requests to discovered members until one admits this node.
-pub async fn join_when_alone(
-    commands: &dyn Commands,
-    membership: &dyn Membership,
+pub async fn join_cluster(
+    commands: &dyn PeerCommands,
+    membership: &dyn IdentityStore,
     nonce: u64,
     stop: CancellationToken,
 ) {
     while membership.identity().is_none() {
         let own = peer::KnownNode { node: 0, start_count: nonce, ..commands.own() };
-        for member in commands.hosts() {
+        for member in commands.seed_members() {
             let kind = Kind::Join(peer::Join { from: Some(own.clone()) });
-            let target = Target::Address(member.peer_address);
+            let target = CommandTarget::Address(member.peer_address);
             let answer = commands.command(target, kind, COMMAND_TIMEOUT).await;
             let Ok(answer) = answer else { continue };
             if answer.error.is_empty()
@@ -454,7 +459,7 @@ fn default_keyspace() -> v1::Keyspace {
 fn replicas(options: &InitOptions) -> u32 {
     match options.replicas {
         0 => REPLICAS_DEFAULT,
-        asked => asked.min(STANDING_MAX as u32),
+        asked => asked.min(REPLICAS_AT_REST_MAX as u32),
     }
 }
 

@@ -9,17 +9,17 @@ use coracle_proto::{peer, v1};
 use tokio::time::Instant;
 use v1::SplitBy;
 
-use super::knowledge::Knowledge;
-use crate::records::Snapshot;
+use super::knowledge::ObservedState;
+use crate::records::RecordSet;
 
 /// Interval between checks.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for which a shard must be hot before it is split.
 const BUSY_FOR: Duration = Duration::from_secs(60);
 /// Backoff after a shard could not be split.
-const AGAIN_AFTER: Duration = Duration::from_secs(300);
+const BACKOFF: Duration = Duration::from_secs(300);
 /// Minimum load of a hot shard, in multiples of the mean shard load.
-const BUSY_MEANS: u64 = 2;
+const BUSY_FACTOR: u64 = 2;
 /// Load that a hot shard's leader node must exceed, in percent of the mean node load.
 const UNEVEN_PERCENT: u64 = 120;
 /// Maximum percentage of the load on either side of a load-based split.
@@ -27,37 +27,36 @@ const PART_MAX_PERCENT: u128 = 80;
 
 /// The controller's in-memory state for automatic splits.
 #[derive(Debug, Default)]
-pub(super) struct Growing {
-    looked: Option<Instant>,
+pub(super) struct AutoSplit {
+    checked_at: Option<Instant>,
     /// Time at which each hot shard became hot.
     busy: BTreeMap<u64, Instant>,
     /// Reason and time of each shard's last refused split.
     refused: BTreeMap<u64, (String, Instant)>,
 }
 
-impl Growing {
+impl AutoSplit {
     /// Returns the next shard to split, and the criterion.
     pub(super) fn next(
         &mut self,
-        snapshot: &Snapshot,
-        known: &Knowledge,
+        snapshot: &RecordSet,
+        known: &ObservedState,
         now: Instant,
     ) -> Option<(v1::Shard, SplitBy)> {
-        if self.looked.is_some_and(|at| now.duration_since(at) < LOOK_INTERVAL) {
+        if self.checked_at.is_some_and(|at| now.duration_since(at) < CHECK_INTERVAL) {
             return None;
         }
-        self.looked = Some(now);
+        self.checked_at = Some(now);
         let busy = busy(snapshot, known);
         self.busy.retain(|shard, _| busy.contains(shard));
         for shard in busy {
             self.busy.entry(shard).or_insert(now);
         }
         let is_shard = |id: &u64| snapshot.map.shards.iter().any(|shard| shard.id == *id);
-        self.refused
-            .retain(|shard, (_, at)| is_shard(shard) && now.duration_since(*at) < AGAIN_AFTER);
+        self.refused.retain(|shard, (_, at)| is_shard(shard) && now.duration_since(*at) < BACKOFF);
         // One at a time, so that the next decision sees the new loads and sizes.
         let idle = snapshot.operations.active().next().is_none();
-        if snapshot.operations.manual || !idle || !known.has_settled(snapshot, now) {
+        if snapshot.operations.manual || !idle || !known.is_stable(snapshot, now) {
             return None;
         }
         let free = |shard: &&v1::Shard| shard.id != 0 && !self.refused.contains_key(&shard.id);
@@ -89,7 +88,7 @@ impl Growing {
 }
 
 /// Returns the shards with high absolute and relative load whose leader nodes are overloaded.
-fn busy(snapshot: &Snapshot, known: &Knowledge) -> Vec<u64> {
+fn busy(snapshot: &RecordSet, known: &ObservedState) -> Vec<u64> {
     let shards: Vec<(u64, u64)> = snapshot
         .map
         .shards
@@ -117,7 +116,7 @@ fn busy(snapshot: &Snapshot, known: &Knowledge) -> Vec<u64> {
     let least = snapshot.operations.split_load();
     let mean = all / (shards.len() as u64).max(1);
     let busy = shards.iter().filter(|(shard, load)| {
-        *load >= least && *load >= mean.saturating_mul(BUSY_MEANS) && count > 1 && uneven(*shard)
+        *load >= least && *load >= mean.saturating_mul(BUSY_FACTOR) && count > 1 && uneven(*shard)
     });
     busy.map(|(shard, _)| *shard).collect()
 }

@@ -15,19 +15,19 @@ use coracle_proto::shard_map::{
 use coracle_proto::{peer, v1};
 use coracle_raft::group::Group;
 use coracle_raft::history::Settings;
-use coracle_raft::leadership::Standing;
+use coracle_raft::leadership::RaftRole;
 use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::{Cluster, RECONCILE_INTERVAL, done, refused};
+use super::{Controller, RECONCILE_INTERVAL, done, refused};
 use crate::records::RecordsError;
 
 /// Timeout for a group to adopt settings, so that one without a quorum does not block the others.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Cluster {
+impl Controller {
     /// Creates a keyspace through the controller. Callable on any node.
     pub async fn create_keyspace(
         &self,
@@ -35,7 +35,7 @@ impl Cluster {
         deadline: Instant,
     ) -> Result<v1::Keyspace, peer::CommandDone> {
         let kind = Kind::CreateKeyspace(Bytes::from(request.encode_to_vec()));
-        keyspace_of(self.by_meta_leader(kind, deadline).await?)
+        keyspace_of(self.call_controller(kind, deadline).await?)
     }
 
     /// Updates a keyspace's settings through the controller. Callable on any node.
@@ -45,21 +45,21 @@ impl Cluster {
         deadline: Instant,
     ) -> Result<v1::Keyspace, peer::CommandDone> {
         let kind = Kind::UpdateKeyspace(Bytes::from(request.encode_to_vec()));
-        keyspace_of(self.by_meta_leader(kind, deadline).await?)
+        keyspace_of(self.call_controller(kind, deadline).await?)
     }
 
-    pub(super) async fn create_keyspace_here(&self, body: Bytes) -> peer::CommandDone {
+    pub(super) async fn handle_create_keyspace(&self, body: Bytes) -> peer::CommandDone {
         let request = match v1::CreateKeyspaceRequest::decode(body) {
             Ok(request) => request,
             Err(error) => return refused(format!("not a request: {error}")),
         };
         let validate_only = request.validate_only;
-        if !validate_only && let Err(refused) = self.spread_deletions().await {
+        if !validate_only && let Err(refused) = self.publish_deletions().await {
             return refused;
         }
         let mut created = None;
         let changed = self.records.change(|map, ids| {
-            let asked = asked_history(request.has_history, request.history_ms);
+            let asked = requested_history(request.has_history, request.history_ms);
             let whole =
                 v1::EntityRule { kind: Some(v1::entity_rule::Kind::Whole(v1::WholeKey {})) };
             let keyspace = v1::Keyspace {
@@ -89,7 +89,7 @@ impl Cluster {
         self.keyspace_changed(map, created, validate_only, why).await
     }
 
-    pub(super) async fn update_keyspace_here(&self, body: Bytes) -> peer::CommandDone {
+    pub(super) async fn handle_update_keyspace(&self, body: Bytes) -> peer::CommandDone {
         let request = match v1::UpdateKeyspaceRequest::decode(body) {
             Ok(request) => request,
             Err(error) => return refused(format!("not a request: {error}")),
@@ -101,7 +101,7 @@ impl Cluster {
             let Some(there) = named.filter(|there| may_change(there)) else {
                 return Err(Reason::UnknownKeyspace.as_str().to_owned());
             };
-            let asked = asked_history(request.has_history, request.history_ms);
+            let asked = requested_history(request.has_history, request.history_ms);
             let history_ms = asked.unwrap_or(there.history_ms);
             let changes = history_ms != there.history_ms;
             if changes {
@@ -148,7 +148,7 @@ impl Cluster {
     }
 
     /// Proposes missing keyspace settings to every group that this node leads.
-    pub async fn settle_keyspaces(&self, stop: CancellationToken) {
+    pub async fn reconcile_keyspaces(&self, stop: CancellationToken) {
         // Term and map epoch at which each group was last found up to date.
         let mut settled: BTreeMap<ShardId, (u64, u64)> = BTreeMap::new();
         loop {
@@ -161,17 +161,20 @@ impl Cluster {
             let mut adopting = Vec::new();
             for group in groups.iter().filter(|group| group.shard() != META_SHARD) {
                 let status = group.status();
-                let looked = (status.term, map.epoch().0);
-                if status.state != Standing::Leader || settled.get(&group.shard()) == Some(&looked)
+                let checked = (status.term, map.epoch().0);
+                if status.state != RaftRole::Leader || settled.get(&group.shard()) == Some(&checked)
                 {
                     continue;
                 }
-                let lacking = lacking(group, &map);
-                if lacking.is_empty() {
-                    settled.insert(group.shard(), looked);
+                let missing_settings = missing_settings(group, &map);
+                if missing_settings.is_empty() {
+                    settled.insert(group.shard(), checked);
                 } else {
                     // The next round checks again, whatever the outcome.
-                    adopting.push(tokio::time::timeout(ADOPT_TIMEOUT, group.adopt(lacking)));
+                    adopting.push(tokio::time::timeout(
+                        ADOPT_TIMEOUT,
+                        group.update_settings(missing_settings),
+                    ));
                 }
             }
             futures_util::future::join_all(adopting).await;
@@ -189,7 +192,7 @@ pub(super) fn keyspace_of(body: Bytes) -> Result<v1::Keyspace, peer::CommandDone
 }
 
 /// Returns the settings that are newer in the map than in the group.
-fn lacking(group: &Group, map: &ShardMap) -> Vec<Settings> {
+fn missing_settings(group: &Group, map: &ShardMap) -> Vec<Settings> {
     let newer =
         map.keyspaces().filter(|known| known.revision > group.settings_revision(known.id.0));
     let settings = newer.map(|known| Settings {
@@ -201,6 +204,6 @@ fn lacking(group: &Group, map: &ShardMap) -> Vec<Settings> {
 }
 
 /// Returns the requested history retention, if any.
-fn asked_history(has_history: bool, history_ms: u64) -> Option<u64> {
+fn requested_history(has_history: bool, history_ms: u64) -> Option<u64> {
     (has_history || history_ms > 0).then_some(history_ms)
 }

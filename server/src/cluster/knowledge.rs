@@ -12,24 +12,24 @@ use tokio::time::Instant;
 use v1::NodeState;
 
 use super::members::{is_lost_role, votes_damaged};
-use crate::placement::model::{Disk, Duty};
-use crate::records::{Operations, Snapshot};
+use crate::placement::model::{Disk, NodeRole};
+use crate::records::{Operations, RecordSet};
 
 /// Time for which the node set must be unchanged before rebalancing, since nodes join and restart
 /// one by one. All nodes must also be reachable.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
 /// Time without contact after which a node is unreachable and gets no replicas or leaderships.
-pub(super) const SILENT: Duration = Duration::from_secs(5);
+pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 /// Time for which a voter must be reported damaged or absent before it is replaced. Its node's map
 /// may briefly differ from the controller's.
 const LOST_AFTER: Duration = Duration::from_secs(10);
 /// Hysteresis against flapping: a full node takes replicas again once its free space exceeds the
 /// reserve by the reserve divided by this.
-const ROOM_PART: u64 = 4;
+const HYSTERESIS_DIVISOR: u64 = 4;
 
 /// Balancer settings for metrics. All zero on nodes other than the controller.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct BalancingSet {
+pub struct BalancerSettings {
     /// Number of active operations.
     pub active: usize,
     /// Whether automatic balancing is on.
@@ -42,9 +42,9 @@ pub struct BalancingSet {
 
 /// Observed state of the cluster. Reset when this node loses meta leadership.
 #[derive(Debug, Clone, Default)]
-pub struct Knowledge {
+pub struct ObservedState {
     /// Balancer settings.
-    pub(super) set: BalancingSet,
+    pub(super) settings: BalancerSettings,
     /// Unreachable nodes, and since when.
     pub(super) silent: BTreeMap<u64, Instant>,
     /// Last reported disk usage of each node.
@@ -52,17 +52,17 @@ pub struct Knowledge {
     /// Nodes whose free disk space is below the reserve.
     pub(super) full: BTreeSet<u64>,
     /// Leaving replicas that their groups have removed. Only their files remain to be deleted.
-    pub(super) let_go: BTreeSet<u64>,
+    pub(super) removed: BTreeSet<u64>,
     /// Size of each shard in bytes, as reported by its leader.
     pub(super) bytes: BTreeMap<u64, u64>,
     /// Shards whose leaders report no out-of-range keys.
-    pub(super) tidy: BTreeSet<u64>,
+    pub(super) cleaned: BTreeSet<u64>,
     /// Keys read and written per second, by shard and node.
     pub(super) loads: BTreeMap<(u64, u64), u64>,
     /// Leader node of each shard.
     pub(super) leaders: BTreeMap<u64, u64>,
     /// Shards to check again because their leader or membership may have changed.
-    pub(super) handed_over: BTreeSet<u64>,
+    pub(super) to_recheck: BTreeSet<u64>,
     /// Reason why each large or hot shard is not split automatically.
     pub(super) unsplit: BTreeMap<u64, String>,
     /// Replicas reported as damaged, absent or stopped, and since when.
@@ -70,7 +70,7 @@ pub struct Knowledge {
     /// Damaged replicas that still vote.
     pub(super) damaged_voting: BTreeSet<u64>,
     /// Lost replicas in each node's last report.
-    pub(super) said_lost: BTreeMap<u64, BTreeSet<u64>>,
+    pub(super) reported_lost: BTreeMap<u64, BTreeSet<u64>>,
     /// Nodes and (shard, node) pairs that get no new replicas for now.
     pub(super) avoided_nodes: BTreeSet<u64>,
     pub(super) avoided_places: BTreeSet<(u64, u64)>,
@@ -82,18 +82,18 @@ pub struct Knowledge {
     pub(super) starting: BTreeMap<u64, Instant>,
     /// Latest time at which any reporting node had, or before a restart may have had, contact with
     /// each node.
-    pub(super) heard: BTreeMap<u64, Instant>,
+    pub(super) last_contact: BTreeMap<u64, Instant>,
 }
 
 /// Returns a lower bound on the time since the last contact. Without contact since this node
 /// started, there may have been some just before.
-pub(super) fn last_heard(silence: Option<Duration>, up: Duration) -> Duration {
+pub(super) fn contact_age(silence: Option<Duration>, up: Duration) -> Duration {
     silence.unwrap_or(up)
 }
 
-impl Knowledge {
+impl ObservedState {
     /// Applies a node's report. Returns the term of each shard that the node leads.
-    pub(super) fn learn(
+    pub(super) fn apply_report(
         &mut self,
         node: u64,
         report: &peer::NodeReport,
@@ -101,16 +101,16 @@ impl Knowledge {
     ) -> BTreeMap<u64, u64> {
         self.reported.insert(node, now);
         self.starting.remove(&node);
-        for heard in &report.heard {
-            let at = now.checked_sub(Duration::from_millis(heard.silent_ms)).unwrap_or(now);
-            let last = self.heard.entry(heard.node).or_insert(at);
+        for last_contact in &report.heard {
+            let at = now.checked_sub(Duration::from_millis(last_contact.silent_ms)).unwrap_or(now);
+            let last = self.last_contact.entry(last_contact.node).or_insert(at);
             *last = at.max(*last);
         }
         if report.disk_total_bytes > 0 {
             let (capacity, reserve) = (report.disk_total_bytes, report.disk_reserve_bytes);
             let used = capacity.saturating_sub(report.disk_free_bytes);
             self.disks.insert(node, Disk { capacity, used, reserve });
-            let more = if self.full.contains(&node) { reserve / ROOM_PART } else { 0 };
+            let more = if self.full.contains(&node) { reserve / HYSTERESIS_DIVISOR } else { 0 };
             match report.disk_free_bytes < reserve.saturating_add(more) {
                 true => self.full.insert(node),
                 false => self.full.remove(&node),
@@ -136,13 +136,13 @@ impl Knowledge {
                 leads.insert(replica.shard, replica.term);
                 self.bytes.insert(replica.shard, replica.state_bytes);
                 match replica.foreign_free > 0 {
-                    true => self.tidy.insert(replica.shard),
-                    false => self.tidy.remove(&replica.shard),
+                    true => self.cleaned.insert(replica.shard),
+                    false => self.cleaned.remove(&replica.shard),
                 };
             }
         }
         // A freshly started node may briefly report the child of a pending split as absent.
-        let before = self.said_lost.insert(node, lost.clone()).unwrap_or_default();
+        let before = self.reported_lost.insert(node, lost.clone()).unwrap_or_default();
         for replica in before.difference(&lost) {
             self.damaged.remove(replica);
         }
@@ -150,8 +150,8 @@ impl Knowledge {
     }
 
     /// Copies the balancer settings and the number of active operations.
-    pub(super) fn note(&mut self, operations: &Operations) {
-        self.set = BalancingSet {
+    pub(super) fn note_settings(&mut self, operations: &Operations) {
+        self.settings = BalancerSettings {
             active: operations.active().count(),
             automatic: !operations.manual,
             split_bytes: operations.split_bytes(),
@@ -160,7 +160,7 @@ impl Knowledge {
     }
 
     /// Drops the state of nodes and shards that have left the map.
-    pub(super) fn follow(&mut self, map: &v1::ShardMap) {
+    pub(super) fn prune(&mut self, map: &v1::ShardMap) {
         // Use sets: there may be thousands of entries, several times a second.
         let nodes: BTreeSet<u64> = map.nodes.iter().map(|node| node.id).collect();
         let shards: BTreeSet<u64> = map.shards.iter().map(|shard| shard.id).collect();
@@ -174,11 +174,11 @@ impl Knowledge {
         // An unreachable node takes no replicas anyway, and reports its disk when it returns.
         self.full.retain(|node| is_node(node) && !self.silent.contains_key(node));
         self.reported.retain(|node, _| is_node(node));
-        self.heard.retain(|node, _| is_node(node));
-        self.said_lost.retain(|node, _| is_node(node));
+        self.last_contact.retain(|node, _| is_node(node));
+        self.reported_lost.retain(|node, _| is_node(node));
         self.starting.retain(|node, _| is_node(node));
         self.bytes.retain(|shard, _| is_shard(shard));
-        self.tidy.retain(is_shard);
+        self.cleaned.retain(is_shard);
         self.loads.retain(|(shard, node), _| is_shard(shard) && is_node(node));
         self.damaged.retain(|replica, _| replicas.contains(replica));
         self.damaged_voting.retain(|replica| replicas.contains(replica));
@@ -186,10 +186,10 @@ impl Knowledge {
 
     /// Returns whether a node counts as reachable. One that is slow to open its replicas, or
     /// crash-loops before that, serves nothing and counts as unreachable until it reports.
-    pub(super) fn hears(&self, node: u64, silence: Option<Duration>, now: Instant) -> bool {
+    pub(super) fn is_reachable(&self, node: u64, silence: Option<Duration>, now: Instant) -> bool {
         let since = self.starting.get(&node);
-        silence.is_some_and(|silence| silence < SILENT)
-            && since.is_none_or(|since| now.duration_since(*since) < SILENT)
+        silence.is_some_and(|silence| silence < UNREACHABLE_AFTER)
+            && since.is_none_or(|since| now.duration_since(*since) < UNREACHABLE_AFTER)
     }
 
     /// Returns a shard's load summed over its replicas, so that leader changes do not affect it.
@@ -205,31 +205,40 @@ impl Knowledge {
     }
 
     /// Returns whether a node counts as permanently lost.
-    pub(super) fn lost(&self, node: &v1::Node, operations: &Operations, now: Instant) -> bool {
+    pub(super) fn is_node_lost(
+        &self,
+        node: &v1::Node,
+        operations: &Operations,
+        now: Instant,
+    ) -> bool {
         let down_after = Duration::from_millis(operations.down_after_ms());
         let silent = self.silent.get(&node.id);
         node.state() == NodeState::Gone
             || silent.is_some_and(|since| now.duration_since(*since) >= down_after)
     }
 
-    pub(super) fn duty(&self, node: &v1::Node, operations: &Operations, now: Instant) -> Duty {
+    pub(super) fn role(&self, node: &v1::Node, operations: &Operations, now: Instant) -> NodeRole {
         match node.state() {
-            _ if self.lost(node, operations, now) => Duty::Lost,
-            NodeState::Decommissioning | NodeState::Decommissioned => Duty::Leaves,
-            _ if self.silent.contains_key(&node.id) => Duty::Absent,
-            NodeState::Active if !self.takes(node.id) => Duty::Keeps,
-            state => Duty::of(state),
+            _ if self.is_node_lost(node, operations, now) => NodeRole::Lost,
+            NodeState::Decommissioning | NodeState::Decommissioned => NodeRole::Leaves,
+            _ if self.silent.contains_key(&node.id) => NodeRole::Absent,
+            NodeState::Active if !self.accepts_replicas(node.id) => NodeRole::Keeps,
+            state => NodeRole::of(state),
         }
     }
 
     /// Returns whether a node's disk space and recent failures allow new replicas.
-    pub(super) fn takes(&self, node: u64) -> bool {
+    pub(super) fn accepts_replicas(&self, node: u64) -> bool {
         !self.full.contains(&node) && !self.avoided_nodes.contains(&node)
     }
 
     /// Returns the (shard, node) pairs without space for the read replicas that the `left` nodes
     /// shed. Without this check, two nearly full disks would fill each other in turn.
-    pub(super) fn tight(&self, map: &v1::ShardMap, left: &BTreeSet<u64>) -> BTreeSet<(u64, u64)> {
+    pub(super) fn without_space(
+        &self,
+        map: &v1::ShardMap,
+        left: &BTreeSet<u64>,
+    ) -> BTreeSet<(u64, u64)> {
         let goes = |replica: &v1::Replica| {
             replica.role() == v1::ReplicaRole::Learner && left.contains(&replica.node)
         };
@@ -239,7 +248,7 @@ impl Knowledge {
             // the first release does not report it.
             let bytes = self.bytes.get(&shard).copied().unwrap_or(u64::MAX);
             let used = disk.used.saturating_add(bytes);
-            disk.reserve == 0 || Disk { used, ..*disk }.lacking() > 0
+            disk.reserve == 0 || Disk { used, ..*disk }.shortfall() > 0
         };
         let tight = shards.flat_map(|shard| {
             let disks = self.disks.iter().filter(move |(_, disk)| is_tight(shard.id, disk));
@@ -250,7 +259,7 @@ impl Knowledge {
 
     /// Returns whether a node is reachable and has reported. Such a node sheds only replicas that
     /// do not fit.
-    pub(super) fn is_there(&self, node: u64) -> bool {
+    pub(super) fn is_available(&self, node: u64) -> bool {
         self.reported.contains_key(&node) && !self.silent.contains_key(&node)
     }
 
@@ -262,7 +271,7 @@ impl Knowledge {
     /// Returns the leaving replicas that only await deletion on unreachable nodes.
     pub(super) fn left_behind(&self, leaving: &[peer::LeavingReplica]) -> BTreeSet<u64> {
         let is_idle = |leaving: &&peer::LeavingReplica| {
-            self.let_go.contains(&leaving.replica) && self.silent.contains_key(&leaving.node)
+            self.removed.contains(&leaving.replica) && self.silent.contains_key(&leaving.node)
         };
         leaving.iter().filter(is_idle).map(|leaving| leaving.replica).collect()
     }
@@ -278,13 +287,13 @@ impl Knowledge {
     ) -> BTreeMap<u64, Instant> {
         let is_over =
             |node: &v1::Node| matches!(node.state(), NodeState::Gone | NodeState::Decommissioned);
-        let has_said = |node: &v1::Node| {
+        let has_reported = |node: &v1::Node| {
             is_over(node) || began.contains_key(&node.id) || self.reported.contains_key(&node.id)
         };
-        if !map.nodes.iter().all(has_said) {
+        if !map.nodes.iter().all(has_reported) {
             return began.clone();
         }
-        let ears: Vec<u64> = map
+        let observers: Vec<u64> = map
             .nodes
             .iter()
             .filter(|node| !is_over(node) && began.contains_key(&node.id))
@@ -293,8 +302,10 @@ impl Knowledge {
         let since = |(node, began): (&u64, &Instant)| {
             // The node's own last contact, and that of other unreachable nodes that may have
             // reached it until then.
-            let moments = std::iter::once(node).chain(&ears).map(|ear| self.heard.get(ear));
-            let last = moments.map(|heard| heard.copied().unwrap_or(*began)).max();
+            let moments = std::iter::once(node)
+                .chain(&observers)
+                .map(|observer| self.last_contact.get(observer));
+            let last = moments.map(|last_contact| last_contact.copied().unwrap_or(*began)).max();
             (*node, last.map_or(*began, |last| last.min(*began)))
         };
         began.iter().map(since).collect()
@@ -304,20 +315,20 @@ impl Knowledge {
     /// voters.
     fn expected<'a>(
         &'a self,
-        snapshot: &'a Snapshot,
+        snapshot: &'a RecordSet,
         now: Instant,
     ) -> impl Iterator<Item = &'a v1::Node> {
         let map = &snapshot.map;
         map.nodes.iter().filter(move |node| {
             !matches!(node.state(), NodeState::Gone | NodeState::Decommissioned)
-                && (!self.lost(node, &snapshot.operations, now) || votes(map, node.id))
+                && (!self.is_node_lost(node, &snapshot.operations, now) || votes(map, node.id))
         })
     }
 
     /// Returns the expected nodes that are unreachable.
-    pub(super) fn missed<'a>(
+    pub(super) fn missing_nodes<'a>(
         &'a self,
-        snapshot: &'a Snapshot,
+        snapshot: &'a RecordSet,
         now: Instant,
     ) -> impl Iterator<Item = u64> + 'a {
         let expected = self.expected(snapshot, now).map(|node| node.id);
@@ -327,11 +338,11 @@ impl Knowledge {
     /// Returns whether the cluster is stable enough to balance: the node set is unchanged for a
     /// while, all nodes are reachable and have reported, no replica is lost, and all shard sizes
     /// are known. Partial sizes would look like imbalance.
-    pub(super) fn has_settled(&self, snapshot: &Snapshot, now: Instant) -> bool {
+    pub(super) fn is_stable(&self, snapshot: &RecordSet, now: Instant) -> bool {
         let since = self.nodes.as_ref().map(|(_, since)| *since);
         let sized = |shard: &v1::Shard| shard.forming || self.bytes.contains_key(&shard.id);
         since.is_some_and(|at| now.duration_since(at) >= SETTLED_AFTER)
-            && self.missed(snapshot, now).next().is_none()
+            && self.missing_nodes(snapshot, now).next().is_none()
             && self.damaged.is_empty()
             && snapshot.map.shards.iter().all(sized)
             && self.expected(snapshot, now).all(|node| self.reported.contains_key(&node.id))
@@ -348,10 +359,10 @@ fn votes(map: &v1::ShardMap, node: u64) -> bool {
 /// Returns whether a majority of a shard's voters is outside `silent`.
 pub(super) fn has_majority(shard: &v1::Shard, silent: &BTreeSet<u64>) -> bool {
     let voters = shard.replicas.iter().filter(|replica| replica.role() == v1::ReplicaRole::Voter);
-    let (heard, all) = voters.fold((0, 0), |(heard, all), voter| {
-        (heard + usize::from(!silent.contains(&voter.node)), all + 1)
+    let (last_contact, all) = voters.fold((0, 0), |(last_contact, all), voter| {
+        (last_contact + usize::from(!silent.contains(&voter.node)), all + 1)
     });
-    2 * heard > all
+    2 * last_contact > all
 }
 
 #[cfg(test)]
@@ -365,7 +376,7 @@ mod tests {
         v1::ShardMap { nodes: (1..=nodes).map(node).collect(), ..Default::default() }
     }
 
-    fn heard(others: &[(u64, Duration)]) -> peer::NodeReport {
+    fn last_contact(others: &[(u64, Duration)]) -> peer::NodeReport {
         let one = |(node, silent): &(u64, Duration)| peer::NodeHeard {
             node: *node,
             silent_ms: silent.as_millis() as u64,
@@ -374,35 +385,38 @@ mod tests {
     }
 
     #[test]
-    fn a_new_controller_goes_on_with_the_grace_of_a_silent_node() {
+    fn grace_period_survives_a_controller_change() {
         // n4 is down. n1 to n3 are up; n3 started a minute ago.
         let (map, now) = (map(4), Instant::now() + 1_000 * SECOND);
-        let (mut known, began) = (Knowledge::default(), BTreeMap::from([(4, now)]));
-        known.learn(1, &heard(&[(2, SECOND), (4, 70 * SECOND)]), now);
-        known.learn(3, &heard(&[(1, SECOND), (4, 60 * SECOND)]), now);
+        let (mut known, began) = (ObservedState::default(), BTreeMap::from([(4, now)]));
+        known.apply_report(1, &last_contact(&[(2, SECOND), (4, 70 * SECOND)]), now);
+        known.apply_report(3, &last_contact(&[(1, SECOND), (4, 60 * SECOND)]), now);
         assert_eq!(known.silent_since(&map, &began)[&4], now, "n2 has not reported");
-        known.learn(2, &heard(&[(4, 50 * SECOND)]), now);
+        known.apply_report(2, &last_contact(&[(4, 50 * SECOND)]), now);
         known.silent = known.silent_since(&map, &began);
         assert_eq!(known.silent[&4], now - 50 * SECOND, "the last contact of any node");
         let (operations, later) = (Operations::default(), now + 250 * SECOND);
-        assert!(known.lost(&map.nodes[3], &operations, later), "the five minutes are over");
-        assert!(!known.lost(&map.nodes[3], &operations, later - SECOND), "and not sooner");
+        assert!(known.is_node_lost(&map.nodes[3], &operations, later), "the five minutes are over");
+        assert!(!known.is_node_lost(&map.nodes[3], &operations, later - SECOND), "and not sooner");
     }
 
     #[test]
-    fn a_node_that_never_gets_beyond_its_start_counts_as_silent() {
-        let (mut known, now) = (Knowledge::default(), Instant::now());
-        assert!(known.hears(3, Some(SECOND), now));
-        assert!(!known.hears(3, Some(SILENT), now) && !known.hears(3, None, now));
+    fn node_stuck_in_startup_counts_as_unreachable() {
+        let (mut known, now) = (ObservedState::default(), Instant::now());
+        assert!(known.is_reachable(3, Some(SECOND), now));
+        assert!(
+            !known.is_reachable(3, Some(UNREACHABLE_AFTER), now)
+                && !known.is_reachable(3, None, now)
+        );
         known.starting.insert(3, now);
-        assert!(known.hears(3, Some(SECOND), now + 4 * SECOND), "still starting normally");
-        assert!(!known.hears(3, Some(SECOND), now + 5 * SECOND));
-        known.learn(3, &heard(&[]), now + 9 * SECOND);
-        assert!(known.hears(3, Some(SECOND), now + 9 * SECOND));
+        assert!(known.is_reachable(3, Some(SECOND), now + 4 * SECOND), "still starting normally");
+        assert!(!known.is_reachable(3, Some(SECOND), now + 5 * SECOND));
+        known.apply_report(3, &last_contact(&[]), now + 9 * SECOND);
+        assert!(known.is_reachable(3, Some(SECOND), now + 9 * SECOND));
     }
 
     #[test]
-    fn a_replica_is_lost_only_as_long_as_its_node_says_so() {
+    fn replica_is_lost_only_while_reported_lost() {
         let absent = |replica| {
             let role = crate::cluster::members::ABSENT.to_owned();
             v1::GroupStatus { replica, role, ..Default::default() }.encode_to_vec().into()
@@ -411,17 +425,17 @@ mod tests {
             replicas: replicas.iter().copied().map(absent).collect(),
             ..Default::default()
         };
-        let (mut known, now) = (Knowledge::default(), Instant::now());
-        known.learn(1, &report(&[7, 8]), now);
-        known.learn(2, &report(&[9]), now + SECOND);
+        let (mut known, now) = (ObservedState::default(), Instant::now());
+        known.apply_report(1, &report(&[7, 8]), now);
+        known.apply_report(2, &report(&[9]), now + SECOND);
         // The node has now learned that a pending split will create replica 7.
-        known.learn(1, &report(&[8]), now + 2 * SECOND);
+        known.apply_report(1, &report(&[8]), now + 2 * SECOND);
         let lost = |replica| known.is_lost(replica, now + 12 * SECOND);
         assert_eq!([7, 8, 9].map(lost), [false, true, true]);
     }
 
     #[test]
-    fn what_a_full_disk_gives_away_comes_only_where_there_is_room() {
+    fn shed_read_replicas_need_space_on_the_target() {
         let replica = |node, role: v1::ReplicaRole| v1::Replica {
             id: node,
             node,
@@ -433,64 +447,67 @@ mod tests {
         let shards = vec![shard(5, v1::ReplicaRole::Learner), shard(6, v1::ReplicaRole::Voter)];
         let map = v1::ShardMap { shards, ..map(3) };
         let disk = |used| Disk { capacity: 100, used, reserve: 10 };
-        let mut known = Knowledge {
+        let mut known = ObservedState {
             disks: [(1, disk(95)), (2, disk(71)), (3, disk(70))].into(),
             bytes: [(5, 10), (6, 90)].into(),
-            ..Knowledge::default()
+            ..ObservedState::default()
         };
-        assert_eq!(known.tight(&map, &[1].into()), [(5, 1), (5, 2)].into());
-        assert_eq!(known.tight(&map, &BTreeSet::new()), BTreeSet::new());
+        assert_eq!(known.without_space(&map, &[1].into()), [(5, 1), (5, 2)].into());
+        assert_eq!(known.without_space(&map, &BTreeSet::new()), BTreeSet::new());
         known.disks.insert(4, Disk { capacity: 100, used: 0, reserve: 0 });
-        assert!(known.tight(&map, &[1].into()).contains(&(5, 4)), "a node of the first release");
+        assert!(
+            known.without_space(&map, &[1].into()).contains(&(5, 4)),
+            "a node of the first release"
+        );
         known.disks.remove(&4);
         known.bytes.remove(&5);
         assert_eq!(
-            known.tight(&map, &[1].into()),
+            known.without_space(&map, &[1].into()),
             [(5, 1), (5, 2), (5, 3)].into(),
             "unknown shard size"
         );
     }
 
     #[test]
-    fn a_full_disk_whose_node_is_gone_is_no_matter_any_more() {
+    fn unreachable_node_is_not_counted_as_full() {
         let (map, now) = (map(2), Instant::now());
-        let mut known = Knowledge { full: [1, 2].into(), ..Knowledge::default() };
+        let mut known = ObservedState { full: [1, 2].into(), ..ObservedState::default() };
         known.silent.insert(2, now);
-        known.follow(&map);
+        known.prune(&map);
         assert_eq!(known.full, [1].into());
     }
 
     #[test]
-    fn a_node_that_somebody_hears_is_silent_only_since_this_one_looks() {
+    fn outage_is_not_backdated_if_a_peer_has_contact() {
         let (map, now) = (map(3), Instant::now() + 1_000 * SECOND);
-        let (mut known, since) = (Knowledge::default(), now - 9 * SECOND);
-        known.learn(1, &heard(&[(3, 400 * SECOND)]), now);
-        known.learn(2, &heard(&[(3, Duration::ZERO)]), now);
+        let (mut known, since) = (ObservedState::default(), now - 9 * SECOND);
+        known.apply_report(1, &last_contact(&[(3, 400 * SECOND)]), now);
+        known.apply_report(2, &last_contact(&[(3, Duration::ZERO)]), now);
         let began = BTreeMap::from([(3, since)]);
         assert_eq!(known.silent_since(&map, &began)[&3], since, "n2 still reaches n3");
     }
 
     #[test]
-    fn what_a_silent_node_may_have_heard_counts_until_it_says_what_it_did() {
+    fn unreachable_peer_may_have_had_contact() {
         // Only n2, the former controller, reaches n3. n2 drops out; n1 takes over, and n4 is up.
         let (map, now) = (map(4), Instant::now() + 1_000 * SECOND);
-        let (mut known, operations) = (Knowledge::default(), Operations::default());
+        let (mut known, operations) = (ObservedState::default(), Operations::default());
         let mut began = BTreeMap::from([(3, now - 5 * SECOND), (2, now)]);
-        known.learn(1, &heard(&[(2, 5 * SECOND), (3, 400 * SECOND)]), now);
-        known.learn(4, &heard(&[(2, 6 * SECOND), (3, 400 * SECOND)]), now);
+        known.apply_report(1, &last_contact(&[(2, 5 * SECOND), (3, 400 * SECOND)]), now);
+        known.apply_report(4, &last_contact(&[(2, 6 * SECOND), (3, 400 * SECOND)]), now);
         known.silent = known.silent_since(&map, &began);
         assert_eq!(known.silent[&3], now - 5 * SECOND, "n2 may have reached n3 until then");
         assert_eq!(known.silent[&2], now - 5 * SECOND);
-        assert!(!known.lost(&map.nodes[2], &operations, now));
+        assert!(!known.is_node_lost(&map.nodes[2], &operations, now));
         // Both stay unreachable, and n3's grace period keeps running.
         began.insert(3, now);
         let later = now + 200 * SECOND;
-        known.learn(1, &heard(&[(2, 205 * SECOND), (3, 600 * SECOND)]), later);
-        known.learn(4, &heard(&[(2, 206 * SECOND), (3, 600 * SECOND)]), later);
+        known.apply_report(1, &last_contact(&[(2, 205 * SECOND), (3, 600 * SECOND)]), later);
+        known.apply_report(4, &last_contact(&[(2, 206 * SECOND), (3, 600 * SECOND)]), later);
         assert_eq!(known.silent_since(&map, &began)[&3], now - 5 * SECOND);
         // n2 was only partitioned, and reached n3 all along.
         began.remove(&2);
-        known.learn(2, &heard(&[(1, SECOND), (3, SECOND)]), later);
+        known.apply_report(2, &last_contact(&[(1, SECOND), (3, SECOND)]), later);
         assert_eq!(
             known.silent_since(&map, &began)[&3],
             now,
@@ -499,14 +516,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_starts_again_may_have_heard_others_until_it_did() {
+    fn restarted_peer_may_have_had_contact() {
         // As above, but n2 only restarted a second ago, after three seconds down.
         let (map, now) = (map(4), Instant::now() + 1_000 * SECOND);
-        let (mut known, began) = (Knowledge::default(), BTreeMap::from([(3, now)]));
-        known.learn(1, &heard(&[(2, SECOND), (3, 400 * SECOND)]), now);
-        known.learn(4, &heard(&[(2, SECOND), (3, 400 * SECOND)]), now);
-        known.learn(2, &heard(&[(1, SECOND), (3, last_heard(None, SECOND))]), now);
+        let (mut known, began) = (ObservedState::default(), BTreeMap::from([(3, now)]));
+        known.apply_report(1, &last_contact(&[(2, SECOND), (3, 400 * SECOND)]), now);
+        known.apply_report(4, &last_contact(&[(2, SECOND), (3, 400 * SECOND)]), now);
+        known.apply_report(2, &last_contact(&[(1, SECOND), (3, contact_age(None, SECOND))]), now);
         assert_eq!(known.silent_since(&map, &began)[&3], now - SECOND);
-        assert_eq!(last_heard(Some(9 * SECOND), 70 * SECOND), 9 * SECOND, "known contact");
+        assert_eq!(contact_age(Some(9 * SECOND), 70 * SECOND), 9 * SECOND, "known contact");
     }
 }

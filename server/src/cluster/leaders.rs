@@ -11,27 +11,27 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use v1::NodeState;
 
-use super::Cluster;
-use super::knowledge::Knowledge;
+use super::Controller;
+use super::knowledge::ObservedState;
 use super::operations;
-use crate::records::Snapshot;
+use crate::records::RecordSet;
 
 /// Interval between checks for due transfers.
-const SPREAD_INTERVAL: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Concurrent transfers. Each makes its group unavailable for one election.
-const AT_A_TIME: usize = 4;
+const CONCURRENCY: usize = 4;
 /// Concurrent transfers off full nodes, which would soon stop serving writes anyway.
-const FULL_AT_A_TIME: usize = 32;
+const FULL_CONCURRENCY: usize = 32;
 /// Minimum interval between transfer requests for one shard.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Attempts per planned transfer.
 const TRIES_MAX: u32 = 5;
 
 /// Recent transfer requests.
 #[derive(Debug, Default)]
-pub(super) struct Asked {
+pub(super) struct TransferAttempts {
     /// Time of the last request, by shard.
-    lately: BTreeMap<u64, Instant>,
+    recent: BTreeMap<u64, Instant>,
     /// Attempts, by shard and target node.
     tries: BTreeMap<(u64, u64), u32>,
     /// Cleared once no leader has to leave its node.
@@ -41,49 +41,54 @@ pub(super) struct Asked {
 /// Number of failed transfers, by shard and target node.
 type Failures = BTreeMap<(u64, u64), u32>;
 
-impl Asked {
+impl TransferAttempts {
     /// Reduces `wanted` to the next batch: leaders on full disks first, then the least recently tried,
     /// so that transfers that keep timing out do not starve the others.
-    fn select_batch(&mut self, wanted: &mut Vec<(u64, u64, u64)>, known: &Knowledge, now: Instant) {
-        let is_recent = |at: &Instant| now.duration_since(*at) < AGAIN_AFTER;
+    fn select_batch(
+        &mut self,
+        wanted: &mut Vec<(u64, u64, u64)>,
+        known: &ObservedState,
+        now: Instant,
+    ) {
+        let is_recent = |at: &Instant| now.duration_since(*at) < RETRY_AFTER;
         let mut shards = BTreeSet::new();
         wanted.retain(|(shard, _, _)| {
-            shards.insert(*shard) && !self.lately.get(shard).is_some_and(is_recent)
+            shards.insert(*shard) && !self.recent.get(shard).is_some_and(is_recent)
         });
-        self.lately.retain(|shard, at| shards.contains(shard) || is_recent(at));
+        self.recent.retain(|shard, at| shards.contains(shard) || is_recent(at));
         wanted.sort_by_key(|(shard, from, _)| {
-            (!known.full.contains(from), self.lately.get(shard).copied())
+            (!known.full.contains(from), self.recent.get(shard).copied())
         });
-        let count = at_a_time(wanted, known);
+        let count = concurrency(wanted, known);
         wanted.truncate(count);
     }
 }
 
-impl Cluster {
+impl Controller {
     /// Runs the leadership transfer loop while this node is the controller.
-    pub(super) async fn spread_leaders(&self, stop: &CancellationToken) {
-        let mut asked = Asked::default();
+    pub(super) async fn reconcile_leaders(&self, stop: &CancellationToken) {
+        let mut asked = TransferAttempts::default();
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(SPREAD_INTERVAL) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
             if !self.leads_meta() {
-                asked = Asked::default();
+                asked = TransferAttempts::default();
                 continue;
             }
             let Ok(snapshot) = self.records.load().await else { continue };
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.spread_once(&snapshot, &mut asked) => {}
+                () = self.transfer_round(&snapshot, &mut asked) => {}
             }
         }
     }
 
     /// Requests one round of transfers: off unfit nodes, and those of operations.
-    async fn spread_once(&self, snapshot: &Snapshot, asked: &mut Asked) {
-        let known = self.knowledge.lock().clone();
-        let mut wanted = hand_overs(snapshot, &known, &asked.failures);
+    async fn transfer_round(&self, snapshot: &RecordSet, asked: &mut TransferAttempts) {
+        let known = self.observed.lock().clone();
+        let mut wanted = evictions(snapshot, &known, &asked.failures);
         if wanted.is_empty() {
             asked.failures.clear();
         }
@@ -97,10 +102,10 @@ impl Cluster {
         let now = Instant::now();
         asked.select_batch(&mut wanted, &known, now);
         let ask = wanted.iter().map(|(shard, from, to_node)| {
-            let hand_over = peer::HandOver { shard: *shard, to_node: *to_node };
-            let told = self.tell_hand_over(NodeId(*from), hand_over);
+            let transfer = peer::HandOver { shard: *shard, to_node: *to_node };
+            let sent = self.send_transfer(NodeId(*from), transfer);
             async move {
-                let why = told.await.err()?;
+                let why = sent.await.err()?;
                 tracing::info!(shard, from, why, "leadership transfer failed");
                 Some((*shard, *to_node))
             }
@@ -108,7 +113,7 @@ impl Cluster {
         for failed in futures_util::future::join_all(ask).await.into_iter().flatten() {
             *asked.failures.entry(failed).or_default() += 1;
         }
-        asked.lately.extend(wanted.iter().map(|(shard, _, _)| (*shard, now)));
+        asked.recent.extend(wanted.iter().map(|(shard, _, _)| (*shard, now)));
         let mut over = done;
         for due in open {
             let tries = asked.tries.entry((due.shard, due.to_node)).or_default();
@@ -122,7 +127,7 @@ impl Cluster {
             over.iter().all(|due| (due.shard, due.to_node) != (*shard, *to))
         });
         let shards = wanted.iter().map(|(shard, _, _)| *shard);
-        self.knowledge.lock().handed_over.extend(shards);
+        self.observed.lock().to_recheck.extend(shards);
         if over.is_empty() {
             return;
         }
@@ -135,21 +140,25 @@ impl Cluster {
 }
 
 /// Returns how many of these transfers to request now.
-fn at_a_time(wanted: &[(u64, u64, u64)], known: &Knowledge) -> usize {
+fn concurrency(wanted: &[(u64, u64, u64)], known: &ObservedState) -> usize {
     let full = wanted.iter().take_while(|(_, from, _)| known.full.contains(from)).count();
-    full.clamp(AT_A_TIME, FULL_AT_A_TIME)
+    full.clamp(CONCURRENCY, FULL_CONCURRENCY)
 }
 
 /// Ranks how unfit a node is to lead; 0 is fit. A full disk is worse than draining, because a
 /// leader must store every write.
-fn unfit(node: &v1::Node, known: &Knowledge) -> u8 {
+fn unfit(node: &v1::Node, known: &ObservedState) -> u8 {
     let leaves = matches!(node.state(), NodeState::Draining | NodeState::Decommissioning);
     2 * u8::from(known.full.contains(&node.id)) + u8::from(leaves)
 }
 
 /// Returns (shard, from, to) for leaders that have a reachable, fitter voter. Transfers between
 /// equally unfit nodes would only cost elections.
-fn hand_overs(snapshot: &Snapshot, known: &Knowledge, failures: &Failures) -> Vec<(u64, u64, u64)> {
+fn evictions(
+    snapshot: &RecordSet,
+    known: &ObservedState,
+    failures: &Failures,
+) -> Vec<(u64, u64, u64)> {
     let nodes = snapshot.map.nodes.iter();
     let unfit: BTreeMap<u64, u8> = nodes.map(|node| (node.id, unfit(node, known))).collect();
     let unfit = |node: u64| unfit.get(&node).copied().unwrap_or(0);
@@ -192,14 +201,14 @@ mod tests {
     use crate::cluster::testing;
 
     /// The meta group and two shards on n1 to n3; n1 leads all.
-    fn world() -> (Snapshot, Knowledge) {
+    fn world() -> (RecordSet, ObservedState) {
         let snapshot = testing::records((0..3).map(testing::shard), 3);
         let leaders = (0..3).map(|shard| (shard, 1)).collect();
-        (snapshot, Knowledge { leaders, ..Knowledge::default() })
+        (snapshot, ObservedState { leaders, ..ObservedState::default() })
     }
 
-    fn first_attempts(snapshot: &Snapshot, known: &Knowledge) -> Vec<(u64, u64, u64)> {
-        hand_overs(snapshot, known, &Failures::new())
+    fn first_attempts(snapshot: &RecordSet, known: &ObservedState) -> Vec<(u64, u64, u64)> {
+        evictions(snapshot, known, &Failures::new())
     }
 
     #[test]
@@ -208,11 +217,11 @@ mod tests {
         snapshot.map.nodes[0].state = NodeState::Draining.into();
         known.leaders.extend([(0, 3), (2, 3)]);
         assert_eq!(first_attempts(&snapshot, &known), [(1, 1, 2)]);
-        assert_eq!(hand_overs(&snapshot, &known, &Failures::from([((1, 2), 1)])), [(1, 1, 3)]);
+        assert_eq!(evictions(&snapshot, &known, &Failures::from([((1, 2), 1)])), [(1, 1, 3)]);
     }
 
     #[test]
-    fn a_drained_node_hands_over_to_those_that_may_lead_and_the_meta_group_last() {
+    fn drained_node_transfers_the_meta_group_last() {
         let (mut snapshot, mut known) = world();
         assert_eq!(first_attempts(&snapshot, &known), []);
         snapshot.map.nodes[0].state = NodeState::Draining.into();
@@ -226,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_with_a_full_disk_leads_nothing_where_another_has_room() {
+    fn full_node_transfers_to_a_node_with_space() {
         let (snapshot, mut known) = world();
         known.full.extend([1, 2]);
         assert_eq!(first_attempts(&snapshot, &known), [(1, 1, 3), (2, 1, 3)]);
@@ -239,27 +248,27 @@ mod tests {
         let mut snapshot = testing::records((0..80).map(testing::shard), 3);
         snapshot.map.nodes[1].state = NodeState::Draining.into();
         let leaders = (0..80).map(|shard| (shard, if shard < 40 { 2 } else { 1 })).collect();
-        let known = Knowledge { leaders, full: [1].into(), ..Knowledge::default() };
+        let known = ObservedState { leaders, full: [1].into(), ..ObservedState::default() };
         let wanted = first_attempts(&snapshot, &known);
         assert!(wanted[..40].iter().all(|(_, from, _)| *from == 1) && wanted.len() == 79);
-        assert_eq!((at_a_time(&wanted, &known), at_a_time(&wanted[40..], &known)), (32, 4));
+        assert_eq!((concurrency(&wanted, &known), concurrency(&wanted[40..], &known)), (32, 4));
     }
 
     #[test]
     fn transfers_that_time_out_do_not_starve_the_others() {
-        let (mut asked, mut now) = (Asked::default(), Instant::now());
+        let (mut asked, mut now) = (TransferAttempts::default(), Instant::now());
         for expected in [[1, 2, 3, 4], [5, 6, 7, 8], [9, 10, 1, 2]] {
             let mut wanted: Vec<(u64, u64, u64)> = (1..=10).map(|shard| (shard, 1, 2)).collect();
-            asked.select_batch(&mut wanted, &Knowledge::default(), now);
+            asked.select_batch(&mut wanted, &ObservedState::default(), now);
             let batch: Vec<u64> = wanted.iter().map(|(shard, _, _)| *shard).collect();
             assert_eq!(batch, expected);
-            asked.lately.extend(batch.into_iter().map(|shard| (shard, now)));
-            now += 5 * AGAIN_AFTER;
+            asked.recent.extend(batch.into_iter().map(|shard| (shard, now)));
+            now += 5 * RETRY_AFTER;
         }
     }
 
     #[test]
-    fn rather_a_drained_node_leads_than_one_that_can_not_write_and_nothing_goes_back() {
+    fn draining_leader_is_preferred_to_a_full_one() {
         let (mut snapshot, mut known) = world();
         known.full.insert(1);
         snapshot.map.nodes[1].state = NodeState::Draining.into();
@@ -270,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_hands_over_to_a_node_that_shall_not_lead_or_is_not_heard() {
+    fn no_transfer_to_unfit_or_unreachable_nodes() {
         let (mut snapshot, mut known) = world();
         snapshot.map.nodes[0].state = NodeState::Draining.into();
         known.silent.insert(2, Instant::now());

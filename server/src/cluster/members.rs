@@ -8,8 +8,8 @@ use coracle_proto::shard_map::{NodeId, ShardId};
 use coracle_proto::{peer, v1};
 use coracle_raft::error::ChangeError;
 use coracle_raft::group::Group;
-use coracle_raft::host::Condition;
-use coracle_raft::leadership::Standing;
+use coracle_raft::host::ReplicaCondition;
+use coracle_raft::leadership::RaftRole;
 use coracle_raft::types::Role;
 use coracle_storage::ReplicaId;
 use peer::MemberChange;
@@ -17,7 +17,7 @@ use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::{COMMAND_TIMEOUT, Cluster, PUBLISH_TIMEOUT, Target, refused};
+use super::{COMMAND_TIMEOUT, CommandTarget, Controller, PUBLISH_TIMEOUT, refused};
 
 /// Reported role of a replica that exists but does not run, or runs with damaged files.
 pub(super) const DAMAGED: &str = "recovering";
@@ -54,7 +54,7 @@ pub(super) fn member_statuses(group: &Group) -> Vec<v1::MemberStatus> {
             },
             lag_entries: lag.entries,
             lag_ms: ms(lag.age),
-            heard_ms: if own { 0 } else { member.heard.map_or(u64::MAX, ms) },
+            heard_ms: if own { 0 } else { member.last_contact.map_or(u64::MAX, ms) },
         })
     };
     lags.into_iter().filter_map(one).collect()
@@ -67,7 +67,7 @@ fn role(role: Role) -> v1::ReplicaRole {
     }
 }
 
-impl Cluster {
+impl Controller {
     /// Changes or just reads the membership of a group that this node leads. Replies with the
     /// resulting membership, confirmed by a quorum.
     pub(super) async fn change_members(&self, asked: peer::ChangeMembers) -> peer::CommandDone {
@@ -97,18 +97,18 @@ impl Cluster {
             }
             MemberChange::Finish => group.finish_change(deadline).await,
         };
-        let looked = match changed {
+        let read = match changed {
             Ok(_) => group.members(deadline).await,
             Err(error) => Err(error),
         };
-        let told = match looked {
+        let confirmed = match read {
             Ok(members) => members,
             Err(error) => return not_changed(&error),
         };
         // Progress comes from the leader's current status, membership from the confirmed read.
-        let far = member_statuses(&group);
+        let progress = member_statuses(&group);
         let member = |(id, (node, is)): (u64, (NodeId, Role))| {
-            let known = far.iter().find(|member| member.replica == id).copied();
+            let known = progress.iter().find(|member| member.replica == id).copied();
             let unknown = v1::MemberStatus {
                 lag_entries: u64::MAX,
                 lag_ms: u64::MAX,
@@ -125,54 +125,56 @@ impl Cluster {
         let status = v1::GroupStatus {
             shard: shard.0,
             replica: group.replica().0,
-            epoch: told.epoch,
-            joint: told.joint,
+            epoch: confirmed.epoch,
+            joint: confirmed.joint,
             state_bytes: group.state_bytes(),
-            members: told.members.into_iter().map(member).collect(),
+            members: confirmed.members.into_iter().map(member).collect(),
             ..Default::default()
         };
         peer::CommandDone { body: status.encode_to_vec().into(), ..Default::default() }
     }
 
     /// Transfers a shard's leadership. Succeeds if this node no longer leads it.
-    pub(super) async fn hand_over_here(&self, asked: peer::HandOver) -> Result<(), String> {
+    pub(super) async fn handle_transfer(&self, asked: peer::HandOver) -> Result<(), String> {
         let shard = ShardId(asked.shard);
         let Some(group) = self.host.group(shard) else {
             return Err(format!("shard {shard} has no replica on this node"));
         };
-        if group.status().state != Standing::Leader {
+        if group.status().state != RaftRole::Leader {
             return Ok(());
         }
         let to = (asked.to_node != 0).then_some(NodeId(asked.to_node));
-        let handed = group.hand_over(to, Instant::now() + COMMAND_TIMEOUT * 3 / 4).await;
-        handed
+        let transferred =
+            group.transfer_leadership(to, Instant::now() + COMMAND_TIMEOUT * 3 / 4).await;
+        transferred
             .map(drop)
             .map_err(|error| format!("leadership transfer of shard {shard} failed: {error}"))
     }
 
-    pub(super) async fn tell_hand_over(
+    pub(super) async fn send_transfer(
         &self,
         node: NodeId,
-        hand_over: peer::HandOver,
+        transfer: peer::HandOver,
     ) -> Result<(), String> {
         if self.membership.identity().is_some_and(|(_, own)| own == node) {
-            return self.hand_over_here(hand_over).await;
+            return self.handle_transfer(transfer).await;
         }
-        let kind = Kind::HandOver(hand_over);
-        let answer = self.commands.command(Target::Node(node), kind, COMMAND_TIMEOUT).await?;
+        let kind = Kind::HandOver(transfer);
+        let answer =
+            self.commands.command(CommandTarget::Node(node), kind, COMMAND_TIMEOUT).await?;
         if answer.error.is_empty() { Ok(()) } else { Err(answer.error) }
     }
 
     /// Asks a node to destroy a replica permanently.
-    pub(super) async fn tell_destroy(
+    pub(super) async fn send_destroy(
         &self,
         node: u64,
         destroy: peer::DestroyReplica,
     ) -> Result<(), String> {
         if self.membership.identity().is_some_and(|(_, own)| own.0 == node) {
-            return self.destroy_here(destroy).await;
+            return self.handle_destroy(destroy).await;
         }
-        let target = Target::Node(NodeId(node));
+        let target = CommandTarget::Node(NodeId(node));
         let kind = Kind::DestroyReplica(destroy);
         // On a slow disk the deletion continues in the background, so other shards need not wait.
         let answer = self.commands.command(target, kind, PUBLISH_TIMEOUT).await?;
@@ -181,7 +183,7 @@ impl Cluster {
 
     /// Destroys a local replica permanently. After a timeout the deletion continues and the caller
     /// retries.
-    pub(super) async fn destroy_here(&self, asked: peer::DestroyReplica) -> Result<(), String> {
+    pub(super) async fn handle_destroy(&self, asked: peer::DestroyReplica) -> Result<(), String> {
         let (shard, replica) = (ShardId(asked.shard), ReplicaId(asked.replica));
         let destroyed = self.host.destroy(shard, replica);
         match tokio::time::timeout(PUBLISH_TIMEOUT * 3 / 4, destroyed).await {
@@ -200,9 +202,9 @@ impl Cluster {
         let probe = peer::Probe { shard, replica: replica.id, ..Default::default() };
         let own = self.membership.identity().is_some_and(|(_, own)| own.0 == replica.node);
         let answer = match own {
-            true => self.answer_probe(probe),
+            true => self.handle_probe(probe),
             false => {
-                let target = Target::Node(NodeId(replica.node));
+                let target = CommandTarget::Node(NodeId(replica.node));
                 self.commands.command(target, Kind::Probe(probe), timeout).await.ok()?
             }
         };
@@ -211,7 +213,7 @@ impl Cluster {
     }
 
     /// Replies with the requested replica status, node report or init plan.
-    pub(super) fn answer_probe(&self, probe: peer::Probe) -> peer::CommandDone {
+    pub(super) fn handle_probe(&self, probe: peer::Probe) -> peer::CommandDone {
         if probe.node {
             let body = self.report().encode_to_vec().into();
             return peer::CommandDone { body, ..Default::default() };
@@ -232,10 +234,10 @@ impl Cluster {
         let map = self.map.current();
         let shard = map.as_ref().and_then(|map| map.shard(ShardId(probe.shard)));
         let role = match self.host.condition(ReplicaId(probe.replica)) {
-            Condition::Runs => "",
-            Condition::Absent if shard.is_some_and(|shard| self.is_to_come(shard)) => "",
-            Condition::Damaged => DAMAGED,
-            Condition::Absent => ABSENT,
+            ReplicaCondition::Running => "",
+            ReplicaCondition::Absent if shard.is_some_and(|shard| self.awaits_split(shard)) => "",
+            ReplicaCondition::Damaged => DAMAGED,
+            ReplicaCondition::Absent => ABSENT,
         };
         let (shard, replica, role) = (probe.shard, probe.replica, role.to_owned());
         let status = v1::GroupStatus { shard, replica, role, ..Default::default() };

@@ -16,29 +16,29 @@ use v1::{NodeState, OperationKind, OperationState};
 
 use super::knowledge::has_majority;
 use crate::records::operations::{has_ended, is_active};
-use crate::records::{Operations, Snapshot};
+use crate::records::{Operations, RecordSet};
 
 /// Maximum active operations; more get `CONFLICT`. Cluster-wide plans run alone, and other
 /// operations are few.
 const ACTIVE_MAX: usize = 4;
 /// Additional slots for repairs and decommissions, one per lost or departing node.
-const MENDING_MAX: usize = 16;
+const REPAIRS_MAX: usize = 16;
 /// Maximum moves, and transfers, per operation, since all operations share one value. The next plan
 /// picks up the rest.
 pub(super) const MOVES_MAX: usize = 2_048;
 /// Attempts before a move fails.
 const ATTEMPTS_MAX: u32 = 3;
 /// Concurrent moves to one node. Each sends it a snapshot.
-const MOVES_TO_A_NODE: usize = 2;
+const MOVES_PER_NODE: usize = 2;
 /// Maximum replicas of a shard at rest. A move needs one more, and a map with more than
 /// [`REPLICAS_MAX`] is rejected entirely.
-pub(super) const STANDING_MAX: usize = REPLICAS_MAX - 1;
+pub(super) const REPLICAS_AT_REST_MAX: usize = REPLICAS_MAX - 1;
 /// Message of work that a repair preempted.
-const MENDED_FIRST: &str = "preempted by a repair of its shard";
+const PREEMPTED: &str = "preempted by a repair of its shard";
 
 /// Observed node state that decides whether a move can proceed.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Reach {
+pub(super) struct Reachability {
     /// Unreachable nodes.
     pub(super) silent: BTreeSet<u64>,
     /// Nodes to which no move may start, with the reason.
@@ -47,10 +47,10 @@ pub(super) struct Reach {
     pub(super) lost: BTreeSet<u64>,
 }
 
-impl Reach {
+impl Reachability {
     /// Returns whether a running move's nodes let it finish. A blocked move uses no resources and
     /// does not count against concurrency limits.
-    fn goes_on(&self, map: &v1::ShardMap, step: &v1::OperationMove) -> bool {
+    fn can_proceed(&self, map: &v1::ShardMap, step: &v1::OperationMove) -> bool {
         let shard = map.shards.iter().find(|shard| shard.id == step.shard);
         !self.silent.contains(&step.to_node)
             && shard.is_some_and(|shard| has_majority(shard, &self.silent))
@@ -58,7 +58,7 @@ impl Reach {
 
     /// Returns whether a node became unreachable only recently. No move to it starts, or it would
     /// get all their snapshots at once on its return.
-    fn may_be_back(&self, node: u64) -> bool {
+    fn is_briefly_down(&self, node: u64) -> bool {
         self.silent.contains(&node)
             && !self.closed.contains_key(&node)
             && !self.lost.contains(&node)
@@ -67,7 +67,7 @@ impl Reach {
 
 /// Parameters of a new operation.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Work {
+pub(super) struct OperationSpec {
     pub(super) kind: OperationKind,
     pub(super) node: u64,
     pub(super) undoes: u64,
@@ -78,7 +78,7 @@ pub(super) struct Work {
 }
 
 /// Returns whether this kind follows a cluster-wide plan. Two such plans would undo each other.
-fn has_the_cluster(kind: OperationKind) -> bool {
+fn is_cluster_wide(kind: OperationKind) -> bool {
     matches!(kind, OperationKind::Rebalance | OperationKind::Balance | OperationKind::Undo)
 }
 
@@ -92,13 +92,13 @@ fn rank(kind: OperationKind) -> u8 {
 }
 
 /// Returns whether this kind is a repair or a decommission.
-fn mends(kind: OperationKind) -> bool {
+fn is_urgent(kind: OperationKind) -> bool {
     rank(kind) < 2
 }
 
 /// Checks the limit on active operations. Decommissions never use up the slots of repairs.
-pub(super) fn check_room(operations: &Operations, kind: OperationKind) -> Result<(), String> {
-    let limit = ACTIVE_MAX + usize::from(mends(kind)) * MENDING_MAX;
+pub(super) fn check_capacity(operations: &Operations, kind: OperationKind) -> Result<(), String> {
+    let limit = ACTIVE_MAX + usize::from(is_urgent(kind)) * REPAIRS_MAX;
     let counts = |other: &&v1::ClusterOperation| {
         let reshapes = other.split.is_some() || other.merge.is_some();
         !reshapes && (kind != OperationKind::Repair || other.kind() == kind)
@@ -112,31 +112,35 @@ pub(super) fn check_room(operations: &Operations, kind: OperationKind) -> Result
 /// Records a new operation; the error is for the requester. Repairs and decommissions preempt
 /// pending moves and skip shards with running ones. Other kinds are refused if their shards are
 /// busy.
-pub(super) fn begin(snapshot: &mut Snapshot, work: Work, now_ms: u64) -> Result<u64, String> {
+pub(super) fn begin(
+    snapshot: &mut RecordSet,
+    work: OperationSpec,
+    now_ms: u64,
+) -> Result<u64, String> {
     let operations = &snapshot.operations;
     let active: Vec<&v1::ClusterOperation> = operations.active().collect();
     let reshapes = |other: &v1::ClusterOperation| other.split.is_some() || other.merge.is_some();
     let active: Vec<_> = active.into_iter().filter(|other| !reshapes(other)).collect();
     let other =
-        active.iter().find(|other| has_the_cluster(work.kind) || has_the_cluster(other.kind()));
-    let mends = mends(work.kind);
-    if let Some(other) = other.filter(|_| !mends) {
+        active.iter().find(|other| is_cluster_wide(work.kind) || is_cluster_wide(other.kind()));
+    let is_urgent = is_urgent(work.kind);
+    if let Some(other) = other.filter(|_| !is_urgent) {
         return Err(format!("operation {} is in progress: wait for it, or cancel it", other.id));
     }
-    check_room(operations, work.kind)?;
-    if mends {
-        give_way(&mut snapshot.operations, work.kind, &work.moves);
+    check_capacity(operations, work.kind)?;
+    if is_urgent {
+        preempt(&mut snapshot.operations, work.kind, &work.moves);
     }
     let operations = &snapshot.operations;
     let mut moves = Vec::new();
     for planned in &work.moves {
-        if mends && operations.is_held(planned.shard) {
+        if is_urgent && operations.blocks_repair(planned.shard) {
             continue;
         }
-        if !mends && operations.is_busy(planned.shard) {
+        if !is_urgent && operations.is_busy(planned.shard) {
             return Err(format!("another operation is already moving s{}", planned.shard));
         }
-        moves.push(entered(&snapshot.map, planned)?);
+        moves.push(to_recorded(&snapshot.map, planned)?);
         if moves.len() == MOVES_MAX {
             break;
         }
@@ -166,7 +170,7 @@ pub(super) fn begin(snapshot: &mut Snapshot, work: Work, now_ms: u64) -> Result<
 
 /// Cancels pending lower-priority moves of these shards, and merges that are still colocating
 /// replicas. A pending split waits on its own. Returns whether anything changed.
-pub(super) fn give_way(
+pub(super) fn preempt(
     operations: &mut Operations,
     kind: OperationKind,
     moves: &[v1::PlannedMove],
@@ -182,13 +186,13 @@ pub(super) fn give_way(
         });
         if gathers && !operation.cancelling {
             operation.cancelling = true;
-            operation.message = MENDED_FIRST.to_owned();
+            operation.message = PREEMPTED.to_owned();
             changed = true;
         }
         for step in &mut operation.moves {
             if is_taken(step.shard) && step.state() == OperationState::Pending {
                 step.state = OperationState::Cancelled.into();
-                step.message = MENDED_FIRST.to_owned();
+                step.message = PREEMPTED.to_owned();
                 changed = true;
             }
         }
@@ -197,22 +201,22 @@ pub(super) fn give_way(
 }
 
 /// Adds moves to a running repair or decommission. Returns whether anything changed.
-pub(super) fn extend(snapshot: &mut Snapshot, id: u64, moves: &[v1::PlannedMove]) -> bool {
+pub(super) fn extend(snapshot: &mut RecordSet, id: u64, moves: &[v1::PlannedMove]) -> bool {
     let kind = snapshot.operations.find(id).map(v1::ClusterOperation::kind).unwrap_or_default();
-    let has_way = give_way(&mut snapshot.operations, kind, moves);
+    let preempted = preempt(&mut snapshot.operations, kind, moves);
     let open = |operation: &v1::ClusterOperation| {
         operation.moves.iter().filter(|step| !has_ended(step.state())).count()
     };
     let open = snapshot.operations.find(id).map_or(0, open);
     let new: Vec<v1::OperationMove> = moves
         .iter()
-        .filter(|planned| !snapshot.operations.is_held(planned.shard))
-        .filter_map(|planned| entered(&snapshot.map, planned).ok())
+        .filter(|planned| !snapshot.operations.blocks_repair(planned.shard))
+        .filter_map(|planned| to_recorded(&snapshot.map, planned).ok())
         .take(MOVES_MAX.saturating_sub(open))
         .collect();
     let operation = snapshot.operations.list.iter_mut().find(|operation| operation.id == id);
     let Some(operation) = operation.filter(|_| !new.is_empty()) else {
-        return has_way;
+        return preempted;
     };
     // Finished moves are only counted, to bound the record. Failed ones are kept for the final
     // message.
@@ -227,7 +231,7 @@ pub(super) fn extend(snapshot: &mut Snapshot, id: u64, moves: &[v1::PlannedMove]
 }
 
 /// Converts a planned move to its recorded form, resolving the source replica.
-pub(super) fn entered(
+pub(super) fn to_recorded(
     map: &v1::ShardMap,
     planned: &v1::PlannedMove,
 ) -> Result<v1::OperationMove, String> {
@@ -260,7 +264,7 @@ pub(super) fn entered(
 
 /// Updates operations from the map and starts moves as limits and reachability allow. Returns
 /// whether anything changed.
-pub(super) fn advance(snapshot: &mut Snapshot, reach: &Reach, now_ms: u64) -> bool {
+pub(super) fn advance(snapshot: &mut RecordSet, reach: &Reachability, now_ms: u64) -> bool {
     // Fast path: this runs several times a second.
     if snapshot.operations.active().next().is_none() {
         return false;
@@ -269,7 +273,7 @@ pub(super) fn advance(snapshot: &mut Snapshot, reach: &Reach, now_ms: u64) -> bo
     let mut list = std::mem::take(&mut snapshot.operations.list);
     let mut map_changed = false;
     for operation in list.iter_mut().filter(|operation| is_active(operation)) {
-        map_changed |= follow(snapshot, operation);
+        map_changed |= update_moves(snapshot, operation);
     }
     snapshot.operations.list = list;
     start_moves(snapshot, reach);
@@ -278,12 +282,12 @@ pub(super) fn advance(snapshot: &mut Snapshot, reach: &Reach, now_ms: u64) -> bo
         end(snapshot, operation, reach, now_ms);
     }
     snapshot.operations.list = list;
-    snapshot.operations.forget_old();
+    snapshot.operations.prune_history();
     map_changed || before != (snapshot.operations.clone(), snapshot.ids)
 }
 
 /// Updates an operation's moves from the map. Returns whether the map changed.
-fn follow(snapshot: &mut Snapshot, operation: &mut v1::ClusterOperation) -> bool {
+fn update_moves(snapshot: &mut RecordSet, operation: &mut v1::ClusterOperation) -> bool {
     let (cancelling, mut map_changed) = (operation.cancelling, false);
     for step in &mut operation.moves {
         match step.state() {
@@ -292,9 +296,9 @@ fn follow(snapshot: &mut Snapshot, operation: &mut v1::ClusterOperation) -> bool
             }
             OperationState::Running => {
                 if cancelling {
-                    map_changed |= take_back(snapshot, step);
+                    map_changed |= roll_back(snapshot, step);
                 }
-                map_changed |= follow_one(snapshot, step, cancelling);
+                map_changed |= update_move(snapshot, step, cancelling);
             }
             _ => continue,
         }
@@ -308,8 +312,8 @@ fn follow(snapshot: &mut Snapshot, operation: &mut v1::ClusterOperation) -> bool
 /// Rolls a move back: the joining replica leaves and the source stays. If the group has promoted
 /// the new replica meanwhile, the map learns that later and keeps it. Returns whether anything
 /// changed.
-fn take_back(snapshot: &mut Snapshot, step: &v1::OperationMove) -> bool {
-    let Snapshot { map, leaving, .. } = snapshot;
+fn roll_back(snapshot: &mut RecordSet, step: &v1::OperationMove) -> bool {
+    let RecordSet { map, leaving, .. } = snapshot;
     let Some(shard) = map.shards.iter_mut().find(|shard| shard.id == step.shard) else {
         return false;
     };
@@ -327,7 +331,7 @@ fn take_back(snapshot: &mut Snapshot, step: &v1::OperationMove) -> bool {
 }
 
 /// Updates one running move. Returns whether the map changed.
-fn follow_one(snapshot: &mut Snapshot, step: &mut v1::OperationMove, cancelling: bool) -> bool {
+fn update_move(snapshot: &mut RecordSet, step: &mut v1::OperationMove, cancelling: bool) -> bool {
     let shard = snapshot.map.shards.iter().find(|shard| shard.id == step.shard);
     let find = |id: u64| shard.and_then(|shard| shard.replicas.iter().find(|r| r.id == id));
     let comes = find(step.to_replica).filter(|_| step.to_node != 0);
@@ -359,7 +363,7 @@ fn follow_one(snapshot: &mut Snapshot, step: &mut v1::OperationMove, cancelling:
             (OperationState::Pending, why)
         }
         (false, None) if step.from_replica != 0 => {
-            take_back(snapshot, step);
+            roll_back(snapshot, step);
             let why = format!("the voter on n{} was removed outside this move", step.from_node);
             (OperationState::Failed, why)
         }
@@ -371,8 +375,8 @@ fn follow_one(snapshot: &mut Snapshot, step: &mut v1::OperationMove, cancelling:
 }
 
 /// Starts moves up to the concurrency limit: repairs first, then older operations.
-fn start_moves(snapshot: &mut Snapshot, reach: &Reach) {
-    let mut room = snapshot.operations.moves_at_a_time() as usize;
+fn start_moves(snapshot: &mut RecordSet, reach: &Reachability) {
+    let mut slots = snapshot.operations.moves_at_a_time() as usize;
     let mut taking: BTreeMap<u64, usize> = BTreeMap::new();
     // A shard's voters change one at a time, and never during a split or merge.
     let shards = snapshot.map.shards.iter().map(|shard| shard.id);
@@ -380,12 +384,12 @@ fn start_moves(snapshot: &mut Snapshot, reach: &Reach) {
         shards.filter(|shard| snapshot.operations.is_reshaped(*shard)).collect();
     for step in snapshot.operations.running() {
         moving.insert(step.shard);
-        if reach.goes_on(&snapshot.map, step) {
+        if reach.can_proceed(&snapshot.map, step) {
             *taking.entry(step.to_node).or_default() += 1;
-            room = room.saturating_sub(1);
+            slots = slots.saturating_sub(1);
         }
     }
-    if room == 0 {
+    if slots == 0 {
         return;
     }
     let mut list = std::mem::take(&mut snapshot.operations.list);
@@ -396,23 +400,23 @@ fn start_moves(snapshot: &mut Snapshot, reach: &Reach) {
     });
     let mut steps: Vec<_> =
         steps.filter(|(_, step)| step.state() == OperationState::Pending).collect();
-    let even = evenly_voted(&snapshot.map);
+    let even = with_even_voters(&snapshot.map);
     steps.sort_by_key(|(kind, step)| {
         (rank(*kind), step.from_replica != 0 || !even.contains(&step.shard))
     });
     for (kind, step) in steps {
-        if room == 0 {
+        if slots == 0 {
             break;
         }
         let taken = taking.entry(step.to_node).or_default();
-        let full = step.to_node != 0 && *taken >= MOVES_TO_A_NODE;
-        if full || reach.may_be_back(step.to_node) || moving.contains(&step.shard) {
+        let full = step.to_node != 0 && *taken >= MOVES_PER_NODE;
+        if full || reach.is_briefly_down(step.to_node) || moving.contains(&step.shard) {
             continue;
         }
         let shard = snapshot.map.shards.iter().find(|shard| shard.id == step.shard);
         if shard.is_some_and(|shard| !has_majority(shard, &reach.silent)) {
             moving.insert(step.shard);
-            if mends(kind) {
+            if is_urgent(kind) {
                 // Replanned once the shard has a quorum, so that other repairs need not wait.
                 step.state = OperationState::Cancelled.into();
                 step.message = format!("no majority of s{} answers", step.shard);
@@ -421,7 +425,7 @@ fn start_moves(snapshot: &mut Snapshot, reach: &Reach) {
         }
         match start_one(snapshot, step, reach) {
             Ok(true) => {
-                (room, *taken) = (room - 1, *taken + 1);
+                (slots, *taken) = (slots - 1, *taken + 1);
                 moving.insert(step.shard);
                 step.state = OperationState::Running.into();
             }
@@ -437,7 +441,7 @@ fn start_moves(snapshot: &mut Snapshot, reach: &Reach) {
 
 /// Returns the shards with an even number of voters, which get their next voter first. Two voters
 /// must both be up, so a growing one-node cluster should leave that state quickly.
-fn evenly_voted(map: &v1::ShardMap) -> BTreeSet<u64> {
+fn with_even_voters(map: &v1::ShardMap) -> BTreeSet<u64> {
     let voters = |shard: &v1::Shard| {
         shard.replicas.iter().filter(|it| it.role() == v1::ReplicaRole::Voter).count()
     };
@@ -447,9 +451,9 @@ fn evenly_voted(map: &v1::ShardMap) -> BTreeSet<u64> {
 
 /// Records the start of a move. Returns false if it must wait, and an error if it can never start.
 fn start_one(
-    snapshot: &mut Snapshot,
+    snapshot: &mut RecordSet,
     step: &mut v1::OperationMove,
-    reach: &Reach,
+    reach: &Reachability,
 ) -> Result<bool, String> {
     if let Some(why) = reach.closed.get(&step.to_node) {
         return Err(format!("n{} {why}", step.to_node));
@@ -478,7 +482,7 @@ fn start_one(
         if !node_is_there {
             return Err(format!("n{} takes no replicas", step.to_node));
         }
-        let is_full = shard.replicas.len() > STANDING_MAX;
+        let is_full = shard.replicas.len() > REPLICAS_AT_REST_MAX;
         let here = shard.replicas.iter_mut().find(|replica| replica.node == step.to_node);
         let id = here.as_ref().map_or(snapshot.ids.next_replica, |replica| replica.id);
         let comes = v1::Replica {
@@ -519,7 +523,12 @@ fn start_one(
 }
 
 /// Ends an operation that has no work left.
-fn end(snapshot: &mut Snapshot, operation: &mut v1::ClusterOperation, reach: &Reach, now_ms: u64) {
+fn end(
+    snapshot: &mut RecordSet,
+    operation: &mut v1::ClusterOperation,
+    reach: &Reachability,
+    now_ms: u64,
+) {
     // Splits and merges end through their own steps.
     let reshapes = operation.split.is_some() || operation.merge.is_some();
     if reshapes || operation.moves.iter().any(|step| !has_ended(step.state())) {
@@ -563,12 +572,12 @@ pub(super) fn holds(map: &v1::ShardMap, node: u64) -> bool {
 }
 
 /// Returns whether a node has no replicas, not even leaving ones.
-fn is_empty(snapshot: &Snapshot, node: u64) -> bool {
+fn is_empty(snapshot: &RecordSet, node: u64) -> bool {
     !holds(&snapshot.map, node) && snapshot.leaving.iter().all(|leaving| leaving.node != node)
 }
 
 /// Returns the transfers of operations whose moves have all ended.
-pub(super) fn due_transfers(snapshot: &Snapshot) -> Vec<v1::PlannedTransfer> {
+pub(super) fn due_transfers(snapshot: &RecordSet) -> Vec<v1::PlannedTransfer> {
     let operations = snapshot.operations.active().filter(|operation| {
         operation.state() == OperationState::Running
             && operation.moves.iter().all(|step| has_ended(step.state()))
@@ -577,7 +586,7 @@ pub(super) fn due_transfers(snapshot: &Snapshot) -> Vec<v1::PlannedTransfer> {
 }
 
 /// Removes completed or abandoned transfers. Returns whether any operation had them.
-pub(super) fn forget_transfers(snapshot: &mut Snapshot, over: &[v1::PlannedTransfer]) -> bool {
+pub(super) fn forget_transfers(snapshot: &mut RecordSet, over: &[v1::PlannedTransfer]) -> bool {
     let before = snapshot.operations.clone();
     for operation in &mut snapshot.operations.list {
         operation.transfers.retain(|transfer| !over.contains(transfer));
@@ -586,7 +595,7 @@ pub(super) fn forget_transfers(snapshot: &mut Snapshot, over: &[v1::PlannedTrans
 }
 
 /// Returns the moves that undo an operation, in reverse order.
-pub(super) fn reversed(operation: &v1::ClusterOperation) -> Work {
+pub(super) fn reversed(operation: &v1::ClusterOperation) -> OperationSpec {
     let done = operation.moves.iter().filter(|step| step.state() == OperationState::Done);
     let moves = done.rev().map(|step| v1::PlannedMove {
         shard: step.shard,
@@ -594,11 +603,11 @@ pub(super) fn reversed(operation: &v1::ClusterOperation) -> Work {
         to_node: step.from_node,
         bytes: step.bytes,
     });
-    Work {
+    OperationSpec {
         kind: OperationKind::Undo,
         undoes: operation.id,
         moves: moves.collect(),
-        ..Work::default()
+        ..OperationSpec::default()
     }
 }
 

@@ -1,45 +1,45 @@
 //! Pauses at failpoints between control plane steps.
 //!
 //! With `test.hold_steps` set, a harness sees each failpoint in the log and can kill any process
-//! during the pause. `Point::WORK` lists them.
+//! during the pause. `Failpoint::CONTROLLER` lists them.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_storage::Exec;
-pub use coracle_storage::Point;
+pub use coracle_storage::Failpoint;
 
 /// Optional pause at every control plane failpoint.
 #[derive(Clone)]
-pub struct Holding {
+pub struct Failpoints {
     pause: Duration,
     exec: Arc<dyn Exec>,
 }
 
 /// Grace period of unreachable nodes while failpoints pause. Short, so that tests also reach the
 /// steps after it.
-const HELD_PATIENCE: Duration = Duration::from_secs(5);
+const PAUSED_GRACE: Duration = Duration::from_secs(5);
 
-impl Holding {
+impl Failpoints {
     /// Creates failpoints that wait for `pause`, which may be zero. `exec` is always notified.
-    pub fn new(pause: Duration, exec: Arc<dyn Exec>) -> Holding {
-        Holding { pause, exec }
+    pub fn new(pause: Duration, exec: Arc<dyn Exec>) -> Failpoints {
+        Failpoints { pause, exec }
     }
 
     /// Returns the grace period for an unreachable node, shortened if failpoints pause.
-    pub(super) fn patience(&self, usual: Duration) -> Duration {
-        if self.pause.is_zero() { usual } else { usual.min(HELD_PATIENCE) }
+    pub(super) fn grace(&self, usual: Duration) -> Duration {
+        if self.pause.is_zero() { usual } else { usual.min(PAUSED_GRACE) }
     }
 
     /// Returns the pause in milliseconds.
-    pub(super) fn ms(&self) -> u64 {
+    pub(super) fn pause_ms(&self) -> u64 {
         u64::try_from(self.pause.as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Reports a failpoint and pauses. `shard` and `replica` are 0 if not applicable.
-    pub(super) async fn at(&self, point: impl Into<Option<Point>>, shard: u64, replica: u64) {
+    pub(super) async fn at(&self, point: impl Into<Option<Failpoint>>, shard: u64, replica: u64) {
         let Some(point) = point.into() else { return };
-        self.exec.reach(point, shard).await;
+        self.exec.failpoint(point, shard).await;
         if self.pause.is_zero() {
             return;
         }
@@ -56,18 +56,18 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_waits_unless_it_was_asked_for() {
+    async fn failpoints_pause_only_if_configured() {
         let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
-        let holding = |pause| Holding::new(pause, exec.clone());
+        let failpoints = |pause| Failpoints::new(pause, exec.clone());
         let began = tokio::time::Instant::now();
-        holding(Duration::ZERO).at(Point::Make, 1, 2).await;
-        holding(Duration::from_secs(1)).at(None, 1, 2).await;
+        failpoints(Duration::ZERO).at(Failpoint::Make, 1, 2).await;
+        failpoints(Duration::from_secs(1)).at(None, 1, 2).await;
         assert_eq!(began.elapsed(), Duration::ZERO);
-        let held = holding(Duration::from_secs(1));
-        held.at(Point::Make, 1, 2).await;
+        let held = failpoints(Duration::from_secs(1));
+        held.at(Failpoint::Make, 1, 2).await;
         assert_eq!(began.elapsed(), Duration::from_secs(1));
         let minute = Duration::from_secs(60);
-        assert_eq!(holding(Duration::ZERO).patience(minute), minute);
-        assert!(held.patience(minute) < minute);
+        assert_eq!(failpoints(Duration::ZERO).grace(minute), minute);
+        assert!(held.grace(minute) < minute);
     }
 }

@@ -40,23 +40,23 @@ use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::enter::{Change, Outlook, enter, enter_plan, is_voter};
-use self::patience::Patience;
-use self::step::{Home, Membership, Recorded, Seen, Step, next};
-use self::turns::{ROUND_MAX, Turns};
+use self::enter::{Constraints, ReplicaChange, apply_change, apply_plan, is_voter};
+use self::patience::ReplicaBackoff;
+use self::step::{MemberState, NodeLiveness, Recorded, ReplicaFacts, ReplicaStep, next};
+use self::turns::{ROUND_MAX, ShardTurns};
 use super::balance;
-use super::knowledge::{Knowledge, SILENT};
+use super::knowledge::{ObservedState, UNREACHABLE_AFTER};
 use super::members::is_lost_role;
-use super::operations::{self, Reach};
-use super::{COMMAND_TIMEOUT, Cluster, PUBLISH_TIMEOUT, Target, create_command};
-use crate::records::{Operations, RecordsError, Snapshot};
+use super::operations::{self, Reachability};
+use super::{COMMAND_TIMEOUT, CommandTarget, Controller, PUBLISH_TIMEOUT, create_command};
+use crate::records::{Operations, RecordSet, RecordsError};
 
 /// Interval between reconciliation rounds.
-const TEND_INTERVAL: Duration = Duration::from_millis(200);
+const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum interval between balancer runs, each of which may plan the whole cluster.
-const ACT_INTERVAL: Duration = Duration::from_secs(1);
+const BALANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum of that interval in multiples of the last run's duration: large clusters plan slowly.
-const ACT_TIMES: u32 = 20;
+const BALANCE_IDLE_FACTOR: u32 = 20;
 /// Time for which a joining replica's node may be unreachable before another node is tried.
 const GRACE: Duration = Duration::from_secs(60);
 /// Maximum replication lag of a caught-up replica.
@@ -66,7 +66,7 @@ const CAUGHT_UP_ENTRIES: u64 = 1_000;
 
 /// In-memory reconciliation state. Reset when this node loses meta leadership.
 #[derive(Default)]
-struct Tending {
+struct Reconciler {
     /// Replicas whose creation was acknowledged.
     made: BTreeSet<u64>,
     /// Last reported leader of each shard.
@@ -74,28 +74,28 @@ struct Tending {
     /// Start of each shard's last turn.
     worked: BTreeMap<u64, Instant>,
     /// Shards with a turn in flight.
-    under_way: BTreeSet<u64>,
+    in_flight: BTreeSet<u64>,
     /// Nodes unreachable from this node, and since when.
-    unheard: BTreeMap<u64, Instant>,
+    no_contact: BTreeMap<u64, Instant>,
     /// The same nodes, backdated with other nodes' reports.
     silent: BTreeMap<u64, Instant>,
     /// Consecutive failed requests without a leader hint, by shard.
     failed: BTreeMap<u64, usize>,
     /// Leaving replicas that their groups have removed.
-    let_go: BTreeSet<u64>,
-    patience: Patience,
+    removed: BTreeSet<u64>,
+    backoff: ReplicaBackoff,
     /// Start and duration of the last balancer run.
-    acted: Option<(Instant, Duration)>,
+    balanced_at: Option<(Instant, Duration)>,
 }
 
 /// Input of one shard's reconciliation turn.
-struct Job {
+struct ShardJob {
     shard: v1::Shard,
     leaving: Vec<peer::LeavingReplica>,
     /// Presumed leader. `None` without a reachable quorum, since a leader could confirm nothing.
     ask: Option<NodeId>,
     made: BTreeSet<u64>,
-    homes: BTreeMap<u64, Home>,
+    liveness: BTreeMap<u64, NodeLiveness>,
     silent: BTreeSet<u64>,
     /// Replicas that have been joining for too long.
     stuck: BTreeSet<u64>,
@@ -103,46 +103,46 @@ struct Job {
 
 /// Result of one shard's turn.
 #[derive(Default)]
-struct Outcome {
+struct ShardOutcome {
     shard: u64,
     made: Vec<u64>,
     /// Replicas that their nodes refused to create.
     refused: Vec<u64>,
     /// Matched log index of each replica.
-    held: Vec<(u64, u64)>,
+    matched: Vec<(u64, u64)>,
     /// Nodes on which a replica was abandoned, and whether it was lost rather than stuck.
-    gave_up: Vec<(u64, bool)>,
+    abandoned: Vec<(u64, bool)>,
     leader: Option<NodeId>,
     /// Leaving replicas that are no longer members.
-    let_go: Vec<u64>,
-    changes: Vec<Change>,
+    removed: Vec<u64>,
+    changes: Vec<ReplicaChange>,
 }
 
-impl Cluster {
+impl Controller {
     /// Runs the control loops, which act while this node leads the meta group.
-    pub async fn tend_replicas(&self, stop: CancellationToken) {
-        let (survey, spread) = (self.survey(&stop), self.spread_leaders(&stop));
-        let (tend, reshape) = (self.tend_all(&stop), self.reshape_all(&stop));
+    pub async fn run_control_loops(&self, stop: CancellationToken) {
+        let (survey, spread) = (self.poll_nodes(&stop), self.reconcile_leaders(&stop));
+        let (tend, reshape) = (self.reconcile_replicas(&stop), self.reconcile_reshapes(&stop));
         // The loops are independent, so a hung node or an election in one does not delay the
         // others.
         futures_util::future::join4(tend, survey, spread, reshape).await;
     }
 
-    async fn tend_all(&self, stop: &CancellationToken) {
-        let (mut tending, mut turns) = (Tending::default(), Turns::default());
+    async fn reconcile_replicas(&self, stop: &CancellationToken) {
+        let (mut state, mut turns) = (Reconciler::default(), ShardTurns::default());
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(TEND_INTERVAL) => {}
+                () = tokio::time::sleep(ROUND_INTERVAL) => {}
             }
             let leads = self.leads_meta();
             if !leads {
-                tending = Tending::default();
-                *self.knowledge.lock() = Knowledge::default();
+                state = Reconciler::default();
+                *self.observed.lock() = ObservedState::default();
             }
             let act = async {
                 match leads {
-                    true => self.tend(&mut tending, &mut turns).await,
+                    true => self.reconcile_round(&mut state, &mut turns).await,
                     // Let in-flight turns finish instead of cancelling them between steps.
                     false => turns.end().await,
                 }
@@ -154,15 +154,15 @@ impl Cluster {
         }
     }
 
-    async fn tend<'a>(&'a self, tending: &mut Tending, turns: &mut Turns<'a>) {
+    async fn reconcile_round<'a>(&'a self, state: &mut Reconciler, turns: &mut ShardTurns<'a>) {
         let Ok(snapshot) = self.records.load().await else {
             return;
         };
-        self.knowledge.lock().note(&snapshot.operations);
-        self.note_silence(&snapshot.map, tending);
-        tending.forget_gone(&snapshot.leaving);
+        self.observed.lock().note_settings(&snapshot.operations);
+        self.refresh_observed(&snapshot.map, state);
+        state.forget_gone(&snapshot.leaving);
         let joining = {
-            let known = self.knowledge.lock();
+            let known = self.observed.lock();
             let joining = snapshot.map.shards.iter().flat_map(|shard| {
                 let bytes = known.bytes.get(&shard.id).copied().unwrap_or(0);
                 let joining = shard.replicas.iter().filter(|replica| replica.joining);
@@ -170,36 +170,36 @@ impl Cluster {
             });
             joining.collect()
         };
-        tending.patience.follow(Instant::now(), &joining);
-        let snapshot = match self.record_plan(snapshot, tending).await {
+        state.backoff.track(Instant::now(), &joining);
+        let snapshot = match self.record_plan(snapshot, state).await {
             Ok(snapshot) => snapshot,
             Err(error) => {
                 tracing::info!(%error, "read replicas could not be planned");
                 return;
             }
         };
-        let jobs = self.jobs(&snapshot, tending);
-        tending.under_way.extend(jobs.iter().map(|job| job.shard.id));
-        let Turns { working, telling } = turns;
-        working.extend(jobs.into_iter().map(|job| self.work_on(job).boxed()));
+        let jobs = self.jobs(&snapshot, state);
+        state.in_flight.extend(jobs.iter().map(|job| job.shard.id));
+        let ShardTurns { working, publishing } = turns;
+        working.extend(jobs.into_iter().map(|job| self.reconcile_shard(job).boxed()));
         let mut over = std::pin::pin!(tokio::time::sleep(ROUND_MAX));
-        while !(working.is_empty() && telling.is_empty()) {
+        while !(working.is_empty() && publishing.is_empty()) {
             let mut changes = tokio::select! {
                 biased;
-                Some(outcome) = working.next(), if !working.is_empty() => tending.learn(outcome),
-                Some(()) = telling.next(), if !telling.is_empty() => continue,
+                Some(outcome) = working.next(), if !working.is_empty() => state.absorb(outcome),
+                Some(()) = publishing.next(), if !publishing.is_empty() => continue,
                 // A hung node delays only its own shards. Nothing else may run while a failpoint
                 // pauses.
-                () = &mut over, if self.holding.ms() == 0 => return,
+                () = &mut over, if self.failpoints.pause_ms() == 0 => return,
             };
             // Batch the other finished turns into the same write.
             while let Some(Some(outcome)) = working.next().now_or_never() {
-                changes.extend(tending.learn(outcome));
+                changes.extend(state.absorb(outcome));
             }
             if let Some(map) = self.record(&changes).await {
-                self.hold_at_changes(&changes).await;
+                self.change_failpoints(&changes).await;
                 // Publish concurrently, so that a hung node does not delay other shards' changes.
-                telling.push(async move { self.publish(&map).await }.boxed());
+                publishing.push(async move { self.publish(&map).await }.boxed());
             }
         }
     }
@@ -207,35 +207,39 @@ impl Cluster {
     /// Records the replicas to add and remove. Returns the updated records.
     async fn record_plan(
         &self,
-        snapshot: Snapshot,
-        tending: &mut Tending,
-    ) -> Result<Snapshot, RecordsError> {
-        let known = self.knowledge.lock().clone();
-        let mut outlook = tending.outlook();
-        outlook.avoided.nodes.extend(&known.full);
+        snapshot: RecordSet,
+        state: &mut Reconciler,
+    ) -> Result<RecordSet, RecordsError> {
+        let known = self.observed.lock().clone();
+        let mut constraints = state.constraints();
+        constraints.avoided.nodes.extend(&known.full);
         let (now, now_ms) = (Instant::now(), self.records.now_ms());
         let lost = snapshot.map.nodes.iter();
-        let lost = lost.filter(|node| known.lost(node, &snapshot.operations, now));
+        let lost = lost.filter(|node| known.is_node_lost(node, &snapshot.operations, now));
         let lost: BTreeSet<u64> = lost.map(|node| node.id).collect();
-        outlook.left = &known.full | &lost;
-        outlook.avoided.places.extend(known.tight(&snapshot.map, &outlook.left));
-        let acts = tending.acts(&known, now);
-        let grace = self.holding.patience(GRACE);
-        let given_up = tending.silent.iter().filter(|(_, since)| now - **since >= grace);
+        constraints.shedding = &known.full | &lost;
+        constraints
+            .avoided
+            .places
+            .extend(known.without_space(&snapshot.map, &constraints.shedding));
+        let balance_due = state.balance_due(&known, now);
+        let grace = self.failpoints.grace(GRACE);
+        let given_up = state.silent.iter().filter(|(_, since)| now - **since >= grace);
         let full = known.full.iter().map(|node| (*node, "has a disk under its reserve"));
-        let reach = Reach {
+        let reach = Reachability {
             lost,
-            silent: tending.silent.keys().copied().collect(),
+            silent: state.silent.keys().copied().collect(),
             closed: full.chain(given_up.map(|(node, _)| (*node, "does not answer"))).collect(),
         };
-        let enter = |snapshot: &mut Snapshot| {
-            let learners = enter_plan(snapshot, &outlook);
-            let begun = acts && balance::act(snapshot, &known, now, now_ms);
+        let enter = |snapshot: &mut RecordSet| {
+            let learners = apply_plan(snapshot, &constraints);
+            let begun = balance_due && balance::schedule(snapshot, &known, now, now_ms);
             operations::advance(snapshot, &reach, now_ms) | begun | learners
         };
         let mut snapshot = snapshot;
         let is_new = enter(&mut snapshot);
-        tending.acted = if acts { Some((now, now.elapsed())) } else { tending.acted };
+        state.balanced_at =
+            if balance_due { Some((now, now.elapsed())) } else { state.balanced_at };
         if !is_new {
             return Ok(snapshot);
         }
@@ -245,21 +249,21 @@ impl Cluster {
             Ok(enter(snapshot))
         });
         let entered = entered.await?;
-        self.hold_at_operations(&before, &entered.operations).await;
+        self.operation_failpoints(&before, &entered.operations).await;
         self.publish(&entered.map).await;
         Ok(entered)
     }
 
     /// Reads a group's membership and takes the next step for each of its replicas.
-    async fn work_on(&self, job: Job) -> Outcome {
+    async fn reconcile_shard(&self, job: ShardJob) -> ShardOutcome {
         let shard = &job.shard;
-        let mut outcome = Outcome { shard: shard.id, ..Outcome::default() };
-        let look = peer::ChangeMembers { shard: shard.id, ..Default::default() };
+        let mut outcome = ShardOutcome { shard: shard.id, ..ShardOutcome::default() };
+        let query = peer::ChangeMembers { shard: shard.id, ..Default::default() };
         let Some(ask) = job.ask else {
             given_up(&job, &mut outcome);
             return outcome;
         };
-        let mut group = match self.ask_leader(ask, look).await {
+        let mut group = match self.ask_leader(ask, query).await {
             Ok(group) => group,
             Err((why, leader)) => {
                 tracing::debug!(shard = shard.id, node = ask.0, why, "membership read failed");
@@ -270,8 +274,8 @@ impl Cluster {
         };
         outcome.leader = Some(ask);
         if group.joint {
-            match self.finish_held(ask, shard.id).await {
-                Ok(told) => group = told,
+            match self.finish_joint(ask, shard.id).await {
+                Ok(reply) => group = reply,
                 Err((why, leader)) => {
                     tracing::info!(shard = shard.id, why, "failed to leave joint configuration");
                     outcome.leader = leader;
@@ -283,51 +287,59 @@ impl Cluster {
             outcome.changes.push(change);
             return outcome;
         }
-        for (replica, node, recorded) in concerned(&job, &group) {
+        for (replica, node, recorded) in candidates(&job, &group) {
             let member = group.members.iter().find(|member| member.replica == replica);
-            outcome.held.extend(member.map(|member| (replica, member.matched_index)));
-            let is = member.map_or(Membership::Absent, membership);
-            if (recorded, is) == (Recorded::Leaving, Membership::Absent) {
-                outcome.let_go.push(replica);
+            outcome.matched.extend(member.map(|member| (replica, member.matched_index)));
+            let is = member.map_or(MemberState::Absent, membership);
+            if (recorded, is) == (Recorded::Leaving, MemberState::Absent) {
+                outcome.removed.push(replica);
             }
             let lost = match member {
                 Some(member) => self.is_lost(&job, recorded, member).await,
                 None => false,
             };
             let step = job.next(replica, node, recorded, is, lost);
-            if step != Step::Wait {
+            if step != ReplicaStep::Wait {
                 tracing::info!(shard = shard.id, replica, node, lost, ?step, "a replica");
             }
-            if step == Step::Withdraw && (lost || job.stuck.contains(&replica)) {
-                outcome.gave_up.push((node, lost));
+            if step == ReplicaStep::Withdraw && (lost || job.stuck.contains(&replica)) {
+                outcome.abandoned.push((node, lost));
             }
-            let taken =
-                self.take_held(step, (&job, ask), (replica, node), &mut group, &mut outcome);
+            let taken = self.step_with_failpoints(
+                step,
+                (&job, ask),
+                (replica, node),
+                &mut group,
+                &mut outcome,
+            );
             let taken = taken.await;
             if let Err(why) = &taken {
                 tracing::info!(shard = shard.id, replica, node, ?step, why, "step failed");
             }
             match step {
                 // The map must get the group's new epoch before any other step.
-                Step::Add | Step::Remove | Step::Promote | Step::Retire => break,
+                ReplicaStep::Add
+                | ReplicaStep::Remove
+                | ReplicaStep::Promote
+                | ReplicaStep::Retire => break,
                 // A failure on this node does not block the other replicas.
-                Step::Make if taken.is_err() => outcome.refused.push(replica),
+                ReplicaStep::Make if taken.is_err() => outcome.refused.push(replica),
                 _ => {}
             }
         }
         if group.epoch > shard.epoch {
-            outcome.changes.push(Change::Epoch { shard: shard.id, epoch: group.epoch });
+            outcome.changes.push(ReplicaChange::Epoch { shard: shard.id, epoch: group.epoch });
         }
         outcome
     }
 
-    async fn take(
+    async fn take_step(
         &self,
-        step: Step,
-        (job, ask): (&Job, NodeId),
+        step: ReplicaStep,
+        (job, ask): (&ShardJob, NodeId),
         (replica, node): (u64, u64),
         group: &mut v1::GroupStatus,
-        outcome: &mut Outcome,
+        outcome: &mut ShardOutcome,
     ) -> Result<(), String> {
         let shard = job.shard.id;
         let changed = |change| peer::ChangeMembers {
@@ -339,28 +351,28 @@ impl Cluster {
             remove: 0,
         };
         match step {
-            Step::Wait => {}
-            Step::Make | Step::Destroy if job.silent.contains(&node) => {}
-            Step::Make => {
+            ReplicaStep::Wait => {}
+            ReplicaStep::Make | ReplicaStep::Destroy if job.silent.contains(&node) => {}
+            ReplicaStep::Make => {
                 let made = v1::Replica { id: replica, node, ..Default::default() };
                 // The replica's log will supersede this descriptor's epoch.
-                self.tell_create(node, create_command(&job.shard, &made, false)).await?;
+                self.send_create(node, create_command(&job.shard, &made, false)).await?;
                 outcome.made.push(replica);
             }
-            Step::Add | Step::Remove => {
+            ReplicaStep::Add | ReplicaStep::Remove => {
                 let change = match step {
-                    Step::Add => MemberChange::AddLearner,
+                    ReplicaStep::Add => MemberChange::AddLearner,
                     _ => MemberChange::RemoveLearner,
                 };
-                let told = self.ask_leader(ask, changed(change)).await;
-                *group = told.map_err(|(why, leader)| {
+                let reply = self.ask_leader(ask, changed(change)).await;
+                *group = reply.map_err(|(why, leader)| {
                     outcome.leader = leader;
                     why
                 })?;
             }
-            Step::Promote | Step::Retire => {
+            ReplicaStep::Promote | ReplicaStep::Retire => {
                 let (comes, goes) = match step {
-                    Step::Promote => (replica, job.replaced_by(replica)),
+                    ReplicaStep::Promote => (replica, job.replaced_by(replica)),
                     _ => (0, replica),
                 };
                 if group.epoch != job.shard.epoch {
@@ -371,8 +383,8 @@ impl Cluster {
                 let is_alone = voters.count() == 1 && comes != 0;
                 if goes == group.replica && !is_alone {
                     // The leader must transfer leadership before it is removed.
-                    let hand_over = peer::HandOver { shard, to_node: 0 };
-                    return self.tell_hand_over(ask, hand_over).await;
+                    let transfer = peer::HandOver { shard, to_node: 0 };
+                    return self.send_transfer(ask, transfer).await;
                 }
                 // A sole voter is removed only after its replacement votes.
                 let goes = if is_alone { 0 } else { goes };
@@ -384,35 +396,35 @@ impl Cluster {
                 })?;
                 outcome.changes.extend(voters_changed(&job.shard, group));
             }
-            Step::Settle => outcome.changes.push(Change::Settle { shard, replica }),
-            Step::Withdraw => {
+            ReplicaStep::Settle => outcome.changes.push(ReplicaChange::Settle { shard, replica }),
+            ReplicaStep::Withdraw => {
                 let stray = job.is_stray(replica);
-                outcome.changes.push(Change::Withdraw { shard, replica, node, stray });
+                outcome.changes.push(ReplicaChange::Withdraw { shard, replica, node, stray });
             }
-            Step::Destroy => {
-                self.tell_destroy(node, peer::DestroyReplica { shard, replica }).await?;
-                outcome.changes.push(Change::Forget { replica });
+            ReplicaStep::Destroy => {
+                self.send_destroy(node, peer::DestroyReplica { shard, replica }).await?;
+                outcome.changes.push(ReplicaChange::Forget { replica });
             }
-            Step::Forget => outcome.changes.push(Change::Forget { replica }),
+            ReplicaStep::Forget => outcome.changes.push(ReplicaChange::Forget { replica }),
         }
         Ok(())
     }
 
     /// Returns whether a replica is lost: its node has long reported so, or its leader has lost
     /// contact and a probe confirms that it does not run.
-    async fn is_lost(&self, job: &Job, recorded: Recorded, member: &v1::MemberStatus) -> bool {
+    async fn is_lost(&self, job: &ShardJob, recorded: Recorded, member: &v1::MemberStatus) -> bool {
         let expected = matches!(recorded, Recorded::Joining | Recorded::Present);
-        if expected && self.knowledge.lock().is_lost(member.replica, Instant::now()) {
+        if expected && self.observed.lock().is_lost(member.replica, Instant::now()) {
             return true;
         }
-        let unheard = u128::from(member.heard_ms) >= SILENT.as_millis();
-        if !expected || !unheard || job.silent.contains(&member.node) {
+        let no_contact = u128::from(member.heard_ms) >= UNREACHABLE_AFTER.as_millis();
+        if !expected || !no_contact || job.silent.contains(&member.node) {
             return false;
         }
         let (id, node) = (member.replica, member.node);
         let replica = v1::Replica { id, node, ..Default::default() };
-        let told = self.probe(job.shard.id, replica, PUBLISH_TIMEOUT).await;
-        told.is_some_and(|told| is_lost_role(&told.role))
+        let reply = self.probe(job.shard.id, replica, PUBLISH_TIMEOUT).await;
+        reply.is_some_and(|reply| is_lost_role(&reply.role))
     }
 
     /// Sends a membership command to a group's leader. The error carries a leader hint, if any.
@@ -426,26 +438,26 @@ impl Cluster {
             true => Ok(self.change_members(asked).await),
             false => {
                 let kind = Kind::ChangeMembers(asked);
-                self.commands.command(Target::Node(node), kind, COMMAND_TIMEOUT).await
+                self.commands.command(CommandTarget::Node(node), kind, COMMAND_TIMEOUT).await
             }
         };
-        let told = answer.map_err(|lost| (lost.why, None))?;
-        if !told.error.is_empty() {
-            let instead = (told.ask_node != 0).then_some(NodeId(told.ask_node));
-            return Err((told.error, instead));
+        let reply = answer.map_err(|lost| (lost.why, None))?;
+        if !reply.error.is_empty() {
+            let instead = (reply.ask_node != 0).then_some(NodeId(reply.ask_node));
+            return Err((reply.error, instead));
         }
-        v1::GroupStatus::decode(told.body).map_err(|error| (error.to_string(), None))
+        v1::GroupStatus::decode(reply.body).map_err(|error| (error.to_string(), None))
     }
 
     /// Records changes. Returns the map to publish, if there were any.
-    async fn record(&self, changes: &[Change]) -> Option<v1::ShardMap> {
+    async fn record(&self, changes: &[ReplicaChange]) -> Option<v1::ShardMap> {
         if changes.is_empty() {
             return None;
         }
         let recorded = self.records.change_all(|snapshot| {
             let mut changed = false;
             for change in changes {
-                changed |= enter(snapshot, change);
+                changed |= apply_change(snapshot, change);
             }
             Ok(changed)
         });
@@ -459,19 +471,19 @@ impl Cluster {
     }
 }
 
-impl Job {
+impl ShardJob {
     fn next(
         &self,
         replica: u64,
         node: u64,
         recorded: Recorded,
-        member: Membership,
+        member: MemberState,
         lost: bool,
-    ) -> Step {
-        let home = self.homes.get(&node).copied().unwrap_or(Home::Gone);
+    ) -> ReplicaStep {
+        let home = self.liveness.get(&node).copied().unwrap_or(NodeLiveness::Gone);
         let (made, stuck) = (self.made.contains(&replica), self.stuck.contains(&replica));
         let becomes_voter = self.becomes_voter(replica);
-        next(Seen { recorded, member, home, made, lost, stuck, becomes_voter })
+        next(ReplicaFacts { recorded, member, liveness: home, made, lost, stuck, becomes_voter })
     }
 
     /// Returns the voter that a replica replaces, or 0.
@@ -489,21 +501,21 @@ impl Job {
     }
 }
 
-impl Tending {
+impl Reconciler {
     /// Absorbs the result of a shard's turn. Returns the changes to record.
-    fn learn(&mut self, outcome: Outcome) -> Vec<Change> {
+    fn absorb(&mut self, outcome: ShardOutcome) -> Vec<ReplicaChange> {
         let (now, shard) = (Instant::now(), outcome.shard);
-        self.under_way.remove(&shard);
-        outcome.made.iter().for_each(|replica| self.patience.asked(now, *replica, false));
-        outcome.refused.iter().for_each(|replica| self.patience.asked(now, *replica, true));
-        for (replica, matched) in outcome.held {
-            self.patience.holds(now, replica, matched);
+        self.in_flight.remove(&shard);
+        outcome.made.iter().for_each(|replica| self.backoff.note_create(now, *replica, false));
+        outcome.refused.iter().for_each(|replica| self.backoff.note_create(now, *replica, true));
+        for (replica, matched) in outcome.matched {
+            self.backoff.note_matched(now, replica, matched);
         }
-        for (node, lost) in outcome.gave_up {
-            self.patience.gave_up(now, shard, node, lost);
+        for (node, lost) in outcome.abandoned {
+            self.backoff.note_abandoned(now, shard, node, lost);
         }
         self.made.extend(outcome.made);
-        self.let_go.extend(outcome.let_go);
+        self.removed.extend(outcome.removed);
         match outcome.leader {
             Some(leader) => {
                 self.leaders.insert(shard, leader);
@@ -519,9 +531,9 @@ impl Tending {
 
     /// Returns whether the balancer is due. A new controller waits for node reports, to learn which
     /// disks are full.
-    fn acts(&self, known: &Knowledge, now: Instant) -> bool {
-        let is_early = self.acted.is_some_and(|(at, took)| {
-            now.duration_since(at) < ACT_INTERVAL.max(took.saturating_mul(ACT_TIMES))
+    fn balance_due(&self, known: &ObservedState, now: Instant) -> bool {
+        let is_early = self.balanced_at.is_some_and(|(at, took)| {
+            now.duration_since(at) < BALANCE_INTERVAL.max(took.saturating_mul(BALANCE_IDLE_FACTOR))
         });
         !is_early && !known.reported.is_empty()
     }
@@ -529,28 +541,28 @@ impl Tending {
     /// Drops replicas that are no longer in the `leaving` record.
     fn forget_gone(&mut self, leaving: &[peer::LeavingReplica]) {
         let leaving: BTreeSet<u64> = leaving.iter().map(|leaving| leaving.replica).collect();
-        self.let_go.retain(|replica| leaving.contains(replica));
+        self.removed.retain(|replica| leaving.contains(replica));
     }
 
-    fn outlook(&self) -> Outlook {
+    fn constraints(&self) -> Constraints {
         let now = Instant::now();
-        Outlook {
+        Constraints {
             silent: self.silent.clone(),
-            avoided: self.patience.avoided(now),
-            stalled: self.patience.stalled(now),
-            ..Outlook::default()
+            avoided: self.backoff.avoided(now),
+            stalled: self.backoff.stalled(now),
+            ..Constraints::default()
         }
     }
 }
 
 /// Withdraws joining replicas that are stuck or on dead nodes, which needs no reply from the group.
-fn given_up(job: &Job, outcome: &mut Outcome) {
-    for (replica, node, recorded) in concerned(job, &v1::GroupStatus::default()) {
-        if job.next(replica, node, recorded, Membership::NotAsked, false) == Step::Withdraw {
+fn given_up(job: &ShardJob, outcome: &mut ShardOutcome) {
+    for (replica, node, recorded) in candidates(job, &v1::GroupStatus::default()) {
+        if job.next(replica, node, recorded, MemberState::NotRead, false) == ReplicaStep::Withdraw {
             let (shard, stray) = (job.shard.id, false);
-            outcome.changes.push(Change::Withdraw { shard, replica, node, stray });
+            outcome.changes.push(ReplicaChange::Withdraw { shard, replica, node, stray });
             if job.stuck.contains(&replica) {
-                outcome.gave_up.push((node, false));
+                outcome.abandoned.push((node, false));
             }
         }
     }
@@ -558,14 +570,14 @@ fn given_up(job: &Job, outcome: &mut Outcome) {
 
 /// Returns the replicas that may need a step. Leaving ones come first, since a joining one may need
 /// their node.
-fn concerned(job: &Job, group: &v1::GroupStatus) -> Vec<(u64, u64, Recorded)> {
+fn candidates(job: &ShardJob, group: &v1::GroupStatus) -> Vec<(u64, u64, Recorded)> {
     let leaving =
         job.leaving.iter().map(|leaving| (leaving.replica, leaving.node, Recorded::Leaving));
     let known = job.shard.replicas.iter().filter(|replica| !is_voter(replica) || replica.goes);
     let known = known.map(|replica| {
         let recorded = match (replica.joining, replica.goes) {
             (true, _) => Recorded::Joining,
-            (false, true) => Recorded::Going,
+            (false, true) => Recorded::Retiring,
             (false, false) => Recorded::Present,
         };
         (replica.id, replica.node, recorded)
@@ -581,7 +593,7 @@ fn concerned(job: &Job, group: &v1::GroupStatus) -> Vec<(u64, u64, Recorded)> {
 }
 
 /// Returns the map change needed to match the group's quorum-confirmed voters.
-fn voters_changed(shard: &v1::Shard, group: &v1::GroupStatus) -> Option<Change> {
+fn voters_changed(shard: &v1::Shard, group: &v1::GroupStatus) -> Option<ReplicaChange> {
     if group.joint || group.epoch < shard.epoch {
         return None;
     }
@@ -590,21 +602,21 @@ fn voters_changed(shard: &v1::Shard, group: &v1::GroupStatus) -> Option<Change> 
     let known = shard.replicas.iter().filter(|replica| is_voter(replica));
     let known: BTreeSet<(u64, u64)> = known.map(|replica| (replica.id, replica.node)).collect();
     let voters_differ = !voters.is_empty() && voters != known;
-    voters_differ.then(|| Change::Voters {
+    voters_differ.then(|| ReplicaChange::Voters {
         shard: shard.id,
         epoch: group.epoch,
         voters: voters.into_iter().collect(),
     })
 }
 
-fn membership(member: &v1::MemberStatus) -> Membership {
+fn membership(member: &v1::MemberStatus) -> MemberState {
     if member.role() == v1::ReplicaRole::Voter {
-        return Membership::Voter;
+        return MemberState::Voter;
     }
     let near = member.lag_entries <= CAUGHT_UP_ENTRIES
         && u128::from(member.lag_ms) <= CAUGHT_UP_LAG.as_millis();
     // The lag of a learner that has never responded is unknown.
-    Membership::Learner { caught_up: member.matched_index > 0 && near }
+    MemberState::Learner { caught_up: member.matched_index > 0 && near }
 }
 
 #[cfg(test)]
@@ -612,18 +624,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_controller_begins_nothing_before_nodes_have_said_how_they_are() {
-        let (mut tending, mut known, now) =
-            (Tending::default(), Knowledge::default(), Instant::now());
-        assert!(!tending.acts(&known, now));
-        known.learn(1, &peer::NodeReport::default(), now);
-        assert!(tending.acts(&known, now));
-        tending.acted = Some((now, Duration::ZERO));
-        assert!(!tending.acts(&known, now), "it has just run");
-        assert!(tending.acts(&known, now + ACT_INTERVAL));
+    fn new_controller_waits_for_node_reports() {
+        let (mut state, mut known, now) =
+            (Reconciler::default(), ObservedState::default(), Instant::now());
+        assert!(!state.balance_due(&known, now));
+        known.apply_report(1, &peer::NodeReport::default(), now);
+        assert!(state.balance_due(&known, now));
+        state.balanced_at = Some((now, Duration::ZERO));
+        assert!(!state.balance_due(&known, now), "it has just run");
+        assert!(state.balance_due(&known, now + BALANCE_INTERVAL));
         // Otherwise planning a large cluster would occupy a whole core.
-        tending.acted = Some((now, ACT_INTERVAL));
-        assert!(!tending.acts(&known, now + 19 * ACT_INTERVAL));
-        assert!(tending.acts(&known, now + 20 * ACT_INTERVAL));
+        state.balanced_at = Some((now, BALANCE_INTERVAL));
+        assert!(!state.balance_due(&known, now + 19 * BALANCE_INTERVAL));
+        assert!(state.balance_due(&known, now + 20 * BALANCE_INTERVAL));
     }
 }

@@ -24,13 +24,16 @@ use peer::ReshapeStep;
 use v1::{MergeStep, OperationState, SplitStep};
 
 pub(super) use self::enter::{
-    SplitWork, begin_merge, begin_split, begin_undo, by_itself, check_free, check_merge, enter,
+    SplitSpec, apply_change, begin_merge, begin_split, begin_undo, check_free, check_merge,
+    set_automatic,
 };
-pub(super) use self::hold::{around, behind};
+pub(super) use self::hold::{failpoint_after, failpoints_around};
 use self::merge::is_voter;
-pub(super) use self::merge::{apart, are_neighbours, check_size, has_taken, is_decided, needed_by};
+pub(super) use self::merge::{
+    are_neighbours, check_size, colocation_moves, has_absorbed, is_decided, needed_by,
+};
 use super::members::is_lost_role;
-use crate::records::Snapshot;
+use crate::records::RecordSet;
 use crate::records::operations::has_ended;
 
 /// Time for which the right shard may be frozen before the merge is cancelled.
@@ -38,7 +41,7 @@ pub(super) const FREEZE_MAX_MS: u64 = 500;
 /// Attempts before a split or merge fails.
 const ATTEMPTS_MAX: u32 = 5;
 /// Base backoff after a merge attempt was cancelled automatically; doubles each time.
-const AGAIN_AFTER_MS: u64 = 1_000;
+const BACKOFF_MS: u64 = 1_000;
 /// Time limit for both shards to get ready to freeze, since their repairs and other automatic
 /// operations wait meanwhile. Cleanup done so far is kept.
 const PREPARE_MAX_MS: u64 = 10 * 60_000;
@@ -51,14 +54,14 @@ const LAG_MAX: u64 = 1_000;
 pub(super) const PAUSE_MAX_MS: u64 = 10_000;
 const PAUSE_WAIT_MAX_MS: u64 = 5 * 60_000;
 /// Status message during that wait.
-const PAUSES: &str = "splits and merges on a node run one by one, some seconds apart";
+const PACING_MESSAGE: &str = "splits and merges on a node run one by one, some seconds apart";
 /// Bits of a merge id that hold the attempt number.
 const ATTEMPT_BITS: u32 = 8;
 const _: () = assert!(ATTEMPTS_MAX < 1 << ATTEMPT_BITS);
 
 /// Observed state of an operation's replicas and nodes.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Seen {
+pub(super) struct ReshapeFacts {
     /// Status by replica id.
     pub(super) replicas: BTreeMap<u64, v1::GroupStatus>,
     /// Unreachable nodes.
@@ -74,10 +77,10 @@ pub(super) struct Seen {
     /// Wall clock.
     pub(super) now_ms: u64,
     /// Pause at each failpoint, in tests.
-    pub(super) hold_ms: u64,
+    pub(super) failpoint_ms: u64,
 }
 
-impl Seen {
+impl ReshapeFacts {
     /// Returns the status of a shard's most advanced replica.
     pub(super) fn shard(&self, shard: u64) -> Option<&v1::GroupStatus> {
         let its = self.replicas.values().filter(|status| status.shard == shard && status.epoch > 0);
@@ -108,15 +111,15 @@ impl Seen {
 
 /// Next action of a split or merge.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Next {
+pub(super) enum Action {
     /// Wait, for the given reason.
     Wait(String),
     /// Poll again shortly.
-    Look,
+    Poll,
     /// Send a command to a group's leader.
-    Ask(Box<peer::Reshape>),
+    Send(Box<peer::Reshape>),
     /// Transfer a shard's leadership.
-    HandOver {
+    Transfer {
         /// The shard.
         shard: u64,
         /// Current leader node.
@@ -125,12 +128,12 @@ pub(super) enum Next {
         to: u64,
     },
     /// Change the records.
-    Enter(Entry),
+    Record(ReshapeChange),
 }
 
 /// A change of the records.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Entry {
+pub(super) enum ReshapeChange {
     /// Allocates the child's ids, ignoring these replicas that await deletion on unreachable nodes.
     PlanSplit { left_behind: BTreeSet<u64> },
     /// Puts both halves in the map. The parent's leader node most likely leads the child too.
@@ -164,36 +167,36 @@ pub(super) enum Entry {
 /// Step and attempt that a change of the records requires. On a mismatch another controller was
 /// faster, and the observations behind the change are stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct On {
+pub(super) struct Precondition {
     step: i32,
     attempts: u32,
 }
 
-impl On {
+impl Precondition {
     pub(super) fn of(operation: &v1::ClusterOperation) -> Self {
         match (&operation.split, &operation.merge) {
-            (Some(split), _) => On { step: split.step, attempts: split.attempts },
-            (None, Some(merge)) => On { step: merge.step, attempts: merge.attempts },
-            (None, None) => On { step: 0, attempts: 0 },
+            (Some(split), _) => Precondition { step: split.step, attempts: split.attempts },
+            (None, Some(merge)) => Precondition { step: merge.step, attempts: merge.attempts },
+            (None, None) => Precondition { step: 0, attempts: 0 },
         }
     }
 }
 
-fn failed(why: impl Into<String>) -> Next {
-    Next::Enter(Entry::End { state: OperationState::Failed, message: why.into() })
+fn failed(why: impl Into<String>) -> Action {
+    Action::Record(ReshapeChange::End { state: OperationState::Failed, message: why.into() })
 }
 
-fn cancelled() -> Next {
-    Next::Enter(Entry::End { state: OperationState::Cancelled, message: String::new() })
+fn cancelled() -> Action {
+    Action::Record(ReshapeChange::End { state: OperationState::Cancelled, message: String::new() })
 }
 
-fn wait(why: impl Into<String>) -> Next {
-    Next::Wait(why.into())
+fn wait(why: impl Into<String>) -> Action {
+    Action::Wait(why.into())
 }
 
 /// Returns the replicas to probe before the next decision.
-pub(super) fn asked(
-    snapshot: &Snapshot,
+pub(super) fn to_probe(
+    snapshot: &RecordSet,
     operation: &v1::ClusterOperation,
 ) -> Vec<(u64, v1::Replica)> {
     let of = |id: u64| {
@@ -216,7 +219,11 @@ pub(super) fn asked(
 }
 
 /// Decides the next action.
-pub(super) fn next(snapshot: &Snapshot, operation: &v1::ClusterOperation, seen: &Seen) -> Next {
+pub(super) fn next(
+    snapshot: &RecordSet,
+    operation: &v1::ClusterOperation,
+    seen: &ReshapeFacts,
+) -> Action {
     match (&operation.split, &operation.merge) {
         (Some(split), _) => split_next(snapshot, operation, split, seen),
         (None, Some(merge)) => merge::next(snapshot, operation, merge, seen),
@@ -224,13 +231,13 @@ pub(super) fn next(snapshot: &Snapshot, operation: &v1::ClusterOperation, seen: 
     }
 }
 
-fn find(snapshot: &Snapshot, id: u64) -> Option<&v1::Shard> {
+fn find(snapshot: &RecordSet, id: u64) -> Option<&v1::Shard> {
     snapshot.map.shards.iter().find(|shard| shard.id == id)
 }
 
 /// Returns whether a shard has joining or leaving replicas. Former members on unreachable nodes do
 /// not count.
-fn moves(snapshot: &Snapshot, shard: &v1::Shard, left_behind: &BTreeSet<u64>) -> bool {
+fn moves(snapshot: &RecordSet, shard: &v1::Shard, left_behind: &BTreeSet<u64>) -> bool {
     let changes = |replica: &v1::Replica| replica.joining || replica.becomes_voter || replica.goes;
     let leaves = |leaving: &peer::LeavingReplica| {
         leaving.shard == shard.id && !left_behind.contains(&leaving.replica)
@@ -241,7 +248,7 @@ fn moves(snapshot: &Snapshot, shard: &v1::Shard, left_behind: &BTreeSet<u64>) ->
 /// Returns whether an operation must wait because one of its nodes is reshaping other shards or
 /// just did. A reshape creates stores and triggers compactions and route refreshes; an unbroken
 /// series would slow every request.
-fn pauses(snapshot: &Snapshot, operation: &v1::ClusterOperation, now_ms: u64) -> bool {
+fn must_pace(snapshot: &RecordSet, operation: &v1::ClusterOperation, now_ms: u64) -> bool {
     let Some(shard) = shard_of(snapshot, operation) else { return false };
     let pause_ms = snapshot.operations.split_pause_ms();
     let disturbs = |known: &&v1::ClusterOperation| {
@@ -268,7 +275,7 @@ fn pauses(snapshot: &Snapshot, operation: &v1::ClusterOperation, now_ms: u64) ->
 }
 
 /// Returns the parent of a split or the left shard of a merge.
-fn shard_of<'a>(snapshot: &'a Snapshot, known: &v1::ClusterOperation) -> Option<&'a v1::Shard> {
+fn shard_of<'a>(snapshot: &'a RecordSet, known: &v1::ClusterOperation) -> Option<&'a v1::Shard> {
     match (&known.split, &known.merge) {
         (Some(split), _) => find(snapshot, split.shard),
         (None, merge) => find(snapshot, merge.as_ref()?.left),
@@ -289,11 +296,11 @@ fn is_paused(operation: &v1::ClusterOperation) -> bool {
 }
 
 fn split_next(
-    snapshot: &Snapshot,
+    snapshot: &RecordSet,
     operation: &v1::ClusterOperation,
     split: &v1::ShardSplit,
-    seen: &Seen,
-) -> Next {
+    seen: &ReshapeFacts,
+) -> Action {
     let Some(shard) = find(snapshot, split.shard) else {
         return failed(format!("there is no shard s{} any more", split.shard));
     };
@@ -308,10 +315,10 @@ fn split_next(
             {
                 wait("waiting for the shard's replica moves to finish")
             }
-            () if pauses(snapshot, operation, seen.now_ms) => wait(PAUSES),
+            () if must_pace(snapshot, operation, seen.now_ms) => wait(PACING_MESSAGE),
             () => {
                 let left_behind = seen.left_behind.clone();
-                Next::Enter(Entry::PlanSplit { left_behind })
+                Action::Record(ReshapeChange::PlanSplit { left_behind })
             }
         };
     }
@@ -321,20 +328,20 @@ fn split_next(
     if group.epoch > split.epoch && group.end == split.at {
         // Any replica of the child knows its initial epoch.
         return match seen.shard(split.child) {
-            Some(child) => Next::Enter(Entry::Split {
+            Some(child) => Action::Record(ReshapeChange::Split {
                 epoch: group.epoch,
                 child_epoch: child.epoch,
                 leader: seen.leader(split.shard),
             }),
-            None => Next::Look,
+            None => Action::Poll,
         };
     }
     if group.epoch > split.epoch {
-        return Next::Enter(Entry::SplitAgain { epoch: group.epoch });
+        return Action::Record(ReshapeChange::SplitAgain { epoch: group.epoch });
     }
-    let order = match operation.cancelling {
+    let command = match operation.cancelling {
         // Raises the epoch, which fences earlier commands.
-        true => order(operation, split.shard, ReshapeStep::Thaw, split.epoch),
+        true => command(operation, split.shard, ReshapeStep::Thaw, split.epoch),
         false => {
             let pair = |child: &v1::Replica| peer::ReplicaPair {
                 replica: child.replaces,
@@ -344,14 +351,14 @@ fn split_next(
                 at: split.at,
                 other: split.child,
                 replicas: split.replicas.iter().map(pair).collect(),
-                ..order(operation, split.shard, ReshapeStep::Split, split.epoch)
+                ..command(operation, split.shard, ReshapeStep::Split, split.epoch)
             }
         }
     };
-    Next::Ask(Box::new(order))
+    Action::Send(Box::new(command))
 }
 
-fn order(
+fn command(
     operation: &v1::ClusterOperation,
     shard: u64,
     step: ReshapeStep,
@@ -363,7 +370,7 @@ fn order(
 
 /// Returns the unique, increasing id under which groups know this attempt.
 fn attempt(operation: &v1::ClusterOperation) -> u64 {
-    operation.id << ATTEMPT_BITS | u64::from(On::of(operation).attempts)
+    operation.id << ATTEMPT_BITS | u64::from(Precondition::of(operation).attempts)
 }
 
 #[cfg(test)]

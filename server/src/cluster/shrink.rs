@@ -10,59 +10,59 @@ use coracle_proto::v1;
 use coracle_raft::group::MERGE_BYTES_MAX;
 use tokio::time::Instant;
 
-use super::knowledge::Knowledge;
-use super::reshape::{are_neighbours, begin_merge, by_itself};
+use super::knowledge::ObservedState;
+use super::reshape::{are_neighbours, begin_merge, set_automatic};
 use crate::records::operations::has_ended;
-use crate::records::{Operations, Snapshot};
+use crate::records::{Operations, RecordSet};
 
 /// Interval between checks.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for which two shards must be small and idle. Load varies over the day, and splitting again
 /// costs more than a spare shard.
 const QUIET_FOR: Duration = Duration::from_secs(3_600);
 /// Initial backoff after a pair could not be merged.
-const AGAIN_AFTER: Duration = Duration::from_secs(3_600);
+const BACKOFF_MIN: Duration = Duration::from_secs(3_600);
 /// Maximum backoff. It doubles with each failed or cancelled merge of the pair.
-const AGAIN_MAX: Duration = Duration::from_secs(24 * 3_600);
+const BACKOFF_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Divisor of the split thresholds that limits a pair's combined size and load, so that the result
 /// is not split again immediately.
-const PART: u64 = 4;
+const THRESHOLD_DIVISOR: u64 = 4;
 
 /// Two adjacent shards.
 type Pair = (u64, u64);
 
 /// The controller's in-memory state for automatic merges.
 #[derive(Debug, Default)]
-pub(super) struct Shrinking {
-    looked: Option<Instant>,
+pub(super) struct AutoMerge {
+    checked_at: Option<Instant>,
     /// Time at which each pair became small and idle.
     quiet: BTreeMap<Pair, Instant>,
     /// Time of each pair's last refused merge.
     refused: BTreeMap<Pair, Instant>,
 }
 
-impl Shrinking {
+impl AutoMerge {
     /// Returns the next pair to merge.
     pub(super) fn next(
         &mut self,
-        snapshot: &Snapshot,
-        known: &Knowledge,
+        snapshot: &RecordSet,
+        known: &ObservedState,
         (now, now_ms): (Instant, u64),
     ) -> Option<Pair> {
-        if self.looked.is_some_and(|at| now.duration_since(at) < LOOK_INTERVAL) {
+        if self.checked_at.is_some_and(|at| now.duration_since(at) < CHECK_INTERVAL) {
             return None;
         }
-        self.looked = Some(now);
+        self.checked_at = Some(now);
         let small = small(snapshot, known);
         self.quiet.retain(|pair, _| small.contains_key(pair));
         for pair in small.keys() {
             self.quiet.entry(*pair).or_insert(now);
         }
         self.refused
-            .retain(|pair, at| small.contains_key(pair) && now.duration_since(*at) < AGAIN_AFTER);
+            .retain(|pair, at| small.contains_key(pair) && now.duration_since(*at) < BACKOFF_MIN);
         // One at a time, like splits.
         let idle = snapshot.operations.active().next().is_none();
-        if snapshot.operations.manual || !idle || !known.has_settled(snapshot, now) {
+        if snapshot.operations.manual || !idle || !known.is_stable(snapshot, now) {
             return None;
         }
         let is_due = |pair: &Pair| {
@@ -96,18 +96,18 @@ pub(super) fn may_begin(operations: &Operations, pair: Pair, now_ms: u64) -> Opt
     if last.state() == v1::OperationState::Done {
         return Some(0);
     }
-    let wait = AGAIN_AFTER.saturating_mul(1 << last.failures.min(16)).min(AGAIN_MAX);
+    let wait = BACKOFF_MIN.saturating_mul(1 << last.failures.min(16)).min(BACKOFF_MAX);
     let wait = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
     let is_over = now_ms >= last.ended_ms.saturating_add(wait);
     is_over.then(|| last.failures.saturating_add(1))
 }
 
 /// Records an automatic merge, or returns why it cannot start.
-pub(super) fn begin(snapshot: &mut Snapshot, pair: Pair, now_ms: u64) -> Result<u64, String> {
+pub(super) fn begin(snapshot: &mut RecordSet, pair: Pair, now_ms: u64) -> Result<u64, String> {
     let failures = may_begin(&snapshot.operations, pair, now_ms);
     let failures = failures.ok_or("a merge of this pair recently failed or was cancelled")?;
     let id = begin_merge(snapshot, pair, 0, now_ms)?;
-    by_itself(snapshot, id, true);
+    set_automatic(snapshot, id, true);
     let begun = snapshot.operations.list.iter_mut().find(|known| known.id == id);
     begun.into_iter().for_each(|begun| begun.failures = failures);
     Ok(id)
@@ -115,22 +115,22 @@ pub(super) fn begin(snapshot: &mut Snapshot, pair: Pair, now_ms: u64) -> Result<
 
 /// Returns the small, idle pairs with their sizes. Empty unless there are more shards than
 /// requested.
-fn small(snapshot: &Snapshot, known: &Knowledge) -> BTreeMap<Pair, u64> {
+fn small(snapshot: &RecordSet, known: &ObservedState) -> BTreeMap<Pair, u64> {
     let ring: Vec<&v1::Shard> = snapshot.map.shards.iter().filter(|shard| shard.id != 0).collect();
     let asked_for = snapshot.operations.shards_asked;
     // The requested count is unknown in clusters that predate the field.
     if asked_for == 0 || ring.len() as u64 <= asked_for {
         return BTreeMap::new();
     }
-    let most_bytes = (snapshot.operations.split_bytes() / PART).min(MERGE_BYTES_MAX);
-    let most_load = snapshot.operations.split_load() / PART;
+    let most_bytes = (snapshot.operations.split_bytes() / THRESHOLD_DIVISOR).min(MERGE_BYTES_MAX);
+    let most_load = snapshot.operations.split_load() / THRESHOLD_DIVISOR;
     // A merge copies one shard on every node.
-    let has_room = |shard: &v1::Shard| {
+    let has_space = |shard: &v1::Shard| {
         shard.replicas.iter().all(|replica| !known.full.contains(&replica.node))
     };
-    let pairs = ring
-        .windows(2)
-        .filter(|pair| are_neighbours(pair[0], pair[1]) && has_room(pair[0]) && has_room(pair[1]));
+    let pairs = ring.windows(2).filter(|pair| {
+        are_neighbours(pair[0], pair[1]) && has_space(pair[0]) && has_space(pair[1])
+    });
     let together = pairs.filter_map(|pair| {
         let (left, right) = (pair[0].id, pair[1].id);
         // An unknown size does not count as small.

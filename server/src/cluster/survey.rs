@@ -10,33 +10,33 @@ use bytes::Bytes;
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE, META_SHARD, NodeId, Shard};
 use coracle_proto::{peer, v1};
 use coracle_raft::group::Group;
-use coracle_raft::host::Condition;
-use coracle_raft::leadership::Standing;
+use coracle_raft::host::ReplicaCondition;
+use coracle_raft::leadership::RaftRole;
 use coracle_storage::ReplicaId;
 use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::knowledge::{BalancingSet, last_heard};
+use super::knowledge::{BalancerSettings, contact_age};
 use super::members::{ABSENT, DAMAGED, STOPPED, member_statuses};
-use super::{Cluster, PUBLISH_TIMEOUT, Target};
+use super::{CommandTarget, Controller, PUBLISH_TIMEOUT};
 
 /// Interval between polls.
-const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Cluster {
+impl Controller {
     /// Polls all nodes while this node is the controller.
-    pub(super) async fn survey(&self, stop: &CancellationToken) {
+    pub(super) async fn poll_nodes(&self, stop: &CancellationToken) {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(SURVEY_INTERVAL) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
             if self.leads_meta() {
                 tokio::select! {
                     () = stop.cancelled() => return,
-                    () = self.ask_all() => {}
+                    () = self.collect_reports() => {}
                 }
             }
         }
@@ -45,24 +45,27 @@ impl Cluster {
     /// Returns whether this node leads the meta group.
     pub(crate) fn leads_meta(&self) -> bool {
         let group = self.host.group(META_SHARD);
-        group.is_some_and(|group| group.status().state == Standing::Leader)
+        group.is_some_and(|group| group.status().state == RaftRole::Leader)
     }
 
     /// Returns the balancer settings if this node is the controller.
-    pub fn balancing_set(&self) -> BalancingSet {
-        self.knowledge.lock().set
+    pub fn balancer_settings(&self) -> BalancerSettings {
+        self.observed.lock().settings
     }
 
-    async fn ask_all(&self) {
+    async fn collect_reports(&self) {
         let Some(map) = self.map.current() else { return };
         let own = self.membership.identity().map(|(_, node)| node);
         let ask = map.nodes().map(|node| node.id).map(|node| async move {
             let probe = peer::Probe { node: true, ..Default::default() };
             let answer = match own == Some(node) {
-                true => self.answer_probe(probe),
+                true => self.handle_probe(probe),
                 false => {
                     let kind = Kind::Probe(probe);
-                    self.commands.command(Target::Node(node), kind, PUBLISH_TIMEOUT).await.ok()?
+                    self.commands
+                        .command(CommandTarget::Node(node), kind, PUBLISH_TIMEOUT)
+                        .await
+                        .ok()?
                 }
             };
             let report = match answer.body.is_empty() {
@@ -78,14 +81,14 @@ impl Cluster {
             return;
         }
         let now = Instant::now();
-        let mut known = self.knowledge.lock();
+        let mut known = self.observed.lock();
         let mut leaders: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
         for (node, report) in reports.into_iter().flatten() {
             let Some(report) = report else {
                 known.starting.entry(node.0).or_insert(now);
                 continue;
             };
-            for (shard, term) in known.learn(node.0, &report, now) {
+            for (shard, term) in known.apply_report(node.0, &report, now) {
                 let leader = leaders.entry(shard).or_default();
                 *leader = (term, node.0).max(*leader);
             }
@@ -102,13 +105,13 @@ impl Cluster {
         let replicas = self.replica_statuses(false);
         let map = self.map.current();
         let up = self.started.elapsed();
-        let heard = map.iter().flat_map(|map| map.nodes()).filter_map(|node| {
-            let silence = last_heard(self.commands.silence(node.id), up);
+        let contacts = map.iter().flat_map(|map| map.nodes()).filter_map(|node| {
+            let silence = contact_age(self.commands.since_contact(node.id), up);
             let silent_ms = u64::try_from(silence.as_millis()).ok()?;
             Some(peer::NodeHeard { node: node.id.0, silent_ms })
         });
         peer::NodeReport {
-            heard: heard.collect(),
+            heard: contacts.collect(),
             disk_free_bytes: space.map_or(0, |space| space.free_bytes),
             disk_total_bytes: space.map_or(0, |space| space.total_bytes),
             disk_reserve_bytes: self.disk_reserve,
@@ -122,7 +125,7 @@ impl Cluster {
         let groups = self.host.groups();
         self.loads.retain(|shard| groups.iter().any(|group| group.shard() == shard));
         let running = groups.iter().map(|group| self.replica_status(group, members));
-        running.chain(self.lost()).collect()
+        running.chain(self.lost_replicas()).collect()
     }
 
     /// Returns the status of a local replica.
@@ -134,12 +137,12 @@ impl Cluster {
             shard: group.shard().0,
             replica: group.replica().0,
             role: match status.state {
-                Standing::Leader => "leader",
-                Standing::Stopped => STOPPED,
+                RaftRole::Leader => "leader",
+                RaftRole::Stopped => STOPPED,
                 _ if group.is_damaged() => DAMAGED,
-                Standing::Follower => "follower",
-                Standing::Candidate => "candidate",
-                Standing::Learner => "learner",
+                RaftRole::Follower => "follower",
+                RaftRole::Candidate => "candidate",
+                RaftRole::Learner => "learner",
             }
             .to_owned(),
             term: status.term,
@@ -158,7 +161,7 @@ impl Cluster {
             merging: merge.merging.unwrap_or(0),
             frozen_for: merge.frozen.map_or(0, |frozen| frozen.merge),
             frozen_at: merge.frozen.map_or(0, |frozen| frozen.index),
-            foreign_free: merge.foreign_free.unwrap_or(0),
+            foreign_free: merge.clean_epoch.unwrap_or(0),
             absorbed: merge.absorbed.map_or(0, |absorbed| absorbed.merge),
             absorbed_durable: merge.absorbed.is_some_and(|absorbed| absorbed.flushed),
         }
@@ -166,15 +169,15 @@ impl Cluster {
 
     /// Returns the replicas that the map places here but that do not run. Only voters are reported
     /// absent: learners may be in the middle of creation or removal.
-    fn lost(&self) -> Vec<v1::GroupStatus> {
+    fn lost_replicas(&self) -> Vec<v1::GroupStatus> {
         let own = self.membership.identity().map(|(_, node)| node);
         let (Some(map), Some(own)) = (self.map.current(), own) else { return Vec::new() };
         let here = |shard: &Shard| {
             let replica = shard.replica_on(own)?;
             let votes = shard.voters().any(|voter| voter.id == replica.id) && !shard.forming;
             let role = match self.host.condition(ReplicaId(replica.id.0)) {
-                Condition::Damaged if self.host.group(shard.id).is_none() => DAMAGED,
-                Condition::Absent if votes && !self.is_to_come(shard) => ABSENT,
+                ReplicaCondition::Damaged if self.host.group(shard.id).is_none() => DAMAGED,
+                ReplicaCondition::Absent if votes && !self.awaits_split(shard) => ABSENT,
                 _ => return None,
             };
             Some(v1::GroupStatus {
@@ -189,7 +192,7 @@ impl Cluster {
 
     /// Returns whether a pending split will create this shard's local replica: the local parent has
     /// not applied the split and still covers the arc.
-    pub(super) fn is_to_come(&self, shard: &Shard) -> bool {
+    pub(super) fn awaits_split(&self, shard: &Shard) -> bool {
         let holds = |group: &Arc<Group>| {
             let (held, arc) = (group.descriptor(), shard.arc.as_ref());
             let start = arc.map(|arc| arc.start().0).filter(|_| group.shard() != shard.id);

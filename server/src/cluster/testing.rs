@@ -2,7 +2,7 @@
 
 use coracle_proto::{peer, v1};
 
-use crate::records::{Operations, Snapshot};
+use crate::records::{Operations, RecordSet};
 
 pub(super) fn voter(id: u64, node: u64) -> v1::Replica {
     v1::Replica { id, node, role: v1::ReplicaRole::Voter.into(), ..Default::default() }
@@ -19,8 +19,8 @@ fn node(id: u64) -> v1::Node {
 }
 
 /// Builds records whose next replica id is 1000.
-pub(super) fn records(shards: impl Iterator<Item = v1::Shard>, nodes: u64) -> Snapshot {
-    Snapshot {
+pub(super) fn records(shards: impl Iterator<Item = v1::Shard>, nodes: u64) -> RecordSet {
+    RecordSet {
         map: v1::ShardMap {
             cluster_id: "c".to_owned(),
             epoch: 1,

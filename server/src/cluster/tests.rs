@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use coracle_proto::shard_map::ShardId;
 use coracle_raft::clock::Clock;
 use coracle_raft::error::GroupError;
-use coracle_raft::host::{LogBudget, Options};
+use coracle_raft::host::{HostOptions, LogBudget};
 use coracle_raft::lease::Timing;
 use coracle_raft::observer::{Observer, Stage};
-use coracle_raft::transport::{Address, Answering, Lane, Transport, TransportError};
+use coracle_raft::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_storage::LogOptions;
 use coracle_storage::exec::{Exec, RealExec};
 use coracle_storage::fs::Fs;
@@ -25,7 +25,7 @@ use v1::ReplicaRole;
 use super::*;
 
 /// Node that is reachable and answers probes, but hangs on all other commands.
-const HANGS: u64 = 2;
+const HUNG_NODE: u64 = 2;
 /// Start of the arc of s2.
 const HALF: u64 = 1 << 63;
 
@@ -43,22 +43,22 @@ impl Clock for WallClock {
 }
 
 /// Stub transport, observer and identity for a single-replica group.
-struct Alone;
+struct Stub;
 
-impl Transport for Alone {
-    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> Answering {
+impl Transport for Stub {
+    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> ResponseFuture {
         let error = TransportError::Unreachable("no peers".to_owned());
         Box::pin(std::future::ready(Err(error)))
     }
 }
 
-impl Observer for Alone {
+impl Observer for Stub {
     fn stage(&self, _: Stage, _: Duration) {}
 
     fn elected(&self) {}
 }
 
-impl Membership for Alone {
+impl IdentityStore for Stub {
     fn identity(&self) -> Option<(String, NodeId)> {
         Some(("c".to_owned(), NodeId(1)))
     }
@@ -71,7 +71,7 @@ impl Membership for Alone {
         None
     }
 
-    fn keep_plan(&self, _: &[u8]) -> Result<(), String> {
+    fn store_plan(&self, _: &[u8]) -> Result<(), String> {
         Ok(())
     }
 
@@ -79,7 +79,7 @@ impl Membership for Alone {
 }
 
 /// Fake peers. All but one execute commands immediately.
-struct Others {
+struct FakePeers {
     /// Status of s2 according to its leader on n3.
     group: Mutex<v1::GroupStatus>,
     /// The split of s2, once it is done.
@@ -88,7 +88,7 @@ struct Others {
     maps: AtomicUsize,
 }
 
-impl Others {
+impl FakePeers {
     /// Returns a replica's status. n2 leads s1; n3 leads all other shards.
     fn replica(&self, probe: peer::Probe) -> v1::GroupStatus {
         let split = self.split.lock();
@@ -97,7 +97,7 @@ impl Others {
             shard: probe.shard,
             replica: probe.replica,
             role: "leader".to_owned(),
-            leader_node: if probe.shard == 1 { HANGS } else { 3 },
+            leader_node: if probe.shard == 1 { HUNG_NODE } else { 3 },
             epoch: if at.is_some() { 2 } else { 1 },
             end: at.unwrap_or(0),
             ..Default::default()
@@ -113,17 +113,17 @@ fn member(replica: u64, node: u64, role: ReplicaRole) -> v1::MemberStatus {
     v1::MemberStatus { replica, node, role: role.into(), matched_index: 9, ..Default::default() }
 }
 
-impl Commands for Others {
+impl PeerCommands for FakePeers {
     fn command(
         &self,
-        to: Target,
+        to: CommandTarget,
         command: Kind,
         within: Duration,
-    ) -> BoxFuture<'static, Result<peer::CommandDone, NotAnswered>> {
+    ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>> {
         let asks = matches!(command, Kind::Probe(_));
-        if to == Target::Node(NodeId(HANGS)) && !asks {
+        if to == CommandTarget::Node(NodeId(HUNG_NODE)) && !asks {
             self.maps.fetch_add(usize::from(matches!(command, Kind::Map(_))), Ordering::SeqCst);
-            let lost = NotAnswered { why: "no answer".to_owned(), was_sent: true };
+            let lost = CommandError { why: "no answer".to_owned(), was_sent: true };
             return async move {
                 sleep(within).await;
                 Err(lost)
@@ -159,17 +159,17 @@ impl Commands for Others {
         (1..=4).map(known).collect()
     }
 
-    fn silence(&self, _: NodeId) -> Option<Duration> {
+    fn since_contact(&self, _: NodeId) -> Option<Duration> {
         Some(Duration::ZERO)
     }
 
     fn forget(&self, _: NodeId) {}
 
-    fn strangers(&self) -> Vec<peer::KnownNode> {
+    fn unjoined_nodes(&self) -> Vec<peer::KnownNode> {
         Vec::new()
     }
 
-    fn hosts(&self) -> Vec<peer::KnownNode> {
+    fn seed_members(&self) -> Vec<peer::KnownNode> {
         Vec::new()
     }
 }
@@ -195,7 +195,7 @@ fn first_map() -> v1::ShardMap {
     };
     let shards = vec![
         shard(0, 0, 0, vec![voter(1, 1)]),
-        shard(1, 0, HALF, vec![voter(11, HANGS), joins(12)]),
+        shard(1, 0, HALF, vec![voter(11, HUNG_NODE), joins(12)]),
         shard(2, HALF, 0, vec![voter(21, 3), joins(22)]),
     ];
     let read_replicas = vec![v1::ReadReplicas { learners: 1, ..Default::default() }];
@@ -203,13 +203,13 @@ fn first_map() -> v1::ShardMap {
 }
 
 /// Starts a controller with this map.
-async fn start(map: v1::ShardMap) -> (Cluster, Arc<Others>) {
+async fn start(map: v1::ShardMap) -> (Controller, Arc<FakePeers>) {
     let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
     let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(1));
     let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
     let opened = Log::open(fs.clone(), exec.clone(), Path::new("/log"), options);
     let (log, recovery) = opened.expect("a new log");
-    let host = Host::new(Options {
+    let host = Host::new(HostOptions {
         shards: PathBuf::from("/shards"),
         timing: Timing::default(),
         log,
@@ -217,8 +217,8 @@ async fn start(map: v1::ShardMap) -> (Cluster, Arc<Others>) {
         engines: Arc::new(MapEngines::new(fs)),
         exec: exec.clone(),
         clock: Arc::new(WallClock),
-        transport: Arc::new(Alone),
-        observer: Arc::new(Alone),
+        transport: Arc::new(Stub),
+        observer: Arc::new(Stub),
         incarnation: 1,
         stop: CancellationToken::new(),
         on_hang: Arc::new(|| panic!("the disk hangs")),
@@ -227,17 +227,17 @@ async fn start(map: v1::ShardMap) -> (Cluster, Arc<Others>) {
     let members = vec![member(21, 3, ReplicaRole::Voter)];
     let group = v1::GroupStatus { shard: 2, epoch: 1, members, ..Default::default() };
     let (group, split) = (Mutex::new(group), Mutex::new(None));
-    let others = Arc::new(Others { group, split, maps: AtomicUsize::new(0) });
-    let cluster = Cluster {
+    let others = Arc::new(FakePeers { group, split, maps: AtomicUsize::new(0) });
+    let cluster = Controller {
         records: Arc::new(Records::new(host.clone(), Arc::new(WallClock), 7)),
         host,
         map: MapCache::new(),
         commands: others.clone(),
-        membership: Arc::new(Alone),
-        made: Mutex::default(),
-        told: Mutex::default(),
-        knowledge: Mutex::default(),
-        holding: Holding::new(Duration::ZERO, exec),
+        membership: Arc::new(Stub),
+        created: Mutex::default(),
+        acked_maps: Mutex::default(),
+        observed: Mutex::default(),
+        failpoints: Failpoints::new(Duration::ZERO, exec),
         started: Instant::now(),
         loads: Loads::new(),
         space: Arc::new(|| None),
@@ -251,12 +251,12 @@ async fn start(map: v1::ShardMap) -> (Cluster, Arc<Others>) {
         }
     };
     timeout(Duration::from_secs(20), led).await.expect("a sole voter elects itself");
-    cluster.take_first_map(map.encode_to_vec().into()).await.expect("the first map");
+    cluster.handle_first_map(map.encode_to_vec().into()).await.expect("the first map");
     (cluster, others)
 }
 
 #[tokio::test]
-async fn a_map_that_is_on_its_way_is_not_sent_again() {
+async fn map_in_flight_is_not_resent() {
     let (cluster, others) = start(first_map()).await;
     let reconcile = cluster.reconcile(CancellationToken::new());
     timeout(Duration::from_millis(1_500), reconcile).await.expect_err("the loop never ends");
@@ -264,7 +264,7 @@ async fn a_map_that_is_on_its_way_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn a_node_that_hangs_holds_up_only_its_own_shards() {
+async fn hung_node_blocks_only_its_own_shards() {
     let (cluster, _) = start(first_map()).await;
     let joins = async |shard: usize| {
         let snapshot = cluster.records.load().await.expect("meta leader");
@@ -278,20 +278,20 @@ async fn a_node_that_hangs_holds_up_only_its_own_shards() {
     // Each command to the hung node takes five seconds, and a replica needs several turns.
     let settled = timeout(Duration::from_secs(8), settled);
     tokio::select! {
-        () = cluster.tend_replicas(CancellationToken::new()) => panic!("the loop never ends"),
+        () = cluster.run_control_loops(CancellationToken::new()) => panic!("the loop never ends"),
         settled = settled => settled.expect("s2 does not wait for the hung node"),
     }
     assert!(joins(1).await, "s1 still waits");
 }
 
 #[tokio::test]
-async fn a_split_that_hangs_holds_up_no_other() {
+async fn hung_split_blocks_no_other() {
     let mut map = first_map();
     map.read_replicas.clear();
     map.shards.iter_mut().for_each(|shard| shard.replicas.truncate(1));
     let (cluster, _) = start(map).await;
     let begin = async |shard: u64, at: u64| {
-        let work = reshape::SplitWork { shard, at, ..Default::default() };
+        let work = reshape::SplitSpec { shard, at, ..Default::default() };
         let begun = cluster
             .records
             .change_all(|snapshot| reshape::begin_split(snapshot, work, 1).map(|_| true));
@@ -312,13 +312,13 @@ async fn a_split_that_hangs_holds_up_no_other() {
     };
     let stop = CancellationToken::new();
     tokio::select! {
-        () = cluster.reshape_all(&stop) => panic!("the loop never ends"),
+        () = cluster.reconcile_reshapes(&stop) => panic!("the loop never ends"),
         split = split => split.expect("s2 does not wait for the hung node"),
     }
 }
 
 #[tokio::test]
-async fn what_a_split_is_still_to_bring_is_not_lost() {
+async fn child_of_a_pending_split_is_not_lost() {
     let mut map = first_map();
     map.read_replicas.clear();
     for shard in &mut map.shards[1..] {
@@ -346,16 +346,16 @@ async fn what_a_split_is_still_to_bring_is_not_lost() {
 }
 
 #[tokio::test]
-async fn a_name_is_free_again_when_all_nodes_know_that_its_keyspace_was_deleted() {
+async fn keyspace_name_is_reusable_once_all_nodes_see_the_deletion() {
     let (cluster, _) = start(first_map()).await;
     let name = || "orders".to_owned();
     let create = async || {
         let request = v1::CreateKeyspaceRequest { name: name(), ..Default::default() };
-        cluster.create_keyspace_here(request.encode_to_vec().into()).await
+        cluster.handle_create_keyspace(request.encode_to_vec().into()).await
     };
     assert_eq!(create().await.error, "", "the name was never used");
     let delete = v1::DeleteKeyspaceRequest { name: name(), ..Default::default() };
-    let deleted = cluster.delete_keyspace_here(delete.encode_to_vec().into()).await;
+    let deleted = cluster.handle_delete_keyspace(delete.encode_to_vec().into()).await;
     assert_eq!(deleted.error, "");
     let refused = create().await;
     assert!(refused.error.starts_with("n2 ") && refused.reason.is_empty(), "{refused:?}");
@@ -369,7 +369,7 @@ async fn stalled_node_costs_init_one_timeout_per_round() {
         shard.forming = true;
         shard.replicas = (2..=4).map(|node| testing::voter(10 * shard.id + node, node)).collect();
     }
-    let round = timeout(COMMAND_TIMEOUT * 9 / 5, cluster.make_replicas(&map, false));
+    let round = timeout(COMMAND_TIMEOUT * 9 / 5, cluster.form_shards(&map, false));
     round.await.expect("the stalled node is asked once");
-    assert_eq!(*cluster.made.lock(), BTreeSet::from([13, 14, 23, 24]));
+    assert_eq!(*cluster.created.lock(), BTreeSet::from([13, 14, 23, 24]));
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::key::percent_of;
 use super::problem::{Code, Origin, Problem};
-use super::source::{Found, Layers};
+use super::source::{Layers, Setting};
 use super::value::{Value, show_bytes, show_ms};
 
 /// Minimum heartbeats per lease (the maximum election timeout). With fewer, one slow disk write
@@ -44,33 +44,33 @@ pub(super) fn check(layers: &Layers, memory_bytes: Option<u64>) -> Vec<Problem> 
 
 /// Returns the origin of the first explicitly set value: users should fix that before changing a
 /// default.
-fn blamed(found: &[&Found]) -> Origin {
+fn blamed(found: &[&Setting]) -> Origin {
     let set = found.iter().find(|found| found.origin != Origin::Default);
     set.map_or(Origin::Default, |found| found.origin.clone())
 }
 
-fn problem(code: Code, what: String, of: &[&Found], allowed: &str, mend: String) -> Problem {
-    Problem { code, what, origin: blamed(of), excerpt: None, allowed: allowed.to_owned(), mend }
+fn problem(code: Code, what: String, of: &[&Setting], allowed: &str, fix: String) -> Problem {
+    Problem { code, what, origin: blamed(of), excerpt: None, allowed: allowed.to_owned(), fix }
 }
 
-fn span<'a>(layers: &'a Layers, name: &str) -> Option<(&'a Found, Duration)> {
-    let found = layers.sound(name)?;
+fn span<'a>(layers: &'a Layers, name: &str) -> Option<(&'a Setting, Duration)> {
+    let found = layers.valid(name)?;
     match found.value {
         Value::Span(span) => Some((found, span)),
         _ => None,
     }
 }
 
-fn bytes<'a>(layers: &'a Layers, name: &str) -> Option<(&'a Found, u64)> {
-    let found = layers.sound(name)?;
+fn bytes<'a>(layers: &'a Layers, name: &str) -> Option<(&'a Setting, u64)> {
+    let found = layers.valid(name)?;
     match found.value {
         Value::Bytes(bytes) => Some((found, bytes)),
         _ => None,
     }
 }
 
-fn socket<'a>(layers: &'a Layers, name: &str) -> Option<(&'a Found, SocketAddr)> {
-    let found = layers.sound(name)?;
+fn socket<'a>(layers: &'a Layers, name: &str) -> Option<(&'a Setting, SocketAddr)> {
+    let found = layers.valid(name)?;
     match found.value {
         Value::Listen(address) => Some((found, address)),
         _ => None,
@@ -150,7 +150,7 @@ fn election_spread(layers: &Layers) -> Option<Problem> {
 }
 
 fn ports(layers: &Layers) -> Vec<Problem> {
-    let bound: Vec<(&str, &Found, SocketAddr)> = LISTENERS
+    let bound: Vec<(&str, &Setting, SocketAddr)> = LISTENERS
         .iter()
         .filter_map(|name| socket(layers, name).map(|(found, address)| (*name, found, address)))
         .filter(|(.., address)| address.port() != 0)
@@ -175,7 +175,7 @@ fn ports(layers: &Layers) -> Vec<Problem> {
 }
 
 fn insecure(layers: &Layers, name: &str) -> Option<Problem> {
-    let allowed = layers.sound("listen.insecure")?;
+    let allowed = layers.valid("listen.insecure")?;
     let (found, address) = socket(layers, name)?;
     (!address.ip().is_loopback() && allowed.value != Value::Bool(true)).then(|| {
         problem(
@@ -191,13 +191,14 @@ fn insecure(layers: &Layers, name: &str) -> Option<Problem> {
 
 /// Checks that the advertised address, by default the listener's, can be dialled.
 fn advertise(layers: &Layers, name: &str, listener: &str) -> Option<Problem> {
-    let advertised = layers.sound(name)?;
+    let advertised = layers.valid(name)?;
     let (listened, address) = socket(layers, listener)?;
     let example = format!("\"n1.example.org:{}\"", address.port().max(1));
     let (what, origin) = match &advertised.value {
-        Value::Address(told) if told.ip().is_some_and(|ip| ip.is_unspecified()) => {
-            (format!("{name} ({told}) is not an address that other machines can dial"), advertised)
-        }
+        Value::Address(explicit) if explicit.ip().is_some_and(|ip| ip.is_unspecified()) => (
+            format!("{name} ({explicit}) is not an address that other machines can dial"),
+            advertised,
+        ),
         Value::Address(_) => return None,
         _ if address.ip().is_unspecified() => (
             format!("{listener} ({address}) listens on all interfaces, and {name} is not set"),

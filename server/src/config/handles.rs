@@ -8,7 +8,7 @@ use super::memory::read;
 
 /// File descriptor usage of this process: files, connections and listeners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Handles {
+pub struct FdUsage {
     /// In use.
     pub open: u64,
     /// The soft limit: beyond it nothing can be opened or accepted.
@@ -17,11 +17,11 @@ pub struct Handles {
 
 /// Returns the current usage, or `None` if it is unavailable. `fs` must be the real file system,
 /// because this reads `/proc`.
-pub fn handles(fs: &dyn Fs) -> Option<Handles> {
+pub fn handles(fs: &dyn Fs) -> Option<FdUsage> {
     let max = soft_limit(&read(fs, Path::new("/proc/self/limits"))?)?;
     // Exclude the descriptor used to list the directory.
     let open = fs.read_dir(Path::new("/proc/self/fd")).ok()?.len().saturating_sub(1);
-    Some(Handles { open: open as u64, max })
+    Some(FdUsage { open: open as u64, max })
 }
 
 /// `Max open files            1024                 524288               files`.
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_soft_limit_is_what_counts() {
+    fn parses_the_soft_limit() {
         let limits = "Limit                     Soft Limit           Hard Limit           Units     \n\
                       Max open files            1024                 524288               files     \n";
         assert_eq!(soft_limit(limits), Some(1024));
@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_opened_is_counted() {
+    fn open_files_are_counted() {
         let fs = coracle_storage::RealFs;
         let before = handles(&fs).expect("available on Linux");
         assert!(before.open >= 3 && before.open < before.max, "{before:?}");

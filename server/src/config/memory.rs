@@ -80,14 +80,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_tells_its_memory() {
+    fn parses_meminfo() {
         let meminfo = "MemTotal:       16384256 kB\nMemFree:         1024 kB\n";
         assert_eq!(kilobytes(meminfo, "MemTotal:"), Some(16_384_256 * 1024));
         assert_eq!(kilobytes("nothing", "MemTotal:"), None);
     }
 
     #[test]
-    fn every_group_above_may_limit() {
+    fn ancestor_cgroups_can_set_the_limit() {
         assert_eq!(
             group_limits("0::/a/b\n"),
             [

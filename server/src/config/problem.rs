@@ -117,7 +117,7 @@ pub struct Problem {
     /// Allowed values; empty if not applicable.
     pub allowed: String,
     /// Suggested fix.
-    pub mend: String,
+    pub fix: String,
 }
 
 impl fmt::Display for Problem {
@@ -134,7 +134,7 @@ impl fmt::Display for Problem {
         if !self.allowed.is_empty() {
             write!(f, "\n  allowed: {}", self.allowed)?;
         }
-        write!(f, "\n  mend:    {}", self.mend)
+        write!(f, "\n  mend:    {}", self.fix)
     }
 }
 
@@ -142,14 +142,14 @@ impl std::error::Error for Problem {}
 
 /// Error in a value, before its origin is attached.
 #[derive(Clone, Debug)]
-pub(super) struct Fault {
+pub(super) struct ValueError {
     pub(super) code: Code,
     pub(super) what: String,
-    pub(super) mend: String,
+    pub(super) fix: String,
 }
 
-impl Fault {
-    pub(super) fn new(code: Code, what: impl Into<String>, mend: impl Into<String>) -> Fault {
-        Fault { code, what: what.into(), mend: mend.into() }
+impl ValueError {
+    pub(super) fn new(code: Code, what: impl Into<String>, fix: impl Into<String>) -> ValueError {
+        ValueError { code, what: what.into(), fix: fix.into() }
     }
 }

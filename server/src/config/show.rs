@@ -2,8 +2,8 @@
 
 use std::fmt::Write;
 
-use super::key::{KEYS, Key, Preset, SECTIONS};
-use super::source::Found;
+use super::key::{DefaultValue, KEYS, Key, SECTIONS};
+use super::source::Setting;
 use super::value::Value;
 
 /// Columns of the sample file's comments.
@@ -25,10 +25,10 @@ pub(super) fn sample() -> String {
             comment(&mut out, key.doc);
             comment(&mut out, &format!("Allowed: {}.", key.kind.allowed()));
             match key.preset {
-                Preset::Fixed(_) => {}
-                _ => comment(&mut out, &format!("Default: {}.", key.default_words())),
+                DefaultValue::Fixed(_) => {}
+                _ => comment(&mut out, &format!("Default: {}.", key.describe_default())),
             }
-            let _ = writeln!(out, "#{} = {}", key.last_name(), example(key));
+            let _ = writeln!(out, "#{} = {}", key.short_name(), example(key));
         }
     }
     out
@@ -38,7 +38,7 @@ pub(super) fn sample() -> String {
 fn example(key: &Key) -> String {
     match (&key.preset, key.default(None)) {
         // As on a machine with 16 GiB.
-        (Preset::MemoryShare { .. }, _) => key.default(Some(16 << 30)).to_string(),
+        (DefaultValue::MemoryShare { .. }, _) => key.default(Some(16 << 30)).to_string(),
         (_, Value::Unset) if key.name.ends_with("peer") => "\"n1.example.org:7500\"".to_owned(),
         (_, Value::Unset) => "\"n1.example.org:7400\"".to_owned(),
         (_, value) => value.to_string(),
@@ -68,7 +68,7 @@ fn wrap(text: &str, columns: usize) -> Vec<String> {
 /// Renders the settings as a loadable file. `origin` appends each value's source; `diff_default`
 /// omits default values.
 pub(super) fn show<'a>(
-    found: impl Fn(&str) -> &'a Found,
+    found: impl Fn(&str) -> &'a Setting,
     memory_bytes: Option<u64>,
     origin: bool,
     diff_default: bool,
@@ -97,10 +97,10 @@ pub(super) fn show<'a>(
     sections.join("\n")
 }
 
-fn line(key: &Key, found: &Found) -> String {
+fn line(key: &Key, found: &Setting) -> String {
     match found.value {
-        Value::Unset => format!("#{} = ({})", key.last_name(), key.default_words()),
-        ref value => format!("{} = {value}", key.last_name()),
+        Value::Unset => format!("#{} = ({})", key.short_name(), key.describe_default()),
+        ref value => format!("{} = {value}", key.short_name()),
     }
 }
 
@@ -119,9 +119,9 @@ pub(super) fn explain(key: &Key) -> String {
          \n  in the environment   {}={word}\n  on the command line  --set {}={word}\n",
         key.kind.noun(),
         key.kind.allowed(),
-        key.default_words(),
+        key.describe_default(),
         key.section(),
-        key.last_name(),
+        key.short_name(),
         key.env_name(),
         key.name,
     );

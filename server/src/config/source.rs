@@ -8,9 +8,9 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::key::{self, KEYS, Key, SECTIONS};
-use super::problem::{Code, Excerpt, Fault, Origin, Problem};
+use super::problem::{Code, Excerpt, Origin, Problem, ValueError};
 use super::suggest;
-use super::value::{Raw, Value};
+use super::value::{RawValue, Value};
 
 /// Prefix of environment variables that are settings. An unknown variable with it is an error.
 const ENV_PREFIX: &str = "CORACLE__";
@@ -53,16 +53,16 @@ pub struct Flag {
 
 /// A value and where it came from.
 #[derive(Clone, Debug)]
-pub(super) struct Found {
+pub(super) struct Setting {
     pub(super) value: Value,
     pub(super) origin: Origin,
 }
 
 /// The settings while they are being read.
 pub(super) struct Layers {
-    found: BTreeMap<&'static str, Found>,
+    found: BTreeMap<&'static str, Setting>,
     /// Keys whose value failed to parse. Cross-checks skip them to avoid follow-on errors.
-    spoiled: BTreeSet<&'static str>,
+    invalid: BTreeSet<&'static str>,
     pub(super) problems: Vec<Problem>,
 }
 
@@ -70,10 +70,10 @@ impl Layers {
     /// Reads all sources, from lowest to highest precedence.
     pub(super) fn read(sources: &Sources) -> Layers {
         let mut layers =
-            Layers { found: BTreeMap::new(), spoiled: BTreeSet::new(), problems: Vec::new() };
+            Layers { found: BTreeMap::new(), invalid: BTreeSet::new(), problems: Vec::new() };
         for key in KEYS {
             let value = key.default(sources.memory_bytes);
-            layers.found.insert(key.name, Found { value, origin: Origin::Default });
+            layers.found.insert(key.name, Setting { value, origin: Origin::Default });
         }
         if let Some(file) = &sources.file {
             layers.read_file(file);
@@ -82,38 +82,38 @@ impl Layers {
         for (name, value) in &sources.set {
             let origin = Origin::Flag { flag: format!("--set {name}") };
             match key::find(name) {
-                Some(key) => layers.put(key, &Raw::Word(value), origin, None),
+                Some(key) => layers.put(key, &RawValue::Word(value), origin, None),
                 None => layers.problems.push(unknown_key(name, origin, None)),
             }
         }
         for flag in &sources.flags {
             let key = key::find(flag.key).expect("a flag of the program names a key of the table");
             let origin = Origin::Flag { flag: flag.flag.to_owned() };
-            layers.put(key, &Raw::Word(&flag.value), origin, None);
+            layers.put(key, &RawValue::Word(&flag.value), origin, None);
         }
         layers
     }
 
     /// Returns the key's effective value, unless it failed to parse.
-    pub(super) fn sound(&self, name: &str) -> Option<&Found> {
-        (!self.spoiled.contains(name)).then(|| &self.found[name])
+    pub(super) fn valid(&self, name: &str) -> Option<&Setting> {
+        (!self.invalid.contains(name)).then(|| &self.found[name])
     }
 
     /// All values by key.
-    pub(super) fn into_found(self) -> BTreeMap<&'static str, Found> {
+    pub(super) fn into_found(self) -> BTreeMap<&'static str, Setting> {
         self.found
     }
 
-    fn put(&mut self, key: &Key, raw: &Raw<'_>, origin: Origin, excerpt: Option<Excerpt>) {
+    fn put(&mut self, key: &Key, raw: &RawValue<'_>, origin: Origin, excerpt: Option<Excerpt>) {
         match key.kind.read(raw) {
             Ok(value) => {
-                self.found.insert(key.name, Found { value, origin });
+                self.found.insert(key.name, Setting { value, origin });
             }
-            Err(Fault { code, what, mend }) => {
-                self.spoiled.insert(key.name);
+            Err(ValueError { code, what, fix }) => {
+                self.invalid.insert(key.name);
                 let what = format!("{}: {what}", key.name);
                 let allowed = key.kind.allowed();
-                self.problems.push(Problem { code, what, origin, excerpt, allowed, mend });
+                self.problems.push(Problem { code, what, origin, excerpt, allowed, fix });
             }
         }
     }
@@ -125,7 +125,7 @@ impl Layers {
             }
             let origin = Origin::Env { name: name.clone() };
             match KEYS.iter().find(|key| key.env_name() == *name) {
-                Some(key) => self.put(key, &Raw::Word(value), origin, None),
+                Some(key) => self.put(key, &RawValue::Word(value), origin, None),
                 None => self.problems.push(unknown_variable(name, origin)),
             }
         }
@@ -137,14 +137,14 @@ impl Layers {
             // After a syntax error the recovered document is unreliable, so report only the
             // parser's errors.
             self.problems.extend(errors.iter().map(|error| {
-                let place = Place::of(file, error.span().unwrap_or(0..0));
+                let location = Location::of(file, error.span().unwrap_or(0..0));
                 Problem {
                     code: Code::Syntax,
                     what: error.message().replace('\n', " "),
-                    origin: place.origin,
-                    excerpt: Some(place.excerpt),
+                    origin: location.origin,
+                    excerpt: Some(location.excerpt),
                     allowed: String::new(),
-                    mend: "correct the line; `coracle config init` prints a whole file".to_owned(),
+                    fix: "correct the line; `coracle config init` prints a whole file".to_owned(),
                 }
             }));
             return;
@@ -163,7 +163,7 @@ impl Layers {
         name: &Spanned<impl AsRef<str>>,
         section: &DeValue<'_>,
     ) {
-        let place = Place::of(file, name.span());
+        let location = Location::of(file, name.span());
         let name = name.get_ref().as_ref();
         let known = SECTIONS.iter().any(|(section, _)| *section == name);
         match section {
@@ -177,13 +177,13 @@ impl Layers {
             _ if known => self.problems.push(Problem {
                 code: Code::Type,
                 what: format!("{name} is a section, not a key"),
-                origin: place.origin,
-                excerpt: Some(place.excerpt),
+                origin: location.origin,
+                excerpt: Some(location.excerpt),
                 allowed: String::new(),
-                mend: format!("write [{name}] on a line of its own, and its keys below"),
+                fix: format!("write [{name}] on a line of its own, and its keys below"),
             }),
-            DeValue::Table(_) => self.problems.push(unknown_section(name, place)),
-            _ => self.problems.push(unknown_key(name, place.origin, Some(place.excerpt))),
+            DeValue::Table(_) => self.problems.push(unknown_section(name, location)),
+            _ => self.problems.push(unknown_key(name, location.origin, Some(location.excerpt))),
         }
     }
 
@@ -196,35 +196,37 @@ impl Layers {
     ) {
         let full = format!("{section}.{}", name.get_ref().as_ref());
         let Some(key) = key::find(&full) else {
-            let place = Place::of(file, name.span());
-            self.problems.push(unknown_key(&full, place.origin, Some(place.excerpt)));
+            let location = Location::of(file, name.span());
+            self.problems.push(unknown_key(&full, location.origin, Some(location.excerpt)));
             return;
         };
-        let place = Place::of(file, value.span());
-        self.put(key, &raw(value.get_ref()), place.origin, Some(place.excerpt));
+        let location = Location::of(file, value.span());
+        self.put(key, &raw(value.get_ref()), location.origin, Some(location.excerpt));
     }
 }
 
-fn raw<'a>(value: &'a DeValue<'_>) -> Raw<'a> {
+fn raw<'a>(value: &'a DeValue<'_>) -> RawValue<'a> {
     match value {
-        DeValue::String(text) => Raw::Text(text),
-        DeValue::Integer(number) => Raw::Number(number.to_string()),
-        DeValue::Float(number) => Raw::Number(number.to_string()),
-        DeValue::Boolean(bool) => Raw::Bool(*bool),
-        DeValue::Array(items) => Raw::List(items.iter().map(|item| raw(item.get_ref())).collect()),
-        DeValue::Datetime(_) => Raw::Other("a date"),
-        DeValue::Table(_) => Raw::Other("a table"),
+        DeValue::String(text) => RawValue::Text(text),
+        DeValue::Integer(number) => RawValue::Number(number.to_string()),
+        DeValue::Float(number) => RawValue::Number(number.to_string()),
+        DeValue::Boolean(bool) => RawValue::Bool(*bool),
+        DeValue::Array(items) => {
+            RawValue::List(items.iter().map(|item| raw(item.get_ref())).collect())
+        }
+        DeValue::Datetime(_) => RawValue::Other("a date"),
+        DeValue::Table(_) => RawValue::Other("a table"),
     }
 }
 
 /// A location in the file.
-struct Place {
+struct Location {
     origin: Origin,
     excerpt: Excerpt,
 }
 
-impl Place {
-    fn of(file: &SourceFile, span: Range<usize>) -> Place {
+impl Location {
+    fn of(file: &SourceFile, span: Range<usize>) -> Location {
         let text = file.text.as_str();
         let mut start = span.start.min(text.len());
         while !text.is_char_boundary(start) {
@@ -235,7 +237,7 @@ impl Place {
         let line = text[line_start..line_end].trim_end_matches('\r');
         let before = text[line_start..start].chars().count();
         let marked = text.get(start..span.end.min(line_end)).map_or(0, |part| part.chars().count());
-        Place {
+        Location {
             origin: Origin::File {
                 path: file.path.clone(),
                 line: text[..start].matches('\n').count() + 1,
@@ -248,14 +250,14 @@ impl Place {
 
 /// Builds the error for an unknown key.
 pub(super) fn unknown_key(name: &str, origin: Origin, excerpt: Option<Excerpt>) -> Problem {
-    let mend = match suggest::nearest_key(name, KEYS.iter().map(|key| key.name)) {
+    let fix = match suggest::nearest_key(name, KEYS.iter().map(|key| key.name)) {
         Some(key) => format!("did you mean {key}?"),
         None => "remove it; `coracle config init` prints every key".to_owned(),
     };
     let allowed = match name.split_once('.') {
         Some((section, _)) => {
             let keys: Vec<&str> =
-                KEYS.iter().filter(|key| key.section() == section).map(Key::last_name).collect();
+                KEYS.iter().filter(|key| key.section() == section).map(Key::short_name).collect();
             if keys.is_empty() {
                 String::new()
             } else {
@@ -265,28 +267,28 @@ pub(super) fn unknown_key(name: &str, origin: Origin, excerpt: Option<Excerpt>) 
         None => String::new(),
     };
     let what = format!("there is no setting {name:?}");
-    Problem { code: Code::UnknownKey, what, origin, excerpt, allowed, mend }
+    Problem { code: Code::UnknownKey, what, origin, excerpt, allowed, fix }
 }
 
-fn unknown_section(name: &str, place: Place) -> Problem {
+fn unknown_section(name: &str, location: Location) -> Problem {
     let names: Vec<&str> = SECTIONS.iter().map(|(name, _)| *name).collect();
-    let mend = match suggest::nearest(name, names.iter().copied()) {
+    let fix = match suggest::nearest(name, names.iter().copied()) {
         Some(section) => format!("did you mean [{section}]?"),
         None => "remove it; `coracle config init` prints every section".to_owned(),
     };
     Problem {
         code: Code::UnknownKey,
         what: format!("there is no section {name:?}"),
-        origin: place.origin,
-        excerpt: Some(place.excerpt),
+        origin: location.origin,
+        excerpt: Some(location.excerpt),
         allowed: names.join(", "),
-        mend,
+        fix,
     }
 }
 
 fn unknown_variable(name: &str, origin: Origin) -> Problem {
     let key = name[ENV_PREFIX.len()..].replace("__", ".").to_ascii_lowercase();
-    let mend = match suggest::nearest_key(&key, KEYS.iter().map(|key| key.name)) {
+    let fix = match suggest::nearest_key(&key, KEYS.iter().map(|key| key.name)) {
         Some(meant) => {
             let meant = key::find(meant).expect("suggestions come from the table");
             format!("did you mean {}?", meant.env_name())
@@ -299,6 +301,6 @@ fn unknown_variable(name: &str, origin: Origin) -> Problem {
         origin,
         excerpt: None,
         allowed: format!("{ENV_PREFIX}<SECTION>__<KEY> in capitals"),
-        mend,
+        fix,
     }
 }

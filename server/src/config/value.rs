@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use super::problem::{Code, Fault};
+use super::problem::{Code, ValueError};
 
 /// A dialable address: a host name or IP address, and a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -109,26 +109,26 @@ pub(super) enum Value {
 
 /// An unparsed value.
 #[derive(Clone, Debug)]
-pub(super) enum Raw<'a> {
+pub(super) enum RawValue<'a> {
     /// Untyped text from an environment variable or flag.
     Word(&'a str),
     /// A string from the file, where values are typed.
     Text(&'a str),
     Number(String),
     Bool(bool),
-    List(Vec<Raw<'a>>),
+    List(Vec<RawValue<'a>>),
     /// A TOML type that no setting uses: a date or a table.
     Other(&'static str),
 }
 
-impl fmt::Display for Raw<'_> {
+impl fmt::Display for RawValue<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Raw::Word(text) | Raw::Text(text) => write!(f, "{text:?}"),
-            Raw::Number(number) => f.write_str(number),
-            Raw::Bool(bool) => write!(f, "{bool}"),
-            Raw::List(_) => f.write_str("a list"),
-            Raw::Other(what) => f.write_str(what),
+            RawValue::Word(text) | RawValue::Text(text) => write!(f, "{text:?}"),
+            RawValue::Number(number) => f.write_str(number),
+            RawValue::Bool(bool) => write!(f, "{bool}"),
+            RawValue::List(_) => f.write_str("a list"),
+            RawValue::Other(what) => f.write_str(what),
         }
     }
 }
@@ -143,49 +143,51 @@ const NAME_BYTES_MAX: usize = 64;
 
 impl Kind {
     /// Parses and validates a value.
-    pub(super) fn read(&self, raw: &Raw<'_>) -> Result<Value, Fault> {
+    pub(super) fn read(&self, raw: &RawValue<'_>) -> Result<Value, ValueError> {
         match (self, raw) {
-            (Kind::Bool, Raw::Bool(bool)) => Ok(Value::Bool(*bool)),
-            (Kind::Bool, Raw::Word("true")) => Ok(Value::Bool(true)),
-            (Kind::Bool, Raw::Word("false")) => Ok(Value::Bool(false)),
-            (Kind::Count(min, max), Raw::Number(text)) => count(text, raw, *min, *max),
-            (Kind::Count(min, max), Raw::Word(text)) => count(text, raw, *min, *max),
-            (Kind::Bytes(min, max), Raw::Text(text) | Raw::Word(text)) => {
-                let bytes = measure(text, &SIZE_UNITS, SIZE_EXAMPLE)?;
+            (Kind::Bool, RawValue::Bool(bool)) => Ok(Value::Bool(*bool)),
+            (Kind::Bool, RawValue::Word("true")) => Ok(Value::Bool(true)),
+            (Kind::Bool, RawValue::Word("false")) => Ok(Value::Bool(false)),
+            (Kind::Count(min, max), RawValue::Number(text)) => count(text, raw, *min, *max),
+            (Kind::Count(min, max), RawValue::Word(text)) => count(text, raw, *min, *max),
+            (Kind::Bytes(min, max), RawValue::Text(text) | RawValue::Word(text)) => {
+                let bytes = parse_quantity(text, &SIZE_UNITS, SIZE_EXAMPLE)?;
                 within(bytes, *min, *max, show_bytes).map(Value::Bytes)
             }
-            (Kind::Span(min, max), Raw::Text(text) | Raw::Word(text)) => {
-                let ms = measure(text, &TIME_UNITS, TIME_EXAMPLE)?;
+            (Kind::Span(min, max), RawValue::Text(text) | RawValue::Word(text)) => {
+                let ms = parse_quantity(text, &TIME_UNITS, TIME_EXAMPLE)?;
                 let (min, max) = (min.as_millis() as u64, max.as_millis() as u64);
                 let ms = within(ms, min, max, show_ms)?;
                 Ok(Value::Span(Duration::from_millis(ms)))
             }
-            (Kind::Bytes(..), Raw::Number(number)) => Err(no_unit(number, SIZE_EXAMPLE)),
-            (Kind::Span(..), Raw::Number(number)) => Err(no_unit(number, TIME_EXAMPLE)),
-            (Kind::Addresses, Raw::List(items)) => addresses(items.iter().map(|item| match item {
-                Raw::Text(text) => Ok(*text),
-                other => Err(other),
-            })),
-            (Kind::Addresses, Raw::Word(text)) => {
+            (Kind::Bytes(..), RawValue::Number(number)) => Err(no_unit(number, SIZE_EXAMPLE)),
+            (Kind::Span(..), RawValue::Number(number)) => Err(no_unit(number, TIME_EXAMPLE)),
+            (Kind::Addresses, RawValue::List(items)) => {
+                addresses(items.iter().map(|item| match item {
+                    RawValue::Text(text) => Ok(*text),
+                    other => Err(other),
+                }))
+            }
+            (Kind::Addresses, RawValue::Word(text)) => {
                 let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
                 addresses(parts.map(Ok))
             }
-            (_, Raw::Text(text) | Raw::Word(text)) => self.read_text(text),
+            (_, RawValue::Text(text) | RawValue::Word(text)) => self.read_text(text),
             _ => Err(self.wrong_type(raw)),
         }
     }
 
-    fn read_text(&self, text: &str) -> Result<Value, Fault> {
+    fn read_text(&self, text: &str) -> Result<Value, ValueError> {
         let text_value = || Value::Text(text.to_owned());
         match self {
-            Kind::Directory if text.trim().is_empty() => Err(Fault::new(
+            Kind::Directory if text.trim().is_empty() => Err(ValueError::new(
                 Code::Form,
                 "is empty",
                 "name a directory, or leave the key out for the default",
             )),
             Kind::Directory => Ok(text_value()),
             Kind::Name if is_name(text) => Ok(text_value()),
-            Kind::Name => Err(Fault::new(
+            Kind::Name => Err(ValueError::new(
                 Code::Form,
                 format!("{text:?} is not a name"),
                 "use letters, digits, '.', '_' and '-', for example \"eu-1a\"",
@@ -193,11 +195,11 @@ impl Kind {
             Kind::LogFilter => log_filter(text).map(|()| text_value()),
             Kind::Choice(words) if words.contains(&text) => Ok(text_value()),
             Kind::Choice(words) => {
-                let mend = match super::suggest::nearest(text, words.iter().copied()) {
+                let fix = match super::suggest::nearest(text, words.iter().copied()) {
                     Some(word) => format!("did you mean {word:?}?"),
                     None => format!("write one of {}", quoted(words)),
                 };
-                Err(Fault::new(Code::Form, format!("{text:?} is not known"), mend))
+                Err(ValueError::new(Code::Form, format!("{text:?} is not known"), fix))
             }
             Kind::Listen => match text.parse::<SocketAddr>() {
                 Ok(address) => Ok(Value::Listen(address)),
@@ -205,12 +207,12 @@ impl Kind {
             },
             Kind::Address => address(text).map(Value::Address),
             Kind::Bool | Kind::Count(..) | Kind::Bytes(..) | Kind::Span(..) | Kind::Addresses => {
-                Err(self.wrong_type(&Raw::Text(text)))
+                Err(self.wrong_type(&RawValue::Text(text)))
             }
         }
     }
 
-    fn wrong_type(&self, raw: &Raw<'_>) -> Fault {
+    fn wrong_type(&self, raw: &RawValue<'_>) -> ValueError {
         let form = match self {
             Kind::Bool => "write true or false",
             Kind::Count(..) => "write a whole number without quotes",
@@ -219,7 +221,7 @@ impl Kind {
             Kind::Addresses => "write a list of \"host:port\", for example [\"n1:7500\"]",
             _ => "write a quoted string",
         };
-        Fault::new(Code::Type, format!("{raw} is not {}", self.noun()), form)
+        ValueError::new(Code::Type, format!("{raw} is not {}", self.noun()), form)
     }
 
     /// Names the type, with its article.
@@ -314,14 +316,15 @@ fn show(amount: u64, units: &[(&str, u64)], zero: &str) -> String {
 }
 
 /// Parses an integer followed by one of `units`.
-fn measure(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, Fault> {
+fn parse_quantity(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, ValueError> {
     let text = text.trim();
     let end = text.find(|char: char| !char.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = (&text[..end], text[end..].trim_start());
     if !number.is_empty() && unit.is_empty() {
         return Err(no_unit(number, example));
     }
-    let form = |mend: String| Fault::new(Code::Form, format!("{text:?} is not understood"), mend);
+    let form =
+        |fix: String| ValueError::new(Code::Form, format!("{text:?} is not understood"), fix);
     if number.is_empty() {
         return Err(form(example.to_owned()));
     }
@@ -338,18 +341,18 @@ fn measure(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, Faul
         }));
     };
     let amount = number.parse::<u64>().ok().and_then(|number| number.checked_mul(*factor));
-    amount.ok_or_else(|| Fault::new(Code::Range, format!("{text:?} is too large"), example))
+    amount.ok_or_else(|| ValueError::new(Code::Range, format!("{text:?} is too large"), example))
 }
 
-fn no_unit(number: &str, example: &str) -> Fault {
-    Fault::new(Code::Unit, format!("{number} has no unit"), example)
+fn no_unit(number: &str, example: &str) -> ValueError {
+    ValueError::new(Code::Unit, format!("{number} has no unit"), example)
 }
 
-fn count(text: &str, raw: &Raw<'_>, min: u64, max: u64) -> Result<Value, Fault> {
+fn count(text: &str, raw: &RawValue<'_>, min: u64, max: u64) -> Result<Value, ValueError> {
     let digits: String = text.chars().filter(|char| *char != '_').collect();
     match digits.parse::<u64>() {
         Ok(count) => within(count, min, max, |count| count.to_string()).map(Value::Count),
-        Err(_) => Err(Fault::new(
+        Err(_) => Err(ValueError::new(
             Code::Type,
             format!("{raw} is not a whole number"),
             "write a whole number without quotes",
@@ -357,21 +360,21 @@ fn count(text: &str, raw: &Raw<'_>, min: u64, max: u64) -> Result<Value, Fault> 
     }
 }
 
-fn within(got: u64, min: u64, max: u64, show: impl Fn(u64) -> String) -> Result<u64, Fault> {
+fn within(got: u64, min: u64, max: u64, show: impl Fn(u64) -> String) -> Result<u64, ValueError> {
     if (min..=max).contains(&got) {
         return Ok(got);
     }
     let (side, bound) = if got < min { ("small", min) } else { ("large", max) };
-    Err(Fault::new(
+    Err(ValueError::new(
         Code::Range,
         format!("{} is too {side}", show(got)),
         format!("write {}, or leave the key out for the default", show(bound)),
     ))
 }
 
-fn address(text: &str) -> Result<Address, Fault> {
+fn address(text: &str) -> Result<Address, ValueError> {
     Address::parse(text).map_err(|why| {
-        Fault::new(
+        ValueError::new(
             Code::Form,
             format!("{text:?} is not an address: {why}"),
             "write \"host:port\", for example \"n1.example.org:7500\"",
@@ -380,24 +383,24 @@ fn address(text: &str) -> Result<Address, Fault> {
 }
 
 fn addresses<'r, 'a: 'r>(
-    items: impl Iterator<Item = Result<&'a str, &'r Raw<'a>>>,
-) -> Result<Value, Fault> {
-    let read = |item: Result<&str, &Raw<'_>>| match item {
+    items: impl Iterator<Item = Result<&'a str, &'r RawValue<'a>>>,
+) -> Result<Value, ValueError> {
+    let read = |item: Result<&str, &RawValue<'_>>| match item {
         Ok(text) => address(text),
         Err(other) => Err(Kind::Addresses.wrong_type(other)),
     };
-    items.map(read).collect::<Result<Vec<Address>, Fault>>().map(Value::Addresses)
+    items.map(read).collect::<Result<Vec<Address>, ValueError>>().map(Value::Addresses)
 }
 
-fn listen_fault(text: &str) -> Fault {
+fn listen_fault(text: &str) -> ValueError {
     let what = format!("{text:?} is not an IP address and a port");
-    let mend = match text.rsplit_once(':') {
+    let fix = match text.rsplit_once(':') {
         Some(("", port)) => format!("write \"127.0.0.1:{port}\", or \"0.0.0.0:{port}\" for all"),
         Some(("localhost", port)) => format!("write \"127.0.0.1:{port}\""),
         _ => "write the address of an interface of this machine, for example \"127.0.0.1:7400\""
             .to_owned(),
     };
-    Fault::new(Code::Form, what, mend)
+    ValueError::new(Code::Form, what, fix)
 }
 
 fn is_name(text: &str) -> bool {
@@ -409,18 +412,18 @@ const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
 /// Validates a log filter. `tracing-subscriber` treats an unknown bare word as a target at trace
 /// level, but it is far more likely a misspelled level.
-fn log_filter(text: &str) -> Result<(), Fault> {
+fn log_filter(text: &str) -> Result<(), ValueError> {
     for directive in text.split(',').map(str::trim) {
         let level = directive.rsplit_once('=').map_or(directive, |(_, level)| level);
         if LEVELS.contains(&level.to_ascii_lowercase().as_str()) {
             continue;
         }
-        let mend = match super::suggest::nearest(level, LEVELS.iter().copied()) {
+        let fix = match super::suggest::nearest(level, LEVELS.iter().copied()) {
             Some(meant) => format!("did you mean {meant:?}?"),
             None if directive.contains('=') => format!("write one of {}", quoted(&LEVELS)),
             None => format!("write a level, or \"{directive}=debug\""),
         };
-        return Err(Fault::new(Code::Form, format!("{level:?} is not a log level"), mend));
+        return Err(ValueError::new(Code::Form, format!("{level:?} is not a log level"), fix));
     }
     Ok(())
 }

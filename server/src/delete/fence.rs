@@ -13,13 +13,13 @@ use coracle_proto::ring;
 use coracle_proto::token::DeleteToken;
 use coracle_proto::v1;
 
-use crate::admission::Call;
+use crate::admission::RequestContext;
 use crate::fault;
 use crate::router::{Router, mismatched};
-use crate::versions::{self, Fixed};
+use crate::versions::{self, ShardVersion};
 
 /// Maximum attempts while shards keep changing; the last error is then returned.
-const ASKED_MAX: u32 = 8;
+const ATTEMPTS_MAX: u32 = 8;
 /// Backoff unit between attempts: about the time a split takes to reach the shard map.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -27,16 +27,16 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub(super) async fn fix(
     router: &Arc<Router>,
     token: &DeleteToken,
-    call: &Call,
+    call: &RequestContext,
 ) -> Result<u64, Fault> {
-    for asked in 1.. {
+    for attempt in 1.. {
         match fixed(router, token, call).await {
-            Err(fault) if fault.reason == Reason::StaleRoute && asked < ASKED_MAX => {
-                if call.left() <= PAUSE * asked {
+            Err(fault) if fault.reason == Reason::StaleRoute && attempt < ATTEMPTS_MAX => {
+                if call.remaining() <= PAUSE * attempt {
                     return Err(fault);
                 }
                 router.refresh(call.deadline).await;
-                tokio::time::sleep(PAUSE * (asked - 1)).await;
+                tokio::time::sleep(PAUSE * (attempt - 1)).await;
             }
             result => return result,
         }
@@ -44,7 +44,11 @@ pub(super) async fn fix(
     unreachable!("the last attempt returns")
 }
 
-async fn fixed(router: &Arc<Router>, token: &DeleteToken, call: &Call) -> Result<u64, Fault> {
+async fn fixed(
+    router: &Arc<Router>,
+    token: &DeleteToken,
+    call: &RequestContext,
+) -> Result<u64, Fault> {
     let newest = match token.lanes.first() {
         None => {
             versions::fix_on_ring(router, |_, _| v1::FixVersionRequest::default(), call).await?
@@ -55,22 +59,26 @@ async fn fixed(router: &Arc<Router>, token: &DeleteToken, call: &Call) -> Result
     let version = version.filter(|version| *version > 0).ok_or_else(mismatched)?;
     // Use the epochs from the first responses, so that a split cannot hide a shard.
     let behind = newest.iter().filter(|(_, fixed)| fixed.version < version);
-    let question = |(shard, fixed): &Fixed| {
+    let request = |(shard, fixed): &ShardVersion| {
         let route = Some(v1::Route { shard: *shard, shard_epoch: fixed.epoch });
         v1::FixVersionRequest { route, version, ..Default::default() }
     };
-    versions::fix(router, behind.map(question).collect(), call).await?;
+    versions::fix(router, behind.map(request).collect(), call).await?;
     Ok(version)
 }
 
 /// Fixes a version on the shard that owns the whole of `arc`.
-async fn fix_on_arc(router: &Arc<Router>, arc: ring::Arc, call: &Call) -> Result<Fixed, Fault> {
+async fn fix_on_arc(
+    router: &Arc<Router>,
+    arc: ring::Arc,
+    call: &RequestContext,
+) -> Result<ShardVersion, Fault> {
     let map = router.current_map()?;
     let shard = map.locate(arc.start()).id;
     let route = Some(v1::Route { shard: shard.0, shard_epoch: 0 });
-    let question = v1::FixVersionRequest { route, ..Default::default() };
-    let fixed = versions::fix(router, vec![question], call).await?.pop();
-    let holds = |(_, fixed): &Fixed| {
+    let request = v1::FixVersionRequest { route, ..Default::default() };
+    let fixed = versions::fix(router, vec![request], call).await?.pop();
+    let holds = |(_, fixed): &ShardVersion| {
         let held = ring::Arc::new(fixed.start, fixed.end);
         held.is_some_and(|held| held.contains(arc.start()) && held.contains(arc.last()))
     };

@@ -14,7 +14,7 @@ use super::DeleteRange;
 
 /// Idle time after which the request ids of open steps are released: longer than any client round
 /// trip, far shorter than results are retained.
-pub const REST_AFTER: Duration = Duration::from_secs(1);
+pub const RELEASE_AFTER: Duration = Duration::from_secs(1);
 /// Idle time after which the delete-range ends on this node; its token stays valid. By then it
 /// holds only a task and a token, and no working client pauses for a minute.
 pub const IDLE_MAX: Duration = Duration::from_secs(60);
@@ -22,20 +22,20 @@ pub const IDLE_MAX: Duration = Duration::from_secs(60);
 type Round = Result<Option<v1::DeleteRangeResponse>, Fault>;
 
 /// The reader's handle to a delete-range. Dropping it stops further steps.
-pub struct Rounds {
+pub struct DeleteStream {
     asks: mpsc::Sender<oneshot::Sender<Round>>,
     may_have_deleted: bool,
     over: bool,
 }
 
 /// Starts the task of a delete-range.
-pub fn open(delete: DeleteRange, exec: &dyn Exec) -> Rounds {
+pub fn open(delete: DeleteRange, exec: &dyn Exec) -> DeleteStream {
     let (asks, asked) = mpsc::channel(1);
     exec.spawn("delete-range", Box::pin(run(delete, asked)));
-    Rounds { asks, may_have_deleted: false, over: false }
+    DeleteStream { asks, may_have_deleted: false, over: false }
 }
 
-impl Rounds {
+impl DeleteStream {
     /// Returns the next round's progress; `None` after the last round or an error.
     pub async fn next(&mut self) -> Round {
         if self.over {
@@ -65,11 +65,11 @@ impl Rounds {
 /// Runs rounds on demand until the range is done or the reader is gone.
 async fn run(mut delete: DeleteRange, mut asked: mpsc::Receiver<oneshot::Sender<Round>>) {
     loop {
-        let answer = match timeout(REST_AFTER, asked.recv()).await {
+        let answer = match timeout(RELEASE_AFTER, asked.recv()).await {
             Ok(answer) => answer,
             Err(_) => {
-                delete.rest();
-                match timeout(IDLE_MAX - REST_AFTER, asked.recv()).await {
+                delete.release_ids();
+                match timeout(IDLE_MAX - RELEASE_AFTER, asked.recv()).await {
                     Ok(answer) => answer,
                     Err(_) => return,
                 }

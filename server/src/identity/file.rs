@@ -18,11 +18,11 @@ use std::path::{Path, PathBuf};
 use super::{Error, FORMAT};
 
 /// Writer of a metadata file.
-pub(super) struct Fields(String);
+pub(super) struct FieldWriter(String);
 
-impl Fields {
-    pub(super) fn new(about: &str) -> Fields {
-        Fields(format!("# {about}\nformat = {FORMAT}\n"))
+impl FieldWriter {
+    pub(super) fn new(about: &str) -> FieldWriter {
+        FieldWriter(format!("# {about}\nformat = {FORMAT}\n"))
     }
 
     pub(super) fn put(&mut self, key: &str, value: impl Display) {
@@ -39,14 +39,14 @@ impl Fields {
 }
 
 /// Strict reader of a metadata file: all fields must be present and in order, with no others.
-pub(super) struct Reader<'a> {
+pub(super) struct FieldReader<'a> {
     path: PathBuf,
     fields: std::iter::Peekable<std::vec::IntoIter<(&'a str, &'a str)>>,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> FieldReader<'a> {
     /// Checks the checksum, then the format.
-    pub(super) fn new(path: &Path, bytes: &'a [u8]) -> Result<Reader<'a>, Error> {
+    pub(super) fn new(path: &Path, bytes: &'a [u8]) -> Result<FieldReader<'a>, Error> {
         let damaged =
             |why: &str| Err(Error::Damaged { file: path.to_owned(), why: why.to_owned() });
         let Ok(text) = str::from_utf8(bytes) else {
@@ -65,7 +65,8 @@ impl<'a> Reader<'a> {
                 None => return damaged(&format!("{line:?} is not \"key = value\"")),
             }
         }
-        let mut reader = Reader { path: path.to_owned(), fields: fields.into_iter().peekable() };
+        let mut reader =
+            FieldReader { path: path.to_owned(), fields: fields.into_iter().peekable() };
         let found = reader.take_number("format")?;
         if found != u64::from(FORMAT) {
             let found = u32::try_from(found).unwrap_or(u32::MAX);

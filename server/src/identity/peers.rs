@@ -9,8 +9,8 @@ use coracle_raft::types::NodeId;
 use coracle_storage::Fs;
 use coracle_storage::fs::{read_file, write_file_atomic};
 
-use super::file::{Fields, Reader};
-use super::{Error, is_there};
+use super::file::{FieldReader, FieldWriter};
+use super::{Error, exists};
 
 const PEERS: &str = "PEERS";
 
@@ -39,11 +39,11 @@ impl Peers {
     /// Reads `PEERS`. A missing file means no known nodes.
     pub fn load(fs: &dyn Fs, dir: &Path) -> Result<Peers, Error> {
         let path = dir.join(PEERS);
-        if !is_there(fs, &path)? {
+        if !exists(fs, &path)? {
             return Ok(Peers::default());
         }
         let bytes = read_file(fs, &path).map_err(|error| Error::io(&path, error))?;
-        let mut reader = Reader::new(&path, &bytes)?;
+        let mut reader = FieldReader::new(&path, &bytes)?;
         let mut known = BTreeMap::new();
         while let Some(line) = reader.next_if("peer") {
             let (node, peer) = parse(line)
@@ -56,7 +56,7 @@ impl Peers {
 
     /// Writes the file atomically. Durable when it returns.
     pub fn save(&self, fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
-        let mut fields = Fields::new("The nodes that this node has met. Written by the node.");
+        let mut fields = FieldWriter::new("The nodes that this node has met. Written by the node.");
         for (node, peer) in &self.known {
             fields.put(
                 "peer",
@@ -87,7 +87,7 @@ impl Peers {
 
     /// Records a node if it is new or has a higher start count. Returns whether there is a change
     /// to save.
-    pub fn hear(&mut self, node: NodeId, peer: Peer) -> bool {
+    pub fn update(&mut self, node: NodeId, peer: Peer) -> bool {
         let later = self.known.get(&node).is_none_or(|known| peer.start_count > known.start_count);
         later && self.put(node, peer)
     }

@@ -22,8 +22,8 @@ use coracle_raft::types::NodeId;
 use coracle_storage::fs::{read_file, write_file_atomic};
 use coracle_storage::{Fs, Mutant, ReplicaId};
 
-use super::file::{Fields, Reader};
-use super::{Error, Home, Identity, is_there};
+use super::file::{FieldReader, FieldWriter};
+use super::{Error, Identity, LockedDir, exists};
 
 const STARTS: &str = "STARTS";
 /// Marker file that blocks startup and contains the reason.
@@ -45,20 +45,20 @@ pub struct Start {
 
 /// File metadata that a copy does not preserve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Origin {
+pub struct Fingerprint {
     /// Creation time in nanoseconds since the Unix epoch; 0 if the file system has none.
-    pub born_ns: u64,
+    pub created_ns: u64,
     /// Inode number.
     pub inode: u64,
     /// `ctime` in nanoseconds since the Unix epoch.
     pub changed_ns: u64,
 }
 
-impl Origin {
+impl Fingerprint {
     /// Returns whether `other` is a different file. Without creation times, both inode and `ctime`
     /// must differ: some file systems renumber inodes on mount, and `chown` changes `ctime`.
-    fn is_another(self, other: Origin) -> bool {
-        match (self.born_ns, other.born_ns) {
+    fn is_another(self, other: Fingerprint) -> bool {
+        match (self.created_ns, other.created_ns) {
             (0, _) | (_, 0) => self.inode != other.inode && self.changed_ns != other.changed_ns,
             (one, other) => one != other,
         }
@@ -76,17 +76,17 @@ pub struct RolledBack {
 
 /// Start history and rollback state of a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Starts {
+pub struct StartHistory {
     /// The start that wrote this file. Only the next start knows where its log ended.
     pub own: Start,
     /// Earlier starts, oldest first.
     pub ended: Vec<Start>,
     /// Fingerprint of IDENTITY as written by that start.
-    pub origin: Option<Origin>,
+    pub origin: Option<Fingerprint>,
     /// Whether that start shut down cleanly, acknowledging nothing after this file was written.
     pub stopped: bool,
     /// Whether the directory is a copy that is not yet verified as complete.
-    pub is_doubtful: bool,
+    pub is_unverified: bool,
     /// Peers' records of starts below this count are ignored: their state is already known to be
     /// lost.
     pub lost_before: u64,
@@ -96,30 +96,30 @@ pub struct Starts {
     pub lost_epoch: u64,
 }
 
-impl Starts {
+impl StartHistory {
     /// Reads `STARTS`. A missing file means an empty history.
-    pub fn load(fs: &dyn Fs, dir: &Path) -> Result<Starts, Error> {
+    pub fn load(fs: &dyn Fs, dir: &Path) -> Result<StartHistory, Error> {
         let path = dir.join(STARTS);
-        if !is_there(fs, &path)? {
-            return Ok(Starts::default());
+        if !exists(fs, &path)? {
+            return Ok(StartHistory::default());
         }
         let bytes = read_file(fs, &path).map_err(|error| Error::io(&path, error))?;
-        let mut reader = Reader::new(&path, &bytes)?;
-        let mut starts = Starts::default();
+        let mut reader = FieldReader::new(&path, &bytes)?;
+        let mut starts = StartHistory::default();
         let damaged =
-            |reader: &Reader<'_>, line: &str| reader.damaged(format!("{line:?} is invalid"));
+            |reader: &FieldReader<'_>, line: &str| reader.damaged(format!("{line:?} is invalid"));
         let line = reader.take("own")?;
         starts.own = parse(line).ok_or_else(|| damaged(&reader, line))?;
         while let Some(line) = reader.next_if("ended") {
             starts.ended.push(parse(line).ok_or_else(|| damaged(&reader, line))?);
         }
         if let Some(line) = reader.next_if("origin") {
-            let [born_ns, inode, changed_ns] =
+            let [created_ns, inode, changed_ns] =
                 numbers(line).ok_or_else(|| damaged(&reader, line))?;
-            starts.origin = Some(Origin { born_ns, inode, changed_ns });
+            starts.origin = Some(Fingerprint { created_ns, inode, changed_ns });
         }
         starts.stopped = reader.take_number("stopped")? == 1;
-        starts.is_doubtful = reader.take_number("doubtful")? == 1;
+        starts.is_unverified = reader.take_number("doubtful")? == 1;
         starts.lost_before = reader.take_number("lost_before")?;
         while let Some(line) = reader.next_if("lost") {
             starts.lost.push(ReplicaId(line.parse().map_err(|_| damaged(&reader, line))?));
@@ -131,7 +131,7 @@ impl Starts {
 
     /// Writes the file atomically. Durable when it returns.
     pub fn save(&self, fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
-        let mut fields = Fields::new(
+        let mut fields = FieldWriter::new(
             "The starts of this node, by which a copy of the directory is known. Written by the node.",
         );
         let line = |start: &Start| {
@@ -139,11 +139,11 @@ impl Starts {
         };
         fields.put("own", line(&self.own));
         self.ended.iter().for_each(|start| fields.put("ended", line(start)));
-        if let Some(Origin { born_ns, inode, changed_ns }) = self.origin {
-            fields.put("origin", format_args!("{born_ns} {inode} {changed_ns}"));
+        if let Some(Fingerprint { created_ns, inode, changed_ns }) = self.origin {
+            fields.put("origin", format_args!("{created_ns} {inode} {changed_ns}"));
         }
         fields.put("stopped", u8::from(self.stopped));
-        fields.put("doubtful", u8::from(self.is_doubtful));
+        fields.put("doubtful", u8::from(self.is_unverified));
         fields.put("lost_before", self.lost_before);
         self.lost.iter().for_each(|replica| fields.put("lost", replica.0));
         fields.put("lost_epoch", self.lost_epoch);
@@ -154,7 +154,7 @@ impl Starts {
     /// Returns whether the directory is a copy of a running or killed node. `start_count` and
     /// `origin` come from IDENTITY. If an older release has rewritten that file, a copy cannot be
     /// detected.
-    pub fn tell_a_copy(&self, start_count: u64, origin: Option<Origin>) -> bool {
+    pub fn is_copy(&self, start_count: u64, origin: Option<Fingerprint>) -> bool {
         let noted = self.own.start_count == start_count && !self.stopped;
         noted && self.origin.zip(origin).is_some_and(|(noted, is)| noted.is_another(is))
     }
@@ -176,18 +176,18 @@ impl Starts {
 
     /// Records a rollback: the node continues as start `start_count`, and `replicas` never run
     /// again.
-    fn lose(&mut self, start_count: u64, replicas: &[ReplicaId]) {
+    fn record_rollback(&mut self, start_count: u64, replicas: &[ReplicaId]) {
         self.own.start_count = start_count;
         self.lost_before = start_count;
-        self.is_doubtful = false;
+        self.is_unverified = false;
         let new = replicas.iter().filter(|replica| !self.lost.contains(replica));
         let new: Vec<ReplicaId> = new.copied().collect();
         self.lost.extend(new);
     }
 
     /// Checks for a rollback against a peer's record of this node's starts.
-    pub fn judge(&self, remembered: &[Start]) -> Option<RolledBack> {
-        if self.own.start_count == 0 || Mutant::TrustsOldDisks.is_in() {
+    pub fn detect_rollback(&self, remembered: &[Start]) -> Option<RolledBack> {
+        if self.own.start_count == 0 || Mutant::TrustsOldDisks.enabled() {
             return None;
         }
         let counts = |start: &&Start| start.start_count >= self.lost_before;
@@ -228,7 +228,7 @@ impl Starts {
 
 impl Identity {
     /// Returns the node's start history.
-    pub fn starts(&self) -> &Starts {
+    pub fn starts(&self) -> &StartHistory {
         &self.starts
     }
 
@@ -236,7 +236,7 @@ impl Identity {
     /// any peer.
     pub fn begin(&mut self, incarnation: u64, log_end: u64) -> Result<(), Error> {
         self.starts.begin(self.start_count, incarnation, log_end);
-        self.starts.origin = self.home.origin();
+        self.starts.origin = self.locked.origin();
         match self.save_starts() {
             // A node must start even on a full disk. The next start treats this one like a run of
             // an older release: only peers can detect a copy made meanwhile.
@@ -249,58 +249,58 @@ impl Identity {
     }
 
     /// Records a clean shutdown.
-    pub fn note_stop(&mut self) -> Result<(), Error> {
+    pub fn record_stop(&mut self) -> Result<(), Error> {
         self.starts.stopped = true;
         self.save_starts()
     }
 
     /// Records that the copied directory is complete.
-    pub fn clear_doubt(&mut self) -> Result<(), Error> {
-        if !self.starts.is_doubtful {
+    pub fn mark_verified(&mut self) -> Result<(), Error> {
+        if !self.starts.is_unverified {
             return Ok(());
         }
-        self.starts.is_doubtful = false;
+        self.starts.is_unverified = false;
         self.save_starts()
     }
 
     /// Records a rollback: `replicas` never run again, and the start count moves past `newest`, the
     /// highest that peers know. `map_epoch` is the epoch of the shard map found at startup.
-    pub fn lose(
+    pub fn record_rollback(
         &mut self,
         newest: u64,
         replicas: &[ReplicaId],
         map_epoch: u64,
     ) -> Result<(), Error> {
         self.start_count = self.start_count.max(newest + 1);
-        self.starts.lose(self.start_count, replicas);
+        self.starts.record_rollback(self.start_count, replicas);
         self.starts.lost_epoch = map_epoch;
         // Write STARTS before IDENTITY, so that a crash in between cannot hide the rollback. Omit
         // the fingerprint, or after a crash the new IDENTITY would look like a copy.
         self.starts.origin = None;
         self.save_starts()?;
         self.write()?;
-        self.starts.origin = self.home.origin();
+        self.starts.origin = self.locked.origin();
         self.save_starts()
     }
 
     /// Blocks startup from this directory until an operator removes the marker file, because
     /// another process has this identity.
-    pub fn refuse(&self, why: &str) -> Result<(), Error> {
-        let path = self.home.dir.join(REFUSED);
-        write_file_atomic(&*self.home.fs, &path, why.as_bytes())
+    pub fn mark_duplicate(&self, why: &str) -> Result<(), Error> {
+        let path = self.locked.dir.join(REFUSED);
+        write_file_atomic(&*self.locked.fs, &path, why.as_bytes())
             .map_err(|error| Error::io(&path, error))
     }
 
     fn save_starts(&self) -> Result<(), Error> {
-        self.starts.save(&*self.home.fs, &self.home.dir)
+        self.starts.save(&*self.locked.fs, &self.locked.dir)
     }
 }
 
-impl Home {
+impl LockedDir {
     /// Refuses a directory whose node runs elsewhere.
     pub(super) fn check_refused(&self) -> Result<(), Error> {
         let path = self.dir.join(REFUSED);
-        if !is_there(&*self.fs, &path)? {
+        if !exists(&*self.fs, &path)? {
             return Ok(());
         }
         let why = read_file(&*self.fs, &path).map_err(|error| Error::io(&path, error))?;
@@ -310,13 +310,14 @@ impl Home {
 
     /// Returns the fingerprint of IDENTITY; `None` in simulation, where files are never copied.
     #[allow(clippy::disallowed_methods, reason = "only the OS knows a file's creation time")]
-    pub(super) fn origin(&self) -> Option<Origin> {
+    pub(super) fn origin(&self) -> Option<Fingerprint> {
         self.lock.as_ref()?;
         let file = std::fs::metadata(self.dir.join(super::IDENTITY)).ok()?;
-        let born = file.created().ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
+        let created =
+            file.created().ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
         let changed_ns = file.ctime().wrapping_mul(1_000_000_000).wrapping_add(file.ctime_nsec());
-        Some(Origin {
-            born_ns: born.map_or(0, |born| born.as_nanos() as u64),
+        Some(Fingerprint {
+            created_ns: created.map_or(0, |created| created.as_nanos() as u64),
             inode: file.ino(),
             changed_ns: changed_ns as u64,
         })
@@ -335,41 +336,41 @@ fn parse(line: &str) -> Option<Start> {
 
 /// Start histories of the other nodes, persisted in `SEEN` across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Seen(pub Vec<(NodeId, Start)>);
+pub struct PeerStarts(pub Vec<(NodeId, Start)>);
 
-impl Seen {
+impl PeerStarts {
     const FILE: &str = "SEEN";
 
     /// Reads the file. Corruption does not prevent startup; the result is then empty.
-    pub fn load(fs: &dyn Fs, dir: &Path) -> Seen {
-        let path = dir.join(Seen::FILE);
+    pub fn load(fs: &dyn Fs, dir: &Path) -> PeerStarts {
+        let path = dir.join(PeerStarts::FILE);
         let read = || {
             let bytes = read_file(fs, &path).map_err(|error| Error::io(&path, error))?;
-            let mut reader = Reader::new(&path, &bytes)?;
+            let mut reader = FieldReader::new(&path, &bytes)?;
             let mut seen = Vec::new();
             while let Some(line) = reader.next_if("start") {
                 let [node, start_count, incarnation, log_end] =
                     numbers(line).ok_or_else(|| reader.damaged(format!("{line:?} is invalid")))?;
                 seen.push((NodeId(node), Start { start_count, incarnation, log_end }));
             }
-            reader.end().map(|()| Seen(seen))
+            reader.end().map(|()| PeerStarts(seen))
         };
         if !fs.exists(&path) {
-            return Seen::default();
+            return PeerStarts::default();
         }
         read().unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to load the peers' start histories");
-            Seen::default()
+            PeerStarts::default()
         })
     }
 
     /// Writes the file atomically.
     pub fn save(&self, fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
-        let mut fields = Fields::new("The starts of other nodes, as this one heard of them.");
+        let mut fields = FieldWriter::new("The starts of other nodes, as this one heard of them.");
         for (node, Start { start_count, incarnation, log_end }) in &self.0 {
             fields.put("start", format_args!("{node} {start_count} {incarnation} {log_end}"));
         }
-        let path: PathBuf = dir.join(Seen::FILE);
+        let path: PathBuf = dir.join(PeerStarts::FILE);
         write_file_atomic(fs, &path, &fields.finish()).map_err(|error| Error::io(&path, error))
     }
 }
@@ -384,7 +385,7 @@ mod tests {
     /// Model of a data directory.
     #[derive(Clone, Default)]
     struct Directory {
-        starts: Starts,
+        starts: StartHistory,
         start_count: u64,
         log_end: u64,
     }
@@ -396,21 +397,21 @@ mod tests {
             self.log_end += rng.random_range(1..3);
         }
 
-        fn told(&self) -> Start {
+        fn reported(&self) -> Start {
             Start { log_end: self.log_end, ..self.starts.own }
         }
     }
 
     /// Updates a peer's record the way the transport does.
-    fn note(memory: &mut Vec<Start>, told: Start) {
-        memory.retain(|start| start.start_count != told.start_count);
-        memory.push(told);
+    fn note(memory: &mut Vec<Start>, reported: Start) {
+        memory.retain(|start| start.start_count != reported.start_count);
+        memory.push(reported);
         let over = memory.len().saturating_sub(4);
         memory.drain(..over);
     }
 
     #[test]
-    fn a_directory_is_rolled_back_exactly_when_it_lacks_what_was_told() {
+    fn rollback_is_detected_exactly_when_reported_state_is_missing() {
         let mut found = [0; 2];
         for seed in 0..2_000 {
             let rng = &mut StdRng::seed_from_u64(seed);
@@ -423,30 +424,35 @@ mod tests {
                     _ if node.start_count == 0 => node.start(rng),
                     _ => {
                         node.log_end += rng.random_range(0..2);
-                        note(&mut memory, node.told());
+                        note(&mut memory, node.reported());
                     }
                 }
-                assert_eq!(node.starts.judge(&memory), None, "seed {seed}: no rollback yet");
+                assert_eq!(
+                    node.starts.detect_rollback(&memory),
+                    None,
+                    "seed {seed}: no rollback yet"
+                );
             }
             let Some(mut copy) = copy else { continue };
-            let more =
-                |told: &Start| told.start_count > copy.start_count || told.log_end > copy.log_end;
+            let more = |reported: &Start| {
+                reported.start_count > copy.start_count || reported.log_end > copy.log_end
+            };
             let lacks = memory.iter().any(more);
             // The copy may restart several times and grow its log before it meets a peer.
             for _ in 0..rng.random_range(1..9) {
                 copy.start(rng);
                 copy.log_end += rng.random_range(0..9);
             }
-            let judged = copy.starts.judge(&memory);
+            let judged = copy.starts.detect_rollback(&memory);
             assert_eq!(judged.is_some(), lacks, "seed {seed}: {memory:?}, {:?}", copy.starts);
             found[usize::from(lacks)] += 1;
             // A recorded rollback is not reported again.
             if let Some(RolledBack { newest, .. }) = judged {
                 copy.start_count = copy.start_count.max(newest + 1);
-                copy.starts.lose(copy.start_count, &[ReplicaId(7)]);
+                copy.starts.record_rollback(copy.start_count, &[ReplicaId(7)]);
                 for _ in 0..3 {
-                    note(&mut memory, copy.told());
-                    assert_eq!(copy.starts.judge(&memory), None, "seed {seed}");
+                    note(&mut memory, copy.reported());
+                    assert_eq!(copy.starts.detect_rollback(&memory), None, "seed {seed}");
                     copy.start(rng);
                 }
             }
@@ -455,11 +461,15 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_was_rolled_back_counts_on_only_where_another_start_is_known() {
+    fn rollback_reports_the_newest_start_of_another_process() {
         let start = |start_count, incarnation, log_end| Start { start_count, incarnation, log_end };
-        let starts =
-            Starts { own: start(6, 60, 0), ended: vec![start(5, 50, 10)], ..Starts::default() };
-        let newest = |remembered: &[Start]| starts.judge(remembered).map(|lacks| lacks.newest);
+        let starts = StartHistory {
+            own: start(6, 60, 0),
+            ended: vec![start(5, 50, 10)],
+            ..StartHistory::default()
+        };
+        let newest =
+            |remembered: &[Start]| starts.detect_rollback(remembered).map(|lacks| lacks.newest);
         // After a handshake the peer knows the current start too.
         assert_eq!(newest(&[start(5, 50, 20), start(6, 60, 20)]), Some(5));
         assert_eq!(newest(&[start(5, 50, 10), start(6, 61, 0)]), Some(6));
@@ -467,37 +477,43 @@ mod tests {
     }
 
     #[test]
-    fn what_was_before_the_first_known_start_is_no_loss_after_a_restart_either() {
+    fn starts_before_the_history_are_ignored_across_restarts() {
         let start = |start_count, incarnation, log_end| Start { start_count, incarnation, log_end };
-        let mut starts = Starts::default();
+        let mut starts = StartHistory::default();
         let before = start(5, 50, 1_000);
         for (start_count, log_end) in [(6, 900), (7, 950), (8, 960)] {
             starts.begin(start_count, 10 * start_count, log_end);
-            assert_eq!(starts.judge(&[before]), None, "start {start_count}");
+            assert_eq!(starts.detect_rollback(&[before]), None, "start {start_count}");
         }
-        assert!(starts.judge(&[before, start(7, 70, 970)]).is_some());
-        assert!(starts.judge(&[before, start(9, 90, 0)]).is_some());
+        assert!(starts.detect_rollback(&[before, start(7, 70, 970)]).is_some());
+        assert!(starts.detect_rollback(&[before, start(9, 90, 0)]).is_some());
     }
 
     #[test]
-    fn a_copy_is_told_by_its_birth_or_else_by_number_and_change_together() {
-        let noted = Origin { born_ns: 5, inode: 6, changed_ns: 7 };
+    fn copy_is_detected_by_creation_time_or_by_inode_and_ctime() {
+        let noted = Fingerprint { created_ns: 5, inode: 6, changed_ns: 7 };
         let start = Start { start_count: 3, ..Start::default() };
-        let starts = Starts { own: start, origin: Some(noted), ..Starts::default() };
-        let unborn = Starts { origin: Some(Origin { born_ns: 0, ..noted }), ..starts.clone() };
+        let starts = StartHistory { own: start, origin: Some(noted), ..StartHistory::default() };
+        let no_btime =
+            StartHistory { origin: Some(Fingerprint { created_ns: 0, ..noted }), ..starts.clone() };
         for (starts, start_count, is, copied) in [
             (&starts, 3, noted, false),
             // After a `chown` or a remount.
-            (&starts, 3, Origin { changed_ns: 9, inode: 9, ..noted }, false),
-            (&starts, 3, Origin { born_ns: 9, ..noted }, true),
-            (&unborn, 3, Origin { changed_ns: 9, ..noted }, false),
-            (&unborn, 3, Origin { inode: 9, ..noted }, false),
-            (&unborn, 3, Origin { changed_ns: 9, inode: 9, ..noted }, true),
+            (&starts, 3, Fingerprint { changed_ns: 9, inode: 9, ..noted }, false),
+            (&starts, 3, Fingerprint { created_ns: 9, ..noted }, true),
+            (&no_btime, 3, Fingerprint { changed_ns: 9, ..noted }, false),
+            (&no_btime, 3, Fingerprint { inode: 9, ..noted }, false),
+            (&no_btime, 3, Fingerprint { changed_ns: 9, inode: 9, ..noted }, true),
             // An older release has run since.
-            (&starts, 4, Origin { born_ns: 9, ..noted }, false),
-            (&Starts { stopped: true, ..starts.clone() }, 3, Origin { born_ns: 9, ..noted }, false),
+            (&starts, 4, Fingerprint { created_ns: 9, ..noted }, false),
+            (
+                &StartHistory { stopped: true, ..starts.clone() },
+                3,
+                Fingerprint { created_ns: 9, ..noted },
+                false,
+            ),
         ] {
-            assert_eq!(starts.tell_a_copy(start_count, Some(is)), copied, "{start_count}, {is:?}");
+            assert_eq!(starts.is_copy(start_count, Some(is)), copied, "{start_count}, {is:?}");
         }
     }
 }

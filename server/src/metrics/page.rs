@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_follow_the_rules_and_are_told_apart() {
+    fn names_are_conventional_and_unique() {
         let mut names = BTreeSet::new();
         for spec in TABLE.iter().flat_map(|(_, specs)| *specs) {
             let name = spec.name;

@@ -20,12 +20,12 @@ const TRIES_MAX: usize = 1_000;
 /// Binds without listening. A child process spawned concurrently briefly inherits every socket, and
 /// a listening one would block the server that the address is meant for.
 pub fn is_free(address: SocketAddr) -> bool {
-    let look = || -> io::Result<()> {
+    let probe = || -> io::Result<()> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
         socket.set_reuse_address(true)?;
         socket.bind(&address.into())
     };
-    look().is_ok()
+    probe().is_ok()
 }
 
 /// Returns `count` free addresses of `host`, in ascending order.
@@ -73,14 +73,14 @@ mod tests {
     }
 
     #[test]
-    fn where_somebody_listens_is_not_free() {
+    fn address_with_a_listener_is_not_free() {
         let held = TcpListener::bind((HOST, 0)).unwrap();
         assert!(!is_free(held.local_addr().unwrap()));
     }
 
     /// Spawns processes continuously; each briefly inherits the open sockets.
     #[test]
-    fn a_look_never_keeps_an_address_from_who_listens_next() {
+    fn probe_never_blocks_a_later_bind() {
         let starts = std::thread::spawn(|| {
             for _ in 0..300 {
                 std::process::Command::new("true").status().unwrap();

@@ -16,8 +16,8 @@ use coracle_proto::v1;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::Call;
-use crate::cluster::Cluster;
+use crate::admission::RequestContext;
+use crate::cluster::Controller;
 use crate::delete::DeleteRange;
 use crate::router::Router;
 
@@ -25,18 +25,18 @@ use crate::router::Router;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Delay between seeing a keyspace deleted and deleting its keys. Until then, a write admitted
 /// under an older shard map may still arrive.
-const WRITES_END: Duration = DEADLINE_MAX.saturating_mul(2);
+const WRITE_GRACE: Duration = DEADLINE_MAX.saturating_mul(2);
 
 /// A deleted keyspace.
-struct Emptying {
+struct KeyspaceCleanup {
     since: Instant,
     /// Resume token of its delete-range; empty before the first round.
     token: Bytes,
 }
 
 /// Runs until the node stops.
-pub(super) async fn run(cluster: Arc<Cluster>, router: Arc<Router>, stop: CancellationToken) {
-    let mut known: BTreeMap<KeyspaceId, Emptying> = BTreeMap::new();
+pub(super) async fn run(cluster: Arc<Controller>, router: Arc<Router>, stop: CancellationToken) {
+    let mut known: BTreeMap<KeyspaceId, KeyspaceCleanup> = BTreeMap::new();
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -48,14 +48,14 @@ pub(super) async fn run(cluster: Arc<Cluster>, router: Arc<Router>, stop: Cancel
         });
         known.retain(|id, _| deleted.iter().any(|there| there.id == *id));
         for keyspace in deleted {
-            let new = || Emptying { since: Instant::now(), token: Bytes::new() };
+            let new = || KeyspaceCleanup { since: Instant::now(), token: Bytes::new() };
             let emptying = known.entry(keyspace.id).or_insert_with(new);
-            if emptying.since.elapsed() < WRITES_END {
+            if emptying.since.elapsed() < WRITE_GRACE {
                 continue;
             }
             tokio::select! {
                 () = stop.cancelled() => return,
-                done = empty(&router, &keyspace, &mut emptying.token) => match done {
+                done = delete_keys(&router, &keyspace, &mut emptying.token) => match done {
                     Ok(()) => forget(&cluster, keyspace.id).await,
                     Err(fault) => tracing::debug!(
                         keyspace = keyspace.id.0, %fault, "a deleted keyspace still has keys"
@@ -67,7 +67,11 @@ pub(super) async fn run(cluster: Arc<Cluster>, router: Arc<Router>, stop: Cancel
 }
 
 /// Deletes all keys of a keyspace, resuming from `token`.
-async fn empty(router: &Arc<Router>, keyspace: &Keyspace, token: &mut Bytes) -> Result<(), Fault> {
+async fn delete_keys(
+    router: &Arc<Router>,
+    keyspace: &Keyspace,
+    token: &mut Bytes,
+) -> Result<(), Fault> {
     loop {
         let request = v1::DeleteRangeRequest {
             keyspace: keyspace.name.clone(),
@@ -75,7 +79,8 @@ async fn empty(router: &Arc<Router>, keyspace: &Keyspace, token: &mut Bytes) -> 
             ..Default::default()
         };
         let mut delete =
-            DeleteRange::begin(router.clone(), request, Call::own(DEADLINE_MAX)).await?;
+            DeleteRange::begin(router.clone(), request, RequestContext::internal(DEADLINE_MAX))
+                .await?;
         while let Some(progress) = delete.next_round().await? {
             *token = progress.resume_token;
             if progress.done {
@@ -85,7 +90,7 @@ async fn empty(router: &Arc<Router>, keyspace: &Keyspace, token: &mut Bytes) -> 
     }
 }
 
-async fn forget(cluster: &Cluster, id: KeyspaceId) {
+async fn forget(cluster: &Controller, id: KeyspaceId) {
     match cluster.forget_keyspace(id).await {
         Ok(()) => tracing::info!(keyspace = id.0, "all keys of a deleted keyspace are gone"),
         Err(error) => {

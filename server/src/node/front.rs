@@ -30,9 +30,9 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 
 use crate::net::{Listener, Stream};
-use connection::{Calls, Connection};
-use room::Place;
-pub(super) use room::{Room, spare};
+use connection::{CallCounter, Connection};
+use room::ConnectionSlot;
+pub(super) use room::{ConnectionLimiter, spare};
 
 /// Backoff after an accept error, such as running out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -51,16 +51,16 @@ const CONNECTION_WINDOW: u32 = 8 * STREAM_WINDOW;
 
 /// How long a closing connection waits for a moment without calls. Short, because shutdown waits
 /// for it.
-pub(super) const PATIENCE: Duration = Duration::from_secs(1);
+pub(super) const GOAWAY_WAIT: Duration = Duration::from_secs(1);
 /// Path suffixes of the calls that last as long as their connection.
-const LASTING: [&str; 3] = ["/Pipeline", "/WatchMap", "/Watch"];
+const LONG_LIVED: [&str; 3] = ["/Pipeline", "/WatchMap", "/Watch"];
 
 /// The current routes.
-type Served = Arc<ArcSwap<axum::Router>>;
+type SharedRoutes = Arc<ArcSwap<axum::Router>>;
 
 /// The listener's limits and shutdown signal.
 pub(super) struct Settings {
-    pub(super) room: Room,
+    pub(super) limiter: ConnectionLimiter,
     /// `limits.connection_age`, and the seed for its per-connection jitter.
     pub(super) age: Option<(Duration, u64)>,
     /// Cancelled to close the listener and drain the connections.
@@ -68,12 +68,12 @@ pub(super) struct Settings {
 }
 
 /// Handle to the client listener.
-pub(super) struct Front {
-    served: Served,
-    room: Room,
+pub(super) struct ClientListener {
+    served: SharedRoutes,
+    limiter: ConnectionLimiter,
 }
 
-impl Front {
+impl ClientListener {
     /// Returns the handle, initially serving `routes`, and the accept task.
     pub(super) fn new(
         listener: Box<dyn Listener>,
@@ -82,7 +82,7 @@ impl Front {
         routes: Routes,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let served = Arc::new(ArcSwap::from_pointee(routes.prepare().into_axum_router()));
-        let front = Self { served: served.clone(), room: settings.room.clone() };
+        let front = Self { served: served.clone(), limiter: settings.limiter.clone() };
         (front, accept(listener, settings, exec, served))
     }
 
@@ -93,7 +93,7 @@ impl Front {
 
     /// Whether no client is connected.
     pub(super) fn is_empty(&self) -> bool {
-        self.room.is_empty()
+        self.limiter.is_empty()
     }
 }
 
@@ -101,9 +101,9 @@ async fn accept(
     mut listener: Box<dyn Listener>,
     settings: Settings,
     exec: Arc<dyn Exec>,
-    served: Served,
+    served: SharedRoutes,
 ) {
-    let Settings { mut room, age, ending } = settings;
+    let Settings { mut limiter, age, ending } = settings;
     let mut ages = age.map(|(age, seed)| (age, StdRng::seed_from_u64(seed)));
     loop {
         let Some(accepted) = ending.run_until_cancelled(listener.accept()).await else {
@@ -114,15 +114,15 @@ async fn accept(
             Ok((stream, _)) => {
                 // Over the limit, close the connection so that the client tries another node
                 // immediately.
-                let Some(place) = room.enter() else { continue };
+                let Some(slot) = limiter.try_acquire() else { continue };
                 // Jitter keeps clients that connected together from reconnecting together.
                 let age =
                     ages.as_mut().map(|(age, random)| age.mul_f64(random.random_range(0.9..1.1)));
-                let connection = serve(stream, place, served.clone(), age, ending.clone());
+                let connection = serve(stream, slot, served.clone(), age, ending.clone());
                 exec.spawn("client connection", Box::pin(connection));
             }
             Err(error) => {
-                room.tell(&format!("accept failed: {error}"));
+                limiter.warn(&format!("accept failed: {error}"));
                 ending.run_until_cancelled(tokio::time::sleep(ACCEPT_PAUSE)).await;
             }
         }
@@ -136,14 +136,14 @@ async fn accept(
 /// GOAWAY.
 async fn serve(
     stream: Box<dyn Stream>,
-    place: Place,
-    served: Served,
+    slot: ConnectionSlot,
+    served: SharedRoutes,
     age: Option<Duration>,
     ending: CancellationToken,
 ) {
-    let (connection, end) = Connection::new(stream, place);
-    let current = Current { served, calls: end.calls.clone() };
-    let told = end.wait(age, ending);
+    let (connection, end) = Connection::new(stream, slot);
+    let current = Dispatcher { served, calls: end.calls.clone() };
+    let shutdown = end.wait(age, ending);
     let incoming = stream::iter([Ok::<_, io::Error>(connection)]).chain(stream::pending());
     let ended = Server::builder()
         .max_concurrent_streams(PIPELINE_IN_FLIGHT_MAX as u32)
@@ -154,7 +154,7 @@ async fn serve(
         .http2_max_header_list_size(16 << 10)
         .max_frame_size(FRAME)
         .add_routes(Routes::from(axum::Router::new().fallback_service(current)))
-        .serve_with_incoming_shutdown(incoming, told)
+        .serve_with_incoming_shutdown(incoming, shutdown)
         .await;
     if let Err(error) = ended {
         tracing::error!(%error, "client connection failed");
@@ -163,12 +163,12 @@ async fn serve(
 
 /// Service that dispatches each request to the routes current at its arrival.
 #[derive(Clone)]
-struct Current {
-    served: Served,
-    calls: Calls,
+struct Dispatcher {
+    served: SharedRoutes,
+    calls: CallCounter,
 }
 
-impl Service<Request<Body>> for Current {
+impl Service<Request<Body>> for Dispatcher {
     type Response = Response;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Response, Infallible>>;
@@ -178,7 +178,7 @@ impl Service<Request<Body>> for Current {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let lasts = LASTING.iter().any(|call| request.uri().path().ends_with(call));
+        let lasts = LONG_LIVED.iter().any(|call| request.uri().path().ends_with(call));
         let open = (!lasts).then(|| self.calls.begin());
         let serving = axum::Router::clone(&self.served.load()).call(request);
         Box::pin(async move {

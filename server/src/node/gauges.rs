@@ -1,6 +1,6 @@
 //! Samples the metrics that are computed at scrape time.
 
-use coracle_raft::leadership::Standing;
+use coracle_raft::leadership::RaftRole;
 use coracle_storage::fs::{Fs, Space};
 
 use super::member::Member;
@@ -33,7 +33,7 @@ pub(super) fn collect(
     metrics.shard_writes_per_second.clear();
     for group in &groups {
         let status = group.status();
-        led += i64::from(status.state == Standing::Leader);
+        led += i64::from(status.state == RaftRole::Leader);
         orphaned += i64::from(status.leader.is_none());
         let shard = format!("s{}", group.shard());
         metrics.shard_size_bytes.with([shard.as_str()]).set(group.state_bytes() as i64);
@@ -58,7 +58,7 @@ pub(super) fn collect(
     let sent = member.host.snapshot_bytes_sent();
     metrics.snapshot_sent_bytes.inc_by(sent.saturating_sub(metrics.snapshot_sent_bytes.get()));
     metrics.log_size_bytes.set(member.log.stats().bytes_on_disk as i64);
-    let balancing = member.cluster.balancing_set();
+    let balancing = member.cluster.balancer_settings();
     metrics.operations_active.set(balancing.active as i64);
     metrics.balancer_automatic.set(i64::from(balancing.automatic));
     metrics.balancer_split_bytes.set(i64::try_from(balancing.split_bytes).unwrap_or(i64::MAX));

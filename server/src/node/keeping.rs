@@ -8,15 +8,15 @@ use std::time::Duration;
 use coracle_proto::peer;
 use coracle_raft::types::NodeId;
 
-use super::Shared;
-use crate::identity::{Seen, Start};
+use super::NodeContext;
+use crate::identity::{PeerStarts, Start};
 
 /// Interval for persisting the start histories. A crash loses the peers' progress since the last
 /// write.
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Converts persisted start histories to the transport's types.
-pub(super) fn from_disk(seen: &Seen) -> Vec<(NodeId, peer::Start)> {
+pub(super) fn from_disk(seen: &PeerStarts) -> Vec<(NodeId, peer::Start)> {
     let start = |(node, start): &(NodeId, Start)| {
         let Start { start_count, incarnation, log_end } = *start;
         (*node, peer::Start { start_count, incarnation, log_end })
@@ -24,9 +24,9 @@ pub(super) fn from_disk(seen: &Seen) -> Vec<(NodeId, peer::Start)> {
     seen.0.iter().map(start).collect()
 }
 
-impl Shared {
+impl NodeContext {
     /// Persists the shard map whenever its epoch changes.
-    pub(super) async fn keep_maps(&self) {
+    pub(super) async fn persist_maps(&self) {
         let mut changes = self.map.watch();
         let mut kept = 0;
         loop {
@@ -34,10 +34,10 @@ impl Shared {
                 && map.epoch().0 != kept
             {
                 kept = map.epoch().0;
-                let (home, map) = (self.home.clone(), map.to_proto());
+                let (data_dir, map) = (self.data_dir.clone(), map.to_proto());
                 let (done, kept) = tokio::sync::oneshot::channel();
                 self.parts.exec.blocking(Box::new(move || {
-                    home.keep_map(&map);
+                    data_dir.save_map(&map);
                     let _ = done.send(());
                 }));
                 // Write one at a time, so that the newest map is written last.
@@ -55,12 +55,12 @@ impl Shared {
     }
 
     /// Announces each increase of this node's start count to its peers.
-    pub(super) async fn count_on(self: Arc<Self>) {
-        self.neighbours.doubts().set_transport(self.transport.clone());
-        let mut own = self.home.watch_own();
+    pub(super) async fn publish_start_count(self: Arc<Self>) {
+        self.gossip.rollback().set_transport(self.transport.clone());
+        let mut own = self.data_dir.watch_own();
         loop {
             let start = own.borrow_and_update().as_ref().map_or(0, |own| own.start_count);
-            self.transport.count_on(start);
+            self.transport.raise_start_count(start);
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 changed = own.changed() => if changed.is_err() { return },
@@ -69,24 +69,24 @@ impl Shared {
     }
 
     /// Periodically persists the peers' start histories.
-    pub(super) async fn remember_starts(self: Arc<Self>) {
+    pub(super) async fn persist_peer_starts(self: Arc<Self>) {
         loop {
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 () = tokio::time::sleep(INTERVAL) => {}
             }
-            let shared = self.clone();
-            self.parts.exec.blocking(Box::new(move || shared.keep_starts()));
+            let ctx = self.clone();
+            self.parts.exec.blocking(Box::new(move || ctx.save_peer_starts()));
         }
     }
 
     /// Persists the peers' start histories if they changed. Blocks on disk I/O.
-    pub(super) fn keep_starts(&self) {
+    pub(super) fn save_peer_starts(&self) {
         let start = |(node, start): (NodeId, peer::Start)| {
             let peer::Start { start_count, incarnation, log_end } = start;
             (node, Start { start_count, incarnation, log_end })
         };
-        let seen = Seen(self.transport.starts().into_iter().map(start).collect());
-        self.home.keep_seen(seen);
+        let seen = PeerStarts(self.transport.starts().into_iter().map(start).collect());
+        self.data_dir.save_peer_starts(seen);
     }
 }

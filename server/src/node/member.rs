@@ -12,10 +12,10 @@ use coracle_proto::peer::{self, GroupMessage, KnownNode};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
-use coracle_raft::host::{Host, LogBudget, Options};
+use coracle_raft::host::{Host, HostOptions, LogBudget};
 use coracle_raft::lease::Timing;
 use coracle_raft::observer::{self, Observer};
-use coracle_raft::transport::{Address, Answering, Lane, Transport, TransportError};
+use coracle_raft::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::types::NodeId;
 use coracle_storage::fs::Fs;
 use coracle_storage::log::{Damage, Log, Recovery};
@@ -27,15 +27,15 @@ use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::starting::Starting;
-use super::{Parts, Shared, emptying};
-use crate::admission::{Admission, Call};
-use crate::cluster::{Cluster, Commands, Holding, NotAnswered, Target};
-use crate::home::Own;
+use super::starting::CatchUp;
+use super::{NodeContext, NodeParts, emptying};
+use crate::admission::{Admission, RequestContext};
+use crate::cluster::{CommandError, CommandTarget, Controller, Failpoints, PeerCommands};
+use crate::home::NodeIdentity;
 use crate::load::Loads;
-use crate::memory::Shares;
-use crate::metrics::{Metrics, ReadServed, Reads, Stage, Stages};
-use crate::peers::StampClock;
+use crate::memory::MemoryShares;
+use crate::metrics::{Metrics, ReadCounters, ReadServed, Stage, Stages};
+use crate::peers::LeaderClock;
 use crate::peers::doubts::LOST;
 use crate::records::Records;
 use crate::router::{self, ForwardError, Forwarder, RequestIds, Router};
@@ -45,143 +45,148 @@ use crate::transport::{Inbound, PeerTransport};
 /// A node in a cluster.
 pub(crate) struct Member {
     /// Its identity.
-    pub(crate) own: Own,
+    pub(crate) own: NodeIdentity,
     /// Its groups.
     pub(crate) host: Arc<Host>,
     /// Its log.
     pub(crate) log: Log,
     /// The controller, which completes bootstrap and reconciles the records.
-    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) cluster: Arc<Controller>,
     /// The request path.
     pub(crate) router: Arc<Router>,
     /// Replicas found corrupt at startup; they do not run.
     pub(crate) recovering: Vec<Damage>,
     /// Catch-up progress of the replicas after a restart.
-    pub(crate) starting: Arc<Starting>,
+    pub(crate) starting: Arc<CatchUp>,
 }
 
 impl Member {
     /// Starts a node that just joined, or one on a copied directory once the copy is verified.
-    pub(crate) async fn begin(own: Own, shared: &Arc<Shared>) -> Result<Arc<Self>, String> {
-        let doubts = shared.neighbours.doubts();
-        if let Some(trouble) = doubts.trouble() {
+    pub(crate) async fn begin(
+        own: NodeIdentity,
+        ctx: &Arc<NodeContext>,
+    ) -> Result<Arc<Self>, String> {
+        let rollback = ctx.gossip.rollback();
+        if let Some(trouble) = rollback.wait_reason() {
             tracing::warn!("{trouble}");
             tokio::select! {
-                () = shared.stop.cancelled() => return Err("the node is stopping".to_owned()),
-                () = doubts.settled() => {}
+                () = ctx.stop.cancelled() => return Err("the node is stopping".to_owned()),
+                () = rollback.wait_until_resolved() => {}
             }
         }
-        let opened = shared.doubtful.lock().take();
+        let opened = ctx.unverified_log.lock().take();
         let log = match opened {
             Some(log) => log,
             None => {
                 tracing::info!(node = %own.node, cluster = own.cluster_id, "joined a cluster");
-                open_log(own.start_count, shared)?
+                open_log(own.start_count, ctx)?
             }
         };
-        Self::resume(log, shared).await
+        Self::resume(log, ctx).await
     }
 
     /// Starts a member whose data directory needs no further verification.
-    pub(crate) async fn resume(log: OpenLog, shared: &Arc<Shared>) -> Result<Arc<Self>, String> {
-        shared.home.clear_doubt().map_err(|error| error.to_string())?;
+    pub(crate) async fn resume(log: OpenLog, ctx: &Arc<NodeContext>) -> Result<Arc<Self>, String> {
+        ctx.data_dir.mark_verified().map_err(|error| error.to_string())?;
         // The start count may have been raised meanwhile.
-        let own = shared.home.own().ok_or("the node is in no cluster")?;
-        Self::start(own, log, shared).await
+        let own = ctx.data_dir.own().ok_or("the node is in no cluster")?;
+        Self::start(own, log, ctx).await
     }
 
     /// Opens every replica and spawns the background tasks.
     async fn start(
-        own: Own,
+        own: NodeIdentity,
         (log, recovery): OpenLog,
-        shared: &Arc<Shared>,
+        ctx: &Arc<NodeContext>,
     ) -> Result<Arc<Self>, String> {
-        let parts = &shared.parts;
+        let parts = &ctx.parts;
         for damage in &recovery.recovering {
             tracing::error!(
                 replica = damage.replica.0, file = %damage.file.display(), offset = damage.offset,
                 why = %damage.why, "a replica's log is damaged: it does not run"
             );
         }
-        let clock = Arc::new(StampClock::new(shared.neighbours.clone()));
+        let clock = Arc::new(LeaderClock::new(ctx.gossip.clone()));
         let opened = Arc::new(AtomicBool::new(false));
-        let way = Opened { way: shared.transport.clone(), all: opened.clone() };
-        let host = new_host(shared, log.clone(), clock.clone(), (own.start_count, way));
+        let transport = GatedTransport { transport: ctx.transport.clone(), all: opened.clone() };
+        let host = new_host(ctx, log.clone(), clock.clone(), (own.start_count, transport));
         // Register the host first, then read the lost replicas, so that a concurrently detected
         // rollback is not missed.
-        shared.neighbours.doubts().set_host(host.clone());
-        host.lose(&shared.home.starts().lost, LOST).await;
+        ctx.gossip.rollback().set_host(host.clone());
+        host.quarantine(&ctx.data_dir.starts().lost, LOST).await;
         host.open_all(&recovery).await.map_err(|error| error.to_string())?;
         opened.store(true, Ordering::Release);
-        shared.neighbours.set_host(host.clone());
+        ctx.gossip.set_host(host.clone());
         let records =
-            Arc::new(Records::new(host.clone(), clock.clone(), shared.draw("records client")));
-        let cluster = Arc::new(Cluster {
+            Arc::new(Records::new(host.clone(), clock.clone(), ctx.draw("records client")));
+        let cluster = Arc::new(Controller {
             host: host.clone(),
             records,
-            map: shared.map.clone(),
-            commands: shared.commands(),
-            membership: shared.home.clone(),
-            made: Mutex::default(),
-            told: Mutex::default(),
-            knowledge: Mutex::default(),
-            holding: Holding::new(parts.config.test.hold_steps, parts.exec.clone()),
+            map: ctx.map.clone(),
+            commands: ctx.commands(),
+            membership: ctx.data_dir.clone(),
+            created: Mutex::default(),
+            acked_maps: Mutex::default(),
+            observed: Mutex::default(),
+            failpoints: Failpoints::new(parts.config.test.hold_steps, parts.exec.clone()),
             started: tokio::time::Instant::now(),
             loads: Loads::new(),
             space: {
-                let neighbours = shared.neighbours.clone();
-                Arc::new(move || neighbours.space())
+                let gossip = ctx.gossip.clone();
+                Arc::new(move || gossip.space())
             },
-            disk_reserve: shared.neighbours.reserve_bytes(),
+            disk_reserve: ctx.gossip.reserve_bytes(),
         });
-        let router = new_router(shared, own.node, &cluster, clock);
-        let (reconciled, stop) = (cluster.clone(), shared.stop.clone());
+        let router = new_router(ctx, own.node, &cluster, clock);
+        let (reconciled, stop) = (cluster.clone(), ctx.stop.clone());
         parts.exec.spawn("reconcile", Box::pin(async move { reconciled.reconcile(stop).await }));
-        let (settled, stop) = (cluster.clone(), shared.stop.clone());
-        let settle = async move { settled.settle_keyspaces(stop).await };
+        let (settled, stop) = (cluster.clone(), ctx.stop.clone());
+        let settle = async move { settled.reconcile_keyspaces(stop).await };
         parts.exec.spawn("settle keyspaces", Box::pin(settle));
-        let emptied = emptying::run(cluster.clone(), router.clone(), shared.stop.clone());
+        let emptied = emptying::run(cluster.clone(), router.clone(), ctx.stop.clone());
         parts.exec.spawn("deleted keyspaces", Box::pin(emptied));
-        let (tended, stop) = (cluster.clone(), shared.stop.clone());
-        parts.exec.spawn("replicas", Box::pin(async move { tended.tend_replicas(stop).await }));
-        let (doubts, stop) = (shared.neighbours.doubts().clone(), shared.stop.clone());
-        parts.exec.spawn("lost replicas", Box::pin(doubts.tidy(stop)));
-        let yields = shared.neighbours.clone().yield_leads(shared.stop.clone());
+        let (controller, stop) = (cluster.clone(), ctx.stop.clone());
+        parts
+            .exec
+            .spawn("replicas", Box::pin(async move { controller.run_control_loops(stop).await }));
+        let (rollback, stop) = (ctx.gossip.rollback().clone(), ctx.stop.clone());
+        parts.exec.spawn("lost replicas", Box::pin(rollback.remove_lost(stop)));
+        let yields = ctx.gossip.clone().shed_leaderships(ctx.stop.clone());
         parts.exec.spawn("nearly full disk", Box::pin(yields));
-        let starting = start_up(shared, &host, &router);
+        let starting = spawn_catch_up(ctx, &host, &router);
         let recovering = recovery.recovering;
         Ok(Arc::new(Self { own, host, log, cluster, router, recovering, starting }))
     }
 }
 
 /// Spawns the task that waits for the existing replicas to catch up.
-fn start_up(shared: &Arc<Shared>, host: &Arc<Host>, router: &Router) -> Arc<Starting> {
+fn spawn_catch_up(ctx: &Arc<NodeContext>, host: &Arc<Host>, router: &Router) -> Arc<CatchUp> {
     let groups = host.groups();
-    let starting = Starting::new(groups.len());
+    let starting = CatchUp::new(groups.len());
     let admission = router.admission().clone();
     admission.set_starting(!groups.is_empty());
-    let wait = starting.clone().run(host.clone(), groups, admission, shared.stop.clone());
-    shared.parts.exec.spawn("starting", Box::pin(wait));
+    let wait = starting.clone().run(host.clone(), groups, admission, ctx.stop.clone());
+    ctx.parts.exec.spawn("starting", Box::pin(wait));
     starting
 }
 
 /// Transport that sends nothing until all groups are open. The node serves no requests before that,
 /// so a replica elected earlier would be an unavailable leader.
-struct Opened {
-    way: PeerTransport,
+struct GatedTransport {
+    transport: PeerTransport,
     all: Arc<AtomicBool>,
 }
 
-impl Transport for Opened {
+impl Transport for GatedTransport {
     fn ask(
         &self,
         to: Address,
         lane: Lane,
         question: Bytes,
         timeout: std::time::Duration,
-    ) -> Answering {
+    ) -> ResponseFuture {
         if self.all.load(Ordering::Acquire) {
-            return self.way.ask(to, lane, question, timeout);
+            return self.transport.ask(to, lane, question, timeout);
         }
         let why = "this node is still starting".to_owned();
         Box::pin(std::future::ready(Err(TransportError::NotSent(why))))
@@ -189,65 +194,65 @@ impl Transport for Opened {
 }
 
 fn new_host(
-    shared: &Arc<Shared>,
+    ctx: &Arc<NodeContext>,
     log: Log,
-    clock: Arc<StampClock>,
-    (start_count, way): (u64, Opened),
+    clock: Arc<LeaderClock>,
+    (start_count, transport): (u64, GatedTransport),
 ) -> Arc<Host> {
-    let parts = &shared.parts;
+    let parts = &ctx.parts;
     let on_fatal = parts.on_fatal.clone();
-    Host::new(Options {
+    Host::new(HostOptions {
         shards: parts.config.node.data_dir.join("shards"),
         timing: timing(parts),
         log,
         log_budget: LogBudget {
             disk_bytes: parts.config.storage.log_bytes_target,
-            index_bytes: Shares::of(parts.config.storage.memory_budget).log_index_bytes,
+            index_bytes: MemoryShares::of(parts.config.storage.memory_budget).log_index_bytes,
         },
         engines: parts.engines.clone(),
         exec: parts.exec.clone(),
         clock,
-        transport: Arc::new(way),
+        transport: Arc::new(transport),
         observer: Arc::new(GroupMetrics {
-            stages: shared.metrics.stages(),
-            reads: shared.metrics.reads(),
-            metrics: shared.metrics.clone(),
+            stages: ctx.metrics.stages(),
+            reads: ctx.metrics.reads(),
+            metrics: ctx.metrics.clone(),
         }),
         incarnation: start_count,
-        stop: shared.stop.clone(),
+        stop: ctx.stop.clone(),
         on_hang: Arc::new(move || on_fatal("the log's disk hangs".to_owned())),
     })
 }
 
 fn new_router(
-    shared: &Arc<Shared>,
+    ctx: &Arc<NodeContext>,
     node: NodeId,
-    cluster: &Arc<Cluster>,
-    clock: Arc<StampClock>,
+    cluster: &Arc<Controller>,
+    clock: Arc<LeaderClock>,
 ) -> Arc<Router> {
-    let config = &shared.parts.config;
+    let config = &ctx.parts.config;
     let limits = &config.limits;
-    Router::new(router::Parts {
+    Router::new(router::RouterParts {
         node,
-        map: shared.map.clone(),
+        map: ctx.map.clone(),
         source: Arc::new(MapFromPeers(cluster.clone())),
         host: cluster.host.clone(),
-        forwarder: Arc::new(ForwardOverTransport(shared.transport.clone())),
+        forwarder: Arc::new(ForwardOverTransport(ctx.transport.clone())),
         clock: clock.clone(),
-        gate: shared.neighbours.clone(),
-        ids: RequestIds::new(shared.draw("request ids"), clock),
+        gate: ctx.gossip.clone(),
+        ids: RequestIds::new(ctx.draw("request ids"), clock),
         admission: Admission::new(
             limits.requests_in_flight,
             limits.request_bytes_in_flight,
-            shared.yielding.clone(),
+            ctx.yielding.clone(),
         ),
-        metrics: shared.metrics.clone(),
+        metrics: ctx.metrics.clone(),
         loads: cluster.loads.clone(),
         slow: config.observability.slow_request.unwrap_or(std::time::Duration::MAX),
     })
 }
 
-fn timing(parts: &Parts) -> Timing {
+fn timing(parts: &NodeParts) -> Timing {
     let raft = &parts.config.raft;
     Timing {
         heartbeat: raft.heartbeat_interval,
@@ -260,19 +265,19 @@ fn timing(parts: &Parts) -> Timing {
 pub(crate) type OpenLog = (Log, Recovery);
 
 /// Opens the log and records this start. Only then may the node contact its peers.
-pub(crate) fn open_log(start_count: u64, shared: &Arc<Shared>) -> Result<OpenLog, String> {
-    let parts = &shared.parts;
+pub(crate) fn open_log(start_count: u64, ctx: &Arc<NodeContext>) -> Result<OpenLog, String> {
+    let parts = &ctx.parts;
     let dir = parts.config.node.data_dir.join("log");
     check_log_is_there(&*parts.fs, &parts.config.node.data_dir, start_count)?;
     let on_fatal = parts.on_fatal.clone();
     let options = LogOptions {
         segment_bytes: parts.config.storage.log_segment_bytes,
         log_bytes_target: parts.config.storage.log_bytes_target,
-        cache_bytes: Shares::of(parts.config.storage.memory_budget).log_cache_bytes,
-        salt: shared.home.salt(shared.draw("log salt"))?,
+        cache_bytes: MemoryShares::of(parts.config.storage.memory_budget).log_cache_bytes,
+        salt: ctx.data_dir.salt(ctx.draw("log salt"))?,
         on_fatal: Arc::new(move |error: &Error| on_fatal(error.to_string())),
         on_sync: {
-            let (metrics, stages) = (shared.metrics.clone(), shared.metrics.stages());
+            let (metrics, stages) = (ctx.metrics.clone(), ctx.metrics.stages());
             Arc::new(move |took| {
                 metrics.log_fsync_duration_seconds.observe(took.as_secs_f64());
                 stages.observe(Stage::LogSync, took);
@@ -282,8 +287,8 @@ pub(crate) fn open_log(start_count: u64, shared: &Arc<Shared>) -> Result<OpenLog
     };
     let opened = Log::open(parts.fs.clone(), parts.exec.clone(), &dir, options);
     let (log, recovery) = opened.map_err(|error| error.to_string())?;
-    let incarnation = shared.transport.own().incarnation;
-    let begun = shared.home.begin(incarnation, recovery.last_batch, &recovery.replicas);
+    let incarnation = ctx.transport.own().incarnation;
+    let begun = ctx.data_dir.begin(incarnation, recovery.last_batch, &recovery.replicas);
     begun.map_err(|error| error.to_string())?;
     Ok((log, recovery))
 }
@@ -315,9 +320,9 @@ fn files_in(fs: &dyn Fs, dir: &Path) -> Result<usize, String> {
 }
 
 /// Handler of requests from other nodes, also before this node is in a cluster.
-pub(crate) struct Answers(pub(crate) Arc<Shared>);
+pub(crate) struct PeerHandler(pub(crate) Arc<NodeContext>);
 
-impl Inbound for Answers {
+impl Inbound for PeerHandler {
     fn question(
         &self,
         from: NodeId,
@@ -327,12 +332,12 @@ impl Inbound for Answers {
             return std::future::ready(Err("this node is still starting".to_owned())).boxed();
         };
         let (shard, replica) = (ShardId(question.shard), ReplicaId(question.to_replica));
-        if !self.0.neighbours.takes(shard, &question.body) {
+        if !self.0.gossip.accepts(shard, &question.body) {
             let why =
                 "this node's disk is nearly full and the other voters have free space".to_owned();
             return std::future::ready(Err(why)).boxed();
         }
-        let answer = member.host.answer(from, shard, replica, question.body);
+        let answer = member.host.handle_request(from, shard, replica, question.body);
         answer.map(|answer| answer.map_err(|error| error.to_string())).boxed()
     }
 
@@ -344,18 +349,18 @@ impl Inbound for Answers {
     }
 
     fn command(&self, _from: KnownNode, command: Kind) -> BoxFuture<'static, Kind> {
-        let shared = self.0.clone();
+        let ctx = self.0.clone();
         async move {
-            let done = match (shared.member(), command) {
-                (Some(member), command) => member.cluster.answer(command).await,
+            let done = match (ctx.member(), command) {
+                (Some(member), command) => member.cluster.handle_command(command).await,
                 (None, Kind::Adopt(adopt)) => {
-                    use crate::cluster::Membership as _;
-                    let error = shared.home.adopt(&adopt).err().unwrap_or_default();
+                    use crate::cluster::IdentityStore as _;
+                    let error = ctx.data_dir.adopt(&adopt).err().unwrap_or_default();
                     peer::CommandDone { error, ..Default::default() }
                 }
                 (None, Kind::Probe(probe)) => {
-                    use crate::cluster::Membership as _;
-                    let plan = probe.plan.then(|| shared.home.plan()).flatten();
+                    use crate::cluster::IdentityStore as _;
+                    let plan = probe.plan.then(|| ctx.data_dir.plan()).flatten();
                     peer::CommandDone { body: plan.unwrap_or_default(), ..Default::default() }
                 }
                 (None, _) => peer::CommandDone {
@@ -379,7 +384,7 @@ fn not_serving_yet() -> Bytes {
 /// Observer that records group events as metrics.
 struct GroupMetrics {
     stages: Stages,
-    reads: Reads,
+    reads: ReadCounters,
     metrics: Arc<Metrics>,
 }
 
@@ -398,12 +403,12 @@ impl Observer for GroupMetrics {
         self.metrics.raft_elections.inc();
     }
 
-    fn read_points(&self, way: observer::ReadWay, reads: usize) {
-        let how = match way {
-            observer::ReadWay::Lease => ReadServed::Lease,
-            observer::ReadWay::Quorum => ReadServed::Heartbeats,
-            observer::ReadWay::Asked => ReadServed::Asked,
-            observer::ReadWay::Known => ReadServed::Bounded,
+    fn read_indexes(&self, transport: observer::ReadPath, reads: usize) {
+        let how = match transport {
+            observer::ReadPath::Lease => ReadServed::Lease,
+            observer::ReadPath::Quorum => ReadServed::Heartbeats,
+            observer::ReadPath::Asked => ReadServed::Asked,
+            observer::ReadPath::Known => ReadServed::Bounded,
         };
         self.reads.count(how, reads as u64);
     }
@@ -431,7 +436,7 @@ impl Forwarder for ForwardOverTransport {
 
 /// Shard map source that rereads the local meta replica, if there is one. The controller pushes
 /// maps to all nodes anyway.
-struct MapFromPeers(Arc<Cluster>);
+struct MapFromPeers(Arc<Controller>);
 
 impl crate::map::MapSource for MapFromPeers {
     fn refresh(&self) -> BoxFuture<'static, ()> {
@@ -450,27 +455,27 @@ impl crate::map::MapSource for MapFromPeers {
 /// Cluster commands over the transport.
 pub(crate) struct CommandsOverTransport(pub(crate) PeerTransport);
 
-impl Commands for CommandsOverTransport {
+impl PeerCommands for CommandsOverTransport {
     fn command(
         &self,
-        to: Target,
+        to: CommandTarget,
         command: Kind,
         timeout: std::time::Duration,
-    ) -> BoxFuture<'static, Result<peer::CommandDone, NotAnswered>> {
+    ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>> {
         let target = match to {
-            Target::Node(node) => crate::transport::Target::Node(node),
-            Target::Address(address) => crate::transport::Target::Address(address),
+            CommandTarget::Node(node) => crate::transport::Target::Node(node),
+            CommandTarget::Address(address) => crate::transport::Target::Address(address),
         };
         let answer = self.0.command(target, command, timeout);
         let done = |kind| match kind {
             Ok(Kind::Done(done)) => Ok(done),
             Ok(_) => {
                 let why = "received a command instead of a response".to_owned();
-                Err(NotAnswered { why, was_sent: true })
+                Err(CommandError { why, was_sent: true })
             }
             Err(error) => {
                 let was_sent = !matches!(error, TransportError::NotSent(_));
-                Err(NotAnswered { why: error.to_string(), was_sent })
+                Err(CommandError { why: error.to_string(), was_sent })
             }
         };
         answer.map(done).boxed()
@@ -489,7 +494,7 @@ impl Commands for CommandsOverTransport {
         known
     }
 
-    fn silence(&self, node: NodeId) -> Option<std::time::Duration> {
+    fn since_contact(&self, node: NodeId) -> Option<std::time::Duration> {
         if self.0.own().node == node.0 {
             return Some(std::time::Duration::ZERO);
         }
@@ -500,12 +505,12 @@ impl Commands for CommandsOverTransport {
         self.0.forget(node);
     }
 
-    fn hosts(&self) -> Vec<KnownNode> {
-        self.0.hosts()
+    fn seed_members(&self) -> Vec<KnownNode> {
+        self.0.join_targets()
     }
 
-    fn strangers(&self) -> Vec<KnownNode> {
-        let mut strangers = self.0.strangers();
+    fn unjoined_nodes(&self) -> Vec<KnownNode> {
+        let mut strangers = self.0.unjoined();
         let own = self.0.own();
         if own.node == 0 {
             strangers.push(own);
@@ -515,36 +520,36 @@ impl Commands for CommandsOverTransport {
 }
 
 /// Creates and changes keyspaces through the meta group's leader.
-pub(crate) struct KeyspacesOfCluster(pub(crate) Arc<Cluster>);
+pub(crate) struct KeyspacesOfCluster(pub(crate) Arc<Controller>);
 
 impl Keyspaces for KeyspacesOfCluster {
     fn create(
         &self,
         request: v1::CreateKeyspaceRequest,
-        call: Call,
+        call: RequestContext,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
         let cluster = self.0.clone();
-        let deadline = Instant::now() + call.left();
+        let deadline = Instant::now() + call.remaining();
         async move { cluster.create_keyspace(request, deadline).await.map_err(not_done) }.boxed()
     }
 
     fn update(
         &self,
         request: v1::UpdateKeyspaceRequest,
-        call: Call,
+        call: RequestContext,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
         let cluster = self.0.clone();
-        let deadline = Instant::now() + call.left();
+        let deadline = Instant::now() + call.remaining();
         async move { cluster.update_keyspace(request, deadline).await.map_err(not_done) }.boxed()
     }
 
     fn delete(
         &self,
         request: v1::DeleteKeyspaceRequest,
-        call: Call,
+        call: RequestContext,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
         let cluster = self.0.clone();
-        let deadline = Instant::now() + call.left();
+        let deadline = Instant::now() + call.remaining();
         async move { cluster.delete_keyspace(request, deadline).await.map_err(not_done) }.boxed()
     }
 }
@@ -561,7 +566,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_without_its_log_does_not_start_nor_does_one_whose_disk_does_not_tell() {
+    fn missing_or_unreadable_log_prevents_startup() {
         let dir = tempfile::tempdir().expect("a directory");
         let check = |dir: &Path, start| check_log_is_there(&RealFs, dir, start);
         assert_eq!(check(dir.path(), 9), Ok(()), "it was never in a cluster");

@@ -1,6 +1,6 @@
 //! Diagnoses this node's problems from its disk, its clock, its peers and the shards that it leads.
 //!
-//! `problems` is a pure function of a [`Reading`]; the rest of the file collects one.
+//! `problems` is a pure function of a [`Diagnostics`]; the rest of the file collects one.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use coracle_proto::v1::NodeProblem;
 use coracle_raft::types::NodeId;
 use coracle_storage::fs::Space;
 
-use super::{Shared, front};
-use crate::config::{self, Handles};
+use super::{NodeContext, front};
+use crate::config::{self, FdUsage};
 use crate::router::WriteGate;
 
 /// Clock offset that is reported as a problem. Writes stop at [`CLOCK_BOUND`].
@@ -23,7 +23,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// Inputs of the diagnosis.
 #[derive(Clone, Debug, Default)]
-struct Reading {
+struct Diagnostics {
     node: u64,
     /// Space on the data directory's file system, and the reserve to keep free.
     space: Option<Space>,
@@ -33,12 +33,12 @@ struct Reading {
     /// Whether a log sync is overdue.
     disk_stalled: bool,
     /// The process's file handles.
-    handles: Option<Handles>,
+    handles: Option<FdUsage>,
     /// Reason for a suspected rollback of the data directory, while unresolved.
     copy: Option<String>,
     /// Number of nodes with replicas, always including this one, and how many are reachable.
     nodes: usize,
-    nodes_heard: usize,
+    reachable: usize,
     /// Whether every eligible node is needed, so that none can be decommissioned before one is
     /// added.
     has_no_spare: bool,
@@ -47,7 +47,7 @@ struct Reading {
 }
 
 /// Lists the problems, causes before consequences.
-fn problems(reading: &Reading) -> Vec<NodeProblem> {
+fn problems(reading: &Diagnostics) -> Vec<NodeProblem> {
     let node = reading.node;
     let problem = |name: &str, detail: String, next: String| NodeProblem {
         name: name.to_owned(),
@@ -61,9 +61,9 @@ fn problems(reading: &Reading) -> Vec<NodeProblem> {
             "start nodes that are down; if one never comes back, start n{node} in an empty directory, then: coracle node gone n{node}"
         );
         found.push(problem("old_copy", detail, next));
-    } else if reading.nodes_heard * 2 <= reading.nodes && reading.nodes > 1 {
+    } else if reading.reachable * 2 <= reading.nodes && reading.nodes > 1 {
         // An isolated node knows nothing about the other nodes' clocks and disks.
-        let detail = format!("hears {} of {} nodes", reading.nodes_heard, reading.nodes);
+        let detail = format!("hears {} of {} nodes", reading.reachable, reading.nodes);
         let next =
             format!("start nodes that are down, or repair the network between n{node} and them");
         found.push(problem("isolated", detail, next));
@@ -93,7 +93,7 @@ fn problems(reading: &Reading) -> Vec<NodeProblem> {
         found.push(problem("clock_skew", detail, next));
     }
     if let Some(handles) = reading.handles.filter(|handles| front::spare(*handles) == 0) {
-        let Handles { open, max } = handles;
+        let FdUsage { open, max } = handles;
         let detail = format!("{open} of {max} file handles are in use: new clients are refused");
         let next = format!("raise the limit (ulimit -Hn) and restart n{node}");
         found.push(problem("file_handles_low", detail, next));
@@ -114,50 +114,50 @@ fn holders(map: &ShardMap, own: u64) -> BTreeSet<NodeId> {
 }
 
 /// Returns whether some shard needs every active, reachable node for its voters.
-fn has_no_spare(map: &ShardMap, is_heard: impl Fn(NodeId) -> bool) -> bool {
-    let takes = |node: &&Node| node.state == NodeState::Active && is_heard(node.id);
+fn has_no_spare(map: &ShardMap, is_reachable: impl Fn(NodeId) -> bool) -> bool {
+    let takes = |node: &&Node| node.state == NodeState::Active && is_reachable(node.id);
     let nodes = map.nodes().filter(takes).count();
     map.all_shards().any(|shard| shard.voters().count() >= nodes)
 }
 
-impl Shared {
+impl NodeContext {
     /// Lists this node's problems, from local state only.
     pub(super) fn problems(&self) -> Vec<NodeProblem> {
         problems(&self.reading())
     }
 
-    fn reading(&self) -> Reading {
+    fn reading(&self) -> Diagnostics {
         let member = self.member();
         let own = self.transport.own().node;
         let nodes = self.map.current().map_or_else(BTreeSet::new, |map| holders(&map, own));
         let silence = |node: NodeId| self.transport.silence(node).unwrap_or(Duration::MAX);
-        let is_heard = |node: NodeId| node.0 == own || silence(node) <= SILENCE_MAX;
+        let is_reachable = |node: NodeId| node.0 == own || silence(node) <= SILENCE_MAX;
         let groups = member.iter().flat_map(|member| member.host.groups());
         let refusing = groups.filter(|group| group.leads()).filter_map(|group| {
-            Some((group.shard().0, self.refusal(group.shard(), group.leads_in_vain())?))
+            Some((group.shard().0, self.refusal(group.shard(), group.leads_without_quorum())?))
         });
-        Reading {
+        Diagnostics {
             node: own,
-            space: self.neighbours.space(),
+            space: self.gossip.space(),
             reserve_bytes: self.parts.config.storage.disk_reserve_bytes,
-            clock_offset_ms: self.neighbours.clocks.offset_ms(),
+            clock_offset_ms: self.gossip.clocks.offset_ms(),
             disk_stalled: member.as_ref().is_some_and(|member| !member.host.healthy()),
             handles: config::handles(&*self.parts.fs),
-            copy: self.neighbours.doubts().trouble(),
+            copy: self.gossip.rollback().wait_reason(),
             nodes: nodes.len(),
-            nodes_heard: nodes.iter().filter(|node| is_heard(**node)).count(),
-            has_no_spare: self.map.current().is_some_and(|map| has_no_spare(&map, is_heard)),
+            reachable: nodes.iter().filter(|node| is_reachable(**node)).count(),
+            has_no_spare: self.map.current().is_some_and(|map| has_no_spare(&map, is_reachable)),
             refusing: refusing.collect(),
         }
     }
 
     /// Returns why a shard led by this node refuses writes, if it does.
-    fn refusal(&self, shard: ShardId, in_vain: bool) -> Option<String> {
-        if in_vain {
+    fn refusal(&self, shard: ShardId, no_quorum: bool) -> Option<String> {
+        if no_quorum {
             return Some("a majority of the voters does not answer".to_owned());
         }
-        let clock = self.neighbours.clocks.check(CLOCK_BOUND).err().map(|out| out.to_string());
-        clock.or_else(|| self.neighbours.check(shard, false).err().map(|fault| fault.message))
+        let clock = self.gossip.clocks.check(CLOCK_BOUND).err().map(|out| out.to_string());
+        clock.or_else(|| self.gossip.check(shard, false).err().map(|fault| fault.message))
     }
 }
 
@@ -167,49 +167,49 @@ mod tests {
 
     use super::*;
 
-    fn well() -> Reading {
+    fn healthy() -> Diagnostics {
         let space = Some(Space { free_bytes: 8 << 30, total_bytes: 16 << 30 });
-        Reading {
+        Diagnostics {
             node: 7,
             space,
             reserve_bytes: 1 << 30,
-            handles: Some(Handles { open: 767, max: 1_024 }),
+            handles: Some(FdUsage { open: 767, max: 1_024 }),
             nodes: 3,
-            nodes_heard: 3,
-            ..Reading::default()
+            reachable: 3,
+            ..Diagnostics::default()
         }
     }
 
     /// Returns the name and remedy of each problem.
-    fn found(reading: &Reading) -> Vec<(String, String)> {
+    fn found(reading: &Diagnostics) -> Vec<(String, String)> {
         problems(reading).into_iter().map(|problem| (problem.name, problem.next)).collect()
     }
 
     #[test]
-    fn a_node_that_is_well_has_none() {
-        assert_eq!(found(&well()), []);
+    fn healthy_node_has_no_problems() {
+        assert_eq!(found(&healthy()), []);
         // There is no shard map before `init`, and a small clock offset is normal.
-        assert_eq!(found(&Reading { nodes: 0, nodes_heard: 0, ..well() }), []);
+        assert_eq!(found(&Diagnostics { nodes: 0, reachable: 0, ..healthy() }), []);
         assert_eq!(
-            found(&Reading { nodes: 1, nodes_heard: 1, clock_offset_ms: -99, ..well() }),
+            found(&Diagnostics { nodes: 1, reachable: 1, clock_offset_ms: -99, ..healthy() }),
             []
         );
     }
 
     #[test]
-    fn each_sickness_is_named_with_what_helps() {
+    fn each_problem_has_a_name_and_a_remedy() {
         let space = Some(Space { free_bytes: 300 << 20, total_bytes: 16 << 30 });
-        let few = Handles { open: 768, max: 1_024 };
+        let few = FdUsage { open: 768, max: 1_024 };
         let cases = [
-            (Reading { space, ..well() }, "disk_full", "coracle node decommission n7"),
-            (Reading { space, has_no_spare: true, ..well() }, "disk_full", "or add a node"),
-            (Reading { disk_stalled: true, ..well() }, "disk_slow", "replace the disk"),
-            (Reading { clock_offset_ms: 86_400_000, ..well() }, "clock_skew", "NTP"),
-            (Reading { clock_offset_ms: -100, ..well() }, "clock_skew", "NTP"),
-            (Reading { nodes_heard: 1, ..well() }, "isolated", "network"),
-            (Reading { handles: Some(few), ..well() }, "file_handles_low", "ulimit -Hn"),
+            (Diagnostics { space, ..healthy() }, "disk_full", "coracle node decommission n7"),
+            (Diagnostics { space, has_no_spare: true, ..healthy() }, "disk_full", "or add a node"),
+            (Diagnostics { disk_stalled: true, ..healthy() }, "disk_slow", "replace the disk"),
+            (Diagnostics { clock_offset_ms: 86_400_000, ..healthy() }, "clock_skew", "NTP"),
+            (Diagnostics { clock_offset_ms: -100, ..healthy() }, "clock_skew", "NTP"),
+            (Diagnostics { reachable: 1, ..healthy() }, "isolated", "network"),
+            (Diagnostics { handles: Some(few), ..healthy() }, "file_handles_low", "ulimit -Hn"),
             (
-                Reading { copy: Some("a copy".to_owned()), nodes_heard: 1, ..well() },
+                Diagnostics { copy: Some("a copy".to_owned()), reachable: 1, ..healthy() },
                 "old_copy",
                 "coracle node gone n7",
             ),
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_nodes_that_hold_nothing_make_nobody_look_cut_off() {
+    fn dead_nodes_without_replicas_do_not_imply_isolation() {
         let node = |id| v1::Node { id, state: v1::NodeState::Active.into(), ..Default::default() };
         let shard = |id| {
             let voter =
@@ -250,7 +250,7 @@ mod tests {
     #[test]
     fn shards_that_refuse_writes_come_last_with_their_numbers() {
         let refusing = vec![(3, "the disk of n2 is full".to_owned()), (5, "so is n4's".to_owned())];
-        let found = problems(&Reading { refusing, clock_offset_ms: 600, ..well() });
+        let found = problems(&Diagnostics { refusing, clock_offset_ms: 600, ..healthy() });
         let names: Vec<&str> = found.iter().map(|problem| problem.name.as_str()).collect();
         assert_eq!(names, ["clock_skew", "writes_refused"]);
         assert!(

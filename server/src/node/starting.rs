@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle_raft::group::Group;
 use coracle_raft::host::Host;
-use coracle_raft::leadership::Standing;
+use coracle_raft::leadership::RaftRole;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -15,20 +15,20 @@ use tokio_util::sync::CancellationToken;
 use crate::admission::Admission;
 
 /// Interval between probes of a replica.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout of a probe, which is a read that needs a read index from the leader.
 const READ_MAX: Duration = Duration::from_millis(500);
 /// Time after which the node reports ready regardless. One shard without a quorum must not hide the
 /// node's other shards from clients that use only ready nodes.
-pub(super) const STARTING_MAX: Duration = Duration::from_secs(30);
+pub(super) const CATCH_UP_MAX: Duration = Duration::from_secs(30);
 
 /// Number of replicas still catching up after a restart.
-pub(crate) struct Starting(watch::Sender<usize>);
+pub(crate) struct CatchUp(watch::Sender<usize>);
 
-impl Starting {
+impl CatchUp {
     /// Starts the count at `replicas`.
-    pub(crate) fn new(replicas: usize) -> Arc<Starting> {
-        Arc::new(Starting(watch::Sender::new(replicas)))
+    pub(crate) fn new(replicas: usize) -> Arc<CatchUp> {
+        Arc::new(CatchUp(watch::Sender::new(replicas)))
     }
 
     /// Returns the number of replicas still catching up.
@@ -62,9 +62,9 @@ impl Starting {
         let all = futures_util::future::join_all(groups.into_iter().map(wait));
         tokio::select! {
             () = stop.cancelled() => return,
-            ended = tokio::time::timeout(STARTING_MAX, all) => if ended.is_err() {
+            ended = tokio::time::timeout(CATCH_UP_MAX, all) => if ended.is_err() {
                 let left = self.left();
-                tracing::warn!(left, "replicas have no leader after {STARTING_MAX:?}: the node serves without them");
+                tracing::warn!(left, "replicas have no leader after {CATCH_UP_MAX:?}: the node serves without them");
             },
         }
         admission.set_starting(false);
@@ -76,13 +76,13 @@ impl Starting {
 async fn caught_up(host: &Host, group: &Arc<Group>) {
     loop {
         let is_there = host.group(group.shard()).is_some_and(|now| Arc::ptr_eq(&now, group));
-        if !is_there || group.status().state == Standing::Stopped {
+        if !is_there || group.status().state == RaftRole::Stopped {
             return;
         }
         let read = || group.read(Instant::now() + READ_MAX, |state| state.position);
         if !group.is_under_embargo() && read().await.is_ok() {
             return;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

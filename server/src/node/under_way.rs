@@ -5,14 +5,14 @@ use super::Node;
 impl Node {
     /// Returns the counters by name, for test harnesses. On an idle node each must return to zero;
     /// otherwise something leaks.
-    pub fn under_way(&self) -> Vec<(&'static str, u64)> {
-        let [questions, question_bytes] = self.shared.transport.under_way();
+    pub fn in_flight(&self) -> Vec<(&'static str, u64)> {
+        let [questions, question_bytes] = self.ctx.transport.in_flight();
         let mut numbers = vec![
             ("connections of clients", u64::from(!self.front.is_empty())),
             ("questions to other nodes", questions),
             ("bytes of questions to other nodes", question_bytes),
         ];
-        if let Some(member) = self.shared.member() {
+        if let Some(member) = self.ctx.member() {
             let admission = member.router.admission();
             let (requests, request_bytes) = admission.in_flight();
             numbers.extend([
@@ -21,7 +21,7 @@ impl Node {
                 ("open scans", admission.scans_open() as u64),
                 ("bytes for the log", member.log.stats().queue_bytes),
             ]);
-            numbers.extend(member.host.under_way());
+            numbers.extend(member.host.in_flight());
         }
         numbers
     }

@@ -10,7 +10,7 @@ use coracle_raft::types::NodeId;
 
 /// Divisor of the reserve below which a disk is nearly full. Its node then skips entries that the
 /// group can commit without it.
-const SPARED_PART: u64 = 2;
+const NEARLY_FULL_DIVISOR: u64 = 2;
 /// Period of the probing pause.
 const ROUND: Duration = Duration::from_secs(10);
 /// Time per period in which a replica on a nearly full disk rejects entries, to test whether its
@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Disk {
     /// Its reserve is free.
-    HasRoom,
+    HasSpace,
     /// It is under its reserve.
     Full,
     /// Its node is unreachable or has not reported yet.
@@ -30,59 +30,63 @@ pub(super) enum Disk {
 
 /// Returns whether a shard accepts all writes rather than only deletes: no voter's disk is full, or
 /// a majority has free space.
-pub(super) fn takes_all(voters: &[Disk]) -> bool {
+pub(super) fn accepts_writes(voters: &[Disk]) -> bool {
     let count = |wanted: Disk| voters.iter().filter(|disk| **disk == wanted).count();
-    count(Disk::Full) == 0 || 2 * count(Disk::HasRoom) > voters.len()
+    count(Disk::Full) == 0 || 2 * count(Disk::HasSpace) > voters.len()
 }
 
 /// Picks a successor for a leader with a nearly full disk, rotating through the voters with free
 /// space. Returns `None` if they are not a majority, since no leader could then write.
-pub(super) fn heir(voters: &[(NodeId, Disk)], turn: usize) -> Option<NodeId> {
+pub(super) fn successor(voters: &[(NodeId, Disk)], turn: usize) -> Option<NodeId> {
     let disks: Vec<Disk> = voters.iter().map(|(_, disk)| *disk).collect();
-    let roomy = voters.iter().filter(|(_, disk)| *disk == Disk::HasRoom);
-    let roomy: Vec<NodeId> = roomy.map(|(node, _)| *node).collect();
-    takes_all(&disks).then(|| roomy.get(turn % roomy.len().max(1)).copied()).flatten()
+    let eligible = voters.iter().filter(|(_, disk)| *disk == Disk::HasSpace);
+    let eligible: Vec<NodeId> = eligible.map(|(node, _)| *node).collect();
+    accepts_writes(&disks).then(|| eligible.get(turn % eligible.len().max(1)).copied()).flatten()
 }
 
 /// Returns whether free space is so low that the node skips entries.
 pub(super) fn is_nearly_full(free_bytes: u64, reserve_bytes: u64) -> bool {
-    free_bytes < reserve_bytes / SPARED_PART
+    free_bytes < reserve_bytes / NEARLY_FULL_DIVISOR
 }
 
 /// Returns whether a replica on a nearly full disk accepts entries although the others have space,
 /// which it does only while its group may need it. `committed` is the leader's commit index, `last`
 /// the replica's last index, and `up` the node's uptime.
-pub(super) fn takes_entries(committed: u64, last: u64, up: Duration) -> bool {
+pub(super) fn accepts_entries(committed: u64, last: u64, up: Duration) -> bool {
     let in_round = up.as_millis() % ROUND.as_millis();
     committed <= last && in_round >= PAUSE.as_millis()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Disk::{Full, HasRoom, Unknown};
+    use super::Disk::{Full, HasSpace, Unknown};
     use super::*;
 
     #[test]
-    fn writes_go_on_where_a_majority_has_room() {
-        assert!(takes_all(&[HasRoom, HasRoom, Full]));
-        assert!(takes_all(&[Full, HasRoom, HasRoom, HasRoom, Full]));
-        assert!(takes_all(&[HasRoom, Unknown, Unknown]), "an unreachable node is not full");
-        assert!(!takes_all(&[HasRoom, Full, Full]));
-        assert!(!takes_all(&[HasRoom, Full, Unknown]), "the quorum needs the full disk");
-        assert!(!takes_all(&[HasRoom, HasRoom, Full, Full]));
-        assert!(!takes_all(&[Full]));
+    fn writes_continue_while_a_majority_has_space() {
+        assert!(accepts_writes(&[HasSpace, HasSpace, Full]));
+        assert!(accepts_writes(&[Full, HasSpace, HasSpace, HasSpace, Full]));
+        assert!(accepts_writes(&[HasSpace, Unknown, Unknown]), "an unreachable node is not full");
+        assert!(!accepts_writes(&[HasSpace, Full, Full]));
+        assert!(!accepts_writes(&[HasSpace, Full, Unknown]), "the quorum needs the full disk");
+        assert!(!accepts_writes(&[HasSpace, HasSpace, Full, Full]));
+        assert!(!accepts_writes(&[Full]));
     }
 
     #[test]
-    fn a_leader_without_room_hands_over_to_each_that_has_some_in_turn() {
+    fn full_leader_rotates_through_successors_with_space() {
         let voters = |disks: [Disk; 3]| [NodeId(1), NodeId(2), NodeId(3)].into_iter().zip(disks);
-        let heirs = |disks| -> Vec<Option<NodeId>> {
+        let successors = |disks| -> Vec<Option<NodeId>> {
             let voters: Vec<_> = voters(disks).collect();
-            (0..3).map(|turn| heir(&voters, turn)).collect()
+            (0..3).map(|turn| successor(&voters, turn)).collect()
         };
         let [second, third] = [Some(NodeId(2)), Some(NodeId(3))];
-        assert_eq!(heirs([Full, HasRoom, HasRoom]), [second, third, second]);
-        assert_eq!(heirs([Full, HasRoom, Unknown]), [None; 3], "the quorum needs the full disk");
+        assert_eq!(successors([Full, HasSpace, HasSpace]), [second, third, second]);
+        assert_eq!(
+            successors([Full, HasSpace, Unknown]),
+            [None; 3],
+            "the quorum needs the full disk"
+        );
     }
 
     /// Simulates three voters, one nearly full, for a minute at ten entries per second. Returns the
@@ -93,7 +97,7 @@ mod tests {
             let up = Duration::from_millis(tenth * 100);
             // Without a majority nothing more is proposed.
             log += u64::from(others_are_a_majority || committed == log);
-            if takes_entries(committed, last, up) {
+            if accepts_entries(committed, last, up) {
                 taken += log - last;
                 last = log;
             }
@@ -109,8 +113,8 @@ mod tests {
         assert_eq!(taken(true), 0, "the others commit without it");
         assert!(taken(false) > 500, "needed for the quorum: {}", taken(false));
         // The replica keeps up until the next pause shows that it is not needed.
-        assert!(takes_entries(70, 70, Duration::from_secs(5)));
-        assert!(!takes_entries(70, 70, Duration::from_secs(10)));
-        assert!(!takes_entries(71, 70, Duration::from_secs(15)));
+        assert!(accepts_entries(70, 70, Duration::from_secs(5)));
+        assert!(!accepts_entries(70, 70, Duration::from_secs(10)));
+        assert!(!accepts_entries(71, 70, Duration::from_secs(15)));
     }
 }

@@ -12,22 +12,22 @@ use tokio::time::Instant;
 
 /// Interval between checks of the shards that this node leads. A shard that commits nothing between
 /// two checks is stalled.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Lifetime of a leader's report: several heartbeats.
-const HOLDS: Duration = Duration::from_secs(3);
+const REPORT_TTL: Duration = Duration::from_secs(3);
 
 /// Stalled shards, detected locally or reported by other leaders.
 #[derive(Debug, Default)]
-pub(super) struct Stalled {
+pub(super) struct StalledShards {
     /// Time of the last check, and the commit index of each shard that had pending entries.
-    looked: Option<(Instant, BTreeMap<ShardId, u64>)>,
+    last_check: Option<(Instant, BTreeMap<ShardId, u64>)>,
     /// Stalled shards that this node leads.
     led: Vec<u64>,
     /// Stalled shards of other leaders, with the time of the last report.
-    heard: BTreeMap<ShardId, Instant>,
+    reported: BTreeMap<ShardId, Instant>,
 }
 
-impl Stalled {
+impl StalledShards {
     /// Returns the stalled shards that this node leads. `waiting` yields the commit index of each
     /// shard with pending entries.
     pub(super) fn led(
@@ -35,26 +35,26 @@ impl Stalled {
         now: Instant,
         waiting: impl FnOnce() -> BTreeMap<ShardId, u64>,
     ) -> Vec<u64> {
-        if self.looked.as_ref().is_none_or(|(at, _)| now - *at >= LOOK_INTERVAL) {
+        if self.last_check.as_ref().is_none_or(|(at, _)| now - *at >= CHECK_INTERVAL) {
             let waiting = waiting();
-            let before = self.looked.take().map(|(_, before)| before).unwrap_or_default();
+            let before = self.last_check.take().map(|(_, before)| before).unwrap_or_default();
             let stalls =
                 |(shard, committed): &(&ShardId, &u64)| before.get(shard) == Some(committed);
             self.led = waiting.iter().filter(stalls).map(|(shard, _)| shard.0).collect();
-            self.looked = Some((now, waiting));
+            self.last_check = Some((now, waiting));
         }
         self.led.clone()
     }
 
     /// Records a leader's report of stalled shards.
-    pub(super) fn hear(&mut self, now: Instant, shards: &[u64]) {
-        self.heard.extend(shards.iter().map(|shard| (ShardId(*shard), now)));
+    pub(super) fn record(&mut self, now: Instant, shards: &[u64]) {
+        self.reported.extend(shards.iter().map(|shard| (ShardId(*shard), now)));
     }
 
     /// Returns whether `shard` was recently reported as stalled.
     pub(super) fn stalls(&mut self, now: Instant, shard: ShardId) -> bool {
-        self.heard.retain(|_, at| now - *at < HOLDS);
-        self.heard.contains_key(&shard)
+        self.reported.retain(|_, at| now - *at < REPORT_TTL);
+        self.reported.contains_key(&shard)
     }
 }
 
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn a_shard_stalls_where_entries_wait_and_nothing_is_committed() {
-        let (mut stalled, began) = (Stalled::default(), Instant::now());
+        let (mut stalled, began) = (StalledShards::default(), Instant::now());
         let mut led = |ms: u64, waiting: &[(u64, u64)]| {
             let waiting = waiting.iter().map(|(shard, committed)| (ShardId(*shard), *committed));
             stalled.led(began + Duration::from_millis(ms), || waiting.collect())
@@ -77,11 +77,11 @@ mod tests {
     }
 
     #[test]
-    fn what_a_leader_says_holds_for_a_moment() {
-        let (mut stalled, began) = (Stalled::default(), Instant::now());
-        stalled.hear(began, &[4]);
-        let before = began + HOLDS - Duration::from_millis(1);
+    fn stall_report_expires() {
+        let (mut stalled, began) = (StalledShards::default(), Instant::now());
+        stalled.record(began, &[4]);
+        let before = began + REPORT_TTL - Duration::from_millis(1);
         assert!(stalled.stalls(before, ShardId(4)) && !stalled.stalls(before, ShardId(5)));
-        assert!(!stalled.stalls(began + HOLDS, ShardId(4)));
+        assert!(!stalled.stalls(began + REPORT_TTL, ShardId(4)));
     }
 }

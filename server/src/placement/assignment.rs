@@ -18,7 +18,7 @@ use super::model::Goal;
 /// costs stay distinct when rounded down.
 const STEP_SHIFT: u32 = 32;
 /// Penalty for a slot outside a node's rounded share. Exceeds any marginal cost within it.
-const OUTSIDE: i128 = 1 << 55;
+const OUTSIDE_PENALTY: i128 = 1 << 55;
 /// Bits of the moves component. Far more than a path through all nodes needs.
 const MOVES_BITS: u32 = 24;
 /// Bits of the balance component. Enough for the sum along any search path.
@@ -28,7 +28,7 @@ const ZONES_BITS: u32 = 24;
 
 /// A node, identified by its list index.
 #[derive(Debug, Clone)]
-pub(super) struct Place {
+pub(super) struct NodeSlots {
     /// Zone index.
     pub(super) zone: usize,
     /// At least 1.
@@ -36,19 +36,19 @@ pub(super) struct Place {
     /// Whether slots may be added or removed here.
     pub(super) open: bool,
     /// Its disk; `None` without a limit.
-    pub(super) disk: Option<Fill>,
+    pub(super) disk: Option<DiskUsage>,
     /// Number of fixed slots.
     pub(super) base: u64,
 }
 
 /// Usage and limit of a disk, in bytes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Fill {
+pub(super) struct DiskUsage {
     pub(super) used: u64,
     pub(super) limit: u64,
 }
 
-impl Fill {
+impl DiskUsage {
     /// Returns whether `bytes` more fit before anything is removed.
     pub(super) fn fits(self, bytes: u64) -> bool {
         self.used.saturating_add(bytes) <= self.limit
@@ -69,11 +69,11 @@ pub(super) struct Item {
     /// Number of slots needed besides the pinned ones.
     pub(super) want: usize,
     /// Open nodes of its initial slots.
-    pub(super) home: Vec<usize>,
+    pub(super) initial: Vec<usize>,
     /// Slots that cannot move. They still count for zones.
     pub(super) pinned: Vec<usize>,
     /// Eligibility of each node. Only open nodes are eligible.
-    pub(super) may: Vec<bool>,
+    pub(super) eligible: Vec<bool>,
     /// Size of one slot.
     pub(super) bytes: u64,
     /// Load of one slot.
@@ -84,7 +84,7 @@ pub(super) struct Item {
 
 /// An assignment of items to nodes.
 pub(super) struct Assignment {
-    pub(super) nodes: Vec<Place>,
+    pub(super) nodes: Vec<NodeSlots>,
     pub(super) items: Vec<Item>,
     /// Slots per node.
     pub(super) count: Vec<u64>,
@@ -103,13 +103,18 @@ pub(super) struct Assignment {
 
 impl Assignment {
     /// Starts every item on its initial nodes and drops surplus slots.
-    pub(super) fn new(nodes: Vec<Place>, items: Vec<Item>, goal: Goal, spread: bool) -> Assignment {
-        let seats: u64 = items.iter().map(|item| item.want as u64).sum();
+    pub(super) fn new(
+        nodes: Vec<NodeSlots>,
+        items: Vec<Item>,
+        goal: Goal,
+        spread: bool,
+    ) -> Assignment {
+        let slots: u64 = items.iter().map(|item| item.want as u64).sum();
         let open = || nodes.iter().filter(|node| node.open);
-        let seats = seats + open().map(|node| node.base).sum::<u64>();
+        let slots = slots + open().map(|node| node.base).sum::<u64>();
         let weights: u64 = open().map(|node| node.weight).sum::<u64>().max(1);
-        let share = |node: &Place| match node.open {
-            true => (seats * node.weight / weights, (seats * node.weight).div_ceil(weights)),
+        let share = |node: &NodeSlots| match node.open {
+            true => (slots * node.weight / weights, (slots * node.weight).div_ceil(weights)),
             false => (0, 0),
         };
         let mut made = Assignment {
@@ -124,7 +129,7 @@ impl Assignment {
             refused: false,
         };
         for item in 0..made.items.len() {
-            for node in made.items[item].home.clone() {
+            for node in made.items[item].initial.clone() {
                 made.items[item].on.push(node);
                 made.count[node] += 1;
                 made.bytes[node] += made.items[item].bytes;
@@ -132,7 +137,8 @@ impl Assignment {
             }
             while made.items[item].on.len() > made.items[item].want {
                 let on = made.items[item].on.clone();
-                let least = on.into_iter().min_by_key(|node| (made.seat_cost(item, *node), *node));
+                let least =
+                    on.into_iter().min_by_key(|node| (made.removal_cost(item, *node), *node));
                 made.remove(item, least.expect("the item has surplus slots"));
             }
         }
@@ -157,35 +163,35 @@ impl Assignment {
         (cost + (1 << (MOVES_BITS - 1))) >> MOVES_BITS
     }
 
-    /// Returns the marginal balance cost of one slot beyond `seats`. Increases with `seats`.
-    fn step(&self, node: usize, seats: u64) -> i128 {
+    /// Returns the marginal balance cost of one slot beyond `slots`. Increases with `slots`.
+    fn marginal_cost(&self, node: usize, slots: u64) -> i128 {
         let (floor, ceil) = self.share[node];
-        let step = (i128::from(2 * seats + 1) << STEP_SHIFT) / i128::from(self.nodes[node].weight);
-        match seats {
-            below if below < floor => step - OUTSIDE,
-            above if above >= ceil => step + OUTSIDE,
+        let step = (i128::from(2 * slots + 1) << STEP_SHIFT) / i128::from(self.nodes[node].weight);
+        match slots {
+            below if below < floor => step - OUTSIDE_PENALTY,
+            above if above >= ceil => step + OUTSIDE_PENALTY,
             _ => step,
         }
     }
 
     /// Returns the balance cost of adding a slot to a node.
-    pub(super) fn up(&self, node: usize) -> i128 {
-        self.cost(0, self.step(node, self.count[node]), 0)
+    pub(super) fn add_cost(&self, node: usize) -> i128 {
+        self.cost(0, self.marginal_cost(node, self.count[node]), 0)
     }
 
     /// Returns the balance cost of removing a slot from a node, which must have one.
-    pub(super) fn down(&self, node: usize) -> i128 {
-        self.cost(0, -self.step(node, self.count[node] - 1), 0)
+    pub(super) fn remove_cost(&self, node: usize) -> i128 {
+        self.cost(0, -self.marginal_cost(node, self.count[node] - 1), 0)
     }
 
     fn in_zone(&self, item: usize, zone: usize) -> i64 {
         let item = &self.items[item];
-        let seats = item.on.iter().chain(&item.pinned);
-        seats.filter(|node| self.nodes[**node].zone == zone).count() as i64
+        let slots = item.on.iter().chain(&item.pinned);
+        slots.filter(|node| self.nodes[**node].zone == zone).count() as i64
     }
 
     fn is_new(&self, item: usize, node: usize) -> i64 {
-        i64::from(!self.items[item].home.contains(&node))
+        i64::from(!self.items[item].initial.contains(&node))
     }
 
     /// Returns the changes in zone pairs and moves if a slot moves from `a` to `b`. Both are small.
@@ -216,7 +222,7 @@ impl Assignment {
 
     /// Returns whether the node is eligible and has no slot of the item yet.
     pub(super) fn admits(&self, item: usize, node: usize) -> bool {
-        self.items[item].may[node] && !self.items[item].on.contains(&node)
+        self.items[item].eligible[node] && !self.items[item].on.contains(&node)
     }
 
     /// Returns whether the item fits on the node's disk.
@@ -225,12 +231,12 @@ impl Assignment {
     }
 
     /// Returns the cost of removing a slot; negative is an improvement.
-    fn seat_cost(&self, item: usize, node: usize) -> i128 {
+    fn removal_cost(&self, item: usize, node: usize) -> i128 {
         let zones = match self.spread {
             true => 1 - self.in_zone(item, self.nodes[node].zone),
             false => 0,
         };
-        let balance = -self.step(node, self.count[node] - 1);
+        let balance = -self.marginal_cost(node, self.count[node] - 1);
         self.cost(zones, balance, -self.is_new(item, node))
     }
 
@@ -241,7 +247,7 @@ impl Assignment {
         order.retain(|item| self.items[*item].on.len() < self.items[*item].want);
         // Largest first: small items fit more easily later.
         order.sort_by_key(|item| (std::cmp::Reverse(self.items[*item].bytes), *item));
-        let mut together = self.together();
+        let mut shared_items = self.shared_items();
         let mut filled = false;
         for item in order {
             while self.items[item].on.len() < self.items[item].want {
@@ -253,13 +259,13 @@ impl Assignment {
                         true => self.in_zone(item, self.nodes[*node].zone),
                         false => 0,
                     };
-                    let balance = self.step(*node, self.count[*node]);
+                    let balance = self.marginal_cost(*node, self.count[*node]);
                     let share = u128::from(self.bytes[*node]) << 16;
                     let share = share / u128::from(self.nodes[*node].weight);
                     // Diverse replica sets spread a lost node's repair over many sources and
                     // targets.
                     let others = self.items[item].on.iter();
-                    let met: u32 = others.map(|other| together[*other][*node]).sum();
+                    let met: u32 = others.map(|other| shared_items[*other][*node]).sum();
                     (self.cost(zones, balance, self.is_new(item, *node)), share, met, *node)
                 };
                 let Some(node) = free.min_by_key(cost) else {
@@ -267,8 +273,8 @@ impl Assignment {
                     break;
                 };
                 for other in &self.items[item].on {
-                    together[*other][node] += 1;
-                    together[node][*other] += 1;
+                    shared_items[*other][node] += 1;
+                    shared_items[node][*other] += 1;
                 }
                 self.add(item, node);
                 filled = true;
@@ -278,17 +284,17 @@ impl Assignment {
     }
 
     /// Counts the items that each pair of nodes shares.
-    fn together(&self) -> Vec<Vec<u32>> {
-        let mut together = vec![vec![0; self.nodes.len()]; self.nodes.len()];
+    fn shared_items(&self) -> Vec<Vec<u32>> {
+        let mut shared_items = vec![vec![0; self.nodes.len()]; self.nodes.len()];
         for item in &self.items {
             for (at, a) in item.on.iter().enumerate() {
                 for b in &item.on[..at] {
-                    together[*a][*b] += 1;
-                    together[*b][*a] += 1;
+                    shared_items[*a][*b] += 1;
+                    shared_items[*b][*a] += 1;
                 }
             }
         }
-        together
+        shared_items
     }
 
     /// Adds a slot.
@@ -312,14 +318,14 @@ impl Assignment {
     }
 
     /// Moves a slot from `a` to `b`.
-    pub(super) fn exchange_seat(&mut self, item: usize, a: usize, b: usize) {
+    pub(super) fn move_slot(&mut self, item: usize, a: usize, b: usize) {
         self.add(item, b);
         self.remove(item, a);
     }
 
     /// Counts the slots that are not on their initial nodes.
     pub(super) fn moved(&self) -> usize {
-        let news = |item: &Item| item.on.iter().filter(|node| !item.home.contains(node)).count();
+        let news = |item: &Item| item.on.iter().filter(|node| !item.initial.contains(node)).count();
         self.items.iter().map(news).sum()
     }
 }

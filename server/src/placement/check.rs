@@ -12,13 +12,13 @@ use std::time::Duration;
 use coracle_proto::shard_map::{NodeId, ShardId};
 
 use super::model::{
-    Duty, Goal, Move, NodeView, Placed, Plan, Seat, Settings, ShardView, Spread, Stall, Step,
-    Transfer, View,
+    ClusterView, Goal, Move, NodeRole, NodeView, PlacementPlan, PlanSettings, PlanStep,
+    ShardPlacement, ShardView, Spread, Stall, Transfer, Voter,
 };
 
 /// A defect in a plan.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Wrong {
+pub enum PlanError {
     /// The plan is for another shard map.
     #[error("the plan is for another epoch")]
     Epoch,
@@ -62,86 +62,92 @@ pub enum Wrong {
 
 /// State of a shard while the plan executes.
 #[derive(Clone)]
-struct State<'a> {
+struct ShardState<'a> {
     shard: &'a ShardView,
-    voters: BTreeMap<NodeId, Option<Seat>>,
+    voters: BTreeMap<NodeId, Option<Voter>>,
     leader: Option<NodeId>,
 }
 
-struct Checker<'a> {
-    view: &'a View,
-    settings: &'a Settings,
-    plan: &'a Plan,
+struct PlanChecker<'a> {
+    view: &'a ClusterView,
+    settings: &'a PlanSettings,
+    plan: &'a PlacementPlan,
     nodes: BTreeMap<NodeId, &'a NodeView>,
 }
 
 /// Verifies a plan from [`super::plan()`].
-pub fn check(view: &View, settings: &Settings, plan: &Plan) -> Result<(), Wrong> {
+pub fn check(
+    view: &ClusterView,
+    settings: &PlanSettings,
+    plan: &PlacementPlan,
+) -> Result<(), PlanError> {
     let nodes = view.nodes.iter().map(|node| (node.id, node)).collect();
-    let checker = Checker { view, settings, plan, nodes };
+    let checker = PlanChecker { view, settings, plan, nodes };
     if plan.epoch != view.epoch {
-        return Err(Wrong::Epoch);
+        return Err(PlanError::Epoch);
     }
-    let states = checker.walk()?;
-    checker.wanted(&states)?;
-    checker.sums(&states)?;
-    checker.ends(&states)?;
-    checker.told(&states)?;
+    let states = checker.execute()?;
+    checker.check_placement(&states)?;
+    checker.check_summary(&states)?;
+    checker.check_replicas(&states)?;
+    checker.check_stalls(&states)?;
     best::prove(&checker, &states)
 }
 
-impl<'a> Checker<'a> {
-    fn duty(&self, node: NodeId) -> Duty {
-        self.nodes.get(&node).map_or(Duty::Lost, |node| node.duty)
+impl<'a> PlanChecker<'a> {
+    fn role(&self, node: NodeId) -> NodeRole {
+        self.nodes.get(&node).map_or(NodeRole::Lost, |node| node.role)
     }
 
     /// Returns the shard's leader if it is a reachable voter.
     fn leader(&self, shard: &ShardView) -> Option<NodeId> {
         let leader = shard.leader?;
         let votes = shard.voters.iter().any(|seat| seat.node == leader);
-        let answers = matches!(self.duty(leader), Duty::Serves | Duty::Keeps | Duty::Leaves);
+        let answers =
+            matches!(self.role(leader), NodeRole::Serves | NodeRole::Keeps | NodeRole::Leaves);
         (votes && answers).then_some(leader)
     }
 
     fn quorum_lost(&self, shard: &ShardView) -> bool {
-        let alive = shard.voters.iter().filter(|seat| self.duty(seat.node) != Duty::Lost).count();
+        let alive =
+            shard.voters.iter().filter(|seat| self.role(seat.node) != NodeRole::Lost).count();
         !shard.voters.is_empty() && alive < shard.voters.len() / 2 + 1
     }
 
     /// Returns the nodes eligible for a shard's unpinned replicas.
-    fn may(&self, shard: &ShardView) -> BTreeSet<NodeId> {
+    fn eligible(&self, shard: &ShardView) -> BTreeSet<NodeId> {
         let here = |node: NodeId| shard.voters.iter().any(|seat| seat.node == node);
-        let nodes = self.nodes.values().filter(|node| node.duty == Duty::Serves);
+        let nodes = self.nodes.values().filter(|node| node.role == NodeRole::Serves);
         let free = nodes.filter(|node| !shard.learners.contains(&node.id) || here(node.id));
         free.map(|node| node.id).collect()
     }
 
     /// Executes the plan.
-    fn walk(&self) -> Result<BTreeMap<ShardId, State<'a>>, Wrong> {
-        let mut states: BTreeMap<ShardId, State> = BTreeMap::new();
+    fn execute(&self) -> Result<BTreeMap<ShardId, ShardState<'a>>, PlanError> {
+        let mut states: BTreeMap<ShardId, ShardState> = BTreeMap::new();
         for shard in &self.view.shards {
-            let voters: BTreeMap<NodeId, Option<Seat>> =
+            let voters: BTreeMap<NodeId, Option<Voter>> =
                 shard.voters.iter().map(|seat| (seat.node, Some(*seat))).collect();
             if voters.len() != shard.voters.len() {
-                return Err(Wrong::Shard { shard: shard.id, why: "two voters on one node" });
+                return Err(PlanError::Shard { shard: shard.id, why: "two voters on one node" });
             }
-            states.insert(shard.id, State { shard, voters, leader: self.leader(shard) });
+            states.insert(shard.id, ShardState { shard, voters, leader: self.leader(shard) });
         }
         let disks = self.nodes.values().filter_map(|node| Some((node.id, node.disk?.used)));
         let mut used: BTreeMap<NodeId, u64> = disks.collect();
         for (at, step) in self.plan.steps.iter().enumerate() {
             let shard = match step {
-                Step::Move(change) => change.shard,
-                Step::Transfer(transfer) => transfer.shard,
+                PlanStep::Move(change) => change.shard,
+                PlanStep::Transfer(transfer) => transfer.shard,
             };
-            let wrong = |why| Wrong::Step { at, shard, why };
+            let wrong = |why| PlanError::Step { at, shard, why };
             let state = states.get_mut(&shard).ok_or(wrong("there is no such shard"))?;
             if self.quorum_lost(state.shard) {
                 return Err(wrong("the shard has lost its quorum"));
             }
             match step {
-                Step::Move(change) => self.change(state, change, &mut used),
-                Step::Transfer(transfer) => self.transfer(state, *transfer),
+                PlanStep::Move(change) => self.change(state, change, &mut used),
+                PlanStep::Transfer(transfer) => self.transfer(state, *transfer),
             }
             .map_err(wrong)?;
         }
@@ -150,13 +156,13 @@ impl<'a> Checker<'a> {
 
     fn change(
         &self,
-        state: &mut State,
+        state: &mut ShardState,
         change: &Move,
         used: &mut BTreeMap<NodeId, u64>,
     ) -> Result<(), &'static str> {
         let before = state.voters.len();
         if let Some(to) = change.to {
-            if self.duty(to) != Duty::Serves {
+            if self.role(to) != NodeRole::Serves {
                 return Err("target accepts no replicas");
             }
             if state.shard.learners.contains(&to) {
@@ -176,7 +182,7 @@ impl<'a> Checker<'a> {
             return Err("move size differs from shard size");
         }
         let Some(from) = change.from else {
-            let nothing = change.to.is_none() || change.hand_over.is_some();
+            let nothing = change.to.is_none() || change.successor.is_some();
             return if nothing { Err("empty move") } else { Ok(()) };
         };
         if state.voters.remove(&from.node) != Some(Some(from)) {
@@ -188,10 +194,12 @@ impl<'a> Checker<'a> {
         if let Some(used) = used.get_mut(&from.node) {
             *used = used.saturating_sub(state.shard.bytes);
         }
-        match (state.leader == Some(from.node), change.hand_over) {
+        match (state.leader == Some(from.node), change.successor) {
             (true, Some(to)) if !state.voters.contains_key(&to) => Err("new leader is not a voter"),
-            (true, Some(to)) if self.duty(to) != Duty::Serves => Err("new leader may not lead"),
-            (true, None) if state.voters.keys().any(|node| self.duty(*node) == Duty::Serves) => {
+            (true, Some(to)) if self.role(to) != NodeRole::Serves => Err("new leader may not lead"),
+            (true, None)
+                if state.voters.keys().any(|node| self.role(*node) == NodeRole::Serves) =>
+            {
                 Err("leader is removed without a successor")
             }
             (true, to) => {
@@ -203,14 +211,14 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn transfer(&self, state: &mut State, transfer: Transfer) -> Result<(), &'static str> {
+    fn transfer(&self, state: &mut ShardState, transfer: Transfer) -> Result<(), &'static str> {
         if state.leader != Some(transfer.from) || transfer.from == transfer.to {
             return Err("source is not the leader");
         }
         if !state.voters.contains_key(&transfer.to) {
             return Err("target is not a voter");
         }
-        if self.duty(transfer.to) != Duty::Serves {
+        if self.role(transfer.to) != NodeRole::Serves {
             return Err("target may not lead");
         }
         state.leader = Some(transfer.to);
@@ -218,13 +226,13 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks that the steps produce the plan's stated placement.
-    fn wanted(&self, states: &BTreeMap<ShardId, State>) -> Result<(), Wrong> {
+    fn check_placement(&self, states: &BTreeMap<ShardId, ShardState>) -> Result<(), PlanError> {
         if !self.plan.wanted.keys().eq(states.keys()) {
-            return Err(Wrong::Sum { what: "list of shards" });
+            return Err(PlanError::Sum { what: "list of shards" });
         }
         for (id, state) in states {
-            let wrong = |why| Wrong::Shard { shard: *id, why };
-            let Placed { voters, leader } = &self.plan.wanted[id];
+            let wrong = |why| PlanError::Shard { shard: *id, why };
+            let ShardPlacement { voters, leader } = &self.plan.wanted[id];
             if !voters.iter().eq(state.voters.keys()) {
                 return Err(wrong("stated voters differ from the result of the steps"));
             }
@@ -236,11 +244,11 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
-    fn sums(&self, states: &BTreeMap<ShardId, State>) -> Result<(), Wrong> {
+    fn check_summary(&self, states: &BTreeMap<ShardId, ShardState>) -> Result<(), PlanError> {
         let (plan, settings) = (self.plan, self.settings);
         let (mut bytes, mut busy, mut copies) = (0_u64, Duration::ZERO, 0);
         for step in &plan.steps {
-            let Step::Move(change) = step else { continue };
+            let PlanStep::Move(change) = step else { continue };
             let size = change.to.map_or(0, |_| states[&change.shard].shard.bytes);
             bytes = bytes.saturating_add(size);
             copies += usize::from(change.to.is_some());
@@ -248,15 +256,15 @@ impl<'a> Checker<'a> {
             busy += settings.move_overhead + Duration::from_secs_f64(seconds);
         }
         if plan.bytes != bytes {
-            return Err(Wrong::Sum { what: "number of bytes" });
+            return Err(PlanError::Sum { what: "number of bytes" });
         }
-        let hands = settings.moves_at_a_time.max(1) as u32;
+        let workers = settings.moves_at_a_time.max(1) as u32;
         let tolerance = Duration::from_millis(10);
-        if plan.estimate + tolerance < busy / hands || plan.estimate > busy + tolerance {
-            return Err(Wrong::Sum { what: "time estimate" });
+        if plan.estimate + tolerance < busy / workers || plan.estimate > busy + tolerance {
+            return Err(PlanError::Sum { what: "time estimate" });
         }
-        if plan.lower_bound + plan.for_bytes > copies {
-            return Err(Wrong::Sum { what: "lower bound" });
+        if plan.lower_bound + plan.extra_copies > copies {
+            return Err(PlanError::Sum { what: "lower bound" });
         }
         let before = self.view.shards.iter().map(|shard| {
             (shard, shard.voters.iter().map(|seat| seat.node).collect::<Vec<_>>(), shard.leader)
@@ -266,7 +274,7 @@ impl<'a> Checker<'a> {
             (state.shard, state.voters.keys().copied().collect::<Vec<_>>(), leader)
         });
         if self.spread(before) != plan.before || self.spread(after) != plan.after {
-            return Err(Wrong::Sum { what: "spread" });
+            return Err(PlanError::Sum { what: "spread" });
         }
         Ok(())
     }
@@ -288,7 +296,7 @@ impl<'a> Checker<'a> {
         }
         let weight = |node: &NodeView| u128::from(node.weight.max(1));
         let serving: Vec<&NodeView> =
-            self.view.nodes.iter().filter(|node| node.duty == Duty::Serves).collect();
+            self.view.nodes.iter().filter(|node| node.role == NodeRole::Serves).collect();
         let weights: u128 = serving.iter().map(|node| weight(node)).sum();
         let [replicas, bytes, leaders, load] = tables.map(|table| {
             let all: u128 = table.values().sum();
@@ -302,17 +310,18 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks that every shard ends with as many replicas as possible, on eligible nodes.
-    fn ends(&self, states: &BTreeMap<ShardId, State>) -> Result<(), Wrong> {
+    fn check_replicas(&self, states: &BTreeMap<ShardId, ShardState>) -> Result<(), PlanError> {
         let full = self.plan.stalls.iter().any(|stall| matches!(stall, Stall::DisksFull { .. }));
         for (id, state) in states {
-            let wrong = |why| Err(Wrong::Shard { shard: *id, why });
+            let wrong = |why| Err(PlanError::Shard { shard: *id, why });
             let before = state.shard.voters.len();
             if self.quorum_lost(state.shard) {
                 continue;
             }
             let count = |good: bool| {
-                let good =
-                    |node: NodeId| good == !matches!(self.duty(node), Duty::Leaves | Duty::Lost);
+                let good = |node: NodeId| {
+                    good == !matches!(self.role(node), NodeRole::Leaves | NodeRole::Lost)
+                };
                 state.voters.keys().filter(|node| good(**node)).count()
             };
             let (good, bad) = (count(true), count(false));
@@ -333,30 +342,30 @@ impl<'a> Checker<'a> {
     /// Returns how many replicas a shard can have on eligible nodes, and how many of them are
     /// pinned.
     fn possible(&self, shard: &ShardView) -> (usize, usize) {
-        let count = |duties: &[Duty]| {
-            shard.voters.iter().filter(|seat| duties.contains(&self.duty(seat.node))).count()
+        let count = |duties: &[NodeRole]| {
+            shard.voters.iter().filter(|seat| duties.contains(&self.role(seat.node))).count()
         };
         let replicas = self.settings.voters();
-        let spare = replicas.saturating_sub(count(&[Duty::Serves]));
-        let pinned = count(&[Duty::Keeps, Duty::Absent]).min(spare);
-        (replicas.min(pinned + self.may(shard).len()), pinned)
+        let spare = replicas.saturating_sub(count(&[NodeRole::Serves]));
+        let pinned = count(&[NodeRole::Keeps, NodeRole::Absent]).min(spare);
+        (replicas.min(pinned + self.eligible(shard).len()), pinned)
     }
 
     /// Checks that the plan reports exactly the actual stalls.
-    fn told(&self, states: &BTreeMap<ShardId, State>) -> Result<(), Wrong> {
-        let wrong = |what| Err(Wrong::Stalls { what });
+    fn check_stalls(&self, states: &BTreeMap<ShardId, ShardState>) -> Result<(), PlanError> {
+        let wrong = |what| Err(PlanError::Stalls { what });
         let alive = || states.values().filter(|state| !self.quorum_lost(state.shard));
-        let few = |state: &&State| self.possible(state.shard).0 < self.settings.voters();
+        let few = |state: &&ShardState| self.possible(state.shard).0 < self.settings.voters();
         let few = alive().filter(few).count();
-        let (mut lost, mut told_few) = (BTreeSet::new(), 0);
+        let (mut lost, mut reported_few) = (BTreeSet::new(), 0);
         let mut holding: BTreeMap<NodeId, usize> = BTreeMap::new();
-        let mut nobody = 0;
+        let mut leaderless = 0;
         for stall in &self.plan.stalls {
             match stall {
                 Stall::QuorumLost { shard } => drop(lost.insert(*shard)),
-                Stall::TooFewNodes { shards, .. } => told_few = *shards,
+                Stall::TooFewNodes { shards, .. } => reported_few = *shards,
                 Stall::NotEmptied { node, replicas } => drop(holding.insert(*node, *replicas)),
-                Stall::NobodyLeads { shards } => nobody = *shards,
+                Stall::NoEligibleLeader { shards } => leaderless = *shards,
                 // Depends on the search path. The final replica counts show whether it must be
                 // reported.
                 Stall::DisksFull { .. } => {}
@@ -366,19 +375,20 @@ impl<'a> Checker<'a> {
         if !dead.map(|state| state.shard.id).eq(lost) {
             return wrong("shards without a quorum");
         }
-        if few != told_few {
+        if few != reported_few {
             return wrong("shards with too few nodes");
         }
         let voters = || states.values().flat_map(|state| state.voters.keys());
-        for node in self.nodes.values().filter(|node| node.duty == Duty::Leaves) {
+        for node in self.nodes.values().filter(|node| node.role == NodeRole::Leaves) {
             let holds = voters().filter(|on| **on == node.id).count();
             if holding.remove(&node.id).unwrap_or(0) != holds {
                 return wrong("nodes that are not emptied");
             }
         }
-        let leads =
-            |state: &&State| state.voters.keys().any(|node| self.duty(*node) == Duty::Serves);
-        if !holding.is_empty() || nobody != alive().filter(|state| !leads(state)).count() {
+        let leads = |state: &&ShardState| {
+            state.voters.keys().any(|node| self.role(*node) == NodeRole::Serves)
+        };
+        if !holding.is_empty() || leaderless != alive().filter(|state| !leads(state)).count() {
             return wrong("shards without an eligible leader");
         }
         Ok(())

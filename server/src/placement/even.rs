@@ -6,21 +6,21 @@
 //! do. A swap for load never pushes a node beyond its share of bytes.
 
 use super::assignment::Assignment;
-use super::model::{Goal, Settings};
+use super::model::{Goal, PlanSettings};
 
 /// Swap partners tried per replica, nearest to the ideal size.
-const NEAR: usize = 8;
+const PARTNERS: usize = 8;
 /// Maximum move-free swaps per plan. Later ones gain little, and each scans all replicas.
-const FREE_MAX: usize = 128;
+const FREE_SWAPS_MAX: usize = 128;
 /// Move-free swaps stop when the fullest node is within the slack divided by this.
-const FREE_PART: u32 = 4;
+const FREE_SLACK_DIVISOR: u32 = 4;
 /// Load slack of replicas, in multiples of the leaders' slack. Load fluctuates more than bytes, and
 /// leadership transfers balance it first without copying.
-const LOAD_SLACKS: u32 = 3;
+const LOAD_SLACK_FACTOR: u32 = 3;
 
 /// The quantity to balance.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum By {
+enum Quantity {
     Bytes,
     Load,
 }
@@ -43,42 +43,43 @@ struct Swap {
 }
 
 /// Balances bytes, then load.
-pub(super) fn even_out(assignment: &mut Assignment, settings: &Settings) {
+pub(super) fn even_out(assignment: &mut Assignment, settings: &PlanSettings) {
     let bytes = Slack { part: settings.bytes_slack, gap: settings.bytes_gap };
-    Even { assignment, by: By::Bytes, bytes }.run(settings.goal, bytes);
+    SwapSearch { assignment, by: Quantity::Bytes, bytes }.run(settings.goal, bytes);
     let loads: u128 = assignment.items.iter().map(|item| u128::from(item.load)).sum();
-    let even = Even { assignment, by: By::Load, bytes };
-    let bytes_are_even = open(even.assignment)
-        .all(|node| !beyond(even.assignment, By::Bytes, node, even.assignment.bytes[node], bytes));
+    let even = SwapSearch { assignment, by: Quantity::Load, bytes };
+    let bytes_are_even = open(even.assignment).all(|node| {
+        !beyond(even.assignment, Quantity::Bytes, node, even.assignment.bytes[node], bytes)
+    });
     // Otherwise the next plan would resume balancing bytes.
     if bytes_are_even && loads > u128::from(settings.load_gap) {
-        let load = Slack { part: settings.load_slack * LOAD_SLACKS, gap: settings.load_gap };
+        let load = Slack { part: settings.load_slack * LOAD_SLACK_FACTOR, gap: settings.load_gap };
         even.run(settings.goal, load);
     }
 }
 
-struct Even<'a> {
+struct SwapSearch<'a> {
     assignment: &'a mut Assignment,
-    by: By,
+    by: Quantity,
     /// Slack for bytes, which also applies while balancing load.
     bytes: Slack,
 }
 
-impl Even<'_> {
+impl SwapSearch<'_> {
     fn run(self, goal: Goal, slack: Slack) {
         let mut free = 0;
         while let Some(a) = self.fullest() {
             let is_beyond = goal == Goal::Balance && self.is_beyond(a, slack);
             free += usize::from(!is_beyond);
             // Stop when nearly balanced: the rest would take many small swaps.
-            let little = Slack { part: slack.part / FREE_PART, gap: 0 };
-            if free > FREE_MAX || !self.is_beyond(a, little) {
+            let little = Slack { part: slack.part / FREE_SLACK_DIVISOR, gap: 0 };
+            if free > FREE_SWAPS_MAX || !self.is_beyond(a, little) {
                 return;
             }
             let Some(swap) = self.best_swap(a, is_beyond) else { return };
-            self.assignment.exchange_seat(swap.there, a, swap.b);
+            self.assignment.move_slot(swap.there, a, swap.b);
             if let Some(back) = swap.back {
-                self.assignment.exchange_seat(back, swap.b, a);
+                self.assignment.move_slot(back, swap.b, a);
             }
         }
     }
@@ -86,7 +87,7 @@ impl Even<'_> {
     /// Returns an item's bytes or load.
     fn size(&self, item: usize) -> u64 {
         let item = &self.assignment.items[item];
-        if self.by == By::Bytes { item.bytes } else { item.load }
+        if self.by == Quantity::Bytes { item.bytes } else { item.load }
     }
 
     fn on(&self, node: usize) -> u64 {
@@ -111,11 +112,11 @@ impl Even<'_> {
     /// Returns the best swap that relieves `a`: fewest moves, then largest gain.
     fn best_swap(&self, a: usize, paid: bool) -> Option<Swap> {
         let assignment = &*self.assignment;
-        let mut seats: Vec<Vec<usize>> = vec![Vec::new(); assignment.nodes.len()];
+        let mut slots: Vec<Vec<usize>> = vec![Vec::new(); assignment.nodes.len()];
         for (at, item) in assignment.items.iter().enumerate() {
-            item.on.iter().for_each(|node| seats[*node].push(at));
+            item.on.iter().for_each(|node| slots[*node].push(at));
         }
-        for list in &mut seats {
+        for list in &mut slots {
             list.sort_by_key(|item| (self.size(*item), *item));
         }
         let mut best: Option<Swap> = None;
@@ -129,13 +130,13 @@ impl Even<'_> {
             }
         };
         for b in open(assignment).filter(|b| self.fullness(*b) < self.fullness(a)) {
-            let news = seats[b].iter().copied().filter(|item| is_new(assignment, *item, b));
+            let news = slots[b].iter().copied().filter(|item| is_new(assignment, *item, b));
             let news: Vec<usize> = news.collect();
-            for there in seats[a].iter().copied().filter(|item| comes(assignment, *item, b)) {
+            for there in slots[a].iter().copied().filter(|item| can_place(assignment, *item, b)) {
                 self.shift(there, a, b).into_iter().for_each(&mut consider);
                 self.near(there, a, b, &news).for_each(&mut consider);
                 if paid || is_new(assignment, there, a) {
-                    self.near(there, a, b, &seats[b]).for_each(&mut consider);
+                    self.near(there, a, b, &slots[b]).for_each(&mut consider);
                 }
             }
         }
@@ -144,14 +145,14 @@ impl Even<'_> {
 
     /// Returns whether a swap for load keeps both nodes within their shares of bytes.
     fn keeps_bytes(&self, a: usize, swap: &Swap) -> bool {
-        if self.by == By::Bytes {
+        if self.by == Quantity::Bytes {
             return true;
         }
         let bytes = |item: usize| self.assignment.items[item].bytes;
         let (there, back) = (bytes(swap.there), swap.back.map_or(0, bytes));
-        let after = |node: usize, comes: u64, goes: u64| {
-            let on = self.assignment.bytes[node].saturating_add(comes).saturating_sub(goes);
-            !beyond(self.assignment, By::Bytes, node, on, self.bytes)
+        let after = |node: usize, can_place: u64, goes: u64| {
+            let on = self.assignment.bytes[node].saturating_add(can_place).saturating_sub(goes);
+            !beyond(self.assignment, Quantity::Bytes, node, on, self.bytes)
         };
         after(a, back, there) && after(swap.b, there, back)
     }
@@ -159,7 +160,7 @@ impl Even<'_> {
     /// Returns a one-way move if it leaves counts equally balanced.
     fn shift(&self, there: usize, a: usize, b: usize) -> Option<Swap> {
         let (zones, moves) = self.assignment.change(there, a, b);
-        if zones != 0 || self.assignment.up(b) + self.assignment.down(a) != 0 {
+        if zones != 0 || self.assignment.add_cost(b) + self.assignment.remove_cost(a) != 0 {
             return None;
         }
         let gain = self.gain(a, b, i128::from(self.size(there)));
@@ -182,10 +183,10 @@ impl Even<'_> {
         let ideal = (on(a) * weight(b) - on(b) * weight(a)) / (weight(a) + weight(b));
         let wanted = size(there) - ideal;
         let at = list.partition_point(|item| size(*item) < wanted);
-        let (from, to) = (at.saturating_sub(NEAR / 2), (at + NEAR / 2).min(list.len()));
+        let (from, to) = (at.saturating_sub(PARTNERS / 2), (at + PARTNERS / 2).min(list.len()));
         list[from..to].iter().copied().filter_map(move |back| {
             let (zones, moves) = assignment.change(there, a, b);
-            if back == there || !comes(assignment, back, a) {
+            if back == there || !can_place(assignment, back, a) {
                 return None;
             }
             let (zones_back, moves_back) = assignment.change(back, b, a);
@@ -204,7 +205,7 @@ impl Even<'_> {
         // `run` never ends.
         let slope = weight(b) * (size - 2 * on(a)) + weight(a) * (size + 2 * on(b));
         // Moving less than 1 KiB is no gain.
-        let shift = if self.by == By::Bytes { 10 } else { 0 };
+        let shift = if self.by == Quantity::Bytes { 10 } else { 0 };
         slope.saturating_mul(size >> shift)
     }
 }
@@ -213,12 +214,12 @@ fn open(assignment: &Assignment) -> impl Iterator<Item = usize> {
     (0..assignment.nodes.len()).filter(|node| assignment.nodes[*node].open)
 }
 
-fn on(assignment: &Assignment, by: By, node: usize) -> u64 {
-    if by == By::Bytes { assignment.bytes[node] } else { assignment.load[node] }
+fn on(assignment: &Assignment, by: Quantity, node: usize) -> u64 {
+    if by == Quantity::Bytes { assignment.bytes[node] } else { assignment.load[node] }
 }
 
 /// Returns whether the total `has` exceeds a node's share by more than `slack`.
-fn beyond(assignment: &Assignment, by: By, node: usize, has: u64, slack: Slack) -> bool {
+fn beyond(assignment: &Assignment, by: Quantity, node: usize, has: u64, slack: Slack) -> bool {
     let all: u128 = open(assignment).map(|node| u128::from(on(assignment, by, node))).sum();
     let weights: u64 = open(assignment).map(|node| assignment.nodes[node].weight).sum();
     let share = all * u128::from(assignment.nodes[node].weight) / u128::from(weights.max(1));
@@ -227,9 +228,9 @@ fn beyond(assignment: &Assignment, by: By, node: usize, has: u64, slack: Slack) 
 }
 
 fn is_new(assignment: &Assignment, item: usize, node: usize) -> bool {
-    !assignment.items[item].home.contains(&node)
+    !assignment.items[item].initial.contains(&node)
 }
 
-fn comes(assignment: &Assignment, item: usize, node: usize) -> bool {
+fn can_place(assignment: &Assignment, item: usize, node: usize) -> bool {
     assignment.admits(item, node) && assignment.fits(item, node)
 }

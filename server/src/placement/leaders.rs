@@ -10,24 +10,24 @@ use std::collections::BTreeMap;
 use coracle_proto::shard_map::{NodeId, ShardId};
 
 use super::assignment::{Assignment, Item};
-use super::flow::settle;
-use super::model::{Duty, Goal, Settings, ShardView, Stall, View};
-use super::replicas::{Nodes, quorum_lost};
+use super::flow::optimize;
+use super::model::{ClusterView, Goal, NodeRole, PlanSettings, ShardView, Stall};
+use super::replicas::{NodeIndex, quorum_lost};
 
 /// An idle shard counts as the mean load divided by this, so that idle leaders are spread too.
-const IDLE_PART: u64 = 4;
+const IDLE_DIVISOR: u64 = 4;
 
 /// The chosen leader of every shard that can have one.
-pub(super) struct Led {
+pub(super) struct ChosenLeaders {
     pub(super) leaders: BTreeMap<ShardId, NodeId>,
     pub(super) stalls: Vec<Stall>,
 }
 
 /// A shard as input to leader placement.
-struct Candidate {
+struct LeaderOptions {
     shard: ShardId,
     /// Indexes of eligible nodes, all equally preferred by zone.
-    may: Vec<usize>,
+    eligible: Vec<usize>,
     /// Current leader if known, eligible or not.
     now: Option<usize>,
     /// The group has lost its quorum, so it can neither elect nor transfer.
@@ -37,22 +37,22 @@ struct Candidate {
 
 /// Chooses leaders for shards whose voters are given.
 pub(super) fn choose(
-    view: &View,
+    view: &ClusterView,
     voters: &BTreeMap<ShardId, Vec<NodeId>>,
-    settings: &Settings,
-) -> Led {
-    let nodes = Nodes::of(view);
+    settings: &PlanSettings,
+) -> ChosenLeaders {
+    let nodes = NodeIndex::of(view);
     let mut shards: Vec<&ShardView> = view.shards.iter().collect();
     shards.sort_by_key(|shard| shard.id);
     let candidates =
         shards.iter().map(|shard| candidate(shard, &voters[&shard.id], &nodes, settings));
-    let candidates: Vec<Candidate> = candidates.collect();
+    let candidates: Vec<LeaderOptions> = candidates.collect();
     let load: u64 = candidates.iter().fold(0, |all, one| all.saturating_add(one.load));
     let chosen = match load > settings.load_gap.max(1) {
-        true => Loads::new(&candidates, &nodes).balance(settings),
+        true => LeaderLoads::new(&candidates, &nodes).balance(settings),
         false => by_count(&candidates, &nodes, settings.goal),
     };
-    let mut led = Led { leaders: BTreeMap::new(), stalls: Vec::new() };
+    let mut led = ChosenLeaders { leaders: BTreeMap::new(), stalls: Vec::new() };
     for (candidate, leader) in candidates.iter().zip(chosen) {
         // Without an eligible node, the current leader stays if it remains a voter.
         let stays =
@@ -61,61 +61,63 @@ pub(super) fn choose(
             led.leaders.insert(candidate.shard, nodes.views[leader].id);
         }
     }
-    let nobody =
-        candidates.iter().filter(|candidate| candidate.may.is_empty() && !candidate.lost).count();
-    if nobody > 0 {
-        led.stalls.push(Stall::NobodyLeads { shards: nobody });
+    let leaderless = candidates
+        .iter()
+        .filter(|candidate| candidate.eligible.is_empty() && !candidate.lost)
+        .count();
+    if leaderless > 0 {
+        led.stalls.push(Stall::NoEligibleLeader { shards: leaderless });
     }
     led
 }
 
 /// Returns a shard's leader if it is reachable and so can transfer leadership.
-pub(super) fn known_leader(shard: &ShardView, nodes: &Nodes) -> Option<NodeId> {
+pub(super) fn known_leader(shard: &ShardView, nodes: &NodeIndex) -> Option<NodeId> {
     let leader = shard.leader.filter(|leader| shard.voters.iter().any(|seat| seat.node == *leader));
-    leader.filter(|leader| !matches!(nodes.duty(*leader), Duty::Absent | Duty::Lost))
+    leader.filter(|leader| !matches!(nodes.role(*leader), NodeRole::Absent | NodeRole::Lost))
 }
 
 fn candidate(
     shard: &ShardView,
     voters: &[NodeId],
-    nodes: &Nodes,
-    settings: &Settings,
-) -> Candidate {
+    nodes: &NodeIndex,
+    settings: &PlanSettings,
+) -> LeaderOptions {
     let lost = quorum_lost(shard, nodes);
-    let serving = voters.iter().filter(|node| nodes.duty(**node) == Duty::Serves && !lost);
-    let mut may: Vec<usize> = serving.filter_map(|node| nodes.place(*node)).collect();
-    may.sort_unstable();
+    let serving = voters.iter().filter(|node| nodes.role(**node) == NodeRole::Serves && !lost);
+    let mut eligible: Vec<usize> = serving.filter_map(|node| nodes.index(*node)).collect();
+    eligible.sort_unstable();
     let preferred = |place: &usize| settings.leader_zones.contains(&nodes.views[*place].zone);
-    if may.iter().any(preferred) {
-        may.retain(preferred);
+    if eligible.iter().any(preferred) {
+        eligible.retain(preferred);
     }
-    let now = known_leader(shard, nodes).and_then(|leader| nodes.place(leader));
-    Candidate { shard: shard.id, may, now, lost, load: shard.load }
+    let now = known_leader(shard, nodes).and_then(|leader| nodes.index(leader));
+    LeaderOptions { shard: shard.id, eligible, now, lost, load: shard.load }
 }
 
-fn by_count(candidates: &[Candidate], nodes: &Nodes, goal: Goal) -> Vec<Option<usize>> {
-    let item = |candidate: &Candidate| Item {
-        want: usize::from(!candidate.may.is_empty()),
+fn by_count(candidates: &[LeaderOptions], nodes: &NodeIndex, goal: Goal) -> Vec<Option<usize>> {
+    let item = |candidate: &LeaderOptions| Item {
+        want: usize::from(!candidate.eligible.is_empty()),
         // If the leader is unknown, no choice costs a transfer.
-        home: match candidate.now {
-            Some(now) => candidate.may.iter().copied().filter(|node| *node == now).collect(),
-            None => candidate.may.clone(),
+        initial: match candidate.now {
+            Some(now) => candidate.eligible.iter().copied().filter(|node| *node == now).collect(),
+            None => candidate.eligible.clone(),
         },
         pinned: Vec::new(),
-        may: (0..nodes.views.len()).map(|node| candidate.may.contains(&node)).collect(),
+        eligible: (0..nodes.views.len()).map(|node| candidate.eligible.contains(&node)).collect(),
         bytes: 0,
         load: 0,
         on: Vec::new(),
     };
     let items = candidates.iter().map(item).collect();
     let mut assignment = Assignment::new(nodes.assignable(), items, goal, false);
-    settle(&mut assignment);
+    optimize(&mut assignment);
     assignment.items.iter().map(|item| item.on.first().copied()).collect()
 }
 
-/// Load-based leader assignment. A shard weighs its load times [`IDLE_PART`], plus the mean load.
-struct Loads<'a> {
-    candidates: &'a [Candidate],
+/// Load-based leader assignment. A shard weighs its load times [`IDLE_DIVISOR`], plus the mean load.
+struct LeaderLoads<'a> {
+    candidates: &'a [LeaderOptions],
     sizes: Vec<i128>,
     weights: Vec<i128>,
     /// Whether each node takes part.
@@ -125,23 +127,27 @@ struct Loads<'a> {
 }
 
 /// New leaders of some shards, and the change in the sum of load² ÷ weight.
-struct Change {
+struct Reassignment {
     gain: i128,
     to: Vec<(usize, usize)>,
 }
 
-impl<'a> Loads<'a> {
-    fn new(candidates: &'a [Candidate], nodes: &Nodes) -> Loads<'a> {
+impl<'a> LeaderLoads<'a> {
+    fn new(candidates: &'a [LeaderOptions], nodes: &NodeIndex) -> LeaderLoads<'a> {
         let all: u128 = candidates.iter().map(|candidate| u128::from(candidate.load)).sum();
         let mean = (all / candidates.len().max(1) as u128) as i128 + 1;
-        let size =
-            |candidate: &Candidate| i128::from(candidate.load) * i128::from(IDLE_PART) + mean;
-        let mut loads = Loads {
+        let size = |candidate: &LeaderOptions| {
+            i128::from(candidate.load) * i128::from(IDLE_DIVISOR) + mean
+        };
+        let mut loads = LeaderLoads {
             candidates,
             sizes: candidates.iter().map(size).collect(),
             weights: nodes.views.iter().map(|node| i128::from(node.weight.max(1))).collect(),
-            open: nodes.views.iter().map(|node| node.duty == Duty::Serves).collect(),
-            on: candidates.iter().map(|one| one.now.filter(|now| one.may.contains(now))).collect(),
+            open: nodes.views.iter().map(|node| node.role == NodeRole::Serves).collect(),
+            on: candidates
+                .iter()
+                .map(|one| one.now.filter(|now| one.eligible.contains(now)))
+                .collect(),
             load: vec![0; nodes.views.len()],
         };
         for (shard, node) in loads.led().collect::<Vec<_>>() {
@@ -149,19 +155,19 @@ impl<'a> Loads<'a> {
         }
         // Reassign ineligible leaders. Unknown leaders cannot be transferred and are left out of
         // balancing, or replanning would give a different result.
-        loads.give(|candidate| candidate.now.is_some());
+        loads.assign(|candidate| candidate.now.is_some());
         loads
     }
 
     /// Assigns unassigned shards, largest first, each to the node that ends up least loaded.
-    fn give(&mut self, which: impl Fn(&Candidate) -> bool) {
+    fn assign(&mut self, which: impl Fn(&LeaderOptions) -> bool) {
         let mut free: Vec<usize> = (0..self.candidates.len()).collect();
         free.retain(|shard| self.on[*shard].is_none() && which(&self.candidates[*shard]));
         free.sort_by_key(|shard| (std::cmp::Reverse(self.sizes[*shard]), *shard));
         for shard in free {
             let size = self.sizes[shard];
             let busy = |node: &usize| (self.busy(*node, self.load[*node] + size), *node);
-            let least = self.candidates[shard].may.iter().copied().min_by_key(busy);
+            let least = self.candidates[shard].eligible.iter().copied().min_by_key(busy);
             least.into_iter().for_each(|node| self.lead(shard, node));
         }
     }
@@ -171,14 +177,14 @@ impl<'a> Loads<'a> {
         (load << 16) / self.weights[node]
     }
 
-    fn balance(mut self, settings: &Settings) -> Vec<Option<usize>> {
+    fn balance(mut self, settings: &PlanSettings) -> Vec<Option<usize>> {
         if settings.goal == Goal::Balance {
             let shares = self.shares();
             self.improve(&shares, settings);
             // A full reassignment may escape a local minimum. Accept it only if it is better, so
             // that the result is a fixed point and replanning changes nothing.
             while !self.beyond(&shares, settings).is_empty() {
-                let mut other = self.dealt(&shares, settings);
+                let mut other = self.reassigned(&shares, settings);
                 other.improve(&shares, settings);
                 if other.unevenness() >= self.unevenness() {
                     break;
@@ -186,17 +192,17 @@ impl<'a> Loads<'a> {
                 self = other;
             }
         }
-        self.give(|_| true);
+        self.assign(|_| true);
         self.on
     }
 
     /// Returns the nodes too far from their share, busiest first.
-    fn beyond(&self, shares: &[i128], settings: &Settings) -> Vec<usize> {
+    fn beyond(&self, shares: &[i128], settings: &PlanSettings) -> Vec<usize> {
         let away = |node: &usize| self.load[*node] - shares[*node];
         let open = (0..self.open.len()).filter(|node| self.open[*node]);
         let beyond = open.filter(|node| {
             let slack = shares[*node] * i128::from(settings.load_slack) / 1_000;
-            let gap = i128::from(settings.load_gap) * i128::from(IDLE_PART);
+            let gap = i128::from(settings.load_gap) * i128::from(IDLE_DIVISOR);
             away(node).abs() > slack.max(gap)
         });
         let mut beyond: Vec<usize> = beyond.collect();
@@ -204,7 +210,7 @@ impl<'a> Loads<'a> {
         beyond
     }
 
-    fn improve(&mut self, shares: &[i128], settings: &Settings) {
+    fn improve(&mut self, shares: &[i128], settings: &PlanSettings) {
         loop {
             let beyond = self.beyond(shares, settings);
             let Some(change) = beyond.into_iter().find_map(|node| self.best(node, shares)) else {
@@ -222,8 +228,8 @@ impl<'a> Loads<'a> {
     }
 
     /// Reassigns all shards, largest first. A leader stays unless its node would be overloaded.
-    fn dealt(&self, shares: &[i128], settings: &Settings) -> Loads<'a> {
-        let mut dealt = Loads {
+    fn reassigned(&self, shares: &[i128], settings: &PlanSettings) -> LeaderLoads<'a> {
+        let mut reassigned = LeaderLoads {
             candidates: self.candidates,
             sizes: self.sizes.clone(),
             weights: self.weights.clone(),
@@ -236,12 +242,13 @@ impl<'a> Loads<'a> {
         for (shard, now) in order {
             let slack = shares[now] * i128::from(settings.load_slack) / 2_000;
             let size = self.sizes[shard];
-            let stays = dealt.load[now] + size <= shares[now] + slack;
-            let busy = |node: &usize| (dealt.busy(*node, dealt.load[*node] + size), *node);
-            let least = self.candidates[shard].may.iter().copied().min_by_key(busy);
-            dealt.lead(shard, if stays { now } else { least.unwrap_or(now) });
+            let stays = reassigned.load[now] + size <= shares[now] + slack;
+            let busy =
+                |node: &usize| (reassigned.busy(*node, reassigned.load[*node] + size), *node);
+            let least = self.candidates[shard].eligible.iter().copied().min_by_key(busy);
+            reassigned.lead(shard, if stays { now } else { least.unwrap_or(now) });
         }
-        dealt
+        reassigned
     }
 
     fn unevenness(&self) -> i128 {
@@ -258,26 +265,26 @@ impl<'a> Loads<'a> {
 
     /// Returns the transfer, or chain of two, that brings a node closest to its share. One alone
     /// often fails, since each shard has few eligible leaders.
-    fn best(&self, node: usize, shares: &[i128]) -> Option<Change> {
+    fn best(&self, node: usize, shares: &[i128]) -> Option<Reassignment> {
         let over = self.load[node] > shares[node];
-        let mut best: Option<Change> = None;
+        let mut best: Option<Reassignment> = None;
         let mut consider = |to: &[(usize, usize)]| {
             let gain = self.gain(to);
             if gain < best.as_ref().map_or(0, |best| best.gain) {
-                best = Some(Change { gain, to: to.to_vec() });
+                best = Some(Reassignment { gain, to: to.to_vec() });
             }
         };
         let mut by_leader: Vec<Vec<usize>> = vec![Vec::new(); self.load.len()];
         self.led().for_each(|(shard, on)| by_leader[on].push(shard));
         for (shard, from) in self.led() {
-            let goes = self.candidates[shard].may.iter().copied().filter(|to| *to != from);
+            let goes = self.candidates[shard].eligible.iter().copied().filter(|to| *to != from);
             for to in goes.filter(|to| if over { from == node } else { *to == node }) {
                 consider(&[(shard, to)]);
                 if over {
                     // The target passes one of its leaderships on.
                     for next in &by_leader[to] {
-                        let may = self.candidates[*next].may.iter();
-                        let goes_on = may.filter(|goes_on| **goes_on != to);
+                        let eligible = self.candidates[*next].eligible.iter();
+                        let goes_on = eligible.filter(|goes_on| **goes_on != to);
                         goes_on.for_each(|goes_on| consider(&[(shard, to), (*next, *goes_on)]));
                     }
                 } else {
@@ -285,7 +292,7 @@ impl<'a> Loads<'a> {
                     let gets = self.candidates.iter().zip(&self.on).enumerate();
                     let gets = gets.filter(|(next, (candidate, on))| {
                         let leads = on.is_some_and(|on| on != from);
-                        *next != shard && leads && candidate.may.contains(&from)
+                        *next != shard && leads && candidate.eligible.contains(&from)
                     });
                     gets.for_each(|(next, _)| consider(&[(shard, to), (next, from)]));
                 }

@@ -12,18 +12,18 @@ const IMPROVEMENTS_MAX: usize = 4_096;
 
 /// A node that holds, or may hold, read replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holder {
+pub struct LearnerNode {
     /// Its id.
     pub node: NodeId,
     /// Its failure domain.
     pub zone: String,
     /// Whether it accepts new read replicas. Existing ones stay either way.
-    pub takes: bool,
+    pub accepts: bool,
 }
 
 /// A shard as input to read replica placement.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Placed {
+pub struct LearnerShard {
     /// Its id.
     pub shard: ShardId,
     /// Nodes of its voters.
@@ -33,7 +33,7 @@ pub struct Placed {
     /// Nodes that get no new read replica for now.
     pub avoided: Vec<NodeId>,
     /// Read replicas to remove once they are replaced.
-    pub going: Vec<ReplicaId>,
+    pub departing: Vec<ReplicaId>,
 }
 
 /// Changes that satisfy every setting as far as the nodes allow.
@@ -44,12 +44,12 @@ pub struct LearnerPlan {
     /// Read replicas that no setting needs.
     pub remove: Vec<(ShardId, ReplicaId, NodeId)>,
     /// Settings that cannot be met.
-    pub short: Vec<Short>,
+    pub short: Vec<Shortfall>,
 }
 
 /// A setting that cannot be met.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Short {
+pub struct Shortfall {
     /// The setting.
     pub rule: ReadReplicas,
     /// Number of shards that fall short.
@@ -59,7 +59,7 @@ pub struct Short {
 }
 
 /// A new learner and its eligible nodes.
-struct Item {
+struct NewLearner {
     shard: ShardId,
     allowed: Vec<NodeId>,
     /// Index of the setting that requires it.
@@ -70,7 +70,11 @@ struct Item {
 }
 
 /// Plans read replicas deterministically. Replanning after execution gives an empty plan.
-pub fn plan(holders: &[Holder], shards: &[Placed], rules: &[ReadReplicas]) -> LearnerPlan {
+pub fn plan(
+    holders: &[LearnerNode],
+    shards: &[LearnerShard],
+    rules: &[ReadReplicas],
+) -> LearnerPlan {
     let zones: BTreeMap<NodeId, &str> = holders.iter().map(|h| (h.node, h.zone.as_str())).collect();
     // Zone settings first: their surplus may satisfy the any-zone setting.
     let mut rules: Vec<&ReadReplicas> = rules.iter().filter(|rule| rule.learners > 0).collect();
@@ -79,7 +83,7 @@ pub fn plan(holders: &[Holder], shards: &[Placed], rules: &[ReadReplicas]) -> Le
     let mut load: BTreeMap<NodeId, u64> = holders.iter().map(|h| (h.node, 0)).collect();
     let mut items = Vec::new();
     for placed in shards {
-        let (kept, missing) = stand(placed, &zones, &rules);
+        let (kept, missing) = keep_or_replace(placed, &zones, &rules);
         for (replica, node) in &placed.learners {
             match kept.contains(replica) {
                 true => *load.entry(*node).or_default() += 1,
@@ -92,7 +96,7 @@ pub fn plan(holders: &[Holder], shards: &[Placed], rules: &[ReadReplicas]) -> Le
         for (at, count, lacking) in missing {
             let allowed = holders.iter().filter(|holder| {
                 let zone = &rules[at].zone;
-                holder.takes
+                holder.accepts
                     && (zone.is_empty() || *zone == holder.zone)
                     && !held.contains(&holder.node)
                     && !placed.avoided.contains(&holder.node)
@@ -101,7 +105,7 @@ pub fn plan(holders: &[Holder], shards: &[Placed], rules: &[ReadReplicas]) -> Le
             for number in 0..count {
                 let (shard, allowed) = (placed.shard, allowed.clone());
                 let replaces = number >= lacking;
-                items.push(Item { shard, allowed, rule: at, replaces, on: None });
+                items.push(NewLearner { shard, allowed, rule: at, replaces, on: None });
             }
         }
     }
@@ -117,7 +121,7 @@ pub fn plan(holders: &[Holder], shards: &[Placed], rules: &[ReadReplicas]) -> Le
     plan.add.sort_unstable();
     plan.short = lacking
         .into_iter()
-        .map(|(at, shards)| Short {
+        .map(|(at, shards)| Shortfall {
             rule: rules[at].clone(),
             shards: shards.len(),
             zone_exists: holders
@@ -130,17 +134,17 @@ pub fn plan(holders: &[Holder], shards: &[Placed], rules: &[ReadReplicas]) -> Le
 
 /// Returns the learners to keep and, per setting, how many to add and how many of those are not
 /// replacements.
-fn stand(
-    placed: &Placed,
+fn keep_or_replace(
+    placed: &LearnerShard,
     zones: &BTreeMap<NodeId, &str>,
     rules: &[&ReadReplicas],
 ) -> (BTreeSet<ReplicaId>, Vec<(usize, u32, u32)>) {
     let (mut kept, lacking) = keep(placed, zones, rules);
-    if placed.going.is_empty() {
+    if placed.departing.is_empty() {
         return (kept, lacking.into_iter().map(|(at, count)| (at, count, count)).collect());
     }
     let mut others = placed.clone();
-    others.learners.retain(|(replica, _)| !placed.going.contains(replica));
+    others.learners.retain(|(replica, _)| !placed.departing.contains(replica));
     let (stay, missing) = keep(&others, zones, rules);
     if missing.is_empty() {
         return (stay, Vec::new());
@@ -152,7 +156,7 @@ fn stand(
 
 /// Returns the learners to keep and each setting's shortfall.
 fn keep(
-    placed: &Placed,
+    placed: &LearnerShard,
     zones: &BTreeMap<NodeId, &str>,
     rules: &[&ReadReplicas],
 ) -> (BTreeSet<ReplicaId>, Vec<(usize, u32)>) {
@@ -180,7 +184,7 @@ fn keep(
 }
 
 /// Assigns items to eligible nodes as evenly as possible, at most one per shard and node.
-fn spread(items: &mut [Item], load: &mut BTreeMap<NodeId, u64>) {
+fn spread(items: &mut [NewLearner], load: &mut BTreeMap<NodeId, u64>) {
     // Most constrained first.
     let mut order: Vec<usize> = (0..items.len()).collect();
     order.sort_by_key(|at| (items[*at].allowed.len(), items[*at].shard, items[*at].rule));
@@ -204,7 +208,7 @@ fn spread(items: &mut [Item], load: &mut BTreeMap<NodeId, u64>) {
 
 /// Relieves one node along an augmenting path of moves. Returns false if there is none.
 fn improve(
-    items: &mut [Item],
+    items: &mut [NewLearner],
     taken: &mut BTreeSet<(ShardId, NodeId)>,
     load: &mut BTreeMap<NodeId, u64>,
 ) -> bool {
@@ -252,7 +256,7 @@ fn improve(
     false
 }
 
-impl std::fmt::Display for Short {
+impl std::fmt::Display for Shortfall {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let ReadReplicas { zone, learners } = &self.rule;
         let place = if zone.is_empty() { "any zone".to_owned() } else { format!("zone {zone}") };

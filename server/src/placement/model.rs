@@ -1,6 +1,6 @@
 //! Defines the planner's input (nodes, shards, settings) and output (steps, spread, stalls).
 //!
-//! [`View::after`] computes the cluster that results from a plan.
+//! [`ClusterView::after`] computes the cluster that results from a plan.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,12 +13,12 @@ pub const WEIGHT_ONE: u16 = 1_000;
 
 /// Role of a node in placement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Duty {
+pub enum NodeRole {
     /// Keeps and accepts replicas, and may lead.
     Serves,
     /// Keeps its replicas but accepts none and may not lead, as before a restart.
     Keeps,
-    /// Like [`Duty::Keeps`], but unreachable: its shards have elected other leaders.
+    /// Like [`NodeRole::Keeps`], but unreachable: its shards have elected other leaders.
     Absent,
     /// Must be emptied, but still counts for quorums.
     Leaves,
@@ -26,16 +26,16 @@ pub enum Duty {
     Lost,
 }
 
-impl Duty {
+impl NodeRole {
     /// Maps a node state to a role. The caller overrides two cases: a node *down* past its grace
-    /// period is [`Duty::Lost`], and one about to be decommissioned is [`Duty::Leaves`].
-    pub fn of(state: NodeState) -> Duty {
+    /// period is [`NodeRole::Lost`], and one about to be decommissioned is [`NodeRole::Leaves`].
+    pub fn of(state: NodeState) -> NodeRole {
         match state {
-            NodeState::Active => Duty::Serves,
-            NodeState::Unspecified | NodeState::Joining | NodeState::Draining => Duty::Keeps,
-            NodeState::Down => Duty::Absent,
-            NodeState::Decommissioning | NodeState::Decommissioned => Duty::Leaves,
-            NodeState::Gone => Duty::Lost,
+            NodeState::Active => NodeRole::Serves,
+            NodeState::Unspecified | NodeState::Joining | NodeState::Draining => NodeRole::Keeps,
+            NodeState::Down => NodeRole::Absent,
+            NodeState::Decommissioning | NodeState::Decommissioned => NodeRole::Leaves,
+            NodeState::Gone => NodeRole::Lost,
         }
     }
 }
@@ -54,13 +54,13 @@ pub struct Disk {
 impl Disk {
     /// Returns the headroom that moves leave free. A node filled up to its reserve would have to
     /// shed replicas again.
-    fn kept(self) -> u64 {
+    fn headroom(self) -> u64 {
         self.reserve.saturating_mul(2)
     }
 
     /// Returns the bytes to free in order to restore the headroom.
-    pub fn lacking(self) -> u64 {
-        self.kept().saturating_sub(self.capacity.saturating_sub(self.used))
+    pub fn shortfall(self) -> u64 {
+        self.headroom().saturating_sub(self.capacity.saturating_sub(self.used))
     }
 }
 
@@ -75,14 +75,14 @@ pub struct NodeView {
     /// compared exactly.
     pub weight: u16,
     /// Its role in placement.
-    pub duty: Duty,
+    pub role: NodeRole,
     /// `None` if unknown, which means no limit.
     pub disk: Option<Disk>,
 }
 
 /// A replica and its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Seat {
+pub struct Voter {
     /// The replica.
     pub replica: ReplicaId,
     /// Its node.
@@ -95,7 +95,7 @@ pub struct ShardView {
     /// Its id.
     pub id: ShardId,
     /// Voters, on distinct nodes.
-    pub voters: Vec<Seat>,
+    pub voters: Vec<Voter>,
     /// Nodes with current or future read replicas. No voter is placed there.
     pub learners: Vec<NodeId>,
     /// Leader node, if known.
@@ -106,9 +106,9 @@ pub struct ShardView {
     pub load: u64,
 }
 
-/// The planner's input apart from [`Settings`].
+/// The planner's input apart from [`PlanSettings`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct View {
+pub struct ClusterView {
     /// Epoch of the underlying shard map.
     pub epoch: Epoch,
     /// The nodes.
@@ -128,7 +128,7 @@ pub enum Goal {
 
 /// Planner settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Settings {
+pub struct PlanSettings {
     /// Voters of a shard; 0 counts as 1.
     pub replicas: usize,
     /// Scope of the plan.
@@ -142,11 +142,11 @@ pub struct Settings {
     /// Tolerated excess over a node's share of bytes, in thousandths, before replicas move just for
     /// that.
     pub bytes_slack: u32,
-    /// Minimum of [`Settings::bytes_slack`] in bytes. Less is not worth a move.
+    /// Minimum of [`PlanSettings::bytes_slack`] in bytes. Less is not worth a move.
     pub bytes_gap: u64,
     /// Tolerated deviation from a node's share of load, in thousandths, before leaders move.
     pub load_slack: u32,
-    /// Minimum of [`Settings::load_slack`] in units of load. With less total load, leaders are
+    /// Minimum of [`PlanSettings::load_slack`] in units of load. With less total load, leaders are
     /// balanced by count.
     pub load_gap: u64,
     /// Copy rate of one move.
@@ -157,7 +157,7 @@ pub struct Settings {
     pub move_overhead: Duration,
 }
 
-impl Settings {
+impl PlanSettings {
     /// Returns the voters per shard.
     pub fn voters(&self) -> usize {
         self.replicas.max(1)
@@ -168,13 +168,13 @@ impl Settings {
         let part = u128::from(disk.capacity) * u128::from(self.fill_max) / 1_000;
         let part = u64::try_from(part).unwrap_or(u64::MAX);
         let limit = part.max(disk.capacity.saturating_sub(self.free_enough));
-        limit.min(disk.capacity.saturating_sub(disk.kept()))
+        limit.min(disk.capacity.saturating_sub(disk.headroom()))
     }
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for PlanSettings {
+    fn default() -> PlanSettings {
+        PlanSettings {
             replicas: 3,
             goal: Goal::Balance,
             leader_zones: Vec::new(),
@@ -194,9 +194,9 @@ impl Default for Settings {
 
 /// Reason for a move, most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Why {
+pub enum MoveReason {
     /// The shard is under-replicated.
-    Lacking,
+    Missing,
     /// The node is being decommissioned.
     Leaving,
     /// The shard could span more zones.
@@ -213,15 +213,15 @@ pub struct Move {
     /// The shard.
     pub shard: ShardId,
     /// Voter to remove, if any.
-    pub from: Option<Seat>,
+    pub from: Option<Voter>,
     /// Node that gets a new replica under a fresh id, if any.
     pub to: Option<NodeId>,
     /// Successor if `from` is the leader. It is a voter by then.
-    pub hand_over: Option<NodeId>,
+    pub successor: Option<NodeId>,
     /// Bytes to copy; 0 without `to`.
     pub bytes: u64,
     /// The reason.
-    pub why: Why,
+    pub why: MoveReason,
 }
 
 /// A leadership transfer between voters.
@@ -237,7 +237,7 @@ pub struct Transfer {
 
 /// One step of a plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum PlanStep {
     /// A replica move.
     Move(Move),
     /// A leadership transfer.
@@ -246,7 +246,7 @@ pub enum Step {
 
 /// Placement of a shard after a plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Placed {
+pub struct ShardPlacement {
     /// Voter nodes, sorted by id.
     pub voters: Vec<NodeId>,
     /// Leader node; `None` only if no node can lead.
@@ -301,7 +301,7 @@ pub enum Stall {
         shard: ShardId,
     },
     /// Shards have no voter on a node that may lead.
-    NobodyLeads {
+    NoEligibleLeader {
         /// Number of affected shards.
         shards: usize,
     },
@@ -309,16 +309,16 @@ pub enum Stall {
 
 /// Ordered steps and their expected result.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Plan {
+pub struct PlacementPlan {
     /// The only shard map epoch for which the plan is valid.
     pub epoch: Epoch,
     /// Final placement of every shard.
-    pub wanted: BTreeMap<ShardId, Placed>,
+    pub wanted: BTreeMap<ShardId, ShardPlacement>,
     /// Steps in execution order.
-    pub steps: Vec<Step>,
+    pub steps: Vec<PlanStep>,
     /// Total bytes to copy.
     pub bytes: u64,
-    /// Estimated duration at the rates in [`Settings`].
+    /// Estimated duration at the rates in [`PlanSettings`].
     pub estimate: Duration,
     /// Imbalance before the plan.
     pub before: Spread,
@@ -327,12 +327,12 @@ pub struct Plan {
     /// Lower bound on the copies needed for a placement as good by zones and counts.
     pub lower_bound: usize,
     /// Extra copies that balance bytes or load.
-    pub for_bytes: usize,
+    pub extra_copies: usize,
     /// Goals that the plan cannot reach.
     pub stalls: Vec<Stall>,
 }
 
-impl Plan {
+impl PlacementPlan {
     /// Returns whether the plan has no steps.
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
@@ -341,26 +341,26 @@ impl Plan {
     /// Returns the replica moves, in order.
     pub fn moves(&self) -> impl Iterator<Item = &Move> {
         self.steps.iter().filter_map(|step| match step {
-            Step::Move(change) => Some(change),
-            Step::Transfer(_) => None,
+            PlanStep::Move(change) => Some(change),
+            PlanStep::Transfer(_) => None,
         })
     }
 
     /// Returns the leadership transfers that are not part of a move, in order.
     pub fn transfers(&self) -> impl Iterator<Item = &Transfer> {
         self.steps.iter().filter_map(|step| match step {
-            Step::Transfer(transfer) => Some(transfer),
-            Step::Move(_) => None,
+            PlanStep::Transfer(transfer) => Some(transfer),
+            PlanStep::Move(_) => None,
         })
     }
 
-    /// Counts the replicas to copy, which [`Plan::lower_bound`] bounds.
+    /// Counts the replicas to copy, which [`PlacementPlan::lower_bound`] bounds.
     pub fn copies(&self) -> usize {
         self.moves().filter(|change| change.to.is_some()).count()
     }
 }
 
-impl View {
+impl ClusterView {
     /// Looks up a node.
     pub fn node(&self, id: NodeId) -> Option<&NodeView> {
         self.nodes.iter().find(|node| node.id == id)
@@ -368,7 +368,7 @@ impl View {
 
     /// Returns the view after a plan, with fresh replica ids, a higher epoch and updated disk
     /// usage.
-    pub fn after(&self, plan: &Plan) -> View {
+    pub fn after(&self, plan: &PlacementPlan) -> ClusterView {
         let mut view = self.clone();
         view.epoch.0 += 1;
         let seats = self.shards.iter().flat_map(|shard| &shard.voters);
@@ -377,19 +377,19 @@ impl View {
             view.shards.iter().enumerate().map(|(at, shard)| (shard.id, at)).collect();
         for step in &plan.steps {
             match step {
-                Step::Transfer(transfer) => {
+                PlanStep::Transfer(transfer) => {
                     view.shards[places[&transfer.shard]].leader = Some(transfer.to);
                 }
-                Step::Move(change) => {
+                PlanStep::Move(change) => {
                     let shard = &mut view.shards[places[&change.shard]];
                     if let Some(node) = change.to {
                         next += 1;
-                        shard.voters.push(Seat { replica: ReplicaId(next), node });
+                        shard.voters.push(Voter { replica: ReplicaId(next), node });
                     }
                     if let Some(from) = change.from {
                         shard.voters.retain(|seat| *seat != from);
                         if shard.leader == Some(from.node) {
-                            shard.leader = change.hand_over;
+                            shard.leader = change.successor;
                         }
                     }
                     let bytes = shard.bytes;
@@ -450,7 +450,7 @@ impl fmt::Display for Stall {
                 f,
                 "shard {shard} has lost its quorum: its members cannot change before a majority is back"
             ),
-            Stall::NobodyLeads { shards } => {
+            Stall::NoEligibleLeader { shards } => {
                 write!(f, "{shards} shards have no voter on a node that may lead")
             }
         }

@@ -11,37 +11,38 @@ use coracle_proto::shard_map::{NodeId, ShardId};
 
 use super::leaders::{self, known_leader};
 use super::model::{
-    Duty, Goal, Move, NodeView, Placed, Plan, Settings, Spread, Stall, Step, Transfer, View,
+    ClusterView, Goal, Move, NodeRole, NodeView, PlacementPlan, PlanSettings, PlanStep,
+    ShardPlacement, Spread, Stall, Transfer,
 };
-use super::order::{Ordered, order};
-use super::replicas::{self, Nodes};
+use super::order::{OrderedMoves, order};
+use super::replicas::{self, NodeIndex};
 
 /// Maximum rounds of pinning shards whose moves never fit and replanning the rest. The last round
 /// only repairs. Only full disks need any, and usually one.
-const FREEZES_MAX: usize = 8;
+const REPLANS_MAX: usize = 8;
 
 /// Plans the moves and transfers that satisfy the settings.
-pub fn plan(view: &View, settings: &Settings) -> Plan {
+pub fn plan(view: &ClusterView, settings: &PlanSettings) -> PlacementPlan {
     let mut frozen = BTreeSet::new();
     let mut chosen = replicas::choose(view, settings, &frozen);
     let mut ordered = order(view, &chosen.voters, settings);
     let stall = ordered.stall.clone();
-    for again in 0..FREEZES_MAX {
-        if ordered.left.is_empty() {
+    for again in 0..REPLANS_MAX {
+        if ordered.blocked.is_empty() {
             break;
         }
-        frozen.append(&mut ordered.left);
-        let goal = if again + 1 == FREEZES_MAX { Goal::Repair } else { settings.goal };
-        chosen = replicas::choose(view, &Settings { goal, ..settings.clone() }, &frozen);
+        frozen.append(&mut ordered.blocked);
+        let goal = if again + 1 == REPLANS_MAX { Goal::Repair } else { settings.goal };
+        chosen = replicas::choose(view, &PlanSettings { goal, ..settings.clone() }, &frozen);
         ordered = order(view, &chosen.voters, settings);
     }
     let led = leaders::choose(view, &ordered.voters, settings);
-    let mut plan = put_together(view, &ordered, &led.leaders, settings);
-    (plan.lower_bound, plan.for_bytes) = (chosen.lower_bound, chosen.for_bytes);
-    if !ordered.left.is_empty() {
+    let mut plan = assemble(view, &ordered, &led.leaders, settings);
+    (plan.lower_bound, plan.extra_copies) = (chosen.lower_bound, chosen.extra_copies);
+    if !ordered.blocked.is_empty() {
         // Moves that did not fit copy nothing.
         plan.lower_bound = plan.lower_bound.min(plan.copies());
-        plan.for_bytes = plan.for_bytes.min(plan.copies() - plan.lower_bound);
+        plan.extra_copies = plan.extra_copies.min(plan.copies() - plan.lower_bound);
     }
     plan.stalls = chosen.stalls;
     plan.stalls.extend(stall);
@@ -50,15 +51,19 @@ pub fn plan(view: &View, settings: &Settings) -> Plan {
 }
 
 /// Plans leadership transfers only.
-pub fn plan_leaders(view: &View, settings: &Settings) -> Plan {
+pub fn plan_leaders(view: &ClusterView, settings: &PlanSettings) -> PlacementPlan {
     let ordered = order(view, &BTreeMap::new(), settings);
     let led = leaders::choose(view, &ordered.voters, settings);
-    Plan { stalls: led.stalls, ..put_together(view, &ordered, &led.leaders, settings) }
+    PlacementPlan { stalls: led.stalls, ..assemble(view, &ordered, &led.leaders, settings) }
 }
 
 /// Plans the steps to a given placement, for example to undo a plan. Unlisted shards stay. A given
 /// leader that is not a voter is replaced.
-pub fn plan_towards(view: &View, wanted: &BTreeMap<ShardId, Placed>, settings: &Settings) -> Plan {
+pub fn plan_towards(
+    view: &ClusterView,
+    wanted: &BTreeMap<ShardId, ShardPlacement>,
+    settings: &PlanSettings,
+) -> PlacementPlan {
     let voters = wanted.iter().map(|(shard, placed)| (*shard, placed.voters.clone())).collect();
     let ordered = order(view, &voters, settings);
     let mut led = leaders::choose(view, &ordered.voters, settings);
@@ -66,43 +71,48 @@ pub fn plan_towards(view: &View, wanted: &BTreeMap<ShardId, Placed>, settings: &
         let before = wanted.get(shard).and_then(|placed| placed.leader);
         let votes = before.filter(|node| ordered.voters[shard].contains(node));
         let serves =
-            votes.filter(|node| view.node(*node).is_some_and(|node| node.duty == Duty::Serves));
+            votes.filter(|node| view.node(*node).is_some_and(|node| node.role == NodeRole::Serves));
         *leader = serves.unwrap_or(*leader);
     }
     let stalls = ordered.stall.clone().into_iter().chain(led.stalls).collect();
-    let mut plan = put_together(view, &ordered, &led.leaders, settings);
+    let mut plan = assemble(view, &ordered, &led.leaders, settings);
     plan.lower_bound = plan.copies();
     plan.stalls = stalls;
     plan
 }
 
 /// Truncates a plan to its first moves and recomputes its result and leaders.
-pub fn cut(view: &View, plan: &Plan, settings: &Settings, moves_max: usize) -> Plan {
+pub fn truncate_plan(
+    view: &ClusterView,
+    plan: &PlacementPlan,
+    settings: &PlanSettings,
+    moves_max: usize,
+) -> PlacementPlan {
     if plan.moves().count() <= moves_max {
         return plan.clone();
     }
-    let steps = plan.steps.iter().filter(|step| matches!(step, Step::Move(_))).take(moves_max);
-    let first = Plan { steps: steps.cloned().collect(), ..plan.clone() };
+    let steps = plan.steps.iter().filter(|step| matches!(step, PlanStep::Move(_))).take(moves_max);
+    let first = PlacementPlan { steps: steps.cloned().collect(), ..plan.clone() };
     let after = view.after(&first).shards.into_iter().map(|shard| {
         let voters = shard.voters.iter().map(|seat| seat.node).collect();
-        (shard.id, Placed { voters, leader: None })
+        (shard.id, ShardPlacement { voters, leader: None })
     });
     let made = plan_towards(view, &after.collect(), settings);
-    Plan {
+    PlacementPlan {
         lower_bound: plan.lower_bound.min(made.copies()),
-        for_bytes: plan.for_bytes.min(made.copies()),
+        extra_copies: plan.extra_copies.min(made.copies()),
         stalls: plan.stalls.clone(),
         ..made
     }
 }
 
-fn put_together(
-    view: &View,
-    ordered: &Ordered,
+fn assemble(
+    view: &ClusterView,
+    ordered: &OrderedMoves,
     leaders: &BTreeMap<ShardId, NodeId>,
-    settings: &Settings,
-) -> Plan {
-    let nodes = Nodes::of(view);
+    settings: &PlanSettings,
+) -> PlacementPlan {
+    let nodes = NodeIndex::of(view);
     let mut urgent = Vec::new();
     let mut others = Vec::new();
     let mut moves = ordered.moves.clone();
@@ -118,31 +128,32 @@ fn put_together(
             .is_some_and(|now| change.from.is_some_and(|from| from.node == *now));
         if leads {
             // This is the shard's last move, so all new voters are in place.
-            change.hand_over = leaders.get(&change.shard).copied();
-            now.extend(change.hand_over.map(|to| (change.shard, to)));
+            change.successor = leaders.get(&change.shard).copied();
+            now.extend(change.successor.map(|to| (change.shard, to)));
         }
     }
     let moving: BTreeSet<ShardId> = moves.iter().map(|change| change.shard).collect();
     for (shard, to) in leaders {
         let Some(from) = now.get(shard).copied().filter(|from| from != to) else { continue };
         let transfer = Transfer { shard: *shard, from, to: *to };
-        match !moving.contains(shard) && nodes.duty(from) != Duty::Serves {
-            true => urgent.push(Step::Transfer(transfer)),
-            false => others.push(Step::Transfer(transfer)),
+        match !moving.contains(shard) && nodes.role(from) != NodeRole::Serves {
+            true => urgent.push(PlanStep::Transfer(transfer)),
+            false => others.push(PlanStep::Transfer(transfer)),
         }
     }
     let bytes = moves.iter().fold(0, |all: u64, change| all.saturating_add(change.bytes));
     let estimate = estimate(&moves, settings);
-    let steps = urgent.into_iter().chain(moves.into_iter().map(Step::Move)).chain(others).collect();
+    let steps =
+        urgent.into_iter().chain(moves.into_iter().map(PlanStep::Move)).chain(others).collect();
     let wanted = ordered.voters.iter().map(|(shard, voters)| {
-        (*shard, Placed { voters: voters.clone(), leader: leaders.get(shard).copied() })
+        (*shard, ShardPlacement { voters: voters.clone(), leader: leaders.get(shard).copied() })
     });
-    let wanted: BTreeMap<ShardId, Placed> = wanted.collect();
+    let wanted: BTreeMap<ShardId, ShardPlacement> = wanted.collect();
     let before = view.shards.iter().map(|shard| {
         let voters = shard.voters.iter().map(|seat| seat.node).collect();
-        (shard.id, Placed { voters, leader: shard.leader })
+        (shard.id, ShardPlacement { voters, leader: shard.leader })
     });
-    Plan {
+    PlacementPlan {
         epoch: view.epoch,
         before: spread(view, &before.collect()),
         after: spread(view, &wanted),
@@ -151,13 +162,13 @@ fn put_together(
         bytes,
         estimate,
         lower_bound: 0,
-        for_bytes: 0,
+        extra_copies: 0,
         stalls: Vec::<Stall>::new(),
     }
 }
 
 /// Estimates the duration by giving each move to the first free worker.
-fn estimate(moves: &[Move], settings: &Settings) -> Duration {
+fn estimate(moves: &[Move], settings: &PlanSettings) -> Duration {
     let mut free = vec![Duration::ZERO; settings.moves_at_a_time.clamp(1, moves.len().max(1))];
     for change in moves {
         let rate = u128::from(settings.bytes_per_second.max(1));
@@ -170,7 +181,7 @@ fn estimate(moves: &[Move], settings: &Settings) -> Duration {
 }
 
 /// Measures a placement's imbalance.
-fn spread(view: &View, placed: &BTreeMap<ShardId, Placed>) -> Spread {
+fn spread(view: &ClusterView, placed: &BTreeMap<ShardId, ShardPlacement>) -> Spread {
     let mut had: BTreeMap<NodeId, [u128; 4]> = BTreeMap::new();
     for shard in &view.shards {
         let Some(placed) = placed.get(&shard.id) else { continue };
@@ -185,7 +196,7 @@ fn spread(view: &View, placed: &BTreeMap<ShardId, Placed>) -> Spread {
             had[3] += u128::from(shard.load);
         }
     }
-    let serving = || view.nodes.iter().filter(|node| node.duty == Duty::Serves);
+    let serving = || view.nodes.iter().filter(|node| node.role == NodeRole::Serves);
     let weights: u128 = serving().map(|node| u128::from(node.weight.max(1))).sum();
     let most = |what: usize| -> u64 {
         let all: u128 = had.values().map(|had| had[what]).sum();

@@ -7,22 +7,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::shard_map::{NodeId, ShardId};
 
-use super::assignment::{Assignment, Fill, Item, Place};
+use super::assignment::{Assignment, DiskUsage, Item, NodeSlots};
 use super::even::even_out;
-use super::flow::{Proof, settle};
-use super::model::{Duty, Goal, NodeView, Settings, ShardView, Stall, View};
+use super::flow::{Proof, optimize};
+use super::model::{ClusterView, Goal, NodeRole, NodeView, PlanSettings, ShardView, Stall};
 
 /// Voters of every shard.
-pub(super) struct Chosen {
+pub(super) struct ChosenVoters {
     pub(super) voters: BTreeMap<ShardId, Vec<NodeId>>,
     pub(super) lower_bound: usize,
-    pub(super) for_bytes: usize,
+    pub(super) extra_copies: usize,
     pub(super) stalls: Vec<Stall>,
 }
 
 /// A shard's voters, grouped by the role of their node.
 #[derive(Default)]
-struct Sorted {
+struct VotersByRole {
     /// On serving nodes.
     stays: Vec<usize>,
     /// On nodes that only keep their replicas.
@@ -35,40 +35,40 @@ struct Sorted {
 }
 
 /// Nodes sorted and indexed by id, so that their order in the view does not matter.
-pub(super) struct Nodes<'a> {
+pub(super) struct NodeIndex<'a> {
     pub(super) views: Vec<&'a NodeView>,
     places: BTreeMap<NodeId, usize>,
     /// Zone index of each node.
     pub(super) zones: Vec<usize>,
 }
 
-impl<'a> Nodes<'a> {
-    pub(super) fn of(view: &'a View) -> Nodes<'a> {
+impl<'a> NodeIndex<'a> {
+    pub(super) fn of(view: &'a ClusterView) -> NodeIndex<'a> {
         let mut views: Vec<&NodeView> = view.nodes.iter().collect();
         views.sort_by_key(|node| node.id);
         let zones: BTreeSet<&str> = views.iter().map(|node| node.zone.as_str()).collect();
         let zones: BTreeMap<&str, usize> = zones.into_iter().zip(0..).collect();
-        Nodes {
+        NodeIndex {
             places: views.iter().enumerate().map(|(at, node)| (node.id, at)).collect(),
             zones: views.iter().map(|node| zones[node.zone.as_str()]).collect(),
             views,
         }
     }
 
-    pub(super) fn place(&self, id: NodeId) -> Option<usize> {
+    pub(super) fn index(&self, id: NodeId) -> Option<usize> {
         self.places.get(&id).copied()
     }
 
-    pub(super) fn duty(&self, id: NodeId) -> Duty {
-        self.place(id).map_or(Duty::Lost, |at| self.views[at].duty)
+    pub(super) fn role(&self, id: NodeId) -> NodeRole {
+        self.index(id).map_or(NodeRole::Lost, |at| self.views[at].role)
     }
 
     /// Converts the nodes for an assignment, without disk limits.
-    pub(super) fn assignable(&self) -> Vec<Place> {
-        let place = |(at, node): (usize, &&NodeView)| Place {
+    pub(super) fn assignable(&self) -> Vec<NodeSlots> {
+        let place = |(at, node): (usize, &&NodeView)| NodeSlots {
             zone: self.zones[at],
             weight: u64::from(node.weight.max(1)),
-            open: node.duty == Duty::Serves,
+            open: node.role == NodeRole::Serves,
             disk: None,
             base: 0,
         };
@@ -77,14 +77,18 @@ impl<'a> Nodes<'a> {
 }
 
 /// Returns a node's disk usage and limit.
-pub(super) fn fill(node: &NodeView, settings: &Settings) -> Option<Fill> {
+pub(super) fn fill(node: &NodeView, settings: &PlanSettings) -> Option<DiskUsage> {
     let disk = node.disk?;
-    Some(Fill { used: disk.used, limit: settings.limit(disk) })
+    Some(DiskUsage { used: disk.used, limit: settings.limit(disk) })
 }
 
 /// Chooses the voters of every shard. `frozen` shards keep their voters on eligible nodes.
-pub(super) fn choose(view: &View, settings: &Settings, frozen: &BTreeSet<ShardId>) -> Chosen {
-    let nodes = Nodes::of(view);
+pub(super) fn choose(
+    view: &ClusterView,
+    settings: &PlanSettings,
+    frozen: &BTreeSet<ShardId>,
+) -> ChosenVoters {
+    let nodes = NodeIndex::of(view);
     let mut shards: Vec<&ShardView> = view.shards.iter().collect();
     shards.sort_by_key(|shard| shard.id);
     let sort = |shard: &&ShardView| {
@@ -95,7 +99,7 @@ pub(super) fn choose(view: &View, settings: &Settings, frozen: &BTreeSet<ShardId
         }
         sorted
     };
-    let sorted: Vec<Sorted> = shards.iter().map(sort).collect();
+    let sorted: Vec<VotersByRole> = shards.iter().map(sort).collect();
     let mut places = nodes.assignable();
     for (place, node) in places.iter_mut().zip(&nodes.views) {
         place.disk = fill(node, settings);
@@ -110,23 +114,23 @@ pub(super) fn choose(view: &View, settings: &Settings, frozen: &BTreeSet<ShardId
         .map(|(shard, sorted)| item(shard, sorted, &nodes, settings.voters()))
         .collect();
     let mut assignment = Assignment::new(places, items, settings.goal, true);
-    let proof = settle(&mut assignment);
+    let proof = optimize(&mut assignment);
     assignment.refused |= !frozen.is_empty();
     let lower_bound = lower_bound(&assignment, &proof, settings.goal);
     let fewest = assignment.moved();
     even_out(&mut assignment, settings);
-    let mut chosen = Chosen {
+    let mut chosen = ChosenVoters {
         voters: BTreeMap::new(),
         lower_bound,
-        for_bytes: assignment.moved().saturating_sub(fewest),
+        extra_copies: assignment.moved().saturating_sub(fewest),
         stalls: Vec::new(),
     };
     for ((shard, sorted), item) in shards.iter().zip(&sorted).zip(&assignment.items) {
         let mut voters: Vec<NodeId> = match sorted.quorum_lost {
             true => shard.voters.iter().map(|seat| seat.node).collect(),
             false => {
-                let seats = item.on.iter().chain(&item.pinned);
-                seats.map(|node| nodes.views[*node].id).collect()
+                let slots = item.on.iter().chain(&item.pinned);
+                slots.map(|node| nodes.views[*node].id).collect()
             }
         };
         // A replica on a departing node is better than a missing one.
@@ -142,22 +146,22 @@ pub(super) fn choose(view: &View, settings: &Settings, frozen: &BTreeSet<ShardId
 }
 
 /// Returns whether too many voters are lost for a membership change.
-pub(super) fn quorum_lost(shard: &ShardView, nodes: &Nodes) -> bool {
-    let lost = shard.voters.iter().filter(|seat| nodes.duty(seat.node) == Duty::Lost).count();
+pub(super) fn quorum_lost(shard: &ShardView, nodes: &NodeIndex) -> bool {
+    let lost = shard.voters.iter().filter(|seat| nodes.role(seat.node) == NodeRole::Lost).count();
     lost > 0 && 2 * lost >= shard.voters.len()
 }
 
-fn sort(shard: &ShardView, nodes: &Nodes, replicas: usize) -> Sorted {
-    let mut sorted = Sorted::default();
+fn sort(shard: &ShardView, nodes: &NodeIndex, replicas: usize) -> VotersByRole {
+    let mut sorted = VotersByRole::default();
     let (mut absent, mut lost) = (Vec::new(), Vec::new());
     let mut voters: Vec<NodeId> = shard.voters.iter().map(|seat| seat.node).collect();
     voters.sort_unstable();
     for voter in voters {
-        match (nodes.duty(voter), nodes.place(voter)) {
-            (Duty::Serves, Some(at)) => sorted.stays.push(at),
-            (Duty::Keeps, Some(at)) => sorted.kept.push(at),
-            (Duty::Absent, Some(at)) => absent.push(at),
-            (Duty::Leaves, _) => sorted.goes.push(voter),
+        match (nodes.role(voter), nodes.index(voter)) {
+            (NodeRole::Serves, Some(at)) => sorted.stays.push(at),
+            (NodeRole::Keeps, Some(at)) => sorted.kept.push(at),
+            (NodeRole::Absent, Some(at)) => absent.push(at),
+            (NodeRole::Leaves, _) => sorted.goes.push(voter),
             _ => lost.push(voter),
         }
     }
@@ -171,24 +175,32 @@ fn sort(shard: &ShardView, nodes: &Nodes, replicas: usize) -> Sorted {
     sorted
 }
 
-fn item(shard: &ShardView, sorted: &Sorted, nodes: &Nodes, replicas: usize) -> Item {
+fn item(shard: &ShardView, sorted: &VotersByRole, nodes: &NodeIndex, replicas: usize) -> Item {
     let may = |(at, node): (usize, &&NodeView)| {
         let free = !shard.learners.contains(&node.id) || sorted.stays.contains(&at);
-        node.duty == Duty::Serves && free && !sorted.quorum_lost && !sorted.frozen.contains(&at)
+        node.role == NodeRole::Serves && free && !sorted.quorum_lost && !sorted.frozen.contains(&at)
     };
     let may: Vec<bool> = nodes.views.iter().enumerate().map(may).collect();
     if sorted.quorum_lost {
         let bytes = shard.bytes;
         let load = shard.load;
-        return Item { want: 0, home: vec![], pinned: vec![], may, bytes, load, on: vec![] };
+        return Item {
+            want: 0,
+            initial: vec![],
+            pinned: vec![],
+            eligible: may,
+            bytes,
+            load,
+            on: vec![],
+        };
     }
     let possible = may.iter().filter(|may| **may).count();
     let pinned = [&sorted.frozen[..], &sorted.kept[..]].concat();
     Item {
         want: replicas.saturating_sub(pinned.len()).min(possible),
-        home: sorted.stays.clone(),
+        initial: sorted.stays.clone(),
         pinned,
-        may,
+        eligible: may,
         bytes: shard.bytes,
         load: shard.load,
         on: Vec::new(),
@@ -200,7 +212,7 @@ fn item(shard: &ShardView, sorted: &Sorted, nodes: &Nodes, replicas: usize) -> I
 /// move for zones.
 fn lower_bound(assignment: &Assignment, proof: &Proof, goal: Goal) -> usize {
     let wanted: usize = assignment.items.iter().map(|item| item.want).sum();
-    let kept = |item: &Item| item.home.len().min(item.want);
+    let kept = |item: &Item| item.initial.len().min(item.want);
     let lacking = |item: &Item| item.on.len().saturating_sub(kept(item));
     let least = assignment.items.iter().map(lacking).sum();
     if goal == Goal::Repair || assignment.refused {
@@ -208,8 +220,9 @@ fn lower_bound(assignment: &Assignment, proof: &Proof, goal: Goal) -> usize {
     }
     let (mut gain, mut stay) = (0, 0);
     for node in (0..assignment.nodes.len()).filter(|node| assignment.nodes[*node].open) {
-        let homes = assignment.items.iter().filter(|item| item.home.contains(&node)).count() as u64;
-        let (low, high) = proof.seats(assignment, node);
+        let homes =
+            assignment.items.iter().filter(|item| item.initial.contains(&node)).count() as u64;
+        let (low, high) = proof.slot_range(assignment, node);
         let base = assignment.nodes[node].base;
         gain += low.saturating_sub(base + homes) as usize;
         stay += homes.min(high - base) as usize;
@@ -223,18 +236,18 @@ fn lower_bound(assignment: &Assignment, proof: &Proof, goal: Goal) -> usize {
 fn kept_by_zones(item: &Item, assignment: &Assignment) -> usize {
     let zone = |node: usize| assignment.nodes[node].zone;
     let zones = assignment.nodes.iter().map(|node| node.zone + 1).max().unwrap_or(0);
-    let mut seats = vec![0_usize; zones];
+    let mut slots = vec![0_usize; zones];
     let (mut homes, mut free) = (vec![0_usize; zones], vec![0_usize; zones]);
-    item.pinned.iter().for_each(|node| seats[zone(*node)] += 1);
-    item.home.iter().for_each(|node| homes[zone(*node)] += 1);
-    let may = (0..assignment.nodes.len()).filter(|node| item.may[*node]);
+    item.pinned.iter().for_each(|node| slots[zone(*node)] += 1);
+    item.initial.iter().for_each(|node| homes[zone(*node)] += 1);
+    let may = (0..assignment.nodes.len()).filter(|node| item.eligible[*node]);
     may.for_each(|node| free[zone(node)] += 1);
     let mut kept = 0;
     for _ in 0..item.want {
         let zones = (0..zones).filter(|zone| free[*zone] > 0);
         // The emptiest zone, preferring one with an existing slot.
-        let Some(zone) = zones.min_by_key(|zone| (seats[*zone], homes[*zone] == 0)) else { break };
-        seats[zone] += 1;
+        let Some(zone) = zones.min_by_key(|zone| (slots[*zone], homes[*zone] == 0)) else { break };
+        slots[zone] += 1;
         free[zone] -= 1;
         if homes[zone] > 0 {
             homes[zone] -= 1;
@@ -245,12 +258,12 @@ fn kept_by_zones(item: &Item, assignment: &Assignment) -> usize {
 }
 
 fn stalls(
-    chosen: &Chosen,
+    chosen: &ChosenVoters,
     assignment: &Assignment,
     shards: &[&ShardView],
-    sorted: &[Sorted],
-    nodes: &Nodes,
-    settings: &Settings,
+    sorted: &[VotersByRole],
+    nodes: &NodeIndex,
+    settings: &PlanSettings,
 ) -> Vec<Stall> {
     let lost = shards.iter().zip(sorted).filter(|(_, sorted)| sorted.quorum_lost);
     let mut stalls: Vec<Stall> =
@@ -277,7 +290,7 @@ fn stalls(
         let full = (0..nodes.views.len()).filter(full);
         stalls.push(disks_full(waiting.len(), full.map(|node| nodes.views[node]), settings));
     }
-    for node in nodes.views.iter().filter(|node| node.duty == Duty::Leaves) {
+    for node in nodes.views.iter().filter(|node| node.role == NodeRole::Leaves) {
         let holds = chosen.voters.values().filter(|voters| voters.contains(&node.id)).count();
         if holds > 0 {
             stalls.push(Stall::NotEmptied { node: node.id, replicas: holds });
@@ -290,7 +303,7 @@ fn stalls(
 pub(super) fn disks_full<'a>(
     shards: usize,
     nodes: impl Iterator<Item = &'a NodeView>,
-    settings: &Settings,
+    settings: &PlanSettings,
 ) -> Stall {
     let full = |node: &NodeView| {
         let disk = node.disk?;

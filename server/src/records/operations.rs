@@ -28,7 +28,7 @@ const SPLIT_PAUSE_MS: u64 = 5_000;
 
 /// Request ids kept for deduplication. Retries come within seconds, and operators send few
 /// requests.
-const ASKED_MAX: usize = 64;
+const REQUESTS_MAX: usize = 64;
 
 /// The record of operations.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -98,7 +98,7 @@ impl Operations {
     }
 
     /// Returns the operation of an already handled request. Id 0 never matches.
-    pub(crate) fn asked_before(&self, request: u64) -> Option<u64> {
+    pub(crate) fn find_request(&self, request: u64) -> Option<u64> {
         let known = self.asked.iter().find(|known| request != 0 && known.request == request);
         known.map(|known| known.operation)
     }
@@ -107,7 +107,7 @@ impl Operations {
     pub(crate) fn remember(&mut self, request: u64, operation: u64) {
         if request != 0 {
             self.asked.push(peer::AskedOperation { request, operation });
-            self.asked.drain(..self.asked.len().saturating_sub(ASKED_MAX));
+            self.asked.drain(..self.asked.len().saturating_sub(REQUESTS_MAX));
         }
     }
 
@@ -143,7 +143,7 @@ impl Operations {
     }
 
     /// Adjusts the requested shard count.
-    pub(crate) fn asked_for(&mut self, more: i64) {
+    pub(crate) fn adjust_shard_count(&mut self, more: i64) {
         if self.shards_asked > 0 {
             self.shards_asked = self.shards_asked.saturating_add_signed(more).max(1);
         }
@@ -165,8 +165,9 @@ impl Operations {
 
     /// Returns whether a move, split or merge blocks a shard's repair. A pending split does not: it
     /// waits for moves itself.
-    pub(crate) fn is_held(&self, shard: u64) -> bool {
-        let waits = |known: &v1::ClusterOperation| known.split.is_some() && !holds_still(known);
+    pub(crate) fn blocks_repair(&self, shard: u64) -> bool {
+        let waits =
+            |known: &v1::ClusterOperation| known.split.is_some() && !locks_membership(known);
         self.will_move(shard) || self.active().any(|known| reshapes(known, shard) && !waits(known))
     }
 
@@ -179,7 +180,7 @@ impl Operations {
     /// Returns whether a split or merge has locked a shard's membership and alone controls its arc
     /// and epoch.
     pub(crate) fn is_reshaped(&self, shard: u64) -> bool {
-        self.active().any(|operation| reshapes(operation, shard) && holds_still(operation))
+        self.active().any(|operation| reshapes(operation, shard) && locks_membership(operation))
     }
 
     /// Returns whether a shard has an active split or merge, at any step.
@@ -197,7 +198,7 @@ impl Operations {
         moves.filter(|step| step.state() == OperationState::Running)
     }
 
-    pub(crate) fn forget_old(&mut self) {
+    pub(crate) fn prune_history(&mut self) {
         let ended = self.list.iter().filter(|operation| !is_active(operation)).count();
         let mut surplus = ended.saturating_sub(ENDED_MAX);
         self.list.retain(|operation| {
@@ -229,7 +230,7 @@ fn reshapes(operation: &v1::ClusterOperation, shard: u64) -> bool {
 }
 
 /// Returns whether a reshape has reached a step that forbids membership changes.
-fn holds_still(operation: &v1::ClusterOperation) -> bool {
+fn locks_membership(operation: &v1::ClusterOperation) -> bool {
     let split = operation.split.as_ref();
     split.is_some_and(|split| split.step() == v1::SplitStep::Split)
         || operation.merge.as_ref().is_some_and(|merge| merge.step() > v1::MergeStep::Gather)
@@ -251,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_moved_something_can_be_undone_until_something_else_has() {
+    fn last_operation_with_moves_stays_undoable() {
         let ended = |id, state: OperationState| {
             let moves = vec![v1::OperationMove { state: state.into(), ..Default::default() }];
             v1::ClusterOperation { id, state: state.into(), moves, ..Default::default() }
@@ -268,21 +269,21 @@ mod tests {
             (4, OperationState::Done, vec![4]),
         ] {
             operations.list.push(ended(id, state));
-            operations.forget_old();
+            operations.prune_history();
             assert_eq!(known(&operations), kept);
         }
     }
 
     #[test]
-    fn a_request_is_known_again_for_a_while_and_none_is_none() {
+    fn recent_nonzero_request_ids_are_remembered() {
         let mut operations = Operations::default();
         operations.remember(0, 1);
-        assert_eq!((operations.asked_before(0), operations.asked.len()), (None, 0));
+        assert_eq!((operations.find_request(0), operations.asked.len()), (None, 0));
         for request in 1..=100 {
             operations.remember(request, request + 7);
         }
-        assert_eq!(operations.asked_before(100), Some(107));
-        assert_eq!((operations.asked_before(36), operations.asked_before(37)), (None, Some(44)));
+        assert_eq!(operations.find_request(100), Some(107));
+        assert_eq!((operations.find_request(36), operations.find_request(37)), (None, Some(44)));
         assert_eq!(Operations::from_proto(operations.to_proto()), Ok(operations));
     }
 }

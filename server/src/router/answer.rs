@@ -14,7 +14,7 @@ use coracle_raft::clock::HybridTime;
 use coracle_storage::state::Versioned;
 
 use crate::fault;
-use crate::router::plan::WriteAnswer;
+use crate::router::plan::WriteKind;
 use crate::router::range::RangeSpec;
 
 /// Converts a stored entry to its wire form.
@@ -33,9 +33,9 @@ fn decided(reply: &apply::Reply, served: v1::Served) -> v1::Served {
 }
 
 /// Builds the response to a write, and completes `served` with its log position.
-pub(crate) fn written(
+pub(crate) fn write_response(
     reply: apply::Reply,
-    answer: WriteAnswer,
+    answer: WriteKind,
     served: v1::Served,
     map: &ShardMap,
 ) -> Result<Answer, Fault> {
@@ -47,16 +47,16 @@ pub(crate) fn written(
     };
     let (at, served) = (served, Some(served));
     Ok(match answer {
-        WriteAnswer::Write => {
+        WriteKind::UnroutedWrite => {
             let results = operation_results(results);
             Answer::Write(v1::WriteResponse { applied, version, results, served })
         }
-        WriteAnswer::Put => {
-            let current = first_current(results).map_err(|fault| seen(fault, at))?;
+        WriteKind::Put => {
+            let current = first_current(results).map_err(|fault| with_position(fault, at))?;
             Answer::Put(v1::PutResponse { applied, version, current, served })
         }
-        WriteAnswer::Delete => {
-            let current = first_current(results).map_err(|fault| seen(fault, at))?;
+        WriteKind::Delete => {
+            let current = first_current(results).map_err(|fault| with_position(fault, at))?;
             Answer::Delete(v1::DeleteResponse { applied, version, current, served })
         }
     })
@@ -89,11 +89,12 @@ pub(crate) fn range_deleted(
             let message = format!(
                 "more than {limit} keys are in the range (DELETE_RANGE_KEYS_MAX): without atomic it is deleted in steps"
             );
-            Err(seen(range_too_large("DELETE_RANGE_KEYS_MAX", limit.into(), message), served))
+            Err(with_position(
+                range_too_large("DELETE_RANGE_KEYS_MAX", limit.into(), message),
+                served,
+            ))
         }
-        apply::Outcome::Applied { .. } | apply::Outcome::ConditionFailed { .. } => {
-            Err(another_writes_id())
-        }
+        apply::Outcome::Applied { .. } | apply::Outcome::ConditionFailed { .. } => Err(reused_id()),
         refused => Err(refusal(refused, map, served)),
     }
 }
@@ -103,12 +104,12 @@ pub(crate) fn range_too_large(limit: &str, max: u64, message: String) -> Fault {
     Fault::new(Reason::TooLarge, message).with(metadata::LIMIT, limit).with(metadata::MAX, max)
 }
 
-fn another_writes_id() -> Fault {
+fn reused_id() -> Fault {
     Fault::invalid("request_id", "the request id was already used for another write")
 }
 
 /// Adds the log position to an error that reveals state.
-fn seen(fault: Fault, served: v1::Served) -> Fault {
+fn with_position(fault: Fault, served: v1::Served) -> Fault {
     fault
         .with(metadata::SHARD, served.shard)
         .with(metadata::EPOCH, served.shard_epoch)
@@ -128,7 +129,7 @@ fn refusal(outcome: apply::Outcome, map: &ShardMap, served: v1::Served) -> Fault
                 .with(metadata::SHARD, shard)
                 .with(metadata::SERVER_TIME_MS, now_ms)
         }
-        apply::Outcome::BirthBeyondClock => {
+        apply::Outcome::CreatedInFuture => {
             let message = "the request id's creation time is ahead of the shard's clock";
             Fault::new(Reason::ClockOutOfBound, message)
                 .with(metadata::SHARD, shard)
@@ -146,10 +147,10 @@ fn refusal(outcome: apply::Outcome, map: &ShardMap, served: v1::Served) -> Fault
                 .with(metadata::SHARD, shard)
                 .with_retry_after(Duration::from_millis(retry_after_ms))
         }
-        apply::Outcome::Invalid { why } => seen(Fault::new(Reason::InvalidArgument, why), served),
-        apply::Outcome::RangeDeleted { .. } | apply::Outcome::RangeTooLarge { .. } => {
-            another_writes_id()
+        apply::Outcome::Invalid { why } => {
+            with_position(Fault::new(Reason::InvalidArgument, why), served)
         }
+        apply::Outcome::RangeDeleted { .. } | apply::Outcome::RangeTooLarge { .. } => reused_id(),
         apply::Outcome::Applied { .. } | apply::Outcome::ConditionFailed { .. } => {
             unreachable!("handled by the caller")
         }
@@ -176,13 +177,13 @@ fn first_current(results: Vec<apply::OperationResult>) -> Result<Option<v1::Entr
 
 /// Converts all operations' results, including current values up to their byte limit.
 fn operation_results(results: Vec<apply::OperationResult>) -> Vec<v1::OperationResult> {
-    let mut room = BATCH_CURRENT_BYTES_MAX;
-    let told = |result: apply::OperationResult| {
+    let mut budget = BATCH_CURRENT_BYTES_MAX;
+    let converted = |result: apply::OperationResult| {
         let mut value_left_out = false;
         let current = result.current.map(|current| {
-            let fits = |value: &Bytes| value.len() <= room;
+            let fits = |value: &Bytes| value.len() <= budget;
             let value = current.value.filter(fits);
-            room -= value.as_ref().map_or(0, Bytes::len);
+            budget -= value.as_ref().map_or(0, Bytes::len);
             value_left_out = value.is_none();
             let value = value.unwrap_or_default();
             let expires_at_ms = HybridTime(current.expires_at).ms();
@@ -195,7 +196,7 @@ fn operation_results(results: Vec<apply::OperationResult>) -> Vec<v1::OperationR
             value_left_out,
         }
     };
-    results.into_iter().map(told).collect()
+    results.into_iter().map(converted).collect()
 }
 
 /// Wraps a response or an error in a `PipelineResponse`.
@@ -248,12 +249,12 @@ mod tests {
 
     fn failed(value: Option<usize>) -> apply::OperationResult {
         let value = value.map(|len| Bytes::from(vec![b'v'; len]));
-        let current = Some(apply::Current { version: 7, expires_at: 9 << 16, value });
+        let current = Some(apply::CurrentValue { version: 7, expires_at: 9 << 16, value });
         apply::OperationResult { condition_failed: true, current, counter: None }
     }
 
     #[test]
-    fn current_values_beyond_the_limit_are_left_out_and_said_so() {
+    fn current_values_over_the_limit_are_omitted_and_flagged() {
         let most = BATCH_CURRENT_BYTES_MAX;
         let results = operation_results(vec![
             failed(Some(most - 1)),
@@ -266,16 +267,18 @@ mod tests {
             .iter()
             .map(|result| (result.current.as_ref().map(|c| c.value.len()), result.value_left_out))
             .collect();
-        let told = [(Some(most - 1), false), (Some(0), true), (Some(1), false), (Some(0), true)];
-        assert_eq!(lengths[..4], told);
+        let converted =
+            [(Some(most - 1), false), (Some(0), true), (Some(1), false), (Some(0), true)];
+        assert_eq!(lengths[..4], converted);
         assert_eq!(lengths[4], (None, false));
         let current = results[..4].iter().map(|result| result.current.as_ref().expect("told"));
-        let told: Vec<_> = current.map(|told| (told.version, told.expires_at_ms)).collect();
-        assert_eq!(told, [(7, 9); 4], "version and expiry are always present");
+        let converted: Vec<_> =
+            current.map(|converted| (converted.version, converted.expires_at_ms)).collect();
+        assert_eq!(converted, [(7, 9); 4], "version and expiry are always present");
     }
 
     #[test]
-    fn a_value_that_is_gone_is_not_told_as_an_empty_one() {
+    fn collected_value_is_not_returned_as_empty() {
         assert_eq!(first_current(vec![apply::OperationResult::default()]), Ok(None));
         let empty = first_current(vec![failed(Some(0))]).expect("a response").expect("an entry");
         assert_eq!((empty.version, empty.value.len()), (7, 0), "the value really is empty");
@@ -284,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn fault_travels_between_nodes_whole() {
+    fn error_round_trips_between_nodes() {
         let fault = fault::no_quorum(None, ShardId(3)).with_outcome(Outcome::Unknown);
         let carried = pipelined(5, Err(fault.clone()));
         assert_eq!(carried.id, 5);

@@ -14,7 +14,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// Retry state of one operation.
-pub(crate) struct Attempts {
+pub(crate) struct RetryState {
     write: bool,
     /// Whether this node generated the request id and so knows of every attempt.
     own_id: bool,
@@ -31,16 +31,16 @@ pub(crate) struct Attempts {
 
 /// Decision after a failed attempt.
 #[derive(Debug)]
-pub(crate) enum Next {
+pub(crate) enum RetryAction {
     /// Return the error to the caller.
     Fail(Fault),
     /// Try again after a pause, or as soon as the map changes.
     Again { pause: Duration },
 }
 
-impl Attempts {
-    pub(crate) fn new(write: bool, own_id: bool, retries: bool, route_named: bool) -> Attempts {
-        Attempts { write, own_id, retries, route_named, made: 0, pauses: 0, unresolved: false }
+impl RetryState {
+    pub(crate) fn new(write: bool, own_id: bool, retries: bool, route_named: bool) -> RetryState {
+        RetryState { write, own_id, retries, route_named, made: 0, pauses: 0, unresolved: false }
     }
 
     /// Returns the number of failed attempts.
@@ -50,22 +50,22 @@ impl Attempts {
 
     /// Records a failed attempt. `learned` means that it revealed a new leader, which is tried
     /// without backoff.
-    pub(crate) fn failed(&mut self, fault: Fault, learned: bool, left: Duration) -> Next {
+    pub(crate) fn failed(&mut self, fault: Fault, learned: bool, left: Duration) -> RetryAction {
         self.made += 1;
         // `RETRY_WINDOW_PASSED` rejects this attempt, so it adds no uncertainty.
         let open = fault.outcome == Outcome::Unknown && fault.reason != Reason::RetryWindowPassed;
         self.unresolved |= self.write && open;
-        if !self.retries || !self.worth_another(&fault) || self.made >= ATTEMPTS_MAX {
-            return Next::Fail(self.settled(fault));
+        if !self.retries || !self.is_retryable(&fault) || self.made >= ATTEMPTS_MAX {
+            return RetryAction::Fail(self.final_error(fault));
         }
         let pause = if learned { Duration::ZERO } else { self.pause() };
         if pause >= left {
-            return Next::Fail(self.settled(fault));
+            return RetryAction::Fail(self.final_error(fault));
         }
-        Next::Again { pause }
+        RetryAction::Again { pause }
     }
 
-    fn worth_another(&self, fault: &Fault) -> bool {
+    fn is_retryable(&self, fault: &Fault) -> bool {
         match fault.reason {
             Reason::StaleRoute => !self.route_named,
             // Let the caller back off, which relieves the leader.
@@ -86,7 +86,7 @@ impl Attempts {
     /// Sets the final error's outcome from all attempts. A later rejection says nothing about an
     /// earlier attempt. That includes `RETRY_WINDOW_PASSED`, which a client would read as a
     /// rejection of all of them.
-    fn settled(&self, fault: Fault) -> Fault {
+    fn final_error(&self, fault: Fault) -> Fault {
         let passed = fault.reason == Reason::RetryWindowPassed;
         // For a write, this means that the condition was evaluated once for this request id and
         // failed.
@@ -116,12 +116,12 @@ mod tests {
 
     #[test]
     fn new_leader_is_followed_at_once_and_silence_backs_off() {
-        let mut attempts = Attempts::new(true, false, true, false);
+        let mut attempts = RetryState::new(true, false, true, false);
         let mut pauses = Vec::new();
         for learned in [true, false, false, true, false] {
             match attempts.failed(fault(Reason::NotLeader), learned, LONG) {
-                Next::Again { pause } => pauses.push(pause.as_millis()),
-                Next::Fail(fault) => panic!("{fault}"),
+                RetryAction::Again { pause } => pauses.push(pause.as_millis()),
+                RetryAction::Fail(fault) => panic!("{fault}"),
             }
         }
         assert_eq!(pauses, [0, 10, 20, 0, 40]);
@@ -129,9 +129,11 @@ mod tests {
 
     #[test]
     fn attempts_end_within_a_bound() {
-        let mut attempts = Attempts::new(false, false, true, false);
+        let mut attempts = RetryState::new(false, false, true, false);
         let mut total = Duration::ZERO;
-        while let Next::Again { pause } = attempts.failed(fault(Reason::NoQuorum), false, LONG) {
+        while let RetryAction::Again { pause } =
+            attempts.failed(fault(Reason::NoQuorum), false, LONG)
+        {
             total += pause;
         }
         assert_eq!(attempts.made(), ATTEMPTS_MAX);
@@ -140,55 +142,58 @@ mod tests {
 
     #[test]
     fn later_refusal_does_not_hide_an_unresolved_send() {
-        let mut attempts = Attempts::new(true, false, true, false);
+        let mut attempts = RetryState::new(true, false, true, false);
         let lost = attempts.failed(fault(Reason::Unreachable), false, LONG);
-        assert!(matches!(lost, Next::Again { .. }));
+        assert!(matches!(lost, RetryAction::Again { .. }));
         for refusal in [Reason::Overloaded, Reason::DeadlineNotApplied, Reason::InvalidArgument] {
-            let Next::Fail(told) = attempts.failed(fault(refusal), false, LONG) else {
+            let RetryAction::Fail(error) = attempts.failed(fault(refusal), false, LONG) else {
                 panic!("{refusal} is final")
             };
-            assert_eq!((told.reason, told.outcome), (Reason::OutcomeUnknown, Outcome::Unknown));
+            assert_eq!((error.reason, error.outcome), (Reason::OutcomeUnknown, Outcome::Unknown));
         }
-        let Next::Fail(told) = attempts.failed(fault(Reason::RetryWindowPassed), false, LONG)
+        let RetryAction::Fail(error) =
+            attempts.failed(fault(Reason::RetryWindowPassed), false, LONG)
         else {
             panic!("final")
         };
-        assert_eq!((told.reason, told.outcome), (Reason::OutcomeUnknown, Outcome::Unknown));
+        assert_eq!((error.reason, error.outcome), (Reason::OutcomeUnknown, Outcome::Unknown));
     }
 
     #[test]
-    fn a_condition_that_did_not_hold_is_the_word_on_every_send() {
-        let mut attempts = Attempts::new(true, false, true, false);
+    fn failed_condition_resolves_all_attempts() {
+        let mut attempts = RetryState::new(true, false, true, false);
         let lost = attempts.failed(fault(Reason::Unreachable), false, LONG);
-        assert!(matches!(lost, Next::Again { .. }));
-        let Next::Fail(told) = attempts.failed(fault(Reason::VersionGone), false, LONG) else {
+        assert!(matches!(lost, RetryAction::Again { .. }));
+        let RetryAction::Fail(error) = attempts.failed(fault(Reason::VersionGone), false, LONG)
+        else {
             panic!("final")
         };
-        assert_eq!((told.reason, told.outcome), (Reason::VersionGone, Outcome::NotApplied));
+        assert_eq!((error.reason, error.outcome), (Reason::VersionGone, Outcome::NotApplied));
     }
 
     #[test]
     fn refusal_of_the_only_send_is_not_applied() {
-        let mut attempts = Attempts::new(true, false, true, false);
+        let mut attempts = RetryState::new(true, false, true, false);
         let redirected = attempts.failed(fault(Reason::NotLeader), false, LONG);
-        assert!(matches!(redirected, Next::Again { .. }));
-        let Next::Fail(told) = attempts.failed(fault(Reason::Overloaded), false, LONG) else {
+        assert!(matches!(redirected, RetryAction::Again { .. }));
+        let RetryAction::Fail(error) = attempts.failed(fault(Reason::Overloaded), false, LONG)
+        else {
             panic!("final")
         };
-        assert_eq!((told.reason, told.outcome), (Reason::Overloaded, Outcome::NotApplied));
+        assert_eq!((error.reason, error.outcome), (Reason::Overloaded, Outcome::NotApplied));
     }
 
     #[test]
     fn passed_window_is_not_applied_only_where_every_send_is_known() {
         let passed = |own_id, lost: bool| {
-            let mut attempts = Attempts::new(true, own_id, true, false);
+            let mut attempts = RetryState::new(true, own_id, true, false);
             if lost {
                 let lost = attempts.failed(fault(Reason::Unreachable), false, LONG);
-                assert!(matches!(lost, Next::Again { .. }));
+                assert!(matches!(lost, RetryAction::Again { .. }));
             }
             match attempts.failed(fault(Reason::RetryWindowPassed), false, LONG) {
-                Next::Fail(told) => (told.reason, told.outcome),
-                Next::Again { .. } => panic!("final"),
+                RetryAction::Fail(error) => (error.reason, error.outcome),
+                RetryAction::Again { .. } => panic!("final"),
             }
         };
         let (passed_by, unknown) = (Reason::RetryWindowPassed, Reason::OutcomeUnknown);
@@ -201,30 +206,31 @@ mod tests {
 
     #[test]
     fn a_read_that_failed_has_changed_nothing() {
-        let mut attempts = Attempts::new(false, false, false, false);
-        let Next::Fail(told) = attempts.failed(fault(Reason::Unreachable), false, LONG) else {
+        let mut attempts = RetryState::new(false, false, false, false);
+        let RetryAction::Fail(error) = attempts.failed(fault(Reason::Unreachable), false, LONG)
+        else {
             panic!("retries are disabled")
         };
-        assert_eq!((told.sent_as(), told.outcome), (Reason::Unreachable, Outcome::NotApplied));
+        assert_eq!((error.sent_as(), error.outcome), (Reason::Unreachable, Outcome::NotApplied));
     }
 
     #[test]
-    fn stale_route_is_mended_here_only_when_the_caller_named_none() {
+    fn stale_route_is_retried_only_without_a_caller_route() {
         let failed = |route_named| {
-            let mut attempts = Attempts::new(true, false, true, route_named);
+            let mut attempts = RetryState::new(true, false, true, route_named);
             attempts.failed(fault(Reason::StaleRoute), false, LONG)
         };
-        assert!(matches!(failed(true), Next::Fail(_)));
-        assert!(matches!(failed(false), Next::Again { .. }));
+        assert!(matches!(failed(true), RetryAction::Fail(_)));
+        assert!(matches!(failed(false), RetryAction::Again { .. }));
     }
 
     #[test]
     fn forwarded_request_and_passed_deadline_are_never_tried_again() {
         let once =
-            Attempts::new(true, false, false, false).failed(fault(Reason::NotLeader), true, LONG);
-        assert!(matches!(once, Next::Fail(fault) if fault.reason == Reason::NotLeader));
-        let mut late = Attempts::new(true, false, true, false);
+            RetryState::new(true, false, false, false).failed(fault(Reason::NotLeader), true, LONG);
+        assert!(matches!(once, RetryAction::Fail(fault) if fault.reason == Reason::NotLeader));
+        let mut late = RetryState::new(true, false, true, false);
         let late = late.failed(fault(Reason::Unreachable), false, Duration::ZERO);
-        assert!(matches!(late, Next::Fail(fault) if fault.outcome == Outcome::Unknown));
+        assert!(matches!(late, RetryAction::Fail(fault) if fault.outcome == Outcome::Unknown));
     }
 }

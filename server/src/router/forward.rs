@@ -10,8 +10,8 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use prost::Message;
 
-use crate::admission::Call;
-use crate::fault::{self, Leader};
+use crate::admission::RequestContext;
+use crate::fault::{self, LeaderHint};
 use crate::metrics::Stage;
 use crate::router::whom::leader_in;
 use crate::router::{ForwardError, Router, answer};
@@ -22,7 +22,7 @@ const FORWARD_MARGIN: Duration = Duration::from_millis(10);
 /// never responds, and its shards have new leaders by then.
 const FORWARD_MAX: Duration = Duration::from_secs(2);
 /// Wait before checking for a new leader; nearly all responses arrive sooner.
-const FORWARD_DOUBT: Duration = Duration::from_millis(100);
+const LEADER_CHECK_DELAY: Duration = Duration::from_millis(100);
 
 impl Router {
     /// Forwards an operation. Without a response its outcome is unknown.
@@ -31,9 +31,9 @@ impl Router {
         to: NodeId,
         operation: Operation,
         shard: ShardId,
-        call: &Call,
+        call: &RequestContext,
     ) -> Result<Answer, Fault> {
-        let left = call.left().min(FORWARD_MAX);
+        let left = call.remaining().min(FORWARD_MAX);
         let Some(timeout) = left.checked_sub(FORWARD_MARGIN).filter(|left| !left.is_zero()) else {
             self.stages.drop_late(Stage::Queue);
             return Err(fault::expired());
@@ -47,7 +47,7 @@ impl Router {
         let answered = tokio::select! {
             biased;
             answered = forwarded => answered,
-            () = self.another_leads(shard, to) => {
+            () = self.leader_changed(shard, to) => {
                 Err(ForwardError::Lost("the shard has a new leader".to_owned()))
             }
         };
@@ -73,9 +73,8 @@ impl Router {
             }
             // The node just started or is partitioned from its group. Other voters may know the
             // leader.
-            let knows_nobody =
-                fault.reason == Reason::NotLeader && fault::leader_of(&fault).is_none();
-            match knows_nobody || fault.reason == Reason::Draining {
+            let no_leader = fault.reason == Reason::NotLeader && fault::leader_of(&fault).is_none();
+            match no_leader || fault.reason == Reason::Draining {
                 true => fault.with(metadata::NODE, to).with(metadata::SHARD, shard),
                 false => fault,
             }
@@ -85,21 +84,20 @@ impl Router {
     /// Waits until a new leader other than `asked` is known. A partitioned node never responds, and
     /// its successor knows the write's outcome. The leader known at the start does not count: it
     /// was skipped on purpose.
-    async fn another_leads(&self, shard: ShardId, asked: NodeId) {
+    async fn leader_changed(&self, shard: ShardId, asked: NodeId) {
         let newest = || {
             let map = self.parts.map.current();
-            let hinted = map
-                .as_ref()
-                .and_then(|map| map.shard(shard))
-                .and_then(|shard| Some(Leader { node: shard.leader?, term: shard.leader_term }));
+            let hinted = map.as_ref().and_then(|map| map.shard(shard)).and_then(|shard| {
+                Some(LeaderHint { node: shard.leader?, term: shard.leader_term })
+            });
             let group = self.parts.host.group(shard);
             let here = group.and_then(|group| leader_in(&group.status()));
             hinted.into_iter().chain(here).max_by_key(|leader| leader.term)
         };
         let before = newest();
-        tokio::time::sleep(FORWARD_DOUBT).await;
+        tokio::time::sleep(LEADER_CHECK_DELAY).await;
         while newest().is_none_or(|leader| leader.node == asked || Some(leader) == before) {
-            self.pause(Some(shard), FORWARD_DOUBT).await;
+            self.pause(Some(shard), LEADER_CHECK_DELAY).await;
         }
     }
 }

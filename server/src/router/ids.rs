@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use coracle_proto::sequences::{Numbered, Sequences};
+use coracle_proto::sequences::{OpenSequence, Sequences};
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
 use coracle_raft::clock::Clock;
@@ -18,9 +18,9 @@ pub struct RequestIds {
 }
 
 /// The id of one logical write, including its retries. Dropping it marks the write as answered.
-pub(crate) struct Issued {
+pub(crate) struct IssuedId {
     ids: Arc<RequestIds>,
-    numbered: Numbered,
+    numbered: OpenSequence,
     pub(crate) id: v1::RequestId,
 }
 
@@ -32,18 +32,18 @@ impl RequestIds {
     }
 
     /// Issues an id for a write that is expected to go to `shard`.
-    pub(crate) fn issue(self: &Arc<Self>, shard: ShardId) -> Issued {
+    pub(crate) fn issue(self: &Arc<Self>, shard: ShardId) -> IssuedId {
         let mut open = self.open.lock();
         let numbered = open.open(shard);
         let lowest_unanswered = open.lowest_unanswered(&numbered);
         drop(open);
-        let (birth, Numbered { client, sequence, .. }) = (self.clock.now_ms(), numbered);
+        let (birth, OpenSequence { client, sequence, .. }) = (self.clock.now_ms(), numbered);
         let id = v1::RequestId { client, sequence, birth, lowest_unanswered };
-        Issued { ids: self.clone(), numbered, id }
+        IssuedId { ids: self.clone(), numbered, id }
     }
 }
 
-impl Drop for Issued {
+impl Drop for IssuedId {
     fn drop(&mut self) {
         self.ids.open.lock().close(&self.numbered);
     }
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn mark_stays_below_everything_unanswered_on_the_shard() {
+    fn watermark_never_passes_an_unanswered_write() {
         let ids = RequestIds::new(7, Arc::new(At(42)));
         let issue = |shard| ids.issue(ShardId(shard));
         let (first, second, elsewhere) = (issue(1), issue(1), issue(2));

@@ -16,16 +16,16 @@ use coracle_proto::v1;
 use coracle_raft::clock::HybridTime;
 use coracle_raft::descriptor::Descriptor;
 use coracle_raft::error::GroupError;
-use coracle_raft::group::{Fixed, Group};
-use coracle_raft::state_machine::ReadState;
+use coracle_raft::group::{FixedVersion, Group};
+use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::Position;
 use coracle_storage::Error as StorageError;
 use coracle_storage::state::value::{HEADER_BYTES, decode_header, is_absent_at};
 use coracle_storage::state::{Cursor, View, key};
 use tokio::time::Instant;
 
-use crate::fault::Refusal;
-use crate::router::read::{fix, still_there};
+use crate::fault::ServeError;
+use crate::router::read::{check_retained, fix};
 
 /// Minimum page size; a smaller page is not worth a request.
 pub(crate) const PAGE_BYTES_MIN: usize = 16 << 10;
@@ -100,7 +100,7 @@ impl Range {
     }
 
     /// Returns the part of the range after `last`, in scan direction.
-    fn behind(&self, last: &[u8], reverse: bool) -> Range {
+    fn after(&self, last: &[u8], reverse: bool) -> Range {
         if last.is_empty() {
             return self.clone();
         }
@@ -143,7 +143,7 @@ impl PageSpec {
             keyspace: keyspace.id.0,
             rule: keyspace.rule,
             hash_seed: map.hash_seed(),
-            rest: range.behind(&token.last_key, request.reverse),
+            rest: range.after(&token.last_key, request.reverse),
             range,
             keys_only: request.keys_only,
             page_bytes: asked.clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES),
@@ -199,11 +199,11 @@ impl PageSpec {
 pub(crate) async fn read_page(
     group: &Group,
     spec: &PageSpec,
-    fixed: Option<Fixed>,
+    fixed: Option<FixedVersion>,
     epoch: u64,
     position: Option<u64>,
     deadline: Instant,
-) -> Result<(Page, Position), Refusal> {
+) -> Result<(Page, Position), ServeError> {
     let asked = spec.token.version;
     let fixed = match fixed {
         Some(fixed) => fixed,
@@ -211,18 +211,18 @@ pub(crate) async fn read_page(
     };
     let version = fixed.version;
     let wanted = spec.clone();
-    let look = move |state: &ReadState| {
+    let look = move |state: &ReadView| {
         let serves = |descriptor: &&Descriptor| match position {
             Some(position) => descriptor.owns(wanted.keyspace, position),
             None => descriptor.arc.is_some() && (epoch == 0 || epoch == descriptor.epoch),
         };
         let descriptor = state.descriptor.as_ref().filter(serves);
-        let descriptor = descriptor.ok_or_else(|| Refusal::Stale(state.descriptor.clone()))?;
+        let descriptor = descriptor.ok_or_else(|| ServeError::Stale(state.descriptor.clone()))?;
         let page = wanted.read(state.reader.view(), descriptor, version)?;
-        Ok::<_, Refusal>((page, state.position, descriptor.arc))
+        Ok::<_, ServeError>((page, state.position, descriptor.arc))
     };
     let (page, at, arc) = group.read_at(fixed, deadline, look).await??;
-    still_there(group, spec.keyspace, version, arc)?;
+    check_retained(group, spec.keyspace, version, arc)?;
     Ok((page, at))
 }
 
@@ -233,12 +233,12 @@ pub(crate) async fn fix_version(
     spec: &FixSpec,
     epoch: u64,
     deadline: Instant,
-) -> Result<(v1::FixVersionResponse, Option<Page>, Position), Refusal> {
-    let (_, before) = group.kept(DEFAULT_KEYSPACE.0);
+) -> Result<(v1::FixVersionResponse, Option<Page>, Position), ServeError> {
+    let (_, before) = group.threshold_and_descriptor(DEFAULT_KEYSPACE.0);
     let known = before.as_ref().filter(|known| epoch == 0 || epoch == known.epoch);
     let Some((epoch, (start, end))) = known.and_then(|known| Some((known.epoch, known.arc?)))
     else {
-        return Err(Refusal::Stale(before));
+        return Err(ServeError::Stale(before));
     };
     let fixed = match (spec.version, spec.from) {
         (0, from) if from > 0 && group.leads() => {
@@ -257,11 +257,11 @@ pub(crate) async fn fix_version(
             let (page, at) = read_page(group, page, Some(fixed), epoch, None, deadline).await?;
             (Some(page), at)
         }
-        None => (None, group.reaches(fixed, deadline).await?),
+        None => (None, group.wait_for_version(fixed, deadline).await?),
     };
-    let (_, descriptor) = group.kept(DEFAULT_KEYSPACE.0);
+    let (_, descriptor) = group.threshold_and_descriptor(DEFAULT_KEYSPACE.0);
     if descriptor.as_ref().is_none_or(|now| now.epoch != epoch) {
-        return Err(Refusal::Stale(descriptor));
+        return Err(ServeError::Stale(descriptor));
     }
     let version = fixed.version;
     Ok((v1::FixVersionResponse { version, start, end, epoch, served: None, page: None }, page, at))
@@ -281,11 +281,11 @@ impl PageSpec {
         }
         let range = key::data_range(self.keyspace, &self.rest.start, self.rest.end.as_deref());
         let cursor = view.seek(range, self.token.reverse)?;
-        let mut keys = Keys::new(view, cursor, self.token.reverse, version);
+        let mut keys = KeyIter::new(view, cursor, self.token.reverse, version);
         let mut bytes = 0;
         // The last key examined, if it is not visible.
         let mut hidden = None;
-        while page.entries.len() < self.entries_max() && !keys.spent() {
+        while page.entries.len() < self.entries_max() && !keys.is_exhausted() {
             let Some((user_key, found)) = keys.next()? else {
                 page.done = true;
                 break;
@@ -317,7 +317,7 @@ impl PageSpec {
 }
 
 /// Iterator over the user keys of a range that counts the versions it examines.
-struct Keys<'a> {
+struct KeyIter<'a> {
     view: &'a dyn View,
     cursor: Box<dyn Cursor + 'a>,
     reverse: bool,
@@ -332,17 +332,17 @@ struct Keys<'a> {
     examined_bytes: usize,
 }
 
-/// Metadata of a key's visible version. [`Keys::take_value`] returns the value.
+/// Metadata of a key's visible version. [`KeyIter::take_value`] returns the value.
 #[derive(Clone, Copy)]
-struct Found {
+struct VisibleVersion {
     version: u64,
     expires_at: u64,
     absent: bool,
 }
 
-impl<'a> Keys<'a> {
+impl<'a> KeyIter<'a> {
     fn new(view: &'a dyn View, cursor: Box<dyn Cursor + 'a>, reverse: bool, version: u64) -> Self {
-        Keys {
+        KeyIter {
             view,
             cursor,
             reverse,
@@ -355,12 +355,12 @@ impl<'a> Keys<'a> {
         }
     }
 
-    fn spent(&self) -> bool {
+    fn is_exhausted(&self) -> bool {
         self.examined >= EXAMINED_MAX || self.examined_bytes >= EXAMINED_BYTES_MAX
     }
 
     /// Returns the next key with its visible version, if any.
-    fn next(&mut self) -> Result<Option<(Bytes, Option<Found>)>, StorageError> {
+    fn next(&mut self) -> Result<Option<(Bytes, Option<VisibleVersion>)>, StorageError> {
         let mut found = None;
         let mut steps = 0;
         while let Some((physical, stored)) = self.cursor.entry()? {
@@ -394,7 +394,7 @@ impl<'a> Keys<'a> {
     }
 
     /// Seeks past a key's remaining versions, and looks up the visible one among them.
-    fn skip(&mut self, found: &mut Option<Found>) -> Result<(), StorageError> {
+    fn skip(&mut self, found: &mut Option<VisibleVersion>) -> Result<(), StorageError> {
         self.examined += 2 * STEPS_BEFORE_SEEK;
         if self.reverse || found.is_none() {
             let first = self.view.first(&key::data_at(&self.prefix, self.version), &self.prefix)?;
@@ -428,12 +428,12 @@ fn look(
     stored: &[u8],
     at: u64,
     values: &mut BytesMut,
-) -> Result<Found, StorageError> {
+) -> Result<VisibleVersion, StorageError> {
     let (tombstone, expires_at) = decode_header(stored).map_err(|_| damaged(physical))?;
     values.clear();
     values.extend_from_slice(&stored[HEADER_BYTES..]);
     let absent = is_absent_at(tombstone, expires_at, at);
-    Ok(Found { version, expires_at, absent })
+    Ok(VisibleVersion { version, expires_at, absent })
 }
 
 fn split(physical: &[u8]) -> Result<(&[u8], u64), StorageError> {

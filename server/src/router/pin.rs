@@ -5,10 +5,10 @@ use std::time::Duration;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
-use coracle_raft::history::{PIN_MS_MAX, PINS_MAX, Pin, Pinned};
+use coracle_raft::history::{PIN_MS_MAX, PINS_MAX, Pin, PinOutcome};
 use tokio::time::Instant;
 
-use crate::fault::Refusal;
+use crate::fault::ServeError;
 
 /// Retry delay when a group is at its pin limit; pins expire continually.
 const FULL_RETRY: Duration = Duration::from_secs(1);
@@ -19,22 +19,22 @@ pub(crate) async fn pin_version(
     pin: Pin,
     epoch: u64,
     deadline: Instant,
-) -> Result<u64, Refusal> {
+) -> Result<u64, ServeError> {
     let descriptor = group.descriptor();
     let meant = descriptor.as_ref().filter(|known| epoch == 0 || epoch == known.epoch);
     if meant.is_none_or(|known| known.arc.is_none()) {
-        return Err(Refusal::Stale(descriptor));
+        return Err(ServeError::Stale(descriptor));
     }
     let pinned = tokio::time::timeout_at(deadline, group.pin(pin)).await;
     match pinned.unwrap_or(Err(GroupError::Expired)) {
-        Ok(Pinned::Held { until_ms }) => Ok(until_ms),
-        Ok(Pinned::Gone { oldest }) => Err(Refusal::Gone { oldest }),
-        Ok(Pinned::Full) => {
+        Ok(PinOutcome::Held { until_ms }) => Ok(until_ms),
+        Ok(PinOutcome::Gone { oldest }) => Err(ServeError::Gone { oldest }),
+        Ok(PinOutcome::Full) => {
             let message = format!("the shard is at its limit of {PINS_MAX} pinned versions");
             let fault = Fault::new(Reason::Overloaded, message);
             Err(fault.with_retry_after(FULL_RETRY).into())
         }
-        Ok(Pinned::OutOfRange) => {
+        Ok(PinOutcome::OutOfRange) => {
             let message = format!(
                 "a pin must end in the future, at most {PIN_MS_MAX} ms from now and from its \
                  version"

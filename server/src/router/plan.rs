@@ -18,24 +18,24 @@ use crate::router::page::{FixSpec, PageSpec};
 use crate::router::range::RangeSpec;
 
 /// A validated operation and its target shard.
-pub(crate) struct Plan {
+pub(crate) struct ShardRequest {
     pub(crate) shard: ShardId,
     /// Epoch in the caller's route; 0 if none.
     pub(crate) epoch: u64,
     /// Ring position of the keys; `None` if the operation addresses the whole shard.
     pub(crate) position: Option<u64>,
     pub(crate) keyspace: KeyspaceId,
-    pub(crate) task: Task,
+    pub(crate) task: ShardOp,
 }
 
 /// Work to do on a shard.
-pub(crate) enum Task {
+pub(crate) enum ShardOp {
     /// One key.
     Get(Lookup),
     /// Several keys of the shard.
     BatchGet(Lookup),
     /// An atomic write.
-    Write { request: command::Request, answer: WriteAnswer },
+    UnroutedWrite { request: command::Write, answer: WriteKind },
     /// An atomic delete-range, or one step of a non-atomic one.
     DeleteRange(RangeSpec),
     /// A page of a scan.
@@ -48,10 +48,10 @@ pub(crate) enum Task {
 
 /// Response type of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WriteAnswer {
+pub(crate) enum WriteKind {
     Put,
     Delete,
-    Write,
+    UnroutedWrite,
 }
 
 /// Keys to read.
@@ -59,12 +59,12 @@ pub(crate) enum WriteAnswer {
 pub(crate) struct Lookup {
     /// Ring positions and keys.
     pub(crate) keys: Vec<(u64, Bytes)>,
-    pub(crate) freshness: Freshness,
+    pub(crate) freshness: ReadConsistency,
 }
 
 /// Consistency requirement of a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Freshness {
+pub(crate) enum ReadConsistency {
     /// The local replica's state, however stale.
     Any,
     /// The local replica's state once it has applied the session's `index`. Expiry is evaluated no
@@ -74,31 +74,36 @@ pub(crate) enum Freshness {
     /// owner. Every such change raises the epoch, so the replica must also have reached `epoch`:
     /// the highest of the caller's epoch, the shard map's, and those that the session saw on shards
     /// for which the map is outdated. Otherwise the read needs the leader.
-    Session { index: u64, judged_from: u64, epoch: u64 },
+    Session { index: u64, expiry_from: u64, epoch: u64 },
     /// The local replica's state, if it has every write acknowledged more than `bound` ago.
     Bounded { bound: Duration },
     /// The latest state. Expiry is evaluated no earlier than at this version.
-    Newest { judged_from: u64 },
+    Newest { expiry_from: u64 },
     /// The state at a version.
-    At(u64),
+    Location(u64),
 }
 
-impl Plan {
+impl ShardRequest {
     /// Returns whether any replica may serve this. A follower gets a read index or fixed version
     /// from the leader when needed.
     pub(crate) fn any_replica(&self) -> bool {
-        !matches!(self.task, Task::Write { .. } | Task::DeleteRange(_) | Task::Pin { .. })
+        !matches!(
+            self.task,
+            ShardOp::UnroutedWrite { .. } | ShardOp::DeleteRange(_) | ShardOp::Pin { .. }
+        )
     }
 
     /// Returns whether a follower could only relay this to the leader.
     pub(crate) fn is_for_leader(&self) -> bool {
-        matches!(self.task, Task::Fix(_))
+        matches!(self.task, ShardOp::Fix(_))
     }
 
     /// Returns whether this read accepts any local state and never waits.
-    pub(crate) fn takes_anything(&self) -> bool {
+    pub(crate) fn accepts_stale(&self) -> bool {
         match &self.task {
-            Task::Get(lookup) | Task::BatchGet(lookup) => lookup.freshness == Freshness::Any,
+            ShardOp::Get(lookup) | ShardOp::BatchGet(lookup) => {
+                lookup.freshness == ReadConsistency::Any
+            }
             _ => false,
         }
     }
@@ -106,7 +111,7 @@ impl Plan {
     /// Returns whether this reads keys by ring position. Such reads are checked against the view's
     /// arc only, so an epoch mismatch caused by a membership change does not reject them.
     pub(crate) fn reads_keys(&self) -> bool {
-        let reads = matches!(self.task, Task::Get(_) | Task::BatchGet(_) | Task::Page(_));
+        let reads = matches!(self.task, ShardOp::Get(_) | ShardOp::BatchGet(_) | ShardOp::Page(_));
         reads && self.position.is_some()
     }
 
@@ -142,7 +147,11 @@ pub(crate) fn keyspace<'a>(
 }
 
 /// Validates an operation and finds its shard. A batch's keys must already belong to one shard.
-pub(crate) fn plan(map: &ShardMap, operation: &Operation, origin: Origin) -> Result<Plan, Fault> {
+pub(crate) fn plan(
+    map: &ShardMap,
+    operation: &Operation,
+    origin: Origin,
+) -> Result<ShardRequest, Fault> {
     match operation {
         Operation::Get(request) => {
             limits::check_key(&request.key)?;
@@ -150,36 +159,36 @@ pub(crate) fn plan(map: &ShardMap, operation: &Operation, origin: Origin) -> Res
             let at = locate(map, keyspace, &request.key, request.route.as_ref());
             let freshness = freshness(request.read.as_ref(), (at.shard, at.epoch), Some(map))?;
             let keys = vec![(at.position.unwrap_or(0), request.key.clone())];
-            Ok(at.plan(Task::Get(Lookup { keys, freshness })))
+            Ok(at.plan(ShardOp::Get(Lookup { keys, freshness })))
         }
         Operation::BatchGet(request) => batch_get(map, request, origin),
         Operation::Put(request) => {
             limits::check_put(request)?;
             let change = Change::Put { value: request.value.clone(), ttl_ms: request.ttl_ms };
             let one = one(&request.key, request.condition.as_ref(), change)?;
-            let write = Write {
+            let write = UnroutedWrite {
                 keyspace: keyspace(map, &request.keyspace, origin)?,
                 operations: one,
                 id: request.request_id.as_ref(),
                 route: request.route.as_ref(),
             };
-            write.plan(map, WriteAnswer::Put)
+            write.plan(map, WriteKind::Put)
         }
         Operation::Delete(request) => {
             limits::check_delete(request)?;
-            let write = Write {
+            let write = UnroutedWrite {
                 keyspace: keyspace(map, &request.keyspace, origin)?,
                 operations: one(&request.key, request.condition.as_ref(), Change::Delete)?,
                 id: request.request_id.as_ref(),
                 route: request.route.as_ref(),
             };
-            write.plan(map, WriteAnswer::Delete)
+            write.plan(map, WriteKind::Delete)
         }
         Operation::Write(request) => {
             limits::check_batch(&request.operations)?;
             let keyspace = keyspace(map, &request.keyspace, origin)?;
             one_entity(keyspace, &request.operations)?;
-            let write = Write {
+            let write = UnroutedWrite {
                 keyspace,
                 operations: request
                     .operations
@@ -189,7 +198,7 @@ pub(crate) fn plan(map: &ShardMap, operation: &Operation, origin: Origin) -> Res
                 id: request.request_id.as_ref(),
                 route: request.route.as_ref(),
             };
-            write.plan(map, WriteAnswer::Write)
+            write.plan(map, WriteKind::UnroutedWrite)
         }
         Operation::Scan(request) => page(map, request, origin),
         Operation::FixVersion(request) => fix_version(map, request, origin),
@@ -202,7 +211,7 @@ fn pin_version(
     map: &ShardMap,
     request: &v1::PinVersionRequest,
     origin: Origin,
-) -> Result<Plan, Fault> {
+) -> Result<ShardRequest, Fault> {
     if origin == Origin::Client {
         let message = "clients cannot pin versions: a long scan's version is pinned automatically";
         return Err(Fault::new(Reason::NotAllowed, message));
@@ -213,15 +222,15 @@ fn pin_version(
     }
     let keyspace = keyspace(map, &request.keyspace, origin)?.id;
     let (shard, epoch) = (ShardId(route.shard), route.shard_epoch);
-    let task = Task::Pin { version: request.version, until_ms: request.until_ms };
-    Ok(Plan { shard, epoch, position: None, keyspace, task })
+    let task = ShardOp::Pin { version: request.version, until_ms: request.until_ms };
+    Ok(ShardRequest { shard, epoch, position: None, keyspace, task })
 }
 
 fn delete_range(
     map: &ShardMap,
     request: &v1::DeleteRangeRequest,
     origin: Origin,
-) -> Result<Plan, Fault> {
+) -> Result<ShardRequest, Fault> {
     let keyspace = keyspace(map, &request.keyspace, origin)?;
     let spec = RangeSpec::new(map, keyspace, request)?;
     let position = spec.position();
@@ -229,14 +238,14 @@ fn delete_range(
     let shard = route.map_or_else(|| map.locate(position).id, |route| ShardId(route.shard));
     let epoch = route.map_or(0, |route| route.shard_epoch);
     let (position, keyspace) = (Some(position.0), keyspace.id);
-    Ok(Plan { shard, epoch, position, keyspace, task: Task::DeleteRange(spec) })
+    Ok(ShardRequest { shard, epoch, position, keyspace, task: ShardOp::DeleteRange(spec) })
 }
 
 fn fix_version(
     map: &ShardMap,
     request: &v1::FixVersionRequest,
     origin: Origin,
-) -> Result<Plan, Fault> {
+) -> Result<ShardRequest, Fault> {
     let route = request.route.unwrap_or_default();
     if route.shard == 0 {
         return Err(Fault::invalid("route.shard", "fixing a version requires a shard id"));
@@ -247,10 +256,10 @@ fn fix_version(
         PageSpec::new(map, keyspace(map, &page.keyspace, origin)?, page)
     };
     let page = request.page.as_deref().map(page).transpose()?;
-    let task = Task::Fix(FixSpec { version: request.version, from: request.from, page });
+    let task = ShardOp::Fix(FixSpec { version: request.version, from: request.from, page });
     // Never sent to the meta group.
     let keyspace = coracle_proto::shard_map::DEFAULT_KEYSPACE;
-    Ok(Plan { shard, epoch, position: None, keyspace, task })
+    Ok(ShardRequest { shard, epoch, position: None, keyspace, task })
 }
 
 /// Derives a read's consistency requirement. `epoch` is the caller's epoch for the shard, or 0 if
@@ -259,10 +268,10 @@ pub(crate) fn freshness(
     read: Option<&v1::ReadOptions>,
     (shard, epoch): (ShardId, u64),
     map: Option<&ShardMap>,
-) -> Result<Freshness, Fault> {
+) -> Result<ReadConsistency, Fault> {
     limits::check_read(read)?;
     let Some(read) = read else {
-        return Ok(Freshness::Newest { judged_from: 0 });
+        return Ok(ReadConsistency::Newest { expiry_from: 0 });
     };
     let Ok(consistency) = v1::Consistency::try_from(read.consistency) else {
         return Err(Fault::new(
@@ -271,35 +280,37 @@ pub(crate) fn freshness(
         ));
     };
     if read.at_version > 0 {
-        return Ok(Freshness::At(read.at_version));
+        return Ok(ReadConsistency::Location(read.at_version));
     }
     Ok(match consistency {
-        v1::Consistency::Any => Freshness::Any,
+        v1::Consistency::Any => ReadConsistency::Any,
         v1::Consistency::Session => {
             let token = SessionToken::decode(&read.session)
                 .map_err(|error| Fault::invalid("read.session", error.to_string()))?;
-            let judged_from = token.version();
+            let expiry_from = token.version();
             let index = match token.need(shard) {
                 Need::Nothing => 0,
                 Need::Applied(seen) => seen.index,
-                Need::Linearizable => return Ok(Freshness::Newest { judged_from }),
+                Need::Linearizable => return Ok(ReadConsistency::Newest { expiry_from }),
             };
             match epoch_for(&token, shard, map) {
-                Some(seen) => Freshness::Session { index, judged_from, epoch: epoch.max(seen) },
-                None => Freshness::Newest { judged_from },
+                Some(seen) => {
+                    ReadConsistency::Session { index, expiry_from, epoch: epoch.max(seen) }
+                }
+                None => ReadConsistency::Newest { expiry_from },
             }
         }
         v1::Consistency::Bounded if read.max_staleness_ms > 0 => {
-            Freshness::Bounded { bound: Duration::from_millis(read.max_staleness_ms) }
+            ReadConsistency::Bounded { bound: Duration::from_millis(read.max_staleness_ms) }
         }
         v1::Consistency::Unspecified | v1::Consistency::Linearizable | v1::Consistency::Bounded => {
-            Freshness::Newest { judged_from: 0 }
+            ReadConsistency::Newest { expiry_from: 0 }
         }
     })
 }
 
 /// Returns the epoch from which a shard includes everything that the session may have seen of its
-/// keys on other shards, or `None` if the shard no longer exists. See [`Freshness::Session`].
+/// keys on other shards, or `None` if the shard no longer exists. See [`ReadConsistency::Session`].
 fn epoch_for(token: &SessionToken, shard: ShardId, map: Option<&ShardMap>) -> Option<u64> {
     let Some(map) = map else { return Some(0) };
     let known = match map.shard(shard) {
@@ -315,7 +326,7 @@ fn epoch_for(token: &SessionToken, shard: ShardId, map: Option<&ShardMap>) -> Op
 
 /// Sets the route of an operation to forward, so that the receiver cannot choose another shard or
 /// epoch.
-pub(crate) fn named(operation: &Operation, plan: &Plan) -> Operation {
+pub(crate) fn with_route(operation: &Operation, plan: &ShardRequest) -> Operation {
     let route = Some(v1::Route { shard: plan.shard.0, shard_epoch: plan.epoch });
     let mut operation = operation.clone();
     match &mut operation {
@@ -336,7 +347,7 @@ pub(crate) fn named(operation: &Operation, plan: &Plan) -> Operation {
 
 /// Returns whether the caller handles a stale route: it supplied the route, or partitions its keys
 /// by shard itself.
-pub(crate) fn route_named(operation: &Operation) -> bool {
+pub(crate) fn has_route(operation: &Operation) -> bool {
     let route = match operation {
         Operation::Get(request) => &request.route,
         Operation::Put(request) => &request.route,
@@ -387,21 +398,21 @@ pub(crate) fn shard_of_first_key(map: &ShardMap, operation: &Operation) -> Optio
 }
 
 /// Location of a key or entity.
-struct At {
+struct Location {
     shard: ShardId,
     epoch: u64,
     position: Option<u64>,
     keyspace: KeyspaceId,
 }
 
-impl At {
-    fn plan(self, task: Task) -> Plan {
-        let At { shard, epoch, position, keyspace } = self;
-        Plan { shard, epoch, position, keyspace, task }
+impl Location {
+    fn plan(self, task: ShardOp) -> ShardRequest {
+        let Location { shard, epoch, position, keyspace } = self;
+        ShardRequest { shard, epoch, position, keyspace, task }
     }
 }
 
-fn locate(map: &ShardMap, keyspace: &Keyspace, key: &[u8], route: Option<&v1::Route>) -> At {
+fn locate(map: &ShardMap, keyspace: &Keyspace, key: &[u8], route: Option<&v1::Route>) -> Location {
     let position = map.position_of(keyspace, key);
     let route = route.filter(|route| route.shard != 0);
     let shard = match route {
@@ -410,10 +421,14 @@ fn locate(map: &ShardMap, keyspace: &Keyspace, key: &[u8], route: Option<&v1::Ro
         None => map.locate(position).id,
     };
     let epoch = route.map_or(0, |route| route.shard_epoch);
-    At { shard, epoch, position: Some(position.0), keyspace: keyspace.id }
+    Location { shard, epoch, position: Some(position.0), keyspace: keyspace.id }
 }
 
-fn batch_get(map: &ShardMap, request: &v1::BatchGetRequest, origin: Origin) -> Result<Plan, Fault> {
+fn batch_get(
+    map: &ShardMap,
+    request: &v1::BatchGetRequest,
+    origin: Origin,
+) -> Result<ShardRequest, Fault> {
     limits::check_batch_get(&request.keys)?;
     let keyspace = keyspace(map, &request.keyspace, origin)?;
     let first = request.keys.first();
@@ -421,10 +436,10 @@ fn batch_get(map: &ShardMap, request: &v1::BatchGetRequest, origin: Origin) -> R
     let at = locate(map, keyspace, first, None);
     let freshness = freshness(request.read.as_ref(), (at.shard, at.epoch), Some(map))?;
     let keys = request.keys.iter().map(|key| (map.position_of(keyspace, key).0, key.clone()));
-    Ok(at.plan(Task::BatchGet(Lookup { keys: keys.collect(), freshness })))
+    Ok(at.plan(ShardOp::BatchGet(Lookup { keys: keys.collect(), freshness })))
 }
 
-fn page(map: &ShardMap, request: &v1::ScanRequest, origin: Origin) -> Result<Plan, Fault> {
+fn page(map: &ShardMap, request: &v1::ScanRequest, origin: Origin) -> Result<ShardRequest, Fault> {
     limits::check_scan(request)?;
     let keyspace = keyspace(map, &request.keyspace, origin)?;
     let spec = PageSpec::new(map, keyspace, request)?;
@@ -435,7 +450,7 @@ fn page(map: &ShardMap, request: &v1::ScanRequest, origin: Origin) -> Result<Pla
         (None, _) if keyspace.id == SYSTEM_KEYSPACE => locate(map, keyspace, b"", None),
         (None, Some(route)) => {
             let (shard, epoch) = (ShardId(route.shard), route.shard_epoch);
-            At { shard, epoch, position: None, keyspace: keyspace.id }
+            Location { shard, epoch, position: None, keyspace: keyspace.id }
         }
         (None, None) => {
             let message =
@@ -443,41 +458,41 @@ fn page(map: &ShardMap, request: &v1::ScanRequest, origin: Origin) -> Result<Pla
             return Err(Fault::invalid("only_shard", message));
         }
     };
-    Ok(at.plan(Task::Page(spec)))
+    Ok(at.plan(ShardOp::Page(spec)))
 }
 
 /// A write whose shard is not resolved yet.
-struct Write<'a> {
+struct UnroutedWrite<'a> {
     keyspace: &'a Keyspace,
     operations: Vec<command::Operation>,
     id: Option<&'a v1::RequestId>,
     route: Option<&'a v1::Route>,
 }
 
-impl Write<'_> {
-    fn plan(self, map: &ShardMap, answer: WriteAnswer) -> Result<Plan, Fault> {
-        let id = named_id(self.id)?;
+impl UnroutedWrite<'_> {
+    fn plan(self, map: &ShardMap, answer: WriteKind) -> Result<ShardRequest, Fault> {
+        let id = required_id(self.id)?;
         let at = locate(map, self.keyspace, &self.operations[0].key, self.route);
-        let request = command::Request {
+        let request = command::Write {
             id,
             keyspace: self.keyspace.id.0,
             position: at.position.unwrap_or(0),
             epoch: at.epoch,
             operations: self.operations,
         };
-        Ok(at.plan(Task::Write { request, answer }))
+        Ok(at.plan(ShardOp::UnroutedWrite { request, answer }))
     }
 }
 
 /// Converts a write's request id. The router has assigned one if it was missing.
-pub(crate) fn named_id(id: Option<&v1::RequestId>) -> Result<command::RequestId, Fault> {
+pub(crate) fn required_id(id: Option<&v1::RequestId>) -> Result<command::RequestId, Fault> {
     let id = id.ok_or_else(|| {
         Fault::new(Reason::Internal, "a write has no request id").with_outcome(Outcome::NotApplied)
     })?;
     Ok(command::RequestId {
         client: id.client,
         sequence: id.sequence,
-        birth_ms: id.birth,
+        created_ms: id.birth,
         lowest_unanswered: id.lowest_unanswered,
     })
 }
@@ -550,8 +565,12 @@ fn one_entity(keyspace: &Keyspace, operations: &[v1::Operation]) -> Result<(), F
 }
 
 /// Rejects a route older than `known`, the epoch from the descriptor or the shard map. Newer routes
-/// are left to the leader, and key reads are exempt (see [`Plan::reads_keys`]).
-pub(crate) fn check_epoch(map: &ShardMap, plan: &Plan, known: Option<u64>) -> Result<(), Fault> {
+/// are left to the leader, and key reads are exempt (see [`ShardRequest::reads_keys`]).
+pub(crate) fn check_epoch(
+    map: &ShardMap,
+    plan: &ShardRequest,
+    known: Option<u64>,
+) -> Result<(), Fault> {
     match known {
         _ if plan.reads_keys() => Ok(()),
         Some(known) if plan.epoch != 0 && plan.epoch < known => {

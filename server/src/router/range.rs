@@ -17,18 +17,18 @@ use coracle_proto::shard_map::{Keyspace, ShardMap};
 use coracle_proto::token::DeleteToken;
 use coracle_proto::v1;
 use coracle_raft::apply;
-use coracle_raft::command::{self, Change, DeleteRange, NO_FENCE, Owned};
+use coracle_raft::command::{self, Change, DeleteRange, KeyHashing, NO_FENCE};
 use coracle_raft::descriptor::Descriptor;
 use coracle_raft::group::Group;
-use coracle_raft::state_machine::ReadState;
+use coracle_raft::state_machine::ReadView;
 use coracle_storage::Error as StorageError;
 use coracle_storage::state::value::Value;
 use coracle_storage::state::{View, key};
 use tokio::time::Instant;
 
-use crate::fault::Refusal;
+use crate::fault::ServeError;
 use crate::router::answer::range_too_large;
-use crate::router::plan::named_id;
+use crate::router::plan::required_id;
 
 /// Stored versions examined after which a step ends, for deleted and live keys alike. The same as
 /// for a scan page.
@@ -49,12 +49,12 @@ pub(crate) struct RangeSpec {
     limit: u32,
     atomic: bool,
     /// Entity rule and hash seed, if the range spans several entities.
-    owned: Option<Owned>,
-    shape: Shape,
+    owned: Option<KeyHashing>,
+    shape: RangeScope,
 }
 
 #[derive(Clone, Debug)]
-enum Shape {
+enum RangeScope {
     /// An atomic delete within the entity at this position.
     Entity(Position),
     /// A step on the only lane of this token.
@@ -72,22 +72,22 @@ impl RangeSpec {
             return Err(Fault::invalid("end", "the range is empty: no key can be in it"));
         };
         let shape = match (asked.lane(request)?, asked.position) {
-            (Some(lane), _) => Shape::Lane(lane),
-            (None, Some(position)) => Shape::Entity(position),
+            (Some(lane), _) => RangeScope::Lane(lane),
+            (None, Some(position)) => RangeScope::Entity(position),
             (None, None) => unreachable!("an atomic delete-range has one entity"),
         };
         let start = match &shape {
-            Shape::Lane(token) => token.lanes[0].from.clone().max(asked.start),
-            Shape::Entity(_) => asked.start,
+            RangeScope::Lane(token) => token.lanes[0].from.clone().max(asked.start),
+            RangeScope::Entity(_) => asked.start,
         };
         let limit = match request.step_keys as usize {
             _ if request.atomic => DELETE_RANGE_KEYS_MAX,
             0 => DELETE_RANGE_STEP_KEYS,
             asked => asked.min(DELETE_RANGE_KEYS_MAX),
         };
-        let owned = Owned { rule: keyspace.rule, hash_seed: map.hash_seed() };
+        let owned = KeyHashing { rule: keyspace.rule, hash_seed: map.hash_seed() };
         Ok(RangeSpec {
-            id: named_id(request.request_id.as_ref())?,
+            id: required_id(request.request_id.as_ref())?,
             keyspace: keyspace.id.0,
             start,
             end: asked.end,
@@ -101,8 +101,8 @@ impl RangeSpec {
     /// Returns the ring position at which the step begins.
     pub(crate) fn position(&self) -> Position {
         match &self.shape {
-            Shape::Entity(position) => *position,
-            Shape::Lane(token) => token.lanes[0].arc.start(),
+            RangeScope::Entity(position) => *position,
+            RangeScope::Lane(token) => token.lanes[0].arc.start(),
         }
     }
 
@@ -110,8 +110,8 @@ impl RangeSpec {
     fn fence(&self) -> u64 {
         match &self.shape {
             // The request id already makes an atomic delete apply only once.
-            Shape::Entity(_) => NO_FENCE,
-            Shape::Lane(token) => token.version,
+            RangeScope::Entity(_) => NO_FENCE,
+            RangeScope::Lane(token) => token.version,
         }
     }
 
@@ -121,8 +121,8 @@ impl RangeSpec {
         let (start, end) = arc?;
         let arc = Arc::new(start, end)?;
         let mut token = match &self.shape {
-            Shape::Entity(position) => return arc.contains(*position).then_some(None),
-            Shape::Lane(token) => token.clone(),
+            RangeScope::Entity(position) => return arc.contains(*position).then_some(None),
+            RangeScope::Lane(token) => token.clone(),
         };
         let is_over = next.is_empty() || self.end.as_ref().is_some_and(|end| next >= *end);
         let begun = token.lanes[0].arc.start().0;
@@ -137,25 +137,25 @@ impl RangeSpec {
     }
 
     /// Builds the write to propose, with the end key that the leader chose.
-    fn request(&self, epoch: u64, end: Option<Bytes>) -> command::Request {
+    fn request(&self, epoch: u64, end: Option<Bytes>) -> command::Write {
         let range = DeleteRange {
             end: end.unwrap_or_default(),
             limit: self.limit,
             fence: self.fence(),
-            whole: self.atomic,
-            owned: self.owned,
+            atomic: self.atomic,
+            hashing: self.owned,
         };
         let change = Change::DeleteRange(range);
         let operation = command::Operation { key: self.start.clone(), condition: None, change };
         let (id, keyspace, position) = (self.id, self.keyspace, self.position().0);
-        command::Request { id, keyspace, position, epoch, operations: vec![operation] }
+        command::Write { id, keyspace, position, epoch, operations: vec![operation] }
     }
 }
 
 /// Result of preparing a step on the leader.
-pub(crate) enum Step {
+pub(crate) enum PreparedStep {
     /// The write to propose.
-    Propose(command::Request),
+    Propose(command::Write),
     /// The stored result, for a retry whose range has since become too large.
     Decided(apply::Reply),
 }
@@ -166,31 +166,35 @@ pub(crate) async fn step(
     spec: &RangeSpec,
     epoch: u64,
     deadline: Instant,
-) -> Result<Step, Refusal> {
+) -> Result<PreparedStep, ServeError> {
     let wanted = spec.clone();
-    let look = move |state: &ReadState| {
+    let look = move |state: &ReadView| {
         let known = state.descriptor.as_ref().filter(|known| {
             known.arc.is_some() && known.serves(wanted.keyspace, wanted.position().0, epoch)
         });
-        let known = known.ok_or_else(|| Refusal::Stale(state.descriptor.clone()))?;
-        Ok::<_, Refusal>(wanted.look(state.reader.view(), known, state.clock)?)
+        let known = known.ok_or_else(|| ServeError::Stale(state.descriptor.clone()))?;
+        Ok::<_, ServeError>(wanted.scan_extent(state.reader.view(), known, state.clock)?)
     };
     let end = match group.read_local(0, deadline, look).await?? {
-        Looked::ToTheEnd => spec.end.clone(),
-        Looked::UpTo(key) if !spec.atomic => Some(key),
-        Looked::UpTo(_) => return decided(group, spec, deadline).await,
+        ScanExtent::ToTheEnd => spec.end.clone(),
+        ScanExtent::UpTo(key) if !spec.atomic => Some(key),
+        ScanExtent::UpTo(_) => return decided(group, spec, deadline).await,
     };
-    Ok(Step::Propose(spec.request(epoch, end)))
+    Ok(PreparedStep::Propose(spec.request(epoch, end)))
 }
 
 /// Handles an atomic delete-range that is now too large. A retry gets its stored result, as it
 /// would from apply; a first attempt is rejected.
-async fn decided(group: &Group, spec: &RangeSpec, deadline: Instant) -> Result<Step, Refusal> {
+async fn decided(
+    group: &Group,
+    spec: &RangeSpec,
+    deadline: Instant,
+) -> Result<PreparedStep, ServeError> {
     let id = spec.id;
-    let look = move |state: &ReadState| apply::decided_range(state.reader.view(), &id);
+    let look = move |state: &ReadView| apply::stored_range_reply(state.reader.view(), &id);
     match group.read(deadline, look).await? {
-        Ok(Some(reply)) => Ok(Step::Decided(reply)),
-        Ok(None) => Err(too_much_to_pass().into()),
+        Ok(Some(reply)) => Ok(PreparedStep::Decided(reply)),
+        Ok(None) => Err(too_many_versions().into()),
         Err(error) => {
             let message = format!("failed to read the stored result: {error}");
             Err(Fault::new(Reason::Internal, message).into())
@@ -200,7 +204,7 @@ async fn decided(group: &Group, spec: &RangeSpec, deadline: Instant) -> Result<S
 
 /// Builds the error for too many stored versions, which apply must not count. Like any rejection,
 /// it says nothing about a pending earlier attempt with the same id.
-fn too_much_to_pass() -> Fault {
+fn too_many_versions() -> Fault {
     let message = format!(
         "the range holds too many or too large versions, deleted ones included, for an atomic delete-range ({DELETE_RANGE_EXAMINED_MAX} versions, DELETE_RANGE_EXAMINED_MAX; {DELETE_RANGE_EXAMINED_BYTES_MAX} bytes, DELETE_RANGE_EXAMINED_BYTES_MAX): without atomic it is deleted in steps"
     );
@@ -209,7 +213,7 @@ fn too_much_to_pass() -> Fault {
 
 /// Extent of the leader's scan.
 #[derive(Debug, PartialEq, Eq)]
-enum Looked {
+enum ScanExtent {
     /// The whole range.
     ToTheEnd,
     /// Everything before this key.
@@ -217,15 +221,15 @@ enum Looked {
 }
 
 impl RangeSpec {
-    fn look(
+    fn scan_extent(
         &self,
         view: &dyn View,
         descriptor: &Descriptor,
         clock: u64,
-    ) -> Result<Looked, StorageError> {
+    ) -> Result<ScanExtent, StorageError> {
         let (examined_max, bytes_max) = self.examined_max();
         if self.end.as_ref().is_some_and(|end| *end <= self.start) {
-            return Ok(Looked::ToTheEnd);
+            return Ok(ScanExtent::ToTheEnd);
         }
         let range = key::data_range(self.keyspace, &self.start, self.end.as_deref());
         let mut cursor = view.seek(range, false)?;
@@ -251,18 +255,18 @@ impl RangeSpec {
             let full = !self.atomic && live >= self.limit;
             // Never stop at the first key: every step must make progress.
             if full || (examined > 1 && (examined > examined_max || bytes > bytes_max)) {
-                return Ok(Looked::UpTo(user_key.into()));
+                return Ok(ScanExtent::UpTo(user_key.into()));
             }
             let value = Value::decode(&stored).map_err(|_| damaged(&physical))?;
             let counts = version <= self.fence() && !value.is_absent_at(clock);
             live += u32::from(counts && self.owns(descriptor, &user_key));
         }
-        Ok(Looked::ToTheEnd)
+        Ok(ScanExtent::ToTheEnd)
     }
 
     fn owns(&self, descriptor: &Descriptor, key: &[u8]) -> bool {
         let owned =
-            |owned: Owned| descriptor.owns(self.keyspace, owned.position(self.keyspace, key));
+            |owned: KeyHashing| descriptor.owns(self.keyspace, owned.position(self.keyspace, key));
         self.owned.is_none_or(owned)
     }
 }

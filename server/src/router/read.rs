@@ -14,17 +14,17 @@ use coracle_proto::limits;
 use coracle_proto::reason::Fault;
 use coracle_raft::clock::HybridTime;
 use coracle_raft::error::GroupError;
-use coracle_raft::group::{Fixed, Group};
-use coracle_raft::leadership::Standing;
-use coracle_raft::state_machine::ReadState;
+use coracle_raft::group::{FixedVersion, Group};
+use coracle_raft::leadership::RaftRole;
+use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::Position;
 use coracle_storage::Mutant;
 use coracle_storage::state::Versioned;
 use tokio::time::Instant;
 
-use crate::fault::Refusal;
-use crate::router::plan::{Freshness, Lookup};
-use crate::router::together::GETS_MAX;
+use crate::fault::ServeError;
+use crate::router::plan::{Lookup, ReadConsistency};
+use crate::router::together::GET_BATCH_MAX;
 
 /// Time for a follower to reach the session mark before the read goes to the leader: a few
 /// heartbeats, which carry the commit index.
@@ -32,10 +32,10 @@ const CATCH_UP_MAX: Duration = Duration::from_millis(250);
 
 /// Maximum keys for a cached read: one full batch of gets. Each key blocks other reads for about a
 /// microsecond. Larger reads use a view directly.
-const KEYS_AT_HAND_MAX: usize = GETS_MAX;
+const CACHED_KEYS_MAX: usize = GET_BATCH_MAX;
 
 /// Entries read, and the log position of the state that they came from.
-pub(crate) struct Found {
+pub(crate) struct ReadResult {
     /// In the order of the keys; `None` where the key is absent.
     pub(crate) entries: Vec<Option<Versioned>>,
     pub(crate) at: Position,
@@ -51,13 +51,13 @@ pub(crate) struct Found {
 
 /// Keys to read from a view.
 #[derive(Clone)]
-struct Question {
+struct KeyQuery {
     keyspace: u32,
     keys: Arc<Vec<(u64, Bytes)>>,
 }
 
 /// Backoff before repeating a read that raced with compaction; the race is brief.
-const OVERTAKEN_PAUSE: Duration = Duration::from_millis(2);
+const RACE_BACKOFF: Duration = Duration::from_millis(2);
 
 /// Reads keys at the requested consistency. A read that outlasted the keyspace's retention may have
 /// missed compacted versions, and is repeated.
@@ -67,11 +67,11 @@ pub(crate) async fn look_up(
     lookup: &Lookup,
     now_ms: u64,
     deadline: Instant,
-) -> Result<Found, Refusal> {
+) -> Result<ReadResult, ServeError> {
     loop {
         match look_up_once(group, keyspace, lookup, now_ms, deadline).await {
-            Err(Refusal::Overtaken) if Instant::now() < deadline => {
-                tokio::time::sleep(OVERTAKEN_PAUSE).await;
+            Err(ServeError::CompactionRace) if Instant::now() < deadline => {
+                tokio::time::sleep(RACE_BACKOFF).await;
             }
             result => return result,
         }
@@ -84,82 +84,87 @@ async fn look_up_once(
     lookup: &Lookup,
     now_ms: u64,
     deadline: Instant,
-) -> Result<Found, Refusal> {
-    let question = Question { keyspace, keys: Arc::new(lookup.keys.clone()) };
+) -> Result<ReadResult, ServeError> {
+    let query = KeyQuery { keyspace, keys: Arc::new(lookup.keys.clone()) };
     match lookup.freshness.clone() {
-        Freshness::Newest { judged_from } => newest(group, question, judged_from, deadline).await,
-        other => Box::pin(look_up_otherwise(group, question, other, now_ms, deadline)).await,
+        ReadConsistency::Newest { expiry_from } => {
+            newest(group, query, expiry_from, deadline).await
+        }
+        other => Box::pin(look_up_relaxed(group, query, other, now_ms, deadline)).await,
     }
 }
 
 /// Serves all reads other than linearizable ones. Boxed: see [`Router::execute`].
 ///
 /// [`Router::execute`]: crate::router::Router::execute
-async fn look_up_otherwise(
+async fn look_up_relaxed(
     group: &Group,
-    question: Question,
-    freshness: Freshness,
+    query: KeyQuery,
+    freshness: ReadConsistency,
     now_ms: u64,
     deadline: Instant,
-) -> Result<Found, Refusal> {
+) -> Result<ReadResult, ServeError> {
     match freshness {
-        Freshness::Any => {
-            let look = move |state: &ReadState| question.look(state, u64::MAX);
+        ReadConsistency::Any => {
+            let look = move |state: &ReadView| query.read(state, u64::MAX);
             let mut found = group.read_local(0, deadline, look).await??;
             let judged_at = found.clock.max(HybridTime::at_ms(now_ms).0);
-            found.judge(judged_at);
+            found.drop_absent(judged_at);
             Ok(found)
         }
-        Freshness::Session { index, judged_from, epoch } => {
-            let leads = group.status().state == Standing::Leader;
+        ReadConsistency::Session { index, expiry_from, epoch } => {
+            let leads = group.status().state == RaftRole::Leader;
             // A leader waits only for committed entries, through the linearizable path.
-            let patience = if leads { Duration::ZERO } else { CATCH_UP_MAX };
-            let until = deadline.min(Instant::now() + patience);
-            let local = question.clone();
-            let look = move |state: &ReadState| {
+            let wait = if leads { Duration::ZERO } else { CATCH_UP_MAX };
+            let until = deadline.min(Instant::now() + wait);
+            let local = query.clone();
+            let look = move |state: &ReadView| {
                 // The read itself rejects a view without a descriptor.
                 let is_there = state.descriptor.as_ref().is_none_or(|at| at.epoch >= epoch);
-                is_there.then(|| local.look(state, u64::MAX)).transpose()
+                is_there.then(|| local.read(state, u64::MAX)).transpose()
             };
-            let index = if Mutant::ForgetsSessions.is_in() { 0 } else { index };
+            let index = if Mutant::ForgetsSessions.enabled() { 0 } else { index };
             let found = match group.read_local(index, until, look).await {
                 Err(GroupError::TooStale) if leads => None,
                 read => read??,
             };
-            let judged = found
-                .and_then(|mut found| found.judge_surely(judged_from, now_ms).then_some(found));
+            let judged = found.and_then(|mut found| {
+                found.try_expire_locally(expiry_from, now_ms).then_some(found)
+            });
             let found = match judged {
                 Some(found) => found,
-                None => newest(group, question, judged_from, deadline).await?,
+                None => newest(group, query, expiry_from, deadline).await?,
             };
-            check_seen(index, found.at.index)?;
+            check_session_index(index, found.at.index)?;
             Ok(found)
         }
-        Freshness::Bounded { bound } => {
-            let local = question.clone();
-            let look = move |state: &ReadState| local.look(state, u64::MAX);
+        ReadConsistency::Bounded { bound } => {
+            let local = query.clone();
+            let look = move |state: &ReadView| local.read(state, u64::MAX);
             let (found, age) = group.read_bounded(bound, deadline, look).await?;
             let mut found = found?;
             found.age = Some(age);
-            match found.judge_surely(0, now_ms) {
+            match found.try_expire_locally(0, now_ms) {
                 true => Ok(found),
-                false => newest(group, question, 0, deadline).await,
+                false => newest(group, query, 0, deadline).await,
             }
         }
-        Freshness::At(version) => {
-            let mut found = question.read_at(group, Some(version), deadline).await?;
-            found.judge(version);
+        ReadConsistency::Location(version) => {
+            let mut found = query.read_at(group, Some(version), deadline).await?;
+            found.drop_absent(version);
             found.judged_at = version;
-            still_there(group, question.keyspace, version, found.arc)?;
+            check_retained(group, query.keyspace, version, found.arc)?;
             Ok(found)
         }
-        Freshness::Newest { judged_from } => newest(group, question, judged_from, deadline).await,
+        ReadConsistency::Newest { expiry_from } => {
+            newest(group, query, expiry_from, deadline).await
+        }
     }
 }
 
 /// Rejects a session that is ahead of the latest state. Sessions see only committed entries, so it
 /// comes from elsewhere and waiting would not help.
-fn check_seen(seen: u64, newest: u64) -> Result<(), Fault> {
+fn check_session_index(seen: u64, newest: u64) -> Result<(), Fault> {
     if seen <= newest {
         return Ok(());
     }
@@ -173,49 +178,49 @@ fn check_seen(seen: u64, newest: u64) -> Result<(), Fault> {
 /// Performs a linearizable read; see the module documentation.
 async fn newest(
     group: &Group,
-    question: Question,
-    judged_from: u64,
+    query: KeyQuery,
+    expiry_from: u64,
     deadline: Instant,
-) -> Result<Found, Refusal> {
-    let newest = question.clone();
-    let look = move |state: &ReadState| newest.look(state, u64::MAX);
-    let mut found = match question.keys.len() {
-        ..=KEYS_AT_HAND_MAX => group.read_keys(deadline, look).await??,
+) -> Result<ReadResult, ServeError> {
+    let newest = query.clone();
+    let look = move |state: &ReadView| newest.read(state, u64::MAX);
+    let mut found = match query.keys.len() {
+        ..=CACHED_KEYS_MAX => group.read_keys(deadline, look).await??,
         _ => group.read(deadline, look).await??,
     };
     found.age = Some(Duration::ZERO);
     match found.first_expiry_after(0) {
         None => {
-            found.judge(0);
+            found.drop_absent(0);
             Ok(found)
         }
         Some(expiry) => {
-            Box::pin(newest_judged(group, question, found, expiry, judged_from, deadline)).await
+            Box::pin(newest_with_expiry(group, query, found, expiry, expiry_from, deadline)).await
         }
     }
 }
 
 /// Completes a linearizable read that found an entry with an expiry.
-async fn newest_judged(
+async fn newest_with_expiry(
     group: &Group,
-    question: Question,
-    mut found: Found,
+    query: KeyQuery,
+    mut found: ReadResult,
     expiry: u64,
-    judged_from: u64,
+    expiry_from: u64,
     deadline: Instant,
-) -> Result<Found, Refusal> {
+) -> Result<ReadResult, ServeError> {
     let mut fixed = fix(group, None, deadline).await?;
-    if fixed.version < judged_from {
-        fixed = fix(group, Some(judged_from), deadline).await?;
+    if fixed.version < expiry_from {
+        fixed = fix(group, Some(expiry_from), deadline).await?;
     }
     if fixed.version >= expiry {
-        found = question.look_at(group, fixed, deadline).await?;
-        match still_there(group, question.keyspace, fixed.version, found.arc) {
-            Err(Refusal::Gone { .. }) => return Err(Refusal::Overtaken),
+        found = query.read_fixed(group, fixed, deadline).await?;
+        match check_retained(group, query.keyspace, fixed.version, found.arc) {
+            Err(ServeError::Gone { .. }) => return Err(ServeError::CompactionRace),
             checked => checked?,
         }
     }
-    found.judge(fixed.version);
+    found.drop_absent(fixed.version);
     found.judged_at = fixed.version;
     Ok(found)
 }
@@ -225,7 +230,7 @@ pub(crate) async fn fix(
     group: &Group,
     version: Option<u64>,
     deadline: Instant,
-) -> Result<Fixed, GroupError> {
+) -> Result<FixedVersion, GroupError> {
     let fixed = tokio::time::timeout_at(deadline, group.fix_version(version)).await;
     fixed.unwrap_or(Err(GroupError::Expired))
 }
@@ -233,47 +238,47 @@ pub(crate) async fn fix(
 /// Checks after a versioned read that garbage collection has not passed `version`; it follows the
 /// current state, not the view. The view's `arc` must be unchanged too, because keys that moved to
 /// a child may be dropped.
-pub(crate) fn still_there(
+pub(crate) fn check_retained(
     group: &Group,
     keyspace: u32,
     version: u64,
     arc: Option<(u64, u64)>,
-) -> Result<(), Refusal> {
-    let (oldest, held) = group.kept(keyspace);
+) -> Result<(), ServeError> {
+    let (oldest, held) = group.threshold_and_descriptor(keyspace);
     if held.as_ref().is_none_or(|held| held.arc != arc) {
-        return Err(Refusal::Stale(held));
+        return Err(ServeError::Stale(held));
     }
-    if version < oldest && !Mutant::ServesWhatIsGone.is_in() {
-        return Err(Refusal::Gone { oldest });
+    if version < oldest && !Mutant::ServesWhatIsGone.enabled() {
+        return Err(ServeError::Gone { oldest });
     }
     Ok(())
 }
 
-impl Question {
+impl KeyQuery {
     async fn read_at(
         &self,
         group: &Group,
         version: Option<u64>,
         deadline: Instant,
-    ) -> Result<Found, Refusal> {
+    ) -> Result<ReadResult, ServeError> {
         let fixed = fix(group, version, deadline).await?;
-        self.look_at(group, fixed, deadline).await
+        self.read_fixed(group, fixed, deadline).await
     }
 
-    async fn look_at(
+    async fn read_fixed(
         &self,
         group: &Group,
-        fixed: Fixed,
+        fixed: FixedVersion,
         deadline: Instant,
-    ) -> Result<Found, Refusal> {
-        let question = self.clone();
-        let look = move |state: &ReadState| question.look(state, fixed.version);
-        let mut found: Found = group.read_at(fixed, deadline, look).await??;
+    ) -> Result<ReadResult, ServeError> {
+        let query = self.clone();
+        let look = move |state: &ReadView| query.read(state, fixed.version);
+        let mut found: ReadResult = group.read_at(fixed, deadline, look).await??;
         found.age = Some(Duration::ZERO);
         Ok(found)
     }
 
-    fn look(&self, state: &ReadState, version: u64) -> Result<Found, Refusal> {
+    fn read(&self, state: &ReadView, version: u64) -> Result<ReadResult, ServeError> {
         let mut entries = Vec::with_capacity(self.keys.len());
         let mut bytes = 0;
         for (position, key) in self.keys.iter() {
@@ -282,23 +287,23 @@ impl Question {
                 descriptor.owns(self.keyspace, *position)
             };
             if !state.descriptor.as_ref().is_some_and(owns) {
-                return Err(Refusal::Stale(state.descriptor.clone()));
+                return Err(ServeError::Stale(state.descriptor.clone()));
             }
             let found = state.reader.get_at(self.keyspace, key, version)?;
             bytes += found.as_ref().map_or(0, |found| found.value.len());
             limits::check_batch_get_answer(bytes).map_err(Fault::from)?;
             entries.push(found);
         }
-        if !state.is_whole(self.keyspace) {
-            return Err(Refusal::Overtaken);
+        if !state.is_complete(self.keyspace) {
+            return Err(ServeError::CompactionRace);
         }
         let arc = state.descriptor.as_ref().and_then(|descriptor| descriptor.arc);
         let (at, clock) = (state.position, state.clock);
-        Ok(Found { entries, at, arc, clock, judged_at: 0, age: None })
+        Ok(ReadResult { entries, at, arc, clock, judged_at: 0, age: None })
     }
 }
 
-impl Found {
+impl ReadResult {
     /// Returns the entries' earliest expiry above `past`.
     fn first_expiry_after(&self, past: u64) -> Option<u64> {
         let expiries = self.entries.iter().flatten().filter(|found| !found.tombstone);
@@ -308,26 +313,26 @@ impl Found {
     /// Evaluates expiry locally if the result is certain; otherwise changes nothing and returns false.
     ///
     /// An entry has expired once the group clock has passed its expiry. The session's version
-    /// (`judged_from`) proves less: a lagging replica may lack the write that renewed the key. An entry
-    /// is live if it expires after `judged_from` and after any possible leader timestamp: this clock and
+    /// (`expiry_from`) proves less: a lagging replica may lack the write that renewed the key. An entry
+    /// is live if it expires after `expiry_from` and after any possible leader timestamp: this clock and
     /// the leader's may each be one bound off the median, and a reader can push a leader one bound
     /// further. `now_ms` is 0 if this node's clock is out of bounds.
-    fn judge_surely(&mut self, judged_from: u64, now_ms: u64) -> bool {
-        let past = self.clock.max(judged_from);
+    fn try_expire_locally(&mut self, expiry_from: u64, now_ms: u64) -> bool {
+        let past = self.clock.max(expiry_from);
         let now = HybridTime::at_ms(now_ms).0.max(self.clock);
-        let surely_past = now.saturating_add(3 * HybridTime::BOUND).max(judged_from);
+        let horizon = now.saturating_add(3 * HybridTime::BOUND).max(expiry_from);
         let expiry = self.first_expiry_after(self.clock);
-        if expiry.is_some_and(|expiry| expiry <= surely_past || now_ms == 0) {
+        if expiry.is_some_and(|expiry| expiry <= horizon || now_ms == 0) {
             // Only the leader can decide the expiry in a way that binds all replicas.
             return false;
         }
-        self.judge(past);
+        self.drop_absent(past);
         self.judged_at = past;
         true
     }
 
     /// Drops entries that are deleted, or expired at `version`.
-    fn judge(&mut self, version: u64) {
+    fn drop_absent(&mut self, version: u64) {
         for entry in &mut self.entries {
             entry.take_if(|found| found.is_absent_at(version));
         }
@@ -342,13 +347,13 @@ mod tests {
         Some(Versioned { version: 1, value: Bytes::new(), expires_at_version, tombstone })
     }
 
-    fn found(entries: Vec<Option<Versioned>>) -> Found {
+    fn found(entries: Vec<Option<Versioned>>) -> ReadResult {
         let at = Position::default();
-        Found { entries, at, arc: None, clock: 0, judged_at: 0, age: None }
+        ReadResult { entries, at, arc: None, clock: 0, judged_at: 0, age: None }
     }
 
     #[test]
-    fn only_what_can_expire_asks_for_a_version() {
+    fn only_expiring_entries_need_a_version() {
         let first = |entries, past| found(entries).first_expiry_after(past);
         assert_eq!(first(vec![None, entry(0, false), entry(9, true)], 0), None);
         assert_eq!(first(vec![entry(9, false), entry(7, false)], 0), Some(7));
@@ -356,11 +361,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_doubt_is_left_to_the_leader() {
+    fn uncertain_expiry_is_left_to_the_leader() {
         let at = |ms| HybridTime::at_ms(ms).0;
-        let judged = |expires_at, clock, judged_from, now_ms| {
-            let mut found = Found { clock, ..found(vec![entry(expires_at, false)]) };
-            let surely = found.judge_surely(judged_from, now_ms);
+        let judged = |expires_at, clock, expiry_from, now_ms| {
+            let mut found = ReadResult { clock, ..found(vec![entry(expires_at, false)]) };
+            let surely = found.try_expire_locally(expiry_from, now_ms);
             surely.then(|| found.entries[0].is_some())
         };
         assert_eq!(judged(at(5_000), at(5_000), 0, 4_000), Some(false), "past on the group clock");
@@ -381,7 +386,7 @@ mod tests {
     fn entry_is_gone_from_its_expiry_on() {
         let judged = |version| {
             let mut found = found(vec![entry(0, true), entry(0, false), entry(7, false)]);
-            found.judge(version);
+            found.drop_absent(version);
             found.entries.iter().map(Option::is_some).collect::<Vec<_>>()
         };
         assert_eq!(judged(6), [false, true, true]);

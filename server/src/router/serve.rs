@@ -15,12 +15,12 @@ use coracle_raft::history::Pin;
 use coracle_raft::types::Position;
 use tokio::time::Instant;
 
-use crate::admission::Call;
-use crate::fault::{self, Refusal};
+use crate::admission::RequestContext;
+use crate::fault::{self, ServeError};
 use crate::metrics::{ReadServed, Stage};
 use crate::router::page::PageSpec;
-use crate::router::plan::{Freshness, Lookup, Plan, Task};
-use crate::router::steps::{Step, Steps};
+use crate::router::plan::{Lookup, ReadConsistency, ShardOp, ShardRequest};
+use crate::router::steps::{RequestTrace, TraceStep};
 use crate::router::whom::leader_in;
 use crate::router::{Router, answer, page, pin, range, read};
 
@@ -30,96 +30,97 @@ impl Router {
         &self,
         map: &ShardMap,
         group: &Group,
-        plan: Plan,
-        call: &Call,
-        steps: &mut Steps,
+        plan: ShardRequest,
+        call: &RequestContext,
+        trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
         let (began, deadline) = (Instant::now(), call.deadline);
-        let told = |refusal: Refusal| self.refused(map, plan.shard, group, refusal);
+        let to_fault = |refusal: ServeError| self.refused(map, plan.shard, group, refusal);
         match plan.task {
-            Task::Get(lookup) => {
+            ShardOp::Get(lookup) => {
                 let found = self.look_up(group, plan.keyspace, &lookup, deadline);
-                let (mut entries, served) = found.await.map_err(told)?;
+                let (mut entries, served) = found.await.map_err(to_fault)?;
                 self.parts.loads.count(plan.shard, 1, 0);
-                steps.add(Step::Read, began.elapsed());
+                trace.add(TraceStep::Read, began.elapsed());
                 let (entry, served) = (entries.pop().flatten(), Some(served));
                 Ok(Answer::Get(v1::GetResponse { entry, served }))
             }
-            Task::BatchGet(lookup) => {
+            ShardOp::BatchGet(lookup) => {
                 let found = self.look_up(group, plan.keyspace, &lookup, deadline);
-                let (entries, served) = found.await.map_err(told)?;
+                let (entries, served) = found.await.map_err(to_fault)?;
                 self.parts.loads.count(plan.shard, entries.len() as u64, 0);
-                steps.add(Step::Read, began.elapsed());
+                trace.add(TraceStep::Read, began.elapsed());
                 let item = |entry| v1::BatchGetItem { entry, served: Some(served) };
                 let items = entries.into_iter().map(item).collect();
                 Ok(Answer::BatchGet(v1::BatchGetResponse { items }))
             }
-            Task::Write { request, answer } => {
+            ShardOp::UnroutedWrite { request, answer } => {
                 self.parts.gate.check(plan.shard, only_deletes(&request))?;
-                let reply = self.write(group, plan.shard, request, deadline, steps);
-                let reply = reply.await.map_err(told)?;
+                let reply = self.write(group, plan.shard, request, deadline, trace);
+                let reply = reply.await.map_err(to_fault)?;
                 let served = self.served(group, Position::default(), true);
-                answer::written(reply, answer, served, map)
+                answer::write_response(reply, answer, served, map)
             }
-            _ => Box::pin(self.serve_rarer(map, group, plan, call, steps)).await,
+            _ => Box::pin(self.serve_uncommon(map, group, plan, call, trace)).await,
         }
     }
 
     /// Serves the less common request types, in a separate boxed future: see [`Router::execute`].
-    async fn serve_rarer(
+    async fn serve_uncommon(
         &self,
         map: &ShardMap,
         group: &Group,
-        plan: Plan,
-        call: &Call,
-        steps: &mut Steps,
+        plan: ShardRequest,
+        call: &RequestContext,
+        trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
         let (began, deadline) = (Instant::now(), call.deadline);
-        let told = |refusal: Refusal| self.refused(map, plan.shard, group, refusal);
+        let to_fault = |refusal: ServeError| self.refused(map, plan.shard, group, refusal);
         match plan.task {
-            Task::Get(_) | Task::BatchGet(_) | Task::Write { .. } => {
+            ShardOp::Get(_) | ShardOp::BatchGet(_) | ShardOp::UnroutedWrite { .. } => {
                 unreachable!("handled by the caller")
             }
-            Task::DeleteRange(spec) => {
+            ShardOp::DeleteRange(spec) => {
                 self.parts.gate.check(plan.shard, true)?;
-                let next = range::step(group, &spec, plan.epoch, deadline).await.map_err(told)?;
-                steps.add(Step::Read, began.elapsed());
+                let next =
+                    range::step(group, &spec, plan.epoch, deadline).await.map_err(to_fault)?;
+                trace.add(TraceStep::Read, began.elapsed());
                 let reply = match next {
-                    range::Step::Decided(reply) => reply,
-                    range::Step::Propose(request) => {
-                        let reply = self.write(group, plan.shard, request, deadline, steps);
-                        reply.await.map_err(told)?
+                    range::PreparedStep::Decided(reply) => reply,
+                    range::PreparedStep::Propose(request) => {
+                        let reply = self.write(group, plan.shard, request, deadline, trace);
+                        reply.await.map_err(to_fault)?
                     }
                 };
                 let served = self.served(group, Position::default(), true);
                 answer::range_deleted(reply, &spec, served, map)
             }
-            Task::Page(spec) => {
+            ShardOp::Page(spec) => {
                 let page =
                     page::read_page(group, &spec, None, plan.epoch, plan.position, deadline).await;
-                let (page, at) = page.map_err(told)?;
+                let (page, at) = page.map_err(to_fault)?;
                 self.parts.loads.count(plan.shard, PageSpec::keys(&page), 0);
                 self.stages.observe(Stage::Read, began.elapsed());
-                steps.add(Step::Read, began.elapsed());
+                trace.add(TraceStep::Read, began.elapsed());
                 Ok(Answer::Scan(spec.response(page, self.served(group, at, group.leads()))))
             }
-            Task::Fix(spec) => {
+            ShardOp::Fix(spec) => {
                 let fixed = page::fix_version(group, &spec, plan.epoch, deadline).await;
-                let (fixed, page, at) = fixed.map_err(told)?;
+                let (fixed, page, at) = fixed.map_err(to_fault)?;
                 let served = self.served(group, at, group.leads());
                 let page = spec.page.zip(page).map(|(spec, page)| {
                     self.parts.loads.count(plan.shard, PageSpec::keys(&page), 0);
                     Box::new(spec.response(page, served))
                 });
                 self.stages.observe(Stage::Read, began.elapsed());
-                steps.add(Step::Read, began.elapsed());
+                trace.add(TraceStep::Read, began.elapsed());
                 let served = Some(served);
                 Ok(Answer::FixVersion(v1::FixVersionResponse { served, page, ..fixed }))
             }
-            Task::Pin { version, until_ms } => {
+            ShardOp::Pin { version, until_ms } => {
                 let pin = Pin { keyspace: plan.keyspace.0, version, until_ms };
                 let until_ms = pin::pin_version(group, pin, plan.epoch, deadline).await;
-                let until_ms = until_ms.map_err(told)?;
+                let until_ms = until_ms.map_err(to_fault)?;
                 let served = Some(self.served(group, Position::default(), true));
                 Ok(Answer::PinVersion(v1::PinVersionResponse { until_ms, served }))
             }
@@ -131,14 +132,14 @@ impl Router {
         &self,
         group: &Group,
         shard: ShardId,
-        request: command::Request,
+        request: command::Write,
         deadline: Instant,
-        steps: &mut Steps,
-    ) -> Result<Reply, Refusal> {
+        trace: &mut RequestTrace,
+    ) -> Result<Reply, ServeError> {
         self.parts.loads.count(shard, 0, request.operations.len() as u64);
         let written = group.write(request, deadline).await?;
-        steps.add(Step::Queue, written.queued);
-        steps.add(Step::Replicate, written.replicated);
+        trace.add(TraceStep::Queue, written.queued);
+        trace.add(TraceStep::Replicate, written.replicated);
         Ok(written.reply)
     }
 
@@ -149,7 +150,7 @@ impl Router {
         keyspace: KeyspaceId,
         lookup: &Lookup,
         deadline: Instant,
-    ) -> Result<(Vec<Option<v1::Entry>>, v1::Served), Refusal> {
+    ) -> Result<(Vec<Option<v1::Entry>>, v1::Served), ServeError> {
         let (began, now_ms) = (Instant::now(), self.now_ms());
         // Do not evaluate expiry with a clock that is out of bounds. The group clock can only be
         // behind.
@@ -163,7 +164,7 @@ impl Router {
             Some(age) => u64::try_from(age.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX),
             None => {
                 match lookup.freshness {
-                    Freshness::Any => self.reads.count(ReadServed::Any, 1),
+                    ReadConsistency::Any => self.reads.count(ReadServed::Any, 1),
                     _ => self.reads.count(ReadServed::Session, 1),
                 }
                 // This replica may lack any write acknowledged after its group clock.
@@ -176,23 +177,23 @@ impl Router {
     }
 
     /// Converts a local replica's error, adding its leader hint.
-    fn refused(&self, map: &ShardMap, shard: ShardId, group: &Group, refusal: Refusal) -> Fault {
+    fn refused(&self, map: &ShardMap, shard: ShardId, group: &Group, refusal: ServeError) -> Fault {
         let leader = leader_in(&group.status()).filter(|leader| leader.node != self.parts.node);
         let refused = refusal.fault(Some(map), shard, leader);
         if group.leads() { refused } else { defer_to_leader(Some(map), shard, refused) }
     }
 
     /// Returns whether this node leads the shard but cannot reach a quorum.
-    pub(super) fn leads_in_vain(&self, shard: Option<ShardId>) -> bool {
+    pub(super) fn leads_without_quorum(&self, shard: Option<ShardId>) -> bool {
         let group = shard.and_then(|shard| self.parts.host.group(shard));
-        group.is_some_and(|group| group.leads_in_vain())
+        group.is_some_and(|group| group.leads_without_quorum())
     }
 
     /// Finalizes an error: if retries found no leader, `NOT_LEADER` becomes `NO_QUORUM`.
-    pub(super) fn told(&self, fault: Fault, looked: bool) -> Fault {
+    pub(super) fn final_error(&self, fault: Fault, retried: bool) -> Fault {
         let nowhere = fault.reason == Reason::NotLeader && fault::leader_of(&fault).is_none();
         match fault.number(metadata::SHARD) {
-            Some(shard) if nowhere && looked => {
+            Some(shard) if nowhere && retried => {
                 let map = self.parts.map.current();
                 fault::no_quorum(map.as_deref(), ShardId(shard)).with_outcome(fault.outcome)
             }
@@ -224,11 +225,11 @@ fn defer_to_leader(map: Option<&ShardMap>, shard: ShardId, refused: Fault) -> Fa
     if !matches!(refused.reason, Reason::Corruption | Reason::Internal) {
         return refused;
     }
-    let elsewhere = fault::of_group(map, shard, None, GroupError::TooStale);
+    let elsewhere = fault::from_group(map, shard, None, GroupError::TooStale);
     Fault { message: refused.message, ..elsewhere }
 }
 
-fn only_deletes(request: &command::Request) -> bool {
+fn only_deletes(request: &command::Write) -> bool {
     let deletes = |change: &Change| matches!(change, Change::Delete | Change::Check);
     request.operations.iter().all(|operation| deletes(&operation.change))
 }
@@ -239,12 +240,12 @@ mod tests {
 
     #[test]
     fn storage_failure_on_a_follower_is_retried_on_the_leader() {
-        let reason = |refusal: Refusal| {
+        let reason = |refusal: ServeError| {
             let refused = refusal.fault(None, ShardId(1), None);
             defer_to_leader(None, ShardId(1), refused).reason
         };
         assert_eq!(reason(GroupError::Storage("EMFILE".into()).into()), Reason::TooStale);
         assert_eq!(reason(Fault::new(Reason::Corruption, "checksum").into()), Reason::TooStale);
-        assert_eq!(reason(Refusal::Gone { oldest: 7 }), Reason::VersionGone);
+        assert_eq!(reason(ServeError::Gone { oldest: 7 }), Reason::VersionGone);
     }
 }

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_out_is_told_with_the_next_line() {
+    fn suppressed_count_is_reported_with_the_next_line() {
         let (log, now) = (SlowLog::default(), Instant::now());
         for _ in 0..LINES_MAX {
             assert_eq!(log.take_line(now), Some(0));

@@ -10,7 +10,7 @@ const KEPT_MAX: usize = 12;
 
 /// One timed step of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum TraceStep {
     /// A write waited in its shard's queue.
     Queue,
     /// Its entry was synced by a majority, and applied.
@@ -27,14 +27,14 @@ pub(crate) enum Step {
 
 /// The steps of one request.
 #[derive(Default)]
-pub(crate) struct Steps {
-    steps: Vec<(Step, Duration)>,
+pub(crate) struct RequestTrace {
+    steps: Vec<(TraceStep, Duration)>,
     dropped: usize,
 }
 
-impl Steps {
+impl RequestTrace {
     /// Records a completed step.
-    pub(crate) fn add(&mut self, step: Step, took: Duration) {
+    pub(crate) fn add(&mut self, step: TraceStep, took: Duration) {
         if self.steps.len() == KEPT_MAX {
             self.steps.remove(0);
             self.dropped += 1;
@@ -43,7 +43,7 @@ impl Steps {
     }
 }
 
-impl fmt::Display for Steps {
+impl fmt::Display for RequestTrace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.dropped > 0 {
             write!(f, "{} earlier, ", self.dropped)?;
@@ -52,12 +52,12 @@ impl fmt::Display for Steps {
             let comma = if at > 0 { ", " } else { "" };
             let ms = took.as_secs_f64() * 1e3;
             match step {
-                Step::Queue => write!(f, "{comma}queue {ms:.1} ms")?,
-                Step::Replicate => write!(f, "{comma}replicate {ms:.1} ms")?,
-                Step::Read => write!(f, "{comma}read {ms:.1} ms")?,
-                Step::Tried => write!(f, "{comma}tried {ms:.1} ms")?,
-                Step::Forward(node) => write!(f, "{comma}forwarded to n{node} {ms:.1} ms")?,
-                Step::Pause => write!(f, "{comma}pause {ms:.1} ms")?,
+                TraceStep::Queue => write!(f, "{comma}queue {ms:.1} ms")?,
+                TraceStep::Replicate => write!(f, "{comma}replicate {ms:.1} ms")?,
+                TraceStep::Read => write!(f, "{comma}read {ms:.1} ms")?,
+                TraceStep::Tried => write!(f, "{comma}tried {ms:.1} ms")?,
+                TraceStep::Forward(node) => write!(f, "{comma}forwarded to n{node} {ms:.1} ms")?,
+                TraceStep::Pause => write!(f, "{comma}pause {ms:.1} ms")?,
             }
         }
         Ok(())
@@ -69,13 +69,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_steps_are_told_in_order() {
-        let mut steps = Steps::default();
-        steps.add(Step::Forward(NodeId(3)), Duration::from_micros(2_500));
-        steps.add(Step::Queue, Duration::from_millis(1));
+    fn last_steps_are_shown_in_order() {
+        let mut steps = RequestTrace::default();
+        steps.add(TraceStep::Forward(NodeId(3)), Duration::from_micros(2_500));
+        steps.add(TraceStep::Queue, Duration::from_millis(1));
         assert_eq!(steps.to_string(), "forwarded to n3 2.5 ms, queue 1.0 ms");
         for _ in 0..KEPT_MAX {
-            steps.add(Step::Pause, Duration::from_millis(20));
+            steps.add(TraceStep::Pause, Duration::from_millis(20));
         }
         let text = steps.to_string();
         assert!(text.starts_with("2 earlier, pause 20.0 ms, pause"), "{text}");

@@ -14,19 +14,19 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Scan;
-use crate::admission::Call;
+use crate::admission::RequestContext;
 use crate::router::Router;
 
 /// Idle time after which a scan drops prefetched data. Longer than any client round trip, so an
 /// active reader never waits for a reread.
-pub const REST_AFTER: Duration = Duration::from_secs(1);
+pub const RELEASE_AFTER: Duration = Duration::from_secs(1);
 /// Idle time after which a scan ends and frees its scarce slot. Far longer than a live reader
 /// pauses, and half of a pin's maximum lifetime, so a prompt resume still finds its version.
 pub const IDLE_MAX: Duration = Duration::from_secs(300);
 /// Interval for checking whether the version needs a pin; short relative to any retention.
-const PIN_LOOK: Duration = Duration::from_secs(1);
+const PIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for pinning. A shard in an election is retried at the next check.
-const PIN_MAX: Duration = Duration::from_secs(5);
+const PIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pins that one scan holds on its shards.
 pub trait Pins: Send {
@@ -38,18 +38,18 @@ pub trait Pins: Send {
         shards: &'a [v1::Route],
         keyspace: &'a str,
         version: u64,
-        call: &'a Call,
+        call: &'a RequestContext,
     ) -> BoxFuture<'a, Result<(), Fault>>;
 }
 
 /// Factory for a scan's initial pin state.
-pub type NewPins = Arc<dyn Fn() -> Box<dyn Pins> + Send + Sync>;
+pub type PinsFactory = Arc<dyn Fn() -> Box<dyn Pins> + Send + Sync>;
 
-type Paged = Result<Option<v1::ScanResponse>, Fault>;
+type PageResult = Result<Option<v1::ScanResponse>, Fault>;
 
 /// The reader's handle to a scan. Dropping it ends the scan.
-pub struct Pages {
-    asks: mpsc::Sender<oneshot::Sender<Paged>>,
+pub struct ScanStream {
+    asks: mpsc::Sender<oneshot::Sender<PageResult>>,
     /// The error with which the task ended the scan, if it did.
     ended: oneshot::Receiver<Fault>,
     over: bool,
@@ -57,14 +57,14 @@ pub struct Pages {
 
 /// Starts a scan's task. Without `pins`, a scan that outlives its keyspace's retention fails with
 /// `VERSION_GONE`. A scan idle for [`IDLE_MAX`] fails with `OVERLOADED` and can be resumed.
-pub fn open(scan: Scan, exec: &dyn Exec, pins: Option<NewPins>) -> Pages {
+pub fn open(scan: Scan, exec: &dyn Exec, pins: Option<PinsFactory>) -> ScanStream {
     let (asks, asked) = mpsc::channel(1);
     let (end, ended) = oneshot::channel();
     exec.spawn("scan", Box::pin(run(scan, Reader { asked, end }, pins)));
-    Pages { asks, ended, over: false }
+    ScanStream { asks, ended, over: false }
 }
 
-impl Pages {
+impl ScanStream {
     /// Returns the next page; `None` after the last page or an error.
     pub async fn next(&mut self) -> Result<Option<v1::ScanResponse>, Fault> {
         if self.over {
@@ -84,17 +84,17 @@ impl Pages {
 }
 
 /// Returns whether this result ends the stream.
-fn is_last(page: &Paged) -> bool {
+fn is_last(page: &PageResult) -> bool {
     !matches!(page, Ok(Some(page)) if !page.done)
 }
 
 /// The task's channels to the reader.
 struct Reader {
-    asked: mpsc::Receiver<oneshot::Sender<Paged>>,
+    asked: mpsc::Receiver<oneshot::Sender<PageResult>>,
     end: oneshot::Sender<Fault>,
 }
 
-async fn run(scan: Scan, reader: Reader, pins: Option<NewPins>) {
+async fn run(scan: Scan, reader: Reader, pins: Option<PinsFactory>) {
     let Some(pins) = pins.filter(|_| scan.pinnable()) else {
         return serve(scan, reader).await;
     };
@@ -113,23 +113,23 @@ async fn serve(mut scan: Scan, Reader { mut asked, mut end }: Reader) {
     loop {
         if in_a_row > 1 {
             let made = tokio::select! {
-                made = timeout(REST_AFTER, scan.read_ahead()) => made.unwrap_or(false),
+                made = timeout(RELEASE_AFTER, scan.read_ahead()) => made.unwrap_or(false),
                 () = end.closed() => return,
             };
             if !made {
-                scan.rest();
+                scan.release();
                 in_a_row = 0;
             }
         }
         let since = Instant::now();
-        let answer = match timeout_at(since + REST_AFTER, asked.recv()).await {
+        let answer = match timeout_at(since + RELEASE_AFTER, asked.recv()).await {
             Ok(answer) => answer,
             Err(_) => {
-                scan.rest();
+                scan.release();
                 in_a_row = 0;
                 let Ok(answer) = timeout_at(since + IDLE_MAX, asked.recv()).await else {
                     // The reader may be gone by now.
-                    let _ = end.send(left_alone());
+                    let _ = end.send(idle_timeout());
                     return;
                 };
                 answer
@@ -150,7 +150,7 @@ async fn serve(mut scan: Scan, Reader { mut asked, mut end }: Reader) {
 }
 
 /// Builds the error for a reader that returns too late. Clients resume automatically.
-fn left_alone() -> Fault {
+fn idle_timeout() -> Fault {
     let message = format!(
         "the scan was closed after {} s without a read: continue with the resume token of \
          the last page",
@@ -165,16 +165,16 @@ async fn keep_pinned(
     router: Arc<Router>,
     keyspace: String,
     versions: watch::Receiver<Option<u64>>,
-    new: NewPins,
+    new: PinsFactory,
 ) {
     let mut pins = new();
     loop {
-        tokio::time::sleep(PIN_LOOK).await;
+        tokio::time::sleep(PIN_CHECK_INTERVAL).await;
         let version = *versions.borrow();
         let (Some(version), Ok(map)) = (version, router.current_map()) else { continue };
         let route = |shard: &Shard| v1::Route { shard: shard.id.0, shard_epoch: shard.epoch.0 };
         let shards: Vec<v1::Route> = map.shards().iter().map(route).collect();
-        let call = Call::own(PIN_MAX);
+        let call = RequestContext::internal(PIN_TIMEOUT);
         let Err(fault) = pins.keep(&router, &shards, &keyspace, version, &call).await else {
             continue;
         };

@@ -16,10 +16,10 @@ use coracle_raft::history::{HISTORY_MS_MIN, PIN_MS_MAX};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use crate::admission::Call;
+use crate::admission::RequestContext;
 use crate::router::{Router, mismatched};
-use crate::scan::pages::{NewPins, Pins};
-use crate::versions::ASKED_AT_A_TIME;
+use crate::scan::pages::{Pins, PinsFactory};
+use crate::versions::FAN_OUT_MAX;
 
 /// Requested duration of a pin.
 const PIN_MS: u64 = 60_000;
@@ -29,25 +29,25 @@ const RENEW_MS: u64 = 30_000;
 /// maximum clock difference.
 const MARGIN_MS: u64 = 1_000;
 /// Retry delay after a failed pin.
-const AGAIN_MS: u64 = 1_000;
+const RETRY_MS: u64 = 1_000;
 
 /// Pin state of a multi-shard scan.
 #[derive(Debug, Default)]
-struct Hold {
+struct PinState {
     /// Earliest pin expiry across the shards; 0 if not pinned.
     until_ms: u64,
     /// Earliest time of the next attempt.
     not_before_ms: u64,
 }
 
-impl Hold {
+impl PinState {
     /// Returns whether a pin or renewal is due. `now_ms` is the node's time, `history_ms` the
     /// keyspace's current retention.
     fn is_due(&self, version: u64, history_ms: u64, now_ms: u64) -> bool {
-        let born_ms = HybridTime(version).ms();
+        let version_ms = HybridTime(version).ms();
         let half_ms = history_ms.max(HISTORY_MS_MIN) / 2;
         now_ms >= self.not_before_ms
-            && now_ms >= born_ms.saturating_add(half_ms)
+            && now_ms >= version_ms.saturating_add(half_ms)
             && now_ms.saturating_add(RENEW_MS) >= self.until_ms
             && self.until_ms < last_ms(version)
     }
@@ -55,13 +55,13 @@ impl Hold {
     /// Pins a keyspace's version on `shards` if that is due. `VERSION_GONE` means that the scan
     /// cannot continue; on `STALE_ROUTE` the caller starts over with new pin state. Other errors
     /// are retried shortly while the scan continues.
-    async fn keep_on(
+    async fn renew(
         &mut self,
         router: &Arc<Router>,
         shards: &[v1::Route],
         keyspace: &str,
         version: u64,
-        call: &Call,
+        call: &RequestContext,
     ) -> Result<(), Fault> {
         let map = router.current_map()?;
         let history_ms = map.keyspace(keyspace).map_or(0, |keyspace| keyspace.history_ms);
@@ -84,7 +84,7 @@ impl Hold {
                 }
             }
         };
-        let asked = stream::iter(shards.iter().copied().map(pin)).buffer_unordered(ASKED_AT_A_TIME);
+        let asked = stream::iter(shards.iter().copied().map(pin)).buffer_unordered(FAN_OUT_MAX);
         let held =
             asked.try_fold(u64::MAX, |least, until_ms| async move { Ok(least.min(until_ms)) });
         match held.await {
@@ -94,7 +94,7 @@ impl Hold {
             }
             Err(fault) => {
                 tracing::debug!(%fault, "failed to pin a scan's version");
-                self.not_before_ms = now_ms + AGAIN_MS;
+                self.not_before_ms = now_ms + RETRY_MS;
             }
         }
         Ok(())
@@ -102,20 +102,20 @@ impl Hold {
 }
 
 /// Returns the factory that gives each scan its own pin state.
-pub fn pins() -> NewPins {
-    Arc::new(|| Box::new(Hold::default()))
+pub fn pins() -> PinsFactory {
+    Arc::new(|| Box::new(PinState::default()))
 }
 
-impl Pins for Hold {
+impl Pins for PinState {
     fn keep<'a>(
         &'a mut self,
         router: &'a Arc<Router>,
         shards: &'a [v1::Route],
         keyspace: &'a str,
         version: u64,
-        call: &'a Call,
+        call: &'a RequestContext,
     ) -> BoxFuture<'a, Result<(), Fault>> {
-        Box::pin(self.keep_on(router, shards, keyspace, version, call))
+        Box::pin(self.renew(router, shards, keyspace, version, call))
     }
 }
 
@@ -128,27 +128,27 @@ fn last_ms(version: u64) -> u64 {
 mod tests {
     use super::*;
 
-    const BORN_MS: u64 = 1_000_000;
+    const VERSION_MS: u64 = 1_000_000;
 
-    fn due_from(hold: &Hold, history_ms: u64) -> Option<u64> {
-        let version = HybridTime::at_ms(BORN_MS).0;
-        (0..800_000).find(|age_ms| hold.is_due(version, history_ms, BORN_MS + age_ms))
+    fn due_from(state: &PinState, history_ms: u64) -> Option<u64> {
+        let version = HybridTime::at_ms(VERSION_MS).0;
+        (0..800_000).find(|age_ms| state.is_due(version, history_ms, VERSION_MS + age_ms))
     }
 
     #[test]
     fn version_is_pinned_at_half_of_its_history() {
-        let hold = Hold::default();
-        assert_eq!(due_from(&hold, 60_000), Some(30_000));
-        assert_eq!(due_from(&hold, 0), Some(HISTORY_MS_MIN / 2));
+        let state = PinState::default();
+        assert_eq!(due_from(&state, 60_000), Some(30_000));
+        assert_eq!(due_from(&state, 0), Some(HISTORY_MS_MIN / 2));
     }
 
     #[test]
     fn pin_is_renewed_before_it_ends_and_not_beyond_the_last() {
-        let mut hold = Hold { until_ms: BORN_MS + 100_000, ..Hold::default() };
-        assert_eq!(due_from(&hold, 60_000), Some(100_000 - RENEW_MS));
-        hold.not_before_ms = BORN_MS + 90_000;
-        assert_eq!(due_from(&hold, 60_000), Some(90_000));
-        hold.until_ms = BORN_MS + PIN_MS_MAX - MARGIN_MS;
-        assert_eq!(due_from(&hold, 60_000), None);
+        let mut state = PinState { until_ms: VERSION_MS + 100_000, ..PinState::default() };
+        assert_eq!(due_from(&state, 60_000), Some(100_000 - RENEW_MS));
+        state.not_before_ms = VERSION_MS + 90_000;
+        assert_eq!(due_from(&state, 60_000), Some(90_000));
+        state.until_ms = VERSION_MS + PIN_MS_MAX - MARGIN_MS;
+        assert_eq!(due_from(&state, 60_000), None);
     }
 }

@@ -13,7 +13,7 @@ use coracle_proto::v1;
 use coracle_proto::v1::admin_service_server::AdminService;
 use coracle_raft::error::GroupError;
 use coracle_raft::host::Host;
-use coracle_raft::leadership::Standing;
+use coracle_raft::leadership::RaftRole;
 use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -99,14 +99,14 @@ impl AdminService for Admin {
         let asked = request.into_inner();
         let shard = ShardId(asked.shard);
         let host = self.0.host().ok_or_else(not_initialized)?;
-        let group = host.group(shard).ok_or_else(|| not_here(shard))?;
-        if group.status().state != Standing::Leader {
+        let group = host.group(shard).ok_or_else(|| no_local_replica(shard))?;
+        if group.status().state != RaftRole::Leader {
             let message =
                 format!("this node does not lead shard {shard}: send the request to its leader");
             return Err(Fault::new(Reason::NotLeader, message).into());
         }
         let to = (asked.to_node != 0).then_some(NodeId(asked.to_node));
-        let handed = group.hand_over(to, Instant::now() + TRANSFER_TIMEOUT).await;
+        let handed = group.transfer_leadership(to, Instant::now() + TRANSFER_TIMEOUT).await;
         let leader = handed.map_err(|error| {
             let message = format!("leadership transfer of shard {shard} failed: {error}");
             Fault::new(Reason::Conflict, message)
@@ -120,7 +120,7 @@ impl AdminService for Admin {
     ) -> Result<Response<v1::CompactShardResponse>, Status> {
         let shard = ShardId(request.into_inner().shard);
         let host = self.0.host().ok_or_else(not_initialized)?;
-        let group = host.group(shard).ok_or_else(|| not_here(shard))?;
+        let group = host.group(shard).ok_or_else(|| no_local_replica(shard))?;
         let reclaimed = host.reclaim(group).await.map_err(|error| match error {
             GroupError::Overloaded { retry_after } => {
                 let message = "this node is compacting a shard already";
@@ -258,7 +258,7 @@ pub(crate) fn not_initialized() -> Fault {
     Fault::new(Reason::NotInitialized, message).with_outcome(Outcome::NotApplied)
 }
 
-fn not_here(shard: ShardId) -> Fault {
+fn no_local_replica(shard: ShardId) -> Fault {
     Fault::new(Reason::UnknownShard, format!("shard {shard} has no replica on this node"))
 }
 

@@ -16,9 +16,9 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use crate::admission::Call;
+use crate::admission::RequestContext;
 use crate::router::Router;
-use crate::service::ending::Ending;
+use crate::service::ending::CloseSignal;
 
 /// Changes the cluster's keyspaces.
 pub trait Keyspaces: Send + Sync + 'static {
@@ -27,7 +27,7 @@ pub trait Keyspaces: Send + Sync + 'static {
     fn create(
         &self,
         request: v1::CreateKeyspaceRequest,
-        call: Call,
+        call: RequestContext,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>>;
 
     /// Updates a keyspace from a validated request. Succeeds if nothing changes. With
@@ -35,7 +35,7 @@ pub trait Keyspaces: Send + Sync + 'static {
     fn update(
         &self,
         request: v1::UpdateKeyspaceRequest,
-        call: Call,
+        call: RequestContext,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>>;
 
     /// Deletes a keyspace from a validated request. Succeeds if it is already deleted and the
@@ -43,42 +43,42 @@ pub trait Keyspaces: Send + Sync + 'static {
     fn delete(
         &self,
         request: v1::DeleteKeyspaceRequest,
-        call: Call,
+        call: RequestContext,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>>;
 }
 
 /// The cluster service of a node.
 #[derive(Clone)]
-pub struct ClusterFacts {
+pub struct ClusterApi {
     router: Arc<Router>,
     keyspaces: Arc<dyn Keyspaces>,
 }
 
-impl ClusterFacts {
+impl ClusterApi {
     /// Creates the service on a router's shard map cache.
-    pub fn new(router: Arc<Router>, keyspaces: Arc<dyn Keyspaces>) -> ClusterFacts {
-        ClusterFacts { router, keyspaces }
+    pub fn new(router: Arc<Router>, keyspaces: Arc<dyn Keyspaces>) -> ClusterApi {
+        ClusterApi { router, keyspaces }
     }
 
     fn map(&self) -> Result<v1::ShardMap, Fault> {
-        Ok(timed(&self.router, &*self.router.current_map()?))
+        Ok(with_server_time(&self.router, &*self.router.current_map()?))
     }
 }
 
 #[tonic::async_trait]
-impl ClusterService for ClusterFacts {
+impl ClusterService for ClusterApi {
     type WatchMapStream = BoxStream<'static, Result<v1::WatchMapResponse, Status>>;
 
     async fn watch_map(
         &self,
         request: Request<v1::WatchMapRequest>,
     ) -> Result<Response<Self::WatchMapStream>, Status> {
-        let ending = Ending::of(&request, self.router.admission().ending());
+        let ending = CloseSignal::of(&request, self.router.admission().ending());
         let (router, from_epoch) = (self.router.clone(), request.into_inner().from_epoch);
-        let follower = Follower { changes: router.map().watch(), router, from_epoch, sent: None };
-        let maps = stream::unfold(follower, |mut follower| async move {
-            let map = follower.next().await?;
-            Some((Ok(v1::WatchMapResponse { map: Some(map) }), follower))
+        let watcher = MapWatcher { changes: router.map().watch(), router, from_epoch, sent: None };
+        let maps = stream::unfold(watcher, |mut watcher| async move {
+            let map = watcher.next().await?;
+            Some((Ok(v1::WatchMapResponse { map: Some(map) }), watcher))
         });
         Ok(Response::new(maps.take_until(ending.cancelled_owned()).boxed()))
     }
@@ -105,7 +105,7 @@ impl ClusterService for ClusterFacts {
         &self,
         request: Request<v1::CreateKeyspaceRequest>,
     ) -> Result<Response<v1::CreateKeyspaceResponse>, Status> {
-        let call = Call::from_metadata(request.metadata())?;
+        let call = RequestContext::from_metadata(request.metadata())?;
         let request = request.into_inner();
         check(&request)?;
         self.router.current_map()?;
@@ -118,7 +118,7 @@ impl ClusterService for ClusterFacts {
         &self,
         request: Request<v1::UpdateKeyspaceRequest>,
     ) -> Result<Response<v1::UpdateKeyspaceResponse>, Status> {
-        let call = Call::from_metadata(request.metadata())?;
+        let call = RequestContext::from_metadata(request.metadata())?;
         let request = request.into_inner();
         check_update(&request)?;
         self.router.current_map()?;
@@ -131,7 +131,7 @@ impl ClusterService for ClusterFacts {
         &self,
         request: Request<v1::DeleteKeyspaceRequest>,
     ) -> Result<Response<v1::DeleteKeyspaceResponse>, Status> {
-        let call = Call::from_metadata(request.metadata())?;
+        let call = RequestContext::from_metadata(request.metadata())?;
         let request = request.into_inner();
         check_delete(&request)?;
         self.router.current_map()?;
@@ -142,7 +142,7 @@ impl ClusterService for ClusterFacts {
 }
 
 /// One subscriber to the shard map.
-struct Follower {
+struct MapWatcher {
     router: Arc<Router>,
     changes: watch::Receiver<u64>,
     from_epoch: u64,
@@ -150,7 +150,7 @@ struct Follower {
     sent: Option<Arc<ShardMap>>,
 }
 
-impl Follower {
+impl MapWatcher {
     /// Returns the first map after `from_epoch`, then each changed map. Changes between two calls
     /// are coalesced.
     async fn next(&mut self) -> Option<v1::ShardMap> {
@@ -164,7 +164,7 @@ impl Follower {
                 // From now on, leader changes within the subscriber's epoch are sent too.
                 self.sent = Some(map.clone());
                 if wanted {
-                    return Some(timed(&self.router, &map));
+                    return Some(with_server_time(&self.router, &map));
                 }
             }
             self.changes.changed().await.ok()?;
@@ -174,7 +174,7 @@ impl Follower {
 
 /// Converts the map to wire format and adds cluster time, which a client needs for its first
 /// request ids.
-fn timed(router: &Router, map: &ShardMap) -> v1::ShardMap {
+fn with_server_time(router: &Router, map: &ShardMap) -> v1::ShardMap {
     v1::ShardMap { server_time_ms: router.now_ms(), ..map.to_proto() }
 }
 

@@ -7,12 +7,12 @@ use tonic::Request;
 /// Token that is cancelled when a request's connection must close, on shutdown or at its age limit.
 /// The listener attaches it to each request.
 #[derive(Clone, Debug, Default)]
-pub struct Ending(pub CancellationToken);
+pub struct CloseSignal(pub CancellationToken);
 
-impl Ending {
+impl CloseSignal {
     /// Returns the token of the request's connection, or `otherwise` if none is attached.
     pub fn of<T>(request: &Request<T>, otherwise: &CancellationToken) -> CancellationToken {
-        let told = request.extensions().get::<Ending>();
-        told.map_or(otherwise, |ending| &ending.0).clone()
+        let attached = request.extensions().get::<CloseSignal>();
+        attached.map_or(otherwise, |ending| &ending.0).clone()
     }
 }

@@ -18,7 +18,7 @@ const READINESS: &str = "readiness";
 
 /// Health status of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Condition {
+pub struct HealthStatus {
     /// Whether the process works. Stays true during quorum loss, a full disk or log replay, since a
     /// restart would not help.
     pub alive: bool,
@@ -37,13 +37,13 @@ impl Health {
     pub async fn new() -> (Health, HealthServer<impl HealthApi>) {
         let (reporter, server) = health_reporter();
         let health = Health(reporter);
-        health.set(Condition { alive: true, ready: false, stopping: false }).await;
+        health.set(HealthStatus { alive: true, ready: false, stopping: false }).await;
         (health, server)
     }
 
     /// Publishes a new status.
-    pub async fn set(&self, condition: Condition) {
-        let Condition { alive, ready, stopping } = condition;
+    pub async fn set(&self, condition: HealthStatus) {
+        let HealthStatus { alive, ready, stopping } = condition;
         let ready = ready && !stopping;
         for (service, serving) in [
             (SERVICE_NAME, ready),

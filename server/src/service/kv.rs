@@ -14,12 +14,12 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::admission::Call;
-use crate::delete::{self, DeleteRange, Rounds};
+use crate::admission::RequestContext;
+use crate::delete::{self, DeleteRange, DeleteStream};
 use crate::metrics::{Consistency, Method, Metrics};
 use crate::router::{Router, mismatched};
-use crate::scan::{self, Pages, Scan};
-use crate::service::ending::Ending;
+use crate::scan::{self, Scan, ScanStream};
+use crate::service::ending::CloseSignal;
 use crate::service::pipeline;
 
 /// The data service of a node.
@@ -27,11 +27,11 @@ use crate::service::pipeline;
 pub struct Kv {
     router: Arc<Router>,
     exec: Arc<dyn Exec>,
-    methods: Arc<Methods>,
+    methods: Arc<KvMetrics>,
 }
 
 /// Metric handles per method.
-struct Methods {
+struct KvMetrics {
     get: Arc<Method>,
     batch_get: Arc<Method>,
     put: Arc<Method>,
@@ -41,10 +41,10 @@ struct Methods {
     scan: Arc<Method>,
 }
 
-impl Methods {
-    fn new(metrics: &Metrics) -> Methods {
+impl KvMetrics {
+    fn new(metrics: &Metrics) -> KvMetrics {
         let method = |name| Arc::new(metrics.method(name));
-        Methods {
+        KvMetrics {
             get: method("Get"),
             batch_get: method("BatchGet"),
             put: method("Put"),
@@ -61,7 +61,7 @@ impl Kv {
     /// `MESSAGE_BYTES_MAX`, and responses must pass through
     /// [`counted`](crate::service::unsent::counted).
     pub fn new(router: Arc<Router>, exec: Arc<dyn Exec>) -> Kv {
-        let methods = Arc::new(Methods::new(router.metrics()));
+        let methods = Arc::new(KvMetrics::new(router.metrics()));
         Kv { router, exec, methods }
     }
 
@@ -73,11 +73,12 @@ impl Kv {
         take: impl FnOnce(Answer) -> Option<A>,
     ) -> Result<Response<A>, Status> {
         let size = request.get_ref().encoded_len() as u64;
-        let call = Call::from_metadata(request.metadata());
+        let call = RequestContext::from_metadata(request.metadata());
         let operation = operation(request.into_inner());
-        let counted = Counted::begin(method, consistency_of(&operation), 1);
+        let counted = RequestTimer::begin(method, consistency_of(&operation), 1);
         let served = async {
-            let (answer, _permit) = self.router.admitted(size, Some(operation), &call?).await?;
+            let (answer, _permit) =
+                self.router.admit_and_execute(size, Some(operation), &call?).await?;
             take(answer).ok_or_else(mismatched)
         };
         counted.end(served.await).map(Response::new).map_err(Status::from)
@@ -149,8 +150,8 @@ impl KvService for Kv {
         &self,
         request: Request<v1::DeleteRangeRequest>,
     ) -> Result<Response<Self::DeleteRangeStream>, Status> {
-        let call = Call::from_metadata(request.metadata())?;
-        let counted = Counted::begin(&self.methods.delete_range, Consistency::None, 1);
+        let call = RequestContext::from_metadata(request.metadata())?;
+        let counted = RequestTimer::begin(&self.methods.delete_range, Consistency::None, 1);
         let begun = DeleteRange::begin(self.router.clone(), request.into_inner(), call).await;
         let delete = match begun {
             Ok(delete) => delete,
@@ -163,10 +164,10 @@ impl KvService for Kv {
         &self,
         request: Request<v1::ScanRequest>,
     ) -> Result<Response<Self::ScanStream>, Status> {
-        let call = Call::from_metadata(request.metadata())?;
+        let call = RequestContext::from_metadata(request.metadata())?;
         let request = request.into_inner();
         let counted =
-            Counted::begin(&self.methods.scan, read_consistency(request.read.as_ref()), 1);
+            RequestTimer::begin(&self.methods.scan, read_consistency(request.read.as_ref()), 1);
         let scan = match Scan::begin(self.router.clone(), request, call).await {
             Ok(scan) => scan,
             Err(fault) => return counted.end(Err(fault)).map_err(Status::from),
@@ -179,8 +180,8 @@ impl KvService for Kv {
         &self,
         request: Request<Streaming<v1::PipelineRequests>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
-        let call = Call::from_metadata(request.metadata())?;
-        let ending = Ending::of(&request, self.router.admission().ending());
+        let call = RequestContext::from_metadata(request.metadata())?;
+        let ending = CloseSignal::of(&request, self.router.admission().ending());
         let requests = request.into_inner();
         let answers = pipeline::answers(self.clone(), &*self.exec, requests, call, ending);
         Ok(Response::new(answers))
@@ -194,7 +195,7 @@ impl Kv {
     }
 
     /// Starts measuring a pipelined operation under its unary method's name.
-    pub(crate) fn counted(&self, operation: &Operation) -> Counted {
+    pub(crate) fn counted(&self, operation: &Operation) -> RequestTimer {
         let method = match operation {
             Operation::Get(_) => &self.methods.get,
             Operation::BatchGet(_) => &self.methods.batch_get,
@@ -206,24 +207,24 @@ impl Kv {
                 &self.methods.scan
             }
         };
-        Counted::begin(method, consistency_of(operation), 1)
+        RequestTimer::begin(method, consistency_of(operation), 1)
     }
 
     /// Starts measuring a batch of gets, each of which counts as one request.
-    pub(crate) fn counted_gets(&self, requests: usize) -> Counted {
-        Counted::begin(&self.methods.get, Consistency::Linearizable, requests)
+    pub(crate) fn counted_gets(&self, requests: usize) -> RequestTimer {
+        RequestTimer::begin(&self.methods.get, Consistency::Linearizable, requests)
     }
 }
 
 /// A streamed response whose parts are produced on demand.
-trait Parts: Send + 'static {
+trait PartSource: Send + 'static {
     type Part: Send;
 
     /// Returns the next part, or `None` after the last.
     fn next_part(&mut self) -> impl Future<Output = Result<Option<Self::Part>, Fault>> + Send;
 }
 
-impl Parts for Pages {
+impl PartSource for ScanStream {
     type Part = v1::ScanResponse;
 
     fn next_part(&mut self) -> impl Future<Output = Result<Option<Self::Part>, Fault>> + Send {
@@ -231,7 +232,7 @@ impl Parts for Pages {
     }
 }
 
-impl Parts for Rounds {
+impl PartSource for DeleteStream {
     type Part = v1::DeleteRangeResponse;
 
     fn next_part(&mut self) -> impl Future<Output = Result<Option<Self::Part>, Fault>> + Send {
@@ -240,8 +241,11 @@ impl Parts for Rounds {
 }
 
 /// Turns the parts into a stream that counts as one request.
-fn stream_of<P: Parts>(parts: P, counted: Counted) -> BoxStream<'static, Result<P::Part, Status>> {
-    let next = |state: Option<(P, Counted)>| async move {
+fn stream_of<P: PartSource>(
+    parts: P,
+    counted: RequestTimer,
+) -> BoxStream<'static, Result<P::Part, Status>> {
+    let next = |state: Option<(P, RequestTimer)>| async move {
         let (mut parts, counted) = state?;
         match parts.next_part().await {
             Ok(Some(part)) => Some((Ok(part), Some((parts, counted)))),
@@ -261,7 +265,7 @@ fn stream_of<P: Parts>(parts: P, counted: Counted) -> BoxStream<'static, Result<
 }
 
 /// Metrics guard for one request or batch. Dropping it unfinished records a cancellation.
-pub(crate) struct Counted {
+pub(crate) struct RequestTimer {
     method: Arc<Method>,
     consistency: Consistency,
     requests: usize,
@@ -270,15 +274,15 @@ pub(crate) struct Counted {
     _in_flight: crate::metrics::InFlight,
 }
 
-impl Counted {
-    fn begin(method: &Arc<Method>, consistency: Consistency, requests: usize) -> Counted {
+impl RequestTimer {
+    fn begin(method: &Arc<Method>, consistency: Consistency, requests: usize) -> RequestTimer {
         let (_in_flight, began) = (method.begin(requests), Instant::now());
         let method = method.clone();
-        Counted { method, consistency, requests, began, ended: false, _in_flight }
+        RequestTimer { method, consistency, requests, began, ended: false, _in_flight }
     }
 
     /// Records nothing, because another path serves and counts these requests.
-    pub(crate) fn pass_on(mut self) {
+    pub(crate) fn discard(mut self) {
         self.ended = true;
     }
 
@@ -295,7 +299,7 @@ impl Counted {
     }
 }
 
-impl Drop for Counted {
+impl Drop for RequestTimer {
     fn drop(&mut self) {
         if !self.ended {
             let took = self.began.elapsed();

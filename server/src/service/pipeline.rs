@@ -4,7 +4,7 @@
 //! Operations run even if the caller reads no responses; otherwise an unpolled request would hold
 //! its permit forever. Three limits bound what a caller can hold. Reading stops at
 //! [`PIPELINE_IN_FLIGHT_MAX`] running or unread operations. Unread responses count against the
-//! node's byte budget. A caller that reads nothing for `STOPPED_MAX` loses its stream, even after
+//! node's byte budget. A caller that reads nothing for `UNREAD_TIMEOUT` loses its stream, even after
 //! its last request.
 //!
 //! The queue holds one message of at most [`PIPELINE_IN_FLIGHT_MAX`] operations, which count
@@ -33,24 +33,24 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
-use crate::admission::{Call, Charge, Origin, Permit};
+use crate::admission::{Origin, Permit, RequestContext, Reservation};
 use crate::metrics::Stage;
-use crate::router::{Gets, answer_bytes, pipelined, value_bytes};
+use crate::router::{GetBatch, answer_bytes, pipelined, value_bytes};
 use crate::service::kv::Kv;
 
 /// How long responses may stay unread; all their deadlines have passed by then. The stream then
 /// fails and releases its resources.
-const STOPPED_MAX: Duration = DEADLINE_MAX;
+const UNREAD_TIMEOUT: Duration = DEADLINE_MAX;
 
 /// Timeout of a get batch, after which each get is served individually. A batch takes longer only
 /// if the shard or one of the gets has a problem.
-const TOGETHER_MS_MAX: u64 = 500;
+const BATCH_TIMEOUT_MS: u64 = 500;
 
 /// How long a closing pipeline waits for an idle moment, so that a sequential caller loses no
 /// request. Requests sent after the close are never read, and the client resends them elsewhere.
-const MOMENT_MAX: Duration = Duration::from_millis(200);
+const IDLE_WAIT_MAX: Duration = Duration::from_millis(200);
 /// Interval for polling for that moment.
-const MOMENT_LOOK: Duration = Duration::from_millis(1);
+const IDLE_POLL: Duration = Duration::from_millis(1);
 
 /// Returns the response stream for `requests`. It ends once all accepted operations are answered
 /// and the input has ended or failed, or `ending` is cancelled.
@@ -58,32 +58,32 @@ pub(crate) fn answers(
     kv: Kv,
     exec: &dyn Exec,
     requests: impl Stream<Item = Result<v1::PipelineRequests, Status>> + Send + 'static,
-    call: Call,
+    call: RequestContext,
     ending: CancellationToken,
 ) -> BoxStream<'static, Result<v1::PipelineResponses, Status>> {
-    let (unread, stop) = (Arc::new(Mutex::new(Unread::default())), CancellationToken::new());
+    let (unread, stop) = (Arc::new(Mutex::new(ResponseQueue::default())), CancellationToken::new());
     let (into, stopped) = (unread.clone(), stop.clone());
-    let carry = async move {
-        stopped.run_until_cancelled(carry(kv, requests, (call, ending), into)).await;
+    let drive = async move {
+        stopped.run_until_cancelled(drive(kv, requests, (call, ending), into)).await;
     };
-    exec.spawn("pipeline", Box::pin(carry));
-    Taken { unread, _stop: stop.drop_guard() }.boxed()
+    exec.spawn("pipeline", Box::pin(drive));
+    ResponseStream { unread, _stop: stop.drop_guard() }.boxed()
 }
 
 /// Serves operations until the input ends or the caller stops reading.
-async fn carry(
+async fn drive(
     kv: Kv,
     requests: impl Stream<Item = Result<v1::PipelineRequests, Status>> + Send + 'static,
-    (call, ending): (Call, CancellationToken),
-    into: Arc<Mutex<Unread>>,
+    (call, ending): (RequestContext, CancellationToken),
+    into: Arc<Mutex<ResponseQueue>>,
 ) {
     let slots = Arc::new(Semaphore::new(PIPELINE_IN_FLIGHT_MAX));
     let of_all = slots.clone();
     let ended = async move {
         ending.cancelled().await;
-        nothing_under_way(&of_all).await;
+        wait_until_idle(&of_all).await;
     };
-    let (ending, broken) = (Ending(into.clone()), into.clone());
+    let (ending, broken) = (EndGuard(into.clone()), into.clone());
     let stages = kv.router().metrics().stages();
     let of_operations = kv.clone();
     let serve = requests
@@ -91,23 +91,23 @@ async fn carry(
         // Stop reading after a stream error, but finish the operations already received.
         .take_while(|request| std::future::ready(request.is_ok()))
         .filter_map(|request| std::future::ready(request.ok()))
-        .take_while(move |together| std::future::ready(is_allowed(together, &broken)))
-        .flat_map(move |together| {
+        .take_while(move |batch| std::future::ready(is_allowed(batch, &broken)))
+        .flat_map(move |batch| {
             let arrived = Instant::now();
-            let turns = taken_on(&of_operations, together, call.origin);
-            stream::iter(turns.into_iter().map(move |turn| (turn, arrived)))
+            let jobs = admit_message(&of_operations, batch, call.origin);
+            stream::iter(jobs.into_iter().map(move |job| (job, arrived)))
         })
-        .then(move |(turn, arrived)| {
-            let slots = slots.clone().acquire_many_owned(turn.operations());
+        .then(move |(job, arrived)| {
+            let slots = slots.clone().acquire_many_owned(job.operations());
             let stages = stages.clone();
             async move {
                 let slots = slots.await.expect("it is never closed");
                 stages.observe(Stage::Admission, arrived.elapsed());
-                (turn, slots)
+                (job, slots)
             }
         })
         // Boxed, because the combinators move each future three times.
-        .map(|(turn, slots)| Box::pin(take_turn(kv.clone(), turn, slots, call, &into)))
+        .map(|(job, slots)| Box::pin(run_job(kv.clone(), job, slots, call, &into)))
         .buffer_unordered(PIPELINE_IN_FLIGHT_MAX)
         .for_each(std::future::ready);
     let served = async {
@@ -118,25 +118,25 @@ async fn carry(
     };
     tokio::select! {
         () = served => {}
-        () = nobody_takes(&into) => {
-            let message = format!("the pipeline's responses were not read for {STOPPED_MAX:?}");
-            into.lock().give_up(Fault::new(Reason::OutcomeUnknown, message));
+        () = reader_stalled(&into) => {
+            let message = format!("the pipeline's responses were not read for {UNREAD_TIMEOUT:?}");
+            into.lock().abort(Fault::new(Reason::OutcomeUnknown, message));
         }
     }
     drop(ending);
 }
 
-/// Waits up to [`MOMENT_MAX`] until all slots are free, that is, every response has been read.
-async fn nothing_under_way(slots: &Semaphore) {
-    let until = Instant::now() + MOMENT_MAX;
+/// Waits up to [`IDLE_WAIT_MAX`] until all slots are free, that is, every response has been read.
+async fn wait_until_idle(slots: &Semaphore) {
+    let until = Instant::now() + IDLE_WAIT_MAX;
     while slots.available_permits() < PIPELINE_IN_FLIGHT_MAX && Instant::now() < until {
-        tokio::time::sleep(MOMENT_LOOK).await;
+        tokio::time::sleep(IDLE_POLL).await;
     }
 }
 
 /// Checks the number of operations in a message. Exceeding the limit fails the stream.
-fn is_allowed(together: &v1::PipelineRequests, into: &Mutex<Unread>) -> bool {
-    let got = together.requests.len();
+fn is_allowed(batch: &v1::PipelineRequests, into: &Mutex<ResponseQueue>) -> bool {
+    let got = batch.requests.len();
     let allowed = got <= PIPELINE_IN_FLIGHT_MAX;
     if !allowed {
         let message =
@@ -147,47 +147,47 @@ fn is_allowed(together: &v1::PipelineRequests, into: &Mutex<Unread>) -> bool {
 }
 
 /// Unit of scheduling: one operation or a batch of gets.
-enum Turn {
-    One(Waiting),
+enum Job {
+    One(QueuedRequest),
     /// A batch of gets with its reservation.
-    Gets(Gets, Vec<v1::PipelineRequest>, Charge),
+    Gets(GetBatch, Vec<v1::PipelineRequest>, Reservation),
 }
 
-impl Turn {
+impl Job {
     fn operations(&self) -> u32 {
         match self {
-            Turn::One(_) => 1,
-            Turn::Gets(_, requests, _) => requests.len() as u32,
+            Job::One(_) => 1,
+            Job::Gets(_, requests, _) => requests.len() as u32,
         }
     }
 }
 
 /// A queued operation with its reservation, or the error that rejected it.
-struct Waiting {
+struct QueuedRequest {
     id: u64,
-    operation: Result<(v1::PipelineRequest, Charge), Fault>,
+    operation: Result<(v1::PipelineRequest, Reservation), Fault>,
 }
 
 /// Admits the operations of a message as far as the byte budget allows.
-fn taken_on(kv: &Kv, together: v1::PipelineRequests, origin: Origin) -> Vec<Turn> {
-    let gathered = kv.router().gather(&together.requests, origin);
-    let mut requests: Vec<_> = together.requests.into_iter().map(Some).collect();
-    let mut turns = Vec::with_capacity(requests.len());
+fn admit_message(kv: &Kv, batch: v1::PipelineRequests, origin: Origin) -> Vec<Job> {
+    let gathered = kv.router().batch_gets(&batch.requests, origin);
+    let mut requests: Vec<_> = batch.requests.into_iter().map(Some).collect();
+    let mut jobs = Vec::with_capacity(requests.len());
     for gets in gathered {
-        let its: Vec<_> = gets.places.iter().filter_map(|place| requests[*place].take()).collect();
-        let mut charge = kv.router().admission().hold(0);
+        let its: Vec<_> = gets.indexes.iter().filter_map(|place| requests[*place].take()).collect();
+        let mut charge = kv.router().admission().account(0);
         match charge.set(its.iter().map(waiting_bytes).sum()) {
-            Ok(()) => turns.push(Turn::Gets(gets, its, charge)),
+            Ok(()) => jobs.push(Job::Gets(gets, its, charge)),
             // Some of them may fit individually.
-            Err(_) => turns.extend(its.into_iter().map(|request| Turn::One(waiting(kv, request)))),
+            Err(_) => jobs.extend(its.into_iter().map(|request| Job::One(waiting(kv, request)))),
         }
     }
-    turns.extend(requests.into_iter().flatten().map(|request| Turn::One(waiting(kv, request))));
-    turns
+    jobs.extend(requests.into_iter().flatten().map(|request| Job::One(waiting(kv, request))));
+    jobs
 }
 
-fn waiting(kv: &Kv, request: v1::PipelineRequest) -> Waiting {
-    let mut charge = kv.router().admission().hold(0);
+fn waiting(kv: &Kv, request: v1::PipelineRequest) -> QueuedRequest {
+    let mut charge = kv.router().admission().account(0);
     let id = request.id;
     let operation = match charge.set(waiting_bytes(&request)) {
         Ok(()) => Ok((request, charge)),
@@ -196,7 +196,7 @@ fn waiting(kv: &Kv, request: v1::PipelineRequest) -> Waiting {
             None => Err(fault),
         },
     };
-    Waiting { id, operation }
+    QueuedRequest { id, operation }
 }
 
 /// Returns the memory that a queued operation uses.
@@ -205,23 +205,23 @@ fn waiting_bytes(request: &v1::PipelineRequest) -> u64 {
 }
 
 /// Serves one unit, and publishes each response as soon as it is ready.
-async fn take_turn(
+async fn run_job(
     kv: Kv,
-    turn: Turn,
+    job: Job,
     mut slots: OwnedSemaphorePermit,
-    call: Call,
-    into: &Mutex<Unread>,
+    call: RequestContext,
+    into: &Mutex<ResponseQueue>,
 ) {
-    let (gets, requests, waited) = match turn {
-        Turn::One(waiting) => {
+    let (gets, requests, waited) = match job {
+        Job::One(waiting) => {
             let finished = answer(kv, waiting, slots, call).await;
             return into.lock().push([finished]);
         }
-        Turn::Gets(gets, requests, waited) => (gets, requests, waited),
+        Job::Gets(gets, requests, waited) => (gets, requests, waited),
     };
     let mut slot = || slots.split(1).expect("one slot per operation");
     let began = Instant::now();
-    let Some(answers) = get_together(&kv, &gets, &requests, waited, call).await else {
+    let Some(answers) = serve_get_batch(&kv, &gets, &requests, waited, call).await else {
         let spent_ms = began.elapsed().as_millis() as u64;
         let alone = requests.into_iter().map(|request| {
             let timeout_ms = timeout_ms(&request).saturating_sub(spent_ms).max(1);
@@ -234,7 +234,7 @@ async fn take_turn(
         }
         return;
     };
-    let finished = requests.iter().zip(answers).map(|(request, (answer, charge))| Finished {
+    let finished = requests.iter().zip(answers).map(|(request, (answer, charge))| ReadyResponse {
         answer: pipelined(request.id, Ok(Answer::Get(answer))),
         _slot: slot(),
         _charge: Some(charge),
@@ -250,29 +250,29 @@ fn timeout_ms(request: &v1::PipelineRequest) -> u64 {
 
 /// Serves a batch of gets and returns each response with its reservation, or `None` if they must be
 /// served individually.
-async fn get_together(
+async fn serve_get_batch(
     kv: &Kv,
-    gets: &Gets,
+    gets: &GetBatch,
     requests: &[v1::PipelineRequest],
-    waited: Charge,
-    call: Call,
-) -> Option<Vec<(v1::GetResponse, Charge)>> {
+    waited: Reservation,
+    call: RequestContext,
+) -> Option<Vec<(v1::GetResponse, Reservation)>> {
     // One slow get must not use up the others' timeouts.
     let shortest_ms = requests.iter().map(timeout_ms).min().unwrap_or(0);
-    let call = call.pipelined((shortest_ms / 2).clamp(1, TOGETHER_MS_MAX));
+    let call = call.pipelined((shortest_ms / 2).clamp(1, BATCH_TIMEOUT_MS));
     let bytes = requests.iter().map(|request| request.encoded_len() as u64).sum();
     let counted = kv.counted_gets(requests.len());
     // The request permit accounts for the bytes from here on.
     drop(waited);
-    let Some((answers, permit)) = kv.router().get_together(gets, bytes, &call).await else {
-        counted.pass_on();
+    let Some((answers, permit)) = kv.router().serve_get_batch(gets, bytes, &call).await else {
+        counted.discard();
         return None;
     };
     // Record the success; the returned value is not needed.
     let _ = counted.end(Ok(()));
     let admission = kv.router().admission();
     let held = |answer: v1::GetResponse| {
-        let charge = admission.hold(value_bytes(&answer.entry) as u64);
+        let charge = admission.account(value_bytes(&answer.entry) as u64);
         (answer, charge)
     };
     let answers = answers.into_iter().map(held).collect();
@@ -280,7 +280,12 @@ async fn get_together(
     Some(answers)
 }
 
-async fn answer(kv: Kv, waiting: Waiting, slot: OwnedSemaphorePermit, call: Call) -> Finished {
+async fn answer(
+    kv: Kv,
+    waiting: QueuedRequest,
+    slot: OwnedSemaphorePermit,
+    call: RequestContext,
+) -> ReadyResponse {
     let mut charge = None;
     let answer = match waiting.operation {
         Ok((request, waited)) => {
@@ -292,22 +297,22 @@ async fn answer(kv: Kv, waiting: Waiting, slot: OwnedSemaphorePermit, call: Call
         }
         Err(fault) => Err(fault),
     };
-    Finished { answer: pipelined(waiting.id, answer), _slot: slot, _charge: charge }
+    ReadyResponse { answer: pipelined(waiting.id, answer), _slot: slot, _charge: charge }
 }
 
 async fn serve_one(
     kv: Kv,
     request: v1::PipelineRequest,
-    waited: Charge,
-    call: Call,
+    waited: Reservation,
+    call: RequestContext,
 ) -> Result<(Answer, Permit), Fault> {
     let size = request.encoded_len() as u64;
-    let call = call.pipelined(request.timeout_ms).needing(request.needs);
+    let call = call.pipelined(request.timeout_ms).with_features(request.needs);
     let operation = request.operation;
     let counted = operation.as_ref().map(|operation| kv.counted(operation));
     // The request permit accounts for the bytes from here on.
     drop(waited);
-    let served = kv.router().admitted(size, operation, &call).await;
+    let served = kv.router().admit_and_execute(size, operation, &call).await;
     match counted {
         Some(counted) => counted.end(served),
         None => served,
@@ -315,18 +320,18 @@ async fn serve_one(
 }
 
 /// A response that the caller has not read yet.
-struct Finished {
+struct ReadyResponse {
     answer: v1::PipelineResponse,
     _slot: OwnedSemaphorePermit,
-    _charge: Option<Charge>,
+    _charge: Option<Reservation>,
 }
 
 /// Queue of a pipeline's unread responses.
 ///
 /// Invariant: `finished` has at most [`PIPELINE_IN_FLIGHT_MAX`] responses; each holds a slot.
 #[derive(Default)]
-struct Unread {
-    finished: VecDeque<Finished>,
+struct ResponseQueue {
+    finished: VecDeque<ReadyResponse>,
     /// Number of responses read so far.
     taken: u64,
     /// Whether the last response has been queued.
@@ -341,8 +346,8 @@ struct Unread {
     waker: Option<Waker>,
 }
 
-impl Unread {
-    fn push(&mut self, finished: impl IntoIterator<Item = Finished>) {
+impl ResponseQueue {
+    fn push(&mut self, finished: impl IntoIterator<Item = ReadyResponse>) {
         self.finished.extend(finished);
         self.wake();
     }
@@ -351,7 +356,7 @@ impl Unread {
     fn take(&mut self) -> Vec<v1::PipelineResponse> {
         let (mut responses, mut bytes) = (Vec::new(), 0);
         while bytes < PIPELINE_FRAME_BYTES {
-            let Some(Finished { answer, .. }) = self.finished.pop_front() else { break };
+            let Some(ReadyResponse { answer, .. }) = self.finished.pop_front() else { break };
             bytes += answer.encoded_len();
             responses.push(answer);
         }
@@ -367,7 +372,7 @@ impl Unread {
         self.wake();
     }
 
-    fn give_up(&mut self, fault: Fault) {
+    fn abort(&mut self, fault: Fault) {
         self.finished.clear();
         self.broken = Some(fault);
     }
@@ -380,22 +385,22 @@ impl Unread {
 }
 
 /// Waits until the caller has read all responses.
-async fn all_taken(unread: &Mutex<Unread>) {
+async fn all_taken(unread: &Mutex<ResponseQueue>) {
     let emptied = unread.lock().emptied.clone();
     while !unread.lock().finished.is_empty() {
         emptied.notified().await;
     }
 }
 
-/// Returns once responses have been pending for [`STOPPED_MAX`] without any being read.
-async fn nobody_takes(unread: &Mutex<Unread>) {
+/// Returns once responses have been pending for [`UNREAD_TIMEOUT`] without any being read.
+async fn reader_stalled(unread: &Mutex<ResponseQueue>) {
     let look = || {
         let unread = unread.lock();
         (unread.taken, unread.finished.is_empty())
     };
     let mut before = look();
     loop {
-        tokio::time::sleep(STOPPED_MAX).await;
+        tokio::time::sleep(UNREAD_TIMEOUT).await;
         let now = look();
         if now.0 == before.0 && !before.1 {
             return;
@@ -405,21 +410,21 @@ async fn nobody_takes(unread: &Mutex<Unread>) {
 }
 
 /// Guard that ends the response stream however the task exits.
-struct Ending(Arc<Mutex<Unread>>);
+struct EndGuard(Arc<Mutex<ResponseQueue>>);
 
-impl Drop for Ending {
+impl Drop for EndGuard {
     fn drop(&mut self) {
         self.0.lock().end();
     }
 }
 
 /// The response stream. Dropping it cancels the pipeline's task.
-struct Taken {
-    unread: Arc<Mutex<Unread>>,
+struct ResponseStream {
+    unread: Arc<Mutex<ResponseQueue>>,
     _stop: DropGuard,
 }
 
-impl Stream for Taken {
+impl Stream for ResponseStream {
     type Item = Result<v1::PipelineResponses, Status>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -448,31 +453,32 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_caller_that_takes_nothing_is_given_up() {
+    async fn only_a_stalled_reader_is_aborted() {
         let slots = Arc::new(Semaphore::new(PIPELINE_IN_FLIGHT_MAX));
         let finished = || {
             let slot = slots.clone().try_acquire_owned().expect("room");
-            Finished { answer: v1::PipelineResponse::default(), _slot: slot, _charge: None }
+            ReadyResponse { answer: v1::PipelineResponse::default(), _slot: slot, _charge: None }
         };
-        let unread = Arc::new(Mutex::new(Unread::default()));
+        let unread = Arc::new(Mutex::new(ResponseQueue::default()));
         let stop = CancellationToken::new();
-        let mut caller = Taken { unread: unread.clone(), _stop: stop.clone().drop_guard() };
-        let mut nobody = std::pin::pin!(nobody_takes(&unread));
+        let mut caller =
+            ResponseStream { unread: unread.clone(), _stop: stop.clone().drop_guard() };
+        let mut stalled = std::pin::pin!(reader_stalled(&unread));
         for _ in 0..5 {
             unread.lock().push([finished()]);
             unread.lock().push([finished()]);
-            tokio::time::advance(STOPPED_MAX).await;
-            assert!((&mut nobody).now_or_never().is_none(), "the caller is reading");
+            tokio::time::advance(UNREAD_TIMEOUT).await;
+            assert!((&mut stalled).now_or_never().is_none(), "the caller is reading");
             let taken = caller.next().await.expect("not the end").expect("answers");
             assert_eq!(taken.responses.len(), 2, "ready responses share a message");
         }
         unread.lock().push([finished()]);
-        let gave_up = tokio::time::timeout(3 * STOPPED_MAX, &mut nobody).await;
+        let gave_up = tokio::time::timeout(3 * UNREAD_TIMEOUT, &mut stalled).await;
         gave_up.expect("the caller stopped reading");
-        unread.lock().give_up(Fault::new(Reason::OutcomeUnknown, "not read"));
+        unread.lock().abort(Fault::new(Reason::OutcomeUnknown, "not read"));
         assert_eq!(slots.available_permits(), PIPELINE_IN_FLIGHT_MAX, "all slots are released");
         assert!(caller.next().await.is_some_and(|answer| answer.is_err()));
-        drop(Ending(unread.clone()));
+        drop(EndGuard(unread.clone()));
         assert!(caller.next().await.is_none());
         drop(caller);
         assert!(stop.is_cancelled(), "dropping the stream ends the task");

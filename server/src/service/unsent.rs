@@ -11,7 +11,7 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use tonic::service::Routes;
 
-use crate::admission::{Admission, Charge};
+use crate::admission::{Admission, Reservation};
 
 /// Wraps `routes` so that responses count against the byte budget until they are written to the
 /// socket or their stream ends.
@@ -22,8 +22,8 @@ pub fn counted(routes: Routes, admission: &Arc<Admission>) -> Routes {
         async move {
             response.map(|body| {
                 let held = move |data: Bytes| {
-                    let charge = admission.hold(data.len() as u64);
-                    Bytes::from_owner(Held { data, _charge: charge })
+                    let charge = admission.account(data.len() as u64);
+                    Bytes::from_owner(ReservedChunk { data, _charge: charge })
                 };
                 Body::new(body.map_frame(move |frame| frame.map_data(&held)))
             })
@@ -33,12 +33,12 @@ pub fn counted(routes: Routes, admission: &Arc<Admission>) -> Routes {
 }
 
 /// A response chunk with its reservation. The connection drops it after writing it.
-struct Held {
+struct ReservedChunk {
     data: Bytes,
-    _charge: Charge,
+    _charge: Reservation,
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for ReservedChunk {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }

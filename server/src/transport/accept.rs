@@ -17,10 +17,10 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
-use super::directory::Standing;
-use super::frame::{Broken, Pulse};
+use super::directory::Access;
+use super::frame::{Activity, LinkError};
 use super::gate::Gate;
-use super::handshake::{self, Greeted, Reader};
+use super::handshake::{self, Link, Reader};
 use super::hub::Hub;
 use super::message::{IN_FLIGHT_MAX, Item, MESSAGE_BYTES_MAX};
 use super::outbox::Outbox;
@@ -32,7 +32,7 @@ use crate::net::{Listener, Stream};
 const GUESTS_MAX: usize = 128;
 /// Maximum requests in progress per connection; further ones get "unreachable". A correct sender
 /// observes the same limit.
-const ANSWERING_MAX: usize = IN_FLIGHT_MAX;
+const PENDING_MAX: usize = IN_FLIGHT_MAX;
 /// Backoff after an accept error, usually a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -48,7 +48,7 @@ pub(crate) async fn run(hub: Arc<Hub>, mut listener: Box<dyn Listener>) {
                 continue;
             }
         };
-        let Some(guest) = Guest::enter(&guests) else {
+        let Some(guest) = GuestSlot::enter(&guests) else {
             tracing::warn!(address, "closing a connection: {GUESTS_MAX} are already unidentified");
             continue;
         };
@@ -60,24 +60,24 @@ pub(crate) async fn run(hub: Arc<Hub>, mut listener: Box<dyn Listener>) {
 }
 
 /// Slot of an unidentified or guest connection.
-struct Guest(Arc<AtomicUsize>);
+struct GuestSlot(Arc<AtomicUsize>);
 
-impl Guest {
+impl GuestSlot {
     fn enter(guests: &Arc<AtomicUsize>) -> Option<Self> {
         let place = Self(guests.clone());
         (guests.fetch_add(1, Ordering::Relaxed) < GUESTS_MAX).then_some(place)
     }
 }
 
-impl Drop for Guest {
+impl Drop for GuestSlot {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, guest: Guest) {
-    let mut greeted = match handshake::receive(hub, stream).await {
-        Ok(greeted) => greeted,
+async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, guest: GuestSlot) {
+    let mut link = match handshake::receive(hub, stream).await {
+        Ok(link) => link,
         Err(why) => {
             // Omit the port, which changes with every attempt.
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
@@ -86,45 +86,45 @@ async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, guest: Gu
             return;
         }
     };
-    match greeted.standing {
-        Standing::Guest => {
-            let why = match handshake::welcome(hub, &mut greeted).await {
-                Ok(()) => converse(hub, None, &mut greeted).await,
+    match link.access {
+        Access::Guest => {
+            let why = match handshake::send_hello(hub, &mut link).await {
+                Ok(()) => run_connection(hub, None, &mut link).await,
                 Err(why) => why,
             };
             tracing::debug!(address, %why, "guest disconnected");
         }
-        Standing::Member(node) => {
+        Access::Member(node) => {
             drop(guest);
             let Some(peer) = hub.peer(node) else { return };
-            serve_member(hub, &peer, greeted).await;
+            serve_member(hub, &peer, link).await;
         }
     }
 }
 
-async fn serve_member(hub: &Arc<Hub>, peer: &Peer, mut greeted: Greeted) {
-    let connection = greeted.connection;
-    let start_count = greeted.from.start_count;
-    let entered = hub.gates.enter(peer.node, connection, start_count, &hub.ended);
-    peer.note_met();
+async fn serve_member(hub: &Arc<Hub>, peer: &Peer, mut link: Link) {
+    let connection = link.connection;
+    let start_count = link.from.start_count;
+    let entered = hub.gates.register(peer.node, connection, start_count, &hub.ended);
+    peer.note_connected();
     // The peer is up, so lanes in backoff can redial now.
-    peer.hurry();
+    peer.skip_backoff();
     let gate = entered.gate.clone();
     let why = tokio::select! {
         biased;
         () = gate.closed.cancelled() => hub.ended_by_us(peer.node),
         // The peer was removed during the handshake, before this gate existed to be closed.
-        () = peer.ended.cancelled() => Broken::Replaced,
+        () = peer.ended.cancelled() => LinkError::Replaced,
         why = async {
-            match handshake::welcome(hub, &mut greeted).await {
-                Ok(()) => converse(hub, Some((peer, &gate)), &mut greeted).await,
+            match handshake::send_hello(hub, &mut link).await {
+                Ok(()) => run_connection(hub, Some((peer, &gate)), &mut link).await,
                 Err(why) => why,
             }
         } => why,
     };
     drop(entered);
-    if !matches!(why, Broken::Replaced) {
-        hub.lose(peer, connection, &why);
+    if !matches!(why, LinkError::Replaced) {
+        hub.on_disconnect(peer, connection, &why);
     }
 }
 
@@ -132,18 +132,18 @@ async fn serve_member(hub: &Arc<Hub>, peer: &Peer, mut greeted: Greeted) {
 type Member<'a> = Option<(&'a Peer, &'a Gate)>;
 
 /// Serves the connection until it breaks.
-async fn converse(hub: &Arc<Hub>, member: Member<'_>, greeted: &mut Greeted) -> Broken {
-    let Greeted { reader, writer, pulse, from, .. } = greeted;
+async fn run_connection(hub: &Arc<Hub>, member: Member<'_>, link: &mut Link) -> LinkError {
+    let Link { reader, writer, pulse, from, .. } = link;
     let outbox = Outbox::default();
-    let asker = Asker { hub, member, from, outbox: &outbox };
+    let inbound = InboundConnection { hub, member, from, outbox: &outbox };
     let read = async {
-        match asker.read_questions(reader, pulse).await {
+        match inbound.read_requests(reader, pulse).await {
             Err(why) => why,
             Ok(never) => match never {},
         }
     };
     let write = async {
-        match outbox.write_answers(hub, writer, pulse).await {
+        match outbox.write_responses(hub, writer, pulse).await {
             Err(why) => why,
             Ok(never) => match never {},
         }
@@ -152,22 +152,22 @@ async fn converse(hub: &Arc<Hub>, member: Member<'_>, greeted: &mut Greeted) -> 
         biased;
         why = read => why,
         why = write => why,
-        why = pulse.watch(|| outbox.make_due()) => why,
+        why = pulse.watch(|| outbox.force_send()) => why,
     }
 }
 
 /// The remote end of an accepted connection.
-struct Asker<'a> {
+struct InboundConnection<'a> {
     hub: &'a Arc<Hub>,
     member: Member<'a>,
     from: &'a coracle_proto::peer::KnownNode,
     outbox: &'a Outbox,
 }
 
-type Answers = FuturesUnordered<Answering>;
+type Answers = FuturesUnordered<PendingResponse>;
 
 /// A pending response.
-struct Answering {
+struct PendingResponse {
     call: u64,
     answer: Answer,
 }
@@ -178,7 +178,7 @@ enum Answer {
     Command(BoxFuture<'static, Kind>),
 }
 
-impl Future for Answering {
+impl Future for PendingResponse {
     type Output = Item;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Item> {
@@ -197,61 +197,61 @@ impl Future for Answering {
     }
 }
 
-impl Asker<'_> {
-    async fn read_questions(
+impl InboundConnection<'_> {
+    async fn read_requests(
         &self,
         reader: &mut Reader,
-        pulse: &Pulse,
-    ) -> Result<Infallible, Broken> {
+        pulse: &Activity,
+    ) -> Result<Infallible, LinkError> {
         let mut answers = Answers::new();
         loop {
             // Backpressure: stop reading requests while responses pile up.
-            let room = self.outbox.has_room();
+            let room = self.outbox.has_capacity();
             tokio::select! {
                 biased;
                 Some(answer) = answers.next(), if !answers.is_empty() => self.outbox.push(answer),
-                () = self.outbox.room.notified(), if !room => {}
+                () = self.outbox.drained.notified(), if !room => {}
                 envelope = reader.next::<Envelope>(pulse), if room => {
-                    self.take(envelope?, &mut answers)?;
+                    self.dispatch(envelope?, &mut answers)?;
                 }
             }
         }
     }
 
     /// Dispatches an envelope's requests in order.
-    fn take(&self, mut envelope: Envelope, answers: &mut Answers) -> Result<(), Broken> {
+    fn dispatch(&self, mut envelope: Envelope, answers: &mut Answers) -> Result<(), LinkError> {
         let Some((peer, gate)) = self.member else {
             if !envelope.messages.is_empty() || !envelope.forwards.is_empty() {
-                return Err(Broken::Refused("a guest may send only cluster commands".into()));
+                return Err(LinkError::Refused("a guest may send only cluster commands".into()));
             }
-            self.take_command(envelope.cluster, answers);
+            self.dispatch_command(envelope.cluster, answers);
             return Ok(());
         };
         let with_facts = envelope.facts.is_some();
-        self.hub.hear(peer, self.from, &mut envelope);
+        self.hub.on_envelope(peer, self.from, &mut envelope);
         gate.pass(|| {
             let inbound = &self.hub.handlers().inbound;
-            for question in envelope.messages {
-                let call = question.call;
+            for request in envelope.messages {
+                let call = request.call;
                 if !self.busy(answers, || group_answer(call, Err(busy()))) {
-                    let answer = inbound.question(peer.node, question);
-                    answers.push(Answering { call, answer: Answer::Group(answer) });
+                    let answer = inbound.question(peer.node, request);
+                    answers.push(PendingResponse { call, answer: Answer::Group(answer) });
                 }
             }
             for Forward { call, body, .. } in envelope.forwards {
                 if !self.busy(answers, || forward_answer(call, Err(busy()))) {
                     let answer = inbound.forward(peer.node, body);
-                    answers.push(Answering { call, answer: Answer::Forward(answer) });
+                    answers.push(PendingResponse { call, answer: Answer::Forward(answer) });
                 }
             }
-            self.take_command(envelope.cluster, answers);
+            self.dispatch_command(envelope.cluster, answers);
             if with_facts {
                 self.outbox.owe_facts();
             }
         })
     }
 
-    fn take_command(&self, command: Option<ClusterCommand>, answers: &mut Answers) {
+    fn dispatch_command(&self, command: Option<ClusterCommand>, answers: &mut Answers) {
         let Some(ClusterCommand { call, kind }) = command else {
             return;
         };
@@ -261,13 +261,13 @@ impl Asker<'_> {
         };
         if !self.busy(answers, || command_answer(call, failed(busy()))) {
             let answer = self.hub.handlers().inbound.command(self.from.clone(), kind);
-            answers.push(Answering { call, answer: Answer::Command(answer) });
+            answers.push(PendingResponse { call, answer: Answer::Command(answer) });
         }
     }
 
     /// Rejects the request and returns true if too many are in progress.
     fn busy(&self, answers: &Answers, refusal: impl FnOnce() -> Item) -> bool {
-        let busy = answers.len() >= ANSWERING_MAX;
+        let busy = answers.len() >= PENDING_MAX;
         if busy {
             self.outbox.push(refusal());
         }
@@ -280,7 +280,7 @@ fn failed(error: String) -> Kind {
 }
 
 fn busy() -> String {
-    format!("{ANSWERING_MAX} requests of this connection are being answered")
+    format!("{PENDING_MAX} requests of this connection are being answered")
 }
 
 /// Splits a result into body and error text. An error's text is never empty, and a body always fits

@@ -12,9 +12,9 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::directory::Standing;
-use super::frame::{Broken, Pulse};
-use super::handshake::{self, Greeted, Reader, Writer};
+use super::directory::Access;
+use super::frame::{Activity, LinkError};
+use super::handshake::{self, Link, Reader, Writer};
 use super::hub::Hub;
 use super::lane::Lane;
 use super::message::Connection;
@@ -33,25 +33,25 @@ pub(crate) fn spawn(hub: &Arc<Hub>, peer: &Arc<Peer>) {
     for lane in peer.lanes() {
         let (task_hub, peer, lane) = (hub.clone(), peer.clone(), lane.clone());
         hub.spawn("connection to a peer", async move {
-            let closes = Closes(&lane);
+            let closes = CloseGuard(&lane);
             let ended = peer.ended.clone();
-            ended.run_until_cancelled(keep(&task_hub, &peer, &lane)).await;
+            ended.run_until_cancelled(keep_connected(&task_hub, &peer, &lane)).await;
             drop(closes);
         });
     }
 }
 
 /// Guard that closes the lane however its task exits.
-struct Closes<'a>(&'a Lane);
+struct CloseGuard<'a>(&'a Lane);
 
-impl Drop for Closes<'_> {
+impl Drop for CloseGuard<'_> {
     fn drop(&mut self) {
         self.0.close();
     }
 }
 
 /// Keeps a lane connected from its first use on.
-async fn keep(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
+async fn keep_connected(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
     let connection = lane.connection();
     // A separate RNG per lane keeps its backoffs independent of other lanes' draws.
     let mut rng = StdRng::seed_from_u64(
@@ -62,24 +62,24 @@ async fn keep(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
     loop {
         lane.wanted().await;
         match connect(hub, peer, connection).await {
-            Ok((mut greeted, standing)) => {
+            Ok((mut link, closed)) => {
                 failures = 0;
-                peer.note_met();
+                peer.note_connected();
                 lane.up();
                 if connection == Connection::Control {
                     // Exchange clock samples before anything depends on them.
-                    lane.make_due();
+                    lane.force_send();
                 }
                 let why = tokio::select! {
                     biased;
-                    () = standing.cancelled() => hub.ended_by_us(peer.node),
-                    why = converse(hub, peer, lane, &mut greeted) => why,
+                    () = closed.cancelled() => hub.ended_by_us(peer.node),
+                    why = run_connection(hub, peer, lane, &mut link) => why,
                 };
                 if peer.ended.is_cancelled() {
                     return;
                 }
                 lane.down(&format!("the connection to node {} broke: {why}", peer.node));
-                hub.lose(peer, connection, &why);
+                hub.on_disconnect(peer, connection, &why);
             }
             Err(why) => {
                 hub.note_refusal(&format!("by node {}", peer.node), &why);
@@ -89,7 +89,7 @@ async fn keep(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
         // Contact from the peer shortens the backoff, but never to zero: a connection that breaks
         // immediately would cause a busy loop.
         tokio::time::sleep(PAUSE_MIN / 2).await;
-        lane.rest(pause(failures, rng.random_range(0.5..1.0))).await;
+        lane.back_off(pause(failures, rng.random_range(0.5..1.0))).await;
         failures += 1;
     }
 }
@@ -106,43 +106,43 @@ async fn connect(
     hub: &Arc<Hub>,
     peer: &Peer,
     connection: Connection,
-) -> Result<(Greeted, CancellationToken), Broken> {
+) -> Result<(Link, CancellationToken), LinkError> {
     if hub.is_cut(peer.node) {
-        return Err(Broken::Cut);
+        return Err(LinkError::Cut);
     }
     let address =
         hub.directory(|directory| directory.get(peer.node).map(|known| known.peer_address.clone()));
     let Some(address) = address else {
-        return Err(Broken::Refused("the node was forgotten".into()));
+        return Err(LinkError::Refused("the node was forgotten".into()));
     };
-    let greeted = handshake::dial(hub, &address, peer.node.0, connection).await?;
-    if greeted.standing != Standing::Member(peer.node) {
+    let link = handshake::dial(hub, &address, peer.node.0, connection).await?;
+    if link.access != Access::Member(peer.node) {
         let why = format!("{address} and this node are not both members of the cluster yet");
-        return Err(Broken::Refused(why));
+        return Err(LinkError::Refused(why));
     }
     // Take the token before checking the conditions that cancel it, so that no change is missed.
-    let standing = peer.standing();
+    let closed = peer.close_token();
     let newest = hub.directory(|directory| {
-        directory.get(peer.node).is_some_and(|known| known.start_count == greeted.from.start_count)
+        directory.get(peer.node).is_some_and(|known| known.start_count == link.from.start_count)
     });
     if !newest || hub.is_cut(peer.node) {
         return Err(hub.ended_by_us(peer.node));
     }
-    hub.note_accord(&format!("by node {}", peer.node));
-    Ok((greeted, standing))
+    hub.clear_refusal(&format!("by node {}", peer.node));
+    Ok((link, closed))
 }
 
 /// Runs the connection until it breaks.
-async fn converse(hub: &Arc<Hub>, peer: &Peer, lane: &Lane, greeted: &mut Greeted) -> Broken {
-    let Greeted { reader, writer, pulse, told, from, .. } = greeted;
+async fn run_connection(hub: &Arc<Hub>, peer: &Peer, lane: &Lane, link: &mut Link) -> LinkError {
+    let Link { reader, writer, pulse, gossiped, from, .. } = link;
     let read = async {
-        match read_answers(hub, (peer, from), lane, reader, pulse).await {
+        match read_responses(hub, (peer, from), lane, reader, pulse).await {
             Err(why) => why,
             Ok(never) => match never {},
         }
     };
     let write = async {
-        match write_questions(hub, lane, writer, pulse, *told).await {
+        match write_requests(hub, lane, writer, pulse, *gossiped).await {
             Err(why) => why,
             Ok(never) => match never {},
         }
@@ -151,31 +151,31 @@ async fn converse(hub: &Arc<Hub>, peer: &Peer, lane: &Lane, greeted: &mut Greete
         biased;
         why = read => why,
         why = write => why,
-        why = pulse.watch(|| lane.make_due()) => why,
+        why = pulse.watch(|| lane.force_send()) => why,
     }
 }
 
-async fn read_answers(
+async fn read_responses(
     hub: &Arc<Hub>,
     (peer, from): (&Peer, &KnownNode),
     lane: &Lane,
     reader: &mut Reader,
-    pulse: &Pulse,
-) -> Result<Infallible, Broken> {
+    pulse: &Activity,
+) -> Result<Infallible, LinkError> {
     loop {
         let mut envelope: Envelope = reader.next(pulse).await?;
-        hub.hear(peer, from, &mut envelope);
+        hub.on_envelope(peer, from, &mut envelope);
         lane.answered(envelope);
     }
 }
 
-async fn write_questions(
+async fn write_requests(
     hub: &Arc<Hub>,
     lane: &Lane,
     writer: &mut Writer,
-    pulse: &Pulse,
-    mut told: u64,
-) -> Result<Infallible, Broken> {
+    pulse: &Activity,
+    mut gossiped: u64,
+) -> Result<Infallible, LinkError> {
     let is_control = lane.connection() == Connection::Control;
     let mut facts_due = Instant::now();
     loop {
@@ -186,7 +186,8 @@ async fn write_questions(
             facts_due = now + FACTS_INTERVAL;
         }
         if is_control {
-            (envelope.known, told) = hub.directory(|directory| directory.changed_since(told));
+            (envelope.known, gossiped) =
+                hub.directory(|directory| directory.changed_since(gossiped));
         }
         envelope.log_end = hub.handlers().events.log_end();
         writer.send(&envelope, pulse).await?;

@@ -9,7 +9,7 @@ use coracle_proto::peer::{Hello, KnownNode};
 use coracle_raft::types::NodeId;
 use tokio::time::Instant;
 
-use super::frame::Broken;
+use super::frame::LinkError;
 
 /// Wire protocol version. Raise it with every change that an older node could misread.
 pub(crate) const PROTOCOL: u32 = 1;
@@ -21,11 +21,11 @@ const KNOWN_MAX: usize = 1024;
 const GOSSIP_MAX: usize = 256;
 /// Time without contact after which an unjoined node, or a member of a cluster that this node has
 /// yet to join, is dropped. They shake hands once a second.
-const STRANGER_MAX_AGE: Duration = Duration::from_secs(10);
+const DISCOVERY_TTL: Duration = Duration::from_secs(10);
 
 /// Access level of a connection.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum Access {
     /// Both ends are identified members of the same cluster: all messages are allowed.
     Member(NodeId),
     /// One end has no cluster yet, or was dialled by address: only gossip and cluster commands are
@@ -35,7 +35,7 @@ pub(crate) enum Standing {
 
 /// Changes caused by a handshake or gossip.
 #[derive(Debug, Default)]
-pub(crate) struct News {
+pub(crate) struct DirectoryChanges {
     /// New or restarted nodes, with their current data.
     pub(crate) changed: Vec<KnownNode>,
     /// Another process with this node's id and an equal or higher start count.
@@ -48,7 +48,7 @@ struct Entry {
     version: u64,
 }
 
-struct Stranger {
+struct UnjoinedNode {
     known: KnownNode,
     seen: Instant,
     /// Whether it is known from a direct handshake. Only such nodes are gossiped; otherwise two
@@ -57,7 +57,7 @@ struct Stranger {
 }
 
 /// A member of a cluster that this node is not in.
-struct Host {
+struct JoinTarget {
     known: KnownNode,
     cluster_id: String,
     seen: Instant,
@@ -72,10 +72,10 @@ pub(crate) struct Directory {
     own: KnownNode,
     nodes: BTreeMap<u64, Entry>,
     /// Nodes without an id, by peer address.
-    strangers: BTreeMap<String, Stranger>,
+    unjoined: BTreeMap<String, UnjoinedNode>,
     /// Cluster members discovered while this node has no cluster, by peer address. They are targets
     /// for join requests, not yet peers.
-    hosts: BTreeMap<String, Host>,
+    join_targets: BTreeMap<String, JoinTarget>,
     /// Ids are never reused, so a removed node stays out.
     forgotten: BTreeSet<u64>,
     version: u64,
@@ -88,8 +88,8 @@ impl Directory {
             cluster_id,
             own,
             nodes: BTreeMap::new(),
-            strangers: BTreeMap::new(),
-            hosts: BTreeMap::new(),
+            unjoined: BTreeMap::new(),
+            join_targets: BTreeMap::new(),
             forgotten: BTreeSet::new(),
             version: 0,
         }
@@ -105,7 +105,7 @@ impl Directory {
 
     /// Sets the identity and turns the discovered members into peers, since the node may know no
     /// others.
-    pub(crate) fn set_identity(&mut self, cluster_id: &str, node: NodeId) -> News {
+    pub(crate) fn set_identity(&mut self, cluster_id: &str, node: NodeId) -> DirectoryChanges {
         assert!(
             self.cluster_id.is_empty() || self.cluster_id == cluster_id,
             "a node never changes its cluster"
@@ -113,17 +113,17 @@ impl Directory {
         assert!(self.own.node == 0 || self.own.node == node.0, "a node never changes its id");
         self.cluster_id = cluster_id.to_owned();
         self.own.node = node.0;
-        let mut news = News::default();
-        for host in std::mem::take(&mut self.hosts).into_values() {
+        let mut changes = DirectoryChanges::default();
+        for host in std::mem::take(&mut self.join_targets).into_values() {
             if host.cluster_id == cluster_id {
-                self.learn(&host.known, &mut news);
+                self.learn(&host.known, &mut changes);
             }
         }
-        news
+        changes
     }
 
     /// Raises this node's start count. Returns whether it changed.
-    pub(crate) fn count_on(&mut self, start_count: u64) -> bool {
+    pub(crate) fn raise_start_count(&mut self, start_count: u64) -> bool {
         let is_news = start_count > self.own.start_count;
         self.own.start_count = self.own.start_count.max(start_count);
         is_news
@@ -141,17 +141,17 @@ impl Directory {
         self.nodes.values().map(|entry| &entry.known)
     }
 
-    pub(crate) fn strangers(&self, now: Instant) -> Vec<KnownNode> {
-        self.strangers
+    pub(crate) fn unjoined(&self, now: Instant) -> Vec<KnownNode> {
+        self.unjoined
             .values()
-            .filter(|stranger| now - stranger.seen < STRANGER_MAX_AGE)
+            .filter(|stranger| now - stranger.seen < DISCOVERY_TTL)
             .map(|stranger| stranger.known.clone())
             .collect()
     }
 
     /// Returns the recently discovered cluster members; empty once this node has joined.
-    pub(crate) fn hosts(&self, now: Instant) -> Vec<KnownNode> {
-        let fresh = self.hosts.values().filter(|host| now - host.seen < STRANGER_MAX_AGE);
+    pub(crate) fn join_targets(&self, now: Instant) -> Vec<KnownNode> {
+        let fresh = self.join_targets.values().filter(|host| now - host.seen < DISCOVERY_TTL);
         fresh.map(|host| host.known.clone()).collect()
     }
 
@@ -168,9 +168,9 @@ impl Directory {
     /// rejected.
     pub(crate) fn hello(&self, to_node: u64, lane: i32, now: Instant, refused: String) -> Hello {
         let strangers = self
-            .strangers
+            .unjoined
             .values()
-            .filter(|stranger| stranger.direct && now - stranger.seen < STRANGER_MAX_AGE)
+            .filter(|stranger| stranger.direct && now - stranger.seen < DISCOVERY_TTL)
             .map(|stranger| stranger.known.clone());
         Hello {
             protocol: PROTOCOL,
@@ -186,13 +186,13 @@ impl Directory {
 
     /// Decides whether to accept the sender of a Hello. `expected` is the dialled node's id, or 0
     /// if only its address was known.
-    pub(crate) fn judge(&self, hello: &Hello, expected: u64) -> Result<Standing, Broken> {
-        let refuse = |why: String| Err(Broken::Refused(why));
+    pub(crate) fn check_hello(&self, hello: &Hello, expected: u64) -> Result<Access, LinkError> {
+        let refuse = |why: String| Err(LinkError::Refused(why));
         let Some(from) = &hello.from else {
             return refuse("a Hello without a sender".into());
         };
         if from.incarnation == self.own.incarnation {
-            return Err(Broken::Myself);
+            return Err(LinkError::Myself);
         }
         if !hello.refused.is_empty() {
             return refuse(hello.refused.clone());
@@ -204,7 +204,7 @@ impl Directory {
             return refuse("a Hello without an incarnation".into());
         }
         if hello.cluster_id.is_empty() || self.cluster_id.is_empty() {
-            return Ok(Standing::Guest);
+            return Ok(Access::Guest);
         }
         if hello.cluster_id != self.cluster_id {
             return refuse(format!(
@@ -212,17 +212,18 @@ impl Directory {
                 self.cluster_id, hello.cluster_id
             ));
         }
-        let standing = self.judge_member(from, hello.to_node, expected).map_err(Broken::Refused)?;
-        Ok(if hello.copied { Standing::Guest } else { standing })
+        let standing =
+            self.check_member(from, hello.to_node, expected).map_err(LinkError::Refused)?;
+        Ok(if hello.copied { Access::Guest } else { standing })
     }
 
     /// Checks a sender from the same cluster.
-    fn judge_member(
+    fn check_member(
         &self,
         from: &KnownNode,
         to_node: u64,
         expected: u64,
-    ) -> Result<Standing, String> {
+    ) -> Result<Access, String> {
         if to_node != 0 && to_node != self.own.node {
             return Err(format!("this is node {}, not {to_node}", self.own.node));
         }
@@ -239,113 +240,124 @@ impl Directory {
             return Err(format!("node {} was removed from the cluster", from.node));
         }
         if let Some(known) = self.get(NodeId(from.node)) {
-            let (node, said) = (from.node, from.start_count);
-            if said < known.start_count {
+            let (node, claimed) = (from.node, from.start_count);
+            if claimed < known.start_count {
                 return Err(format!(
-                    "node {node} reports start {said}, but start {} was seen: its directory \
+                    "node {node} reports start {claimed}, but start {} was seen: its directory \
                      was copied or rolled back",
                     known.start_count
                 ));
             }
             if same_start_of_another(known, from) {
                 return Err(format!(
-                    "start {said} of node {node} was seen from another process: its directory \
+                    "start {claimed} of node {node} was seen from another process: its directory \
                      was copied"
                 ));
             }
         }
         // A connection dialled by address is a guest connection on both ends.
-        Ok(if to_node == 0 { Standing::Guest } else { Standing::Member(NodeId(from.node)) })
+        Ok(if to_node == 0 { Access::Guest } else { Access::Member(NodeId(from.node)) })
     }
 
-    /// Records the sender and the gossip of a Hello. Call it after `judge`, under the same lock. A
+    /// Records the sender and the gossip of a Hello. Call it after `check_hello`, under the same lock. A
     /// rejected Hello counts only if it comes from this cluster.
-    pub(crate) fn learn_hello(&mut self, hello: &Hello, admitted: bool, now: Instant) -> News {
-        let mut news = News::default();
+    pub(crate) fn learn_hello(
+        &mut self,
+        hello: &Hello,
+        admitted: bool,
+        now: Instant,
+    ) -> DirectoryChanges {
+        let mut changes = DirectoryChanges::default();
         if self.cluster_id.is_empty() && !hello.cluster_id.is_empty() && admitted {
-            self.hosts.retain(|_, host| now - host.seen < STRANGER_MAX_AGE);
+            self.join_targets.retain(|_, host| now - host.seen < DISCOVERY_TTL);
             for known in hello.from.iter().chain(&hello.known).filter(|known| known.node != 0) {
-                if self.hosts.len() < KNOWN_MAX {
+                if self.join_targets.len() < KNOWN_MAX {
                     let (known, cluster_id) = (known.clone(), hello.cluster_id.clone());
-                    let host = Host { known, cluster_id, seen: now };
-                    self.hosts.insert(host.known.peer_address.clone(), host);
+                    let host = JoinTarget { known, cluster_id, seen: now };
+                    self.join_targets.insert(host.known.peer_address.clone(), host);
                 }
             }
-            return news;
+            return changes;
         }
         let same_cluster = hello.cluster_id == self.cluster_id;
         if let Some(from) = &hello.from {
             if from.node == 0 && admitted {
-                self.meet(from, true, now);
+                self.record_unjoined(from, true, now);
             } else if same_cluster && !hello.copied && from.node != self.own.node {
                 // A handshake from a copy of this node does not mean that it was superseded; peers
                 // report when it is.
-                self.learn(from, &mut news);
+                self.learn(from, &mut changes);
             }
         }
         if same_cluster {
-            self.learn_all(&hello.known, now, &mut news);
+            self.learn_all(&hello.known, now, &mut changes);
         }
-        news
+        changes
     }
 
     /// Merges gossip.
-    pub(crate) fn learn_all(&mut self, told: &[KnownNode], now: Instant, news: &mut News) {
-        for known in told {
+    pub(crate) fn learn_all(
+        &mut self,
+        gossip: &[KnownNode],
+        now: Instant,
+        changes: &mut DirectoryChanges,
+    ) {
+        for known in gossip {
             if known.node == 0 {
-                self.meet(known, false, now);
+                self.record_unjoined(known, false, now);
             } else {
-                self.learn(known, news);
+                self.learn(known, changes);
             }
         }
     }
 
-    fn learn(&mut self, said: &KnownNode, news: &mut News) {
-        if said.node == 0 || self.cluster_id.is_empty() || self.forgotten.contains(&said.node) {
+    fn learn(&mut self, claimed: &KnownNode, changes: &mut DirectoryChanges) {
+        if claimed.node == 0 || self.cluster_id.is_empty() || self.forgotten.contains(&claimed.node)
+        {
             return;
         }
-        if said.node == self.own.node {
-            let is_another = said.incarnation != self.own.incarnation;
-            let beside = same_start_of_another(&self.own, said);
-            if is_another && said.start_count > self.own.start_count || beside {
-                news.superseded = Some(said.clone());
+        if claimed.node == self.own.node {
+            let is_another = claimed.incarnation != self.own.incarnation;
+            let beside = same_start_of_another(&self.own, claimed);
+            if is_another && claimed.start_count > self.own.start_count || beside {
+                changes.superseded = Some(claimed.clone());
             }
             return;
         }
-        match self.nodes.get(&said.node) {
+        match self.nodes.get(&claimed.node) {
             None if self.nodes.len() >= KNOWN_MAX => return,
             Some(Entry { known, .. })
-                if said.start_count < known.start_count
-                    || (said.start_count == known.start_count
-                        && (known.incarnation != 0 || said.incarnation == 0)) =>
+                if claimed.start_count < known.start_count
+                    || (claimed.start_count == known.start_count
+                        && (known.incarnation != 0 || claimed.incarnation == 0)) =>
             {
                 return;
             }
             _ => {}
         }
         self.version += 1;
-        self.strangers.remove(&said.peer_address);
-        self.nodes.insert(said.node, Entry { known: said.clone(), version: self.version });
-        news.changed.push(said.clone());
+        self.unjoined.remove(&claimed.peer_address);
+        self.nodes.insert(claimed.node, Entry { known: claimed.clone(), version: self.version });
+        changes.changed.push(claimed.clone());
     }
 
-    fn meet(&mut self, said: &KnownNode, direct: bool, now: Instant) {
-        let own = said.incarnation == self.own.incarnation;
-        let member = self.nodes().any(|known| known.peer_address == said.peer_address);
+    fn record_unjoined(&mut self, claimed: &KnownNode, direct: bool, now: Instant) {
+        let own = claimed.incarnation == self.own.incarnation;
+        let member = self.nodes().any(|known| known.peer_address == claimed.peer_address);
         if own || (member && !direct) {
             return;
         }
-        self.strangers.retain(|_, stranger| now - stranger.seen < STRANGER_MAX_AGE);
-        if self.strangers.len() >= KNOWN_MAX && !self.strangers.contains_key(&said.peer_address) {
+        self.unjoined.retain(|_, stranger| now - stranger.seen < DISCOVERY_TTL);
+        if self.unjoined.len() >= KNOWN_MAX && !self.unjoined.contains_key(&claimed.peer_address) {
             return;
         }
         let direct_before =
-            self.strangers.get(&said.peer_address).is_some_and(|stranger| stranger.direct);
+            self.unjoined.get(&claimed.peer_address).is_some_and(|stranger| stranger.direct);
         if !direct && direct_before {
             return;
         }
-        let stranger = Stranger { known: said.clone(), seen: now, direct };
-        self.strangers.insert(said.peer_address.clone(), stranger);
+        let stranger = UnjoinedNode { known: claimed.clone(), seen: now, direct };
+        self.unjoined.insert(claimed.peer_address.clone(), stranger);
     }
 
     /// Returns a batch of the nodes changed after `version`, and the version that the batch
@@ -363,10 +375,10 @@ impl Directory {
     }
 }
 
-fn same_start_of_another(known: &KnownNode, said: &KnownNode) -> bool {
-    said.start_count == known.start_count
-        && said.incarnation != known.incarnation
-        && said.incarnation != 0
+fn same_start_of_another(known: &KnownNode, claimed: &KnownNode) -> bool {
+    claimed.start_count == known.start_count
+        && claimed.incarnation != known.incarnation
+        && claimed.incarnation != 0
         && known.incarnation != 0
 }
 
@@ -399,35 +411,35 @@ mod tests {
         }
     }
 
-    fn refusal(result: Result<Standing, Broken>) -> String {
+    fn refusal(result: Result<Access, LinkError>) -> String {
         match result {
-            Err(Broken::Refused(why)) => why,
+            Err(LinkError::Refused(why)) => why,
             other => panic!("not refused: {other:?}"),
         }
     }
 
     #[test]
-    fn who_is_let_in() {
+    fn handshake_admission_rules() {
         let directory = directory(1);
         let from_2 = hello(node(2, 1, 7), 1);
-        assert_eq!(directory.judge(&from_2, 0).expect("a member"), Standing::Member(NodeId(2)));
+        assert_eq!(directory.check_hello(&from_2, 0).expect("a member"), Access::Member(NodeId(2)));
         let by_address = hello(node(2, 1, 7), 0);
-        assert_eq!(directory.judge(&by_address, 0).expect("a guest"), Standing::Guest);
-        let unborn = hello(node(0, 1, 7), 0);
-        assert_eq!(directory.judge(&unborn, 0).expect("a guest"), Standing::Guest);
+        assert_eq!(directory.check_hello(&by_address, 0).expect("a guest"), Access::Guest);
+        let unjoined = hello(node(0, 1, 7), 0);
+        assert_eq!(directory.check_hello(&unjoined, 0).expect("a guest"), Access::Guest);
 
         let other_cluster = Hello { cluster_id: "d".into(), ..from_2.clone() };
-        assert!(refusal(directory.judge(&other_cluster, 0)).contains("cluster c, not d"));
+        assert!(refusal(directory.check_hello(&other_cluster, 0)).contains("cluster c, not d"));
         let newer = Hello { protocol: PROTOCOL + 1, ..from_2.clone() };
-        assert!(refusal(directory.judge(&newer, 0)).contains("protocol"));
+        assert!(refusal(directory.check_hello(&newer, 0)).contains("protocol"));
         let astray = hello(node(2, 1, 7), 3);
-        assert!(refusal(directory.judge(&astray, 0)).contains("this is node 1, not 3"));
-        assert!(refusal(directory.judge(&from_2, 3)).contains("instead of 3"));
+        assert!(refusal(directory.check_hello(&astray, 0)).contains("this is node 1, not 3"));
+        assert!(refusal(directory.check_hello(&from_2, 3)).contains("instead of 3"));
         let twin = hello(node(1, 9, 7), 0);
-        assert!(refusal(directory.judge(&twin, 0)).contains("uses its id"));
+        assert!(refusal(directory.check_hello(&twin, 0)).contains("uses its id"));
         let own = hello(directory.own().clone(), 0);
-        assert!(matches!(directory.judge(&own, 0), Err(Broken::Myself)));
-        assert!(refusal(directory.judge(&Hello::default(), 0)).contains("without a sender"));
+        assert!(matches!(directory.check_hello(&own, 0), Err(LinkError::Myself)));
+        assert!(refusal(directory.check_hello(&Hello::default(), 0)).contains("without a sender"));
     }
 
     #[test]
@@ -436,10 +448,12 @@ mod tests {
         let now = Instant::now();
         let first = hello(node(2, 5, 7), 1);
         assert_eq!(directory.learn_hello(&first, true, now).changed.len(), 1);
-        assert!(directory.judge(&first, 2).is_ok(), "the same process again");
-        assert!(refusal(directory.judge(&hello(node(2, 4, 8), 1), 2)).contains("rolled back"));
-        assert!(refusal(directory.judge(&hello(node(2, 5, 8), 1), 2)).contains("was copied"));
-        assert!(directory.judge(&hello(node(2, 6, 8), 1), 2).is_ok(), "a restart");
+        assert!(directory.check_hello(&first, 2).is_ok(), "the same process again");
+        assert!(
+            refusal(directory.check_hello(&hello(node(2, 4, 8), 1), 2)).contains("rolled back")
+        );
+        assert!(refusal(directory.check_hello(&hello(node(2, 5, 8), 1), 2)).contains("was copied"));
+        assert!(directory.check_hello(&hello(node(2, 6, 8), 1), 2).is_ok(), "a restart");
 
         let stale = hello(node(2, 4, 8), 1);
         assert!(directory.learn_hello(&stale, false, now).changed.is_empty());
@@ -449,26 +463,26 @@ mod tests {
     #[test]
     fn an_incarnation_that_was_not_known_is_learned_with_the_same_start() {
         let mut directory = directory(1);
-        let mut news = News::default();
-        directory.learn_all(&[node(2, 5, 0)], Instant::now(), &mut news);
-        assert!(directory.judge(&hello(node(2, 5, 7), 1), 2).is_ok());
+        let mut changes = DirectoryChanges::default();
+        directory.learn_all(&[node(2, 5, 0)], Instant::now(), &mut changes);
+        assert!(directory.check_hello(&hello(node(2, 5, 7), 1), 2).is_ok());
         directory.learn_hello(&hello(node(2, 5, 7), 1), true, Instant::now());
-        assert!(refusal(directory.judge(&hello(node(2, 5, 8), 1), 2)).contains("was copied"));
+        assert!(refusal(directory.check_hello(&hello(node(2, 5, 8), 1), 2)).contains("was copied"));
     }
 
     #[test]
-    fn a_node_hears_of_its_own_double() {
+    fn node_detects_its_duplicate_from_gossip() {
         let mut directory = directory(1);
         let now = Instant::now();
-        for (said, superseded) in [
+        for (claimed, superseded) in [
             (node(1, 0, 9), false),
             (directory.own().clone(), false),
             (node(1, 1, 9), true),
             (node(1, 2, 9), true),
         ] {
-            let mut news = News::default();
-            directory.learn_all(std::slice::from_ref(&said), now, &mut news);
-            assert_eq!(news.superseded.is_some(), superseded, "{said:?}");
+            let mut changes = DirectoryChanges::default();
+            directory.learn_all(std::slice::from_ref(&claimed), now, &mut changes);
+            assert_eq!(changes.superseded.is_some(), superseded, "{claimed:?}");
         }
     }
 
@@ -478,62 +492,62 @@ mod tests {
         let now = Instant::now();
         directory.learn_hello(&hello(node(2, 5, 7), 1), true, now);
         directory.forget(NodeId(2));
-        assert!(refusal(directory.judge(&hello(node(2, 6, 8), 1), 0)).contains("removed"));
-        let news = directory.learn_hello(&hello(node(2, 6, 8), 1), false, now);
-        assert!(news.changed.is_empty() && directory.get(NodeId(2)).is_none());
+        assert!(refusal(directory.check_hello(&hello(node(2, 6, 8), 1), 0)).contains("removed"));
+        let changes = directory.learn_hello(&hello(node(2, 6, 8), 1), false, now);
+        assert!(changes.changed.is_empty() && directory.get(NodeId(2)).is_none());
     }
 
     #[test]
-    fn gossip_goes_on_where_it_stopped() {
+    fn gossip_resumes_from_the_last_version() {
         let mut directory = directory(1);
         let all: Vec<_> = (2..2 + 600).map(|id| node(id, 1, id)).collect();
-        directory.learn_all(&all, Instant::now(), &mut News::default());
-        let (mut heard, mut version) = (Vec::new(), 0);
+        directory.learn_all(&all, Instant::now(), &mut DirectoryChanges::default());
+        let (mut received, mut version) = (Vec::new(), 0);
         while version < directory.version() {
             let (some, upto) = directory.changed_since(version);
             assert!(!some.is_empty() && some.len() <= GOSSIP_MAX && upto > version);
-            heard.extend(some);
+            received.extend(some);
             version = upto;
         }
-        assert_eq!(heard, all);
+        assert_eq!(received, all);
     }
 
     #[test]
-    fn strangers_are_passed_on_one_step_and_then_fade() {
+    fn unjoined_nodes_are_gossiped_one_hop_and_expire() {
         let mut directory = directory(0);
         let met = Instant::now();
         let mut from = hello(node(0, 1, 7), 0);
         from.from.as_mut().expect("set above").peer_address = "direct:1".into();
         from.known = vec![KnownNode { peer_address: "told:1".into(), ..node(0, 1, 8) }];
         directory.learn_hello(&from, true, met);
-        let known: Vec<_> = directory.strangers(met).into_iter().map(|s| s.peer_address).collect();
+        let known: Vec<_> = directory.unjoined(met).into_iter().map(|s| s.peer_address).collect();
         assert_eq!(known, ["direct:1", "told:1"]);
-        let said = directory.hello(0, 1, met, String::new()).known;
-        assert_eq!(said.len(), 1, "only the direct contact");
-        assert!(directory.strangers(met + STRANGER_MAX_AGE).is_empty());
+        let claimed = directory.hello(0, 1, met, String::new()).known;
+        assert_eq!(claimed.len(), 1, "only the direct contact");
+        assert!(directory.unjoined(met + DISCOVERY_TTL).is_empty());
     }
 
     #[test]
-    fn a_node_without_a_cluster_knows_whom_to_ask_to_be_let_in() {
+    fn unjoined_node_discovers_join_targets() {
         let mut directory = directory(0);
         let mut from = hello(node(2, 5, 7), 0);
         from.known = vec![node(3, 1, 8), node(0, 1, 9)];
-        assert_eq!(directory.judge(&from, 0).expect("a guest"), Standing::Guest);
+        assert_eq!(directory.check_hello(&from, 0).expect("a guest"), Access::Guest);
         let met = Instant::now();
-        let news = directory.learn_hello(&from, true, met);
-        assert!(news.changed.is_empty() && directory.nodes().next().is_none(), "no peers");
+        let changes = directory.learn_hello(&from, true, met);
+        assert!(changes.changed.is_empty() && directory.nodes().next().is_none(), "no peers");
         let hosts = |directory: &Directory, at| {
-            directory.hosts(at).into_iter().map(|known| known.node).collect::<Vec<_>>()
+            directory.join_targets(at).into_iter().map(|known| known.node).collect::<Vec<_>>()
         };
         assert_eq!(hosts(&directory, met), [2, 3]);
-        assert_eq!(hosts(&directory, met + STRANGER_MAX_AGE), []);
+        assert_eq!(hosts(&directory, met + DISCOVERY_TTL), []);
         directory.learn_hello(&hello(node(4, 1, 9), 0), false, met);
         assert_eq!(hosts(&directory, met), [2, 3], "not one that was refused");
         let mut of_another = hello(node(5, 1, 3), 0);
         of_another.cluster_id = "d".into();
         directory.learn_hello(&of_another, true, met);
-        let news = directory.set_identity("c", NodeId(9));
-        assert_eq!(news.changed.iter().map(|known| known.node).collect::<Vec<_>>(), [2, 3]);
+        let changes = directory.set_identity("c", NodeId(9));
+        assert_eq!(changes.changed.iter().map(|known| known.node).collect::<Vec<_>>(), [2, 3]);
         assert_eq!(hosts(&directory, met), [], "it has joined");
         directory.learn_hello(&from, true, met);
         assert_eq!(directory.nodes().count(), 2);

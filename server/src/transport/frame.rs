@@ -27,11 +27,11 @@ const WRITE_BUFFER_BYTES_MAX: usize = 2 << 20;
 const KEEPALIVE: Duration = Duration::from_millis(500);
 /// `KEEPALIVE` intervals without data after which the connection is closed. A dead link sends no
 /// reset, and TCP would retry for minutes. Six intervals tolerate a slow peer.
-const SILENT_TURNS_MAX: u32 = 6;
+const SILENT_INTERVALS_MAX: u32 = 6;
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Broken {
+pub(crate) enum LinkError {
     #[error("closed by the other end")]
     Closed,
     #[error("{0}")]
@@ -42,7 +42,7 @@ pub(crate) enum Broken {
     Damaged,
     #[error("cannot decode a frame: {0}")]
     Malformed(String),
-    #[error("nothing was received for {:?}", KEEPALIVE * SILENT_TURNS_MAX)]
+    #[error("nothing was received for {:?}", KEEPALIVE * SILENT_INTERVALS_MAX)]
     Silent,
     /// Name resolution, connecting or the handshake timed out.
     #[error("no {0} in time")]
@@ -62,27 +62,27 @@ pub(crate) enum Broken {
 
 /// Read and write activity counters of one connection.
 #[derive(Default)]
-pub(crate) struct Pulse {
-    heard: AtomicU64,
+pub(crate) struct Activity {
+    received: AtomicU64,
     sent: AtomicU64,
 }
 
-impl Pulse {
+impl Activity {
     /// Returns `Silent` when no more data arrives. Calls `keep_alive` whenever the writer is idle.
-    pub(crate) async fn watch(&self, keep_alive: impl Fn()) -> Broken {
-        let (mut heard, mut sent, mut silent) = (0, 0, 0);
+    pub(crate) async fn watch(&self, keep_alive: impl Fn()) -> LinkError {
+        let (mut received, mut sent, mut silent) = (0, 0, 0);
         loop {
             tokio::time::sleep(KEEPALIVE).await;
-            let (heard_now, sent_now) =
-                (self.heard.load(Ordering::Relaxed), self.sent.load(Ordering::Relaxed));
+            let (received_now, sent_now) =
+                (self.received.load(Ordering::Relaxed), self.sent.load(Ordering::Relaxed));
             if sent == sent_now {
                 keep_alive();
             }
-            silent = if heard == heard_now { silent + 1 } else { 0 };
-            if silent >= SILENT_TURNS_MAX {
-                return Broken::Silent;
+            silent = if received == received_now { silent + 1 } else { 0 };
+            if silent >= SILENT_INTERVALS_MAX {
+                return LinkError::Silent;
             }
-            (heard, sent) = (heard_now, sent_now);
+            (received, sent) = (received_now, sent_now);
         }
     }
 }
@@ -105,21 +105,24 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Reads the next message. Cancel safe. Byte fields are slices of the frame, which shares no
     /// memory with other frames unless it is larger than one read.
-    pub(crate) async fn next<M: Message + Default>(&mut self, pulse: &Pulse) -> Result<M, Broken> {
+    pub(crate) async fn next<M: Message + Default>(
+        &mut self,
+        pulse: &Activity,
+    ) -> Result<M, LinkError> {
         loop {
             if let Some(body) = self.parse()? {
-                return M::decode(body).map_err(|error| Broken::Malformed(error.to_string()));
+                return M::decode(body).map_err(|error| LinkError::Malformed(error.to_string()));
             }
             let read = self.stream.read_buf(&mut self.buffer).await?;
             if read == 0 {
-                return Err(Broken::Closed);
+                return Err(LinkError::Closed);
             }
-            pulse.heard.fetch_add(1, Ordering::Relaxed);
+            pulse.received.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Returns a complete frame's body, or reserves buffer space for the missing bytes.
-    fn parse(&mut self) -> Result<Option<Bytes>, Broken> {
+    fn parse(&mut self) -> Result<Option<Bytes>, LinkError> {
         let Some(header) = self.buffer.first_chunk::<HEADER_BYTES>() else {
             self.buffer.reserve(READ_BYTES);
             return Ok(None);
@@ -128,7 +131,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let bytes = u32::from_be_bytes([l0, l1, l2, l3]) as usize;
         let crc = u32::from_be_bytes([c0, c1, c2, c3]);
         if bytes > self.bytes_max {
-            return Err(Broken::TooLarge { bytes, max: self.bytes_max });
+            return Err(LinkError::TooLarge { bytes, max: self.bytes_max });
         }
         let whole = HEADER_BYTES + bytes;
         if self.buffer.len() < whole {
@@ -136,7 +139,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             return Ok(None);
         }
         if crc32fast::hash(&self.buffer[HEADER_BYTES..whole]) != crc {
-            return Err(Broken::Damaged);
+            return Err(LinkError::Damaged);
         }
         if whole < READ_BYTES {
             // Copy small frames: a long-lived slice, such as an entry in the log cache, would
@@ -170,11 +173,11 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     pub(crate) async fn send<M: Message>(
         &mut self,
         message: &M,
-        pulse: &Pulse,
-    ) -> Result<(), Broken> {
+        pulse: &Activity,
+    ) -> Result<(), LinkError> {
         let bytes = message.encoded_len();
         if bytes > FRAME_BYTES_MAX {
-            return Err(Broken::TooLarge { bytes, max: FRAME_BYTES_MAX });
+            return Err(LinkError::TooLarge { bytes, max: FRAME_BYTES_MAX });
         }
         self.buffer.clear();
         self.buffer.reserve(HEADER_BYTES + bytes);
@@ -215,12 +218,12 @@ mod tests {
 
     async fn framed(message: &Envelope) -> Vec<u8> {
         let mut writer = FrameWriter::new(Vec::new());
-        writer.send(message, &Pulse::default()).await.expect("written");
+        writer.send(message, &Activity::default()).await.expect("written");
         writer.stream
     }
 
-    async fn read(bytes: &[u8], bytes_max: usize) -> Result<Envelope, Broken> {
-        FrameReader::new(bytes, bytes_max).next(&Pulse::default()).await
+    async fn read(bytes: &[u8], bytes_max: usize) -> Result<Envelope, LinkError> {
+        FrameReader::new(bytes, bytes_max).next(&Activity::default()).await
     }
 
     /// Pins the bytes of format 1, which must not change without a new `Hello.protocol`.
@@ -234,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn frames_come_back_however_they_are_cut() {
+    async fn frames_survive_any_fragmentation() {
         let sent = [envelope(&[b"one", b"two"]), Envelope::default(), envelope(&[b"three"])];
         let mut bytes = Vec::new();
         for message in &sent {
@@ -246,11 +249,11 @@ mod tests {
             let write = async move { into.write_all(&bytes).await.expect("read below") };
             let read = async {
                 let mut reader = FrameReader::new(from, FRAME_BYTES_MAX);
-                let pulse = Pulse::default();
+                let pulse = Activity::default();
                 for message in &sent {
                     assert_eq!(reader.next::<Envelope>(&pulse).await.expect("whole"), *message);
                 }
-                assert!(matches!(reader.next::<Envelope>(&pulse).await, Err(Broken::Closed)));
+                assert!(matches!(reader.next::<Envelope>(&pulse).await, Err(LinkError::Closed)));
             };
             tokio::join!(write, read);
         }
@@ -265,18 +268,18 @@ mod tests {
             assert!(read(&damaged, FRAME_BYTES_MAX).await.is_err(), "bit {bit}");
         }
         for len in 0..bytes.len() {
-            assert!(matches!(read(&bytes[..len], FRAME_BYTES_MAX).await, Err(Broken::Closed)));
+            assert!(matches!(read(&bytes[..len], FRAME_BYTES_MAX).await, Err(LinkError::Closed)));
         }
     }
 
     #[tokio::test]
-    async fn what_is_kept_of_a_small_frame_keeps_no_read_buffer() {
+    async fn small_frame_does_not_retain_the_read_buffer() {
         let mut bytes = Vec::new();
         for _ in 0..1_000 {
             bytes.extend(framed(&envelope(&[b"a small entry"])).await);
         }
         let mut reader = FrameReader::new(&bytes[..], FRAME_BYTES_MAX);
-        let pulse = Pulse::default();
+        let pulse = Activity::default();
         reader.buffer.reserve(READ_BYTES);
         let buffer = reader.buffer.as_ptr() as usize;
         let buffer = buffer..buffer + reader.buffer.capacity();
@@ -291,8 +294,8 @@ mod tests {
     async fn a_frame_over_the_limit_is_refused_before_it_takes_memory() {
         let header = [0xff; HEADER_BYTES];
         let mut reader = FrameReader::new(&header[..], HELLO_BYTES_MAX);
-        let refused = reader.next::<Envelope>(&Pulse::default()).await;
-        assert!(matches!(refused, Err(Broken::TooLarge { max: HELLO_BYTES_MAX, .. })));
+        let refused = reader.next::<Envelope>(&Activity::default()).await;
+        assert!(matches!(refused, Err(LinkError::TooLarge { max: HELLO_BYTES_MAX, .. })));
         assert!(reader.buffer.capacity() <= 2 * READ_BYTES);
     }
 }

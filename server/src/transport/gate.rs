@@ -9,7 +9,7 @@ use coracle_raft::types::NodeId;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::frame::Broken;
+use super::frame::LinkError;
 use super::message::Connection;
 
 /// Gate through which a connection's requests pass until it is closed. It needs a lock, not just a
@@ -22,10 +22,10 @@ pub(crate) struct Gate {
 
 impl Gate {
     /// Runs `pass` if the gate is open, and keeps it open meanwhile.
-    pub(crate) fn pass(&self, pass: impl FnOnce()) -> Result<(), Broken> {
+    pub(crate) fn pass(&self, pass: impl FnOnce()) -> Result<(), LinkError> {
         let open = self.open.lock();
         if !*open {
-            return Err(Broken::Replaced);
+            return Err(LinkError::Replaced);
         }
         pass();
         Ok(())
@@ -43,20 +43,20 @@ pub(crate) struct Gates(Mutex<BTreeMap<(NodeId, Connection), Arc<Gate>>>);
 
 impl Gates {
     /// Registers a connection. An older one on the same lane is closed before this returns.
-    pub(crate) fn enter(
+    pub(crate) fn register(
         &self,
         node: NodeId,
         lane: Connection,
         start_count: u64,
         ended: &CancellationToken,
-    ) -> Entered<'_> {
+    ) -> GateGuard<'_> {
         let gate =
             Arc::new(Gate { start_count, open: Mutex::new(true), closed: ended.child_token() });
         let replaced = self.0.lock().insert((node, lane), gate.clone());
         if let Some(replaced) = replaced {
             replaced.close();
         }
-        Entered { gates: self, node, lane, gate }
+        GateGuard { gates: self, node, lane, gate }
     }
 
     /// Returns the lanes on which a node is connected.
@@ -88,14 +88,14 @@ impl Gates {
 }
 
 /// Registration of a connection, removed on drop.
-pub(crate) struct Entered<'a> {
+pub(crate) struct GateGuard<'a> {
     gates: &'a Gates,
     node: NodeId,
     lane: Connection,
     pub(crate) gate: Arc<Gate>,
 }
 
-impl Drop for Entered<'_> {
+impl Drop for GateGuard<'_> {
     fn drop(&mut self) {
         let mut gates = self.gates.0.lock();
         let key = (self.node, self.lane);
@@ -110,15 +110,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn when_a_newer_connection_has_its_place_the_older_one_passes_nothing() {
+    fn replaced_connection_dispatches_nothing() {
         let (gates, ended) = (Gates::default(), CancellationToken::new());
-        let enter = |lane, start_count| gates.enter(NodeId(2), lane, start_count, &ended);
+        let enter = |lane, start_count| gates.register(NodeId(2), lane, start_count, &ended);
         let older = enter(Connection::Appends, 5);
         let other_lane = enter(Connection::Control, 5);
         assert!(older.gate.pass(|| {}).is_ok());
         let newer = enter(Connection::Appends, 5);
         let late = older.gate.pass(|| panic!("a late request was dispatched"));
-        assert!(matches!(late, Err(Broken::Replaced)) && older.gate.closed.is_cancelled());
+        assert!(matches!(late, Err(LinkError::Replaced)) && older.gate.closed.is_cancelled());
         assert!(newer.gate.pass(|| {}).is_ok() && other_lane.gate.pass(|| {}).is_ok());
 
         drop(older);

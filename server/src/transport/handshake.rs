@@ -10,8 +10,10 @@ use coracle_proto::peer::{Hello, KnownNode};
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::time::{Instant, timeout};
 
-use super::directory::Standing;
-use super::frame::{Broken, FRAME_BYTES_MAX, FrameReader, FrameWriter, HELLO_BYTES_MAX, Pulse};
+use super::directory::Access;
+use super::frame::{
+    Activity, FRAME_BYTES_MAX, FrameReader, FrameWriter, HELLO_BYTES_MAX, LinkError,
+};
 use super::hub::Hub;
 use super::message::Connection;
 use crate::net::Stream;
@@ -29,21 +31,21 @@ pub(crate) type Reader = FrameReader<ReadHalf<Box<dyn Stream>>>;
 pub(crate) type Writer = FrameWriter<WriteHalf<Box<dyn Stream>>>;
 
 /// A connection that has completed the handshake.
-pub(crate) struct Greeted {
+pub(crate) struct Link {
     pub(crate) reader: Reader,
     pub(crate) writer: Writer,
-    pub(crate) pulse: Pulse,
+    pub(crate) pulse: Activity,
     pub(crate) from: KnownNode,
-    pub(crate) standing: Standing,
+    pub(crate) access: Access,
     pub(crate) connection: Connection,
     /// Directory version sent in this node's Hello.
-    pub(crate) told: u64,
+    pub(crate) gossiped: u64,
 }
 
 /// Resolves `host:port`. A name may yield several nodes, including this one.
-pub(crate) async fn resolve(hub: &Hub, address: &str) -> Result<Vec<String>, Broken> {
+pub(crate) async fn resolve(hub: &Hub, address: &str) -> Result<Vec<String>, LinkError> {
     let found = timeout(RESOLVE_TIMEOUT, hub.net.resolve(address)).await;
-    let mut addresses = found.map_err(|_| Broken::Slow("name"))??;
+    let mut addresses = found.map_err(|_| LinkError::Slow("name"))??;
     addresses.truncate(RESOLVED_MAX);
     Ok(addresses)
 }
@@ -55,13 +57,13 @@ pub(crate) async fn dial(
     address: &str,
     to_node: u64,
     connection: Connection,
-) -> Result<Greeted, Broken> {
+) -> Result<Link, LinkError> {
     let mut failed = None;
     for address in resolve(hub, address).await? {
         match dial_one(hub, &address, to_node, connection).await {
-            Ok(greeted) => return Ok(greeted),
+            Ok(link) => return Ok(link),
             // Keep the earlier error, which is more informative than reaching this node itself.
-            Err(Broken::Myself) if failed.is_some() => {}
+            Err(LinkError::Myself) if failed.is_some() => {}
             Err(why) => failed = Some(why),
         }
     }
@@ -74,45 +76,45 @@ pub(crate) async fn dial_one(
     address: &str,
     to_node: u64,
     connection: Connection,
-) -> Result<Greeted, Broken> {
+) -> Result<Link, LinkError> {
     let stream = timeout(CONNECT_TIMEOUT, hub.net.connect(address))
         .await
-        .map_err(|_| Broken::Slow("connection"))??;
-    let greet = async {
+        .map_err(|_| LinkError::Slow("connection"))??;
+    let exchange = async {
         let (mut reader, mut writer) = halves(stream);
-        let pulse = Pulse::default();
-        let (mut hello, told) = hub.directory(|directory| {
+        let pulse = Activity::default();
+        let (mut hello, gossiped) = hub.directory(|directory| {
             let now = Instant::now();
             let hello = directory.hello(to_node, connection.wire(), now, String::new());
             (hello, directory.version())
         });
-        hub.introduce(&mut hello, to_node);
+        hub.complete_hello(&mut hello, to_node);
         writer.send(&hello, &pulse).await?;
         let answer: Hello = reader.next(&pulse).await?;
-        let standing = hub.admit(&answer, to_node)?;
+        let access = hub.admit(&answer, to_node)?;
         reader.set_bytes_max(FRAME_BYTES_MAX);
         let from = answer.from.unwrap_or_default();
-        Ok(Greeted { reader, writer, pulse, from, standing, connection, told })
+        Ok(Link { reader, writer, pulse, from, access, connection, gossiped })
     };
-    timeout(HELLO_TIMEOUT, greet).await.map_err(|_| Broken::Slow("greeting"))?
+    timeout(HELLO_TIMEOUT, exchange).await.map_err(|_| LinkError::Slow("greeting"))?
 }
 
-/// Receives the Hello sent by `dial`. `welcome` replies once the connection is registered.
-pub(crate) async fn receive(hub: &Arc<Hub>, stream: Box<dyn Stream>) -> Result<Greeted, Broken> {
+/// Receives the Hello sent by `dial`. `send_hello` replies once the connection is registered.
+pub(crate) async fn receive(hub: &Arc<Hub>, stream: Box<dyn Stream>) -> Result<Link, LinkError> {
     let receive = async {
         let (mut reader, mut writer) = halves(stream);
-        let pulse = Pulse::default();
+        let pulse = Activity::default();
         let hello: Hello = reader.next(&pulse).await?;
         let judged =
-            hub.admit(&hello, 0).and_then(|standing| match Connection::from_wire(hello.lane) {
-                Some(connection) => Ok((standing, connection)),
-                None => Err(Broken::Refused(format!("lane {} is unknown", hello.lane))),
+            hub.admit(&hello, 0).and_then(|access| match Connection::from_wire(hello.lane) {
+                Some(connection) => Ok((access, connection)),
+                None => Err(LinkError::Refused(format!("lane {} is unknown", hello.lane))),
             });
         match judged {
-            Ok((standing, connection)) => {
+            Ok((access, connection)) => {
                 reader.set_bytes_max(FRAME_BYTES_MAX);
                 let from = hello.from.unwrap_or_default();
-                Ok(Greeted { reader, writer, pulse, from, standing, connection, told: 0 })
+                Ok(Link { reader, writer, pulse, from, access, connection, gossiped: 0 })
             }
             Err(why) => {
                 refuse(hub, &hello, &why, &mut writer, &pulse).await?;
@@ -120,43 +122,43 @@ pub(crate) async fn receive(hub: &Arc<Hub>, stream: Box<dyn Stream>) -> Result<G
             }
         }
     };
-    timeout(HELLO_TIMEOUT, receive).await.map_err(|_| Broken::Slow("greeting"))?
+    timeout(HELLO_TIMEOUT, receive).await.map_err(|_| LinkError::Slow("greeting"))?
 }
 
 /// Replies to the Hello of an accepted connection.
-pub(crate) async fn welcome(hub: &Arc<Hub>, greeted: &mut Greeted) -> Result<(), Broken> {
-    let to_node = match greeted.standing {
-        Standing::Member(node) => node.0,
-        Standing::Guest => 0,
+pub(crate) async fn send_hello(hub: &Arc<Hub>, link: &mut Link) -> Result<(), LinkError> {
+    let to_node = match link.access {
+        Access::Member(node) => node.0,
+        Access::Guest => 0,
     };
     let mut hello = hub.directory(|directory| {
-        directory.hello(to_node, greeted.connection.wire(), Instant::now(), String::new())
+        directory.hello(to_node, link.connection.wire(), Instant::now(), String::new())
     });
-    hub.introduce(&mut hello, greeted.from.node);
-    timeout(HELLO_TIMEOUT, greeted.writer.send(&hello, &greeted.pulse))
+    hub.complete_hello(&mut hello, link.from.node);
+    timeout(HELLO_TIMEOUT, link.writer.send(&hello, &link.pulse))
         .await
-        .map_err(|_| Broken::Slow("greeting"))?
+        .map_err(|_| LinkError::Slow("greeting"))?
 }
 
 /// Sends the reason for a rejection, unless a partition is being simulated.
 async fn refuse(
     hub: &Arc<Hub>,
     hello: &Hello,
-    why: &Broken,
+    why: &LinkError,
     writer: &mut Writer,
-    pulse: &Pulse,
-) -> Result<(), Broken> {
-    let said = match why {
-        Broken::Cut => return Ok(()),
-        Broken::Refused(why) => why.clone(),
+    pulse: &Activity,
+) -> Result<(), LinkError> {
+    let reason = match why {
+        LinkError::Cut => return Ok(()),
+        LinkError::Refused(why) => why.clone(),
         other => other.to_string(),
     };
     let mut answer =
-        hub.directory(|directory| directory.hello(0, hello.lane, Instant::now(), said));
+        hub.directory(|directory| directory.hello(0, hello.lane, Instant::now(), reason));
     if answer.cluster_id != hello.cluster_id {
         answer.known.clear();
     } else {
-        hub.introduce(&mut answer, hello.from.as_ref().map_or(0, |from| from.node));
+        hub.complete_hello(&mut answer, hello.from.as_ref().map_or(0, |from| from.node));
     }
     writer.send(&answer, pulse).await
 }

@@ -19,8 +19,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::directory::{Directory, News, Standing};
-use super::frame::Broken;
+use super::directory::{Access, Directory, DirectoryChanges};
+use super::frame::LinkError;
 use super::gate::Gates;
 use super::message::Connection;
 use super::peer::Peer;
@@ -70,7 +70,7 @@ pub trait PeerEvents: Send + Sync + 'static {
     fn facts(&self) -> NodeFacts;
 
     /// Handles another node's status.
-    fn heard_facts(&self, node: NodeId, facts: NodeFacts, at: Instant);
+    fn on_facts(&self, node: NodeId, facts: NodeFacts, at: Instant);
 
     /// Returns the last durable batch of this node's log; 0 if there is none.
     fn log_end(&self) -> u64 {
@@ -84,7 +84,7 @@ pub trait PeerEvents: Send + Sync + 'static {
     }
 
     /// Handles a peer's record of this node's starts.
-    fn remembered(&self, _by: NodeId, _memory: &Memory) {}
+    fn on_start_history(&self, _by: NodeId, _memory: &Memory) {}
 
     /// Reports another process with this node's id and an equal or higher start count. One of the
     /// two directories is a copy, and peers reject one of them.
@@ -191,54 +191,59 @@ impl Hub {
         self: &Arc<Self>,
         hello: &Hello,
         expected: u64,
-    ) -> Result<Standing, Broken> {
+    ) -> Result<Access, LinkError> {
         if hello.from.as_ref().is_some_and(|from| self.is_cut(NodeId(from.node))) {
-            return Err(Broken::Cut);
+            return Err(LinkError::Cut);
         }
         let now = Instant::now();
         let waits = self.has_to_wait(hello);
-        let heard = &self.without_pretenders(hello, waits.is_some());
-        let (standing, news) = self.directory(|directory| {
-            let standing = directory.judge(hello, expected);
-            let standing = waits.map_or(standing, |why| Err(Broken::Refused(why)));
-            let news = directory.learn_hello(heard, standing.is_ok(), now);
-            (standing, news)
+        let filtered = &self.without_duplicates(hello, waits.is_some());
+        let (access, changes) = self.directory(|directory| {
+            let access = directory.check_hello(hello, expected);
+            let access = waits.map_or(access, |why| Err(LinkError::Refused(why)));
+            let changes = directory.learn_hello(filtered, access.is_ok(), now);
+            (access, changes)
         });
-        self.spread(&news);
-        self.be_reminded(hello);
+        self.apply_changes(&changes);
+        self.report_start_history(hello);
         // An unverified copy is a guest, whichever side dialled.
         let is_copy = self.started() && self.handlers().events.is_copy();
-        standing.map(|standing| if is_copy { Standing::Guest } else { standing })
+        access.map(|access| if is_copy { Access::Guest } else { access })
     }
 
     /// Processes the gossip and status in a member's envelope.
-    pub(crate) fn hear(self: &Arc<Self>, peer: &Peer, from: &KnownNode, envelope: &mut Envelope) {
+    pub(crate) fn on_envelope(
+        self: &Arc<Self>,
+        peer: &Peer,
+        from: &KnownNode,
+        envelope: &mut Envelope,
+    ) {
         peer.note_start(from, envelope.log_end);
-        envelope.known.retain(|known| self.incumbent(known).is_none());
+        envelope.known.retain(|known| self.connected_start(known).is_none());
         if !envelope.known.is_empty() {
-            let mut news = News::default();
+            let mut changes = DirectoryChanges::default();
             let now = Instant::now();
-            self.directory(|directory| directory.learn_all(&envelope.known, now, &mut news));
-            self.spread(&news);
+            self.directory(|directory| directory.learn_all(&envelope.known, now, &mut changes));
+            self.apply_changes(&changes);
         }
-        peer.note_heard();
+        peer.note_contact();
         if let Some(facts) = envelope.facts.take() {
-            self.handlers().events.heard_facts(peer.node, facts, Instant::now());
+            self.handlers().events.on_facts(peer.node, facts, Instant::now());
         }
     }
 
     /// Applies directory changes: adds peers, redials new addresses, and triggers gossip.
-    pub(crate) fn spread(self: &Arc<Self>, news: &News) {
+    pub(crate) fn apply_changes(self: &Arc<Self>, changes: &DirectoryChanges) {
         if !self.started() {
             return;
         }
-        if let Some(by) = &news.superseded {
+        if let Some(by) = &changes.superseded {
             self.handlers().events.superseded(by);
         }
-        if news.changed.is_empty() {
+        if changes.changed.is_empty() {
             return;
         }
-        for known in &news.changed {
+        for known in &changes.changed {
             self.handlers().events.known(known);
             self.gates.close(NodeId(known.node), known.start_count);
             match self.peer(NodeId(known.node)) {
@@ -247,7 +252,7 @@ impl Hub {
             }
         }
         for peer in self.peers().values() {
-            peer.lane(Connection::Control).make_due();
+            peer.lane(Connection::Control).force_send();
         }
     }
 
@@ -299,9 +304,13 @@ impl Hub {
     }
 
     /// Handles a broken connection to `peer`.
-    pub(crate) fn lose(&self, peer: &Peer, lane: Connection, why: &Broken) {
-        let told = matches!(lane, Connection::Control | Connection::Appends);
-        if told && !self.ended.is_cancelled() && !peer.ended.is_cancelled() && peer.note_lost() {
+    pub(crate) fn on_disconnect(&self, peer: &Peer, lane: Connection, why: &LinkError) {
+        let is_reported = matches!(lane, Connection::Control | Connection::Appends);
+        if is_reported
+            && !self.ended.is_cancelled()
+            && !peer.ended.is_cancelled()
+            && peer.note_lost()
+        {
             tracing::info!(node = %peer.node, connection = ?lane, %why, "connection lost");
             self.handlers().events.lost(peer.node);
         }
@@ -324,13 +333,13 @@ impl Hub {
     }
 
     /// Returns why this side closed a connection.
-    pub(crate) fn ended_by_us(&self, node: NodeId) -> Broken {
-        if self.is_cut(node) { Broken::Cut } else { Broken::Replaced }
+    pub(crate) fn ended_by_us(&self, node: NodeId) -> LinkError {
+        if self.is_cut(node) { LinkError::Cut } else { LinkError::Replaced }
     }
 
     /// Logs a refusal, once for each reason.
-    pub(crate) fn note_refusal(&self, who: &str, why: &Broken) {
-        let Broken::Refused(why) = why else { return };
+    pub(crate) fn note_refusal(&self, who: &str, why: &LinkError) {
+        let LinkError::Refused(why) = why else { return };
         let mut refusals = self.refusals.lock();
         if refusals.get(who) == Some(why) {
             return;
@@ -342,7 +351,7 @@ impl Hub {
         tracing::warn!(who, why, "a connection between nodes was refused");
     }
 
-    pub(crate) fn note_accord(&self, who: &str) {
+    pub(crate) fn clear_refusal(&self, who: &str) {
         self.refusals.lock().remove(who);
     }
 }

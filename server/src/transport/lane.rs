@@ -15,12 +15,14 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use super::message::{Connection, IN_FLIGHT_MAX, Item, MESSAGE_BYTES_MAX, Packer, Question, Reply};
+use super::message::{
+    Connection, IN_FLIGHT_MAX, Item, MESSAGE_BYTES_MAX, Packer, PeerRequest, PeerResponse,
+};
 
 /// How long a heartbeat waits for those of other groups: a twentieth of the heartbeat interval.
 const LINGER: Duration = Duration::from_millis(5);
 
-type Answer = Result<Reply, TransportError>;
+type Answer = Result<PeerResponse, TransportError>;
 
 enum Phase {
     /// The first connection attempt has not finished: requests wait for it.
@@ -32,14 +34,14 @@ enum Phase {
     Closed,
 }
 
-struct Queued {
+struct QueuedCall {
     call: u64,
     lingers: bool,
     /// `None` if the request was cancelled.
     item: Option<Item>,
 }
 
-struct Waiting {
+struct PendingCall {
     bytes: usize,
     answer: oneshot::Sender<Answer>,
 }
@@ -49,10 +51,10 @@ struct Waiting {
 /// - every live item in `queue` has an entry in `waiting`;
 /// - `bytes` is the sum over `waiting`;
 /// - both are empty unless the phase is `Fresh` or `Up`.
-struct State {
+struct LaneState {
     phase: Phase,
-    queue: VecDeque<Queued>,
-    waiting: BTreeMap<u64, Waiting>,
+    queue: VecDeque<QueuedCall>,
+    waiting: BTreeMap<u64, PendingCall>,
     bytes: usize,
     last_call: u64,
     /// Live items in the queue that do not linger.
@@ -64,7 +66,7 @@ struct State {
     /// Whether the lane has been used and should stay connected.
     wanted: bool,
     /// Whether to skip the backoff, because the peer is known to be up.
-    hurry: bool,
+    skip_backoff: bool,
 }
 
 /// Wake-up condition of the writer.
@@ -78,13 +80,13 @@ enum Idle {
 /// Request queue of one outbound connection.
 pub(crate) struct Lane {
     connection: Connection,
-    state: Mutex<State>,
-    stir: Notify,
+    state: Mutex<LaneState>,
+    wake: Notify,
 }
 
 impl Lane {
     pub(crate) fn new(connection: Connection) -> Self {
-        let state = State {
+        let state = LaneState {
             phase: Phase::Fresh,
             queue: VecDeque::new(),
             waiting: BTreeMap::new(),
@@ -95,9 +97,9 @@ impl Lane {
             due: false,
             // Always keep the control connection: gossip and failure detection depend on it.
             wanted: connection == Connection::Control,
-            hurry: false,
+            skip_backoff: false,
         };
-        Self { connection, state: Mutex::new(state), stir: Notify::new() }
+        Self { connection, state: Mutex::new(state), wake: Notify::new() }
     }
 
     pub(crate) fn connection(&self) -> Connection {
@@ -109,7 +111,7 @@ impl Lane {
     }
 
     /// Returns the number and bytes of unanswered requests.
-    pub(crate) fn under_way(&self) -> [u64; 2] {
+    pub(crate) fn in_flight(&self) -> [u64; 2] {
         let state = self.state.lock();
         [state.waiting.len() as u64, state.bytes as u64]
     }
@@ -118,64 +120,64 @@ impl Lane {
     /// request if it is still unsent.
     pub(crate) fn ask(
         self: &Arc<Self>,
-        question: Question,
+        request: PeerRequest,
         timeout: Duration,
-    ) -> Result<Asked, TransportError> {
+    ) -> Result<ResponseHandle, TransportError> {
         let now = Instant::now();
-        let lingers = matches!(question, Question::Group { lingers: true, .. });
+        let lingers = matches!(request, PeerRequest::Group { lingers: true, .. });
         let (sender, answer) = oneshot::channel();
-        let (call, stir) = {
+        let (call, wake) = {
             let mut state = self.state.lock();
             let call = state.last_call + 1;
-            let item = question.into_item(call);
+            let item = request.into_item(call);
             let bytes = item.bytes();
             state.check(bytes, self.connection)?;
             state.last_call = call;
             state.bytes += bytes;
-            state.waiting.insert(call, Waiting { bytes, answer: sender });
-            state.queue.push_back(Queued { call, lingers, item: Some(item) });
-            let stir = state.note_queued(lingers, now);
-            (call, stir)
+            state.waiting.insert(call, PendingCall { bytes, answer: sender });
+            state.queue.push_back(QueuedCall { call, lingers, item: Some(item) });
+            let wake = state.note_queued(lingers, now);
+            (call, wake)
         };
-        if stir {
-            self.stir.notify_one();
+        if wake {
+            self.wake.notify_one();
         }
         let deadline = now + timeout;
-        Ok(Asked { lane: self.clone(), call, answer, deadline, timeout, open: true })
+        Ok(ResponseHandle { lane: self.clone(), call, answer, deadline, timeout, open: true })
     }
 
     /// Waits until the lane needs a connection.
     pub(crate) async fn wanted(&self) {
         while !self.state.lock().wanted {
-            self.stir.notified().await;
+            self.wake.notified().await;
         }
     }
 
     /// Sleeps for `pause`, or until the peer is known to be up.
-    pub(crate) async fn rest(&self, pause: Duration) {
+    pub(crate) async fn back_off(&self, pause: Duration) {
         let until = Instant::now() + pause;
-        while !std::mem::take(&mut self.state.lock().hurry) {
-            if tokio::time::timeout_at(until, self.stir.notified()).await.is_err() {
+        while !std::mem::take(&mut self.state.lock().skip_backoff) {
+            if tokio::time::timeout_at(until, self.wake.notified()).await.is_err() {
                 return;
             }
         }
     }
 
     /// Ends the reconnect backoff.
-    pub(crate) fn hurry(&self) {
-        self.state.lock().hurry = true;
-        self.stir.notify_one();
+    pub(crate) fn skip_backoff(&self) {
+        self.state.lock().skip_backoff = true;
+        self.wake.notify_one();
     }
 
     /// Forces an envelope even if nothing is queued, for gossip or as a keepalive.
-    pub(crate) fn make_due(&self) {
+    pub(crate) fn force_send(&self) {
         self.state.lock().due = true;
-        self.stir.notify_one();
+        self.wake.notify_one();
     }
 
     pub(crate) fn up(&self) {
         let mut state = self.state.lock();
-        state.hurry = false;
+        state.skip_backoff = false;
         if !matches!(state.phase, Phase::Closed) {
             state.phase = Phase::Up;
         }
@@ -221,10 +223,10 @@ impl Lane {
                 Ok(envelope) => return envelope,
                 Err(Idle::Until(until)) => {
                     // Check again after either a timeout or a wake-up.
-                    let _ = tokio::time::timeout_at(until, self.stir.notified()).await;
+                    let _ = tokio::time::timeout_at(until, self.wake.notified()).await;
                 }
                 Err(Idle::Forever) => {
-                    self.stir.notified().await;
+                    self.wake.notified().await;
                     // One sync or message wakes many groups. Yield so that their requests share the
                     // envelope.
                     tokio::task::yield_now().await;
@@ -262,7 +264,7 @@ impl Lane {
 
 fn answer(body: Bytes, unreachable: String) -> Answer {
     if unreachable.is_empty() {
-        Ok(Reply::Bytes(body))
+        Ok(PeerResponse::Bytes(body))
     } else {
         Err(TransportError::Unreachable(unreachable))
     }
@@ -270,12 +272,12 @@ fn answer(body: Bytes, unreachable: String) -> Answer {
 
 fn command_answer(kind: Option<Kind>) -> Answer {
     match kind {
-        Some(kind) => Ok(Reply::Command(kind)),
+        Some(kind) => Ok(PeerResponse::Command(kind)),
         None => Err(TransportError::Unreachable("unknown response to a cluster command".into())),
     }
 }
 
-impl State {
+impl LaneState {
     fn check(&self, bytes: usize, connection: Connection) -> Result<(), TransportError> {
         let refuse = |why: String| Err(TransportError::NotSent(why));
         match &self.phase {
@@ -324,7 +326,7 @@ impl State {
             if front.item.as_ref().is_some_and(|item| !packer.fits(item)) {
                 break;
             }
-            let Some(Queued { lingers, item: Some(item), .. }) = self.queue.pop_front() else {
+            let Some(QueuedCall { lingers, item: Some(item), .. }) = self.queue.pop_front() else {
                 continue;
             };
             heartbeats |= lingers;
@@ -362,7 +364,7 @@ impl State {
 }
 
 /// Handle for the response to an enqueued request.
-pub(crate) struct Asked {
+pub(crate) struct ResponseHandle {
     lane: Arc<Lane>,
     call: u64,
     answer: oneshot::Receiver<Answer>,
@@ -372,7 +374,7 @@ pub(crate) struct Asked {
     open: bool,
 }
 
-impl Asked {
+impl ResponseHandle {
     /// Waits for the response. On timeout, the error says whether the request was sent.
     pub(crate) async fn answer(mut self) -> Answer {
         let answer = tokio::time::timeout_at(self.deadline, &mut self.answer).await;
@@ -396,7 +398,7 @@ impl Asked {
     }
 }
 
-impl Drop for Asked {
+impl Drop for ResponseHandle {
     fn drop(&mut self) {
         if self.open {
             self.lane.state.lock().withdraw(self.call);

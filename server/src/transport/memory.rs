@@ -24,7 +24,7 @@ impl Hub {
     }
 
     /// Adds the copy flag to a Hello, and the recipient's start history if the recipient is known.
-    pub(crate) fn introduce(&self, hello: &mut Hello, to: u64) {
+    pub(crate) fn complete_hello(&self, hello: &mut Hello, to: u64) {
         // There are no handlers before the transport starts; only dialling by address is possible
         // then.
         hello.copied = self.started() && self.handlers().events.is_copy();
@@ -57,23 +57,23 @@ impl Hub {
         self.gates.holds(node, start_count) || dialled()
     }
 
-    /// Returns the start count of the connected process, if `said` claims a later start of the same
+    /// Returns the start count of the connected process, if `claimed` claims a later start of the same
     /// node. An exited process closes its connections immediately, and a vanished one times out
     /// within three seconds. A process that only raised its start count does not conflict with
     /// itself.
-    pub(crate) fn incumbent(&self, said: &KnownNode) -> Option<u64> {
-        let node = NodeId(said.node);
+    pub(crate) fn connected_start(&self, claimed: &KnownNode) -> Option<u64> {
+        let node = NodeId(claimed.node);
         let known = self.directory(|directory| directory.get(node).cloned())?;
-        let is_another = said.incarnation == 0 || said.incarnation != known.incarnation;
-        let is_later = said.start_count > known.start_count && is_another;
+        let is_another = claimed.incarnation == 0 || claimed.incarnation != known.incarnation;
+        let is_later = claimed.start_count > known.start_count && is_another;
         (is_later && self.is_connected(node, known.start_count)).then_some(known.start_count)
     }
 
     /// Returns why the sender may not replace the connected start yet. An unverified copy connects
     /// as a guest and never waits.
     pub(crate) fn has_to_wait(&self, hello: &Hello) -> Option<String> {
-        let from = hello.from.as_ref().filter(|_| self.is_of_ours(hello) && !hello.copied)?;
-        self.incumbent(from).map(|start| {
+        let from = hello.from.as_ref().filter(|_| self.is_same_cluster(hello) && !hello.copied)?;
+        self.connected_start(from).map(|start| {
             let node = from.node;
             format!(
                 "start {start} of node {node} is connected: a later one has to wait until it is gone"
@@ -83,35 +83,35 @@ impl Hub {
 
     /// Removes from a Hello all starts that would displace a connected one, including the sender if
     /// it has to wait.
-    pub(crate) fn without_pretenders<'a>(&self, hello: &'a Hello, waits: bool) -> Cow<'a, Hello> {
-        let is_pretender = |known: &KnownNode| self.incumbent(known).is_some();
-        if !waits && (!self.is_of_ours(hello) || !hello.known.iter().any(is_pretender)) {
+    pub(crate) fn without_duplicates<'a>(&self, hello: &'a Hello, waits: bool) -> Cow<'a, Hello> {
+        let is_duplicate = |known: &KnownNode| self.connected_start(known).is_some();
+        if !waits && (!self.is_same_cluster(hello) || !hello.known.iter().any(is_duplicate)) {
             return Cow::Borrowed(hello);
         }
         let mut hello = hello.clone();
         hello.from = hello.from.filter(|_| !waits);
-        hello.known.retain(|known| !is_pretender(known));
+        hello.known.retain(|known| !is_duplicate(known));
         Cow::Owned(hello)
     }
 
     /// Passes the peer's record of this node to the event handler. Ignores records meant for an
     /// earlier node at this address, and those from this node itself (through a seed) or from a
     /// copy of it.
-    pub(crate) fn be_reminded(&self, hello: &Hello) {
+    pub(crate) fn report_start_history(&self, hello: &Hello) {
         let own = self.directory(|directory| directory.own().node);
         if let (true, Some(memory), Some(from)) = (self.started(), &hello.memory, &hello.from)
-            && self.is_of_ours(hello)
+            && self.is_same_cluster(hello)
             && (hello.to_node == 0 || hello.to_node == own)
             && from.node != own
         {
             if let Some(peer) = self.peer(NodeId(from.node)).filter(|_| hello.copied) {
                 peer.note_copied();
             }
-            self.handlers().events.remembered(NodeId(from.node), memory);
+            self.handlers().events.on_start_history(NodeId(from.node), memory);
         }
     }
 
-    fn is_of_ours(&self, hello: &Hello) -> bool {
+    fn is_same_cluster(&self, hello: &Hello) -> bool {
         !hello.cluster_id.is_empty()
             && self.directory(|directory| directory.cluster_id() == hello.cluster_id)
     }

@@ -113,7 +113,7 @@ impl Packer {
 }
 
 /// A request to another node.
-pub(crate) enum Question {
+pub(crate) enum PeerRequest {
     Group {
         to: Address,
         body: Bytes,
@@ -124,7 +124,7 @@ pub(crate) enum Question {
     Command(Kind),
 }
 
-impl Question {
+impl PeerRequest {
     pub(crate) fn into_item(self, call: u64) -> Item {
         match self {
             Self::Group { to, body, .. } => Item::Group(GroupMessage {
@@ -142,7 +142,7 @@ impl Question {
 
 /// A response from another node.
 #[derive(Debug)]
-pub(crate) enum Reply {
+pub(crate) enum PeerResponse {
     Bytes(Bytes),
     Command(Kind),
 }

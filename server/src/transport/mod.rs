@@ -61,7 +61,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{KnownNode, Start};
-use coracle_raft::transport::{Address, Answering, Transport, TransportError};
+use coracle_raft::transport::{Address, ResponseFuture, Transport, TransportError};
 use coracle_raft::types::NodeId;
 use coracle_storage::exec::Exec;
 use futures_util::future::BoxFuture;
@@ -73,10 +73,10 @@ pub use message::Connection;
 pub use peer::PeerStatus;
 
 use crate::net::{Listener, Net};
-use directory::{Directory, News};
+use directory::{Directory, DirectoryChanges};
 use hub::{Handlers, Hub};
-use lane::Asked;
-use message::{Question, Reply};
+use lane::ResponseHandle;
+use message::{PeerRequest, PeerResponse};
 
 /// Initial settings of a transport.
 #[derive(Clone, Debug)]
@@ -121,13 +121,13 @@ impl PeerTransport {
     ) -> Self {
         let Settings { cluster_id, own, known, seed, fault_injection } = settings;
         let mut directory = Directory::new(cluster_id, own);
-        directory.learn_all(&known, Instant::now(), &mut News::default());
+        directory.learn_all(&known, Instant::now(), &mut DirectoryChanges::default());
         Self { hub: Arc::new(Hub::new(directory, net, exec, seed, ended)), fault_injection }
     }
 
     /// Restores the result of [`starts`](Self::starts) from before the restart. Call it before
     /// starting the transport.
-    pub fn remember(&self, seen: Vec<(NodeId, Start)>) {
+    pub fn restore_starts(&self, seen: Vec<(NodeId, Start)>) {
         *self.hub.seen.lock() = seen;
     }
 
@@ -155,15 +155,15 @@ impl PeerTransport {
 
     /// Gives the node its identity, once. Call it when the identity is durable.
     pub fn set_identity(&self, cluster_id: &str, node: NodeId) {
-        let news = self.hub.directory(|directory| directory.set_identity(cluster_id, node));
+        let changes = self.hub.directory(|directory| directory.set_identity(cluster_id, node));
         self.hub.identity_given.notify_waiters();
-        self.hub.spread(&news);
+        self.hub.apply_changes(&changes);
     }
 
     /// Raises this node's start count. Reopens all connections, so that no peer keeps recording it
     /// under the old count.
-    pub fn count_on(&self, start_count: u64) {
-        if !self.hub.directory(|directory| directory.count_on(start_count)) {
+    pub fn raise_start_count(&self, start_count: u64) {
+        if !self.hub.directory(|directory| directory.raise_start_count(start_count)) {
             return;
         }
         for peer in self.hub.peers().values() {
@@ -180,10 +180,10 @@ impl PeerTransport {
 
     /// Records a node learned from another source, if it is new or has a higher start count.
     pub fn set_known(&self, known: &KnownNode) {
-        let mut news = News::default();
-        let told = std::slice::from_ref(known);
-        self.hub.directory(|directory| directory.learn_all(told, Instant::now(), &mut news));
-        self.hub.spread(&news);
+        let mut changes = DirectoryChanges::default();
+        let gossip = std::slice::from_ref(known);
+        self.hub.directory(|directory| directory.learn_all(gossip, Instant::now(), &mut changes));
+        self.hub.apply_changes(&changes);
     }
 
     /// Disconnects a removed node, drops its state, and rejects it from now on, also in gossip.
@@ -206,14 +206,14 @@ impl PeerTransport {
 
     /// Returns recently discovered nodes without a cluster, known directly or through one hop of
     /// gossip.
-    pub fn strangers(&self) -> Vec<KnownNode> {
-        self.hub.directory(|directory| directory.strangers(Instant::now()))
+    pub fn unjoined(&self) -> Vec<KnownNode> {
+        self.hub.directory(|directory| directory.unjoined(Instant::now()))
     }
 
     /// Returns recently discovered cluster members, known directly or through gossip, while this
     /// node has no cluster.
-    pub fn hosts(&self) -> Vec<KnownNode> {
-        self.hub.directory(|directory| directory.hosts(Instant::now()))
+    pub fn join_targets(&self) -> Vec<KnownNode> {
+        self.hub.directory(|directory| directory.join_targets(Instant::now()))
     }
 
     /// Returns this node's advertised identity and addresses.
@@ -227,11 +227,11 @@ impl PeerTransport {
     }
 
     /// Returns the number and bytes of unanswered requests to other nodes.
-    pub fn under_way(&self) -> [u64; 2] {
+    pub fn in_flight(&self) -> [u64; 2] {
         let peers = self.hub.peers();
         let lanes = peers.values().flat_map(|peer| peer.lanes());
         lanes.fold([0, 0], |[questions, bytes], lane| {
-            let [more, more_bytes] = lane.under_way();
+            let [more, more_bytes] = lane.in_flight();
             [questions + more, bytes + more_bytes]
         })
     }
@@ -253,8 +253,8 @@ impl PeerTransport {
     }
 
     /// Forwards a client request to `node`.
-    pub fn forward(&self, node: NodeId, body: Bytes, timeout: Duration) -> Answering {
-        match self.place(node, Connection::Forward, Question::Forward(body), timeout) {
+    pub fn forward(&self, node: NodeId, body: Bytes, timeout: Duration) -> ResponseFuture {
+        match self.enqueue(node, Connection::Forward, PeerRequest::Forward(body), timeout) {
             Ok(asked) => Box::pin(bytes_of(asked)),
             Err(error) => Box::pin(ready(Err(error))),
         }
@@ -276,11 +276,11 @@ impl PeerTransport {
                 );
             }
         };
-        match self.place(node, Connection::Control, Question::Command(command), timeout) {
+        match self.enqueue(node, Connection::Control, PeerRequest::Command(command), timeout) {
             Ok(asked) => Box::pin(async move {
                 match asked.answer().await? {
-                    Reply::Command(kind) => Ok(kind),
-                    Reply::Bytes(_) => Err(mismatched()),
+                    PeerResponse::Command(kind) => Ok(kind),
+                    PeerResponse::Bytes(_) => Err(mismatched()),
                 }
             }),
             Err(error) => Box::pin(ready(Err(error))),
@@ -301,13 +301,13 @@ impl PeerTransport {
         self.hub.stopped().await;
     }
 
-    fn place(
+    fn enqueue(
         &self,
         node: NodeId,
         connection: Connection,
-        question: Question,
+        question: PeerRequest,
         timeout: Duration,
-    ) -> Result<Asked, TransportError> {
+    ) -> Result<ResponseHandle, TransportError> {
         match self.hub.peer(node) {
             Some(peer) => peer.lane(connection).ask(question, timeout),
             None => Err(TransportError::NotSent(format!("node {node} is not known here"))),
@@ -322,7 +322,7 @@ impl Transport for PeerTransport {
         lane: coracle_raft::transport::Lane,
         question: Bytes,
         timeout: Duration,
-    ) -> Answering {
+    ) -> ResponseFuture {
         use coracle_raft::transport::Lane;
         let (connection, lingers) = match lane {
             Lane::Control => (Connection::Control, false),
@@ -330,18 +330,18 @@ impl Transport for PeerTransport {
             Lane::Appends => (Connection::Appends, false),
             Lane::Bulk => (Connection::Bulk, false),
         };
-        let question = Question::Group { to, body: question, lingers };
-        match self.place(to.node, connection, question, timeout) {
+        let question = PeerRequest::Group { to, body: question, lingers };
+        match self.enqueue(to.node, connection, question, timeout) {
             Ok(asked) => Box::pin(bytes_of(asked)),
             Err(error) => Box::pin(ready(Err(error))),
         }
     }
 }
 
-async fn bytes_of(asked: Asked) -> Result<Bytes, TransportError> {
+async fn bytes_of(asked: ResponseHandle) -> Result<Bytes, TransportError> {
     match asked.answer().await? {
-        Reply::Bytes(bytes) => Ok(bytes),
-        Reply::Command(_) => Err(mismatched()),
+        PeerResponse::Bytes(bytes) => Ok(bytes),
+        PeerResponse::Command(_) => Err(mismatched()),
     }
 }
 

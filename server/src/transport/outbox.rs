@@ -9,7 +9,7 @@ use coracle_proto::peer::Envelope;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::frame::{Broken, Pulse};
+use super::frame::{Activity, LinkError};
 use super::handshake::Writer;
 use super::hub::Hub;
 use super::message::{IN_FLIGHT_MAX, Item, Packer};
@@ -22,9 +22,9 @@ const OUTBOX_BYTES_MAX: usize = 32 << 20;
 #[derive(Default)]
 pub(crate) struct Outbox {
     state: Mutex<OutboxState>,
-    stir: Notify,
+    wake: Notify,
     /// Notified when the queue drops below its limits.
-    pub(crate) room: Notify,
+    pub(crate) drained: Notify,
 }
 
 #[derive(Default)]
@@ -43,7 +43,7 @@ impl Outbox {
         state.bytes += item.bytes();
         state.items.push_back(item);
         drop(state);
-        self.stir.notify_one();
+        self.wake.notify_one();
     }
 
     /// Attaches this node's status to the next response or keepalive.
@@ -51,27 +51,27 @@ impl Outbox {
         self.state.lock().facts = true;
     }
 
-    pub(crate) fn make_due(&self) {
+    pub(crate) fn force_send(&self) {
         self.state.lock().due = true;
-        self.stir.notify_one();
+        self.wake.notify_one();
     }
 
-    pub(crate) fn has_room(&self) -> bool {
-        self.state.lock().has_room()
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.state.lock().has_capacity()
     }
 
-    pub(crate) async fn write_answers(
+    pub(crate) async fn write_responses(
         &self,
         hub: &Hub,
         writer: &mut Writer,
-        pulse: &Pulse,
-    ) -> Result<Infallible, Broken> {
+        pulse: &Activity,
+    ) -> Result<Infallible, LinkError> {
         loop {
             let (mut envelope, facts) = loop {
                 if let Some(taken) = self.take() {
                     break taken;
                 }
-                self.stir.notified().await;
+                self.wake.notified().await;
                 // Yield so that requests from one message or one sync are answered in one envelope.
                 tokio::task::yield_now().await;
             };
@@ -89,7 +89,7 @@ impl Outbox {
         if state.items.is_empty() && !state.due {
             return None;
         }
-        let had_room = state.has_room();
+        let had_capacity = state.has_capacity();
         let mut packer = Packer::default();
         while let Some(item) = state.items.pop_front() {
             if !packer.fits(&item) {
@@ -101,15 +101,15 @@ impl Outbox {
         }
         state.due = false;
         let facts = std::mem::take(&mut state.facts);
-        if !had_room && state.has_room() {
-            self.room.notify_one();
+        if !had_capacity && state.has_capacity() {
+            self.drained.notify_one();
         }
         Some((packer.envelope, facts))
     }
 }
 
 impl OutboxState {
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.items.len() < OUTBOX_MAX && self.bytes < OUTBOX_BYTES_MAX
     }
 }

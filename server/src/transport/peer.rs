@@ -38,10 +38,10 @@ pub(crate) struct Peer {
     /// Ends the tasks of the lanes: the node was forgotten, or the transport ends.
     pub(crate) ended: CancellationToken,
     /// Closes the current connections; the lanes' tasks then redial.
-    standing: Mutex<CancellationToken>,
-    born: Instant,
-    /// Last contact in milliseconds after `born`, plus one; 0 means never.
-    heard_ms: AtomicU64,
+    close_token: Mutex<CancellationToken>,
+    created: Instant,
+    /// Last contact in milliseconds after `created`, plus one; 0 means never.
+    last_contact_ms: AtomicU64,
     /// Recent starts, oldest first.
     starts: Mutex<Vec<Start>>,
     /// Whether its loss was reported and it has not reconnected since.
@@ -55,10 +55,10 @@ impl Peer {
         Self {
             node,
             lanes: Connection::ALL.map(|connection| Arc::new(Lane::new(connection))),
-            standing: Mutex::new(ended.child_token()),
+            close_token: Mutex::new(ended.child_token()),
             ended,
-            born: Instant::now(),
-            heard_ms: AtomicU64::new(0),
+            created: Instant::now(),
+            last_contact_ms: AtomicU64::new(0),
             starts: Mutex::new(starts),
             lost: AtomicBool::new(false),
             copied: AtomicBool::new(false),
@@ -74,38 +74,39 @@ impl Peer {
     }
 
     /// Returns the token that closes connections dialled from now on.
-    pub(crate) fn standing(&self) -> CancellationToken {
-        self.standing.lock().clone()
+    pub(crate) fn close_token(&self) -> CancellationToken {
+        self.close_token.lock().clone()
     }
 
     /// Closes the outbound connections and redials immediately, after a peer restart or an injected
     /// partition.
     pub(crate) fn redial(&self) {
-        let old = std::mem::replace(&mut *self.standing.lock(), self.ended.child_token());
+        let old = std::mem::replace(&mut *self.close_token.lock(), self.ended.child_token());
         old.cancel();
-        self.hurry();
+        self.skip_backoff();
     }
 
     /// Ends the reconnect backoff of all lanes.
-    pub(crate) fn hurry(&self) {
+    pub(crate) fn skip_backoff(&self) {
         for lane in &self.lanes {
-            lane.hurry();
+            lane.skip_backoff();
         }
     }
 
-    pub(crate) fn note_heard(&self) {
-        let ms = self.born.elapsed().as_millis();
-        self.heard_ms.store(u64::try_from(ms).unwrap_or(u64::MAX - 1) + 1, Ordering::Relaxed);
+    pub(crate) fn note_contact(&self) {
+        let ms = self.created.elapsed().as_millis();
+        self.last_contact_ms
+            .store(u64::try_from(ms).unwrap_or(u64::MAX - 1) + 1, Ordering::Relaxed);
     }
 
     pub(crate) fn silence(&self) -> Option<Duration> {
-        let ms = self.heard_ms.load(Ordering::Relaxed).checked_sub(1)?;
-        Some(self.born.elapsed().saturating_sub(Duration::from_millis(ms)))
+        let ms = self.last_contact_ms.load(Ordering::Relaxed).checked_sub(1)?;
+        Some(self.created.elapsed().saturating_sub(Duration::from_millis(ms)))
     }
 
     /// Returns how long this process has known the peer.
     pub(crate) fn age(&self) -> Duration {
-        self.born.elapsed()
+        self.created.elapsed()
     }
 
     /// Records the last durable log batch that this start of the peer reported.
@@ -138,7 +139,7 @@ impl Peer {
         self.copied.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn note_met(&self) {
+    pub(crate) fn note_connected(&self) {
         self.lost.store(false, Ordering::Relaxed);
     }
 

@@ -11,8 +11,8 @@ use coracle_raft::transport::TransportError;
 use coracle_raft::types::NodeId;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::frame::Broken;
-use super::handshake::{self, Greeted};
+use super::frame::LinkError;
+use super::handshake::{self, Link};
 use super::hub::Hub;
 use super::message::Connection;
 
@@ -22,7 +22,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// quickly.
 const FIRST_PAUSES_MS: [u64; 4] = [50, 100, 200, 400];
 /// Keepalive interval while a command waits for its response.
-const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
+const KEEPALIVE: Duration = Duration::from_millis(500);
 
 /// Dials all nodes at `address` until a member of this cluster answers and becomes a known peer. A
 /// name can resolve to a changing set of nodes, so it is resolved every time, and reaching this
@@ -30,12 +30,12 @@ const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
 pub(crate) async fn run(hub: Arc<Hub>, address: String) {
     let mut pauses = FIRST_PAUSES_MS.iter();
     loop {
-        match greet_all(&hub, &address).await {
-            Ok(Met::Member) => return,
-            Ok(Met::Somebody) => pauses = [].iter(),
-            Ok(Met::Nobody) => {}
+        match dial_all(&hub, &address).await {
+            Ok(SeedContact::Member) => return,
+            Ok(SeedContact::NonMember) => pauses = [].iter(),
+            Ok(SeedContact::Unresolved) => {}
             // No other node can appear at this node's own advertised address.
-            Err(Broken::Myself) if hub.directory(|d| d.own().peer_address == address) => return,
+            Err(LinkError::Myself) if hub.directory(|d| d.own().peer_address == address) => return,
             Err(why) => hub.note_refusal(&address, &why),
         }
         let pause = pauses.next().map_or(PAUSE, |ms| Duration::from_millis(*ms));
@@ -45,22 +45,22 @@ pub(crate) async fn run(hub: Arc<Hub>, address: String) {
 }
 
 /// Result of dialling a seed.
-enum Met {
+enum SeedContact {
     /// A member of this node's cluster.
     Member,
     /// A node without a cluster, any node while this one has none, or a copy at a new address.
-    Somebody,
+    NonMember,
     /// The seed's name has no addresses yet.
-    Nobody,
+    Unresolved,
 }
 
 /// Shakes hands with each address of a seed. Fails if every handshake fails.
-async fn greet_all(hub: &Arc<Hub>, address: &str) -> Result<Met, Broken> {
-    let (mut met, mut failed) = (Met::Nobody, None);
+async fn dial_all(hub: &Arc<Hub>, address: &str) -> Result<SeedContact, LinkError> {
+    let (mut met, mut failed) = (SeedContact::Unresolved, None);
     for one in handshake::resolve(hub, address).await? {
         match handshake::dial_one(hub, &one, 0, Connection::Control).await {
-            Ok(Greeted { from, .. }) => {
-                hub.note_accord(address);
+            Ok(Link { from, .. }) => {
+                hub.clear_refusal(address);
                 // Keep dialling a copy: its new address is recorded only once it replaces the
                 // original.
                 let is_known_there = hub.directory(|directory| {
@@ -68,16 +68,16 @@ async fn greet_all(hub: &Arc<Hub>, address: &str) -> Result<Met, Broken> {
                     known.is_some_and(|known| known.peer_address == from.peer_address)
                 });
                 if is_known_there {
-                    return Ok(Met::Member);
+                    return Ok(SeedContact::Member);
                 }
-                met = Met::Somebody;
+                met = SeedContact::NonMember;
             }
-            Err(Broken::Myself) if failed.is_some() => {}
+            Err(LinkError::Myself) if failed.is_some() => {}
             Err(why) => failed = Some(why),
         }
     }
     match (met, failed) {
-        (Met::Nobody, Some(why)) => Err(why),
+        (SeedContact::Unresolved, Some(why)) => Err(why),
         (met, _) => Ok(met),
     }
 }
@@ -96,20 +96,20 @@ pub(crate) async fn command(
     }
 }
 
-async fn ask(hub: &Arc<Hub>, address: &str, kind: Kind) -> Result<Kind, Broken> {
-    let Greeted { mut reader, mut writer, pulse, .. } =
+async fn ask(hub: &Arc<Hub>, address: &str, kind: Kind) -> Result<Kind, LinkError> {
+    let Link { mut reader, mut writer, pulse, .. } =
         handshake::dial(hub, address, 0, Connection::Control).await?;
     let question = ClusterCommand { call: 1, kind: Some(kind) };
     let mut envelope = Envelope { cluster: Some(question), ..Default::default() };
     loop {
         writer.send(&envelope, &pulse).await?;
         envelope = Envelope::default();
-        let quiet_until = Instant::now() + SIGN_OF_LIFE;
+        let quiet_until = Instant::now() + KEEPALIVE;
         while let Ok(answer) = timeout_at(quiet_until, reader.next::<Envelope>(&pulse)).await {
             let Some(answer) = answer?.cluster else {
                 continue;
             };
-            return answer.kind.ok_or_else(|| Broken::Malformed("unknown response kind".into()));
+            return answer.kind.ok_or_else(|| LinkError::Malformed("unknown response kind".into()));
         }
     }
 }

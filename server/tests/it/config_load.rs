@@ -60,7 +60,7 @@ fn without_any_source_the_defaults_hold() {
 
 /// Defaults that another crate also defines must match.
 #[test]
-fn the_logs_defaults_are_storages() {
+fn log_defaults_match_the_storage_crate() {
     let (config, log) = (load(&Sources::default()), coracle_storage::LogOptions::default());
     assert_eq!(config.storage.log_segment_bytes, log.segment_bytes);
     assert_eq!(config.storage.log_bytes_target, log.log_bytes_target);
@@ -93,7 +93,7 @@ fn flags_beat_set_beats_env_beats_file_beats_default() {
 }
 
 #[test]
-fn every_kind_of_value_is_read_from_file_and_from_words() {
+fn every_value_type_parses_from_file_and_flags() {
     let from_file = load(&file(
         "[cluster]\njoin = [\"n1:7500\", \"[::1]:7501\"]\n[listen]\ninsecure = true\n\
          [limits]\nconnections = 10_000\n[storage]\ndisk_reserve_bytes = \"2GiB\"\n\
@@ -154,15 +154,15 @@ fn an_unknown_key_is_refused_with_a_suggestion() {
         \x20 allowed: CORACLE__<SECTION>__<KEY> in capitals\n\
         \x20 mend:    did you mean CORACLE__RAFT__HEARTBEAT_INTERVAL?\n"
     );
-    let mend = |sources: &Sources| problems(sources)[0].mend.clone();
-    assert_eq!(mend(&file("[storge]\n")), "did you mean [storage]?");
-    assert_eq!(mend(&set(&[("server.zone", "a")])), "did you mean node.zone?");
-    assert_eq!(mend(&file("zone = \"a\"")), "did you mean node.zone?");
-    assert_eq!(mend(&env("CORACLE__node__zone", "a")), "did you mean CORACLE__NODE__ZONE?");
+    let fix = |sources: &Sources| problems(sources)[0].fix.clone();
+    assert_eq!(fix(&file("[storge]\n")), "did you mean [storage]?");
+    assert_eq!(fix(&set(&[("server.zone", "a")])), "did you mean node.zone?");
+    assert_eq!(fix(&file("zone = \"a\"")), "did you mean node.zone?");
+    assert_eq!(fix(&env("CORACLE__node__zone", "a")), "did you mean CORACLE__NODE__ZONE?");
 }
 
 #[test]
-fn variables_of_others_are_not_looked_at() {
+fn unrelated_environment_variables_are_ignored() {
     let mut sources = env("CORACLE_CONTEXT", "prod");
     sources.env.insert("CORACLE__".to_owned() + "X", String::new());
     assert_eq!(codes(&sources), [Code::UnknownKey]);
@@ -172,7 +172,7 @@ fn variables_of_others_are_not_looked_at() {
 }
 
 #[test]
-fn a_file_that_is_not_toml_is_reported_by_place() {
+fn toml_error_reports_its_location() {
     let found = problems(&file("[raft]\nheartbeat_interval = \n[node]\nzone = \"a\"\n"));
     assert_eq!(found[0].code, Code::Syntax);
     assert!(found[0].to_string().contains("coracle.toml:2:"), "{}", found[0]);
@@ -182,7 +182,7 @@ fn a_file_that_is_not_toml_is_reported_by_place() {
 
 /// An operator should not need one restart per mistake.
 #[test]
-fn everything_that_is_wrong_is_said_at_once() {
+fn all_problems_are_reported_together() {
     let mut sources = file(
         "[node]\nzone = \"a b\"\n[raft]\nheartbeat_interval = \"1s\"\nelection_timeout_min = true\n",
     );
@@ -203,7 +203,7 @@ fn everything_that_is_wrong_is_said_at_once() {
 }
 
 /// Key, value, error code, and a fragment of the suggested fix.
-const NOT_MEANT: &[(&str, &str, Code, &str)] = &[
+const INVALID_VALUES: &[(&str, &str, Code, &str)] = &[
     ("storage.memory_budget", "64MB", Code::Form, "did you mean \"64MiB\"?"),
     ("storage.memory_budget", "1.5GiB", Code::Form, "write a whole number"),
     ("storage.memory_budget", "99999999999TiB", Code::Range, "write a whole number"),
@@ -227,21 +227,21 @@ const NOT_MEANT: &[(&str, &str, Code, &str)] = &[
 ];
 
 #[test]
-fn values_that_cannot_be_meant_are_refused_with_the_mend() {
-    for &(key, value, code, mend) in NOT_MEANT {
+fn invalid_values_are_refused_with_a_fix() {
+    for &(key, value, code, fix) in INVALID_VALUES {
         let found = problems(&set(&[(key, value)]));
         assert_eq!(found.len(), 1, "{key}={value}: {}", text(&found));
-        let said = found[0].to_string();
-        assert_eq!(found[0].code, code, "{said}");
-        assert!(found[0].mend.contains(mend), "{said}");
-        assert!(found[0].what.starts_with(key) && !found[0].allowed.is_empty(), "{said}");
+        let message = found[0].to_string();
+        assert_eq!(found[0].code, code, "{message}");
+        assert!(found[0].fix.contains(fix), "{message}");
+        assert!(found[0].what.starts_with(key) && !found[0].allowed.is_empty(), "{message}");
     }
     let mixed = file("[cluster]\njoin = [\"n1:7500\", 7]\n");
     assert_eq!(codes(&mixed), [Code::Type]);
 }
 
 #[test]
-fn rafts_times_fit_to_each_other() {
+fn raft_timeouts_must_be_consistent() {
     let found = problems(&set(&[("raft.heartbeat_interval", "120ms")]));
     assert_eq!(
         text(&found),
@@ -282,7 +282,7 @@ fn listeners_have_ports_of_their_own() {
 }
 
 #[test]
-fn beyond_loopback_only_when_it_is_said_to_be_insecure() {
+fn non_loopback_address_requires_insecure() {
     let outside = [("listen.client", "10.0.0.1:7400"), ("listen.http", "[fe80::1]:7600")];
     assert_eq!(codes(&set(&outside)), [Code::Insecure, Code::Insecure]);
     let found = problems(&set(&outside[..1]));
@@ -302,12 +302,12 @@ fn beyond_loopback_only_when_it_is_said_to_be_insecure() {
 }
 
 #[test]
-fn what_is_advertised_can_be_dialled() {
+fn advertised_address_must_be_dialable() {
     let all = ("listen.peer", "0.0.0.0:7500");
     let insecure = ("listen.insecure", "true");
     assert_eq!(codes(&set(&[all, insecure])), [Code::Advertise]);
-    let nobody = ("listen.advertise_peer", "0.0.0.0:7500");
-    assert_eq!(codes(&set(&[nobody])), [Code::Advertise]);
+    let wildcard = ("listen.advertise_peer", "0.0.0.0:7500");
+    assert_eq!(codes(&set(&[wildcard])), [Code::Advertise]);
     assert_eq!(codes(&set(&[("listen.advertise_client", "[::]:7400")])), [Code::Advertise]);
     let config = load(&set(&[all, insecure, ("listen.advertise_peer", "n1.example.org:17500")]));
     let bound = "0.0.0.0:7500".parse().expect("an address");
@@ -317,12 +317,12 @@ fn what_is_advertised_can_be_dialled() {
 }
 
 #[test]
-fn budgets_leave_room_in_memory_and_log() {
+fn budgets_must_fit_memory_and_log() {
     let mut sources = set(&[("storage.memory_budget", "3GiB")]);
     sources.memory_bytes = Some(4 * GIB);
     let found = problems(&sources);
     assert_eq!(found[0].code, Code::Memory);
-    assert!(found[0].mend.contains("lower storage.memory_budget to \"245"), "{}", found[0]);
+    assert!(found[0].fix.contains("lower storage.memory_budget to \"245"), "{}", found[0]);
     sources.memory_bytes = None;
     load(&sources);
     assert_eq!(codes(&set(&[("storage.log_segment_bytes", "512MiB")])), [Code::LogSizes]);

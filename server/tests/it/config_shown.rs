@@ -18,7 +18,7 @@ fn the_generated_sample_is_the_one_in_docs() {
 }
 
 #[test]
-fn the_sample_says_nothing_until_it_is_edited() {
+fn unedited_sample_changes_no_default() {
     assert_eq!(load(&Config::sample()).show(false, true), "");
 }
 
@@ -46,7 +46,7 @@ fn every_key_of_the_sample_can_be_switched_on() {
 }
 
 #[test]
-fn what_is_shown_can_be_loaded_again() {
+fn show_output_round_trips() {
     let config = load(
         "[node]\nzone = \"a\"\ndata_dir = 'C:\\odd \"name\"'\n[cluster]\njoin = [\"n1:7500\"]\n\
          [raft]\nelection_timeout_max = \"90s\"\n[storage]\ndisk_reserve_bytes = \"1025MiB\"\n",
@@ -58,7 +58,7 @@ fn what_is_shown_can_be_loaded_again() {
 }
 
 #[test]
-fn show_tells_origins_and_leaves_out_defaults() {
+fn show_prints_origins_and_omits_defaults() {
     let file = SourceFile {
         path: "a.toml".to_owned(),
         text: "[node]\nzone = \"default\"\n[raft]\nelection_timeout_max = \"1s\"\n".to_owned(),
@@ -75,7 +75,7 @@ fn show_tells_origins_and_leaves_out_defaults() {
 }
 
 #[test]
-fn explain_tells_all_about_a_key() {
+fn explain_describes_a_key() {
     assert_eq!(
         Config::explain("raft.heartbeat_interval").expect("a key"),
         "raft.heartbeat_interval\n\
@@ -96,13 +96,13 @@ fn explain_tells_all_about_a_key() {
         assert!(Config::explain(key).expect("a key").contains(key));
     }
     let problem = Config::explain("raft.hartbeat_interval").expect_err("an unknown key");
-    assert_eq!(problem.mend, "did you mean raft.heartbeat_interval?");
+    assert_eq!(problem.fix, "did you mean raft.heartbeat_interval?");
 }
 
 #[test]
-fn set_is_taken_apart_at_the_first_sign() {
+fn set_splits_at_the_first_equals_sign() {
     let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
     assert_eq!(split_set("a.b=c=d"), Ok(pair("a.b", "c=d")));
     assert_eq!(split_set("a.b = c"), Ok(pair("a.b", "c")));
-    assert!(split_set("a.b").expect_err("no equals sign").mend.contains("--set"));
+    assert!(split_set("a.b").expect_err("no equals sign").fix.contains("--set"));
 }

@@ -111,7 +111,7 @@ async fn health_and_metrics_are_answered() {
 }
 
 #[tokio::test]
-async fn what_fails_is_said() {
+async fn failing_checks_are_reported() {
     let server = server().await;
     server.node.dead.store(true, Ordering::SeqCst);
     server.node.full.store(true, Ordering::SeqCst);
@@ -128,7 +128,7 @@ async fn what_fails_is_said() {
 
 /// Idle, garbage and half-sent requests block no other client, and close with the node.
 #[tokio::test]
-async fn odd_connections_hold_up_nobody() {
+async fn bad_connections_block_no_client() {
     let server = server().await;
     let mut idle = server.connect().await;
     let mut half = server.connect().await;

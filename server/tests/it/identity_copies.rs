@@ -7,17 +7,17 @@ use std::sync::Arc;
 
 use coracle_proto::peer::{Adopt, KnownNode};
 use coracle_raft::types::NodeId;
-use coracle_server::cluster::Membership;
-use coracle_server::home::Home;
-use coracle_server::identity::{ClusterId, Error, Identity, Locking, Opened};
+use coracle_server::cluster::IdentityStore;
+use coracle_server::home::DataDir;
+use coracle_server::identity::{ClusterId, Error, Identity, Locking, OpenedDir};
 use coracle_storage::{RealFs, ReplicaId};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 fn open(dir: &Path) -> Result<Identity, Error> {
     match Identity::open(Arc::new(RealFs), dir, Locking::Process)? {
-        Opened::Existing(identity) => Ok(identity),
-        Opened::Fresh(fresh) => {
+        OpenedDir::Existing(identity) => Ok(identity),
+        OpenedDir::FreshDir(fresh) => {
             fresh.adopt(ClusterId::generate(&mut StdRng::seed_from_u64(1)), NodeId(3), 99)
         }
     }
@@ -38,61 +38,61 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-fn is_doubtful(dir: &Path) -> bool {
-    open(dir).expect("opens").starts().is_doubtful
+fn is_suspect(dir: &Path) -> bool {
+    open(dir).expect("opens").starts().is_unverified
 }
 
 #[test]
-fn a_copy_made_while_the_node_ran_is_doubtful_until_it_is_cleared() {
+fn copy_of_a_running_node_is_suspect_until_cleared() {
     let scratch = tempfile::tempdir().expect("a scratch directory");
     let dir = |name: &str| scratch.path().join(name);
     let running = start(&dir("n3"));
     copy(&dir("n3"), &dir("copy"));
     drop(running);
-    assert!(!is_doubtful(&dir("n3")), "killed, and started again");
+    assert!(!is_suspect(&dir("n3")), "killed, and started again");
     fs::rename(dir("n3"), dir("moved")).expect("renamed");
-    assert!(!is_doubtful(&dir("moved")), "moved on one disk");
+    assert!(!is_suspect(&dir("moved")), "moved on one disk");
 
-    assert!(is_doubtful(&dir("copy")));
+    assert!(is_suspect(&dir("copy")));
     let mut again = start(&dir("copy"));
-    assert!(again.starts().is_doubtful, "a restart does not clear the suspicion");
-    again.clear_doubt().expect("a healthy disk");
+    assert!(again.starts().is_unverified, "a restart does not clear the suspicion");
+    again.mark_verified().expect("a healthy disk");
     drop(again);
-    assert!(!is_doubtful(&dir("copy")));
+    assert!(!is_suspect(&dir("copy")));
 }
 
 #[test]
-fn a_copy_of_a_node_that_had_stopped_is_as_good_as_itself() {
+fn copy_of_a_stopped_node_is_not_suspect() {
     let scratch = tempfile::tempdir().expect("a scratch directory");
     let dir = |name: &str| scratch.path().join(name);
-    start(&dir("n3")).note_stop().expect("a healthy disk");
+    start(&dir("n3")).record_stop().expect("a healthy disk");
     copy(&dir("n3"), &dir("copy"));
-    assert!(!is_doubtful(&dir("copy")));
+    assert!(!is_suspect(&dir("copy")));
     // The copy runs and is killed, so a copy of it is suspect again.
     drop(start(&dir("copy")));
     copy(&dir("copy"), &dir("second"));
-    assert!(is_doubtful(&dir("second")));
+    assert!(is_suspect(&dir("second")));
 }
 
 #[test]
-fn what_is_lost_stays_lost_and_the_node_counts_on_from_the_newest_start() {
+fn lost_replicas_and_raised_start_count_persist() {
     let scratch = tempfile::tempdir().expect("a scratch directory");
     let mut identity = start(scratch.path());
-    identity.lose(8, &[ReplicaId(4), ReplicaId(5)], 20).expect("a healthy disk");
+    identity.record_rollback(8, &[ReplicaId(4), ReplicaId(5)], 20).expect("a healthy disk");
     assert_eq!(identity.start_count(), 9);
-    identity.lose(0, &[ReplicaId(5), ReplicaId(6)], 21).expect("a healthy disk");
+    identity.record_rollback(0, &[ReplicaId(5), ReplicaId(6)], 21).expect("a healthy disk");
     drop(identity);
     let identity = start(scratch.path());
     assert_eq!(identity.start_count(), 10);
     assert_eq!(identity.starts().lost, [4, 5, 6].map(ReplicaId));
     assert_eq!(identity.starts().lost_epoch, 21);
-    assert!(!identity.starts().is_doubtful);
+    assert!(!identity.starts().is_unverified);
 }
 
 #[test]
-fn a_directory_whose_node_runs_elsewhere_stays_refused_until_somebody_removes_the_mark() {
+fn directory_stays_refused_until_the_marker_is_removed() {
     let scratch = tempfile::tempdir().expect("a scratch directory");
-    start(scratch.path()).refuse("another process runs as n3").expect("a healthy disk");
+    start(scratch.path()).mark_duplicate("another process runs as n3").expect("a healthy disk");
     for _ in 0..2 {
         let refused = open(scratch.path()).expect_err("the node runs elsewhere").to_string();
         assert!(refused.contains("another process runs as n3"), "{refused}");
@@ -103,33 +103,33 @@ fn a_directory_whose_node_runs_elsewhere_stays_refused_until_somebody_removes_th
 }
 
 #[test]
-fn a_copy_that_is_started_again_still_knows_the_starts_of_when_it_was_made() {
+fn suspect_copy_keeps_its_original_start_history() {
     let scratch = tempfile::tempdir().expect("a scratch directory");
     let dir = |name: &str| scratch.path().join(name);
-    let open = |dir: &Path| Home::open(Arc::new(RealFs), dir, Locking::Process).expect("opens");
-    let begin = |home: &Home| home.begin(7, 100, &[]).expect("a healthy disk");
-    let hear_of_start = |home: &Home, start_count| {
+    let open = |dir: &Path| DataDir::open(Arc::new(RealFs), dir, Locking::Process).expect("opens");
+    let begin = |home: &DataDir| home.begin(7, 100, &[]).expect("a healthy disk");
+    let learn_start = |home: &DataDir, start_count| {
         home.remember(&KnownNode { node: 1, start_count, ..Default::default() });
     };
-    let known_start = |home: &Home| home.known()[0].start_count;
+    let known_start = |home: &DataDir| home.known()[0].start_count;
 
     let running = open(&dir("n3"));
     let cluster_id = "00000000-0000-4000-8000-000000000000".to_owned();
     let adopt = Adopt { cluster_id, node: 3, ..Default::default() };
     running.adopt(&adopt).expect("adopted");
     begin(&running);
-    hear_of_start(&running, 4);
+    learn_start(&running, 4);
     copy(&dir("n3"), &dir("copy"));
     for _ in 0..3 {
         let home = open(&dir("copy"));
-        assert!(home.is_doubtful());
+        assert!(home.is_unverified());
         assert_eq!(known_start(&home), 4, "n1 would appear to have lost nothing");
         begin(&home);
-        hear_of_start(&home, 5);
+        learn_start(&home, 5);
     }
     let home = open(&dir("copy"));
-    hear_of_start(&home, 5);
-    home.clear_doubt().expect("a healthy disk");
+    learn_start(&home, 5);
+    home.mark_verified().expect("a healthy disk");
     drop(home);
     assert_eq!(known_start(&open(&dir("copy"))), 5, "the directory is no longer suspect");
 }

@@ -14,7 +14,7 @@ use coracle_server::clock::RealClock;
 use coracle_server::config::{Config, Sources};
 use coracle_server::identity::Locking;
 use coracle_server::net::{QUIET_PORTS, RealNet, free_addresses};
-use coracle_server::node::{Node, Parts};
+use coracle_server::node::{Node, NodeParts};
 use coracle_storage::state::MapEngines;
 use coracle_storage::{RealExec, RealFs};
 use tokio::runtime::Handle;
@@ -25,27 +25,28 @@ use crate::service_nodes::{get, put};
 const NODES: usize = 3;
 
 /// A node's directory and addresses.
-struct Place {
+struct Location {
     dir: PathBuf,
     /// The client, peer and HTTP addresses.
     listens: [SocketAddr; 3],
 }
 
-impl Place {
-    fn find(scratch: &Path, name: &str) -> Vec<Place> {
+impl Location {
+    fn find(scratch: &Path, name: &str) -> Vec<Location> {
         let localhost = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let free = free_addresses(localhost, QUIET_PORTS, 3 * NODES, &mut rand::rng()).unwrap();
-        let places = free.chunks(3).zip(1..);
-        places
-            .map(|(free, number)| Place {
+        let locations = free.chunks(3).zip(1..);
+        locations
+            .map(|(free, number)| Location {
                 dir: scratch.join(format!("{name}-{number}")),
                 listens: [free[0], free[1], free[2]],
             })
             .collect()
     }
 
-    async fn start(&self, all: &[Place]) -> Node {
-        let join: Vec<String> = all.iter().map(|place| place.listens[1].to_string()).collect();
+    async fn start(&self, all: &[Location]) -> Node {
+        let join: Vec<String> =
+            all.iter().map(|location| location.listens[1].to_string()).collect();
         let set = [
             ("node.data_dir", self.dir.display().to_string()),
             ("listen.client", self.listens[0].to_string()),
@@ -57,7 +58,7 @@ impl Place {
             ("storage.disk_reserve_bytes", "64MiB".to_owned()),
         ];
         let set = set.map(|(key, value)| (key.to_owned(), value)).to_vec();
-        let parts = Parts {
+        let parts = NodeParts {
             config: Config::load(&Sources { set, ..Sources::default() }).unwrap(),
             net: Arc::new(RealNet),
             fs: Arc::new(RealFs),
@@ -76,7 +77,7 @@ impl Place {
     }
 
     /// Copies the directory to `to` as if its node had been killed rather than stopped.
-    async fn kill_and_copy(&self, node: Node, to: &Place) {
+    async fn kill_and_copy(&self, node: Node, to: &Location) {
         let starts = fs::read(self.dir.join("STARTS")).unwrap();
         node.stop().await;
         copy(&self.dir, &to.dir);
@@ -97,12 +98,13 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_was_killed_and_copied_goes_on_elsewhere() {
+async fn killed_and_copied_cluster_serves_at_new_addresses() {
     let scratch = tempfile::tempdir().unwrap();
-    let (here, elsewhere) = (Place::find(scratch.path(), "a"), Place::find(scratch.path(), "b"));
+    let (here, elsewhere) =
+        (Location::find(scratch.path(), "a"), Location::find(scratch.path(), "b"));
     let mut nodes = Vec::new();
-    for place in &here {
-        nodes.push(place.start(&here).await);
+    for location in &here {
+        nodes.push(location.start(&here).await);
     }
     let init = v1::InitRequest { shards: 1, replicas: 3, nodes: 3 };
     AdminServiceClient::connect(here[0].url()).await.unwrap().init(init).await.unwrap();
@@ -112,17 +114,17 @@ async fn a_cluster_that_was_killed_and_copied_goes_on_elsewhere() {
     }
 
     let mut nodes = Vec::new();
-    for place in &elsewhere {
-        let node = place.start(&elsewhere).await;
-        let said = node.status().recovering;
-        assert!(said.iter().any(|why| why.contains("is a copy")), "{said:?}");
+    for location in &elsewhere {
+        let node = location.start(&elsewhere).await;
+        let reasons = node.status().recovering;
+        assert!(reasons.iter().any(|why| why.contains("is a copy")), "{reasons:?}");
         nodes.push(node);
     }
     let deadline = Instant::now() + Duration::from_secs(30);
     let mut kv = KvServiceClient::connect(elsewhere[0].url()).await.unwrap();
     while kv.get(get("k")).await.is_err() {
-        let said = nodes.iter().map(|node| node.status().recovering).collect::<Vec<_>>();
-        assert!(Instant::now() < deadline, "the cluster does not serve: {said:?}");
+        let reasons = nodes.iter().map(|node| node.status().recovering).collect::<Vec<_>>();
+        assert!(Instant::now() < deadline, "the cluster does not serve: {reasons:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let found = kv.get(get("k")).await.unwrap().into_inner();

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use coracle_proto::v1;
 use coracle_raft::types::NodeId;
-use coracle_server::cluster::Membership;
-use coracle_server::home::Home;
-use coracle_server::identity::{ClusterId, Error, Fresh, Identity, Locking, Opened};
+use coracle_server::cluster::IdentityStore;
+use coracle_server::home::DataDir;
+use coracle_server::identity::{ClusterId, Error, FreshDir, Identity, Locking, OpenedDir};
 use coracle_storage::fs::faulty::{FaultyFs, Loss};
 use coracle_storage::fs::{read_file, write_file_atomic};
 use coracle_storage::{File, Fs, OpenMode, RealFs, Space};
@@ -22,21 +22,21 @@ fn cluster() -> ClusterId {
     ClusterId::parse("0b6b2a3e-1c7d-4f00-8a11-5e5e5e5e5e5e").expect("an id")
 }
 
-fn open(fs: &FaultyFs) -> Result<Opened, Error> {
+fn open(fs: &FaultyFs) -> Result<OpenedDir, Error> {
     Identity::open(Arc::new(fs.clone()), Path::new(DIR), Locking::None)
 }
 
-fn fresh(opened: Opened) -> Fresh {
+fn fresh(opened: OpenedDir) -> FreshDir {
     match opened {
-        Opened::Fresh(fresh) => fresh,
-        Opened::Existing(identity) => panic!("already {identity:?}"),
+        OpenedDir::FreshDir(fresh) => fresh,
+        OpenedDir::Existing(identity) => panic!("already {identity:?}"),
     }
 }
 
-fn existing(opened: Opened) -> Identity {
+fn existing(opened: OpenedDir) -> Identity {
     match opened {
-        Opened::Existing(identity) => identity,
-        Opened::Fresh(fresh) => panic!("nobody's: {fresh:?}"),
+        OpenedDir::Existing(identity) => identity,
+        OpenedDir::FreshDir(fresh) => panic!("nobody's: {fresh:?}"),
     }
 }
 
@@ -89,14 +89,14 @@ fn the_file_is_text() {
 /// Crashes at every disk operation of two starts, losing, keeping or tearing unsynced writes. The
 /// directory must reopen and never repeat a returned start count.
 #[test]
-fn no_crash_takes_an_identity_back_or_a_count_twice() {
+fn crash_never_loses_an_identity_or_reuses_a_start_count() {
     let losses = [Loss::All, Loss::Subset, Loss::Nothing];
     let mut crashes = 0;
     for loss in losses {
         for op in 1.. {
             let fs = FaultyFs::new(op);
             fs.crash_at(op);
-            let shown = life(&fs);
+            let shown = start_twice(&fs);
             if !fs.crashed() {
                 assert_eq!(shown, Some(2), "both starts succeeded");
                 break;
@@ -104,11 +104,11 @@ fn no_crash_takes_an_identity_back_or_a_count_twice() {
             crashes += 1;
             let after = fs.crash(loss);
             match (open(&after).expect("a crash damages nothing"), shown) {
-                (Opened::Existing(identity), shown) => {
+                (OpenedDir::Existing(identity), shown) => {
                     assert_eq!(identity.node_id(), NodeId(3));
                     assert!(Some(identity.start_count()) > shown, "op {op}, {loss:?}");
                 }
-                (Opened::Fresh(_), shown) => {
+                (OpenedDir::FreshDir(_), shown) => {
                     assert_eq!(shown, None, "op {op}, {loss:?}: an identity was lost");
                 }
             }
@@ -118,19 +118,19 @@ fn no_crash_takes_an_identity_back_or_a_count_twice() {
 }
 
 /// Adopts an identity and restarts once; returns the last start count returned.
-fn life(fs: &FaultyFs) -> Option<u64> {
-    let Ok(Opened::Fresh(fresh)) = open(fs) else {
+fn start_twice(fs: &FaultyFs) -> Option<u64> {
+    let Ok(OpenedDir::FreshDir(fresh)) = open(fs) else {
         return None;
     };
     let first = fresh.adopt(cluster(), NodeId(3), 99).ok()?.start_count();
     match open(fs) {
-        Ok(Opened::Existing(identity)) => Some(identity.start_count()),
+        Ok(OpenedDir::Existing(identity)) => Some(identity.start_count()),
         _ => Some(first),
     }
 }
 
 #[test]
-fn somebody_elses_directory_is_left_alone() {
+fn unrelated_directory_is_left_untouched() {
     let fs = FaultyFs::new(1);
     fs.create_dir_all(Path::new(DIR)).expect("creates");
     for name in ["a.txt", "b.txt", "c.txt", "d.txt"] {
@@ -145,7 +145,7 @@ fn somebody_elses_directory_is_left_alone() {
 }
 
 #[test]
-fn what_an_interrupted_start_or_mkfs_leaves_does_no_harm() {
+fn leftovers_of_a_start_or_mkfs_are_accepted() {
     let fs = FaultyFs::new(1);
     fs.create_dir_all(&Path::new(DIR).join("lost+found")).expect("creates");
     for name in ["LOCK", "IDENTITY.new", "PROBE", "PEERS", "INIT"] {
@@ -155,11 +155,11 @@ fn what_an_interrupted_start_or_mkfs_leaves_does_no_harm() {
 }
 
 #[test]
-fn data_without_an_identity_are_not_taken_for_a_new_node() {
+fn data_without_an_identity_is_refused() {
     let fs = FaultyFs::new(1);
     fs.create_dir_all(&Path::new(DIR).join("log")).expect("creates");
     let error = refused(&fs);
-    assert!(matches!(error, Error::Beheaded { .. }), "{error}");
+    assert!(matches!(error, Error::MissingIdentity { .. }), "{error}");
     assert!(error.to_string().contains("holds log but no IDENTITY"), "{error}");
 }
 
@@ -183,7 +183,7 @@ fn every_flipped_bit_is_found() {
 }
 
 #[test]
-fn every_cut_file_is_found() {
+fn every_truncation_is_found() {
     let path = Path::new(DIR).join("IDENTITY");
     let whole = read_file(&adopted(), &path).expect("reads");
     for len in 0..whole.len() {
@@ -204,7 +204,7 @@ fn rewrite(fs: &FaultyFs, from: &str, to: &str) {
 }
 
 #[test]
-fn a_newer_format_is_not_guessed_at() {
+fn newer_format_is_refused() {
     let fs = adopted();
     rewrite(&fs, "format = 1\n", "format = 2\nshape = round\n");
     assert_eq!(
@@ -215,7 +215,7 @@ fn a_newer_format_is_not_guessed_at() {
 }
 
 #[test]
-fn fields_that_make_no_sense_are_damage() {
+fn invalid_fields_are_damage() {
     for (from, to, why) in [
         ("node = 3\n", "", "node is missing"),
         ("node = 3\n", "node = x\n", "node is \"x\", not a number"),
@@ -253,7 +253,7 @@ fn another_cluster_or_node_is_refused() {
 }
 
 #[test]
-fn a_full_disk_is_told_before_and_after_the_identity() {
+fn full_disk_is_reported_before_and_after_adoption() {
     let fs = FaultyFs::new(1);
     fs.set_capacity(10);
     assert!(matches!(refused(&fs), Error::Full { .. }));
@@ -266,7 +266,7 @@ fn a_full_disk_is_told_before_and_after_the_identity() {
 }
 
 #[test]
-fn a_start_that_has_no_room_to_say_so_goes_on() {
+fn start_proceeds_on_a_full_disk() {
     let fs = adopted();
     let mut identity = existing(open(&fs).expect("opens"));
     fs.set_capacity(fs.used_bytes());
@@ -275,17 +275,17 @@ fn a_start_that_has_no_room_to_say_so_goes_on() {
 }
 
 #[test]
-fn the_plan_of_an_init_goes_when_its_cluster_stands() {
-    let home = Home::open(Arc::new(adopted()), Path::new(DIR), Locking::None).expect("opens");
-    home.keep_plan(b"plan").expect("writes");
+fn init_plan_is_removed_after_bootstrap() {
+    let home = DataDir::open(Arc::new(adopted()), Path::new(DIR), Locking::None).expect("opens");
+    home.store_plan(b"plan").expect("writes");
     for (epoch, forming, is_left) in [(1, true, true), (2, true, true), (3, false, false)] {
         let shards = vec![v1::Shard { forming, ..Default::default() }];
-        home.keep_map(&v1::ShardMap { epoch, shards, ..Default::default() });
+        home.save_map(&v1::ShardMap { epoch, shards, ..Default::default() });
         assert_eq!(home.plan().is_some(), is_left, "epoch {epoch}");
     }
     // The first release kept the plan. A node that requested it during this start would adopt an
     // old identity.
-    home.keep_plan(b"plan").expect("writes");
+    home.store_plan(b"plan").expect("writes");
     assert_eq!(home.plan(), None);
 }
 
@@ -322,12 +322,12 @@ fn one_process_at_a_time_on_a_real_disk() {
 
 /// Uses a fake file system, because root can write anywhere.
 #[test]
-fn a_directory_that_cannot_be_written_is_told() {
+fn unwritable_directory_is_reported() {
     for (kind, says) in [
         (io::ErrorKind::ReadOnlyFilesystem, "remount it writable"),
         (io::ErrorKind::PermissionDenied, "(chown)"),
     ] {
-        let fs: Arc<dyn Fs> = Arc::new(Sealed(FaultyFs::new(1), "", kind));
+        let fs: Arc<dyn Fs> = Arc::new(FailingFs(FaultyFs::new(1), "", kind));
         let error = Identity::open(fs, Path::new(DIR), Locking::None).expect_err("not writable");
         assert!(matches!(error, Error::ReadOnly { .. }), "{error}");
         assert!(error.to_string().contains(says), "{error}");
@@ -337,18 +337,18 @@ fn a_directory_that_cannot_be_written_is_told() {
 /// Treating the error as a missing file would give the directory to another node, or start a
 /// refused one.
 #[test]
-fn a_file_that_the_disk_does_not_tell_of_is_not_taken_for_gone() {
+fn io_error_is_not_treated_as_a_missing_file() {
     for name in ["IDENTITY", "REFUSED", "STARTS"] {
-        let fs: Arc<dyn Fs> = Arc::new(Sealed(adopted(), name, io::ErrorKind::Other));
+        let fs: Arc<dyn Fs> = Arc::new(FailingFs(adopted(), name, io::ErrorKind::Other));
         let error = Identity::open(fs, Path::new(DIR), Locking::None).expect_err("an I/O error");
         assert!(matches!(&error, Error::Io { path, .. } if path.ends_with(name)), "{error}");
     }
 }
 
 /// A file system that cannot create files, and fails the existence check for one name.
-struct Sealed(FaultyFs, &'static str, io::ErrorKind);
+struct FailingFs(FaultyFs, &'static str, io::ErrorKind);
 
-impl Fs for Sealed {
+impl Fs for FailingFs {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
         match mode {
             OpenMode::Read => self.0.open(path, mode),

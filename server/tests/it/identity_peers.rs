@@ -28,12 +28,12 @@ fn disk() -> FaultyFs {
 }
 
 #[test]
-fn they_are_kept_as_text() {
+fn peers_are_stored_as_text() {
     let fs = disk();
     assert_eq!(Peers::load(&fs, Path::new(DIR)).expect("loads"), Peers::default());
     let mut peers = Peers::default();
-    assert!(peers.hear(NodeId(2), peer("n2:7500", 4)));
-    assert!(peers.hear(NodeId(11), peer("[::1]:7500", 1)));
+    assert!(peers.update(NodeId(2), peer("n2:7500", 4)));
+    assert!(peers.update(NodeId(11), peer("[::1]:7500", 1)));
     peers.save(&fs, Path::new(DIR)).expect("saves");
     let after = fs.crash(Loss::All);
     assert_eq!(Peers::load(&after, Path::new(DIR)).expect("loads"), peers);
@@ -49,32 +49,32 @@ fn they_are_kept_as_text() {
 }
 
 #[test]
-fn only_a_later_start_is_believed() {
+fn only_a_later_start_updates_a_peer() {
     let mut peers = Peers::default();
-    assert!(peers.hear(NodeId(2), peer("a:1", 4)));
-    assert!(!peers.hear(NodeId(2), peer("b:1", 4)));
-    assert!(!peers.hear(NodeId(2), peer("b:1", 3)));
-    assert!(peers.hear(NodeId(2), peer("b:1", 5)), "the peer has moved");
+    assert!(peers.update(NodeId(2), peer("a:1", 4)));
+    assert!(!peers.update(NodeId(2), peer("b:1", 4)));
+    assert!(!peers.update(NodeId(2), peer("b:1", 3)));
+    assert!(peers.update(NodeId(2), peer("b:1", 5)), "the peer has moved");
     assert_eq!(peers.get(NodeId(2)), Some(&peer("b:1", 5)));
     assert!(peers.forget(NodeId(2)) && !peers.forget(NodeId(2)));
 }
 
 /// Input from the network cannot inject a line or field into the file.
 #[test]
-fn words_that_would_break_the_file_are_not_kept() {
+fn unsafe_field_values_are_rejected() {
     for wrong in ["a:1 zone=x", "a:1\npeer = 9", "ä:1", &"a".repeat(300)] {
         let mut peers = Peers::default();
-        assert!(!peers.hear(NodeId(2), peer(wrong, 1)), "{wrong:?}");
+        assert!(!peers.update(NodeId(2), peer(wrong, 1)), "{wrong:?}");
         assert_eq!(peers, Peers::default());
     }
-    assert!(!Peers::default().hear(NodeId(0), peer("a:1", 1)), "0 is not a node id");
+    assert!(!Peers::default().update(NodeId(0), peer("a:1", 1)), "0 is not a node id");
 }
 
 #[test]
-fn damage_is_told_with_the_mend() {
+fn damage_is_reported_with_a_fix() {
     let fs = disk();
     let mut peers = Peers::default();
-    peers.hear(NodeId(2), peer("a:1", 1));
+    peers.update(NodeId(2), peer("a:1", 1));
     peers.save(&fs, Path::new(DIR)).expect("saves");
     fs.flip_bit(&Path::new(DIR).join("PEERS"), 70, 1);
     let error = Peers::load(&fs, Path::new(DIR)).expect_err("damaged");

@@ -45,7 +45,7 @@ fn every_metric_of_the_table_is_scraped_as_its_kind() {
     touch(&metrics);
     let text = metrics.render();
     assert!(text.ends_with("# EOF\n"));
-    let mut told = 0;
+    let mut checked = 0;
     for spec in TABLE.iter().flat_map(|(_, specs)| *specs) {
         let kind = match spec.kind {
             Kind::Counter => "counter",
@@ -63,9 +63,9 @@ fn every_metric_of_the_table_is_scraped_as_its_kind() {
         for label in spec.labels {
             assert!(line.contains(&format!("{label}=\"")), "{}: {line}", spec.name);
         }
-        told += 1;
+        checked += 1;
     }
-    assert_eq!(text.matches("# TYPE ").count(), told, "no metric outside the table");
+    assert_eq!(text.matches("# TYPE ").count(), checked, "no metric outside the table");
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn methods_count_answers_by_code_and_reason() {
 }
 
 #[test]
-fn stages_are_there_from_the_start_and_counted_one_by_one() {
+fn stages_are_preregistered_and_counted_separately() {
     let metrics = Metrics::new(&build());
     let stages = metrics.stages();
     stages.observe(Stage::LogSync, Duration::from_millis(2));

@@ -14,7 +14,7 @@ use coracle_server::clock::RealClock;
 use coracle_server::config::{Config, Sources};
 use coracle_server::identity::Locking;
 use coracle_server::net::{QUIET_PORTS, RealNet, free_addresses};
-use coracle_server::node::{Node, Parts};
+use coracle_server::node::{Node, NodeParts};
 use coracle_storage::RealExec;
 use coracle_storage::fs::faulty::FaultyFs;
 use coracle_storage::state::MapEngines;
@@ -47,7 +47,7 @@ impl Machine {
         Machine { files: FaultyFs::new(7), client: free[0], peer: free[1], http: free[2] }
     }
 
-    fn parts(&self) -> Parts {
+    fn parts(&self) -> NodeParts {
         let set = [
             ("node.data_dir", "/data".to_owned()),
             ("listen.client", self.client.to_string()),
@@ -59,7 +59,7 @@ impl Machine {
         ];
         let set = set.map(|(key, value)| (key.to_owned(), value)).to_vec();
         let fs = Arc::new(self.files.clone());
-        Parts {
+        NodeParts {
             config: Config::load(&Sources { set, ..Sources::default() }).unwrap(),
             net: Arc::new(RealNet),
             fs: fs.clone(),
@@ -113,7 +113,7 @@ const OK: &str = "HTTP/1.0 200 OK";
 const UNAVAILABLE: &str = "HTTP/1.0 503 Service Unavailable";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_keeps_nobody_away_and_a_log_that_is_replayed_ends_no_node() {
+async fn full_disk_stays_ready_and_log_replay_stays_live() {
     let machine = Machine::new();
     let node = machine.start().await;
     assert_eq!(machine.until("/readyz?verbose", "[+] disk: enough free space").await, OK);
@@ -156,7 +156,7 @@ async fn a_full_disk_keeps_nobody_away_and_a_log_that_is_replayed_ends_no_node()
 
 /// A failing liveness probe would cause a restart loop, because a restart frees no space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_that_waits_for_room_ends_no_node() {
+async fn log_waiting_for_disk_space_stays_live() {
     let machine = Machine::new();
     let node = machine.start().await;
     let host = node.host().unwrap();
@@ -167,17 +167,17 @@ async fn a_log_that_waits_for_room_ends_no_node() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    machine.files.refuse_room(u64::MAX);
+    machine.files.fail_writes_as_full(u64::MAX);
     until(false).await;
     assert_eq!(machine.until("/livez", "").await, OK);
-    machine.files.refuse_room(0);
+    machine.files.fail_writes_as_full(0);
     until(true).await;
     node.stop().await;
 }
 
 /// A client that is refused on its only connection has no other node to try.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_stops_refuses_nothing_before_its_clients_are_told_to_go() {
+async fn draining_node_serves_open_connections() {
     const KEYS: usize = 6;
     let machine = Machine::new();
     let node = Arc::new(machine.start().await);

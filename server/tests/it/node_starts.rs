@@ -13,7 +13,7 @@ use coracle_server::clock::RealClock;
 use coracle_server::config::{Config, Sources};
 use coracle_server::identity::Locking;
 use coracle_server::net::{QUIET_PORTS, RealNet, free_addresses};
-use coracle_server::node::{Node, Parts};
+use coracle_server::node::{Node, NodeParts};
 use coracle_storage::fs::faulty::FaultyFs;
 use coracle_storage::state::{Engine, Engines, MapEngines, OpenState, RowCache};
 use coracle_storage::{Error, Fs, RealExec};
@@ -38,13 +38,13 @@ struct Machine {
 }
 
 /// Stores of which one blocks on open until released.
-struct Held {
+struct BlockedStores {
     stores: MapEngines,
     dir: PathBuf,
     holds: Arc<AtomicBool>,
 }
 
-impl Engines for Held {
+impl Engines for BlockedStores {
     fn open(&self, dir: &Path, options: OpenState) -> Result<Arc<dyn Engine>, Error> {
         while dir == self.dir && self.holds.load(Ordering::SeqCst) {
             std::thread::sleep(Duration::from_millis(1));
@@ -77,7 +77,7 @@ impl Machine {
         free.chunks(3).zip(1..).map(machine).collect()
     }
 
-    fn parts(&self, all: &[Machine], engines: Arc<dyn Engines>) -> Parts {
+    fn parts(&self, all: &[Machine], engines: Arc<dyn Engines>) -> NodeParts {
         let join: Vec<String> = all.iter().map(|it| it.listens[1].to_string()).collect();
         let set = [
             ("node.data_dir", "/data".to_owned()),
@@ -90,7 +90,7 @@ impl Machine {
             ("storage.disk_reserve_bytes", "64MiB".to_owned()),
         ];
         let set = set.map(|(key, value)| (key.to_owned(), value)).to_vec();
-        Parts {
+        NodeParts {
             config: Config::load(&Sources { set, ..Sources::default() }).unwrap(),
             net: Arc::new(RealNet),
             fs: Arc::new(self.files.clone()),
@@ -145,7 +145,8 @@ async fn a_node_leads_nothing_before_it_can_serve() {
     let shards = Path::new("/data/shards");
     let last = slow.files.read_dir(shards).unwrap().into_iter().max().unwrap();
     let holds = Arc::new(AtomicBool::new(true));
-    let held = Held { stores: slow.stores(), dir: shards.join(last), holds: holds.clone() };
+    let held =
+        BlockedStores { stores: slow.stores(), dir: shards.join(last), holds: holds.clone() };
     let (runtime, parts) = (Handle::current(), slow.parts(&machines, Arc::new(held)));
     let starting = std::thread::spawn(move || runtime.block_on(Node::start(parts)));
     // By then the node has opened its other stores and could have campaigned.

@@ -11,7 +11,7 @@ use coracle_proto::token::DeleteToken;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{entity, v1};
-use coracle_server::admission::Call;
+use coracle_server::admission::RequestContext;
 use coracle_server::delete::{self, DeleteRange};
 use coracle_server::scan::Scan;
 use coracle_storage::exec::RealExec;
@@ -30,7 +30,7 @@ fn within(entity: &str) -> v1::DeleteRangeRequest {
 }
 
 async fn begin(node: &Node, request: &v1::DeleteRangeRequest) -> Result<DeleteRange, Fault> {
-    let call = Call::client(Some(Duration::from_secs(20)));
+    let call = RequestContext::client(Some(Duration::from_secs(20)));
     DeleteRange::begin(node.router.clone(), request.clone(), call).await
 }
 
@@ -74,7 +74,7 @@ async fn step(
     node: &Node,
     request: v1::DeleteRangeRequest,
 ) -> Result<v1::DeleteRangeResponse, Fault> {
-    match node.ask(Operation::DeleteRange(request)).await? {
+    match node.execute(Operation::DeleteRange(request)).await? {
         Answer::DeleteRange(answer) => Ok(answer),
         other => panic!("{other:?}"),
     }
@@ -82,7 +82,8 @@ async fn step(
 
 async fn keys(node: &Node, keyspace: &str) -> Vec<Bytes> {
     let request = v1::ScanRequest { keyspace: keyspace.to_owned(), ..Default::default() };
-    let mut scan = Scan::begin(node.router.clone(), request, Call::client(None)).await.unwrap();
+    let mut scan =
+        Scan::begin(node.router.clone(), request, RequestContext::client(None)).await.unwrap();
     let mut keys = Vec::new();
     while let Some(page) = scan.next_page().await.unwrap() {
         keys.extend(page.entries.into_iter().map(|entry| entry.key));
@@ -102,7 +103,7 @@ fn numbered(count: usize) -> impl Iterator<Item = String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_there_is_gone_on_all_shards_and_nothing_else() {
+async fn deletes_exactly_the_range_on_all_shards() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, "", numbered(200)).await;
     fill(&nodes.one, "rows", ["k0100".to_owned()]).await;
@@ -116,10 +117,10 @@ async fn what_was_there_is_gone_on_all_shards_and_nothing_else() {
     ];
     for (request, deleted, left) in cases {
         let request = v1::DeleteRangeRequest { step_keys: 7, ..request };
-        let told = rounds(&nodes.two, request.clone()).await.unwrap();
-        assert_eq!(told.last().unwrap().deleted, deleted, "{request:?}");
-        assert!(told.is_sorted_by_key(|round| round.deleted));
-        let done: Vec<_> = told.iter().map(|round| round.done).collect();
+        let progress = rounds(&nodes.two, request.clone()).await.unwrap();
+        assert_eq!(progress.last().unwrap().deleted, deleted, "{request:?}");
+        assert!(progress.is_sorted_by_key(|round| round.deleted));
+        let done: Vec<_> = progress.iter().map(|round| round.done).collect();
         assert!(done.iter().rev().skip(1).all(|done| !done) && done.last() == Some(&true));
         assert_eq!(keys(&nodes.one, "").await.len(), left, "{request:?}");
     }
@@ -128,7 +129,7 @@ async fn what_was_there_is_gone_on_all_shards_and_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_entity_goes_at_one_version_or_not_at_all() {
+async fn one_entity_is_deleted_atomically() {
     let nodes = Nodes::start().await;
     let rows = (0..30).map(|number| format!("a/{number:02}"));
     fill(&nodes.one, "rows", rows.chain(["b/1".to_owned(), "a".to_owned()])).await;
@@ -165,7 +166,7 @@ async fn one_entity_goes_at_one_version_or_not_at_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn too_many_keys_of_one_entity_are_refused_by_the_limits_name_and_go_in_steps() {
+async fn oversized_atomic_delete_names_its_limit() {
     let nodes = Nodes::start().await;
     let most = DELETE_RANGE_KEYS_MAX;
     let puts: Vec<_> = (0..=most).map(|number| format!("a/{number:05}")).collect();
@@ -178,7 +179,7 @@ async fn too_many_keys_of_one_entity_are_refused_by_the_limits_name_and_go_in_st
         let operations = chunk.iter().map(operation).collect();
         let keyspace = "rows".to_owned();
         let write = v1::WriteRequest { keyspace, operations, ..Default::default() };
-        nodes.one.ask(Operation::Write(write)).await.unwrap();
+        nodes.one.execute(Operation::Write(write)).await.unwrap();
     }
     let fault = step(&nodes.one, within("a/")).await.unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::TooLarge, Outcome::NotApplied), "{fault}");
@@ -192,7 +193,7 @@ async fn too_many_keys_of_one_entity_are_refused_by_the_limits_name_and_go_in_st
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn token_goes_on_at_any_node_with_nothing_left_out() {
+async fn token_resumes_at_any_node() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, "", numbered(120)).await;
     let request = v1::DeleteRangeRequest { step_keys: 3, ..range("k0010", "") };
@@ -204,7 +205,7 @@ async fn token_goes_on_at_any_node_with_nothing_left_out() {
         assert!(turn < 100, "the delete-range terminates");
         let node = if turn % 2 == 0 { &nodes.one } else { &nodes.two };
         let resumed = v1::DeleteRangeRequest { resume_token: token, ..request.clone() };
-        let call = Call::client(None);
+        let call = RequestContext::client(None);
         let mut delete = DeleteRange::begin(node.router.clone(), resumed, call).await.unwrap();
         let round = delete.next_round().await.unwrap().unwrap();
         deleted += round.deleted;
@@ -220,7 +221,7 @@ async fn token_goes_on_at_any_node_with_nothing_left_out() {
     assert_eq!((left.len(), &left[10][..], &left[11][..]), (12, &b"k0010"[..], &b"k0119"[..]));
 
     // A draining node leaves the rest to another node.
-    let call = Call::client(None);
+    let call = RequestContext::client(None);
     let begun = DeleteRange::begin(nodes.one.router.clone(), request.clone(), call).await;
     nodes.one.draining.cancel();
     let fault = begun.unwrap().next_round().await.unwrap_err();
@@ -278,18 +279,18 @@ async fn retried_step_deletes_nothing_that_was_written_since() {
     let only_shard = Some(v1::Route { shard: 3, shard_epoch: 0 });
     let request = v1::DeleteRangeRequest { only_shard, ..range("", "") };
     let request = begun(&nodes.one, request).await.unwrap();
-    nodes.wires.lose.store(1, Ordering::SeqCst);
+    nodes.net.lose.store(1, Ordering::SeqCst);
     // Node one forwards the step to node two and retries it.
     let router = nodes.one.router.clone();
     let deleting = tokio::spawn(async move {
-        let mut delete = DeleteRange::begin(router, request, Call::client(None)).await?;
+        let mut delete = DeleteRange::begin(router, request, RequestContext::client(None)).await?;
         delete.next_round().await
     });
-    until(|| nodes.wires.lose.load(Ordering::SeqCst) == 0).await;
+    until(|| nodes.net.lose.load(Ordering::SeqCst) == 0).await;
     nodes.two.put(put(&key, "newer")).await.unwrap();
     let round = deleting.await.unwrap().unwrap().unwrap();
     assert_eq!(round.deleted, 1, "the retry gets the first result");
-    assert!(nodes.wires.forwards.load(Ordering::SeqCst) >= 2, "the step was retried");
+    assert!(nodes.net.forwards.load(Ordering::SeqCst) >= 2, "the step was retried");
 
     // Repeat without depending on timing: the same id twice, with a write in between.
     let id = v1::RequestId {
@@ -313,29 +314,29 @@ async fn retried_step_deletes_nothing_that_was_written_since() {
 
 /// Shards on an unreachable node wait while the others proceed; the token records which remain.
 #[tokio::test(flavor = "multi_thread")]
-async fn shards_out_of_reach_are_left_to_whoever_goes_on() {
+async fn unreachable_shards_stay_in_the_token() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, "", numbered(80)).await;
     let here = numbered(80).filter(|key| shard_of("", key) <= 2).count() as u64;
     let request = v1::DeleteRangeRequest { step_keys: 10, ..range("", "") };
     let request = begun(&nodes.one, request).await.unwrap();
-    nodes.wires.cut.store(true, Ordering::SeqCst);
-    let call = Call::client(Some(Duration::from_secs(6)));
+    nodes.net.cut.store(true, Ordering::SeqCst);
+    let call = RequestContext::client(Some(Duration::from_secs(6)));
     let mut delete =
         DeleteRange::begin(nodes.one.router.clone(), request.clone(), call).await.unwrap();
-    let mut told = Vec::new();
+    let mut progress = Vec::new();
     let fault = loop {
         match delete.next_round().await {
-            Ok(round) => told.push(round.expect("not done yet")),
+            Ok(round) => progress.push(round.expect("not done yet")),
             Err(fault) => break fault,
         }
     };
     assert_eq!(fault.outcome, Outcome::Unknown, "the range is partly deleted: {fault}");
-    let reached = told.last().unwrap();
+    let reached = progress.last().unwrap();
     assert_eq!((reached.deleted, reached.done), (here, false));
     let token = DeleteToken::decode(&reached.resume_token).unwrap();
     assert!(token.lanes.len() == 2 && token.rest.is_none(), "{token:?}");
-    nodes.wires.cut.store(false, Ordering::SeqCst);
+    nodes.net.cut.store(false, Ordering::SeqCst);
     let rest = v1::DeleteRangeRequest { resume_token: reached.resume_token.clone(), ..request };
     assert_eq!(last(&nodes.two, rest).await.unwrap().deleted, 80 - here);
     assert!(keys(&nodes.one, "").await.is_empty());
@@ -355,12 +356,12 @@ async fn long_runs_of_deleted_keys_are_passed_in_several_steps() {
         let operations = (0..1_000).map(operation).collect();
         let keyspace = "rows".to_owned();
         let write = v1::WriteRequest { keyspace, operations, ..Default::default() };
-        nodes.one.ask(Operation::Write(write)).await.unwrap();
+        nodes.one.execute(Operation::Write(write)).await.unwrap();
     }
     fill(&nodes.one, "rows", ["a/x".to_owned()]).await;
     let request = v1::DeleteRangeRequest { atomic: false, ..within("a/") };
-    let told = rounds(&nodes.two, request).await.unwrap();
-    let deleted: Vec<_> = told.iter().map(|round| round.deleted).collect();
+    let progress = rounds(&nodes.two, request).await.unwrap();
+    let deleted: Vec<_> = progress.iter().map(|round| round.deleted).collect();
     assert_eq!(deleted, [0, 1]);
     assert!(keys(&nodes.one, "rows").await.is_empty());
     nodes.stop().await;
@@ -368,7 +369,7 @@ async fn long_runs_of_deleted_keys_are_passed_in_several_steps() {
 
 /// The map shows two shards as one; the group's descriptor takes precedence.
 #[tokio::test(flavor = "multi_thread")]
-async fn arc_that_the_map_has_wrong_is_gone_through_all_the_same() {
+async fn token_arc_spanning_two_shards_is_fully_deleted() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, "", numbered(80)).await;
     // A later map, in which shard 1 has taken over the arc of shard 2 (which a merge would do).
@@ -382,8 +383,8 @@ async fn arc_that_the_map_has_wrong_is_gone_through_all_the_same() {
     let version = DeleteToken::decode(&fixed.resume_token).unwrap().version;
     let both = DeleteToken { version, ..both };
     let request = v1::DeleteRangeRequest { resume_token: both.encode(), ..range("", "") };
-    let told = rounds(&nodes.two, request).await.unwrap();
-    assert!(told.len() >= 2, "the first round has covered shard 1 alone");
+    let progress = rounds(&nodes.two, request).await.unwrap();
+    assert!(progress.len() >= 2, "the first round has covered shard 1 alone");
     let left = keys(&nodes.one, "").await;
     let expected = numbered(80).filter(|key| shard_of("", key) > 2).count();
     assert_eq!(left.len(), expected);
@@ -399,7 +400,7 @@ async fn coordinator_that_comes_late_deletes_nothing_that_was_written_since() {
     let request = begun(&nodes.one, range("", "")).await.unwrap();
     let mut given_up = begin(&nodes.one, &request).await.unwrap();
     // Without a token, this coordinator has no version yet.
-    let mut never_heard_of = begin(&nodes.one, &range("", "")).await.unwrap();
+    let mut unstarted = begin(&nodes.one, &range("", "")).await.unwrap();
     assert_eq!(last(&nodes.two, request.clone()).await.unwrap().deleted, 40);
     fill(&nodes.two, "", numbered(20)).await;
 
@@ -407,15 +408,15 @@ async fn coordinator_that_comes_late_deletes_nothing_that_was_written_since() {
         assert_eq!(round.deleted, 0);
     }
     assert_eq!(keys(&nodes.two, "").await.len(), 20, "acknowledged writes survive");
-    let told = never_heard_of.next_round().await.unwrap().unwrap();
-    assert_eq!((told.deleted, told.done), (0, false));
-    assert_eq!(never_heard_of.next_round().await.unwrap(), None);
+    let progress = unstarted.next_round().await.unwrap().unwrap();
+    assert_eq!((progress.deleted, progress.done), (0, false));
+    assert_eq!(unstarted.next_round().await.unwrap(), None);
     assert_eq!(keys(&nodes.two, "").await.len(), 20, "nothing is deleted without a resume");
     // A forged token with a future version cannot bypass the fence.
     let mut token = DeleteToken::decode(&request.resume_token).unwrap();
     token.version = u64::MAX - 1;
     let made_up = v1::DeleteRangeRequest { resume_token: token.encode(), ..request };
-    let call = Call::client(Some(Duration::from_secs(2)));
+    let call = RequestContext::client(Some(Duration::from_secs(2)));
     let mut made_up = DeleteRange::begin(nodes.one.router.clone(), made_up, call).await.unwrap();
     let fault = made_up.next_round().await.unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::ClockOutOfBound, Outcome::NotApplied));
@@ -425,12 +426,12 @@ async fn coordinator_that_comes_late_deletes_nothing_that_was_written_since() {
 
 /// Readers have fixed a future version on one shard, so its clock is ahead of the others.
 #[tokio::test(flavor = "multi_thread")]
-async fn version_is_fixed_on_all_shards_before_anybody_is_told_of_it() {
+async fn version_is_fixed_on_all_shards_before_it_is_returned() {
     let nodes = Nodes::start().await;
     let ahead = (nodes.one.router.now_ms() + 450) << 16;
     let route = Some(v1::Route { shard: 1, shard_epoch: 0 });
     let fix = v1::FixVersionRequest { route, version: ahead, ..Default::default() };
-    nodes.one.ask(Operation::FixVersion(fix)).await.unwrap();
+    nodes.one.execute(Operation::FixVersion(fix)).await.unwrap();
     let request = begun(&nodes.two, range("", "")).await.unwrap();
     for shard in 1..=4 {
         let written = nodes.one.put(put(&key_on(shard), "newer")).await.unwrap();
@@ -443,7 +444,7 @@ async fn version_is_fixed_on_all_shards_before_anybody_is_told_of_it() {
 
 /// The range has outgrown the limit of an atomic delete-range, but the retry gets the first result.
 #[tokio::test(flavor = "multi_thread")]
-async fn retried_atomic_one_gets_its_first_answer_whatever_the_range_holds_by_now() {
+async fn retried_atomic_delete_gets_its_first_result() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, "rows", ["a/1".to_owned(), "a/2".to_owned()]).await;
     let id = |sequence| v1::RequestId {
@@ -478,25 +479,25 @@ async fn retried_atomic_one_gets_its_first_answer_whatever_the_range_holds_by_no
 
 /// A stalled reader holds no admission permit and no request id.
 #[tokio::test(flavor = "multi_thread")]
-async fn stream_that_nobody_reads_holds_nothing() {
+async fn unread_stream_holds_no_resources() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, "", numbered(40)).await;
     let request = v1::DeleteRangeRequest { step_keys: 1, ..range("", "") };
     let request = begun(&nodes.one, request).await.unwrap();
     let exec = RealExec::new(tokio::runtime::Handle::current(), 1);
-    let call = Call::client(Some(Duration::from_secs(2)));
+    let call = RequestContext::client(Some(Duration::from_secs(2)));
     let deleting = DeleteRange::begin(nodes.one.router.clone(), request, call).await.unwrap();
     let mut stream = delete::open(deleting, &exec);
     // The steps on the other node stay pending, with unknown outcome.
-    nodes.wires.cut.store(true, Ordering::SeqCst);
+    nodes.net.cut.store(true, Ordering::SeqCst);
     let round = stream.next().await.unwrap().unwrap();
     assert_eq!((round.deleted, round.done), (2, false));
     let key = key_on(3);
-    nodes.wires.cut.store(false, Ordering::SeqCst);
+    nodes.net.cut.store(false, Ordering::SeqCst);
     until(|| nodes.one.router.admission().in_flight().0 == 0).await;
     let mark = async || {
         nodes.one.put(put(&key, "v")).await.unwrap();
-        nodes.wires.last_mark.load(Ordering::SeqCst)
+        nodes.net.last_watermark.load(Ordering::SeqCst)
     };
     let (held, deadline) = (mark().await, Instant::now() + Duration::from_secs(20));
     while mark().await == held {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle_proto::reason::{Outcome, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_server::admission::Call;
+use coracle_server::admission::RequestContext;
 use coracle_server::delete::DeleteRange;
 
 use crate::service_nodes::{Nodes, get, key_on, put};
@@ -14,12 +14,12 @@ use crate::service_nodes::{Nodes, get, key_on, put};
 async fn forward_timeout_is_retried_until_the_callers_deadline() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
-    *nodes.wires.reject_next.lock() = Some(Reason::DeadlineNotApplied);
+    *nodes.net.reject_next.lock() = Some(Reason::DeadlineNotApplied);
     assert!(nodes.one.put(put(&key, "v")).await.unwrap().applied);
 
     // With a short timeout, the attempt's deadline is the caller's.
-    *nodes.wires.reject_next.lock() = Some(Reason::DeadlineNotApplied);
-    let call = Call::client(Some(Duration::from_secs(1)));
+    *nodes.net.reject_next.lock() = Some(Reason::DeadlineNotApplied);
+    let call = RequestContext::client(Some(Duration::from_secs(1)));
     let fault = nodes.one.router.execute(Operation::Get(get(&key)), &call).await.unwrap_err();
     assert_eq!(fault.reason, Reason::DeadlineNotApplied);
     nodes.stop().await;
@@ -30,11 +30,13 @@ async fn delete_range_that_fails_on_one_shard_has_an_unknown_outcome() {
     let nodes = Nodes::start().await;
     let key = key_on(1);
     nodes.one.put(put(&key, "v")).await.unwrap();
-    let begin = |request| DeleteRange::begin(nodes.one.router.clone(), request, Call::client(None));
+    let begin = |request| {
+        DeleteRange::begin(nodes.one.router.clone(), request, RequestContext::client(None))
+    };
     let mut first = begin(v1::DeleteRangeRequest::default()).await.unwrap();
     let resume_token = first.next_round().await.unwrap().unwrap().resume_token;
 
-    *nodes.wires.reject_next.lock() = Some(Reason::UnknownKeyspace);
+    *nodes.net.reject_next.lock() = Some(Reason::UnknownKeyspace);
     let request = v1::DeleteRangeRequest { resume_token, ..Default::default() };
     let fault = begin(request).await.unwrap().next_round().await.unwrap_err();
     assert_eq!(nodes.one.value(&key).await, None, "the other shards applied their steps");

@@ -14,10 +14,10 @@ use coracle_proto::v1::kv_service_client::KvServiceClient;
 use coracle_proto::v1::kv_service_server::KvServiceServer;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_server::admission::{Call, NO_FORWARD};
-use coracle_server::scan::REST_AFTER;
-use coracle_server::service::cluster::{ClusterFacts, Keyspaces};
-use coracle_server::service::health::{Condition, Health, reflection};
+use coracle_server::admission::{NO_FORWARD, RequestContext};
+use coracle_server::scan::RELEASE_AFTER;
+use coracle_server::service::cluster::{ClusterApi, Keyspaces};
+use coracle_server::service::health::{Health, HealthStatus, reflection};
 use coracle_server::service::kv::Kv;
 use coracle_server::service::{own_cluster, unsent};
 use coracle_storage::exec::RealExec;
@@ -31,18 +31,18 @@ use tonic::{Code, Request};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::service_nodes::{Nodes, get, key_on, pass, put, until};
+use crate::service_nodes::{Nodes, advance_time, get, key_on, put, until};
 
 /// HTTP/2's initial window, so that a client that does not read causes backpressure soon.
 const WINDOW: u32 = 65_535;
 
-struct Taken;
+struct FailingKeyspaces;
 
-impl Keyspaces for Taken {
+impl Keyspaces for FailingKeyspaces {
     fn create(
         &self,
         request: v1::CreateKeyspaceRequest,
-        _: Call,
+        _: RequestContext,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
         let exists = Fault::new(Reason::KeyspaceExists, request.name);
         Box::pin(std::future::ready(Err(exists)))
@@ -51,7 +51,7 @@ impl Keyspaces for Taken {
     fn update(
         &self,
         request: v1::UpdateKeyspaceRequest,
-        _: Call,
+        _: RequestContext,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
         let unknown = Fault::new(Reason::UnknownKeyspace, request.name);
         Box::pin(std::future::ready(Err(unknown)))
@@ -60,7 +60,7 @@ impl Keyspaces for Taken {
     fn delete(
         &self,
         request: v1::DeleteKeyspaceRequest,
-        _: Call,
+        _: RequestContext,
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
         let unknown = Fault::new(Reason::UnknownKeyspace, request.name);
         Box::pin(std::future::ready(Err(unknown)))
@@ -76,7 +76,7 @@ pub(crate) async fn serve(nodes: &Nodes) -> (Channel, Health) {
     let kv = KvServiceServer::new(Kv::new(router.clone(), exec))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let facts = ClusterFacts::new(router, Arc::new(Taken));
+    let facts = ClusterApi::new(router, Arc::new(FailingKeyspaces));
     let (health, health_service) = Health::new().await;
     let (reflection, older) = reflection();
     let routes = Routes::new(kv)
@@ -101,7 +101,7 @@ fn with_header<T>(message: T, name: &'static str, value: &str) -> Request<T> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unary_calls_answer_and_faults_arrive_whole() {
+async fn unary_calls_return_results_and_error_details() {
     let nodes = Nodes::start().await;
     let (channel, _) = serve(&nodes).await;
     let mut kv = KvServiceClient::new(channel);
@@ -127,7 +127,7 @@ async fn unary_calls_answer_and_faults_arrive_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_of_another_cluster_is_refused_on_every_way_in() {
+async fn client_of_another_cluster_is_refused_by_every_method() {
     let nodes = Nodes::start().await;
     let (channel, _) = serve(&nodes).await;
     let (mut kv, mut facts) =
@@ -145,8 +145,8 @@ async fn a_client_of_another_cluster_is_refused_on_every_way_in() {
         kv.delete_range(with_header(delete, HEADER, "another")).await.map(drop),
         facts.get_map(with_header(v1::GetMapRequest {}, HEADER, "another")).await.map(drop),
     ];
-    for told in refused {
-        let fault = Fault::from_status(&told.unwrap_err());
+    for result in refused {
+        let fault = Fault::from_status(&result.unwrap_err());
         assert_eq!((fault.reason, fault.outcome), (Reason::WrongCluster, Outcome::NotApplied));
     }
     assert_eq!(nodes.one.value(&key).await, None, "nothing was written");
@@ -155,11 +155,11 @@ async fn a_client_of_another_cluster_is_refused_on_every_way_in() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn passed_deadline_is_told_with_its_reason_and_not_as_cancelled() {
+async fn expired_deadline_is_not_reported_as_cancelled() {
     let nodes = Nodes::start().await;
     let (channel, _) = serve(&nodes).await;
     let mut kv = KvServiceClient::new(channel);
-    nodes.wires.cut.store(true, std::sync::atomic::Ordering::SeqCst);
+    nodes.net.cut.store(true, std::sync::atomic::Ordering::SeqCst);
     let late = with_header(put(&key_on(4), "v"), "grpc-timeout", "300m");
     let status = kv.put(late).await.unwrap_err();
     let fault = Fault::from_status(&status);
@@ -184,12 +184,12 @@ async fn pipeline_answers_every_operation_and_ends_when_the_node_drains() {
         v1::PipelineRequest { id, timeout_ms: 5_000, needs: 0, operation }
     };
     // The request stream stays open; only the drain ends it.
-    let together =
+    let batch =
         |ids: std::ops::Range<u64>| v1::PipelineRequests { requests: ids.map(operation).collect() };
-    let asked = [together(0..1), together(1..1_025), together(1_025..2_000)];
+    let asked = [batch(0..1), batch(1..1_025), batch(1_025..2_000)];
     let asked = stream::iter(asked).chain(stream::pending());
     let answers = kv.pipeline(asked).await.unwrap().into_inner();
-    let mut answers = answers.flat_map(|together| stream::iter(together.unwrap().responses));
+    let mut answers = answers.flat_map(|batch| stream::iter(batch.unwrap().responses));
     let mut seen = vec![false; 2_000];
     for _ in 0..2_000 {
         let answer = answers.next().await.unwrap();
@@ -262,7 +262,7 @@ async fn map_is_watched_with_its_leaders() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn health_says_what_the_node_says() {
+async fn health_reflects_the_node_condition() {
     let nodes = Nodes::start().await;
     let (channel, health) = serve(&nodes).await;
     let mut client = HealthClient::new(channel);
@@ -272,12 +272,12 @@ async fn health_says_what_the_node_says() {
     };
     let (yes, no) = (1, 2);
     let of_all = ["", "liveness", "readiness", "coracle.v1.KvService"];
-    let well = Condition { alive: true, ready: true, stopping: false };
+    let well = HealthStatus { alive: true, ready: true, stopping: false };
     for (condition, answers) in [
-        (Condition { ready: false, ..well }, [yes, yes, no, no]),
+        (HealthStatus { ready: false, ..well }, [yes, yes, no, no]),
         (well, [yes, yes, yes, yes]),
-        (Condition { stopping: true, ..well }, [no, yes, no, no]),
-        (Condition { alive: false, ..well }, [no, no, yes, yes]),
+        (HealthStatus { stopping: true, ..well }, [no, yes, no, no]),
+        (HealthStatus { alive: false, ..well }, [no, no, yes, yes]),
     ] {
         health.set(condition).await;
         for (service, answer) in of_all.into_iter().zip(answers) {
@@ -303,7 +303,7 @@ async fn scan_whose_reader_stops_holds_two_pages_that_are_counted_until_they_are
     // Only the pages in the connection's buffer remain, and no request is in flight.
     let most = 2 * (SCAN_PAGE_BYTES as u64 + (64 << 10));
     until(|| admission.in_flight().0 == 0).await;
-    pass(2 * REST_AFTER).await;
+    advance_time(2 * RELEASE_AFTER).await;
     // Wait for a stable value: the read-ahead, of about the same size, must be released.
     let (mut looks, mut held) = (0, 0);
     until(|| {
@@ -330,7 +330,7 @@ async fn scan_whose_reader_stops_holds_two_pages_that_are_counted_until_they_are
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pipeline_whose_answers_nobody_takes_ends_its_requests_and_counts_the_answers() {
+async fn unread_pipeline_completes_requests_and_counts_responses() {
     const COUNT: u64 = 120;
     let nodes = Nodes::start().await;
     let (channel, _) = serve(&nodes).await;
@@ -351,8 +351,8 @@ async fn pipeline_whose_answers_nobody_takes_ends_its_requests_and_counts_the_an
     until(|| admission.in_flight().0 == 0).await;
     let held = admission.in_flight().1;
     assert!(held > (COUNT - 20) * (100 << 10), "{held} bytes wait for their caller");
-    while let Some(together) = answers.message().await.unwrap() {
-        found.extend(together.responses);
+    while let Some(batch) = answers.message().await.unwrap() {
+        found.extend(batch.responses);
     }
     assert!(found.iter().all(|answer| matches!(answer.result, Some(Answer::Get(_)))));
     let mut ids: Vec<u64> = found.iter().map(|answer| answer.id).collect();

@@ -17,16 +17,16 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_raft::clock::Clock;
 use coracle_raft::descriptor::Descriptor;
 use coracle_raft::error::GroupError;
-use coracle_raft::host::{Host, LogBudget, Options};
-use coracle_raft::leadership::Standing;
+use coracle_raft::host::{Host, HostOptions, LogBudget};
+use coracle_raft::leadership::RaftRole;
 use coracle_raft::lease::Timing;
 use coracle_raft::observer::{Observer, Stage};
-use coracle_raft::transport::{Address, Answering, Lane, Transport, TransportError};
-use coracle_server::admission::{Admission, Call};
+use coracle_raft::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
+use coracle_server::admission::{Admission, RequestContext};
 use coracle_server::load::Loads;
 use coracle_server::map::{MapCache, MapSource};
 use coracle_server::metrics::{Build, Metrics};
-use coracle_server::router::{ForwardError, Forwarder, Parts, RequestIds, Router, WriteGate};
+use coracle_server::router::{ForwardError, Forwarder, RequestIds, Router, RouterParts, WriteGate};
 use coracle_storage::exec::{Exec, RealExec};
 use coracle_storage::fs::{Fs, RealFs};
 use coracle_storage::log::Log;
@@ -62,19 +62,19 @@ impl Clock for TestClock {
 }
 
 /// A transport for single-replica groups, which have no peers.
-struct Nobody;
+struct NoPeers;
 
-impl Transport for Nobody {
-    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> Answering {
+impl Transport for NoPeers {
+    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> ResponseFuture {
         let error = TransportError::Unreachable("the group has no peers".to_owned());
         Box::pin(std::future::ready(Err(error)))
     }
 }
 
 /// An observer that ignores all events.
-struct Deaf;
+struct NoopObserver;
 
-impl Observer for Deaf {
+impl Observer for NoopObserver {
     fn stage(&self, _: Stage, _: Duration) {}
 
     fn elected(&self) {}
@@ -82,7 +82,7 @@ impl Observer for Deaf {
 
 /// The link between the nodes, with its faults and counters.
 #[derive(Default)]
-pub(crate) struct Wires {
+pub(crate) struct TestNet {
     routers: Mutex<BTreeMap<NodeId, Arc<Router>>>,
     /// Number of responses to drop after serving the request.
     pub(crate) lose: AtomicUsize,
@@ -102,57 +102,57 @@ pub(crate) struct Wires {
     /// Extra delay of pages read at a version that the scan has already fixed.
     pub(crate) later_page_delay_ms: AtomicU64,
     /// Number of page requests that any replica could have served.
-    pub(crate) pages_behind: AtomicUsize,
+    pub(crate) replica_pages: AtomicUsize,
     /// The client watermark of the last forwarded put.
-    pub(crate) last_mark: AtomicU64,
+    pub(crate) last_watermark: AtomicU64,
 }
 
-struct Wire {
+struct TestForwarder {
     from: NodeId,
-    wires: Arc<Wires>,
+    net: Arc<TestNet>,
 }
 
-impl Forwarder for Wire {
+impl Forwarder for TestForwarder {
     fn forward(
         &self,
         to: NodeId,
         body: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, ForwardError>> {
-        let (from, wires) = (self.from, self.wires.clone());
+        let (from, net) = (self.from, self.net.clone());
         let lost = |why: String| ForwardError::Lost(why);
         Box::pin(async move {
-            wires.forwards.fetch_add(1, Ordering::SeqCst);
+            net.forwards.fetch_add(1, Ordering::SeqCst);
             let request = v1::PipelineRequest::decode(body.clone()).expect("a valid request");
             if let Some(Operation::Put(v1::PutRequest { request_id: Some(id), .. })) =
                 request.operation
             {
-                wires.last_mark.store(id.lowest_unanswered, Ordering::SeqCst);
+                net.last_watermark.store(id.lowest_unanswered, Ordering::SeqCst);
             }
-            if to.0 == wires.starting.load(Ordering::SeqCst) {
+            if to.0 == net.starting.load(Ordering::SeqCst) {
                 let refused = Fault::new(Reason::NotLeader, "this node is still starting");
                 let result = Some(Answer::Error(refused.to_pipeline()));
                 return Ok(v1::PipelineResponse { id: 0, result }.encode_to_vec().into());
             }
-            if let Some(reason) = wires.reject_next.lock().take() {
+            if let Some(reason) = net.reject_next.lock().take() {
                 let result = Some(Answer::Error(Fault::new(reason, "injected").to_pipeline()));
                 return Ok(v1::PipelineResponse { id: 0, result }.encode_to_vec().into());
             }
-            let router = wires.routers.lock().get(&to).cloned();
-            let cut = wires.cut.load(Ordering::SeqCst);
+            let router = net.routers.lock().get(&to).cloned();
+            let cut = net.cut.load(Ordering::SeqCst);
             let router =
                 router.filter(|_| !cut).ok_or(ForwardError::Lost("no such link".to_owned()))?;
-            let pages = wires.page_delay_ms.load(Ordering::SeqCst);
-            let later = pages + wires.later_page_delay_ms.load(Ordering::SeqCst);
+            let pages = net.page_delay_ms.load(Ordering::SeqCst);
+            let later = pages + net.later_page_delay_ms.load(Ordering::SeqCst);
             let delay = match v1::PipelineRequest::decode(body.clone()).map(|it| it.operation) {
                 Ok(Some(Operation::FixVersion(fix))) if fix.page.is_none() => 0,
                 Ok(Some(Operation::FixVersion(fix))) if fix.version == 0 => pages,
                 Ok(Some(Operation::FixVersion(_))) => later,
                 Ok(Some(Operation::Scan(_))) => {
-                    wires.pages_behind.fetch_add(1, Ordering::SeqCst);
+                    net.replica_pages.fetch_add(1, Ordering::SeqCst);
                     later
                 }
-                Ok(Some(Operation::Get(_))) => wires.get_delay_ms.load(Ordering::SeqCst),
+                Ok(Some(Operation::Get(_))) => net.get_delay_ms.load(Ordering::SeqCst),
                 _ => 0,
             };
             let served = async {
@@ -160,14 +160,14 @@ impl Forwarder for Wire {
                 router.serve_forwarded(from, body).await
             };
             let less = |left: usize| left.checked_sub(1);
-            if wires.ignore.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok() {
+            if net.ignore.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok() {
                 return std::future::pending().await;
             }
             let answer = tokio::time::timeout(timeout, served)
                 .await
                 .map_err(|_| lost("timed out".to_owned()))?
                 .map_err(lost)?;
-            match wires.lose.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less) {
+            match net.lose.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less) {
                 Ok(_) => Err(lost("the response was lost".to_owned())),
                 Err(_) => Ok(answer),
             }
@@ -222,7 +222,7 @@ pub(crate) struct Node {
 pub(crate) struct Nodes {
     pub(crate) one: Node,
     pub(crate) two: Node,
-    pub(crate) wires: Arc<Wires>,
+    pub(crate) net: Arc<TestNet>,
     pub(crate) clock: Arc<TestClock>,
     _dir: tempfile::TempDir,
 }
@@ -274,10 +274,10 @@ impl Nodes {
     /// Starts both nodes and waits for all leaders.
     pub(crate) async fn start() -> Nodes {
         let dir = tempfile::tempdir().expect("a scratch directory");
-        let (wires, clock) = (Arc::new(Wires::default()), Arc::new(TestClock::default()));
-        let one = start(1, dir.path(), &wires, &clock).await;
-        let two = start(2, dir.path(), &wires, &clock).await;
-        Nodes { one, two, wires, clock, _dir: dir }
+        let (net, clock) = (Arc::new(TestNet::default()), Arc::new(TestClock::default()));
+        let one = start(1, dir.path(), &net, &clock).await;
+        let two = start(2, dir.path(), &net, &clock).await;
+        Nodes { one, two, net, clock, _dir: dir }
     }
 
     pub(crate) async fn stop(self) {
@@ -289,7 +289,7 @@ impl Nodes {
     }
 }
 
-async fn start(id: u64, dir: &Path, wires: &Arc<Wires>, clock: &Arc<TestClock>) -> Node {
+async fn start(id: u64, dir: &Path, net: &Arc<TestNet>, clock: &Arc<TestClock>) -> Node {
     let dir = dir.join(id.to_string());
     let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
     let fs: Arc<dyn Fs> = Arc::new(RealFs);
@@ -298,7 +298,7 @@ async fn start(id: u64, dir: &Path, wires: &Arc<Wires>, clock: &Arc<TestClock>) 
         Log::open(fs.clone(), exec.clone(), &dir.join("log"), options).expect("the log opens");
     let stop = CancellationToken::new();
     let clock: Arc<dyn Clock> = clock.clone();
-    let host = Host::new(Options {
+    let host = Host::new(HostOptions {
         shards: dir.join("shards"),
         timing: Timing::default(),
         log: log.clone(),
@@ -306,8 +306,8 @@ async fn start(id: u64, dir: &Path, wires: &Arc<Wires>, clock: &Arc<TestClock>) 
         engines: Arc::new(MapEngines::new(fs)),
         exec,
         clock: clock.clone(),
-        transport: Arc::new(Nobody),
-        observer: Arc::new(Deaf),
+        transport: Arc::new(NoPeers),
+        observer: Arc::new(NoopObserver),
         incarnation: 1,
         stop: stop.clone(),
         on_hang: Arc::new(|| panic!("the disk hangs")),
@@ -321,19 +321,19 @@ async fn start(id: u64, dir: &Path, wires: &Arc<Wires>, clock: &Arc<TestClock>) 
         let replica = ReplicaId(shard.replicas[0].id.0);
         let group = host.create(replica, initial).await.expect("a fresh replica");
         group.initialize([(replica.0, node)].into()).await.expect("the only replica");
-        until(|| group.status().state == Standing::Leader && group.descriptor().is_some()).await;
+        until(|| group.status().state == RaftRole::Leader && group.descriptor().is_some()).await;
     }
     let cache = MapCache::new();
     cache.update(map).expect("the first map");
     let source = Arc::new(Source { cache: cache.clone(), ..Source::default() });
     let (gate, draining) = (Arc::new(Gate::default()), CancellationToken::new());
     let metrics = Metrics::new(&Build::default());
-    let router = Router::new(Parts {
+    let router = Router::new(RouterParts {
         node,
         map: cache.clone(),
         source: source.clone(),
         host: host.clone(),
-        forwarder: Arc::new(Wire { from: node, wires: wires.clone() }),
+        forwarder: Arc::new(TestForwarder { from: node, net: net.clone() }),
         clock: clock.clone(),
         gate: gate.clone(),
         ids: RequestIds::new(1000 + id, clock),
@@ -342,7 +342,7 @@ async fn start(id: u64, dir: &Path, wires: &Arc<Wires>, clock: &Arc<TestClock>) 
         loads: Loads::new(),
         slow: Duration::from_secs(60),
     });
-    wires.routers.lock().insert(node, router.clone());
+    net.routers.lock().insert(node, router.clone());
     Node { router, map: cache, source, gate, draining, metrics, host, log, stop }
 }
 
@@ -356,26 +356,26 @@ pub(crate) async fn until(mut holds: impl FnMut() -> bool) {
 }
 
 /// Advances all timers. Requires a single-threaded runtime.
-pub(crate) async fn pass(time: Duration) {
+pub(crate) async fn advance_time(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
     tokio::time::resume();
 }
 
 impl Node {
-    pub(crate) async fn ask(&self, operation: Operation) -> Result<Answer, Fault> {
-        self.router.execute(operation, &Call::client(None)).await
+    pub(crate) async fn execute(&self, operation: Operation) -> Result<Answer, Fault> {
+        self.router.execute(operation, &RequestContext::client(None)).await
     }
 
     pub(crate) async fn put(&self, request: v1::PutRequest) -> Result<v1::PutResponse, Fault> {
-        match self.ask(Operation::Put(request)).await? {
+        match self.execute(Operation::Put(request)).await? {
             Answer::Put(answer) => Ok(answer),
             other => panic!("{other:?}"),
         }
     }
 
     pub(crate) async fn get(&self, request: v1::GetRequest) -> Result<v1::GetResponse, Fault> {
-        match self.ask(Operation::Get(request)).await? {
+        match self.execute(Operation::Get(request)).await? {
             Answer::Get(answer) => Ok(answer),
             other => panic!("{other:?}"),
         }

@@ -10,7 +10,7 @@ use coracle_proto::v1;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_server::admission::Call;
+use coracle_server::admission::RequestContext;
 use coracle_server::delete::DeleteRange;
 use futures_util::future::join_all;
 use futures_util::stream;
@@ -24,7 +24,7 @@ use crate::service_nodes::{Nodes, put, shard_of};
 const TIMEOUT_MS: u64 = 20_000;
 
 #[derive(Clone, Copy, Debug)]
-enum Way {
+enum EntryPoint {
     Put,
     Delete,
     Write,
@@ -33,16 +33,22 @@ enum Way {
     Pipeline,
 }
 
-const WAYS: [Way; 6] =
-    [Way::Put, Way::Delete, Way::Write, Way::RangeAtOnce, Way::RangeInSteps, Way::Pipeline];
+const ENTRY_POINTS: [EntryPoint; 6] = [
+    EntryPoint::Put,
+    EntryPoint::Delete,
+    EntryPoint::Write,
+    EntryPoint::RangeAtOnce,
+    EntryPoint::RangeInSteps,
+    EntryPoint::Pipeline,
+];
 
 /// Returns keys of a shard that the other node leads.
 fn keys(name: &str) -> Vec<String> {
     let keys = (0..).map(|number| format!("{name}-{number}"));
-    keys.filter(|key| shard_of("", key) == 4).take(WAYS.len()).collect()
+    keys.filter(|key| shard_of("", key) == 4).take(ENTRY_POINTS.len()).collect()
 }
 
-fn in_time<T>(message: T) -> Request<T> {
+fn with_timeout<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     let timeout = format!("{TIMEOUT_MS}m").parse().expect("ASCII");
     request.metadata_mut().insert("grpc-timeout", timeout);
@@ -59,49 +65,50 @@ fn range(key: &str) -> v1::DeleteRangeRequest {
 async fn change(
     nodes: &Nodes,
     mut kv: KvServiceClient<Channel>,
-    way: Way,
+    entry: EntryPoint,
     key: &str,
     token: bytes::Bytes,
 ) -> Result<(), (Code, Fault)> {
-    let told = |status: Status| (status.code(), Fault::from_status(&status));
-    match way {
-        Way::Put => kv.put(in_time(put(key, "after"))).await.map(drop).map_err(told),
-        Way::Delete => {
+    let report = |status: Status| (status.code(), Fault::from_status(&status));
+    match entry {
+        EntryPoint::Put => kv.put(with_timeout(put(key, "after"))).await.map(drop).map_err(report),
+        EntryPoint::Delete => {
             let delete = v1::DeleteRequest { key: key.to_owned().into(), ..Default::default() };
-            kv.delete(in_time(delete)).await.map(drop).map_err(told)
+            kv.delete(with_timeout(delete)).await.map(drop).map_err(report)
         }
-        Way::Write => {
+        EntryPoint::Write => {
             let kind = v1::operation::Kind::Delete(v1::DeleteOperation {});
             let (key, kind) = (key.to_owned().into(), Some(kind));
             let operations = vec![v1::Operation { key, kind, condition: None }];
             let write = v1::WriteRequest { operations, ..Default::default() };
-            kv.write(in_time(write)).await.map(drop).map_err(told)
+            kv.write(with_timeout(write)).await.map(drop).map_err(report)
         }
-        Way::RangeAtOnce => {
+        EntryPoint::RangeAtOnce => {
             let delete = v1::DeleteRangeRequest { atomic: true, ..range(key) };
-            let mut steps = kv.delete_range(in_time(delete)).await.map_err(told)?.into_inner();
-            while steps.message().await.map_err(told)?.is_some() {}
+            let mut steps =
+                kv.delete_range(with_timeout(delete)).await.map_err(report)?.into_inner();
+            while steps.message().await.map_err(report)?.is_some() {}
             Ok(())
         }
-        Way::RangeInSteps => {
+        EntryPoint::RangeInSteps => {
             // Call it directly: it retries until the deadline, which would race with the socket's
             // timeout.
-            let told = |fault: Fault| told(fault.to_status());
-            let call = Call::client(Some(Duration::from_millis(500)));
+            let report = |fault: Fault| report(fault.to_status());
+            let call = RequestContext::client(Some(Duration::from_millis(500)));
             let delete = v1::DeleteRangeRequest { resume_token: token, ..range(key) };
             let begun = DeleteRange::begin(nodes.one.router.clone(), delete, call).await;
-            let mut steps = begun.map_err(told)?;
-            while steps.next_round().await.map_err(told)?.is_some() {}
+            let mut steps = begun.map_err(report)?;
+            while steps.next_round().await.map_err(report)?.is_some() {}
             Ok(())
         }
-        Way::Pipeline => {
+        EntryPoint::Pipeline => {
             let operation = Some(Operation::Put(put(key, "after")));
             let request =
                 v1::PipelineRequest { id: 1, timeout_ms: TIMEOUT_MS, needs: 0, operation };
             let requests = v1::PipelineRequests { requests: vec![request] };
-            let answers = kv.pipeline(stream::iter([requests])).await.map_err(told)?;
+            let answers = kv.pipeline(stream::iter([requests])).await.map_err(report)?;
             // A draining node ends the stream without a response.
-            let Some(answers) = answers.into_inner().message().await.map_err(told)? else {
+            let Some(answers) = answers.into_inner().message().await.map_err(report)? else {
                 return Ok(());
             };
             match answers.responses[0].result.as_ref().expect("a result") {
@@ -120,15 +127,15 @@ fn many(on: bool) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_others_repeat_by_themselves_was_not_applied() {
+async fn retryable_status_implies_not_applied() {
     let nodes = Nodes::start().await;
     let (channel, _) = serve(&nodes).await;
     let kv = KvServiceClient::new(channel);
     type Fail = fn(&Nodes, bool);
     // Draining comes last because it cannot be undone.
     let places: [(&str, Fail); 4] = [
-        ("cut-off", |nodes, on| nodes.wires.cut.store(on, Ordering::SeqCst)),
-        ("lost", |nodes, on| nodes.wires.lose.store(many(on), Ordering::SeqCst)),
+        ("cut-off", |nodes, on| nodes.net.cut.store(on, Ordering::SeqCst)),
+        ("lost", |nodes, on| nodes.net.lose.store(many(on), Ordering::SeqCst)),
         ("full", |nodes, on| nodes.two.gate.0.store(on, Ordering::SeqCst)),
         ("drains", |nodes, on| {
             if on {
@@ -147,15 +154,15 @@ async fn what_others_repeat_by_themselves_was_not_applied() {
             tokens.push(first.message().await.expect("a token").expect("a response").resume_token);
         }
         fail(&nodes, true);
-        let changes = WAYS.into_iter().zip(&keys).zip(tokens);
+        let changes = ENTRY_POINTS.into_iter().zip(&keys).zip(tokens);
         let changes =
-            changes.map(|((way, key), token)| change(&nodes, kv.clone(), way, key, token));
-        let told = join_all(changes).await;
+            changes.map(|((entry, key), token)| change(&nodes, kv.clone(), entry, key, token));
+        let report = join_all(changes).await;
         fail(&nodes, false);
-        for ((way, key), told) in WAYS.into_iter().zip(&keys).zip(told) {
-            let Err((code, fault)) = told else { continue };
+        for ((entry, key), report) in ENTRY_POINTS.into_iter().zip(&keys).zip(report) {
+            let Err((code, fault)) = report else { continue };
             let is_repeated = matches!(code, Code::Unavailable | Code::Cancelled);
-            let what = format!("{way:?}, {place}: {code:?}, {fault}, {}", fault.outcome);
+            let what = format!("{entry:?}, {place}: {code:?}, {fault}, {}", fault.outcome);
             assert!(!is_repeated || fault.outcome == Outcome::NotApplied, "{what}");
             unknown += usize::from(fault.outcome == Outcome::Unknown);
             if fault.outcome == Outcome::NotApplied {
@@ -164,7 +171,7 @@ async fn what_others_repeat_by_themselves_was_not_applied() {
         }
     }
     assert!(
-        unknown >= 2 * WAYS.len(),
+        unknown >= 2 * ENTRY_POINTS.len(),
         "{unknown} were unknown: a cut link and lost responses must give unknown outcomes"
     );
     nodes.stop().await;

@@ -10,7 +10,7 @@ use coracle_proto::token::{Seen, SessionToken};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_server::admission::Call;
+use coracle_server::admission::RequestContext;
 use coracle_server::scan::Scan;
 use prost::Message;
 
@@ -58,12 +58,12 @@ async fn any_node_serves_any_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lost_answer_is_asked_for_again_and_the_write_applied_once() {
+async fn lost_response_is_retried_and_applied_once() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
     for expected in 1..=3 {
-        nodes.wires.lose.store(2, Ordering::SeqCst);
-        let Answer::Write(written) = nodes.one.ask(increment(&key, None)).await.unwrap() else {
+        nodes.net.lose.store(2, Ordering::SeqCst);
+        let Answer::Write(written) = nodes.one.execute(increment(&key, None)).await.unwrap() else {
             panic!("a write's answer")
         };
         assert_eq!(written.results[0].counter, expected);
@@ -74,17 +74,17 @@ async fn lost_answer_is_asked_for_again_and_the_write_applied_once() {
 
 /// The silent node was partitioned, and the new leader knows the write's outcome.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_node_is_given_up_as_soon_as_another_leads() {
+async fn silent_node_is_abandoned_for_a_new_leader() {
     let nodes = Nodes::start().await;
     let (key, shard) = (key_on(3), ShardId(3));
     add_a_voter_on_node_9(&nodes);
     nodes.one.map.observe_leader(shard, 50, NodeId(2));
-    nodes.wires.ignore.store(1, Ordering::SeqCst);
+    nodes.net.ignore.store(1, Ordering::SeqCst);
     let elected = async {
-        until(|| nodes.wires.forwards.load(Ordering::SeqCst) == 1).await;
+        until(|| nodes.net.forwards.load(Ordering::SeqCst) == 1).await;
         assert!(nodes.one.map.observe_leader(shard, 51, NodeId(9)));
     };
-    let (written, ()) = tokio::join!(nodes.one.ask(increment(&key, None)), elected);
+    let (written, ()) = tokio::join!(nodes.one.execute(increment(&key, None)), elected);
     // Node 9 does not exist, so node 2 is tried again.
     let Answer::Write(written) = written.unwrap() else { panic!("a write's answer") };
     assert_eq!(written.results[0].counter, 1);
@@ -94,19 +94,19 @@ async fn a_silent_node_is_given_up_as_soon_as_another_leads() {
 /// A node that started after the election knows only the previous leader, which may be slow to open
 /// its replicas, or hang.
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_knows_no_leader_is_not_asked_again_and_again() {
+async fn node_without_a_leader_hint_is_not_retried() {
     let nodes = Nodes::start().await;
     let (key, shard) = (key_on(3), ShardId(3));
     add_a_voter_on_node_9(&nodes);
     assert!(nodes.one.map.observe_leader(shard, 50, NodeId(9)));
-    nodes.wires.starting.store(9, Ordering::SeqCst);
+    nodes.net.starting.store(9, Ordering::SeqCst);
     let written = nodes.one.put(put(&key, "v")).await.expect("the other voter leads");
     assert_eq!(written.served.map(|served| served.node), Some(2));
-    assert_eq!(nodes.wires.forwards.load(Ordering::SeqCst), 2);
+    assert_eq!(nodes.net.forwards.load(Ordering::SeqCst), 2);
     // A slow voter is not abandoned in favour of the node that it replaced as the target.
-    nodes.wires.get_delay_ms.store(300, Ordering::SeqCst);
+    nodes.net.get_delay_ms.store(300, Ordering::SeqCst);
     assert_eq!(nodes.one.value(&key).await.as_deref(), Some("v"));
-    assert_eq!(nodes.wires.forwards.load(Ordering::SeqCst), 4);
+    assert_eq!(nodes.net.forwards.load(Ordering::SeqCst), 4);
     nodes.stop().await;
 }
 
@@ -116,9 +116,9 @@ async fn clients_retry_gets_the_first_result_at_any_node() {
     let key = key_on(2);
     let birth = nodes.one.router.now_ms();
     let id = v1::RequestId { client: 5, sequence: 9, birth, lowest_unanswered: 9 };
-    let first = nodes.one.ask(increment(&key, Some(id))).await.unwrap();
+    let first = nodes.one.execute(increment(&key, Some(id))).await.unwrap();
     let Answer::Write(first) = first else { panic!("a write's answer") };
-    let Answer::Write(again) = nodes.two.ask(increment(&key, Some(id))).await.unwrap() else {
+    let Answer::Write(again) = nodes.two.execute(increment(&key, Some(id))).await.unwrap() else {
         panic!("a write's answer")
     };
     assert_eq!((again.version, &again.results), (first.version, &first.results));
@@ -127,14 +127,14 @@ async fn clients_retry_gets_the_first_result_at_any_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn silence_leaves_a_write_unknown_and_says_nothing_of_a_read() {
+async fn lost_link_makes_writes_unknown_and_reads_unavailable() {
     let nodes = Nodes::start().await;
     let key = key_on(4);
-    nodes.wires.cut.store(true, Ordering::SeqCst);
-    let call = Call::client(Some(Duration::from_millis(400)));
+    nodes.net.cut.store(true, Ordering::SeqCst);
+    let call = RequestContext::client(Some(Duration::from_millis(400)));
     let write = nodes.one.router.execute(increment(&key, None), &call).await.unwrap_err();
     assert_eq!(write.outcome, Outcome::Unknown, "{write}");
-    let call = Call::client(Some(Duration::from_millis(400)));
+    let call = RequestContext::client(Some(Duration::from_millis(400)));
     let read = nodes.one.router.execute(Operation::Get(get(&key)), &call).await.unwrap_err();
     assert_eq!(read.code_name(), "Unavailable", "{read}");
     nodes.stop().await;
@@ -151,10 +151,10 @@ impl CodeName for coracle_proto::reason::Fault {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_passed_on_twice_or_against_the_callers_will() {
+async fn requests_are_forwarded_once_and_only_if_allowed() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
-    let call = Call { may_forward: false, ..Call::client(None) };
+    let call = RequestContext { may_forward: false, ..RequestContext::client(None) };
     let fault = nodes.one.router.execute(Operation::Get(get(&key)), &call).await.unwrap_err();
     assert_eq!((fault.reason, fault.number(metadata::SHARD)), (Reason::NotLeader, Some(3)));
     let request = v1::PipelineRequest {
@@ -169,7 +169,7 @@ async fn nothing_is_passed_on_twice_or_against_the_callers_will() {
     let answer = v1::PipelineResponse::decode(answer).unwrap();
     let Some(Answer::Error(error)) = answer.result else { panic!("{answer:?}") };
     assert_eq!((answer.id, error.reason.as_str()), (1, "NOT_LEADER"));
-    assert_eq!(nodes.wires.forwards.load(Ordering::SeqCst), 0);
+    assert_eq!(nodes.net.forwards.load(Ordering::SeqCst), 0);
 
     // The error carries a leader hint once the map has one.
     nodes.one.map.observe_leader(coracle_proto::shard_map::ShardId(3), 1, nodes.two.router.node());
@@ -181,28 +181,29 @@ async fn nothing_is_passed_on_twice_or_against_the_callers_will() {
 
 /// A forwarding node drops fields that it does not know.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_request_needs_is_asked_of_every_node_that_it_passes() {
+async fn every_hop_checks_required_features() {
     let nodes = Nodes::start().await;
-    let newer = Call::client(None).needing(1 << 40);
+    let newer = RequestContext::client(None).with_features(1 << 40);
     let key = key_on(3);
     // Act as a node that supports the feature.
     let write = nodes.one.router.execute(Operation::Put(put(&key, "v")), &newer);
     let fault = write.await.unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::Unsupported, Outcome::NotApplied));
-    assert_eq!(nodes.wires.forwards.load(Ordering::SeqCst), 1, "the other node refused");
+    assert_eq!(nodes.net.forwards.load(Ordering::SeqCst), 1, "the other node refused");
     assert_eq!(nodes.two.value(&key).await, None);
-    let entering = nodes.one.router.admitted(1, Some(Operation::Get(get(&key))), &newer).await;
+    let entering =
+        nodes.one.router.admit_and_execute(1, Some(Operation::Get(get(&key))), &newer).await;
     assert_eq!(entering.err().map(|fault| fault.reason), Some(Reason::Unsupported));
     let mut metadata = tonic::metadata::MetadataMap::new();
     for (needs, reason) in [("1", Reason::Unsupported), ("all", Reason::InvalidArgument)] {
         metadata.insert(features::HEADER, needs.parse().unwrap());
-        assert_eq!(Call::from_metadata(&metadata).unwrap_err().reason, reason);
+        assert_eq!(RequestContext::from_metadata(&metadata).unwrap_err().reason, reason);
     }
     nodes.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stale_routes_are_refused_and_true_ones_served() {
+async fn stale_routes_are_refused_and_valid_ones_served() {
     let nodes = Nodes::start().await;
     let key = key_on(1);
     let routed = |shard, shard_epoch| {
@@ -231,7 +232,7 @@ async fn stale_routes_are_refused_and_true_ones_served() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_of_the_members_refuses_no_read() {
+async fn membership_change_refuses_no_read() {
     let nodes = Nodes::start().await;
     let route = |key: &str| Some(v1::Route { shard: shard_of("", key), shard_epoch: 1 });
     let keys = [key_on(1), key_on(3)];
@@ -258,10 +259,10 @@ async fn a_change_of_the_members_refuses_no_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_that_make_no_sense_are_told_why() {
+async fn invalid_requests_get_a_reason() {
     let nodes = Nodes::start().await;
     let refused = async |operation| {
-        let fault = nodes.one.ask(operation).await.unwrap_err();
+        let fault = nodes.one.execute(operation).await.unwrap_err();
         assert_eq!(fault.outcome, Outcome::NotApplied, "{fault}");
         fault
     };
@@ -289,7 +290,7 @@ async fn requests_that_make_no_sense_are_told_why() {
     assert_eq!(crossing.reason, Reason::CrossEntity);
     assert!(crossing.message.contains("a/1") && crossing.message.contains("b/1"), "{crossing}");
     let one_entity = v1::WriteRequest { operations: increments[..2].to_vec(), ..write };
-    nodes.one.ask(Operation::Write(one_entity)).await.unwrap();
+    nodes.one.execute(Operation::Write(one_entity)).await.unwrap();
 
     let condition = Some(v1::Condition { kind: None });
     let newer = v1::PutRequest { condition, ..put("k", "v") };
@@ -299,7 +300,7 @@ async fn requests_that_make_no_sense_are_told_why() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keyspace_of_a_newer_map_is_looked_for() {
+async fn unknown_keyspace_refreshes_the_map() {
     let nodes = Nodes::start().await;
     let mut newer = shard_map(2);
     let rows = newer.keyspaces[2].clone();
@@ -312,7 +313,8 @@ async fn keyspace_of_a_newer_map_is_looked_for() {
     }
     let keys = (1..=4).map(|shard| key_on(shard).into()).collect();
     let request = v1::BatchGetRequest { keyspace: "later".into(), keys, read: None };
-    let Answer::BatchGet(found) = nodes.two.ask(Operation::BatchGet(request)).await.unwrap() else {
+    let Answer::BatchGet(found) = nodes.two.execute(Operation::BatchGet(request)).await.unwrap()
+    else {
         panic!("a batch's answer")
     };
     assert!(found.items.iter().all(|item| item.entry.is_some()));
@@ -330,7 +332,7 @@ async fn batch_is_answered_in_the_callers_order() {
     let mut keys: Vec<_> = order.iter().map(|key| key.clone().into()).collect();
     keys.insert(2, "absent".into());
     let request = v1::BatchGetRequest { keys, ..Default::default() };
-    let answer = nodes.two.ask(Operation::BatchGet(request)).await.unwrap();
+    let answer = nodes.two.execute(Operation::BatchGet(request)).await.unwrap();
     let Answer::BatchGet(found) = answer else { panic!("a batch's answer") };
     let value = |item: &v1::BatchGetItem| {
         item.entry.as_ref().map(|entry| String::from_utf8_lossy(&entry.value).into_owned())
@@ -342,13 +344,13 @@ async fn batch_is_answered_in_the_callers_order() {
     assert!(found.items.iter().all(|item| item.served.is_some()));
 
     let none = v1::BatchGetRequest::default();
-    let answer = nodes.one.ask(Operation::BatchGet(none)).await.unwrap();
+    let answer = nodes.one.execute(Operation::BatchGet(none)).await.unwrap();
     assert!(matches!(answer, Answer::BatchGet(found) if found.items.is_empty()));
     nodes.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failed_condition_is_an_answer_with_the_current_state() {
+async fn failed_condition_returns_the_current_state() {
     let nodes = Nodes::start().await;
     let first = nodes.one.put(put("k", "old")).await.unwrap();
     let if_absent = Some(v1::Condition { kind: Some(v1::condition::Kind::IfAbsent(true)) });
@@ -358,7 +360,7 @@ async fn failed_condition_is_an_answer_with_the_current_state() {
     assert!(!second.applied && second.version == 0);
     assert_eq!((&current.value[..], current.version), (&b"old"[..], first.version));
     let delete = v1::DeleteRequest { key: "k".into(), condition: if_absent, ..Default::default() };
-    let Answer::Delete(third) = nodes.two.ask(Operation::Delete(delete)).await.unwrap() else {
+    let Answer::Delete(third) = nodes.two.execute(Operation::Delete(delete)).await.unwrap() else {
         panic!("a delete's answer")
     };
     assert!(!third.applied && third.current.is_some());
@@ -367,7 +369,7 @@ async fn failed_condition_is_an_answer_with_the_current_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn entry_is_there_until_its_time_to_live_is_over_and_never_again() {
+async fn entry_expires_after_its_ttl() {
     let nodes = Nodes::start().await;
     let written = nodes.one.put(v1::PutRequest { ttl_ms: 60_000, ..put("k", "v") }).await.unwrap();
     let entry = nodes.one.get(get("k")).await.unwrap().entry.unwrap();
@@ -400,7 +402,7 @@ async fn older_versions_are_read_until_the_history_ends() {
         read: Some(v1::ReadOptions { at_version: ahead, ..Default::default() }),
         ..Default::default()
     };
-    let call = Call::client(None);
+    let call = RequestContext::client(None);
     let refused = Scan::begin(nodes.one.router.clone(), scan, call).await.err();
     assert_eq!(refused.map(|fault| fault.reason), Some(Reason::InvalidArgument));
     nodes.clock.advance(Duration::from_secs(120));
@@ -416,13 +418,13 @@ async fn pinned_version_is_read_beyond_the_history_until_its_pin_runs_out() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
     let old = nodes.one.put(put(&key, "old")).await.unwrap().version;
-    let born_ms = old >> 16;
+    let written_ms = old >> 16;
     let pin = |shard: u64, version: u64, until_ms: u64| {
         let route = Some(v1::Route { shard, shard_epoch: 1 });
         let keyspace = String::new();
         // Shard 3 is led by the other node.
         let request = v1::PinVersionRequest { route, keyspace, version, until_ms };
-        let call = Call::own(Duration::from_secs(20));
+        let call = RequestContext::internal(Duration::from_secs(20));
         let router = nodes.one.router.clone();
         async move { router.execute(Operation::PinVersion(request), &call).await }
     };
@@ -430,16 +432,16 @@ async fn pinned_version_is_read_beyond_the_history_until_its_pin_runs_out() {
         let read = Some(v1::ReadOptions { at_version, ..Default::default() });
         nodes.one.get(v1::GetRequest { read, ..get(&key) })
     };
-    let until_ms = born_ms + 200_000;
+    let until_ms = written_ms + 200_000;
     match pin(3, old, until_ms).await.unwrap() {
         Answer::PinVersion(pinned) => assert_eq!(pinned.until_ms, until_ms),
         other => panic!("{other:?}"),
     }
     let route = Some(v1::Route { shard: 3, shard_epoch: 1 });
     let asked = v1::PinVersionRequest { route, version: old, until_ms, ..Default::default() };
-    let refused = nodes.one.ask(Operation::PinVersion(asked)).await.unwrap_err();
+    let refused = nodes.one.execute(Operation::PinVersion(asked)).await.unwrap_err();
     assert_eq!(refused.reason, Reason::NotAllowed, "clients cannot pin");
-    let far = pin(3, old, born_ms + 700_000).await.unwrap_err();
+    let far = pin(3, old, written_ms + 700_000).await.unwrap_err();
     assert_eq!(far.reason, Reason::InvalidArgument);
     nodes.clock.advance(Duration::from_secs(120));
     nodes.one.put(put(&key, "new")).await.unwrap();
@@ -468,13 +470,13 @@ async fn full_disk_takes_only_deletes() {
     assert_eq!((fault.reason, fault.outcome), (Reason::DiskFull, Outcome::NotApplied));
     assert_eq!(nodes.one.value(&key).await.as_deref(), Some("v"));
     let delete = v1::DeleteRequest { key: key.clone().into(), ..Default::default() };
-    nodes.one.ask(Operation::Delete(delete)).await.unwrap();
+    nodes.one.execute(Operation::Delete(delete)).await.unwrap();
     assert_eq!(nodes.one.value(&key).await, None);
     nodes.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn any_consistency_is_served_here_and_says_how_stale_it_may_be() {
+async fn any_consistency_is_served_locally_and_reports_staleness() {
     let nodes = Nodes::start().await;
     let key = key_on(1);
     nodes.one.put(put(&key, "v")).await.unwrap();
@@ -488,7 +490,7 @@ async fn any_consistency_is_served_here_and_says_how_stale_it_may_be() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn session_reads_wait_for_what_the_session_has_seen() {
+async fn session_reads_respect_the_session_mark() {
     let nodes = Nodes::start().await;
     let key = key_on(1);
     let put = nodes.one.put(put(&key, "v")).await.unwrap().served.unwrap();
@@ -522,11 +524,11 @@ async fn session_reads_wait_for_what_the_session_has_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refusal_that_tells_of_the_state_says_where_it_was_decided() {
+async fn state_dependent_error_reports_its_log_position() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
     let put = nodes.one.put(put(&key, "no number")).await.unwrap().served.unwrap();
-    let fault = nodes.one.ask(increment(&key, None)).await.unwrap_err();
+    let fault = nodes.one.execute(increment(&key, None)).await.unwrap_err();
     assert_eq!(fault.reason, Reason::InvalidArgument, "{fault}");
     assert_eq!(fault.number(metadata::SHARD), Some(put.shard));
     assert!(fault.number(metadata::INDEX) > Some(put.index), "{fault:?}");
@@ -534,12 +536,14 @@ async fn a_refusal_that_tells_of_the_state_says_where_it_was_decided() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn beyond_the_limits_nothing_is_taken_on_and_late_calls_are_served() {
+async fn overload_is_refused_and_draining_node_serves() {
     let nodes = Nodes::start().await;
     let ask = || {
         let operation = Some(Operation::Get(get("k")));
         let router = nodes.one.router.clone();
-        async move { router.admitted(0, operation, &Call::client(None)).await.map(|_| ()) }
+        async move {
+            router.admit_and_execute(0, operation, &RequestContext::client(None)).await.map(|_| ())
+        }
     };
     ask().await.unwrap();
     let permit = nodes.one.router.admission().admit(64 << 20).unwrap();

@@ -10,7 +10,7 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_server::admission::Call;
+use coracle_server::admission::RequestContext;
 use coracle_server::scan::{PAGE_TIME, Scan};
 
 use crate::service_nodes::{Node, Nodes, key_on, put, shard_of};
@@ -20,7 +20,7 @@ pub(crate) async fn pages(
     node: &Node,
     request: v1::ScanRequest,
 ) -> Result<Vec<v1::ScanResponse>, Fault> {
-    let mut scan = Scan::begin(node.router.clone(), request, Call::client(None)).await?;
+    let mut scan = Scan::begin(node.router.clone(), request, RequestContext::client(None)).await?;
     let mut pages = Vec::new();
     while let Some(page) = scan.next_page().await? {
         pages.push(page);
@@ -100,7 +100,7 @@ async fn keys_of_all_shards_come_in_order_whole_and_within_bounds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn neighbours_that_are_all_of_one_shard_come_whole() {
+async fn consecutive_keys_of_one_shard_are_all_returned() {
     let nodes = Nodes::start().await;
     let together = (0..).map(|n| format!("k{n:04}")).filter(|key| shard_of("", key) == 2);
     let keys_there: Vec<String> = together.take(60).collect();
@@ -132,7 +132,7 @@ async fn scan_resumes_anywhere_at_its_version_with_nothing_missing_or_twice() {
             assert!(turn < 1_000, "the scan terminates");
             let node = if turn % 2 == 0 { &nodes.one } else { &nodes.two };
             let resumed = v1::ScanRequest { resume_token: token, ..request.clone() };
-            let call = Call::client(None);
+            let call = RequestContext::client(None);
             let mut scan = Scan::begin(node.router.clone(), resumed, call).await.unwrap();
             let Some(page) = scan.next_page().await.unwrap() else {
                 break;
@@ -167,13 +167,13 @@ async fn scan_resumes_anywhere_at_its_version_with_nothing_missing_or_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_read_ahead_comes_once_whether_it_is_taken_or_dropped() {
+async fn read_ahead_returns_each_key_once() {
     let nodes = Nodes::start().await;
     let all: Vec<_> = fill(&nodes.one, 200).await.into_keys().collect();
     for only in [None, Some(3)] {
         let only_shard = only.map(|shard| v1::Route { shard, shard_epoch: 1 });
         let request = v1::ScanRequest { page_entries: 7, only_shard, ..scan() };
-        let call = Call::client(None);
+        let call = RequestContext::client(None);
         let mut scan = Scan::begin(nodes.two.router.clone(), request, call).await.unwrap();
         let mut found = Vec::new();
         for turn in 0.. {
@@ -183,7 +183,7 @@ async fn what_is_read_ahead_comes_once_whether_it_is_taken_or_dropped() {
                 assert!(scan.read_ahead().await);
             }
             if turn % 4 == 2 {
-                scan.rest();
+                scan.release();
             }
         }
         let here = |key: &&Bytes| {
@@ -213,24 +213,24 @@ async fn scan_holds_every_write_acknowledged_before_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn short_scan_puts_one_question_to_each_shard() {
+async fn short_scan_sends_one_request_per_shard() {
     let nodes = Nodes::start().await;
     let all = fill(&nodes.one, 40).await;
     for _ in 0..10 {
         nodes.one.put(put("k0007", "changed")).await.unwrap();
         // After a scan, a write's version may be slightly ahead of the clock.
         tokio::time::sleep(Duration::from_millis(5)).await;
-        let before = nodes.wires.forwards.load(Ordering::SeqCst);
+        let before = nodes.net.forwards.load(Ordering::SeqCst);
         let found = pages(&nodes.two, scan()).await.unwrap();
         assert_eq!(keys(&found).len(), all.len());
-        let asked = nodes.wires.forwards.load(Ordering::SeqCst) - before;
+        let asked = nodes.net.forwards.load(Ordering::SeqCst) - before;
         assert_eq!(asked, 2, "two of the four shards are led elsewhere");
     }
     nodes.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn range_of_one_entity_is_one_shards_and_a_long_deleted_run_is_passed_in_pages() {
+async fn entity_scan_reads_one_shard_and_pages_through_tombstones() {
     let nodes = Nodes::start().await;
     let row = |number: usize| Bytes::from(format!("r/{number:06}"));
     let value = || v1::operation::Kind::Put(v1::PutOperation { value: "v".into(), ttl_ms: 0 });
@@ -268,11 +268,11 @@ async fn write_rows(node: &Node, first: usize, kind: fn() -> v1::operation::Kind
     });
     let operations = operations.collect();
     let write = v1::WriteRequest { keyspace: "rows".into(), operations, ..Default::default() };
-    node.ask(Operation::Write(write)).await.unwrap();
+    node.execute(Operation::Write(write)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn long_deleted_run_is_passed_in_pages_of_bounded_time_each_resumed_elsewhere() {
+async fn tombstones_are_skipped_in_resumable_time_limited_pages() {
     let nodes = Nodes::start().await;
     // More than three shard pages of tombstones.
     for first in (0..100_000).step_by(1_000) {
@@ -285,14 +285,14 @@ async fn long_deleted_run_is_passed_in_pages_of_bounded_time_each_resumed_elsewh
     }
     let mut expected: Vec<_> = around.iter().map(|key| Bytes::from(key.clone())).collect();
     // Each shard page of tombstones exceeds the time limit of a scan page.
-    nodes.wires.page_delay_ms.store(2 * PAGE_TIME.as_millis() as u64, Ordering::SeqCst);
+    nodes.net.page_delay_ms.store(2 * PAGE_TIME.as_millis() as u64, Ordering::SeqCst);
     let away = if shard_of("rows", "r/") <= 2 { &nodes.two } else { &nodes.one };
     for reverse in [false, true] {
         let request = v1::ScanRequest { keyspace: "rows".into(), reverse, ..scan() };
         let (mut found, mut token) = (Vec::new(), Bytes::new());
         loop {
             let resumed = v1::ScanRequest { resume_token: token.clone(), ..request.clone() };
-            let call = Call::client(None);
+            let call = RequestContext::client(None);
             let mut scan = Scan::begin(away.router.clone(), resumed, call).await.unwrap();
             let page = scan.next_page().await.unwrap().unwrap();
             assert_ne!(page.resume_token, token, "every page makes progress");
@@ -315,7 +315,7 @@ async fn long_deleted_run_is_passed_in_pages_of_bounded_time_each_resumed_elsewh
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn page_names_its_shard_and_fixed_versions_tell_the_arc() {
+async fn page_needs_a_shard_and_fixed_version_reports_the_arc() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, 40).await;
     let route = |shard, shard_epoch| Some(v1::Route { shard, shard_epoch });
@@ -325,12 +325,12 @@ async fn page_names_its_shard_and_fixed_versions_tell_the_arc() {
     assert!(found.iter().all(|key| shard_of("", std::str::from_utf8(key).unwrap()) == 3));
     let stale = v1::ScanRequest { only_shard: route(3, 9), ..one };
     assert_eq!(pages(&nodes.one, stale).await.unwrap_err().reason, Reason::StaleRoute);
-    let nowhere = nodes.one.ask(Operation::Scan(scan())).await.unwrap_err();
+    let nowhere = nodes.one.execute(Operation::Scan(scan())).await.unwrap_err();
     assert_eq!(nowhere.reason, Reason::InvalidArgument);
 
     let fix = |version| {
         let question = v1::FixVersionRequest { route: route(2, 0), version, ..Default::default() };
-        nodes.two.ask(Operation::FixVersion(question))
+        nodes.two.execute(Operation::FixVersion(question))
     };
     let Answer::FixVersion(first) = fix(0).await.unwrap() else { panic!("a version") };
     assert_eq!((first.start, first.end, first.epoch), (1 << 62, 2 << 62, 1));

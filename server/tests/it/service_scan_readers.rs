@@ -9,14 +9,14 @@ use bytes::Bytes;
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_server::admission::Call;
+use coracle_server::admission::RequestContext;
 use coracle_server::router::Router;
-use coracle_server::scan::{IDLE_MAX, NewPins, Pages, Pins, Scan, pins};
+use coracle_server::scan::{IDLE_MAX, Pins, PinsFactory, Scan, ScanStream, pins};
 use coracle_storage::exec::RealExec;
 use futures_util::future::{BoxFuture, ready};
 use parking_lot::Mutex;
 
-use crate::service_nodes::{Node, Nodes, key_on, pass, put, until};
+use crate::service_nodes::{Node, Nodes, advance_time, key_on, put, until};
 use crate::service_scan::{fill, keys, pages, scan};
 
 /// Opens a scan as a client stream does.
@@ -24,9 +24,9 @@ async fn open(
     node: &Node,
     exec: &RealExec,
     request: v1::ScanRequest,
-    pins: Option<NewPins>,
-) -> Result<Pages, Fault> {
-    let scan = Scan::begin(node.router.clone(), request, Call::client(None)).await?;
+    pins: Option<PinsFactory>,
+) -> Result<ScanStream, Fault> {
+    let scan = Scan::begin(node.router.clone(), request, RequestContext::client(None)).await?;
     Ok(coracle_server::scan::open(scan, exec, pins))
 }
 
@@ -71,18 +71,18 @@ async fn reader_that_stops_holds_nothing_and_then_gets_exactly_the_rest() {
 }
 
 #[tokio::test]
-async fn scan_that_nobody_reads_gives_its_place_up_and_goes_on_by_its_token() {
+async fn idle_scan_releases_its_slot_and_resumes_by_token() {
     let (nodes, exec) = (Nodes::start().await, exec());
     let all = fill(&nodes.one, 400).await;
     let admission = nodes.two.router.admission().clone();
     let mut reader = open(&nodes.two, &exec, scan(), Some(pins())).await.unwrap();
     let mut found = vec![reader.next().await.unwrap().unwrap()];
     for away in [Duration::from_secs(90), IDLE_MAX - Duration::from_secs(5)] {
-        pass(away).await;
+        advance_time(away).await;
         found.push(reader.next().await.unwrap().unwrap());
         assert_eq!(admission.scans_open(), 1, "a reader may be idle for {away:?}");
     }
-    pass(IDLE_MAX).await;
+    advance_time(IDLE_MAX).await;
     until(|| admission.scans_open() == 0).await;
     assert_eq!(admission.in_flight(), (0, 0));
     let left_alone = reader.next().await.unwrap_err();
@@ -98,7 +98,7 @@ async fn scan_that_nobody_reads_gives_its_place_up_and_goes_on_by_its_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn open_scans_are_bounded_and_a_reader_that_goes_makes_room() {
+async fn open_scans_are_bounded_and_released_on_drop() {
     let (nodes, exec) = (Nodes::start().await, exec());
     fill(&nodes.one, 40).await;
     let admission = nodes.one.router.admission().clone();
@@ -116,7 +116,7 @@ async fn open_scans_are_bounded_and_a_reader_that_goes_makes_room() {
     assert_eq!(keys(&found.into_iter().collect::<Vec<_>>()).len(), 40);
     drop(readers);
     until(|| admission.scans_open() == 0).await;
-    nodes.draining_is_told_to_readers(&exec).await;
+    nodes.assert_drain_ends_scans(&exec).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -136,7 +136,7 @@ async fn a_node_that_has_just_started_sends_scans_elsewhere_at_once() {
 }
 
 impl Nodes {
-    async fn draining_is_told_to_readers(self, exec: &RealExec) {
+    async fn assert_drain_ends_scans(self, exec: &RealExec) {
         fill(&self.one, 400).await;
         let mut reader = open(&self.one, exec, scan(), None).await.unwrap();
         reader.next().await.unwrap().unwrap();
@@ -149,47 +149,47 @@ impl Nodes {
 
 /// A record of pin requests. The first one fails with a stale route.
 #[derive(Default)]
-struct Noted {
+struct PinLog {
     made: usize,
     kept: Vec<(Vec<u64>, String, u64)>,
 }
 
-struct PinsNoted(Arc<Mutex<Noted>>);
+struct LoggedPins(Arc<Mutex<PinLog>>);
 
-impl Pins for PinsNoted {
+impl Pins for LoggedPins {
     fn keep<'a>(
         &'a mut self,
         _: &'a Arc<Router>,
         shards: &'a [v1::Route],
         keyspace: &'a str,
         version: u64,
-        _: &'a Call,
+        _: &'a RequestContext,
     ) -> BoxFuture<'a, Result<(), Fault>> {
         let shards = shards.iter().map(|route| route.shard).collect();
-        let mut noted = self.0.lock();
-        noted.kept.push((shards, keyspace.to_owned(), version));
+        let mut log = self.0.lock();
+        log.kept.push((shards, keyspace.to_owned(), version));
         let stale = Err(Fault::new(Reason::StaleRoute, "a split"));
-        Box::pin(ready(if noted.kept.len() == 1 { stale } else { Ok(()) }))
+        Box::pin(ready(if log.kept.len() == 1 { stale } else { Ok(()) }))
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn version_is_kept_on_all_shards_though_nobody_reads_until_the_reader_goes() {
+async fn version_stays_pinned_until_the_reader_is_dropped() {
     let (nodes, exec) = (Nodes::start().await, exec());
     fill(&nodes.one, 200).await;
-    let noted = Arc::new(Mutex::new(Noted::default()));
-    let of_pins = noted.clone();
-    let new: NewPins = Arc::new(move || {
+    let log = Arc::new(Mutex::new(PinLog::default()));
+    let of_pins = log.clone();
+    let new: PinsFactory = Arc::new(move || {
         of_pins.lock().made += 1;
-        Box::new(PinsNoted(of_pins.clone()))
+        Box::new(LoggedPins(of_pins.clone()))
     });
     let mut reader = open(&nodes.one, &exec, scan(), Some(new.clone())).await.unwrap();
     let first = reader.next().await.unwrap().unwrap();
     let asked = nodes.one.source.asked.load(Ordering::SeqCst);
-    until(|| noted.lock().kept.len() == 3).await;
+    until(|| log.lock().kept.len() == 3).await;
     let kept = (vec![1, 2, 3, 4], String::new(), first.version);
-    assert!(noted.lock().kept.iter().all(|it| *it == kept), "{:?}", noted.lock().kept);
-    assert_eq!(noted.lock().made, 2, "pinning restarts when the shards change");
+    assert!(log.lock().kept.iter().all(|it| *it == kept), "{:?}", log.lock().kept);
+    assert_eq!(log.lock().made, 2, "pinning restarts when the shards change");
     assert!(nodes.one.source.asked.load(Ordering::SeqCst) > asked, "the map is refreshed");
     let mine = Arc::strong_count(&new);
     drop(reader);
@@ -209,7 +209,7 @@ async fn read_ahead(nodes: &Nodes) -> u64 {
     let ahead = (nodes.one.router.now_ms() + 450) << 16;
     let route = Some(v1::Route { shard: 1, shard_epoch: 0 });
     let fix = v1::FixVersionRequest { route, version: ahead, ..Default::default() };
-    nodes.one.ask(Operation::FixVersion(fix)).await.unwrap();
+    nodes.one.execute(Operation::FixVersion(fix)).await.unwrap();
     ahead
 }
 
@@ -217,34 +217,34 @@ async fn read_ahead(nodes: &Nodes) -> u64 {
 async fn leaders_read_again_where_one_shard_has_raised_the_version() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, 40).await;
-    let (ahead, before) = (read_ahead(&nodes).await, nodes.wires.forwards.load(Ordering::SeqCst));
+    let (ahead, before) = (read_ahead(&nodes).await, nodes.net.forwards.load(Ordering::SeqCst));
     let found = pages(&nodes.one, scan()).await.unwrap();
     assert_eq!((keys(&found).len(), found.len()), (40, 1));
     assert!(found[0].version >= ahead);
-    let asked = nodes.wires.forwards.load(Ordering::SeqCst) - before;
+    let asked = nodes.net.forwards.load(Ordering::SeqCst) - before;
     assert_eq!(asked, 4, "two requests for each of node two's shards");
-    assert_eq!(nodes.wires.pages_behind.load(Ordering::SeqCst), 0, "a follower would have to wait");
+    assert_eq!(nodes.net.replica_pages.load(Ordering::SeqCst), 0, "a follower would have to wait");
     nodes.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn version_is_kept_while_the_first_page_is_on_its_way() {
+async fn version_is_pinned_before_the_first_page() {
     let (nodes, exec) = (Nodes::start().await, exec());
     fill(&nodes.one, 40).await;
-    let noted = Arc::new(Mutex::new(Noted::default()));
-    let of_pins = noted.clone();
-    let new: NewPins = Arc::new(move || Box::new(PinsNoted(of_pins.clone())));
+    let log = Arc::new(Mutex::new(PinLog::default()));
+    let of_pins = log.clone();
+    let new: PinsFactory = Arc::new(move || Box::new(LoggedPins(of_pins.clone())));
     read_ahead(&nodes).await;
-    nodes.wires.later_page_delay_ms.store(60_000, Ordering::SeqCst);
+    nodes.net.later_page_delay_ms.store(60_000, Ordering::SeqCst);
     let mut reader = open(&nodes.one, &exec, scan(), Some(new)).await.unwrap();
     let mut first = Box::pin(reader.next());
     tokio::select! {
         page = &mut first => panic!("unexpected page: {page:?}"),
-        () = until(|| noted.lock().kept.len() > 1) => {}
+        () = until(|| log.lock().kept.len() > 1) => {}
     }
-    nodes.wires.later_page_delay_ms.store(0, Ordering::SeqCst);
+    nodes.net.later_page_delay_ms.store(0, Ordering::SeqCst);
     let page = first.await.unwrap().unwrap();
-    assert_eq!(noted.lock().kept[0].2, page.version);
+    assert_eq!(log.lock().kept[0].2, page.version);
     nodes.stop().await;
 }
 
@@ -258,7 +258,7 @@ impl Pins for CountedPins {
         shards: &'a [v1::Route],
         keyspace: &'a str,
         version: u64,
-        call: &'a Call,
+        call: &'a RequestContext,
     ) -> BoxFuture<'a, Result<(), Fault>> {
         let kept = self.0.keep(router, shards, keyspace, version, call);
         let count = self.1.clone();
@@ -272,13 +272,13 @@ impl Pins for CountedPins {
 
 /// Advances the clock past half of the retention, then past all of it, writing to every shard.
 /// Gives the idle scan time to pin its version in between.
-async fn let_history_pass(nodes: &Nodes, looked: Option<&AtomicUsize>) {
+async fn expire_retention(nodes: &Nodes, checks: Option<&AtomicUsize>) {
     for _ in 0..2 {
         nodes.clock.advance(Duration::from_secs(40));
-        if let Some(looked) = looked {
-            let before = looked.load(Ordering::SeqCst);
+        if let Some(checks) = checks {
+            let before = checks.load(Ordering::SeqCst);
             // One pin check may have started before the clock advanced.
-            until(|| looked.load(Ordering::SeqCst) >= before + 2).await;
+            until(|| checks.load(Ordering::SeqCst) >= before + 2).await;
         }
         for shard in 1..=4 {
             nodes.one.put(put(&key_on(shard), "later")).await.unwrap();
@@ -298,12 +298,12 @@ async fn scan_over_several_shards_outlives_the_history() {
         all.push(Bytes::from(key));
     }
     let request = v1::ScanRequest { prefix: Bytes::from_static(b"k0"), ..scan() };
-    let looked = Arc::new(AtomicUsize::new(0));
-    let (new, counted) = (pins(), looked.clone());
-    let pins: NewPins = Arc::new(move || Box::new(CountedPins(new(), counted.clone())));
+    let checks = Arc::new(AtomicUsize::new(0));
+    let (new, counted) = (pins(), checks.clone());
+    let pins: PinsFactory = Arc::new(move || Box::new(CountedPins(new(), counted.clone())));
     let mut held = open(&nodes.two, &exec, request.clone(), Some(pins)).await.unwrap();
     let mut pages = vec![held.next().await.unwrap().unwrap()];
-    let_history_pass(&nodes, Some(&looked)).await;
+    expire_retention(&nodes, Some(&checks)).await;
     while let Some(page) = held.next().await.unwrap() {
         pages.push(page);
     }
@@ -320,7 +320,7 @@ async fn scan_over_several_shards_outlives_the_history() {
     // Without pins the same scan loses its version midway.
     let mut loose = open(&nodes.two, &exec, request, None).await.unwrap();
     loose.next().await.unwrap().unwrap();
-    let_history_pass(&nodes, None).await;
+    expire_retention(&nodes, None).await;
     let gone = loop {
         match loose.next().await {
             Ok(Some(_)) => {}

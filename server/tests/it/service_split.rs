@@ -9,8 +9,8 @@ use coracle_proto::shard_map::{ShardId, ShardMap};
 use coracle_proto::token::{Seen, SessionToken};
 use coracle_proto::v1;
 use coracle_raft::group::{Split, SplitPlan};
-use coracle_raft::rules::Rules;
-use coracle_server::admission::Call;
+use coracle_raft::rules::EntityRules;
+use coracle_server::admission::RequestContext;
 use coracle_server::scan::Scan;
 use coracle_storage::ReplicaId;
 use tokio::time::Instant;
@@ -31,7 +31,7 @@ async fn split(nodes: &Nodes) -> Split {
         at: arc.middle().expect("long enough").0,
         child: ShardId(CHILD),
         replicas: [(ReplicaId(100 + PARENT), ReplicaId(100 + CHILD))].into(),
-        rules: Rules::of(&map),
+        rules: EntityRules::of(&map),
     };
     let split = group.split(plan, Instant::now() + Duration::from_secs(20)).await;
     let leads = || nodes.one.host.group(ShardId(CHILD)).is_some_and(|group| group.leads());
@@ -59,7 +59,7 @@ fn newer(split: &Split) -> v1::ShardMap {
     map
 }
 
-fn tell(nodes: &Nodes, split: &Split) {
+fn publish_map(nodes: &Nodes, split: &Split) {
     for node in [&nodes.one, &nodes.two] {
         *node.source.newer.lock() = Some(newer(split));
     }
@@ -95,7 +95,7 @@ async fn requests_find_the_child_as_soon_as_the_map_knows_it() {
         assert_eq!(node.value(&key).await.as_deref(), Some("early"));
     }
     nodes.one.put(put(&key, &key)).await.expect("a write");
-    tell(&nodes, &split);
+    publish_map(&nodes, &split);
     for node in [&nodes.one, &nodes.two] {
         assert_eq!(node.value(&key).await, Some(key.clone()));
         assert_eq!(node.map.current().map(|map| map.epoch().0), Some(2), "the map is refreshed");
@@ -115,7 +115,7 @@ async fn requests_find_the_child_as_soon_as_the_map_knows_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scan_goes_on_over_a_split_with_nothing_missing_or_twice() {
+async fn scan_across_a_split_returns_each_key_once() {
     for reverse in [false, true] {
         let nodes = Nodes::start().await;
         let value = "v".repeat(200);
@@ -129,7 +129,7 @@ async fn a_scan_goes_on_over_a_split_with_nothing_missing_or_twice() {
             all.reverse();
         }
         let request = v1::ScanRequest { page_bytes: 16 << 10, reverse, ..Default::default() };
-        let call = Call::client(None);
+        let call = RequestContext::client(None);
         let scan = Scan::begin(nodes.two.router.clone(), request, call).await;
         let (mut scan, mut found, mut pages) = (scan.expect("accepted"), Vec::new(), 0);
         while let Some(page) = scan.next_page().await.expect("the scan continues") {
@@ -137,11 +137,11 @@ async fn a_scan_goes_on_over_a_split_with_nothing_missing_or_twice() {
             pages += 1;
             if pages == 1 {
                 let split = split(&nodes).await;
-                tell(&nodes, &split);
+                publish_map(&nodes, &split);
                 // Later writes are invisible to the scan.
                 let key = keys_of_child(&split).nth(3).expect("a key of the child");
                 nodes.one.put(put(&format!("{key}-late"), &value)).await.expect("a write");
-                scan.rest();
+                scan.release();
             }
         }
         assert!(pages > 3, "{pages} pages");
@@ -151,17 +151,17 @@ async fn a_scan_goes_on_over_a_split_with_nothing_missing_or_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_is_served_by_who_has_gone_through_what_it_has_seen() {
+async fn session_read_is_local_only_if_the_replica_covers_its_mark() {
     let nodes = Nodes::start().await;
     let first = key_on(PARENT);
     nodes.one.put(put(&first, "x")).await.expect("a write");
     let split = split(&nodes).await;
     let key = keys_of_child(&split).next().expect("a key of the child");
-    tell(&nodes, &split);
+    publish_map(&nodes, &split);
     nodes.one.put(put(&key, "new")).await.expect("a write");
     // Returns whether a session with this mark is served from local state, without a read index.
     let epoch = split.child.epoch;
-    let at_hand = async |shard: u64, epoch: u64, route: u64| {
+    let is_local = async |shard: u64, epoch: u64, route: u64| {
         let mut token = SessionToken::default();
         token.observe(ShardId(shard), Seen { epoch, index: 1_000_000 }, 0);
         let read = v1::ReadOptions {
@@ -175,11 +175,14 @@ async fn a_session_is_served_by_who_has_gone_through_what_it_has_seen() {
         assert_eq!(answer.entry.map(|entry| entry.value), Some("new".into()));
         answer.served.expect("told").staleness_ms > 0
     };
-    assert!(at_hand(PARENT, epoch, epoch).await, "the parent's writes are inherited or irrelevant");
-    assert!(at_hand(1, 1, epoch).await, "the map shows other keys for that epoch");
-    assert!(!at_hand(1, epoch + 1, epoch).await, "a later epoch may have owned the key");
-    assert!(at_hand(77, epoch, epoch).await, "that shard owned the key earlier, if at all");
-    assert!(!at_hand(77, epoch + 1, epoch).await, "that shard may own the key now");
-    assert!(!at_hand(1, 1, epoch + 1).await, "the caller's map is newer than this replica");
+    assert!(
+        is_local(PARENT, epoch, epoch).await,
+        "the parent's writes are inherited or irrelevant"
+    );
+    assert!(is_local(1, 1, epoch).await, "the map shows other keys for that epoch");
+    assert!(!is_local(1, epoch + 1, epoch).await, "a later epoch may have owned the key");
+    assert!(is_local(77, epoch, epoch).await, "that shard owned the key earlier, if at all");
+    assert!(!is_local(77, epoch + 1, epoch).await, "that shard may own the key now");
+    assert!(!is_local(1, 1, epoch + 1).await, "the caller's map is newer than this replica");
     nodes.stop().await;
 }

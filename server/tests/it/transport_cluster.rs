@@ -22,7 +22,7 @@ fn moved(node: u64, start_count: u64) -> KnownNode {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_seed_is_enough_for_all_to_know_all() {
+async fn one_seed_connects_all_nodes() {
     let net = MemoryNet::default();
     let mut nodes = Vec::new();
     for id in 1..=4 {
@@ -37,9 +37,9 @@ async fn one_seed_is_enough_for_all_to_know_all() {
     for (node, own) in nodes.iter().zip(1..) {
         let others: Vec<_> = (1..=4).filter(|id| *id != own).collect();
         assert_eq!(ids(&node.transport.peers()), others);
-        let mut told = ids(&node.notes.known.lock());
-        told.sort();
-        assert_eq!(told, others, "each peer is reported once");
+        let mut reported = ids(&node.recorder.known.lock());
+        reported.sort();
+        assert_eq!(reported, others, "each peer is reported once");
         for other in others {
             node.reach(other).await;
         }
@@ -47,7 +47,7 @@ async fn one_seed_is_enough_for_all_to_know_all() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_seed_is_dialled_until_it_is_there() {
+async fn seed_is_dialled_until_it_is_up() {
     let net = MemoryNet::default();
     let early = Node::start(&net, settings(known(2, 1), &[])).await;
     early.transport.dial_seed("n1:1");
@@ -58,12 +58,12 @@ async fn a_seed_is_dialled_until_it_is_there() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_comes_back_elsewhere_is_followed() {
+async fn peers_learn_a_restarted_nodes_address() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 3).await;
     nodes[2].stop().await;
     // The node reaches only node 1; node 2 learns its address by gossip.
-    net.ways("m3", "n2:1", |way| way.silent = true);
+    net.links("m3", "n2:1", |way| way.silent = true);
     let _back = Node::start(&net, settings(moved(3, 2), &[known(1, 1)])).await;
     let begun = Instant::now();
     for node in &nodes[..2] {
@@ -74,7 +74,7 @@ async fn a_node_that_comes_back_elsewhere_is_followed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_whose_nodes_all_come_back_elsewhere_finds_itself() {
+async fn cluster_reconnects_after_all_addresses_change() {
     let net = MemoryNet::default();
     for node in cluster(&net, 3).await {
         node.stop().await;
@@ -95,19 +95,19 @@ async fn a_cluster_whose_nodes_all_come_back_elsewhere_finds_itself() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_without_a_cluster_meet_and_are_let_in() {
+async fn fresh_nodes_discover_each_other_and_join() {
     let net = MemoryNet::default();
-    let unborn = |id: u64| KnownNode { node: 0, ..known(id, 1) };
+    let fresh = |id: u64| KnownNode { node: 0, ..known(id, 1) };
     let mut nodes = Vec::new();
     for id in 1..=3 {
-        let node = Node::start(&net, settings(unborn(id), &[])).await;
+        let node = Node::start(&net, settings(fresh(id), &[])).await;
         // Node 1 is the only seed, but node 3 still learns of node 2.
         node.transport.dial_seed("n1:1");
         nodes.push(node);
     }
     for (node, own) in nodes.iter().zip(1..) {
-        let others: Vec<_> = (1..=3).filter(|id| *id != own).map(unborn).collect();
-        until("the others are discovered", || node.transport.strangers() == others).await;
+        let others: Vec<_> = (1..=3).filter(|id| *id != own).map(fresh).collect();
+        until("the others are discovered", || node.transport.unjoined() == others).await;
         assert!(node.transport.peers().is_empty());
     }
 
@@ -131,7 +131,7 @@ async fn nodes_without_a_cluster_meet_and_are_let_in() {
     }
     assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
     until("all nodes are members", || {
-        nodes.iter().all(|node| node.transport.strangers().is_empty())
+        nodes.iter().all(|node| node.transport.unjoined().is_empty())
     })
     .await;
 }
@@ -141,10 +141,10 @@ async fn nodes_without_a_cluster_meet_and_are_let_in() {
 async fn a_seed_that_is_the_name_of_all_nodes_isolates_none() {
     let net = MemoryNet::default();
     net.set_name("all:1", &["n1:1"]);
-    let unborn = |id: u64| KnownNode { node: 0, ..known(id, 1) };
+    let fresh = |id: u64| KnownNode { node: 0, ..known(id, 1) };
     let mut nodes = Vec::new();
     for id in 1..=3 {
-        let node = Node::start(&net, settings(unborn(id), &[])).await;
+        let node = Node::start(&net, settings(fresh(id), &[])).await;
         node.transport.dial_seed("all:1");
         nodes.push(node);
     }
@@ -152,10 +152,10 @@ async fn a_seed_that_is_the_name_of_all_nodes_isolates_none() {
     tokio::time::sleep(Duration::from_secs(30)).await;
     nodes[1].stop().await;
     nodes[2].stop().await;
-    until("the others have gone", || nodes[0].transport.strangers().is_empty()).await;
+    until("the others have gone", || nodes[0].transport.unjoined().is_empty()).await;
     net.set_name("all:1", &["n1:1", "n4:1"]);
-    let fourth = Node::start(&net, settings(unborn(4), &[])).await;
-    until("the first finds the fourth", || nodes[0].transport.strangers() == [unborn(4)]).await;
+    let fourth = Node::start(&net, settings(fresh(4), &[])).await;
+    until("the first finds the fourth", || nodes[0].transport.unjoined() == [fresh(4)]).await;
 
     // Members are discovered too, and commands accept a name.
     fourth.transport.set_identity("c", NodeId(4));
@@ -169,14 +169,14 @@ async fn a_seed_that_is_the_name_of_all_nodes_isolates_none() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_forgotten_stays_away_and_makes_room() {
+async fn removed_peer_stays_removed_and_frees_its_entry() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 3).await;
     let forget = |at: usize| nodes[at].transport.forget(NodeId(3));
     forget(0);
     forget(0);
     nodes[0].transport.forget(NodeId(1));
-    assert_eq!(*nodes[0].notes.forgotten.lock(), [NodeId(3)], "once, and never itself");
+    assert_eq!(*nodes[0].recorder.forgotten.lock(), [NodeId(3)], "once, and never itself");
     let ids_of = |at: usize| ids(&nodes[at].transport.peers());
     // Node 2 still gossips about the removed node, which also keeps dialling.
     tokio::time::sleep(Duration::from_secs(10)).await;
@@ -195,26 +195,26 @@ async fn what_is_forgotten_stays_away_and_makes_room() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dead_stranger_fades_although_the_others_talk() {
+async fn dead_non_member_expires_despite_gossip() {
     let net = MemoryNet::default();
-    let unborn = |id: u64| KnownNode { node: 0, ..known(id, 1) };
+    let fresh = |id: u64| KnownNode { node: 0, ..known(id, 1) };
     let mut nodes = Vec::new();
     for id in 1..=3 {
-        let node = Node::start(&net, settings(unborn(id), &[])).await;
+        let node = Node::start(&net, settings(fresh(id), &[])).await;
         for seed in ["n1:1", "n2:1", "n3:1"] {
             node.transport.dial_seed(seed);
         }
         nodes.push(node);
     }
-    until("all are discovered", || nodes.iter().all(|node| node.transport.strangers().len() == 2))
+    until("all are discovered", || nodes.iter().all(|node| node.transport.unjoined().len() == 2))
         .await;
     nodes[2].stop().await;
     for node in &nodes[..2] {
-        until("the dead node expires", || node.transport.strangers().len() == 1).await;
+        until("the dead node expires", || node.transport.unjoined().len() == 1).await;
     }
     tokio::time::sleep(Duration::from_secs(30)).await;
-    assert_eq!(nodes[0].transport.strangers(), [unborn(2)]);
-    assert_eq!(nodes[1].transport.strangers(), [unborn(1)]);
+    assert_eq!(nodes[0].transport.unjoined(), [fresh(2)]);
+    assert_eq!(nodes[1].transport.unjoined(), [fresh(1)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -231,35 +231,35 @@ async fn commands_reach_nodes_and_addresses() {
     ] {
         let answer = from.transport.command(to, join(), LONG).await;
         assert!(matches!(answer, Ok(Kind::Done(done)) if done.error == "from 2"));
-        let (asker, _) = nodes[1].notes.commands.lock().pop().expect("heard");
+        let (asker, _) = nodes[1].recorder.commands.lock().pop().expect("heard");
         assert_eq!(asker, from.transport.own());
     }
-    let nobody = Target::Address("n9:1".into());
-    let answer = nodes[0].transport.command(nobody, join(), LONG).await;
+    let unknown = Target::Address("n9:1".into());
+    let answer = nodes[0].transport.command(unknown, join(), LONG).await;
     assert!(matches!(answer, Err(TransportError::Unreachable(_))), "{answer:?}");
     let itself = Target::Address("n1:1".into());
     let answer = nodes[0].transport.command(itself, join(), LONG).await;
     assert!(answer.expect_err("no answer").to_string().contains("the node itself"));
     assert!(
-        nodes.iter().all(|node| node.notes.lost.lock().is_empty()),
+        nodes.iter().all(|node| node.recorder.lost.lock().is_empty()),
         "guests are not reported lost"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cut_is_a_cut_until_it_is_healed() {
+async fn partition_lasts_until_healed() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 3).await;
     let waits = nodes[1].ask(1, Lane::Appends, "never", LONG);
-    until("the request arrives", || nodes[0].notes.asked().contains(&"never".into())).await;
+    until("the request arrives", || nodes[0].recorder.received().contains(&"never".into())).await;
     assert!(nodes[0].transport.cut(BTreeSet::from([NodeId(2)])));
     unreachable(waits.await);
     tokio::time::sleep(Duration::from_secs(5)).await;
     for (from, to) in [(0, 2), (1, 1)] {
         unreachable(nodes[from].ask(to, Lane::Control, "hello", LONG).await);
     }
-    assert!(nodes[0].notes.lost.lock().contains(&NodeId(2)));
-    assert!(nodes[1].notes.lost.lock().contains(&NodeId(1)));
+    assert!(nodes[0].recorder.lost.lock().contains(&NodeId(2)));
+    assert!(nodes[1].recorder.lost.lock().contains(&NodeId(1)));
     nodes[0].reach(3).await;
     nodes[1].reach(3).await;
     let healed = Instant::now();
@@ -287,10 +287,10 @@ async fn a_removed_node_stays_out() {
     let nodes = cluster(&net, 3).await;
     nodes[0].transport.forget(NodeId(3));
     assert!(unreachable(nodes[0].ask(3, Lane::Control, "hello", LONG).await).contains("not known"));
-    let heard = nodes[0].notes.asked().len();
+    let received = nodes[0].recorder.received().len();
     tokio::time::sleep(Duration::from_secs(5)).await;
     let why = unreachable(nodes[2].ask(1, Lane::Control, "let me in", LONG).await);
     assert!(why.contains("removed"), "{why}");
-    assert_eq!(nodes[0].notes.asked().len(), heard);
+    assert_eq!(nodes[0].recorder.received().len(), received);
     assert_eq!(ids(&nodes[0].transport.peers()), [2], "gossip does not bring it back");
 }

@@ -49,7 +49,7 @@ async fn read_hello(stream: &mut Box<dyn Stream>) -> Hello {
     Hello::decode(&body[..]).expect("a Hello")
 }
 
-async fn greet(net: &MemoryNet, hello: &Hello) -> (Box<dyn Stream>, Hello) {
+async fn handshake(net: &MemoryNet, hello: &Hello) -> (Box<dyn Stream>, Hello) {
     let mut stream = connect(net).await;
     stream.write_all(&frame(hello)).await.expect("n1 reads");
     let answer = read_hello(&mut stream).await;
@@ -78,10 +78,10 @@ async fn a_node_of_another_cluster_is_refused_with_the_reason() {
     })
     .await;
     assert!(why.contains("this is a node of cluster c, not d"), "{why}");
-    assert!(here.transport.peers().is_empty() && here.notes.asked().is_empty());
+    assert!(here.transport.peers().is_empty() && here.recorder.received().is_empty());
 
     let (stream, answer) =
-        greet(&net, &Hello { cluster_id: "d".into(), ..hello(known(2, 1), 1) }).await;
+        handshake(&net, &Hello { cluster_id: "d".into(), ..hello(known(2, 1), 1) }).await;
     assert!(answer.refused.contains("cluster c, not d") && answer.known.is_empty());
     assert!(is_closed(stream).await);
 }
@@ -99,7 +99,7 @@ async fn a_rolled_back_or_copied_directory_is_refused() {
         [(4, 1, "rolled back"), (5, 1, "was copied"), (5, known(2, 5).incarnation, ""), (6, 1, "")]
     {
         let from = KnownNode { start_count, incarnation, ..known(2, 5) };
-        let (stream, answer) = greet(&net, &hello(from, 1)).await;
+        let (stream, answer) = handshake(&net, &hello(from, 1)).await;
         assert!(answer.refused.contains(refused), "{}", answer.refused);
         assert_eq!(answer.refused.is_empty(), refused.is_empty());
         drop(stream);
@@ -109,21 +109,21 @@ async fn a_rolled_back_or_copied_directory_is_refused() {
 
     // The refused node learns which start superseded it.
     let copy = Node::start(&net, settings(known(2, 5), &[known(1, 1)])).await;
-    until("the copy is superseded", || !copy.notes.superseded.lock().is_empty()).await;
-    assert_eq!(copy.notes.superseded.lock()[0].start_count, 6);
+    until("the copy is superseded", || !copy.recorder.superseded.lock().is_empty()).await;
+    assert_eq!(copy.recorder.superseded.lock()[0].start_count, 6);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_later_start_waits_until_the_one_that_is_connected_is_gone() {
     let net = MemoryNet::default();
     let here = Node::start(&net, settings(known(1, 1), &[])).await;
-    let (original, _) = greet(&net, &hello(known(2, 5), 1)).await;
+    let (original, _) = handshake(&net, &hello(known(2, 5), 1)).await;
     let copy = hello(known(2, 6), 1);
     // Other nodes may have accepted the later start and gossip about it.
     let gossip = Hello { known: vec![known(2, 7)], ..hello(known(3, 1), 1) };
-    for said in [&copy, &gossip, &copy] {
-        let (_stream, answer) = greet(&net, said).await;
-        if said == &copy {
+    for sent in [&copy, &gossip, &copy] {
+        let (_stream, answer) = handshake(&net, sent).await;
+        if sent == &copy {
             assert!(
                 answer.refused.contains("start 5 of node 2 is connected"),
                 "{}",
@@ -140,20 +140,20 @@ async fn a_later_start_waits_until_the_one_that_is_connected_is_gone() {
         status.iter().any(|peer| peer.known.node == 2 && peer.accepted.is_empty())
     })
     .await;
-    let (_stream, answer) = greet(&net, &copy).await;
+    let (_stream, answer) = handshake(&net, &copy).await;
     assert!(answer.refused.is_empty(), "{}", answer.refused);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_is_a_guest_and_takes_no_place_until_it_is_whole() {
+async fn suspect_copy_is_a_guest_until_cleared() {
     let net = MemoryNet::default();
     let here = Node::start(&net, settings(known(1, 1), &[])).await;
-    let (mut original, _) = greet(&net, &hello(known(2, 5), 1)).await;
+    let (mut original, _) = handshake(&net, &hello(known(2, 5), 1)).await;
     original.write_all(&frame(&Envelope::default())).await.expect("open");
     until("the frame arrives", || here.transport.silence(NodeId(2)).is_some()).await;
     let copy = Hello { copied: true, ..hello(known(2, 6), 1) };
     let ask = async || {
-        let (_stream, answer) = greet(&net, &copy).await;
+        let (_stream, answer) = handshake(&net, &copy).await;
         assert_eq!((answer.refused.as_str(), answer.to_node), ("", 0), "as a guest");
         assert!(here.transport.peers().contains(&known(2, 5)), "nothing has changed");
         let memory = answer.memory.expect("a start history");
@@ -166,7 +166,7 @@ async fn a_copy_is_a_guest_and_takes_no_place_until_it_is_whole() {
     assert_eq!(ask().await, (false, false));
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(ask().await, (false, true));
-    let (_stream, answer) = greet(&net, &Hello { copied: false, ..copy.clone() }).await;
+    let (_stream, answer) = handshake(&net, &Hello { copied: false, ..copy.clone() }).await;
     assert_eq!((answer.refused.as_str(), answer.to_node), ("", 2));
     assert!(here.transport.peers().contains(&known(2, 6)));
 }
@@ -176,8 +176,8 @@ async fn a_copy_takes_members_as_guests_too() {
     let net = MemoryNet::default();
     let here = Node::start(&net, settings(known(1, 1), &[])).await;
     for (is_copy, to_node) in [(true, 0), (false, 2)] {
-        here.notes.copied.store(is_copy, Ordering::SeqCst);
-        let (_stream, answer) = greet(&net, &hello(known(2, 5), 1)).await;
+        here.recorder.copied.store(is_copy, Ordering::SeqCst);
+        let (_stream, answer) = handshake(&net, &hello(known(2, 5), 1)).await;
         assert_eq!((answer.refused.as_str(), answer.to_node), ("", to_node));
         assert_eq!(answer.copied, is_copy);
         assert_eq!(here.transport.status()[0].accepted.is_empty(), is_copy);
@@ -187,7 +187,7 @@ async fn a_copy_takes_members_as_guests_too() {
 /// A cluster was killed, copied and started elsewhere, so its nodes know only each other's old
 /// addresses.
 #[tokio::test(start_paused = true)]
-async fn a_copy_at_a_new_address_is_greeted_until_it_is_known_there() {
+async fn copy_at_a_new_address_is_dialled_until_accepted() {
     let net = MemoryNet::default();
     let at = |node: u64, start_count| KnownNode {
         peer_address: format!("moved{node}:1"),
@@ -199,13 +199,14 @@ async fn a_copy_at_a_new_address_is_greeted_until_it_is_known_there() {
         Node::start(&net, settings(at(2, 6), &all)).await,
     ];
     for (node, seed) in nodes.iter().zip(["moved2:1", "moved1:1"]) {
-        node.notes.copied.store(true, Ordering::SeqCst);
+        node.recorder.copied.store(true, Ordering::SeqCst);
         node.transport.dial_seed(seed);
     }
-    let is_alone = |node: &Node| node.notes.reminded.lock().iter().any(|(_, memory)| memory.gone);
+    let is_alone =
+        |node: &Node| node.recorder.histories.lock().iter().any(|(_, memory)| memory.gone);
     until("each learns that its original is gone", || nodes.iter().all(is_alone)).await;
     for node in &nodes {
-        node.notes.copied.store(false, Ordering::SeqCst);
+        node.recorder.copied.store(false, Ordering::SeqCst);
     }
     nodes[0].reach(2).await;
     nodes[1].reach(1).await;
@@ -216,54 +217,55 @@ async fn a_copy_at_a_new_address_is_greeted_until_it_is_known_there() {
 /// A clone has its original as a seed. Its handshake does not show which of the two the peers
 /// accept.
 #[tokio::test(start_paused = true)]
-async fn a_clone_that_greets_its_original_ends_it_not() {
+async fn clones_handshake_does_not_stop_the_original() {
     let net = MemoryNet::default();
     let here = Node::start(&net, settings(known(1, 5), &[known(2, 1)])).await;
     let memory = Some(Memory { gone: true, ..Default::default() });
     for start_count in [5, 6] {
         let clone = KnownNode { incarnation: 1, ..known(1, start_count) };
         let (_stream, answer) =
-            greet(&net, &Hello { memory: memory.clone(), ..hello(clone, 0) }).await;
+            handshake(&net, &Hello { memory: memory.clone(), ..hello(clone, 0) }).await;
         assert!(answer.refused.contains("another process uses its id"), "{}", answer.refused);
     }
-    assert_eq!(*here.notes.superseded.lock(), []);
-    assert_eq!(*here.notes.reminded.lock(), [], "a clone's start history is ignored");
+    assert_eq!(*here.recorder.superseded.lock(), []);
+    assert_eq!(*here.recorder.histories.lock(), [], "a clone's start history is ignored");
     // A peer that has accepted the clone reports it.
     let clone = KnownNode { incarnation: 1, ..known(1, 6) };
-    let _stream = greet(&net, &Hello { known: vec![clone.clone()], ..hello(known(2, 2), 1) }).await;
-    assert_eq!(*here.notes.superseded.lock(), [clone]);
+    let _stream =
+        handshake(&net, &Hello { known: vec![clone.clone()], ..hello(known(2, 2), 1) }).await;
+    assert_eq!(*here.recorder.superseded.lock(), [clone]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_whose_address_was_forgotten_is_reminded_all_the_same() {
+async fn start_history_is_sent_to_a_peer_without_an_address() {
     let net = MemoryNet::default();
     let here = Node::start(&net, settings(known(1, 1), &[])).await;
     let start = Start { start_count: 5, incarnation: 7, log_end: 80 };
-    here.transport.remember(vec![(NodeId(2), start)]);
-    let (_stream, answer) = greet(&net, &Hello { copied: true, ..hello(known(2, 6), 1) }).await;
+    here.transport.restore_starts(vec![(NodeId(2), start)]);
+    let (_stream, answer) = handshake(&net, &Hello { copied: true, ..hello(known(2, 6), 1) }).await;
     assert_eq!(answer.memory.expect("a start history").starts, [start]);
 }
 
 /// Addresses get reassigned, so a peer with a stale address sends its handshake to the wrong node.
 #[tokio::test(start_paused = true)]
-async fn what_is_remembered_of_another_node_is_nobodys_own() {
+async fn start_history_for_another_node_is_ignored() {
     let net = MemoryNet::default();
     let here = Node::start(&net, settings(known(1, 1), &[])).await;
     let starts = vec![Start { start_count: 9, incarnation: 5, log_end: 1_000 }];
     let memory = Some(Memory { starts, connected: true, gone: false });
     for to_node in [3, 1] {
-        let said = Hello { memory: memory.clone(), ..hello(known(2, 5), to_node) };
-        let _stream = greet(&net, &said).await;
-        let reminded = here.notes.reminded.lock().len();
+        let sent = Hello { memory: memory.clone(), ..hello(known(2, 5), to_node) };
+        let _stream = handshake(&net, &sent).await;
+        let reminded = here.recorder.histories.lock().len();
         assert_eq!(reminded, usize::from(to_node == 1), "addressed as n{to_node}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_process_that_counts_on_from_a_later_start_stays_connected() {
+async fn raising_the_start_count_keeps_connections() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 3).await;
-    nodes[1].transport.count_on(9);
+    nodes[1].transport.raise_start_count(9);
     let is_known = |at: usize| {
         let peers = nodes[at].transport.peers();
         peers.iter().any(|peer| (peer.node, peer.start_count) == (2, 9))
@@ -283,8 +285,8 @@ async fn a_process_that_counts_on_from_a_later_start_stays_connected() {
     }
     tokio::time::sleep(Duration::from_secs(30)).await;
     for node in &nodes {
-        assert_eq!(*node.notes.superseded.lock(), []);
-        let reminded = node.notes.reminded.lock();
+        assert_eq!(*node.recorder.superseded.lock(), []);
+        let reminded = node.recorder.histories.lock();
         let own = node.transport.own().incarnation;
         let is_another = |memory: &Memory| memory.starts.iter().any(|it| it.incarnation != own);
         assert!(!reminded.iter().any(|(_, memory)| memory.connected && is_another(memory)));
@@ -292,16 +294,16 @@ async fn a_process_that_counts_on_from_a_later_start_stays_connected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_heard_a_node_reminds_it_of_how_far_its_log_was() {
+async fn handshake_reports_the_peers_last_log_position() {
     let net = MemoryNet::default();
     let _here = Node::start(&net, settings(known(1, 1), &[])).await;
-    let (mut stream, _) = greet(&net, &hello(known(2, 5), 1)).await;
+    let (mut stream, _) = handshake(&net, &hello(known(2, 5), 1)).await;
     for log_end in [70, 80, 0] {
         let envelope = Envelope { log_end, ..Default::default() };
         stream.write_all(&frame(&envelope)).await.expect("open");
     }
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let (_stream, answer) = greet(&net, &hello(known(2, 5), 1)).await;
+    let (_stream, answer) = handshake(&net, &hello(known(2, 5), 1)).await;
     let starts = answer.memory.expect("a start history").starts;
     let incarnation = known(2, 5).incarnation;
     assert_eq!(starts, [Start { start_count: 5, incarnation, log_end: 80 }]);
@@ -311,7 +313,7 @@ async fn whoever_heard_a_node_reminds_it_of_how_far_its_log_was() {
 async fn a_node_is_not_taken_for_another_that_had_its_address() {
     let net = MemoryNet::default();
     let here = Node::start(&net, settings(known(1, 1), &[])).await;
-    let (_stream, answer) = greet(&net, &hello(known(2, 1), 3)).await;
+    let (_stream, answer) = handshake(&net, &hello(known(2, 1), 3)).await;
     assert_eq!(answer.refused, "this is node 1, not 3");
     // The peer is refused but belongs to this cluster, so its own details are recorded.
     assert_eq!(here.transport.peers(), [known(2, 1)]);
@@ -320,63 +322,63 @@ async fn a_node_is_not_taken_for_another_that_had_its_address() {
 /// The older connection may still hold requests; none may be delivered after one from the newer
 /// connection.
 #[tokio::test(start_paused = true)]
-async fn a_newer_connection_takes_the_place_of_the_older_one() {
+async fn newer_connection_replaces_the_older() {
     let net = MemoryNet::default();
     let here = Node::start(&net, settings(known(1, 1), &[])).await;
-    let (mut older, _) = greet(&net, &hello(known(2, 1), 1)).await;
+    let (mut older, _) = handshake(&net, &hello(known(2, 1), 1)).await;
     let question = |body: &'static str| {
         let message = GroupMessage { call: 1, body: body.into(), ..Default::default() };
         frame(&Envelope { messages: vec![message], ..Default::default() })
     };
     older.write_all(&question("older")).await.expect("open");
-    until("the older request arrives", || here.notes.asked() == ["older"]).await;
-    let (mut newer, answer) = greet(&net, &hello(known(2, 1), 1)).await;
+    until("the older request arrives", || here.recorder.received() == ["older"]).await;
+    let (mut newer, answer) = handshake(&net, &hello(known(2, 1), 1)).await;
     assert!(answer.refused.is_empty());
     // This write may or may not fail, but it must not be delivered.
     let _ = older.write_all(&question("too late")).await;
     newer.write_all(&question("newer")).await.expect("open");
-    until("the newer request arrives", || here.notes.asked().contains(&"newer".into())).await;
+    until("the newer request arrives", || here.recorder.received().contains(&"newer".into())).await;
     assert!(is_closed(older).await);
-    assert_eq!(here.notes.asked(), ["older", "newer"]);
+    assert_eq!(here.recorder.received(), ["older", "newer"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn damage_on_the_way_closes_the_connection_and_is_never_heard() {
+async fn corrupt_frame_closes_the_connection_undelivered() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
     for forth in [true, false] {
         nodes[0].reach(2).await;
-        nodes[1].notes.questions.lock().clear();
-        net.way("n1", "n2:1", forth, |way| way.damage = true);
+        nodes[1].recorder.requests.lock().clear();
+        net.link("n1", "n2:1", forth, |way| way.damage = true);
         let why = unreachable(nodes[0].ask(2, Lane::Appends, "entry", LONG).await);
         assert!(why.contains("broke"), "{why}");
-        assert_eq!(nodes[1].notes.asked().len(), usize::from(!forth), "forth: {forth}");
+        assert_eq!(nodes[1].recorder.received().len(), usize::from(!forth), "forth: {forth}");
     }
     nodes[0].reach(2).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guest_may_not_ask_groups() {
+async fn guest_cannot_send_group_requests() {
     let net = MemoryNet::default();
     let here = Node::start(&net, settings(known(1, 1), &[])).await;
     let stranger = KnownNode { node: 0, ..known(2, 1) };
-    let unborn = Hello { cluster_id: String::new(), ..hello(stranger, 0) };
-    for guest in [unborn, hello(known(2, 1), 0)] {
-        let (mut stream, answer) = greet(&net, &guest).await;
+    let fresh = Hello { cluster_id: String::new(), ..hello(stranger, 0) };
+    for guest in [fresh, hello(known(2, 1), 0)] {
+        let (mut stream, answer) = handshake(&net, &guest).await;
         assert!(answer.refused.is_empty());
         let message = GroupMessage { call: 1, body: "vote".into(), ..Default::default() };
         let envelope = Envelope { messages: vec![message], ..Default::default() };
         stream.write_all(&frame(&envelope)).await.expect("open");
         assert!(is_closed(stream).await);
     }
-    assert!(here.notes.asked().is_empty());
+    assert!(here.recorder.received().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_takes_no_answers_is_not_read() {
+async fn unread_responses_cause_backpressure() {
     let net = MemoryNet::default();
     let here = Node::start(&net, settings(known(1, 1), &[])).await;
-    let (mut stream, _) = greet(&net, &hello(known(2, 1), 1)).await;
+    let (mut stream, _) = handshake(&net, &hello(known(2, 1), 1)).await;
     let message = GroupMessage { call: 1, body: vec![b'x'; 1 << 20].into(), ..Default::default() };
     let question = frame(&Envelope { messages: vec![message], ..Default::default() });
     let send = async {
@@ -386,11 +388,15 @@ async fn who_takes_no_answers_is_not_read() {
     };
     let sent = tokio::time::timeout(Duration::from_secs(1), send).await;
     assert!(sent.is_err(), "all requests were read");
-    assert!((32..40).contains(&here.notes.asked().len()), "{}", here.notes.asked().len());
+    assert!(
+        (32..40).contains(&here.recorder.received().len()),
+        "{}",
+        here.recorder.received().len()
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_says_nothing_is_sent_away() {
+async fn silent_connection_is_closed() {
     let net = MemoryNet::default();
     let _here = Node::start(&net, settings(known(1, 1), &[])).await;
     let mut silent = connect(&net).await;
@@ -406,7 +412,7 @@ async fn a_frame_over_the_limit_is_refused() {
     let mut before = connect(&net).await;
     before.write_all(&[0, 0x10, 0, 1, 0, 0, 0, 0]).await.expect("open");
     assert!(is_closed(before).await, "1 MiB and a byte, before the Hello");
-    let (mut after, _) = greet(&net, &hello(known(2, 1), 1)).await;
+    let (mut after, _) = handshake(&net, &hello(known(2, 1), 1)).await;
     after.write_all(&[1, 0, 0, 1, 0, 0, 0, 0]).await.expect("open");
     assert!(is_closed(after).await, "16 MiB and a byte");
     until("the connection is gone", || here.transport.status()[0].accepted.is_empty()).await;
@@ -423,7 +429,7 @@ async fn garbage_never_harms() {
         let mut stream = if round % 3 == 0 {
             connect(&net).await
         } else {
-            greet(&net, &hello(known(3, 1), 1)).await.0
+            handshake(&net, &hello(known(3, 1), 1)).await.0
         };
         if round % 2 == 0 {
             // Garbage in a valid frame reaches the decoder.
@@ -436,5 +442,5 @@ async fn garbage_never_harms() {
         let _ = stream.write_all(&garbage).await;
     }
     assert_eq!(nodes[0].ask(2, Lane::Appends, "well?", LONG).await.expect("well"), "well?");
-    assert!(!nodes[0].notes.lost.lock().contains(&NodeId(2)));
+    assert!(!nodes[0].recorder.lost.lock().contains(&NodeId(2)));
 }

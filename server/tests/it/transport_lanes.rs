@@ -15,10 +15,10 @@ use crate::transport_net::MemoryNet;
 use crate::transport_node::{LONG, Node, cluster, known, settings, unreachable, until};
 
 #[tokio::test(start_paused = true)]
-async fn questions_of_one_lane_arrive_in_the_order_of_asking() {
+async fn requests_of_one_lane_arrive_in_order() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
-    nodes[1].notes.questions.lock().clear();
+    nodes[1].recorder.requests.lock().clear();
     for lane in [Lane::Control, Lane::Heartbeat, Lane::Appends, Lane::Bulk] {
         let bodies: Vec<_> = (0..500).map(|i| format!("{lane:?} {i}")).collect();
         let mut answers: Vec<_> =
@@ -28,28 +28,28 @@ async fn questions_of_one_lane_arrive_in_the_order_of_asking() {
         for (answer, body) in join_all(answers).await.into_iter().zip(bodies.iter().rev()) {
             assert_eq!(answer.expect("answered"), body.as_bytes());
         }
-        let asked = std::mem::take(&mut *nodes[1].notes.questions.lock());
+        let asked = std::mem::take(&mut *nodes[1].recorder.requests.lock());
         assert!(asked.iter().all(|(from, _)| *from == NodeId(1)));
         assert!(asked.iter().map(|(_, body)| body).eq(bodies.iter().map(|body| body.as_bytes())));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_come_in_any_order_and_nobody_waits_for_another() {
+async fn responses_may_arrive_out_of_order() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
     let first = nodes[0].ask(2, Lane::Appends, "hold 1", LONG);
     let second = nodes[0].ask(2, Lane::Appends, "hold 2", LONG);
     assert_eq!(nodes[0].ask(2, Lane::Appends, "third", LONG).await.expect("answered"), "third");
-    assert_eq!(nodes[1].notes.held(), 2);
-    nodes[1].notes.release_last();
+    assert_eq!(nodes[1].recorder.held(), 2);
+    nodes[1].recorder.release_last();
     assert_eq!(second.await.expect("answered"), "hold 2");
-    nodes[1].notes.release_last();
+    nodes[1].recorder.release_last();
     assert_eq!(first.await.expect("answered"), "hold 1");
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_answer_is_awaited_longer_than_its_timeout() {
+async fn requests_time_out() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
     let timeout = Duration::from_millis(250);
@@ -64,23 +64,24 @@ async fn no_answer_is_awaited_longer_than_its_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_break_fails_everything_at_once_and_is_told_once() {
+async fn broken_connection_fails_requests_and_is_reported_once() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
-    assert!(nodes[0].notes.lost.lock().is_empty());
+    assert!(nodes[0].recorder.lost.lock().is_empty());
     let answers: Vec<_> = [Lane::Control, Lane::Appends, Lane::Bulk]
         .map(|lane| nodes[0].ask(2, lane, "never", LONG))
         .into_iter()
         .collect();
-    until("the requests arrive", || nodes[1].notes.asked().ends_with(&["never".into()])).await;
+    until("the requests arrive", || nodes[1].recorder.received().ends_with(&["never".into()]))
+        .await;
     let begun = Instant::now();
     net.break_connections("n2:1");
     for answer in join_all(answers).await {
         assert!(unreachable(answer).contains("broke"));
     }
     assert!(begun.elapsed() < Duration::from_millis(100));
-    assert_eq!(*nodes[0].notes.lost.lock(), [NodeId(2)]);
-    assert_eq!(*nodes[1].notes.lost.lock(), [NodeId(1)]);
+    assert_eq!(*nodes[0].recorder.lost.lock(), [NodeId(2)]);
+    assert_eq!(*nodes[1].recorder.lost.lock(), [NodeId(1)]);
     nodes[0].reach(2).await;
     assert!(begun.elapsed() < Duration::from_secs(1), "redialled immediately");
 }
@@ -90,7 +91,7 @@ async fn a_node_that_died_is_unreachable_at_once_and_found_when_it_is_back() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
     nodes[1].stop().await;
-    until("the loss is reported", || *nodes[0].notes.lost.lock() == [NodeId(2)]).await;
+    until("the loss is reported", || *nodes[0].recorder.lost.lock() == [NodeId(2)]).await;
     let begun = Instant::now();
     let why = unreachable(nodes[0].ask(2, Lane::Appends, "hello", LONG).await);
     assert!(begun.elapsed().is_zero(), "the error was not immediate: {why}");
@@ -100,18 +101,18 @@ async fn a_node_that_died_is_unreachable_at_once_and_found_when_it_is_back() {
     let _back = Node::start(&net, settings(known(2, 2), &[known(1, 1)])).await;
     nodes[0].reach(2).await;
     assert!(begun.elapsed() < Duration::from_millis(40), "{:?}", begun.elapsed());
-    assert_eq!(nodes[0].notes.known.lock().last(), Some(&known(2, 2)));
+    assert_eq!(nodes[0].recorder.known.lock().last(), Some(&known(2, 2)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_greeting_ends_the_pause_between_attempts() {
+async fn handshake_resets_the_redial_backoff() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
-    net.ways("n1", "n2:1", |way| way.refused = true);
+    net.links("n1", "n2:1", |way| way.refused = true);
     net.break_connections("n2:1");
     tokio::time::sleep(Duration::from_secs(10)).await;
     unreachable(nodes[0].ask(2, Lane::Appends, "hello", LONG).await);
-    net.ways("n1", "n2:1", |way| way.refused = false);
+    net.links("n1", "n2:1", |way| way.refused = false);
     let begun = Instant::now();
     // Node 2 redials, which sends a handshake.
     net.break_connections("n1:1");
@@ -124,8 +125,8 @@ async fn a_greeting_ends_the_pause_between_attempts() {
 async fn a_silent_peer_times_out_and_its_connections_are_given_up() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
-    net.ways("n1", "n2:1", |way| way.silent = true);
-    net.ways("n2", "n1:1", |way| way.silent = true);
+    net.links("n1", "n2:1", |way| way.silent = true);
+    net.links("n2", "n1:1", |way| way.silent = true);
     let timeout = Duration::from_millis(300);
     let answer = nodes[0].ask(2, Lane::Control, "anybody there?", timeout).await;
     assert_eq!(answer, Err(TransportError::Timeout(timeout)));
@@ -133,10 +134,10 @@ async fn a_silent_peer_times_out_and_its_connections_are_given_up() {
     let begun = Instant::now();
     assert!(unreachable(waits.await).contains("nothing was received"));
     assert!(begun.elapsed() < Duration::from_secs(4));
-    assert_eq!(*nodes[0].notes.lost.lock(), [NodeId(2)]);
+    assert_eq!(*nodes[0].recorder.lost.lock(), [NodeId(2)]);
 
-    net.ways("n1", "n2:1", |way| way.silent = false);
-    net.ways("n2", "n1:1", |way| way.silent = false);
+    net.links("n1", "n2:1", |way| way.silent = false);
+    net.links("n2", "n1:1", |way| way.silent = false);
     let healed = Instant::now();
     nodes[0].reach(2).await;
     assert!(healed.elapsed() < Duration::from_millis(1100), "{:?}", healed.elapsed());
@@ -145,16 +146,16 @@ async fn a_silent_peer_times_out_and_its_connections_are_given_up() {
 /// A write that waits for the first connection fails as not sent, rather than with an unknown
 /// outcome.
 #[tokio::test(start_paused = true)]
-async fn what_had_not_left_is_told_as_not_sent() {
+async fn unsent_request_fails_as_not_sent() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
     let forward = |timeout| nodes[0].transport.forward(NodeId(2), Bytes::from("a write"), timeout);
-    net.ways("n1", "n2:1", |way| way.silent = true);
+    net.links("n1", "n2:1", |way| way.silent = true);
     for timeout in [Duration::from_millis(300), LONG] {
         let answer = forward(timeout).await;
         assert!(matches!(answer, Err(TransportError::NotSent(_))), "{timeout:?}: {answer:?}");
     }
-    let [questions, _] = nodes[0].transport.under_way();
+    let [questions, _] = nodes[0].transport.in_flight();
     assert_eq!(questions, 0);
 }
 
@@ -163,7 +164,7 @@ async fn an_idle_connection_stays() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert!(nodes.iter().all(|node| node.notes.lost.lock().is_empty()));
+    assert!(nodes.iter().all(|node| node.recorder.lost.lock().is_empty()));
     let status = &nodes[0].transport.status()[0];
     assert_eq!(status.known, known(2, 1));
     assert_eq!(status.dialled, [Connection::Control, Connection::Appends]);
@@ -172,7 +173,7 @@ async fn an_idle_connection_stays() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_under_way_is_bounded_in_bytes_for_each_lane() {
+async fn in_flight_bytes_are_bounded_per_lane() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
     let body = format!("never {}", "x".repeat(1 << 20));
@@ -205,12 +206,12 @@ async fn what_is_under_way_is_bounded_in_bytes_for_each_lane() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_under_way_is_bounded_in_number() {
+async fn in_flight_requests_are_bounded() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
     let waiting: Vec<_> =
         (0..4096).map(|_| nodes[0].ask(2, Lane::Control, "never", LONG)).collect();
-    until("all requests arrive", || nodes[1].notes.questions.lock().len() >= 4096).await;
+    until("all requests arrive", || nodes[1].recorder.requests.lock().len() >= 4096).await;
     let why = unreachable(nodes[0].ask(2, Lane::Control, "one more", LONG).await);
     assert!(why.contains("4096 requests"), "{why}");
     drop(waiting);
@@ -220,7 +221,7 @@ async fn what_is_under_way_is_bounded_in_number() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_message_that_no_frame_holds_is_refused_and_the_largest_one_is_not() {
+async fn only_messages_over_the_frame_limit_are_refused() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
     let why = unreachable(nodes[0].ask(2, Lane::Appends, &"x".repeat(16 << 20), LONG).await);
@@ -234,11 +235,11 @@ async fn heartbeats_of_many_groups_leave_in_one_envelope_with_facts() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
-    net.ways("n1", "n2:1", |way| way.frames.clear());
+    net.links("n1", "n2:1", |way| way.frames.clear());
     // Both nodes sent their facts on connecting.
     for (node, other) in [(0, 2), (1, 1)] {
-        let heard = std::mem::take(&mut *nodes[node].notes.facts.lock());
-        assert_eq!(heard, [(NodeId(other), other)]);
+        let received = std::mem::take(&mut *nodes[node].recorder.facts.lock());
+        assert_eq!(received, [(NodeId(other), other)]);
     }
     let begun = Instant::now();
     let mut answers = Vec::new();
@@ -251,18 +252,18 @@ async fn heartbeats_of_many_groups_leave_in_one_envelope_with_facts() {
     assert!(join_all(answers).await.iter().all(|answer| answer.is_ok()));
     assert!(begun.elapsed() <= Duration::from_millis(8), "{:?}", begun.elapsed());
     for forth in [true, false] {
-        let frames = net.way("n1", "n2:1", forth, |way| way.frames.clone());
+        let frames = net.link("n1", "n2:1", forth, |way| way.frames.clone());
         assert_eq!(frames.len(), 1, "forth: {forth}");
         let envelope = Envelope::decode(&frames[0][..]).expect("an envelope");
         assert_eq!(envelope.messages.len(), 40);
         assert!(envelope.messages.iter().all(|message| message.answer != forth));
     }
-    assert_eq!(*nodes[1].notes.facts.lock(), [(NodeId(1), 1)], "with the heartbeats");
-    assert_eq!(*nodes[0].notes.facts.lock(), [(NodeId(2), 2)], "with the responses");
+    assert_eq!(*nodes[1].recorder.facts.lock(), [(NodeId(1), 1)], "with the heartbeats");
+    assert_eq!(*nodes[0].recorder.facts.lock(), [(NodeId(2), 2)], "with the responses");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_vote_does_not_linger_and_takes_the_heartbeats_along() {
+async fn vote_flushes_pending_heartbeats() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
     let begun = Instant::now();
@@ -275,16 +276,16 @@ async fn a_vote_does_not_linger_and_takes_the_heartbeats_along() {
 
 /// A slow link carries batches of queued requests, not one write per request.
 #[tokio::test(start_paused = true)]
-async fn what_waits_leaves_together_and_large_messages_do_not_pile_into_one_frame() {
+async fn queued_messages_are_batched_into_bounded_frames() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
-    net.ways("n1", "n2:1", |way| way.frames.clear());
+    net.links("n1", "n2:1", |way| way.frames.clear());
     let small: Vec<_> =
         (0..1000).map(|i| nodes[0].ask(2, Lane::Appends, &format!("{i}"), LONG)).collect();
     let body = "x".repeat(600 << 10);
     let large: Vec<_> = (0..4).map(|_| nodes[0].ask(2, Lane::Appends, &body, LONG)).collect();
     assert!(join_all(small.into_iter().chain(large)).await.iter().all(|answer| answer.is_ok()));
-    let frames = net.way("n1", "n2:1", true, |way| way.frames.clone());
+    let frames = net.link("n1", "n2:1", true, |way| way.frames.clone());
     let sizes: Vec<_> = frames.iter().map(Vec::len).collect();
     assert_eq!(frames.len(), 4, "{sizes:?}");
     assert!(sizes.iter().all(|bytes| *bytes <= 1 << 20), "{sizes:?}");
@@ -303,13 +304,13 @@ async fn forwards_have_a_connection_of_their_own() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_end_of_a_transport_fails_what_waits_and_joins_its_tasks() {
+async fn shutdown_fails_pending_requests_and_joins_tasks() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
     let waits = nodes[0].ask(2, Lane::Appends, "never", LONG);
-    until("the request arrives", || nodes[1].notes.asked().contains(&"never".into())).await;
+    until("the request arrives", || nodes[1].recorder.received().contains(&"never".into())).await;
     nodes[0].stop().await;
     assert!(unreachable(waits.await).contains("has ended"));
     assert!(unreachable(nodes[0].ask(2, Lane::Appends, "more", LONG).await).contains("has ended"));
-    assert!(nodes[0].notes.lost.lock().is_empty(), "a local shutdown reports no lost peer");
+    assert!(nodes[0].recorder.lost.lock().is_empty(), "a local shutdown reports no lost peer");
 }

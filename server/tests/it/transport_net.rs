@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 /// The faults and recorded frames of one direction of a link.
 #[derive(Clone, Default)]
-pub(crate) struct Way {
+pub(crate) struct Link {
     /// Whether data is dropped without breaking the connection.
     pub(crate) silent: bool,
     /// Whether new connections are refused; applies only to the outbound direction.
@@ -29,10 +29,10 @@ pub(crate) struct Way {
 }
 
 #[derive(Default)]
-struct World {
+struct NetState {
     listeners: BTreeMap<String, mpsc::UnboundedSender<Accepted>>,
     /// By dialling host and address dialled, then direction: `true` from the dialler.
-    ways: BTreeMap<(String, String, bool), Way>,
+    links: BTreeMap<(String, String, bool), Link>,
     breaks: BTreeMap<String, u64>,
     /// Names that resolve to several addresses.
     names: BTreeMap<String, Vec<String>>,
@@ -40,30 +40,30 @@ struct World {
 
 /// All hosts and links.
 #[derive(Clone, Default)]
-pub(crate) struct MemoryNet(Arc<Mutex<World>>);
+pub(crate) struct MemoryNet(Arc<Mutex<NetState>>);
 
 impl MemoryNet {
     /// Returns one host's handle to the network.
     pub(crate) fn host(&self, name: &str) -> Arc<dyn Net> {
-        Arc::new(Host { net: self.clone(), name: name.to_owned() })
+        Arc::new(MemoryHost { net: self.clone(), name: name.to_owned() })
     }
 
     /// Accesses one direction of the connections that `from` dials to `address`.
-    pub(crate) fn way<T>(
+    pub(crate) fn link<T>(
         &self,
         from: &str,
         address: &str,
-        forth: bool,
-        of: impl FnOnce(&mut Way) -> T,
+        outbound: bool,
+        of: impl FnOnce(&mut Link) -> T,
     ) -> T {
-        let key = (from.to_owned(), address.to_owned(), forth);
-        of(self.0.lock().ways.entry(key).or_default())
+        let key = (from.to_owned(), address.to_owned(), outbound);
+        of(self.0.lock().links.entry(key).or_default())
     }
 
     /// Accesses both directions of the connections that `from` dials to `address`.
-    pub(crate) fn ways(&self, from: &str, address: &str, mut of: impl FnMut(&mut Way)) {
-        for forth in [true, false] {
-            self.way(from, address, forth, &mut of);
+    pub(crate) fn links(&self, from: &str, address: &str, mut of: impl FnMut(&mut Link)) {
+        for outbound in [true, false] {
+            self.link(from, address, outbound, &mut of);
         }
     }
 
@@ -83,12 +83,12 @@ impl MemoryNet {
     }
 }
 
-struct Host {
+struct MemoryHost {
     net: MemoryNet,
     name: String,
 }
 
-impl Host {
+impl MemoryHost {
     /// Resolves a name. The host's own address comes first, as with glibc.
     fn addresses(&self, address: &str) -> Vec<String> {
         let known = self.net.0.lock().names.get(address).cloned();
@@ -98,17 +98,17 @@ impl Host {
     }
 }
 
-impl Net for Host {
+impl Net for MemoryHost {
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
         let (net, name) = (self.net.clone(), self.name.clone());
         let address = self.addresses(address).swap_remove(0);
         Box::pin(async move {
-            if net.way(&name, &address, true, |way| way.silent) {
+            if net.link(&name, &address, true, |link| link.silent) {
                 std::future::pending::<()>().await;
             }
             let listener = net.0.lock().listeners.get(&address).cloned();
             let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
-            if net.way(&name, &address, true, |way| way.refused) {
+            if net.link(&name, &address, true, |link| link.refused) {
                 return Err(refused());
             }
             let listener = listener.ok_or_else(refused)?;
@@ -157,11 +157,11 @@ async fn relay(
     near: DuplexStream,
     far: DuplexStream,
 ) {
-    let born = net.breaks(&address);
+    let breaks_before = net.breaks(&address);
     let (near_read, near_write) = tokio::io::split(near);
     let (far_read, far_write) = tokio::io::split(far);
     let broken = async {
-        while net.breaks(&address) == born {
+        while net.breaks(&address) == breaks_before {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
@@ -176,7 +176,7 @@ async fn carry(
     net: &MemoryNet,
     name: &str,
     address: &str,
-    forth: bool,
+    outbound: bool,
     mut from: impl AsyncReadExt + Unpin,
     mut into: impl AsyncWriteExt + Unpin,
 ) {
@@ -186,15 +186,15 @@ async fn carry(
         let Ok(len @ 1..) = from.read(&mut bytes).await else {
             return;
         };
-        let (silent, delay) = net.way(name, address, forth, |way| {
-            if std::mem::take(&mut way.damage) {
+        let (silent, delay) = net.link(name, address, outbound, |link| {
+            if std::mem::take(&mut link.damage) {
                 bytes[len - 1] ^= 0x10;
             }
-            if !way.silent {
+            if !link.silent {
                 seen.extend_from_slice(&bytes[..len]);
-                way.frames.extend(whole_frames(&mut seen));
+                link.frames.extend(whole_frames(&mut seen));
             }
-            (way.silent, way.delay)
+            (link.silent, link.delay)
         });
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;

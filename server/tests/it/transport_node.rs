@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{CommandDone, GroupMessage, KnownNode, Memory, NodeFacts};
-use coracle_raft::transport::{Address, Answering, Lane, Transport, TransportError};
+use coracle_raft::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::types::{NodeId, ShardId};
 use coracle_server::net::{Listener, Net};
 use coracle_server::transport::{Inbound, PeerEvents, PeerTransport, Settings};
@@ -27,15 +27,15 @@ pub(crate) const LONG: Duration = Duration::from_secs(20);
 
 /// The requests and events that a node received.
 #[derive(Default)]
-pub(crate) struct Notes {
-    pub(crate) questions: Mutex<Vec<(NodeId, Bytes)>>,
+pub(crate) struct Recorder {
+    pub(crate) requests: Mutex<Vec<(NodeId, Bytes)>>,
     pub(crate) commands: Mutex<Vec<(KnownNode, Kind)>>,
     pub(crate) lost: Mutex<Vec<NodeId>>,
     pub(crate) known: Mutex<Vec<KnownNode>>,
     pub(crate) forgotten: Mutex<Vec<NodeId>>,
     pub(crate) facts: Mutex<Vec<(NodeId, u64)>>,
     pub(crate) superseded: Mutex<Vec<KnownNode>>,
-    pub(crate) reminded: Mutex<Vec<(NodeId, Memory)>>,
+    pub(crate) histories: Mutex<Vec<(NodeId, Memory)>>,
     /// Whether the node's data directory is a copy.
     pub(crate) copied: AtomicBool,
     /// Release signals of the held requests.
@@ -43,7 +43,7 @@ pub(crate) struct Notes {
     node: u64,
 }
 
-impl Inbound for Notes {
+impl Inbound for Recorder {
     /// Echoes the request, except that "hold…" waits for `release`, "never…" hangs, and "refuse…"
     /// fails.
     fn question(
@@ -52,7 +52,7 @@ impl Inbound for Notes {
         question: GroupMessage,
     ) -> BoxFuture<'static, Result<Bytes, String>> {
         let body = question.body;
-        self.questions.lock().push((from, body.clone()));
+        self.requests.lock().push((from, body.clone()));
         if body.starts_with(b"hold") {
             let (release, released) = oneshot::channel();
             self.held.lock().push(release);
@@ -86,7 +86,7 @@ impl Inbound for Notes {
     }
 }
 
-impl Notes {
+impl Recorder {
     /// Releases the most recently held request.
     pub(crate) fn release_last(&self) {
         let last = self.held.lock().pop().expect("a request is held");
@@ -97,12 +97,12 @@ impl Notes {
         self.held.lock().len()
     }
 
-    pub(crate) fn asked(&self) -> Vec<Bytes> {
-        self.questions.lock().iter().map(|(_, body)| body.clone()).collect()
+    pub(crate) fn received(&self) -> Vec<Bytes> {
+        self.requests.lock().iter().map(|(_, body)| body.clone()).collect()
     }
 }
 
-impl PeerEvents for Notes {
+impl PeerEvents for Recorder {
     fn lost(&self, node: NodeId) {
         self.lost.lock().push(node);
     }
@@ -119,7 +119,7 @@ impl PeerEvents for Notes {
         NodeFacts { map_epoch: self.node, ..Default::default() }
     }
 
-    fn heard_facts(&self, node: NodeId, facts: NodeFacts, at: Instant) {
+    fn on_facts(&self, node: NodeId, facts: NodeFacts, at: Instant) {
         assert!(at <= Instant::now());
         self.facts.lock().push((node, facts.map_epoch));
     }
@@ -128,8 +128,8 @@ impl PeerEvents for Notes {
         self.copied.load(Ordering::SeqCst)
     }
 
-    fn remembered(&self, by: NodeId, memory: &Memory) {
-        self.reminded.lock().push((by, memory.clone()));
+    fn on_start_history(&self, by: NodeId, memory: &Memory) {
+        self.histories.lock().push((by, memory.clone()));
     }
 
     fn superseded(&self, by: &KnownNode) {
@@ -140,7 +140,7 @@ impl PeerEvents for Notes {
 /// One process.
 pub(crate) struct Node {
     pub(crate) transport: PeerTransport,
-    pub(crate) notes: Arc<Notes>,
+    pub(crate) recorder: Arc<Recorder>,
     ended: CancellationToken,
 }
 
@@ -181,12 +181,12 @@ impl Node {
         listener: Box<dyn Listener>,
         settings: Settings,
     ) -> Self {
-        let notes = Arc::new(Notes { node: settings.own.node, ..Default::default() });
+        let recorder = Arc::new(Recorder { node: settings.own.node, ..Default::default() });
         let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
         let ended = CancellationToken::new();
         let transport = PeerTransport::new(settings, net, exec, ended.clone());
-        transport.start(listener, notes.clone(), notes.clone());
-        Self { transport, notes, ended }
+        transport.start(listener, recorder.clone(), recorder.clone());
+        Self { transport, recorder, ended }
     }
 
     pub(crate) async fn stop(&self) {
@@ -194,7 +194,7 @@ impl Node {
         self.transport.stopped().await;
     }
 
-    pub(crate) fn ask(&self, to: u64, lane: Lane, body: &str, timeout: Duration) -> Answering {
+    pub(crate) fn ask(&self, to: u64, lane: Lane, body: &str, timeout: Duration) -> ResponseFuture {
         let to = Address { node: NodeId(to), shard: ShardId(3), replica: ReplicaId(4) };
         self.transport.ask(to, lane, Bytes::copy_from_slice(body.as_bytes()), timeout)
     }

@@ -35,7 +35,7 @@ async fn two_nodes_over_tcp() {
     }
     nodes[1].stop().await;
     let waited = tokio::time::timeout(LONG, async {
-        while nodes[0].notes.lost.lock().is_empty() {
+        while nodes[0].recorder.lost.lock().is_empty() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     });

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use self::content::Inode;
-use self::names::{Copies, NameChange, Names, Node, apply_change};
+use self::names::{DirEntry, InodeCopier, NameChange, Names, apply_change};
 use super::{File, Fs, OpenMode, Space};
 
-pub use self::dice::Dice;
+pub use self::dice::SeededRng;
 
 /// Effect of a crash on unsynced data.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
@@ -33,7 +33,7 @@ pub enum Loss {
 
 /// An operation, as a hook sees it.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum Op {
+pub enum FsOp {
     /// A read of a file.
     Read,
     /// A write, length change or preallocation.
@@ -45,7 +45,7 @@ pub enum Op {
 }
 
 /// Callback before each operation. It runs outside all locks and may block to simulate a stall.
-pub type Hook = Arc<dyn Fn(Op, &Path) + Send + Sync>;
+pub type Hook = Arc<dyn Fn(FsOp, &Path) + Send + Sync>;
 
 /// In-memory file system with fault injection. Cheap to clone; clones share the disk.
 ///
@@ -54,10 +54,10 @@ pub type Hook = Arc<dyn Fn(Op, &Path) + Send + Sync>;
 /// [`Loss`] keeps. Handles opened before the crash stay on the old disk. Without faults it is a
 /// plain in-memory file system.
 #[derive(Clone)]
-pub struct FaultyFs(Arc<Mutex<Disk>>);
+pub struct FaultyFs(Arc<Mutex<DiskState>>);
 
-struct Disk {
-    dice: Dice,
+struct DiskState {
+    rng: SeededRng,
     names: Names,
     durable_names: Names,
     /// Unsynced directory changes in order, each with the directory whose sync makes it durable.
@@ -69,7 +69,7 @@ struct Disk {
     lie_about_sync: bool,
     fail_write_in: Option<u64>,
     fail_sync_in: Option<u64>,
-    without_room: u64,
+    full_writes_left: u64,
     dir_sync_error: Option<io::ErrorKind>,
     fail_reads: Vec<(PathBuf, Range<u64>)>,
     hook: Option<Hook>,
@@ -89,9 +89,10 @@ const CAPACITY_DEFAULT: u64 = 1 << 40;
 impl FaultyFs {
     /// Creates an empty disk without faults. The seed decides what [`Loss::Subset`] keeps.
     pub fn new(seed: u64) -> FaultyFs {
-        let root: Names = [(PathBuf::from("/"), Node::Dir), (PathBuf::new(), Node::Dir)].into();
-        FaultyFs(Arc::new(Mutex::new(Disk {
-            dice: Dice::new(seed),
+        let root: Names =
+            [(PathBuf::from("/"), DirEntry::Dir), (PathBuf::new(), DirEntry::Dir)].into();
+        FaultyFs(Arc::new(Mutex::new(DiskState {
+            rng: SeededRng::new(seed),
             durable_names: root.clone(),
             names: root,
             changes: Vec::new(),
@@ -102,7 +103,7 @@ impl FaultyFs {
             lie_about_sync: false,
             fail_write_in: None,
             fail_sync_in: None,
-            without_room: 0,
+            full_writes_left: 0,
             dir_sync_error: None,
             fail_reads: Vec::new(),
             hook: None,
@@ -113,7 +114,7 @@ impl FaultyFs {
     pub fn crash(&self, loss: Loss) -> FaultyFs {
         let mut disk = self.0.lock();
         disk.crashed = true;
-        let after = FaultyFs::new(disk.dice.roll());
+        let after = FaultyFs::new(disk.rng.next_u64());
         let mut after_disk = after.0.lock();
         after_disk.capacity = disk.capacity;
         if loss == Loss::Nothing {
@@ -125,9 +126,9 @@ impl FaultyFs {
         } else {
             let disk = &mut *disk;
             let changes = std::mem::take(&mut disk.changes);
-            let left = names::after_crash(&disk.durable_names, changes, loss, &mut disk.dice);
-            let mut crash = |inode: &Inode| inode.after_crash(loss, &mut disk.dice);
-            let names = Copies::default().names(&left, &mut crash);
+            let left = names::after_crash(&disk.durable_names, changes, loss, &mut disk.rng);
+            let mut crash = |inode: &Inode| inode.after_crash(loss, &mut disk.rng);
+            let names = InodeCopier::default().names(&left, &mut crash);
             after_disk.durable_names = names.clone();
             after_disk.names = names;
         }
@@ -138,8 +139,8 @@ impl FaultyFs {
     /// Copies the disk's visible and durable state, without scheduled faults.
     pub fn fork(&self) -> FaultyFs {
         let mut disk = self.0.lock();
-        let fork = FaultyFs::new(disk.dice.roll());
-        let mut copies = Copies::default();
+        let fork = FaultyFs::new(disk.rng.next_u64());
+        let mut copies = InodeCopier::default();
         let mut copy = |inode: &Inode| inode.clone();
         let names = copies.names(&disk.names, &mut copy);
         let durable_names = copies.names(&disk.durable_names, &mut copy);
@@ -206,8 +207,8 @@ impl FaultyFs {
 
     /// Fails the next `n` writes with `StorageFull` after their first half, even in preallocated
     /// space, as a full copy-on-write file system does.
-    pub fn refuse_room(&self, n: u64) {
-        self.0.lock().without_room = n;
+    pub fn fail_writes_as_full(&self, n: u64) {
+        self.0.lock().full_writes_left = n;
     }
 
     /// Fails reads that overlap this range of the file, until [`FaultyFs::heal_reads`].
@@ -247,11 +248,11 @@ impl FaultyFs {
     }
 }
 
-impl Disk {
+impl DiskState {
     fn inode(&self, path: &Path) -> io::Result<Arc<Mutex<Inode>>> {
         match self.names.get(path) {
-            Some(Node::File(inode)) => Ok(inode.clone()),
-            Some(Node::Dir) => Err(io::ErrorKind::IsADirectory.into()),
+            Some(DirEntry::File(inode)) => Ok(inode.clone()),
+            Some(DirEntry::Dir) => Err(io::ErrorKind::IsADirectory.into()),
             None => Err(not_found(path)),
         }
     }
@@ -260,7 +261,7 @@ impl Disk {
         let mut seen: Vec<*const Mutex<Inode>> = Vec::new();
         let mut used = 0;
         for node in self.names.values() {
-            if let Node::File(inode) = node
+            if let DirEntry::File(inode) = node
                 && !seen.contains(&Arc::as_ptr(inode))
             {
                 seen.push(Arc::as_ptr(inode));
@@ -282,26 +283,26 @@ impl Disk {
     }
 
     fn alive(&self) -> io::Result<()> {
-        if self.crashed { Err(gone()) } else { Ok(()) }
+        if self.crashed { Err(crashed_error()) } else { Ok(()) }
     }
 
     fn change(&mut self, dir: &Path, change: NameChange) -> io::Result<()> {
         let dies = self.count()?;
         apply_change(&mut self.names, &change);
         self.changes.push((dir.to_path_buf(), change));
-        if dies { Err(gone()) } else { Ok(()) }
+        if dies { Err(crashed_error()) } else { Ok(()) }
     }
 
-    fn need_dir(&self, path: &Path) -> io::Result<PathBuf> {
+    fn existing_parent(&self, path: &Path) -> io::Result<PathBuf> {
         let parent = path.parent().unwrap_or(Path::new(""));
         match self.names.get(parent) {
-            Some(Node::Dir) => Ok(parent.to_path_buf()),
+            Some(DirEntry::Dir) => Ok(parent.to_path_buf()),
             _ => Err(not_found(parent)),
         }
     }
 }
 
-fn gone() -> io::Error {
+fn crashed_error() -> io::Error {
     io::Error::other("the machine is down (injected crash)")
 }
 
@@ -329,7 +330,7 @@ fn due(countdown: &mut Option<u64>) -> bool {
 }
 
 impl FaultyFs {
-    fn hook(&self, op: Op, path: &Path) {
+    fn hook(&self, op: FsOp, path: &Path) {
         let hook = self.0.lock().hook.clone();
         if let Some(hook) = hook {
             hook(op, path);
@@ -339,16 +340,16 @@ impl FaultyFs {
 
 impl Fs for FaultyFs {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
-        self.hook(if mode == OpenMode::CreateNew { Op::Name } else { Op::Read }, path);
+        self.hook(if mode == OpenMode::CreateNew { FsOp::Name } else { FsOp::Read }, path);
         let mut disk = self.0.lock();
         disk.alive()?;
         let inode = if mode == OpenMode::CreateNew {
-            let dir = disk.need_dir(path)?;
+            let dir = disk.existing_parent(path)?;
             if disk.names.contains_key(path) {
                 return Err(io::ErrorKind::AlreadyExists.into());
             }
             let inode = Arc::new(Mutex::new(Inode::default()));
-            disk.change(&dir, NameChange::Put(path.to_path_buf(), Node::File(inode.clone())))?;
+            disk.change(&dir, NameChange::Put(path.to_path_buf(), DirEntry::File(inode.clone())))?;
             inode
         } else {
             disk.inode(path)?
@@ -359,7 +360,7 @@ impl Fs for FaultyFs {
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.hook(Op::Name, path);
+        self.hook(FsOp::Name, path);
         let mut disk = self.0.lock();
         disk.alive()?;
         let mut missing: Vec<&Path> =
@@ -367,31 +368,31 @@ impl Fs for FaultyFs {
         missing.reverse();
         for dir in missing {
             let parent = dir.parent().unwrap_or(Path::new("")).to_path_buf();
-            disk.change(&parent, NameChange::Put(dir.to_path_buf(), Node::Dir))?;
+            disk.change(&parent, NameChange::Put(dir.to_path_buf(), DirEntry::Dir))?;
         }
         match disk.names.get(path) {
-            Some(Node::Dir) => Ok(()),
+            Some(DirEntry::Dir) => Ok(()),
             _ => Err(io::ErrorKind::AlreadyExists.into()),
         }
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.hook(Op::Name, path);
+        self.hook(FsOp::Name, path);
         let mut disk = self.0.lock();
         disk.alive()?;
         disk.inode(path)?;
-        let dir = disk.need_dir(path)?;
+        let dir = disk.existing_parent(path)?;
         disk.change(&dir, NameChange::Remove(path.to_path_buf()))
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.hook(Op::Name, path);
+        self.hook(FsOp::Name, path);
         let mut disk = self.0.lock();
         disk.alive()?;
-        if !matches!(disk.names.get(path), Some(Node::Dir)) {
+        if !matches!(disk.names.get(path), Some(DirEntry::Dir)) {
             return Err(not_found(path));
         }
-        let dir = disk.need_dir(path)?;
+        let dir = disk.existing_parent(path)?;
         // Drop its unsynced changes, so that they cannot appear in a later directory of the same
         // name.
         disk.changes.retain(|(dir, _)| !dir.starts_with(path));
@@ -399,23 +400,25 @@ impl Fs for FaultyFs {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.hook(Op::Name, from);
+        self.hook(FsOp::Name, from);
         let mut disk = self.0.lock();
         disk.alive()?;
         let Some(node) = disk.names.get(from).cloned() else {
             return Err(not_found(from));
         };
-        let replaces_dir = matches!(disk.names.get(to), Some(Node::Dir));
+        let replaces_dir = matches!(disk.names.get(to), Some(DirEntry::Dir));
         let occupied = disk.names.keys().any(|name| name != to && name.starts_with(to));
         match (node, replaces_dir) {
-            (Node::File(_), true) => return Err(io::ErrorKind::IsADirectory.into()),
-            (Node::Dir, true) if occupied => return Err(io::ErrorKind::DirectoryNotEmpty.into()),
-            (Node::Dir, false) if disk.names.contains_key(to) => {
+            (DirEntry::File(_), true) => return Err(io::ErrorKind::IsADirectory.into()),
+            (DirEntry::Dir, true) if occupied => {
+                return Err(io::ErrorKind::DirectoryNotEmpty.into());
+            }
+            (DirEntry::Dir, false) if disk.names.contains_key(to) => {
                 return Err(io::ErrorKind::NotADirectory.into());
             }
             _ => {}
         }
-        let dir = disk.need_dir(to)?;
+        let dir = disk.existing_parent(to)?;
         for (dir, change) in disk.changes.iter_mut().filter(|(dir, _)| dir.starts_with(from)) {
             *dir = names::moved(dir, from, to);
             change.move_into(from, to);
@@ -424,24 +427,24 @@ impl Fs for FaultyFs {
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.hook(Op::Name, to);
+        self.hook(FsOp::Name, to);
         let mut disk = self.0.lock();
         disk.alive()?;
         let inode = disk.inode(from)?;
         if disk.names.contains_key(to) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        let dir = disk.need_dir(to)?;
-        disk.change(&dir, NameChange::Put(to.to_path_buf(), Node::File(inode)))
+        let dir = disk.existing_parent(to)?;
+        disk.change(&dir, NameChange::Put(to.to_path_buf(), DirEntry::File(inode)))
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.hook(Op::Sync, path);
+        self.hook(FsOp::Sync, path);
         let mut disk = self.0.lock();
         if disk.count()? {
-            return Err(gone());
+            return Err(crashed_error());
         }
-        if !matches!(disk.names.get(path), Some(Node::Dir)) {
+        if !matches!(disk.names.get(path), Some(DirEntry::Dir)) {
             return Err(not_found(path));
         }
         if due(&mut disk.fail_sync_in) {
@@ -464,10 +467,10 @@ impl Fs for FaultyFs {
     }
 
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
-        self.hook(Op::Read, path);
+        self.hook(FsOp::Read, path);
         let disk = self.0.lock();
         disk.alive()?;
-        if !matches!(disk.names.get(path), Some(Node::Dir)) {
+        if !matches!(disk.names.get(path), Some(DirEntry::Dir)) {
             return Err(not_found(path));
         }
         let children = disk.names.keys().filter(|name| name.parent() == Some(path));
@@ -493,7 +496,7 @@ impl Fs for FaultyFs {
 impl FaultyFile {
     /// Counts a change to the file, then fails it or applies it as unsynced.
     fn write(&self, grows_to: u64, change: impl FnOnce(&mut Inode)) -> io::Result<()> {
-        self.disk.hook(Op::Write, &self.path);
+        self.disk.hook(FsOp::Write, &self.path);
         let mut disk = self.disk.0.lock();
         if !self.writable {
             return Err(io::ErrorKind::PermissionDenied.into());
@@ -507,13 +510,13 @@ impl FaultyFile {
             return Err(io::ErrorKind::StorageFull.into());
         }
         change(&mut self.inode.lock());
-        if dies { Err(gone()) } else { Ok(()) }
+        if dies { Err(crashed_error()) } else { Ok(()) }
     }
 }
 
 impl File for FaultyFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        self.disk.hook(Op::Read, &self.path);
+        self.disk.hook(FsOp::Read, &self.path);
         let disk = self.disk.0.lock();
         disk.alive()?;
         let end = offset + buf.len() as u64;
@@ -527,22 +530,22 @@ impl File for FaultyFile {
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        let finds_room = {
+        let has_space = {
             let mut disk = self.disk.0.lock();
-            let refused = disk.without_room > 0;
-            disk.without_room = disk.without_room.saturating_sub(1);
+            let refused = disk.full_writes_left > 0;
+            disk.full_writes_left = disk.full_writes_left.saturating_sub(1);
             !refused
         };
-        let data = if finds_room { data } else { &data[..data.len() / 2] };
+        let data = if has_space { data } else { &data[..data.len() / 2] };
         self.write(offset + data.len() as u64, |inode| inode.write(offset, data))?;
-        if finds_room { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
+        if has_space { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.disk.hook(Op::Sync, &self.path);
+        self.disk.hook(FsOp::Sync, &self.path);
         let mut disk = self.disk.0.lock();
         if disk.count()? {
-            return Err(gone());
+            return Err(crashed_error());
         }
         if due(&mut disk.fail_sync_in) {
             self.inode.lock().forget_pending();

@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use super::record::ReplicaId;
 
 /// Identity of an appended entry: replica, index, and the ticket of the append.
-pub(crate) type Key = (ReplicaId, u64, u64);
+pub(crate) type CacheKey = (ReplicaId, u64, u64);
 
 /// Cache state of one payload.
-pub(crate) enum Held {
+pub(crate) enum PayloadState {
     /// The entry is gone, or has no payload in memory.
     Gone,
     /// Not written yet: memory holds the only copy.
@@ -20,9 +20,9 @@ pub(crate) enum Held {
 /// Owner of the payloads.
 pub(crate) trait Payloads {
     /// Returns the cache state of a payload.
-    fn held(&self, key: Key) -> Held;
+    fn state(&self, key: CacheKey) -> PayloadState;
     /// Drops a payload from memory.
-    fn release(&mut self, key: Key);
+    fn release(&mut self, key: CacheKey);
 }
 
 /// Margin by which keys of removed entries may outnumber live keys before the queue is swept.
@@ -30,23 +30,23 @@ const STALE_MAX: usize = 1024;
 
 /// FIFO queue over all replicas, in log order. Readers follow the log's tail, so they need the
 /// oldest entries least.
-pub(crate) struct Cache {
-    order: VecDeque<Key>,
+pub(crate) struct EntryCache {
+    order: VecDeque<CacheKey>,
     bytes: u64,
     count: usize,
     bytes_max: u64,
 }
 
-impl Cache {
-    pub(crate) fn new(bytes_max: u64) -> Cache {
-        Cache { order: VecDeque::new(), bytes: 0, count: 0, bytes_max }
+impl EntryCache {
+    pub(crate) fn new(bytes_max: u64) -> EntryCache {
+        EntryCache { order: VecDeque::new(), bytes: 0, count: 0, bytes_max }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    pub(crate) fn added(&mut self, key: Key, bytes: u64) {
+    pub(crate) fn added(&mut self, key: CacheKey, bytes: u64) {
         self.order.push_back(key);
         self.bytes += bytes;
         self.count += 1;
@@ -61,12 +61,12 @@ impl Cache {
     /// Evicts payloads until the cache is within budget, and drops keys of removed entries.
     pub(crate) fn evict(&mut self, payloads: &mut impl Payloads) {
         while let Some(&key) = self.order.front() {
-            match payloads.held(key) {
-                Held::Gone => {}
+            match payloads.state(key) {
+                PayloadState::Gone => {}
                 // The queue is in log order, so no later entry is written either.
-                Held::Pinned => break,
-                Held::Cached(_) if self.bytes <= self.bytes_max => break,
-                Held::Cached(bytes) => {
+                PayloadState::Pinned => break,
+                PayloadState::Cached(_) if self.bytes <= self.bytes_max => break,
+                PayloadState::Cached(bytes) => {
                     payloads.release(key);
                     self.removed(bytes);
                 }
@@ -74,7 +74,7 @@ impl Cache {
             self.order.pop_front();
         }
         if self.order.len() > 2 * self.count + STALE_MAX {
-            self.order.retain(|&key| !matches!(payloads.held(key), Held::Gone));
+            self.order.retain(|&key| !matches!(payloads.state(key), PayloadState::Gone));
         }
     }
 }

@@ -21,8 +21,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::index::{Damage, Place, Replica, Slot, Stored};
-use super::queue::{Change, Op, Rewrite, State};
+use super::index::{Damage, Location, ReplicaLog, Slot, Stored};
+use super::queue::{Change, LogOp, LogState, Rewrite};
 use super::record::{Kind, ReplicaId};
 use super::segment::Segment;
 use crate::options::LogOptions;
@@ -32,7 +32,7 @@ use crate::options::LogOptions;
 const LIVE_SHARE: u64 = 4;
 
 /// Advances `log_start` and queues copies; runs after each batch. Returns the segments to remove.
-pub(crate) fn advance(state: &mut State, options: &LogOptions) -> Vec<Segment> {
+pub(crate) fn advance(state: &mut LogState, options: &LogOptions) -> Vec<Segment> {
     if let Some((planned, ticket)) = state.log_start_planned
         && ticket <= state.durable
     {
@@ -55,7 +55,7 @@ pub(crate) fn advance(state: &mut State, options: &LogOptions) -> Vec<Segment> {
     if state.log_start > state.log_start_durable && state.queue.is_empty() {
         // No other batch is queued that could record the new log start.
         let ticket = state.next_ticket();
-        state.push_own(ReplicaId(0), Change::Probe, ticket);
+        state.push_internal(ReplicaId(0), Change::Probe, ticket);
     }
     let kept = state.segments.split_off(&state.log_start_durable);
     let freed = std::mem::replace(&mut state.segments, kept);
@@ -63,7 +63,7 @@ pub(crate) fn advance(state: &mut State, options: &LogOptions) -> Vec<Segment> {
 }
 
 /// Updates the copy credit for a batch of `batch_bytes`: callers' bytes add, copies subtract.
-pub(crate) fn account(state: &mut State, ops: &[Op], batch_bytes: u64, options: &LogOptions) {
+pub(crate) fn account(state: &mut LogState, ops: &[LogOp], batch_bytes: u64, options: &LogOptions) {
     let copied: u64 = ops
         .iter()
         .filter_map(|op| match &op.change {
@@ -80,7 +80,7 @@ pub(crate) fn account(state: &mut State, ops: &[Op], batch_bytes: u64, options: 
     state.copy_credit = (state.copy_credit + earned as i64 - cost as i64).min(max);
 }
 
-fn queue_rewrite(state: &mut State, options: &LogOptions, newest: u64) {
+fn queue_rewrite(state: &mut LogState, options: &LogOptions, newest: u64) {
     if state.rewriting.is_some() {
         return;
     }
@@ -88,9 +88,9 @@ fn queue_rewrite(state: &mut State, options: &LogOptions, newest: u64) {
         return;
     };
     let pays = if state.full {
-        gives_room(state, oldest)
+        frees_space(state, oldest)
     } else {
-        state.copy_credit > 0 && is_worth_it(state, oldest, options)
+        state.copy_credit > 0 && should_copy(state, oldest, options)
     };
     if !pays {
         return;
@@ -99,10 +99,10 @@ fn queue_rewrite(state: &mut State, options: &LogOptions, newest: u64) {
     assert!(!rewrites.is_empty(), "a segment with live bytes has live records");
     let ticket = state.next_ticket();
     state.rewriting = Some(ticket);
-    state.push_own(ReplicaId(0), Change::Rewrite(rewrites), ticket);
+    state.push_internal(ReplicaId(0), Change::Rewrite(rewrites), ticket);
 }
 
-fn is_worth_it(state: &State, oldest: u64, options: &LogOptions) -> bool {
+fn should_copy(state: &LogState, oldest: u64, options: &LogOptions) -> bool {
     let log_bytes = state.bytes_on_disk();
     let nearly_free = state.index.live.bytes_in(oldest) <= options.rewrite_small_bytes;
     let too_long = log_bytes > options.log_bytes_target
@@ -113,14 +113,14 @@ fn is_worth_it(state: &State, oldest: u64, options: &LogOptions) -> bool {
 /// Returns whether copying pays off on a full disk, where no writes earn credit. Copies must leave
 /// most of the last segment free and reclaim much more than they use. They all go to the last
 /// segment, so none is copied twice.
-fn gives_room(state: &State, oldest: u64) -> bool {
+fn frees_space(state: &LogState, oldest: u64) -> bool {
     let live = state.index.live.bytes_in(oldest).saturating_mul(LIVE_SHARE);
-    live <= state.room_in_last() && live <= state.segments[&oldest].segment.capacity
+    live <= state.space_in_last() && live <= state.segments[&oldest].segment.capacity
 }
 
 /// Collects a segment's live records up to `bytes_max`, but at least one.
-fn collect(state: &State, segment: u64, bytes_max: u64) -> Vec<Rewrite> {
-    let mut picked = Picked { rewrites: Vec::new(), segment, bytes: 0, bytes_max };
+fn collect(state: &LogState, segment: u64, bytes_max: u64) -> Vec<Rewrite> {
+    let mut picked = CopySet { rewrites: Vec::new(), segment, bytes: 0, bytes_max };
     for (&id, stored) in &state.index.destroyed {
         picked.stored(id, Kind::Destroy, 0, stored, |()| Bytes::new());
     }
@@ -130,15 +130,15 @@ fn collect(state: &State, segment: u64, bytes_max: u64) -> Vec<Rewrite> {
     picked.rewrites
 }
 
-struct Picked {
+struct CopySet {
     rewrites: Vec<Rewrite>,
     segment: u64,
     bytes: u64,
     bytes_max: u64,
 }
 
-impl Picked {
-    fn replica(&mut self, id: ReplicaId, replica: &Replica) {
+impl CopySet {
+    fn replica(&mut self, id: ReplicaId, replica: &ReplicaLog) {
         self.stored(id, Kind::Create, replica.created.value, &replica.created, |_| Bytes::new());
         if let Some(vote) = &replica.vote {
             self.stored(id, Kind::Vote, 0, vote, Bytes::clone);
@@ -161,7 +161,7 @@ impl Picked {
             if self.is_full() {
                 return;
             }
-            if let Some(place) = slot.place.filter(|place| place.segment == self.segment) {
+            if let Some(place) = slot.location.filter(|place| place.segment == self.segment) {
                 let (index, ticket) = (replica.first + at as u64, slot.ticket);
                 self.pick(id, Kind::Entry, index, ticket, place, entry_body(slot));
             }
@@ -176,7 +176,7 @@ impl Picked {
         stored: &Stored<T>,
         body: impl FnOnce(&T) -> Bytes,
     ) {
-        if let Some(place) = stored.place.filter(|place| place.segment == self.segment) {
+        if let Some(place) = stored.location.filter(|place| place.segment == self.segment) {
             self.pick(id, kind, index, stored.ticket, place, Some(body(&stored.value)));
         }
     }
@@ -187,7 +187,7 @@ impl Picked {
         kind: Kind,
         index: u64,
         ticket: u64,
-        from: Place,
+        from: Location,
         body: Option<Bytes>,
     ) {
         if !self.is_full() {

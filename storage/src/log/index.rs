@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use super::cache::{Cache, Held, Key, Payloads};
-use super::record::{HEADER_LEN, Header, Kind, LogEntry, ReplicaId, u64_at};
+use super::cache::{CacheKey, EntryCache, PayloadState, Payloads};
+use super::record::{HEADER_LEN, Kind, LogEntry, RecordHeader, ReplicaId, u64_at};
 use crate::error::Error;
 
 /// Loss of acknowledged data in one replica. The replica must not vote, acknowledge or serve; it is
@@ -64,7 +64,7 @@ pub(crate) type Ticket = u64;
 
 /// Location of a record on disk.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) struct Place {
+pub(crate) struct Location {
     pub(crate) segment: u64,
     /// Offset of the record header.
     pub(crate) offset: u64,
@@ -72,9 +72,9 @@ pub(crate) struct Place {
     pub(crate) body_crc: u32,
 }
 
-impl Place {
-    pub(crate) fn new(segment: u64, offset: u64, header: &Header) -> Place {
-        Place { segment, offset, body_len: header.body_len, body_crc: header.body_crc }
+impl Location {
+    pub(crate) fn new(segment: u64, offset: u64, header: &RecordHeader) -> Location {
+        Location { segment, offset, body_len: header.body_len, body_crc: header.body_crc }
     }
 
     pub(crate) fn body_offset(&self) -> u64 {
@@ -95,13 +95,13 @@ pub(crate) struct Slot {
     /// again.
     pub(crate) ticket: Ticket,
     /// None until it is written.
-    pub(crate) place: Option<Place>,
+    pub(crate) location: Option<Location>,
     /// None once evicted, which happens only after the entry is written.
     pub(crate) payload: Option<Bytes>,
 }
 
 /// Memory per entry besides its payload: its slot and its key in the eviction queue.
-pub(crate) const SLOT_BYTES: u64 = (size_of::<Slot>() + size_of::<Key>()) as u64;
+pub(crate) const SLOT_BYTES: u64 = (size_of::<Slot>() + size_of::<CacheKey>()) as u64;
 /// Slot capacity that a short log keeps allocated.
 const SLOTS_KEPT: usize = 1024;
 
@@ -111,33 +111,34 @@ pub(crate) struct Stored<T> {
     pub(crate) value: T,
     pub(crate) ticket: Ticket,
     /// None until it is written.
-    pub(crate) place: Option<Place>,
+    pub(crate) location: Option<Location>,
 }
 
 impl<T> Stored<T> {
     pub(crate) fn queued(value: T, ticket: Ticket) -> Stored<T> {
-        Stored { value, ticket, place: None }
+        Stored { value, ticket, location: None }
     }
 }
 
 /// Bytes of live records per segment. Invariant: the sum over all live records, and no segment with
 /// 0.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct Live(BTreeMap<u64, u64>);
+pub(crate) struct LiveBytes(BTreeMap<u64, u64>);
 
-impl Live {
-    pub(crate) fn add(&mut self, place: Place) {
-        *self.0.entry(place.segment).or_default() += place.record_len();
+impl LiveBytes {
+    pub(crate) fn add(&mut self, location: Location) {
+        *self.0.entry(location.segment).or_default() += location.record_len();
     }
 
-    pub(crate) fn remove(&mut self, place: Option<Place>) {
-        let Some(place) = place else { return };
-        let bytes = self.0.get_mut(&place.segment).expect("the record was counted in its segment");
+    pub(crate) fn remove(&mut self, location: Option<Location>) {
+        let Some(location) = location else { return };
+        let bytes =
+            self.0.get_mut(&location.segment).expect("the record was counted in its segment");
         *bytes = bytes
-            .checked_sub(place.record_len())
+            .checked_sub(location.record_len())
             .expect("a segment's live bytes include this record");
         if *bytes == 0 {
-            self.0.remove(&place.segment);
+            self.0.remove(&location.segment);
         }
     }
 
@@ -159,7 +160,7 @@ impl Live {
 /// Invariants: entries are consecutive from `first`; with a purge position and entries, `first` is
 /// the one after it; a replica with `damage` has no entries.
 #[derive(Debug)]
-pub(crate) struct Replica {
+pub(crate) struct ReplicaLog {
     /// Number of the batch that created the replica; 0 until that batch is written.
     pub(crate) created: Stored<u64>,
     pub(crate) vote: Option<Stored<Bytes>>,
@@ -171,12 +172,12 @@ pub(crate) struct Replica {
     pub(crate) entries: VecDeque<Slot>,
     pub(crate) payload_bytes: u64,
     /// Live entries only, by segment.
-    pub(crate) entries_live: Live,
+    pub(crate) entries_live: LiveBytes,
 }
 
-impl Replica {
-    pub(crate) fn new(created: Stored<u64>) -> Replica {
-        Replica {
+impl ReplicaLog {
+    pub(crate) fn new(created: Stored<u64>) -> ReplicaLog {
+        ReplicaLog {
             created,
             vote: None,
             committed: None,
@@ -185,7 +186,7 @@ impl Replica {
             first: 0,
             entries: VecDeque::new(),
             payload_bytes: 0,
-            entries_live: Live::default(),
+            entries_live: LiveBytes::default(),
         }
     }
 
@@ -214,13 +215,13 @@ impl Replica {
     }
 
     /// Returns the locations of all records other than entries.
-    fn places(&self) -> impl Iterator<Item = Place> + '_ {
+    fn locations(&self) -> impl Iterator<Item = Location> + '_ {
         let stored = [
-            self.created.place,
-            self.vote.as_ref().and_then(|stored| stored.place),
-            self.committed.as_ref().and_then(|stored| stored.place),
-            self.purged.as_ref().and_then(|stored| stored.place),
-            self.damage.as_ref().and_then(|stored| stored.place),
+            self.created.location,
+            self.vote.as_ref().and_then(|stored| stored.location),
+            self.committed.as_ref().and_then(|stored| stored.location),
+            self.purged.as_ref().and_then(|stored| stored.location),
+            self.damage.as_ref().and_then(|stored| stored.location),
         ];
         stored.into_iter().flatten()
     }
@@ -228,11 +229,11 @@ impl Replica {
 
 /// The log's in-memory index.
 pub(crate) struct Index {
-    pub(crate) replicas: BTreeMap<ReplicaId, Replica>,
+    pub(crate) replicas: BTreeMap<ReplicaId, ReplicaLog>,
     /// Tombstones of destroyed replicas.
     pub(crate) destroyed: BTreeMap<ReplicaId, Stored<()>>,
-    pub(crate) live: Live,
-    pub(crate) cache: Cache,
+    pub(crate) live: LiveBytes,
+    pub(crate) cache: EntryCache,
 }
 
 impl Index {
@@ -240,49 +241,49 @@ impl Index {
         Index {
             replicas: BTreeMap::new(),
             destroyed: BTreeMap::new(),
-            live: Live::default(),
-            cache: Cache::new(cache_bytes),
+            live: LiveBytes::default(),
+            cache: EntryCache::new(cache_bytes),
         }
     }
 
-    fn known(&mut self, id: ReplicaId) -> &mut Replica {
+    fn replica_mut(&mut self, id: ReplicaId) -> &mut ReplicaLog {
         self.replicas.get_mut(&id).expect("the caller has checked that the replica is known")
     }
 
     pub(crate) fn create(&mut self, id: ReplicaId, ticket: Ticket) {
-        let before = self.replicas.insert(id, Replica::new(Stored::queued(0, ticket)));
+        let before = self.replicas.insert(id, ReplicaLog::new(Stored::queued(0, ticket)));
         assert!(before.is_none(), "a replica is created once");
     }
 
     /// Adds a replica recovered from disk.
-    pub(crate) fn adopt(&mut self, id: ReplicaId, replica: Replica) {
-        for place in replica.places() {
-            self.live.add(place);
+    pub(crate) fn adopt(&mut self, id: ReplicaId, replica: ReplicaLog) {
+        for location in replica.locations() {
+            self.live.add(location);
         }
         for slot in &replica.entries {
             // Replay has already filled the replica's own `entries_live`.
-            self.live.add(slot.place.expect("a recovered entry has a location"));
+            self.live.add(slot.location.expect("a recovered entry has a location"));
         }
         self.replicas.insert(id, replica);
     }
 
-    pub(crate) fn adopt_destroyed(&mut self, id: ReplicaId, place: Place) {
-        self.live.add(place);
-        self.destroyed.insert(id, Stored { value: (), ticket: 0, place: Some(place) });
+    pub(crate) fn adopt_destroyed(&mut self, id: ReplicaId, location: Location) {
+        self.live.add(location);
+        self.destroyed.insert(id, Stored { value: (), ticket: 0, location: Some(location) });
     }
 
     pub(crate) fn destroy(&mut self, id: ReplicaId, ticket: Ticket) {
         self.truncate(id, 0);
         let replica = self.replicas.remove(&id).expect("the caller has checked that it is known");
-        for place in replica.places() {
-            self.live.remove(Some(place));
+        for location in replica.locations() {
+            self.live.remove(Some(location));
         }
         self.destroyed.insert(id, Stored::queued((), ticket));
     }
 
     pub(crate) fn forget(&mut self, id: ReplicaId) {
         if let Some(stored) = self.destroyed.remove(&id) {
-            self.live.remove(stored.place);
+            self.live.remove(stored.location);
         }
     }
 
@@ -299,7 +300,7 @@ impl Index {
                 id: entry.id,
                 payload_len: entry.payload.len() as u32,
                 ticket,
-                place: None,
+                location: None,
                 payload: Some(entry.payload.clone()),
             });
             self.cache.added((id, entry.index, ticket), entry.payload.len() as u64);
@@ -313,22 +314,23 @@ impl Index {
             .get(&id)
             .is_some_and(|replica| !replica.entries.is_empty() && replica.end() > from)
         {
-            let slot = self.known(id).entries.pop_back();
-            self.dropped(id, slot);
+            let slot = self.replica_mut(id).entries.pop_back();
+            self.release_slot(id, slot);
         }
     }
 
     pub(crate) fn purge(&mut self, id: ReplicaId, upto: (u64, [u8; 16]), ticket: Ticket) {
-        let old = self.known(id).purged.replace(Stored::queued(upto, ticket));
-        self.live.remove(old.and_then(|old| old.place));
-        while self.known(id).entries.front().is_some() && self.known(id).first <= upto.0 {
-            let replica = self.known(id);
+        let old = self.replica_mut(id).purged.replace(Stored::queued(upto, ticket));
+        self.live.remove(old.and_then(|old| old.location));
+        while self.replica_mut(id).entries.front().is_some() && self.replica_mut(id).first <= upto.0
+        {
+            let replica = self.replica_mut(id);
             let slot = replica.entries.pop_front();
             replica.first += 1;
-            self.dropped(id, slot);
+            self.release_slot(id, slot);
         }
         // Release memory after a long log has shrunk.
-        let entries = &mut self.known(id).entries;
+        let entries = &mut self.replica_mut(id).entries;
         if entries.capacity() > 4 * entries.len().max(SLOTS_KEPT) {
             entries.shrink_to(2 * entries.len().max(SLOTS_KEPT));
         }
@@ -339,55 +341,58 @@ impl Index {
         self.replicas.values().map(|replica| replica.entries.len() as u64 * SLOT_BYTES).sum()
     }
 
-    fn dropped(&mut self, id: ReplicaId, slot: Option<Slot>) {
+    fn release_slot(&mut self, id: ReplicaId, slot: Option<Slot>) {
         let slot = slot.expect("the caller has checked that an entry exists");
-        self.live.remove(slot.place);
+        self.live.remove(slot.location);
         if slot.payload.is_some() {
             self.cache.removed(u64::from(slot.payload_len));
         }
-        let replica = self.known(id);
-        replica.entries_live.remove(slot.place);
+        let replica = self.replica_mut(id);
+        replica.entries_live.remove(slot.location);
         replica.payload_bytes -= u64::from(slot.payload_len);
     }
 
     pub(crate) fn set_vote(&mut self, id: ReplicaId, vote: Bytes, ticket: Ticket) {
-        let old = self.known(id).vote.replace(Stored::queued(vote, ticket));
-        self.live.remove(old.and_then(|old| old.place));
+        let old = self.replica_mut(id).vote.replace(Stored::queued(vote, ticket));
+        self.live.remove(old.and_then(|old| old.location));
     }
 
     pub(crate) fn set_committed(&mut self, id: ReplicaId, committed: Bytes, ticket: Ticket) {
-        let stored = &mut self.known(id).committed;
+        let stored = &mut self.replica_mut(id).committed;
         // The previous record stays live until this one is written, which may take long because no
         // caller waits for it.
-        let place = stored.as_ref().and_then(|stored| stored.place);
-        *stored = Some(Stored { value: committed, ticket, place });
+        let location = stored.as_ref().and_then(|stored| stored.location);
+        *stored = Some(Stored { value: committed, ticket, location });
     }
 
     /// Marks a replica as damaged and drops everything but its id and the reason.
     pub(crate) fn set_damage(&mut self, damage: Damage, ticket: Ticket) {
         let id = damage.replica;
         self.truncate(id, 0);
-        let replica = self.known(id);
+        let replica = self.replica_mut(id);
         let old = [
-            replica.vote.take().and_then(|stored| stored.place),
-            replica.committed.take().and_then(|stored| stored.place),
-            replica.purged.take().and_then(|stored| stored.place),
-            replica.damage.replace(Stored::queued(damage, ticket)).and_then(|stored| stored.place),
+            replica.vote.take().and_then(|stored| stored.location),
+            replica.committed.take().and_then(|stored| stored.location),
+            replica.purged.take().and_then(|stored| stored.location),
+            replica
+                .damage
+                .replace(Stored::queued(damage, ticket))
+                .and_then(|stored| stored.location),
         ];
-        for place in old {
-            self.live.remove(place);
+        for location in old {
+            self.live.remove(location);
         }
     }
 
     /// Stores the location of a written record and marks the record it replaces as dead. A record
     /// that a newer ticket has already superseded is dead immediately.
-    pub(crate) fn placed(&mut self, written: &Written, batch: u64) {
-        let Written { replica: id, kind, index, ticket, place } = *written;
+    pub(crate) fn set_location(&mut self, written: &WrittenRecord, batch: u64) {
+        let WrittenRecord { replica: id, kind, index, ticket, location } = *written;
         if kind == Kind::Destroy {
             let stored = self.destroyed.get_mut(&id).filter(|stored| stored.ticket == ticket);
             if let Some(stored) = stored {
-                self.live.remove(stored.place.replace(place));
-                self.live.add(place);
+                self.live.remove(stored.location.replace(location));
+                self.live.add(location);
             }
             return;
         }
@@ -395,20 +400,22 @@ impl Index {
             return;
         };
         let spot = match kind {
-            Kind::Entry => replica.slot_mut(index).map(|slot| (slot.ticket, &mut slot.place)),
-            Kind::Vote => replica.vote.as_mut().map(|stored| (stored.ticket, &mut stored.place)),
+            Kind::Entry => replica.slot_mut(index).map(|slot| (slot.ticket, &mut slot.location)),
+            Kind::Vote => replica.vote.as_mut().map(|stored| (stored.ticket, &mut stored.location)),
             Kind::Committed => {
-                replica.committed.as_mut().map(|stored| (stored.ticket, &mut stored.place))
+                replica.committed.as_mut().map(|stored| (stored.ticket, &mut stored.location))
             }
-            Kind::Purge => replica.purged.as_mut().map(|stored| (stored.ticket, &mut stored.place)),
+            Kind::Purge => {
+                replica.purged.as_mut().map(|stored| (stored.ticket, &mut stored.location))
+            }
             Kind::Damaged => {
-                replica.damage.as_mut().map(|stored| (stored.ticket, &mut stored.place))
+                replica.damage.as_mut().map(|stored| (stored.ticket, &mut stored.location))
             }
             Kind::Create => {
                 if replica.created.value == 0 {
                     replica.created.value = batch;
                 }
-                Some((replica.created.ticket, &mut replica.created.place))
+                Some((replica.created.ticket, &mut replica.created.location))
             }
             Kind::Batch | Kind::Truncate | Kind::Destroy | Kind::Forget => None,
         };
@@ -416,12 +423,12 @@ impl Index {
         if newest != ticket {
             return;
         }
-        let old = spot.replace(place);
+        let old = spot.replace(location);
         self.live.remove(old);
-        self.live.add(place);
+        self.live.add(location);
         if kind == Kind::Entry {
             replica.entries_live.remove(old);
-            replica.entries_live.add(place);
+            replica.entries_live.add(location);
         }
     }
 
@@ -431,17 +438,17 @@ impl Index {
     }
 }
 
-impl Payloads for BTreeMap<ReplicaId, Replica> {
-    fn held(&self, (id, index, ticket): Key) -> Held {
+impl Payloads for BTreeMap<ReplicaId, ReplicaLog> {
+    fn state(&self, (id, index, ticket): CacheKey) -> PayloadState {
         let slot = self.get(&id).and_then(|replica| replica.slot(index));
         match slot.filter(|slot| slot.ticket == ticket && slot.payload.is_some()) {
-            None => Held::Gone,
-            Some(slot) if slot.place.is_none() => Held::Pinned,
-            Some(slot) => Held::Cached(u64::from(slot.payload_len)),
+            None => PayloadState::Gone,
+            Some(slot) if slot.location.is_none() => PayloadState::Pinned,
+            Some(slot) => PayloadState::Cached(u64::from(slot.payload_len)),
         }
     }
 
-    fn release(&mut self, (id, index, ticket): Key) {
+    fn release(&mut self, (id, index, ticket): CacheKey) {
         let slot = self.get_mut(&id).and_then(|replica| replica.slot_mut(index));
         if let Some(slot) = slot.filter(|slot| slot.ticket == ticket) {
             slot.payload = None;
@@ -451,10 +458,10 @@ impl Payloads for BTreeMap<ReplicaId, Replica> {
 
 /// A written record and the index item that it belongs to.
 #[derive(Copy, Clone, Debug)]
-pub(crate) struct Written {
+pub(crate) struct WrittenRecord {
     pub(crate) replica: ReplicaId,
     pub(crate) kind: Kind,
     pub(crate) index: u64,
     pub(crate) ticket: Ticket,
-    pub(crate) place: Place,
+    pub(crate) location: Location,
 }

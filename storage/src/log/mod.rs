@@ -5,7 +5,7 @@
 //! returns. Its `done` callback runs once it is durable. The durable state is always a prefix of
 //! the queue, across all replicas.
 //!
-//! Backpressure: appenders wait for [`Log::has_room`], that is, until at most
+//! Backpressure: appenders wait for [`Log::has_queue_space`], that is, until at most
 //! `LogOptions::queue_bytes` are queued. Raft treats a rejected append as a broken log, so
 //! rejection (`Overloaded`, or `Full` on a full disk) is the last resort. `append` is rejected at
 //! 16 times that limit, because many callers can pass the check at once. Other operations are small
@@ -37,8 +37,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use self::index::{Place, Replica, SLOT_BYTES, Ticket};
-use self::queue::{Change, Op, Shared, State};
+use self::index::{Location, ReplicaLog, SLOT_BYTES, Ticket};
+use self::queue::{Change, LogOp, LogShared, LogState};
 use self::segment::Segment;
 use self::spare::Spare;
 use crate::error::Error;
@@ -60,7 +60,7 @@ const BATCH_BYTES_MAX: u64 = 1 << 30;
 /// A node's log. Cheap to clone; the writer exits when the last clone is dropped.
 #[derive(Clone)]
 pub struct Log {
-    shared: Arc<Shared>,
+    shared: Arc<LogShared>,
     wake: Wake,
 }
 
@@ -83,7 +83,7 @@ pub struct ReplicaLogState {
 
 /// Log space that one replica keeps from being freed.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub struct Pin {
+pub struct SegmentPin {
     /// The replica.
     pub replica: ReplicaId,
     /// The oldest segment with entries of the replica.
@@ -115,22 +115,22 @@ pub struct LogStats {
     /// the log.
     pub full: bool,
     /// The last segment is full too, so the queue is blocked. False while the disk hangs.
-    pub waits_for_room: bool,
+    pub waits_for_space: bool,
     /// Replicas with entries on disk, in the order of their ids.
-    pub pins: Vec<Pin>,
+    pub pins: Vec<SegmentPin>,
 }
 
 /// Selector of the queue limit for an operation.
-enum Urgency {
+enum OpClass {
     Append,
     /// Small, rare, and needed for recovery.
     Control,
 }
 
 /// An entry to read: cached, or only on disk.
-enum Piece {
-    Held(LogEntry),
-    OnDisk(u64, Segment, Place),
+enum EntrySource {
+    Cached(LogEntry),
+    OnDisk(u64, Segment, Location),
 }
 
 impl Log {
@@ -159,13 +159,13 @@ impl Log {
 
     /// Releases the spare segment so that the node can start on a completely full disk. Returns
     /// whether it did. Call it before opening the log, and only as the owner of the data directory.
-    pub fn yield_to_start(fs: &dyn Fs, dir: &Path) -> bool {
-        Spare::yield_to_start(fs, dir).unwrap_or(false)
+    pub fn release_spare(fs: &dyn Fs, dir: &Path) -> bool {
+        Spare::release_for_startup(fs, dir).unwrap_or(false)
     }
 
     /// Creates a replica. Fails with `Invalid` if it exists or existed: ids are never reused.
     pub fn create(&self, replica: ReplicaId, done: Done) {
-        self.submit(replica, OP_BYTES, done, Urgency::Control, |state, ticket| {
+        self.submit(replica, OP_BYTES, done, OpClass::Control, |state, ticket| {
             if state.index.destroyed.contains_key(&replica) {
                 return Err(Error::invalid(format!("replica {replica} was destroyed")));
             }
@@ -180,7 +180,7 @@ impl Log {
     /// Permanently removes a replica, even a recovering one. A tombstone stays until
     /// [`Log::forget`], so that a late message cannot revive it.
     pub fn destroy(&self, replica: ReplicaId, done: Done) {
-        self.submit(replica, OP_BYTES, done, Urgency::Control, |state, ticket| {
+        self.submit(replica, OP_BYTES, done, OpClass::Control, |state, ticket| {
             if !state.index.replicas.contains_key(&replica) {
                 return Err(Error::UnknownReplica(replica));
             }
@@ -204,7 +204,7 @@ impl Log {
     /// Removes a replica's tombstone. Call it only when nothing in the cluster can refer to the
     /// replica any more.
     pub fn forget(&self, replica: ReplicaId, done: Done) {
-        self.submit(replica, OP_BYTES, done, Urgency::Control, |state, _| {
+        self.submit(replica, OP_BYTES, done, OpClass::Control, |state, _| {
             if !state.index.destroyed.contains_key(&replica) {
                 return Err(Error::invalid(format!("replica {replica} was not destroyed")));
             }
@@ -222,7 +222,7 @@ impl Log {
         let entry_bytes = |entry: &LogEntry| entry.payload.len() as u64 + OP_BYTES;
         let bytes = OP_BYTES + entries.iter().map(entry_bytes).sum::<u64>();
         let options = &self.shared.options;
-        self.submit(replica, bytes, done, Urgency::Append, |state, ticket| {
+        self.submit(replica, bytes, done, OpClass::Append, |state, ticket| {
             if let Some(large) =
                 entries.iter().find(|entry| entry.payload.len() as u64 > options.entry_bytes)
             {
@@ -237,7 +237,7 @@ impl Log {
                     "an append of {bytes} bytes exceeds the queue limit of {max} bytes"
                 )));
             }
-            follows(state.known(replica)?, replica, &entries)?;
+            check_contiguous(state.replica(replica)?, replica, &entries)?;
             state.index.append(replica, &entries, ticket);
             Ok(if entries.is_empty() { Change::Barrier } else { Change::Append(entries) })
         });
@@ -245,7 +245,7 @@ impl Log {
 
     /// Returns whether at most `LogOptions::queue_bytes` are queued, so that an append may proceed.
     /// Also true once the log has stopped, so that waiters get the error.
-    pub fn has_room(&self) -> bool {
+    pub fn has_queue_space(&self) -> bool {
         let state = self.shared.state.lock();
         state.queue_bytes <= self.shared.options.queue_bytes || state.check_open().is_err()
     }
@@ -253,30 +253,30 @@ impl Log {
     /// Returns whether callers should append entries. On a full disk it is false once half of the
     /// last segment is used: the rest is for purges, which free the log, votes, and entries in
     /// flight. Advisory only. Also true once the log has stopped.
-    pub fn takes_entries(&self) -> bool {
+    pub fn accepts_entries(&self) -> bool {
         let state = self.shared.state.lock();
         // A short segment on a full disk holds overflow. If it admitted entries, they could overflow
         // it again, segment after segment, and use up the space that a restart needs.
         let capacity = state.segments.last_key_value().map_or(0, |(_, last)| last.segment.capacity);
         let is_overflow = state.full && capacity < self.shared.options.segment_bytes;
-        state.takes_entries(2) && !is_overflow || state.check_open().is_err()
+        state.accepts_entries(2) && !is_overflow || state.check_open().is_err()
     }
 
     /// Returns whether to append a new leader's first entries, which reads depend on. On a full
     /// disk they may use another quarter of the last segment. False if `bytes` do not fit there: a
     /// new segment would use space that a restart needs, or block the log for all replicas.
-    pub fn takes_first_entries(&self, bytes: u64) -> bool {
+    pub fn accepts_first_entries(&self, bytes: u64) -> bool {
         let state = self.shared.state.lock();
-        let fits = !state.full || state.pending_bytes() + bytes <= state.room_in_last();
-        state.takes_entries(3) && fits || state.check_open().is_err()
+        let fits = !state.full || state.pending_bytes() + bytes <= state.space_in_last();
+        state.accepts_entries(3) && fits || state.check_open().is_err()
     }
 
     /// Replaces the replica's vote.
     pub fn save_vote(&self, replica: ReplicaId, vote: Bytes, done: Done) {
         let bytes = OP_BYTES + vote.len() as u64;
         let max = self.shared.options.entry_bytes;
-        self.submit(replica, bytes, done, Urgency::Control, |state, ticket| {
-            state.known(replica)?;
+        self.submit(replica, bytes, done, OpClass::Control, |state, ticket| {
+            state.replica(replica)?;
             if vote.len() as u64 > max {
                 return Err(Error::invalid(format!("the vote exceeds {max} bytes")));
             }
@@ -287,8 +287,8 @@ impl Log {
 
     /// Removes all entries after `last_kept`; None removes all entries. The purge position stays.
     pub fn truncate_after(&self, replica: ReplicaId, last_kept: Option<u64>, done: Done) {
-        self.submit(replica, OP_BYTES, done, Urgency::Control, |state, _| {
-            let known = state.known(replica)?;
+        self.submit(replica, OP_BYTES, done, OpClass::Control, |state, _| {
+            let known = state.replica(replica)?;
             let from = last_kept.map_or(0, |last| last.saturating_add(1));
             if known.entries.is_empty() || known.end() <= from {
                 return Ok(Change::Barrier);
@@ -302,8 +302,8 @@ impl Log {
     /// past the last entry; the next append then follows it. Has no effect at or before an earlier
     /// purge. Disk space is reclaimed later.
     pub fn purge(&self, replica: ReplicaId, upto_index: u64, upto_id: [u8; 16], done: Done) {
-        self.submit(replica, OP_BYTES, done, Urgency::Control, |state, ticket| {
-            let known = state.known(replica)?;
+        self.submit(replica, OP_BYTES, done, OpClass::Control, |state, ticket| {
+            let known = state.replica(replica)?;
             if known.purged().is_some_and(|(purged, _)| upto_index <= purged) {
                 return Ok(Change::Barrier);
             }
@@ -323,7 +323,7 @@ impl Log {
     pub fn save_committed(&self, replica: ReplicaId, committed: Bytes) {
         let mut state = self.shared.state.lock();
         let fits = committed.len() as u64 <= self.shared.options.entry_bytes;
-        if state.check_open().is_ok() && state.known(replica).is_ok() && fits {
+        if state.check_open().is_ok() && state.replica(replica).is_ok() && fits {
             let ticket = state.next_ticket();
             state.index.set_committed(replica, committed, ticket);
             state.committed_dirty.insert(replica);
@@ -334,7 +334,7 @@ impl Log {
     pub fn state(&self, replica: ReplicaId) -> Result<ReplicaLogState, Error> {
         let state = self.shared.state.lock();
         state.check_open()?;
-        let known = state.known(replica)?;
+        let known = state.replica(replica)?;
         let first_index = match (known.entries.is_empty(), known.purged()) {
             (false, _) => known.first,
             (true, Some((purged, _))) => purged + 1,
@@ -360,65 +360,67 @@ impl Log {
         range: Range<u64>,
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, Error> {
-        let pieces = self.pieces(replica, range, bytes_max)?;
-        pieces.into_iter().map(|piece| self.fetch(replica, piece)).collect()
+        let sources = self.sources(replica, range, bytes_max)?;
+        sources.into_iter().map(|source| self.fetch(replica, source)).collect()
     }
 
     /// Reads like [`Log::read`], but returns `None` on a cache miss. For callers that must not
     /// block.
-    pub fn read_held(
+    pub fn read_cached(
         &self,
         replica: ReplicaId,
         range: Range<u64>,
         bytes_max: usize,
     ) -> Result<Option<Vec<LogEntry>>, Error> {
-        let held = |piece| match piece {
-            Piece::Held(entry) => Some(entry),
-            Piece::OnDisk(..) => None,
+        let held = |source| match source {
+            EntrySource::Cached(entry) => Some(entry),
+            EntrySource::OnDisk(..) => None,
         };
-        Ok(self.pieces(replica, range, bytes_max)?.into_iter().map(held).collect())
+        Ok(self.sources(replica, range, bytes_max)?.into_iter().map(held).collect())
     }
 
-    fn pieces(
+    fn sources(
         &self,
         replica: ReplicaId,
         range: Range<u64>,
         bytes_max: usize,
-    ) -> Result<Vec<Piece>, Error> {
-        let mut pieces = Vec::new();
+    ) -> Result<Vec<EntrySource>, Error> {
+        let mut sources = Vec::new();
         {
             let state = self.shared.state.lock();
             state.check_open()?;
-            let known = state.known(replica)?;
+            let known = state.replica(replica)?;
             let mut bytes = 0;
             for index in range.start.max(known.first)..range.end.min(known.end()) {
                 let slot = known.slot(index).expect("the range is clipped to existing entries");
                 bytes += slot.payload_len as usize;
-                if bytes > bytes_max && !pieces.is_empty() {
+                if bytes > bytes_max && !sources.is_empty() {
                     break;
                 }
-                pieces.push(match (&slot.payload, slot.place) {
-                    (Some(payload), _) => {
-                        Piece::Held(LogEntry { index, id: slot.id, payload: payload.clone() })
-                    }
-                    (None, place) => {
-                        let place = place.expect("an unwritten entry is cached");
-                        let filled = state.segments.get(&place.segment);
+                sources.push(match (&slot.payload, slot.location) {
+                    (Some(payload), _) => EntrySource::Cached(LogEntry {
+                        index,
+                        id: slot.id,
+                        payload: payload.clone(),
+                    }),
+                    (None, location) => {
+                        let location = location.expect("an unwritten entry is cached");
+                        let filled = state.segments.get(&location.segment);
                         let filled = filled.expect("a segment with live records is kept");
-                        Piece::OnDisk(index, filled.segment.clone(), place)
+                        EntrySource::OnDisk(index, filled.segment.clone(), location)
                     }
                 });
             }
         }
-        Ok(pieces)
+        Ok(sources)
     }
 
-    fn fetch(&self, replica: ReplicaId, piece: Piece) -> Result<LogEntry, Error> {
-        let (index, segment, place) = match piece {
-            Piece::Held(entry) => return Ok(entry),
-            Piece::OnDisk(index, segment, place) => (index, segment, place),
+    fn fetch(&self, replica: ReplicaId, source: EntrySource) -> Result<LogEntry, Error> {
+        let (index, segment, location) = match source {
+            EntrySource::Cached(entry) => return Ok(entry),
+            EntrySource::OnDisk(index, segment, location) => (index, segment, location),
         };
-        let body = segment.read_body(place.body_offset(), place.body_len, place.body_crc);
+        let body = segment.read_body(location.body_offset(), location.body_len, location.body_crc);
         if let Err(error @ Error::Corruption { .. }) = &body {
             writer::mark_damaged(&mut self.shared.state.lock(), replica, error);
             self.wake.wake();
@@ -432,7 +434,7 @@ impl Log {
     pub fn id_at(&self, replica: ReplicaId, index: u64) -> Result<Option<[u8; 16]>, Error> {
         let state = self.shared.state.lock();
         state.check_open()?;
-        let known = state.known(replica)?;
+        let known = state.replica(replica)?;
         let purged = known.purged().filter(|(purged, _)| *purged == index);
         Ok(known.slot(index).map(|slot| slot.id).or(purged.map(|(_, id)| id)))
     }
@@ -450,7 +452,7 @@ impl Log {
             queue_bytes: state.queue_bytes,
             last_sync: state.last_sync,
             full: state.full,
-            waits_for_room: state.lacks_room(),
+            waits_for_space: state.lacks_space(),
             pins: state.pins().collect(),
         }
     }
@@ -464,8 +466,8 @@ impl Log {
 
     /// Returns the replicas that retain segments, in the order to flush and purge them: oldest
     /// segment first, then most live bytes.
-    pub fn pinners(&self) -> Vec<Pin> {
-        let mut pins: Vec<Pin> = self.shared.state.lock().pins().collect();
+    pub fn pins_by_age(&self) -> Vec<SegmentPin> {
+        let mut pins: Vec<SegmentPin> = self.shared.state.lock().pins().collect();
         pins.sort_by_key(|pin| {
             (pin.oldest_segment, std::cmp::Reverse(pin.live_bytes), pin.replica)
         });
@@ -475,11 +477,11 @@ impl Log {
     /// Writes and syncs an empty batch, which checks the disk and marks the previous batch as
     /// durable. Does not grow an idle log.
     pub fn probe(&self, done: Done) {
-        self.submit(ReplicaId(0), OP_BYTES, done, Urgency::Control, |_, _| Ok(Change::Probe));
+        self.submit(ReplicaId(0), OP_BYTES, done, OpClass::Control, |_, _| Ok(Change::Probe));
     }
 
     /// Retries operations that wait for disk space.
-    pub fn try_again(&self) {
+    pub fn retry(&self) {
         self.wake.wake();
     }
 
@@ -496,13 +498,13 @@ impl Log {
         replica: ReplicaId,
         bytes: u64,
         done: Done,
-        urgency: Urgency,
-        apply: impl FnOnce(&mut State, Ticket) -> Result<Change, Error>,
+        urgency: OpClass,
+        apply: impl FnOnce(&mut LogState, Ticket) -> Result<Change, Error>,
     ) {
         let queue_bytes = self.shared.options.queue_bytes;
         let bytes_max = match urgency {
-            Urgency::Append => (16 * queue_bytes).saturating_sub(bytes),
-            Urgency::Control => 24 * queue_bytes,
+            OpClass::Append => (16 * queue_bytes).saturating_sub(bytes),
+            OpClass::Control => 24 * queue_bytes,
         };
         let refused = {
             let mut state = self.shared.state.lock();
@@ -513,7 +515,7 @@ impl Log {
                     let ticket = state.next_ticket();
                     match apply(&mut state, ticket) {
                         Ok(change) => {
-                            state.push(Op { ticket, replica, change, bytes, done: Some(done) });
+                            state.push(LogOp { ticket, replica, change, bytes, done: Some(done) });
                             None
                         }
                         Err(error) => Some((done, error)),
@@ -528,7 +530,7 @@ impl Log {
     }
 }
 
-impl State {
+impl LogState {
     /// Fails if the log is stopped or more than `bytes_max` are queued.
     fn admit(&self, bytes_max: u64, dir: &Path) -> Result<(), Error> {
         self.check_open()?;
@@ -551,7 +553,7 @@ impl State {
     }
 
     /// Returns the replica unless it is unknown or recovering.
-    fn known(&self, replica: ReplicaId) -> Result<&Replica, Error> {
+    fn replica(&self, replica: ReplicaId) -> Result<&ReplicaLog, Error> {
         let known = self.index.replicas.get(&replica).ok_or(Error::UnknownReplica(replica))?;
         match &known.damage {
             Some(damage) => Err(damage.value.error()),
@@ -559,16 +561,20 @@ impl State {
         }
     }
 
-    fn pins(&self) -> impl Iterator<Item = Pin> + '_ {
+    fn pins(&self) -> impl Iterator<Item = SegmentPin> + '_ {
         self.index.replicas.iter().filter_map(|(&replica, known)| {
             let oldest_segment = known.entries_live.oldest()?;
-            Some(Pin { replica, oldest_segment, live_bytes: known.entries_live.total() })
+            Some(SegmentPin { replica, oldest_segment, live_bytes: known.entries_live.total() })
         })
     }
 }
 
 /// Checks that `entries` continue the replica's log without a gap.
-fn follows(known: &Replica, replica: ReplicaId, entries: &[LogEntry]) -> Result<(), Error> {
+fn check_contiguous(
+    known: &ReplicaLog,
+    replica: ReplicaId,
+    entries: &[LogEntry],
+) -> Result<(), Error> {
     let mut expected = match (known.entries.is_empty(), known.purged()) {
         (false, _) => Some(known.end()),
         (true, Some((purged, _))) => Some(purged + 1),

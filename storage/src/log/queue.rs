@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::index::{Index, Place, Ticket};
+use super::index::{Index, Location, Ticket};
 use super::record::{Kind, LogEntry, ReplicaId};
 use super::segment::Segment;
 use crate::error::Error;
@@ -18,7 +18,7 @@ use crate::fs::Fs;
 use crate::options::LogOptions;
 
 /// Duration after which a retry on a full disk counts as a hung disk.
-const TRY_MAX: Duration = Duration::from_secs(1);
+const RETRY_HANG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Completion callback. The writer calls it once, in queue order, with no lock held. A rejected
 /// call invokes it immediately.
@@ -49,13 +49,13 @@ pub(crate) struct Rewrite {
     pub(crate) kind: Kind,
     pub(crate) index: u64,
     pub(crate) ticket: Ticket,
-    pub(crate) from: Place,
+    pub(crate) from: Location,
     /// Record body; None until it is read from `from`.
     pub(crate) body: Option<Bytes>,
 }
 
 /// An operation queued for the writer.
-pub(crate) struct Op {
+pub(crate) struct LogOp {
     pub(crate) ticket: Ticket,
     pub(crate) replica: ReplicaId,
     pub(crate) change: Change,
@@ -64,7 +64,7 @@ pub(crate) struct Op {
     pub(crate) done: Option<Done>,
 }
 
-impl Op {
+impl LogOp {
     /// Returns an upper bound of the operation's size in a batch.
     fn batch_bytes(&self) -> u64 {
         match &self.change {
@@ -77,16 +77,16 @@ impl Op {
 }
 
 /// A segment and its used length.
-pub(crate) struct Filled {
+pub(crate) struct UsedSegment {
     pub(crate) segment: Segment,
     /// Offset of the next batch.
     pub(crate) used: u64,
 }
 
 /// Mutable log state. Its lock is never held during I/O or a `Done` callback.
-pub(crate) struct State {
+pub(crate) struct LogState {
     pub(crate) index: Index,
-    pub(crate) queue: VecDeque<Op>,
+    pub(crate) queue: VecDeque<LogOp>,
     pub(crate) queue_bytes: u64,
     /// Size of the batch in flight, which counts neither in `queue_bytes` nor as used space.
     pub(crate) in_flight_bytes: u64,
@@ -96,7 +96,7 @@ pub(crate) struct State {
     pub(crate) durable: Ticket,
     /// Replicas whose committed position is not written yet.
     pub(crate) committed_dirty: BTreeSet<ReplicaId>,
-    pub(crate) segments: BTreeMap<u64, Filled>,
+    pub(crate) segments: BTreeMap<u64, UsedSegment>,
     /// Oldest segment that the durable state needs; recorded in the next batch.
     pub(crate) log_start: u64,
     /// Log start as recorded on disk. Older segments may be removed.
@@ -111,9 +111,9 @@ pub(crate) struct State {
     /// see `Log`.
     pub(crate) full: bool,
     /// The last segment is full too, so the queue is blocked.
-    pub(crate) waits_for_room: bool,
+    pub(crate) waits_for_space: bool,
     /// Start of the writer's current retry on a full disk.
-    pub(crate) tries_since: Option<Instant>,
+    pub(crate) retry_since: Option<Instant>,
     pub(crate) closing: bool,
     /// Reason why the log has stopped.
     pub(crate) stopped: Option<String>,
@@ -121,28 +121,28 @@ pub(crate) struct State {
 }
 
 /// State shared by all log handles and the writer.
-pub(crate) struct Shared {
+pub(crate) struct LogShared {
     pub(crate) fs: Arc<dyn Fs>,
     pub(crate) dir: PathBuf,
     pub(crate) options: LogOptions,
-    pub(crate) state: Mutex<State>,
+    pub(crate) state: Mutex<LogState>,
     /// Newest durable batch. Outside the lock, because every message to another node carries it.
     pub(crate) durable_batch: AtomicU64,
 }
 
 /// Operations dequeued for one batch.
-pub(crate) struct Taken {
-    pub(crate) ops: Vec<Op>,
+pub(crate) struct PendingBatch {
+    pub(crate) ops: Vec<LogOp>,
     /// Piggybacked committed positions. Included only if the batch drains the queue: a position
     /// must never reach the disk before its entries.
     pub(crate) committed: Vec<(ReplicaId, Bytes, Ticket)>,
     pub(crate) log_start: u64,
-    pub(crate) announces: bool,
+    pub(crate) moves_start: bool,
 }
 
-impl State {
-    pub(crate) fn new(index: Index, segments: Vec<Filled>, log_start: u64) -> State {
-        State {
+impl LogState {
+    pub(crate) fn new(index: Index, segments: Vec<UsedSegment>, log_start: u64) -> LogState {
+        LogState {
             index,
             queue: VecDeque::new(),
             queue_bytes: 0,
@@ -158,8 +158,8 @@ impl State {
             rewriting: None,
             copy_credit: 0,
             full: false,
-            waits_for_room: false,
-            tries_since: None,
+            waits_for_space: false,
+            retry_since: None,
             closing: false,
             stopped: None,
             last_sync: Duration::ZERO,
@@ -171,20 +171,20 @@ impl State {
         self.ticket
     }
 
-    pub(crate) fn push(&mut self, op: Op) {
+    pub(crate) fn push(&mut self, op: LogOp) {
         self.queue_bytes += op.bytes;
         self.queue.push_back(op);
     }
 
     /// Queues an internal operation, which does not count against the queue limit.
-    pub(crate) fn push_own(&mut self, replica: ReplicaId, change: Change, ticket: Ticket) {
-        self.push(Op { ticket, replica, change, bytes: 0, done: None });
+    pub(crate) fn push_internal(&mut self, replica: ReplicaId, change: Change, ticket: Ticket) {
+        self.push(LogOp { ticket, replica, change, bytes: 0, done: None });
     }
 
     /// Dequeues as many operations as fit into one batch, but at least one.
-    pub(crate) fn take(&mut self, batch_bytes: u64) -> Option<Taken> {
+    pub(crate) fn take(&mut self, batch_bytes: u64) -> Option<PendingBatch> {
         let batch_bytes =
-            if self.full { batch_bytes.min(self.room_in_last()) } else { batch_bytes };
+            if self.full { batch_bytes.min(self.space_in_last()) } else { batch_bytes };
         let mut ops = Vec::new();
         let mut bytes = 0;
         while let Some(op) = self.queue.front() {
@@ -208,12 +208,12 @@ impl State {
                 }
             }
         }
-        let announces = self.log_start > self.log_start_durable;
-        Some(Taken { ops, committed, log_start: self.log_start, announces })
+        let moves_start = self.log_start > self.log_start_durable;
+        Some(PendingBatch { ops, committed, log_start: self.log_start, moves_start })
     }
 
     /// Undoes a `take` after the batch could not be written.
-    pub(crate) fn put_back(&mut self, taken: Taken) {
+    pub(crate) fn requeue(&mut self, taken: PendingBatch) {
         self.in_flight_bytes = 0;
         for op in taken.ops.into_iter().rev() {
             self.queue_bytes += op.bytes;
@@ -224,7 +224,7 @@ impl State {
 
     /// Returns the space left for operations in the last segment. An eighth is kept for batch
     /// headers and committed positions.
-    pub(crate) fn room_in_last(&self) -> u64 {
+    pub(crate) fn space_in_last(&self) -> u64 {
         let (_, last) = self.segments.last_key_value().expect("there is always an active segment");
         let left = last.segment.capacity.saturating_sub(last.used);
         left.saturating_sub(last.segment.capacity / 8)
@@ -233,18 +233,18 @@ impl State {
     /// Returns whether callers should append entries. On a full disk, only until `quarters`
     /// quarters of the last segment are used, and not while the queue is blocked. The rest is for
     /// purges, votes and entries in flight.
-    pub(crate) fn takes_entries(&self, quarters: u64) -> bool {
+    pub(crate) fn accepts_entries(&self, quarters: u64) -> bool {
         let (_, last) = self.segments.last_key_value().expect("there is always an active segment");
         let has_some_left =
             last.used + self.pending_bytes() <= last.segment.capacity / 4 * quarters;
-        !self.full || has_some_left && !self.waits_for_room
+        !self.full || has_some_left && !self.waits_for_space
     }
 
     /// Returns whether the queue is blocked for lack of space. A full disk fails immediately; a
     /// slow attempt means a hung disk and must be reported as one.
-    pub(crate) fn lacks_room(&self) -> bool {
-        let hangs = self.tries_since.is_some_and(|since| since.elapsed() >= TRY_MAX);
-        self.waits_for_room && !hangs
+    pub(crate) fn lacks_space(&self) -> bool {
+        let hangs = self.retry_since.is_some_and(|since| since.elapsed() >= RETRY_HANG_TIMEOUT);
+        self.waits_for_space && !hangs
     }
 
     /// Returns the bytes that are queued or in flight.

@@ -37,7 +37,7 @@ pub(crate) fn align(offset: u64) -> u64 {
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 #[repr(u8)]
 pub(crate) enum Kind {
-    /// Starts a batch; body: [`BatchHead`].
+    /// Starts a batch; body: [`BatchHeader`].
     Batch = 1,
     /// One entry: index in the header; body: id, payload.
     Entry = 2,
@@ -90,7 +90,7 @@ pub(crate) struct Origin {
 
 /// A verified record header.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) struct Header {
+pub(crate) struct RecordHeader {
     /// Checksum of this header, its origin and the chain value; becomes the next record's chain
     /// value.
     pub(crate) header_crc: u32,
@@ -103,7 +103,7 @@ pub(crate) struct Header {
     pub(crate) index: u64,
 }
 
-impl Header {
+impl RecordHeader {
     /// Returns the length of header and body.
     pub(crate) fn record_len(&self) -> u64 {
         HEADER_LEN as u64 + u64::from(self.body_len)
@@ -112,7 +112,7 @@ impl Header {
 
 /// Batch header: describes the batch and the log before it.
 #[derive(Clone, Eq, PartialEq, Debug)]
-pub(crate) struct BatchHead {
+pub(crate) struct BatchHeader {
     /// Batch number, consecutive across restarts.
     pub(crate) number: u64,
     /// Length of the batch, including this record.
@@ -134,7 +134,7 @@ pub(crate) struct BatchHead {
 
 const BATCH_FIXED_LEN: usize = 48;
 
-impl BatchHead {
+impl BatchHeader {
     /// Returns the length of a batch record that lists `replicas` replicas.
     pub(crate) fn record_len(replicas: usize) -> usize {
         HEADER_LEN + BATCH_FIXED_LEN + 8 * replicas
@@ -156,7 +156,7 @@ impl BatchHead {
         body
     }
 
-    pub(crate) fn decode(body: &[u8]) -> Option<BatchHead> {
+    pub(crate) fn decode(body: &[u8]) -> Option<BatchHeader> {
         let count = u32_at(body, 44)? as usize;
         if body.len() != BATCH_FIXED_LEN + 8 * count {
             return None;
@@ -164,7 +164,7 @@ impl BatchHead {
         let replicas = (0..count)
             .map(|i| u64_at(body, BATCH_FIXED_LEN + 8 * i).map(ReplicaId))
             .collect::<Option<Vec<_>>>()?;
-        Some(BatchHead {
+        Some(BatchHeader {
             number: u64_at(body, 0)?,
             len: u32_at(body, 8)?,
             records: u32_at(body, 12)?,
@@ -191,7 +191,12 @@ pub(crate) struct Draft<'a> {
 /// Appends a record to `out` and returns its header. `chain` is the header checksum of the previous
 /// record in the batch. It is 0 for the batch record, which recovery must be able to verify on its
 /// own after damage.
-pub(crate) fn encode(out: &mut Vec<u8>, origin: Origin, chain: u32, draft: Draft<'_>) -> Header {
+pub(crate) fn encode(
+    out: &mut Vec<u8>,
+    origin: Origin,
+    chain: u32,
+    draft: Draft<'_>,
+) -> RecordHeader {
     let mut body = Hasher::new();
     body.update(draft.body.0);
     body.update(draft.body.1);
@@ -210,7 +215,7 @@ pub(crate) fn encode(out: &mut Vec<u8>, origin: Origin, chain: u32, draft: Draft
     out[start..start + 4].copy_from_slice(&header_crc.to_le_bytes());
     out.extend_from_slice(draft.body.0);
     out.extend_from_slice(draft.body.1);
-    Header {
+    RecordHeader {
         header_crc,
         body_crc,
         body_len,
@@ -224,13 +229,13 @@ pub(crate) fn encode(out: &mut Vec<u8>, origin: Origin, chain: u32, draft: Draft
 
 /// Decodes a record header. Returns `None` if its checksum does not match this origin and chain
 /// value.
-pub(crate) fn decode_header(bytes: &[u8], origin: Origin, chain: u32) -> Option<Header> {
+pub(crate) fn decode_header(bytes: &[u8], origin: Origin, chain: u32) -> Option<RecordHeader> {
     let bytes = bytes.get(..HEADER_LEN)?;
     let stored = u32_at(bytes, 0)?;
     if header_crc(origin, chain, &bytes[4..]) != stored {
         return None;
     }
-    Some(Header {
+    Some(RecordHeader {
         header_crc: stored,
         body_crc: u32_at(bytes, 4)?,
         body_len: u32_at(bytes, 8)?,
@@ -272,7 +277,7 @@ mod tests {
 
     const ORIGIN: Origin = Origin { salt: 7, segment: 3, offset: 8192 };
 
-    fn entry(out: &mut Vec<u8>, chain: u32) -> Header {
+    fn entry(out: &mut Vec<u8>, chain: u32) -> RecordHeader {
         let draft = Draft {
             kind: Kind::Entry,
             rewritten: false,
@@ -315,7 +320,7 @@ mod tests {
 
     #[test]
     fn a_batch_head_reads_back_and_refuses_other_lengths() {
-        let head = BatchHead {
+        let head = BatchHeader {
             number: 1,
             len: 2,
             records: 3,
@@ -326,10 +331,10 @@ mod tests {
             replicas: vec![ReplicaId(8), ReplicaId(9)],
         };
         let body = head.encode();
-        assert_eq!(HEADER_LEN + body.len(), BatchHead::record_len(2));
-        assert_eq!(BatchHead::decode(&body), Some(head));
+        assert_eq!(HEADER_LEN + body.len(), BatchHeader::record_len(2));
+        assert_eq!(BatchHeader::decode(&body), Some(head));
         for len in 0..body.len() {
-            assert_eq!(BatchHead::decode(&body[..len]), None);
+            assert_eq!(BatchHeader::decode(&body[..len]), None);
         }
     }
 }

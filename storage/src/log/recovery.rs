@@ -14,18 +14,18 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use super::index::{Damage, Index};
-use super::queue::{Change, Filled, Shared, State};
+use super::queue::{Change, LogShared, LogState, UsedSegment};
 use super::record::{BLOCK, ReplicaId, align};
 use super::replay::Replay;
-use super::scan::{Content, Loss, Scan};
+use super::scan::{LogScanner, LostRange, SegmentData};
 use super::segment::{HeaderRead, Segment, SegmentHeader, segment_number, segment_path};
 use super::spare::Spare;
 use super::writer::{Writer, set_damaged};
 use crate::error::Error;
 use crate::exec::Exec;
-use crate::fs::{Fs, OpenMode, check_room, create_dir_durable};
+use crate::fs::{Fs, OpenMode, check_space, create_dir_durable};
 use crate::options::LogOptions;
-use crate::point::Point;
+use crate::point::Failpoint;
 
 /// Result of log recovery.
 #[derive(Clone, Eq, PartialEq, Debug, Default)]
@@ -47,12 +47,12 @@ pub struct Recovery {
 }
 
 /// Result of the read phase of recovery.
-struct Found {
-    segments: Vec<Filled>,
+struct RecoveredLog {
+    segments: Vec<UsedSegment>,
     index: Index,
     damages: Vec<Damage>,
     /// Damage was found, so the last segment must not be appended to.
-    leave: bool,
+    seal: bool,
     lossy: bool,
     log_start: u64,
     next_batch: u64,
@@ -64,7 +64,7 @@ struct Found {
 }
 
 struct Tail {
-    again: Vec<(u64, Vec<u8>)>,
+    rewrites: Vec<(u64, Vec<u8>)>,
     torn_bytes: u64,
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn open(
 ) -> Result<(Writer, Recovery), Error> {
     let at_dir = |error| Error::io(dir, error);
     create_dir_durable(&*fs, dir).map_err(at_dir)?;
-    Spare::yield_to_start(&*fs, dir).map_err(at_dir)?;
+    Spare::release_for_startup(&*fs, dir).map_err(at_dir)?;
     let mut found = read(&*fs, dir, &options)?;
     let mut recovery = Recovery {
         replicas: found.index.replicas.keys().copied().collect(),
@@ -101,13 +101,13 @@ pub(crate) fn open(
     let mut writer = if found.segments.is_empty() {
         create((fs.clone(), exec.clone()), dir, options, found)?
     } else {
-        harden(&*fs, dir, &found)?;
+        sync_tail(&*fs, dir, &found)?;
         if recovery.torn_bytes > 0 {
-            exec.reach_now(Point::TornTailCut, 0).map_err(at_dir)?;
+            exec.sync_failpoint(Failpoint::TornTailCut, 0).map_err(at_dir)?;
         }
         resume((fs.clone(), exec.clone()), dir, options, found)
     };
-    let marked = writer.mark()?;
+    let marked = writer.write_marker()?;
     // Only after the marker: the second-to-last batch may still record an older log start.
     for &number in &freed {
         fs.remove_file(&segment_path(dir, number)).map_err(at_dir)?;
@@ -115,7 +115,7 @@ pub(crate) fn open(
     if !freed.is_empty() {
         fs.sync_dir(dir).map_err(at_dir)?;
         if !marked {
-            writer.mark()?;
+            writer.write_marker()?;
         }
     }
     roll_if_exhausted(&mut writer)?;
@@ -134,9 +134,9 @@ fn roll_if_exhausted(writer: &mut Writer) -> Result<(), Error> {
     let is_near_limit = writer.offset + bytes / 4 > writer.active.capacity / 4 * 3;
     let is_exhausted = {
         let state = shared.state.lock();
-        state.full && (is_near_limit || state.waits_for_room)
+        state.full && (is_near_limit || state.waits_for_space)
     };
-    if !is_exhausted || check_room(&*shared.fs, &shared.dir, bytes, 2 * bytes).is_err() {
+    if !is_exhausted || check_space(&*shared.fs, &shared.dir, bytes, 2 * bytes).is_err() {
         return Ok(());
     }
     match writer.next_segment(bytes) {
@@ -145,7 +145,7 @@ fn roll_if_exhausted(writer: &mut Writer) -> Result<(), Error> {
     }
 }
 
-fn read(fs: &dyn Fs, dir: &Path, options: &LogOptions) -> Result<Found, Error> {
+fn read(fs: &dyn Fs, dir: &Path, options: &LogOptions) -> Result<RecoveredLog, Error> {
     let names = fs.read_dir(dir).map_err(|error| Error::io(dir, error))?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
@@ -159,18 +159,18 @@ fn read(fs: &dyn Fs, dir: &Path, options: &LogOptions) -> Result<Found, Error> {
         let path = segment_path(dir, last);
         fs.remove_file(&path).map_err(|error| Error::io(&path, error))?;
     }
-    let log_start = match newest.as_ref().map(Content::log_start).transpose()?.flatten() {
+    let log_start = match newest.as_ref().map(SegmentData::log_start).transpose()?.flatten() {
         Some(log_start) => log_start,
         None => find_log_start(fs, dir, &numbers, options)?,
     };
     let freed: Vec<u64> = numbers.extract_if(.., |number| *number < log_start).collect();
 
     let mut replay = Replay::default();
-    let mut scan = Scan::new(&mut replay, dir);
+    let mut scan = LogScanner::new(&mut replay, dir);
     if numbers.first().is_some_and(|&first| first > log_start) {
         scan.missing(log_start);
     }
-    let mut segments: Vec<Filled> = Vec::new();
+    let mut segments: Vec<UsedSegment> = Vec::new();
     let mut tail = None;
     for (at, &number) in numbers.iter().enumerate() {
         let content = match newest.take_if(|newest| newest.segment.number == number) {
@@ -182,22 +182,43 @@ fn read(fs: &dyn Fs, dir: &Path, options: &LogOptions) -> Result<Found, Error> {
             scan.finish();
             tail = Some(find_tail(&content, &scan)?);
         }
-        segments.push(Filled { segment: content.segment, used: scan.end });
+        segments.push(UsedSegment { segment: content.segment, used: scan.end });
     }
-    let losses: Vec<Loss> = std::mem::take(&mut scan.losses);
+    let losses: Vec<LostRange> = std::mem::take(&mut scan.losses);
     let lossy = !losses.is_empty();
-    let leave = scan.unsound || lossy;
+    let seal = scan.bad_header || lossy;
     let (next_batch, chain) = (scan.next_batch.unwrap_or(1), scan.chain.unwrap_or(0));
     let (index, damages) = replay.finish(dir, &losses, options.cache_bytes);
-    Ok(Found { segments, index, damages, leave, lossy, log_start, next_batch, chain, tail, freed })
+    Ok(RecoveredLog {
+        segments,
+        index,
+        damages,
+        seal,
+        lossy,
+        log_start,
+        next_batch,
+        chain,
+        tail,
+        freed,
+    })
 }
 
-fn content(fs: &dyn Fs, dir: &Path, number: u64, options: &LogOptions) -> Result<Content, Error> {
+fn content(
+    fs: &dyn Fs,
+    dir: &Path,
+    number: u64,
+    options: &LogOptions,
+) -> Result<SegmentData, Error> {
     let path = segment_path(dir, number);
     let opened = fs.open(&path, OpenMode::ReadWrite).and_then(|file| Ok((file.len()?, file)));
     let (capacity, file) = opened.map_err(|error| Error::io(&path, error))?;
-    let mut content =
-        Content::read(Segment { number, salt: options.salt, path: path.into(), file, capacity })?;
+    let mut content = SegmentData::read(Segment {
+        number,
+        salt: options.salt,
+        path: path.into(),
+        file,
+        capacity,
+    })?;
     if let HeaderRead::Good(header) = &content.header {
         content.segment.salt = header.salt;
     }
@@ -220,7 +241,7 @@ fn find_log_start(
 }
 
 /// Finds the bytes to rewrite and to zero in the last segment.
-fn find_tail(content: &Content, scan: &Scan<'_>) -> Result<Tail, Error> {
+fn find_tail(content: &SegmentData, scan: &LogScanner<'_>) -> Result<Tail, Error> {
     let end = scan.end;
     if let Some((offset, error)) = &content.unreadable
         && *offset >= end
@@ -229,14 +250,14 @@ fn find_tail(content: &Content, scan: &Scan<'_>) -> Result<Tail, Error> {
         let source = io::Error::new(error.kind(), format!("reading at byte {offset}: {error}"));
         return Err(Error::io(&content.segment.path, source));
     }
-    let mut again = Vec::new();
+    let mut rewrites = Vec::new();
     if matches!(content.header, HeaderRead::Good(_)) {
-        again.push((0, content.bytes[..BLOCK as usize].to_vec()));
+        rewrites.push((0, content.bytes[..BLOCK as usize].to_vec()));
     }
     let last = scan.last.as_ref().filter(|last| last.segment == content.segment.number);
     if let Some(last) = last {
         let range = last.offset as usize..(last.offset + last.len) as usize;
-        again.push((last.offset, content.bytes[range].to_vec()));
+        rewrites.push((last.offset, content.bytes[range].to_vec()));
     }
     // Zero only non-empty blocks: most of the segment was never written.
     let mut torn_bytes = 0;
@@ -244,18 +265,18 @@ fn find_tail(content: &Content, scan: &Scan<'_>) -> Result<Tail, Error> {
         let block = &content.bytes[start..content.bytes.len().min(start + BLOCK as usize)];
         if let Some(last) = block.iter().rposition(|&byte| byte != 0) {
             torn_bytes = (start + last + 1) as u64 - end;
-            again.push((start as u64, vec![0; block.len()]));
+            rewrites.push((start as u64, vec![0; block.len()]));
         }
     }
-    Ok(Tail { again, torn_bytes })
+    Ok(Tail { rewrites, torn_bytes })
 }
 
 /// Makes the recovered data durable and erases the torn tail.
-fn harden(fs: &dyn Fs, dir: &Path, found: &Found) -> Result<(), Error> {
+fn sync_tail(fs: &dyn Fs, dir: &Path, found: &RecoveredLog) -> Result<(), Error> {
     let last = &found.segments.last().expect("the caller has checked for a segment").segment;
     let tail = found.tail.as_ref().expect("a last segment has a tail");
     let rewrite = || {
-        for (offset, bytes) in &tail.again {
+        for (offset, bytes) in &tail.rewrites {
             last.file.write_at(bytes, *offset)?;
         }
         last.file.sync()?;
@@ -265,9 +286,14 @@ fn harden(fs: &dyn Fs, dir: &Path, found: &Found) -> Result<(), Error> {
 }
 
 /// The env that a writer uses.
-type Seams = (Arc<dyn Fs>, Arc<dyn Exec>);
+type WriterEnv = (Arc<dyn Fs>, Arc<dyn Exec>);
 
-fn create(seams: Seams, dir: &Path, options: LogOptions, found: Found) -> Result<Writer, Error> {
+fn create(
+    env: WriterEnv,
+    dir: &Path,
+    options: LogOptions,
+    found: RecoveredLog,
+) -> Result<Writer, Error> {
     let header = SegmentHeader {
         number: found.log_start,
         salt: options.salt,
@@ -277,22 +303,22 @@ fn create(seams: Seams, dir: &Path, options: LogOptions, found: Found) -> Result
         durable_offset: 0,
     };
     let capacity = align(options.segment_bytes);
-    let segment = Segment::create(&*seams.0, dir, header, capacity)
+    let segment = Segment::create(&*env.0, dir, header, capacity)
         .map_err(|error| Error::io(&segment_path(dir, header.number), error))?;
-    let filled = Filled { segment, used: BLOCK };
-    Ok(resume(seams, dir, options, Found { segments: vec![filled], ..found }))
+    let filled = UsedSegment { segment, used: BLOCK };
+    Ok(resume(env, dir, options, RecoveredLog { segments: vec![filled], ..found }))
 }
 
 /// Creates a writer at the end of the recovered log and queues its first batch.
-fn resume((fs, exec): Seams, dir: &Path, options: LogOptions, found: Found) -> Writer {
-    let Found { segments, index, damages, leave, log_start, next_batch, chain, .. } = found;
+fn resume((fs, exec): WriterEnv, dir: &Path, options: LogOptions, found: RecoveredLog) -> Writer {
+    let RecoveredLog { segments, index, damages, seal, log_start, next_batch, chain, .. } = found;
     let last = segments.last().expect("there is a segment by now");
     let (active, offset) = (last.segment.clone(), last.used);
-    let state = State::new(index, segments, log_start);
+    let state = LogState::new(index, segments, log_start);
     let dir = dir.to_path_buf();
     let durable_batch = AtomicU64::new(next_batch - 1);
     let state = parking_lot::Mutex::new(state);
-    let shared = Arc::new(Shared { fs, dir, options, state, durable_batch });
+    let shared = Arc::new(LogShared { fs, dir, options, state, durable_batch });
     {
         let mut state = shared.state.lock();
         for damage in damages {
@@ -302,12 +328,12 @@ fn resume((fs, exec): Seams, dir: &Path, options: LogOptions, found: Found) -> W
             }
         }
         let ticket = state.next_ticket();
-        state.push_own(ReplicaId(0), Change::Probe, ticket);
+        state.push_internal(ReplicaId(0), Change::Probe, ticket);
     }
     Writer {
         shared,
         active,
-        sealed: leave,
+        sealed: seal,
         spare: None,
         offset,
         next_batch,

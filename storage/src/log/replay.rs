@@ -9,16 +9,16 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::index::{Damage, Index, Live, Place, Replica, Slot, Stored};
-use super::record::{Header, Kind, ReplicaId, split_id};
-use super::scan::Loss;
+use super::index::{Damage, Index, LiveBytes, Location, ReplicaLog, Slot, Stored};
+use super::record::{Kind, RecordHeader, ReplicaId, split_id};
+use super::scan::LostRange;
 use super::segment::segment_path;
 
 /// A record with a valid header.
-pub(crate) struct Found<'a> {
-    pub(crate) header: Header,
+pub(crate) struct ScannedRecord<'a> {
+    pub(crate) header: RecordHeader,
     pub(crate) kind: Kind,
-    pub(crate) place: Place,
+    pub(crate) location: Location,
     /// Number of the batch that contains it.
     pub(crate) batch: u64,
     /// None on a checksum mismatch.
@@ -26,48 +26,48 @@ pub(crate) struct Found<'a> {
 }
 
 /// The newest record of its kind: its value, or none when it is damaged.
-type Newest<T> = Option<(Option<T>, Place)>;
+type Newest<T> = Option<(Option<T>, Location)>;
 
 #[derive(Default)]
-struct Life {
-    created: Option<(u64, Place)>,
+struct ReplicaReplay {
+    created: Option<(u64, Location)>,
     vote: Newest<Bytes>,
-    committed: Option<(Bytes, Place)>,
-    purged: Option<(u64, Option<[u8; 16]>, Place)>,
-    damage: Option<(Damage, Place)>,
+    committed: Option<(Bytes, Location)>,
+    purged: Option<(u64, Option<[u8; 16]>, Location)>,
+    damage: Option<(Damage, Location)>,
     /// Id (None if damaged) and location of each entry, by index.
-    entries: BTreeMap<u64, (Option<[u8; 16]>, Place)>,
+    entries: BTreeMap<u64, (Option<[u8; 16]>, Location)>,
     /// Expected index of the next appended entry, if known. Earlier entries may still be missing,
     /// because their copies come later in the log.
     next: Option<u64>,
     /// A record that contradicts the ones before it.
-    broken: Option<(Place, &'static str)>,
+    broken: Option<(Location, &'static str)>,
 }
 
 /// State built from the records replayed so far.
 #[derive(Default)]
 pub(crate) struct Replay {
-    lives: BTreeMap<ReplicaId, Life>,
-    destroyed: BTreeMap<ReplicaId, Place>,
+    replicas: BTreeMap<ReplicaId, ReplicaReplay>,
+    destroyed: BTreeMap<ReplicaId, Location>,
     forgotten: BTreeSet<ReplicaId>,
 }
 
 impl Replay {
-    pub(crate) fn record(&mut self, found: &Found<'_>) {
+    pub(crate) fn record(&mut self, found: &ScannedRecord<'_>) {
         let id = found.header.replica;
         match found.kind {
             Kind::Batch => {}
             Kind::Forget => {
-                self.lives.remove(&id);
+                self.replicas.remove(&id);
                 self.destroyed.remove(&id);
                 self.forgotten.insert(id);
             }
             Kind::Destroy => {
-                self.lives.remove(&id);
-                self.destroyed.insert(id, found.place);
+                self.replicas.remove(&id);
+                self.destroyed.insert(id, found.location);
             }
             _ if self.destroyed.contains_key(&id) || self.forgotten.contains(&id) => {}
-            _ => self.lives.entry(id).or_default().record(found),
+            _ => self.replicas.entry(id).or_default().record(found),
         }
     }
 
@@ -75,44 +75,44 @@ impl Replay {
     pub(crate) fn finish(
         mut self,
         dir: &Path,
-        losses: &[Loss],
+        losses: &[LostRange],
         cache_bytes: u64,
     ) -> (Index, Vec<Damage>) {
         for loss in losses {
             // These replicas may have had records only in the lost part.
             for id in loss.replicas.iter().flatten() {
                 if !self.destroyed.contains_key(id) && !self.forgotten.contains(id) {
-                    self.lives.entry(*id).or_default();
+                    self.replicas.entry(*id).or_default();
                 }
             }
         }
         let mut index = Index::new(cache_bytes);
         let mut damages = Vec::new();
-        for (id, place) in self.destroyed {
-            index.adopt_destroyed(id, place);
+        for (id, location) in self.destroyed {
+            index.adopt_destroyed(id, location);
         }
-        for (id, life) in self.lives {
-            let known = life.damage.as_ref().map(|(damage, _)| damage.clone());
-            let damage = known.or_else(|| life.find_damage(id, dir, losses));
-            index.adopt(id, life.replica(damage.is_some()));
+        for (id, replayed) in self.replicas {
+            let known = replayed.damage.as_ref().map(|(damage, _)| damage.clone());
+            let damage = known.or_else(|| replayed.find_damage(id, dir, losses));
+            index.adopt(id, replayed.replica(damage.is_some()));
             damages.extend(damage);
         }
         (index, damages)
     }
 }
 
-impl Life {
-    fn record(&mut self, found: &Found<'_>) {
-        let Found { header, place, .. } = *found;
+impl ReplicaReplay {
+    fn record(&mut self, found: &ScannedRecord<'_>) {
+        let ScannedRecord { header, location, .. } = *found;
         match found.kind {
             Kind::Create => {
-                let first_said = if header.rewritten { header.index } else { found.batch };
-                self.created = Some((first_said, place));
+                let created_in = if header.rewritten { header.index } else { found.batch };
+                self.created = Some((created_in, location));
             }
-            Kind::Vote => self.vote = Some((found.body.map(Bytes::copy_from_slice), place)),
+            Kind::Vote => self.vote = Some((found.body.map(Bytes::copy_from_slice), location)),
             // Only a hint, so a damaged one is dropped.
             Kind::Committed => {
-                self.committed = found.body.map(|body| (Bytes::copy_from_slice(body), place));
+                self.committed = found.body.map(|body| (Bytes::copy_from_slice(body), location));
             }
             Kind::Truncate => {
                 self.entries.split_off(&header.index);
@@ -121,22 +121,22 @@ impl Life {
             Kind::Purge => {
                 self.next = self.next.map(|next| next.max(header.index + 1));
                 let id = found.body.and_then(split_id).map(|(id, _)| id);
-                self.purged = Some((header.index, id, place));
+                self.purged = Some((header.index, id, location));
                 self.entries = self.entries.split_off(&(header.index + 1));
             }
             Kind::Damaged => {
                 let damage = Damage::decode(header.replica, found.body.unwrap_or_default());
-                self.damage = Some((damage, place));
+                self.damage = Some((damage, location));
             }
             Kind::Entry => {
                 let id = found.body.and_then(split_id).map(|(id, _)| id);
-                self.entry(header.index, id, place, header.rewritten);
+                self.entry(header.index, id, location, header.rewritten);
             }
             Kind::Batch | Kind::Destroy | Kind::Forget => {}
         }
     }
 
-    fn entry(&mut self, index: u64, id: Option<[u8; 16]>, place: Place, rewritten: bool) {
+    fn entry(&mut self, index: u64, id: Option<[u8; 16]>, location: Location, rewritten: bool) {
         let purged = self.purged.is_some_and(|(purged, ..)| index <= purged);
         let last = self.entries.last_key_value().map(|(&last, _)| last);
         let broken = if rewritten {
@@ -150,18 +150,18 @@ impl Life {
             (purged || gap || known).then_some("an entry does not follow the one before it")
         };
         match broken {
-            Some(why) => self.broken = self.broken.or(Some((place, why))),
+            Some(why) => self.broken = self.broken.or(Some((location, why))),
             None => {
-                self.entries.insert(index, (id, place));
+                self.entries.insert(index, (id, location));
             }
         }
     }
 
-    fn find_damage(&self, id: ReplicaId, dir: &Path, losses: &[Loss]) -> Option<Damage> {
-        let at = |place: Place, why: &str| Damage {
+    fn find_damage(&self, id: ReplicaId, dir: &Path, losses: &[LostRange]) -> Option<Damage> {
+        let at = |location: Location, why: &str| Damage {
             replica: id,
-            file: segment_path(dir, place.segment),
-            offset: place.offset,
+            file: segment_path(dir, location.segment),
+            offset: location.offset,
             why: why.to_owned(),
         };
         let created = self.created.map_or(0, |(batch, _)| batch);
@@ -174,22 +174,25 @@ impl Life {
             let (file, offset, why) = (loss.file.clone(), loss.offset, loss.why.clone());
             return Some(Damage { replica: id, file, offset, why });
         }
-        if let Some((place, why)) = self.broken {
-            return Some(at(place, why));
+        if let Some((location, why)) = self.broken {
+            return Some(at(location, why));
         }
-        if let Some((None, place)) = self.vote {
-            return Some(at(place, "the vote does not match its checksum"));
+        if let Some((None, location)) = self.vote {
+            return Some(at(location, "the vote does not match its checksum"));
         }
-        if let Some((_, None, place)) = self.purged {
-            return Some(at(place, "the purge position does not match its checksum"));
+        if let Some((_, None, location)) = self.purged {
+            return Some(at(location, "the purge position does not match its checksum"));
         }
         let mut expected = self.purged.map(|(purged, ..)| purged + 1);
-        for (&index, &(entry_id, place)) in &self.entries {
+        for (&index, &(entry_id, location)) in &self.entries {
             if entry_id.is_none() {
-                return Some(at(place, &format!("entry {index} does not match its checksum")));
+                return Some(at(location, &format!("entry {index} does not match its checksum")));
             }
             if expected.is_some_and(|expected| expected != index) {
-                return Some(at(place, &format!("the entries before entry {index} are missing")));
+                return Some(at(
+                    location,
+                    &format!("the entries before entry {index} are missing"),
+                ));
             }
             expected = Some(index + 1);
         }
@@ -200,35 +203,35 @@ impl Life {
         None
     }
 
-    fn replica(self, damaged: bool) -> Replica {
-        fn stored<T>(value: T, place: Place) -> Stored<T> {
-            Stored { value, ticket: 0, place: Some(place) }
+    fn replica(self, damaged: bool) -> ReplicaLog {
+        fn stored<T>(value: T, location: Location) -> Stored<T> {
+            Stored { value, ticket: 0, location: Some(location) }
         }
         let created = match self.created {
-            Some((batch, place)) => stored(batch, place),
-            None => Stored { value: 0, ticket: 0, place: None },
+            Some((batch, location)) => stored(batch, location),
+            None => Stored { value: 0, ticket: 0, location: None },
         };
-        let mut replica = Replica::new(created);
-        replica.damage = self.damage.map(|(damage, place)| stored(damage, place));
+        let mut replica = ReplicaLog::new(created);
+        replica.damage = self.damage.map(|(damage, location)| stored(damage, location));
         if damaged {
             return replica;
         }
         let sound = "a replica without damage has no damaged record";
-        replica.vote = self.vote.map(|(vote, place)| stored(vote.expect(sound), place));
-        replica.committed = self.committed.map(|(committed, place)| stored(committed, place));
+        replica.vote = self.vote.map(|(vote, location)| stored(vote.expect(sound), location));
+        replica.committed = self.committed.map(|(committed, location)| stored(committed, location));
         replica.purged =
-            self.purged.map(|(index, id, place)| stored((index, id.expect(sound)), place));
+            self.purged.map(|(index, id, location)| stored((index, id.expect(sound)), location));
         replica.first = self.entries.keys().next().copied().unwrap_or(0);
-        let mut live = Live::default();
-        for (_, (id, place)) in self.entries {
-            live.add(place);
-            let payload_len = place.body_len - 16;
+        let mut live = LiveBytes::default();
+        for (_, (id, location)) in self.entries {
+            live.add(location);
+            let payload_len = location.body_len - 16;
             replica.payload_bytes += u64::from(payload_len);
             replica.entries.push_back(Slot {
                 id: id.expect(sound),
                 payload_len,
                 ticket: 0,
-                place: Some(place),
+                location: Some(location),
                 payload: None,
             });
         }

@@ -14,19 +14,19 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::index::Place;
+use super::index::Location;
 use super::record::{
-    BLOCK, BatchHead, HEADER_LEN, Header, Kind, Origin, RECORD_VERSION, ReplicaId, align,
+    BLOCK, BatchHeader, HEADER_LEN, Kind, Origin, RECORD_VERSION, RecordHeader, ReplicaId, align,
     decode_header,
 };
-use super::replay::{Found, Replay};
+use super::replay::{Replay, ScannedRecord};
 use super::segment::{HeaderRead, Segment, SegmentHeader, segment_path};
 use crate::error::Error;
 use crate::fs::{File, read_full_at};
 
 /// A part of the log that was durable and cannot be read.
 #[derive(Clone, Debug)]
-pub(crate) struct Loss {
+pub(crate) struct LostRange {
     pub(crate) file: PathBuf,
     pub(crate) offset: u64,
     pub(crate) why: String,
@@ -37,7 +37,7 @@ pub(crate) struct Loss {
 }
 
 /// A segment with its content.
-pub(crate) struct Content {
+pub(crate) struct SegmentData {
     pub(crate) segment: Segment,
     pub(crate) bytes: Vec<u8>,
     pub(crate) header: HeaderRead,
@@ -48,50 +48,50 @@ pub(crate) struct Content {
 
 /// Location of an intact or torn batch.
 #[derive(Clone)]
-pub(crate) struct Batch {
+pub(crate) struct BatchExtent {
     pub(crate) segment: u64,
     pub(crate) offset: u64,
     pub(crate) len: u64,
 }
 
 /// A damaged batch. It counts as torn if nothing valid follows.
-struct Suspect {
-    batch: Batch,
-    head: BatchHead,
+struct SuspectBatch {
+    batch: BatchExtent,
+    head: BatchHeader,
     /// The batch's bytes.
     bytes: Vec<u8>,
-    records: Vec<(Header, Kind, Place, bool)>,
+    records: Vec<(RecordHeader, Kind, Location, bool)>,
     /// Offset at which the framing breaks, if it does.
     broken: Option<u64>,
     file: PathBuf,
 }
 
 /// Position and findings of the scan.
-pub(crate) struct Scan<'a> {
+pub(crate) struct LogScanner<'a> {
     replay: &'a mut Replay,
     dir: PathBuf,
-    pub(crate) losses: Vec<Loss>,
+    pub(crate) losses: Vec<LostRange>,
     /// A loss whose next valid batch has not been found yet.
-    open_loss: Option<Loss>,
-    suspect: Option<Suspect>,
+    open_loss: Option<LostRange>,
+    suspect: Option<SuspectBatch>,
     /// Header checksum of the last record; None when it is not known.
     pub(crate) chain: Option<u32>,
     /// Expected number of the next batch; None if unknown.
     pub(crate) next_batch: Option<u64>,
     /// The last intact batch.
-    pub(crate) last: Option<Batch>,
+    pub(crate) last: Option<BatchExtent>,
     /// A segment header is damaged, with or without data loss.
-    pub(crate) unsound: bool,
+    pub(crate) bad_header: bool,
     /// End offset of the last segment's batches.
     pub(crate) end: u64,
 }
 
-impl Content {
-    pub(crate) fn read(segment: Segment) -> Result<Content, Error> {
+impl SegmentData {
+    pub(crate) fn read(segment: Segment) -> Result<SegmentData, Error> {
         let mut bytes = vec![0; segment.capacity as usize];
         let unreadable = read_blocks(&*segment.file, &mut bytes);
         let header = SegmentHeader::decode(&segment.path, segment.number, &bytes)?;
-        Ok(Content { segment, bytes, header, unreadable })
+        Ok(SegmentData { segment, bytes, header, unreadable })
     }
 
     /// Returns the segment's salt, or the configured one if its header is damaged.
@@ -103,7 +103,7 @@ impl Content {
     }
 
     /// Returns the batch header at `offset`, if there is a valid one.
-    fn batch_at(&self, offset: u64) -> Result<Option<(BatchHead, Header)>, Error> {
+    fn batch_at(&self, offset: u64) -> Result<Option<(BatchHeader, RecordHeader)>, Error> {
         let Some(bytes) = self.bytes.get(offset as usize..) else {
             return Ok(None);
         };
@@ -120,7 +120,7 @@ impl Content {
         if header.kind != Kind::Batch as u8 || crc32fast::hash(body) != header.body_crc {
             return Ok(None);
         }
-        let head = BatchHead::decode(body);
+        let head = BatchHeader::decode(body);
         Ok(head
             .filter(|head| u64::from(head.len) >= header.record_len())
             .filter(|head| head.len as usize <= bytes.len())
@@ -159,7 +159,7 @@ impl Content {
         Ok(newest)
     }
 
-    fn format(&self, header: &Header) -> Error {
+    fn format(&self, header: &RecordHeader) -> Error {
         Error::Format {
             file: self.segment.path.to_path_buf(),
             found: u32::from(header.version),
@@ -184,9 +184,9 @@ fn read_blocks(file: &dyn File, bytes: &mut [u8]) -> Option<(u64, io::Error)> {
     unreadable
 }
 
-impl<'a> Scan<'a> {
-    pub(crate) fn new(replay: &'a mut Replay, dir: &Path) -> Scan<'a> {
-        Scan {
+impl<'a> LogScanner<'a> {
+    pub(crate) fn new(replay: &'a mut Replay, dir: &Path) -> LogScanner<'a> {
+        LogScanner {
             replay,
             dir: dir.to_path_buf(),
             losses: Vec::new(),
@@ -195,21 +195,21 @@ impl<'a> Scan<'a> {
             chain: None,
             next_batch: None,
             last: None,
-            unsound: false,
+            bad_header: false,
             end: BLOCK,
         }
     }
 
     /// Records that a required segment file is missing.
     pub(crate) fn missing(&mut self, number: u64) {
-        self.lose(&segment_path(&self.dir, number), 0, "the segment is missing");
+        self.record_loss(&segment_path(&self.dir, number), 0, "the segment is missing");
     }
 
-    fn lose(&mut self, file: &Path, offset: u64, why: &str) {
+    fn record_loss(&mut self, file: &Path, offset: u64, why: &str) {
         self.chain = None;
         self.next_batch = None;
         if self.open_loss.is_none() {
-            self.open_loss = Some(Loss {
+            self.open_loss = Some(LostRange {
                 file: file.to_path_buf(),
                 offset,
                 why: why.to_owned(),
@@ -220,25 +220,25 @@ impl<'a> Scan<'a> {
     }
 
     /// Classifies all earlier damage as data loss, because a valid header follows it.
-    fn settle(&mut self, next_batch: u64) {
+    fn confirm_losses(&mut self, next_batch: u64) {
         if let Some(suspect) = self.suspect.take() {
-            self.settle_suspect(suspect);
+            self.replay_batch(suspect);
         }
         if let Some(loss) = self.open_loss.take() {
-            self.losses.push(Loss { next_batch, ..loss });
+            self.losses.push(LostRange { next_batch, ..loss });
         }
     }
 
-    fn settle_suspect(&mut self, suspect: Suspect) {
-        for &(header, kind, place, sound) in &suspect.records {
-            let start = (place.body_offset() - suspect.batch.offset) as usize;
-            let body = &suspect.bytes[start..start + place.body_len as usize];
-            let body = sound.then_some(body);
+    fn replay_batch(&mut self, suspect: SuspectBatch) {
+        for &(header, kind, location, valid) in &suspect.records {
+            let start = (location.body_offset() - suspect.batch.offset) as usize;
+            let body = &suspect.bytes[start..start + location.body_len as usize];
+            let body = valid.then_some(body);
             let batch = suspect.head.number;
-            self.replay.record(&Found { header, kind, place, batch, body });
+            self.replay.record(&ScannedRecord { header, kind, location, batch, body });
         }
         if let Some(offset) = suspect.broken {
-            self.losses.push(Loss {
+            self.losses.push(LostRange {
                 file: suspect.file,
                 offset,
                 why: "the header of a record does not match its checksum".to_owned(),
@@ -251,16 +251,16 @@ impl<'a> Scan<'a> {
     /// Scans one segment. Call in order.
     pub(crate) fn segment(
         &mut self,
-        content: &Content,
+        content: &SegmentData,
         previous: Option<u64>,
     ) -> Result<(), Error> {
         let path = &content.segment.path;
         let number = content.segment.number;
         match &content.header {
             HeaderRead::Bad(why) => {
-                self.unsound = true;
-                if !self.goes_on(content, previous)? {
-                    self.lose(path, 0, why);
+                self.bad_header = true;
+                if !self.continues_chain(content, previous)? {
+                    self.record_loss(path, 0, why);
                 }
             }
             HeaderRead::Good(header) => {
@@ -271,10 +271,10 @@ impl<'a> Scan<'a> {
                     Some(end) if end == (header.durable_segment, header.durable_offset) => {}
                     Some((previous, end)) => {
                         let file = segment_path(&self.dir, previous);
-                        self.lose(&file, end, "the segment ends before its durable end");
+                        self.record_loss(&file, end, "the segment ends before its durable end");
                     }
                 }
-                self.settle(header.first_batch);
+                self.confirm_losses(header.first_batch);
                 self.chain = Some(header.chain);
                 self.next_batch = Some(header.first_batch);
             }
@@ -284,7 +284,7 @@ impl<'a> Scan<'a> {
             if let Some((head, header)) = content.batch_at(offset)? {
                 offset = self.batch(content, offset, head, &header)?;
             } else if let Some(next) = content.next_batch(offset)? {
-                self.lose(path, offset, "the header of a batch does not match its checksum");
+                self.record_loss(path, offset, "the header of a batch does not match its checksum");
                 offset = next;
             } else {
                 break;
@@ -296,7 +296,7 @@ impl<'a> Scan<'a> {
 
     /// Returns whether the first batch of a segment with a damaged header continues the chain, in
     /// which case nothing is lost.
-    fn goes_on(&self, content: &Content, previous: Option<u64>) -> Result<bool, Error> {
+    fn continues_chain(&self, content: &SegmentData, previous: Option<u64>) -> Result<bool, Error> {
         let Some((head, _)) = content.batch_at(BLOCK)? else {
             return Ok(false);
         };
@@ -314,23 +314,24 @@ impl<'a> Scan<'a> {
     /// Processes a batch with a valid header and returns the next batch's offset.
     fn batch(
         &mut self,
-        content: &Content,
+        content: &SegmentData,
         offset: u64,
-        head: BatchHead,
-        header: &Header,
+        head: BatchHeader,
+        header: &RecordHeader,
     ) -> Result<u64, Error> {
         let follows = self.chain.is_none_or(|chain| chain == head.chain)
             && self.next_batch.is_none_or(|next| next == head.number);
         if !follows {
-            self.lose(&content.segment.path, offset, "a batch before this one is missing");
+            self.record_loss(&content.segment.path, offset, "a batch before this one is missing");
         }
-        self.settle(head.number);
-        let batch = Batch { segment: content.segment.number, offset, len: u64::from(head.len) };
+        self.confirm_losses(head.number);
+        let batch =
+            BatchExtent { segment: content.segment.number, offset, len: u64::from(head.len) };
         let next = offset + align(batch.len);
         let suspect = self.records(content, batch.clone(), &head, header)?;
         self.next_batch = Some(head.number + 1);
-        if suspect.broken.is_none() && suspect.records.iter().all(|(.., sound)| *sound) {
-            self.settle_suspect(suspect);
+        if suspect.broken.is_none() && suspect.records.iter().all(|(.., valid)| *valid) {
+            self.replay_batch(suspect);
             self.last = Some(batch);
         } else {
             self.suspect = Some(suspect);
@@ -341,11 +342,11 @@ impl<'a> Scan<'a> {
     /// Reads the records of a batch and advances the checksum chain.
     fn records(
         &mut self,
-        content: &Content,
-        batch: Batch,
-        head: &BatchHead,
-        header: &Header,
-    ) -> Result<Suspect, Error> {
+        content: &SegmentData,
+        batch: BatchExtent,
+        head: &BatchHeader,
+        header: &RecordHeader,
+    ) -> Result<SuspectBatch, Error> {
         let range = batch.offset as usize..(batch.offset + batch.len) as usize;
         let bytes = &content.bytes[range];
         let mut records = Vec::new();
@@ -367,8 +368,8 @@ impl<'a> Scan<'a> {
                 return Err(content.format(&read));
             };
             let body = &rest[HEADER_LEN..read.record_len() as usize];
-            let place = Place::new(batch.segment, origin.offset, &read);
-            records.push((read, kind, place, crc32fast::hash(body) == read.body_crc));
+            let location = Location::new(batch.segment, origin.offset, &read);
+            records.push((read, kind, location, crc32fast::hash(body) == read.body_crc));
             chain = read.header_crc;
             at += read.record_len();
         }
@@ -376,7 +377,7 @@ impl<'a> Scan<'a> {
             broken = Some(batch.offset + at);
         }
         self.chain = broken.is_none().then_some(chain);
-        Ok(Suspect {
+        Ok(SuspectBatch {
             batch,
             head: head.clone(),
             bytes: bytes.to_vec(),

@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use super::record::BLOCK;
 use super::segment::{Segment, SegmentHeader, segment_path};
-use crate::fs::{File, Fs, OpenMode, check_room};
+use crate::fs::{File, Fs, OpenMode, check_space};
 
 const NAME: &str = "spare";
 /// A node needs about this fraction (1/n) of a segment free to start.
-const NEEDED_PART: u64 = 4;
+const STARTUP_DIVISOR: u64 = 4;
 
 /// A preallocated segment that has no number yet.
 pub(crate) struct Spare {
@@ -28,15 +28,15 @@ impl Spare {
     /// extend it.
     pub(crate) fn reserve(fs: &dyn Fs, dir: &Path, capacity: u64) -> io::Result<Spare> {
         let path = dir.join(NAME);
-        let is_left = fs.exists(&path);
-        let mode = if is_left { OpenMode::ReadWrite } else { OpenMode::CreateNew };
-        if !is_left {
-            check_room(fs, dir, capacity, capacity)?;
+        let exists = fs.exists(&path);
+        let mode = if exists { OpenMode::ReadWrite } else { OpenMode::CreateNew };
+        if !exists {
+            check_space(fs, dir, capacity, capacity)?;
         }
         let file = fs.open(&path, mode)?;
         let len = file.len()?;
         if len < capacity {
-            let missing = check_room(fs, dir, capacity - len, capacity);
+            let missing = check_space(fs, dir, capacity - len, capacity);
             let extended = missing.and_then(|()| file.allocate(capacity));
             if let Err(error) = extended
                 && len < 2 * BLOCK
@@ -52,7 +52,7 @@ impl Spare {
 
     /// Turns the spare into a segment of at least `needed` bytes. File and directory entry are
     /// durable when it returns.
-    pub(crate) fn begin(
+    pub(crate) fn activate(
         &self,
         fs: &dyn Fs,
         dir: &Path,
@@ -61,7 +61,7 @@ impl Spare {
     ) -> io::Result<Segment> {
         let capacity = self.capacity.max(needed);
         if capacity > self.capacity {
-            check_room(fs, dir, capacity - self.capacity, 0)?;
+            check_space(fs, dir, capacity - self.capacity, 0)?;
             self.file.allocate(capacity)?;
         }
         self.file.write_at(&header.encode(), 0)?;
@@ -77,13 +77,13 @@ impl Spare {
 
     /// Deletes the spare if the disk is too full for startup, when the node and each store write a
     /// little. Returns whether it did. The caller must own the data directory.
-    pub(crate) fn yield_to_start(fs: &dyn Fs, dir: &Path) -> io::Result<bool> {
+    pub(crate) fn release_for_startup(fs: &dyn Fs, dir: &Path) -> io::Result<bool> {
         let path = dir.join(NAME);
         if !fs.exists(&path) {
             return Ok(false);
         }
         let reserved = fs.open(&path, OpenMode::Read)?.len()?;
-        let is_needed = fs.space(dir)?.free_bytes < reserved / NEEDED_PART;
+        let is_needed = fs.space(dir)?.free_bytes < reserved / STARTUP_DIVISOR;
         if is_needed {
             fs.remove_file(&path)?;
         }

@@ -18,9 +18,9 @@ use parking_lot::Mutex;
 use self::model::{Change, Model};
 use super::{Done, Log, LogEntry, ReplicaId};
 use crate::error::Error;
-use crate::exec::{Exec, Job, Next, Step, Task, Wake};
+use crate::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
 use crate::fs::Fs;
-use crate::fs::faulty::{Dice, FaultyFs, Loss};
+use crate::fs::faulty::{FaultyFs, Loss, SeededRng};
 use crate::options::{LogOptions, Sabotage};
 
 /// A manually driven [`Exec`]: [`StepExec::run`] steps the workers on the caller's thread.
@@ -32,7 +32,7 @@ pub struct StepExec {
 
 struct Worker {
     woken: Arc<AtomicBool>,
-    step: Arc<Mutex<Step>>,
+    step: Arc<Mutex<WorkerStep>>,
 }
 
 impl StepExec {
@@ -51,7 +51,7 @@ impl StepExec {
         let jobs = std::mem::take(&mut *self.jobs.lock());
         let ran = !jobs.is_empty();
         jobs.into_iter().for_each(|job| job());
-        let due: Vec<(Arc<Mutex<Step>>, Arc<AtomicBool>)> = {
+        let due: Vec<(Arc<Mutex<WorkerStep>>, Arc<AtomicBool>)> = {
             let mut workers = self.workers.lock();
             // A count of 1 means that every wake handle was dropped.
             workers.retain(|worker| {
@@ -63,9 +63,9 @@ impl StepExec {
         for (step, woken) in &due {
             let next = (step.lock())();
             match next {
-                Next::AtOnce => woken.store(true, Ordering::SeqCst),
-                Next::AfterWake => {}
-                Next::Never => {
+                NextStep::Immediately => woken.store(true, Ordering::SeqCst),
+                NextStep::AfterWake => {}
+                NextStep::Never => {
                     self.workers.lock().retain(|worker| !Arc::ptr_eq(&worker.step, step));
                 }
             }
@@ -75,7 +75,7 @@ impl StepExec {
 }
 
 impl Exec for StepExec {
-    fn worker(&self, _name: &str, step: Step) -> Wake {
+    fn worker(&self, _name: &str, step: WorkerStep) -> Wake {
         let woken = Arc::new(AtomicBool::new(false));
         let worker = Worker { woken: woken.clone(), step: Arc::new(Mutex::new(step)) };
         self.workers.lock().push(worker);
@@ -118,7 +118,7 @@ pub struct HistoryReport {
 
 /// Runs the history of a seed. The error names the violation and the seed.
 pub fn run_history(seed: u64, sabotage: Option<Sabotage>) -> Result<HistoryReport, String> {
-    let outcome = catch_unwind(AssertUnwindSafe(|| History::new(seed, sabotage).run()));
+    let outcome = catch_unwind(AssertUnwindSafe(|| CrashHistory::new(seed, sabotage).run()));
     let outcome = outcome.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| text.to_string()));
@@ -129,10 +129,10 @@ pub fn run_history(seed: u64, sabotage: Option<Sabotage>) -> Result<HistoryRepor
 
 const DIR: &str = "log";
 /// Capacity of a disk that is not full.
-const ROOM_BYTES: u64 = 1 << 40;
+const DISK_BYTES: u64 = 1 << 40;
 
-struct History {
-    dice: Dice,
+struct CrashHistory {
+    rng: SeededRng,
     fs: FaultyFs,
     options: LogOptions,
     fatal: Arc<AtomicUsize>,
@@ -149,33 +149,33 @@ struct History {
     out_of_order: Arc<AtomicBool>,
     next_replica: u64,
     /// Newest batch reported as durable, across restarts.
-    told: u64,
+    reported: u64,
     /// Whether the log was full at the previous step.
     was_full: bool,
     waited: bool,
     report: HistoryReport,
 }
 
-impl History {
-    fn new(seed: u64, sabotage: Option<Sabotage>) -> History {
-        let mut dice = Dice::new(seed);
+impl CrashHistory {
+    fn new(seed: u64, sabotage: Option<Sabotage>) -> CrashHistory {
+        let mut rng = SeededRng::new(seed);
         let fatal = Arc::new(AtomicUsize::new(0));
         let counted = fatal.clone();
         let options = LogOptions {
-            segment_bytes: [16 << 10, 32 << 10, 64 << 10][dice.below(3) as usize],
-            log_bytes_target: [48 << 10, 128 << 10][dice.below(2) as usize],
-            cache_bytes: [0, 2 << 10, 1 << 20][dice.below(3) as usize],
-            batch_bytes: [8 << 10, 64 << 10][dice.below(2) as usize],
-            salt: dice.roll(),
+            segment_bytes: [16 << 10, 32 << 10, 64 << 10][rng.below(3) as usize],
+            log_bytes_target: [48 << 10, 128 << 10][rng.below(2) as usize],
+            cache_bytes: [0, 2 << 10, 1 << 20][rng.below(3) as usize],
+            batch_bytes: [8 << 10, 64 << 10][rng.below(2) as usize],
+            salt: rng.next_u64(),
             on_fatal: Arc::new(move |_| {
                 counted.fetch_add(1, Ordering::SeqCst);
             }),
             sabotage,
             ..LogOptions::test_min()
         };
-        let fs = FaultyFs::new(dice.roll());
-        History {
-            dice,
+        let fs = FaultyFs::new(rng.next_u64());
+        CrashHistory {
+            rng,
             fs,
             options,
             fatal,
@@ -186,7 +186,7 @@ impl History {
             acknowledged: Arc::new(AtomicUsize::new(0)),
             out_of_order: Arc::new(AtomicBool::new(false)),
             next_replica: 1,
-            told: 0,
+            reported: 0,
             was_full: false,
             waited: false,
             report: HistoryReport::default(),
@@ -194,15 +194,15 @@ impl History {
     }
 
     fn run(mut self) -> Result<HistoryReport, String> {
-        let lives = 2 + self.dice.below(5);
-        for _ in 0..lives {
-            if !self.dice.one_in(4) {
-                let ops = 1 + self.dice.below(80);
+        let runs = 2 + self.rng.below(5);
+        for _ in 0..runs {
+            if !self.rng.one_in(4) {
+                let ops = 1 + self.rng.below(80);
                 self.fs.crash_at(self.fs.ops() + ops);
             }
-            if self.fs.capacity() != ROOM_BYTES && !self.has_log() {
+            if self.fs.capacity() != DISK_BYTES && !self.has_log() {
                 // Only a new log needs free space to open.
-                self.fs.set_capacity(ROOM_BYTES);
+                self.fs.set_capacity(DISK_BYTES);
             }
             let exec = StepExec::new();
             let log = match self.open(exec.clone()) {
@@ -214,26 +214,26 @@ impl History {
                 }
                 Err(error) => return Err(format!("the log does not open: {error}")),
             };
-            let steps = self.dice.below(120);
+            let steps = self.rng.below(120);
             for _ in 0..steps {
                 self.step(&log, &exec)?;
                 if self.fs.crashed() {
                     break;
                 }
             }
-            if !self.fs.crashed() && self.dice.one_in(3) {
-                self.make_room(&log, &exec)?;
+            if !self.fs.crashed() && self.rng.one_in(3) {
+                self.free_space(&log, &exec)?;
                 self.close(&log, &exec)?;
             }
             drop(log);
             self.crash();
         }
         if !self.has_log() {
-            self.fs.set_capacity(ROOM_BYTES);
+            self.fs.set_capacity(DISK_BYTES);
         }
         let exec = StepExec::new();
         let log = self.open(exec.clone()).map_err(|error| format!("the last open: {error}"))?;
-        self.make_room(&log, &exec)?;
+        self.free_space(&log, &exec)?;
         self.close(&log, &exec)?;
         Ok(self.report)
     }
@@ -246,22 +246,22 @@ impl History {
 
     /// Fills the disk, now or soon, or fails writes to preallocated space.
     fn fill(&mut self) {
-        let left = self.dice.below(3 * self.options.segment_bytes);
-        if self.dice.one_in(4) {
-            self.fs.refuse_room(1 + self.dice.below(3));
+        let left = self.rng.below(3 * self.options.segment_bytes);
+        if self.rng.one_in(4) {
+            self.fs.fail_writes_as_full(1 + self.rng.below(3));
         } else {
             self.fs.set_capacity(self.fs.used_bytes() + left);
         }
     }
 
     /// Frees disk space and checks that the queue drains.
-    fn make_room(&mut self, log: &Log, exec: &StepExec) -> Result<(), String> {
-        self.fs.set_capacity(ROOM_BYTES);
-        self.fs.refuse_room(0);
+    fn free_space(&mut self, log: &Log, exec: &StepExec) -> Result<(), String> {
+        self.fs.set_capacity(DISK_BYTES);
+        self.fs.fail_writes_as_full(0);
         log.probe(Box::new(|_| {}));
         exec.run();
         let stats = log.stats();
-        if !self.fs.crashed() && (stats.full || stats.waits_for_room || stats.queue_bytes > 0) {
+        if !self.fs.crashed() && (stats.full || stats.waits_for_space || stats.queue_bytes > 0) {
             return Err(format!("the log is still blocked although the disk has space: {stats:?}"));
         }
         Ok(())
@@ -271,23 +271,23 @@ impl History {
         let fs = Arc::new(self.fs.clone());
         let opened = Log::open(fs, exec, Path::new(DIR), self.options.clone());
         let (log, recovery) = opened.map_err(|error| error.to_string())?;
-        if recovery.last_batch < self.told {
-            let (has, told) = (recovery.last_batch, self.told);
-            return Err(format!("the log ends at batch {has}, but reported {told} as durable"));
+        if recovery.last_batch < self.reported {
+            let (has, reported) = (recovery.last_batch, self.reported);
+            return Err(format!("the log ends at batch {has}, but reported {reported} as durable"));
         }
-        self.told = log.durable_batch();
+        self.reported = log.durable_batch();
         self.report.opened_full += u64::from(log.stats().full);
         self.report.torn_bytes += recovery.torn_bytes;
         if !recovery.recovering.is_empty() {
             return Err(format!("wrongly reported as damage: {:?}", recovery.recovering));
         }
-        let observed = Model::observe(&log, &recovery, &mut self.dice)?;
-        self.settle(observed)?;
+        let observed = Model::observe(&log, &recovery, &mut self.rng)?;
+        self.match_prefix(observed)?;
         Ok(log)
     }
 
     /// Finds the prefix of the submitted operations that matches the recovered log.
-    fn settle(&mut self, observed: Model) -> Result<(), String> {
+    fn match_prefix(&mut self, observed: Model) -> Result<(), String> {
         let acknowledged = self.acknowledged.load(Ordering::SeqCst);
         let mut model = self.base.clone();
         for (at, change) in self.submitted.iter().enumerate().take(acknowledged) {
@@ -321,7 +321,7 @@ impl History {
     }
 
     fn step(&mut self, log: &Log, exec: &StepExec) -> Result<(), String> {
-        match self.dice.below(20) {
+        match self.rng.below(20) {
             0..=1 => exec.run(),
             // Leaves a batch written but not synced for the next step.
             2..=3 => {
@@ -332,12 +332,12 @@ impl History {
                 log.probe(Box::new(|_| {}));
             }
             6 => self.hint(log),
-            7 => self.refused(log)?,
-            8 if self.dice.one_in(4) => self.fill(),
-            8 if self.dice.one_in(3) => self.make_room(log, exec)?,
+            7 => self.check_rejections(log)?,
+            8 if self.rng.one_in(4) => self.fill(),
+            8 if self.rng.one_in(3) => self.free_space(log, exec)?,
             _ => {
                 if let Some(change) =
-                    self.current.random_change(&mut self.dice, &mut self.next_replica)
+                    self.current.random_change(&mut self.rng, &mut self.next_replica)
                 {
                     self.submit(log, change);
                 }
@@ -350,14 +350,17 @@ impl History {
         if fatal > usize::from(self.fs.crashed()) {
             return Err(format!("on_fatal was called {fatal} times"));
         }
-        let told = std::mem::replace(&mut self.told, log.durable_batch());
-        if self.told < told {
-            return Err(format!("the durable batch went back from {told} to {}", self.told));
+        let reported = std::mem::replace(&mut self.reported, log.durable_batch());
+        if self.reported < reported {
+            return Err(format!(
+                "the durable batch went back from {reported} to {}",
+                self.reported
+            ));
         }
         let stats = log.stats();
         self.report.full += u64::from(stats.full && !self.was_full);
-        self.report.waited += u64::from(stats.waits_for_room && !self.waited);
-        (self.was_full, self.waited) = (stats.full, stats.waits_for_room);
+        self.report.waited += u64::from(stats.waits_for_space && !self.waited);
+        (self.was_full, self.waited) = (stats.full, stats.waits_for_space);
         self.report.freed = self.report.freed.max(stats.oldest_segment.saturating_sub(1));
         Ok(())
     }
@@ -383,8 +386,8 @@ impl History {
 
     /// Saves a committed position, which has no callback.
     fn hint(&mut self, log: &Log) {
-        if let Some(id) = self.current.random_replica(&mut self.dice) {
-            let hint = Bytes::copy_from_slice(&self.dice.roll().to_le_bytes());
+        if let Some(id) = self.current.random_replica(&mut self.rng) {
+            let hint = Bytes::copy_from_slice(&self.rng.next_u64().to_le_bytes());
             log.save_committed(id, hint.clone());
             self.current.set_committed(id, hint.clone());
             self.hints.push((self.submitted.len(), id, hint));
@@ -392,8 +395,8 @@ impl History {
     }
 
     /// Checks that invalid calls are rejected immediately and change nothing.
-    fn refused(&mut self, log: &Log) -> Result<(), String> {
-        let Some(id) = self.current.random_replica(&mut self.dice) else {
+    fn check_rejections(&mut self, log: &Log) -> Result<(), String> {
+        let Some(id) = self.current.random_replica(&mut self.rng) else {
             return Ok(());
         };
         let refused = Arc::new(AtomicUsize::new(0));
@@ -420,7 +423,7 @@ impl History {
 
     /// Checks that readers see all submitted operations.
     fn check(&mut self, log: &Log) -> Result<(), String> {
-        let seen = Model::observe_replicas(log, self.current.replica_ids(), &mut self.dice);
+        let seen = Model::observe_replicas(log, self.current.replica_ids(), &mut self.rng);
         match seen {
             Ok(mut seen) => {
                 seen.destroyed = self.current.destroyed.clone();
@@ -446,7 +449,7 @@ impl History {
 
     fn crash(&mut self) {
         let loss =
-            [Loss::All, Loss::Subset, Loss::Subset, Loss::Nothing][self.dice.below(4) as usize];
+            [Loss::All, Loss::Subset, Loss::Subset, Loss::Nothing][self.rng.below(4) as usize];
         self.report.crashes += 1;
         self.fs = self.fs.crash(loss);
         self.fatal.store(0, Ordering::SeqCst);

@@ -21,7 +21,7 @@
 //!
 //! Freeing the log requires appending to it, after everything already queued, so the next segment
 //! is preallocated (see `spare`). If that fails the log is *full*: it keeps working in the last
-//! segment, but callers should stop appending entries (`State::takes_entries`). The writer retries
+//! segment, but callers should stop appending entries (`LogState::accepts_entries`). The writer retries
 //! the preallocation after each batch.
 
 use std::collections::BTreeSet;
@@ -32,21 +32,21 @@ use std::sync::{Arc, Weak};
 use tokio::time::Instant;
 
 use super::freeing;
-use super::index::{Damage, Place, Ticket, Written};
-use super::queue::{Change, Done, Filled, Op, Rewrite, Shared, State, Taken};
-use super::record::{self, BLOCK, BatchHead, Draft, HEADER_LEN, Kind, Origin, ReplicaId, align};
+use super::index::{Damage, Location, Ticket, WrittenRecord};
+use super::queue::{Change, Done, LogOp, LogShared, LogState, PendingBatch, Rewrite, UsedSegment};
+use super::record::{self, BLOCK, BatchHeader, Draft, HEADER_LEN, Kind, Origin, ReplicaId, align};
 use super::segment::{Segment, SegmentHeader, segment_path};
 use super::spare::Spare;
 use crate::error::Error;
-use crate::exec::{Exec, Next};
-use crate::fs::{check_room, is_full};
+use crate::exec::{Exec, NextStep};
+use crate::fs::{check_space, is_full};
 use crate::mutant::Mutant;
 use crate::options::Sabotage;
-use crate::point::Point;
+use crate::point::Failpoint;
 
 /// State private to the writer.
 pub(crate) struct Writer {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<LogShared>,
     pub(crate) active: Segment,
     /// The active segment is damaged and takes no more batches.
     pub(crate) sealed: bool,
@@ -71,18 +71,18 @@ pub(crate) struct Writer {
 
 /// A batch between its write and its sync.
 pub(crate) struct Unsynced {
-    taken: Taken,
-    wrote: Wrote,
+    taken: PendingBatch,
+    wrote: BatchWrite,
     unreadable: Vec<(ReplicaId, Error)>,
 }
 
 /// Zero padding per write: enough for dozens of small batches, and cheap next to a sync.
 const ZEROS_AHEAD: u64 = 256 << 10;
 /// Fraction (1/n) of a segment to allocate if a whole one does not fit on the disk.
-const SMALL_PART: u64 = 16;
+const SHORT_DIVISOR: u64 = 16;
 
 /// Outcome of one writer iteration.
-enum Turn {
+enum Progress {
     /// A batch is written and needs a sync.
     Written,
     /// A batch is durable; more may be queued.
@@ -97,8 +97,8 @@ enum Turn {
 
 /// Result of writing a batch.
 #[derive(Default)]
-struct Wrote {
-    records: Vec<Written>,
+struct BatchWrite {
+    records: Vec<WrittenRecord>,
     /// Space used in the segment.
     bytes: u64,
     /// Whether there is anything to sync.
@@ -106,7 +106,7 @@ struct Wrote {
 }
 
 /// A record to encode into a batch.
-struct Piece<'a> {
+struct NewRecord<'a> {
     draft: Draft<'a>,
     ticket: Ticket,
 }
@@ -114,88 +114,88 @@ struct Piece<'a> {
 impl Writer {
     /// Syncs the written batch, then writes the next. Returns between a write and its sync: that is
     /// the longest phase on a real disk, so the simulation must run other work there.
-    pub(crate) fn step(&mut self) -> Next {
+    pub(crate) fn step(&mut self) -> NextStep {
         let _guard = StopOnPanic(self.shared.clone());
         loop {
             match self.turn() {
-                Turn::Done => {}
-                Turn::Written => return Next::AtOnce,
-                Turn::Idle | Turn::Full => return Next::AfterWake,
-                Turn::Ended => return Next::Never,
+                Progress::Done => {}
+                Progress::Written => return NextStep::Immediately,
+                Progress::Idle | Progress::Full => return NextStep::AfterWake,
+                Progress::Ended => return NextStep::Never,
             }
         }
     }
 
-    fn turn(&mut self) -> Turn {
+    fn turn(&mut self) -> Progress {
         if let Some(Unsynced { taken, wrote, unreadable }) = self.unsynced.take() {
             return match self.sync_written(&wrote) {
                 Ok(()) => {
                     self.finish(taken, wrote, unreadable);
-                    Turn::Done
+                    Progress::Done
                 }
                 Err(error) => {
                     self.stop(taken, error);
-                    Turn::Ended
+                    Progress::Ended
                 }
             };
         }
         let mut taken = {
             let mut state = self.shared.state.lock();
             if state.stopped.is_some() {
-                return Turn::Ended;
+                return Progress::Ended;
             }
-            state.tries_since = state.waits_for_room.then(Instant::now);
+            state.retry_since = state.waits_for_space.then(Instant::now);
             match state.take(self.shared.options.batch_bytes) {
                 Some(taken) => taken,
                 None if state.closing => {
                     state.stopped = Some("the log was closed".to_owned());
-                    return Turn::Ended;
+                    return Progress::Ended;
                 }
-                None => return Turn::Idle,
+                None => return Progress::Idle,
             }
         };
         let unreadable = self.read_rewrites(&mut taken);
         match self.write(&mut taken) {
             Ok(wrote) => {
                 self.unsynced = Some(Unsynced { taken, wrote, unreadable });
-                Turn::Written
+                Progress::Written
             }
-            Err(error @ Error::Full { .. }) => self.wait_for_room(taken, error),
+            Err(error @ Error::Full { .. }) => self.wait_for_space(taken, error),
             Err(error) => {
                 self.stop(taken, error);
-                Turn::Ended
+                Progress::Ended
             }
         }
     }
 
     /// Requeues a batch that ran out of disk space.
-    fn wait_for_room(&mut self, taken: Taken, error: Error) -> Turn {
+    fn wait_for_space(&mut self, taken: PendingBatch, error: Error) -> Progress {
         if let Some(spare) = self.spare.take() {
             // A copy-on-write file system needs free space even to write into a preallocated
             // segment. Releasing the spare provides some.
-            self.shared.state.lock().put_back(taken);
+            self.shared.state.lock().requeue(taken);
             // If this fails, the next attempt reports the full disk.
             let _ = spare.release(&*self.shared.fs);
-            return Turn::Done;
+            return Progress::Done;
         }
         let mut state = self.shared.state.lock();
         if state.closing {
             drop(state);
             self.stop(taken, error);
-            return Turn::Ended;
+            return Progress::Ended;
         }
-        if !state.waits_for_room {
+        if !state.waits_for_space {
             tracing::error!(%error, "the disk is full: the log is waiting for free space");
         }
-        (state.full, state.waits_for_room, state.tries_since) = (true, true, None);
-        state.put_back(taken);
-        Turn::Full
+        (state.full, state.waits_for_space, state.retry_since) = (true, true, None);
+        state.requeue(taken);
+        Progress::Full
     }
 
     /// Writes the final batch of `open`, which marks all earlier data as durable. A failure fails
     /// `open`. On a full disk it stays queued and this returns false, which only extends the time
     /// in which damage to the last batch looks like a torn write.
-    pub(crate) fn mark(&mut self) -> Result<bool, Error> {
+    pub(crate) fn write_marker(&mut self) -> Result<bool, Error> {
         let taken = self.shared.state.lock().take(u64::MAX);
         let mut taken = taken.expect("open has queued a probe");
         match self.write(&mut taken) {
@@ -205,7 +205,7 @@ impl Writer {
                 Ok(true)
             }
             Err(error @ Error::Full { .. }) => {
-                self.wait_for_room(taken, error);
+                self.wait_for_space(taken, error);
                 Ok(false)
             }
             Err(error) => Err(error),
@@ -213,7 +213,7 @@ impl Writer {
     }
 
     /// Reads the uncached records to copy forward. Skips and returns unreadable ones.
-    fn read_rewrites(&self, taken: &mut Taken) -> Vec<(ReplicaId, Error)> {
+    fn read_rewrites(&self, taken: &mut PendingBatch) -> Vec<(ReplicaId, Error)> {
         let mut unreadable = Vec::new();
         for op in &mut taken.ops {
             let Change::Rewrite(rewrites) = &mut op.change else {
@@ -229,36 +229,37 @@ impl Writer {
         unreadable
     }
 
-    fn read(&self, place: Place) -> Result<Vec<u8>, Error> {
+    fn read(&self, location: Location) -> Result<Vec<u8>, Error> {
         let segment = {
             let state = self.shared.state.lock();
-            let filled = state.segments.get(&place.segment);
+            let filled = state.segments.get(&location.segment);
             filled.expect("a segment stays until its copies are durable").segment.clone()
         };
-        segment.read_body(place.body_offset(), place.body_len, place.body_crc)
+        segment.read_body(location.body_offset(), location.body_len, location.body_crc)
     }
 
     /// Writes one batch. After `Error::Full` the whole batch counts as unwritten.
-    fn write(&mut self, taken: &mut Taken) -> Result<Wrote, Error> {
+    fn write(&mut self, taken: &mut PendingBatch) -> Result<BatchWrite, Error> {
         let sabotage = self.shared.options.sabotage;
         let pieces = pieces(taken, sabotage);
         let probes = taken.ops.iter().any(|op| matches!(op.change, Change::Probe));
         if pieces.is_empty() && !probes {
-            return Ok(Wrote::default());
+            return Ok(BatchWrite::default());
         }
-        if pieces.is_empty() && !taken.announces && !self.sealed && self.last_empty.is_some() {
+        if pieces.is_empty() && !taken.moves_start && !self.sealed && self.last_empty.is_some() {
             self.write_last_again()?;
-            return Ok(Wrote { touched: true, ..Wrote::default() });
+            return Ok(BatchWrite { touched: true, ..BatchWrite::default() });
         }
         let replicas: BTreeSet<ReplicaId> =
             pieces.iter().map(|piece| piece.draft.replica).collect();
-        let body_bytes = |piece: &Piece<'_>| piece.draft.body.0.len() + piece.draft.body.1.len();
+        let body_bytes =
+            |piece: &NewRecord<'_>| piece.draft.body.0.len() + piece.draft.body.1.len();
         let records_len: usize = pieces.iter().map(|piece| HEADER_LEN + body_bytes(piece)).sum();
-        let len = BatchHead::record_len(replicas.len()) + records_len;
+        let len = BatchHeader::record_len(replicas.len()) + records_len;
         if self.sealed || self.offset + align(len as u64) > self.active.capacity {
             self.next_segment(len as u64)?;
         }
-        let head = BatchHead {
+        let head = BatchHeader {
             number: self.next_batch,
             len: u32::try_from(len).expect("the options bound a batch far below 4 GiB"),
             records: pieces.len() as u32,
@@ -281,15 +282,15 @@ impl Writer {
         }
         self.torn_to = 0;
         bytes.truncate(len);
-        if sabotage == Some(Sabotage::AckBeforeSync) || Mutant::AcknowledgesBeforeSync.is_in() {
-            answer(dones(&mut taken.ops), &Ok(()));
+        if sabotage == Some(Sabotage::AckBeforeSync) || Mutant::AcknowledgesBeforeSync.enabled() {
+            complete(callbacks(&mut taken.ops), &Ok(()));
         }
         self.last_empty = is_empty.then_some((self.offset, bytes));
         let bytes = align(len as u64);
         self.offset += bytes;
         self.next_batch += 1;
         self.chain = chain;
-        Ok(Wrote { records: written, bytes, touched: true })
+        Ok(BatchWrite { records: written, bytes, touched: true })
     }
 
     /// Pads a batch with zeros if it extends the written part of the segment.
@@ -309,7 +310,11 @@ impl Writer {
         }
     }
 
-    fn encode(&self, head: &BatchHead, pieces: &[Piece<'_>]) -> (Vec<u8>, Vec<Written>, u32) {
+    fn encode(
+        &self,
+        head: &BatchHeader,
+        pieces: &[NewRecord<'_>],
+    ) -> (Vec<u8>, Vec<WrittenRecord>, u32) {
         let mut bytes = Vec::with_capacity(head.len as usize);
         let mut origin =
             Origin { salt: self.active.salt, segment: self.active.number, offset: self.offset };
@@ -327,12 +332,12 @@ impl Writer {
             origin.offset = self.offset + bytes.len() as u64;
             let header = record::encode(&mut bytes, origin, chain, piece.draft);
             chain = header.header_crc;
-            written.push(Written {
+            written.push(WrittenRecord {
                 replica: piece.draft.replica,
                 kind: piece.draft.kind,
                 index: piece.draft.index,
                 ticket: piece.ticket,
-                place: Place::new(origin.segment, origin.offset, &header),
+                location: Location::new(origin.segment, origin.offset, &header),
             });
         }
         assert_eq!(bytes.len(), head.len as usize, "the batch length matches its header");
@@ -347,28 +352,28 @@ impl Writer {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<(), Error> {
-        self.reach(Point::LogWrite)?;
+        self.failpoint(Failpoint::LogWrite)?;
         // The space is preallocated, but a copy-on-write file system can still run out.
         let written = self.active.file.write_at(bytes, offset);
         written.map_err(|source| Error::io(&self.active.path, source))
     }
 
-    fn reach(&self, point: Point) -> Result<(), Error> {
+    fn failpoint(&self, point: Failpoint) -> Result<(), Error> {
         let exec = self.exec.upgrade();
-        exec.map_or(Ok(()), |exec| exec.reach_now(point, 0)).map_err(|source| self.io(source))
+        exec.map_or(Ok(()), |exec| exec.sync_failpoint(point, 0)).map_err(|source| self.io(source))
     }
 
-    fn sync_written(&self, wrote: &Wrote) -> Result<(), Error> {
+    fn sync_written(&self, wrote: &BatchWrite) -> Result<(), Error> {
         if !wrote.touched {
             return Ok(());
         }
-        self.reach(Point::LogSync)?;
+        self.failpoint(Failpoint::LogSync)?;
         let begun = Instant::now();
         self.active.file.sync().map_err(|source| self.io(source))?;
         let took = begun.elapsed();
         self.shared.state.lock().last_sync = took;
         (self.shared.options.on_sync)(took);
-        self.reach(Point::LogSynced)
+        self.failpoint(Failpoint::LogSynced)
     }
 
     fn io(&self, source: io::Error) -> Error {
@@ -377,7 +382,7 @@ impl Writer {
 
     /// Rolls over to a new segment that fits a batch of `len` bytes.
     pub(crate) fn next_segment(&mut self, len: u64) -> Result<(), Error> {
-        self.reach(Point::LogSegment)?;
+        self.failpoint(Failpoint::LogSegment)?;
         if self.torn_to > self.offset {
             // Recovery would mistake a partial write at the end of an older segment for a lost
             // batch.
@@ -397,11 +402,11 @@ impl Writer {
         let segment = begin_segment(shared, self.spare.take(), header, BLOCK + align(len))
             .map_err(|error| Error::io(&segment_path(&shared.dir, header.number), error))?;
         let mut state = shared.state.lock();
-        state.waits_for_room = false;
+        state.waits_for_space = false;
         if let Some(filled) = state.segments.get_mut(&self.active.number) {
             filled.used = self.offset;
         }
-        let filled = Filled { segment: segment.clone(), used: BLOCK };
+        let filled = UsedSegment { segment: segment.clone(), used: BLOCK };
         state.segments.insert(segment.number, filled);
         drop(state);
         self.active = segment;
@@ -412,7 +417,7 @@ impl Writer {
     }
 
     /// Preallocates the next segment if there is no spare.
-    fn reserve_ahead(&mut self) {
+    fn reserve_spare(&mut self) {
         if self.spare.is_some() {
             return;
         }
@@ -425,7 +430,7 @@ impl Writer {
             Ok(spare) => self.spare = Some(spare),
             Err(error) if !was_full => {
                 // This failpoint only records coverage; there is nothing to fail.
-                let _ = self.reach(Point::LogFull);
+                let _ = self.failpoint(Failpoint::LogFull);
                 tracing::error!(%error, "no disk space for another log segment: the last one is reserved for purges");
             }
             Err(_) => {}
@@ -436,36 +441,41 @@ impl Writer {
     }
 
     /// Completes a durable batch: updates the index, runs callbacks and removes freed segments.
-    fn finish(&mut self, mut taken: Taken, wrote: Wrote, unreadable: Vec<(ReplicaId, Error)>) {
+    fn finish(
+        &mut self,
+        mut taken: PendingBatch,
+        wrote: BatchWrite,
+        unreadable: Vec<(ReplicaId, Error)>,
+    ) {
         let shared = self.shared.clone();
         let freed = {
             let mut state = shared.state.lock();
             state.durable = taken.ops.last().expect("a batch has operations").ticket;
-            if taken.announces {
+            if taken.moves_start {
                 state.log_start_durable = taken.log_start;
             }
             let batch = self.next_batch - 1;
             // An empty last batch does not count, because probes overwrite it.
-            let told = batch - u64::from(self.last_empty.is_some());
-            shared.durable_batch.store(told, Ordering::Release);
+            let durable = batch - u64::from(self.last_empty.is_some());
+            shared.durable_batch.store(durable, Ordering::Release);
             for written in &wrote.records {
-                state.index.placed(written, batch);
+                state.index.set_location(written, batch);
             }
             state.index.evict();
             state.in_flight_bytes = 0;
             if let Some(filled) = state.segments.get_mut(&self.active.number) {
                 filled.used = self.offset;
             }
-            state.waits_for_room = false;
+            state.waits_for_space = false;
             for (replica, error) in unreadable {
                 mark_damaged(&mut state, replica, &error);
             }
             freeing::account(&mut state, &taken.ops, wrote.bytes, &shared.options);
             freeing::advance(&mut state, &shared.options)
         };
-        answer(dones(&mut taken.ops), &Ok(()));
+        complete(callbacks(&mut taken.ops), &Ok(()));
         self.remove(&freed);
-        self.reserve_ahead();
+        self.reserve_spare();
     }
 
     fn remove(&self, freed: &[Segment]) {
@@ -473,7 +483,7 @@ impl Writer {
             return;
         }
         let shared = &self.shared;
-        if self.reach(Point::LogFree).is_err() {
+        if self.failpoint(Failpoint::LogFree).is_err() {
             return;
         }
         let mut removed = freed.iter().try_for_each(|segment| shared.fs.remove_file(&segment.path));
@@ -487,7 +497,7 @@ impl Writer {
     }
 
     /// Stops the log, fails all pending operations and notifies the node once.
-    fn stop(&self, mut taken: Taken, error: Error) {
+    fn stop(&self, mut taken: PendingBatch, error: Error) {
         let waiting = {
             let mut state = self.shared.state.lock();
             state.stopped = Some(error.to_string());
@@ -496,14 +506,14 @@ impl Writer {
         };
         (self.shared.options.on_fatal)(&error);
         let error = Err(Arc::new(error));
-        answer(dones(&mut taken.ops), &error);
-        answer(dones(&mut Vec::from(waiting)), &error);
+        complete(callbacks(&mut taken.ops), &error);
+        complete(callbacks(&mut Vec::from(waiting)), &error);
     }
 }
 
 /// Starts the next segment from the spare, or else from the remaining disk space.
 fn begin_segment(
-    shared: &Shared,
+    shared: &LogShared,
     spare: Option<Spare>,
     header: SegmentHeader,
     needed: u64,
@@ -511,8 +521,8 @@ fn begin_segment(
     let (fs, dir) = (&*shared.fs, &shared.dir);
     let whole = align(shared.options.segment_bytes).max(needed);
     if let Some(spare) = spare.or_else(|| Spare::reserve(fs, dir, whole).ok()) {
-        match spare.begin(fs, dir, header, needed) {
-            // The spare is too small, or preallocation has no effect (see `wait_for_room`).
+        match spare.activate(fs, dir, header, needed) {
+            // The spare is too small, or preallocation has no effect (see `wait_for_space`).
             Err(error) if is_full(&error) => drop(spare.release(fs)),
             // Another process deleted the spare during a failed start.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -520,17 +530,17 @@ fn begin_segment(
         }
     }
     let create = |capacity, left| {
-        check_room(fs, dir, capacity, left)?;
+        check_space(fs, dir, capacity, left)?;
         Segment::create(fs, dir, header, capacity)
     };
     match create(whole, whole) {
-        Err(error) if is_full(&error) => create((whole / SMALL_PART).max(needed), 0),
+        Err(error) if is_full(&error) => create((whole / SHORT_DIVISOR).max(needed), 0),
         created => created,
     }
 }
 
 /// Guard that stops the log if a step panics.
-struct StopOnPanic(Arc<Shared>);
+struct StopOnPanic(Arc<LogShared>);
 
 impl Drop for StopOnPanic {
     /// Fails queued operations after a writer panic, as they would never complete. The outcome of
@@ -546,12 +556,12 @@ impl Drop for StopOnPanic {
             std::mem::take(&mut state.queue)
         };
         (self.0.options.on_fatal)(&error);
-        answer(dones(&mut Vec::from(waiting)), &Err(Arc::new(error)));
+        complete(callbacks(&mut Vec::from(waiting)), &Err(Arc::new(error)));
     }
 }
 
 /// Marks a replica as recovering after one of its records proved unreadable at run time.
-pub(crate) fn mark_damaged(state: &mut State, replica: ReplicaId, error: &Error) {
+pub(crate) fn mark_damaged(state: &mut LogState, replica: ReplicaId, error: &Error) {
     let healthy = state.index.replicas.get(&replica).is_some_and(|known| known.damage.is_none());
     if healthy {
         tracing::error!(%replica, %error, "a replica has lost log data and is recovering");
@@ -560,30 +570,30 @@ pub(crate) fn mark_damaged(state: &mut State, replica: ReplicaId, error: &Error)
 }
 
 /// Marks a replica as recovering in the index and queues the record.
-pub(crate) fn set_damaged(state: &mut State, damage: Damage) {
+pub(crate) fn set_damaged(state: &mut LogState, damage: Damage) {
     let ticket = state.next_ticket();
-    state.push_own(damage.replica, Change::Damaged(damage.encode()), ticket);
+    state.push_internal(damage.replica, Change::Damaged(damage.encode()), ticket);
     state.index.set_damage(damage, ticket);
 }
 
 /// Takes the callbacks out, in order.
-fn dones(ops: &mut [Op]) -> Vec<Done> {
+fn callbacks(ops: &mut [LogOp]) -> Vec<Done> {
     ops.iter_mut().filter_map(|op| op.done.take()).collect()
 }
 
-fn answer(dones: Vec<Done>, outcome: &Result<(), Arc<Error>>) {
-    for done in dones {
+fn complete(callbacks: Vec<Done>, outcome: &Result<(), Arc<Error>>) {
+    for done in callbacks {
         done(outcome.clone());
     }
 }
 
 /// Returns the records of a batch, in order.
-fn pieces(taken: &Taken, sabotage: Option<Sabotage>) -> Vec<Piece<'_>> {
+fn pieces(taken: &PendingBatch, sabotage: Option<Sabotage>) -> Vec<NewRecord<'_>> {
     let mut pieces = Vec::new();
     for op in &taken.ops {
         let draft =
             |kind, index, body| Draft { kind, rewritten: false, replica: op.replica, index, body };
-        let mut add = |draft| pieces.push(Piece { draft, ticket: op.ticket });
+        let mut add = |draft| pieces.push(NewRecord { draft, ticket: op.ticket });
         match &op.change {
             Change::Create => add(draft(Kind::Create, 0, (&[], &[]))),
             Change::Destroy => add(draft(Kind::Destroy, 0, (&[], &[]))),
@@ -594,11 +604,11 @@ fn pieces(taken: &Taken, sabotage: Option<Sabotage>) -> Vec<Piece<'_>> {
                 }
             }
             Change::Vote(_)
-                if sabotage == Some(Sabotage::LostVote) || Mutant::ForgetsVotes.is_in() => {}
+                if sabotage == Some(Sabotage::LostVote) || Mutant::ForgetsVotes.enabled() => {}
             Change::Vote(vote) => add(draft(Kind::Vote, 0, (vote, &[]))),
             Change::Truncate(_)
                 if sabotage == Some(Sabotage::ForgottenTruncate)
-                    || Mutant::ForgetsTruncations.is_in() => {}
+                    || Mutant::ForgetsTruncations.enabled() => {}
             Change::Truncate(from) => add(draft(Kind::Truncate, *from, (&[], &[]))),
             Change::Purge(index, id) => add(draft(Kind::Purge, *index, (id, &[]))),
             Change::Damaged(why) => add(draft(Kind::Damaged, 0, (why, &[]))),
@@ -614,12 +624,12 @@ fn pieces(taken: &Taken, sabotage: Option<Sabotage>) -> Vec<Piece<'_>> {
             index: 0,
             body: (committed, &[]),
         };
-        pieces.push(Piece { draft, ticket: *ticket });
+        pieces.push(NewRecord { draft, ticket: *ticket });
     }
     pieces
 }
 
-fn rewritten(rewrite: &Rewrite) -> Option<Piece<'_>> {
+fn rewritten(rewrite: &Rewrite) -> Option<NewRecord<'_>> {
     let body = rewrite.body.as_ref()?;
     let draft = Draft {
         kind: rewrite.kind,
@@ -628,5 +638,5 @@ fn rewritten(rewrite: &Rewrite) -> Option<Piece<'_>> {
         index: rewrite.index,
         body: (body, &[]),
     };
-    Some(Piece { draft, ticket: rewrite.ticket })
+    Some(NewRecord { draft, ticket: rewrite.ticket })
 }

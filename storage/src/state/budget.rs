@@ -16,7 +16,7 @@ use rocksdb::{
 use crate::error::Error;
 use crate::exec::start_in_background;
 use crate::state::key::{self, Kind};
-use crate::state::pace::Pace;
+use crate::state::pace::WriteThrottle;
 use crate::state::row_cache::RowCache;
 
 const MIB: u64 = 1 << 20;
@@ -98,7 +98,7 @@ impl StateOptions {
 }
 
 /// RocksDB's own limit on all write buffers, set so that it is never reached.
-const NEVER_BYTES: usize = 1 << 50;
+const UNLIMITED_BYTES: usize = 1 << 50;
 /// Minimum memory budget. The fixed overhead of open databases would exceed a smaller one.
 const MEMORY_BYTES_MIN: u64 = 16 * MIB;
 
@@ -108,19 +108,19 @@ const BLOOM_BITS: f64 = 10.0;
 /// disk.
 const BLOCK_BYTES: usize = 16 << 10;
 /// Memtables per write buffer (see [`WriteBuffer`]). More would slow down reads.
-const WRITE_BUFFER_PARTS: u64 = 8;
+const MEMTABLES_PER_BUFFER: u64 = 8;
 /// Arena blocks per memtable. RocksDB allocates a whole block for the first record and seals the
 /// memtable within the last block.
-const PART_BLOCKS: u64 = 64;
+const ARENA_BLOCKS: u64 = 64;
 /// Minimum memtable size. Smaller ones would be sealed after nearly every batch.
-const PART_BYTES_MIN: u64 = MIB / 4;
+const MEMTABLE_BYTES_MIN: u64 = MIB / 4;
 /// Unflushed write buffers of a database, including the active one, at which the writer waits for a
 /// flush.
 const WRITE_BUFFERS_MAX: u64 = 4;
 /// Memtable count at which RocksDB flushes on its own and then stops writes; never reached. On a
 /// full disk that flush would fail permanently, so everything the log still accepts must stay in
 /// memory.
-const PARTS_MAX: i32 = 1 << 12;
+const MEMTABLES_MAX: i32 = 1 << 12;
 /// Target SST file size, small enough to keep each compaction short.
 const FILE_BYTES: u64 = 32 * MIB;
 /// Maximum input of a compaction: one file and the ten below it. While it runs, it blocks that key
@@ -135,7 +135,7 @@ const LEVEL_ZERO_FILES: RangeInclusive<i32> = 4..=7;
 const FLUSHED_AT_PERCENT: RangeInclusive<u64> = 70..=100;
 /// Level 0 file count at which RocksDB slows or stops writes; never reached. While compactions wait
 /// for disk space, a stall would last until space is freed, and would also block reads and closing.
-/// See [`Pace`].
+/// See [`WriteThrottle`].
 const LEVEL_ZERO_FILES_MAX: i32 = i32::MAX;
 /// Size limit of RocksDB's info log, per database.
 const INFO_LOG_BYTES: usize = 1 << 20;
@@ -145,7 +145,7 @@ const INFO_LOGS: usize = 2;
 pub(crate) const PROTECTION_BYTES: u32 = 8;
 
 /// Shared resources and the base options of every database.
-pub(crate) struct Budget {
+pub(crate) struct RocksResources {
     options: Options,
     cache: Cache,
     rows: Arc<RowCache>,
@@ -154,7 +154,7 @@ pub(crate) struct Budget {
     write_buffer_bytes: [u64; 2],
     /// Totals over all databases, see [`WriteBuffer`].
     written: Arc<AtomicU64>,
-    waiting: Arc<AtomicU64>,
+    deferred: Arc<AtomicU64>,
     seed: u64,
 }
 
@@ -170,10 +170,10 @@ pub(crate) struct WriteBuffer {
     /// Size limit of all write buffers together.
     all_bytes: u64,
     /// Bytes written since the last flush started.
-    pub(crate) written: Share,
+    pub(crate) written: SharedCounter,
     /// Bytes of deferred records (see `deferred`).
-    pub(crate) waiting: Share,
-    pub(crate) pace: Pace,
+    pub(crate) deferred: SharedCounter,
+    pub(crate) throttle: WriteThrottle,
 }
 
 impl WriteBuffer {
@@ -181,8 +181,8 @@ impl WriteBuffer {
     /// own buffer, unless that is small (the host handles those) or it `is_flushing` already, since
     /// several flushes would stall its writes.
     pub(crate) fn is_full(&self, bytes: u64, is_flushing: impl FnOnce() -> bool) -> bool {
-        let active = self.written.of_all() + self.waiting.of_all();
-        let all = self.manager.get_usage() as u64 + self.waiting.of_all();
+        let active = self.written.total() + self.deferred.total();
+        let all = self.manager.get_usage() as u64 + self.deferred.total();
         // If half of the memory is already being flushed, more flushes would not help.
         let all_are_full = active > self.all_bytes / 8 * 7
             || (all >= self.all_bytes && active >= self.all_bytes / 2);
@@ -204,21 +204,21 @@ impl WriteBuffer {
     ///
     /// Assumes a single writer, so that blocks are not sharded, and that RocksDB counts blocks at
     /// their requested size (`ROCKSDB_MALLOC_USABLE_SIZE` is off).
-    pub(crate) fn may_end(&self, allocated: u64, coming: u64) -> bool {
-        let part = part_bytes(self.each_bytes);
-        allocated + coming / 3 * 4 + 3 * (part / PART_BLOCKS) > part
+    pub(crate) fn may_seal(&self, allocated: u64, coming: u64) -> bool {
+        let part = memtable_bytes(self.each_bytes);
+        allocated + coming / 3 * 4 + 3 * (part / ARENA_BLOCKS) > part
     }
 }
 
 /// One database's byte count, which also feeds a total over all databases.
-pub(crate) struct Share {
+pub(crate) struct SharedCounter {
     own: AtomicU64,
     all: Arc<AtomicU64>,
 }
 
-impl Share {
-    fn of(all: &Arc<AtomicU64>) -> Share {
-        Share { own: AtomicU64::new(0), all: all.clone() }
+impl SharedCounter {
+    fn of(all: &Arc<AtomicU64>) -> SharedCounter {
+        SharedCounter { own: AtomicU64::new(0), all: all.clone() }
     }
 
     pub(crate) fn set(&self, bytes: u64) {
@@ -230,31 +230,31 @@ impl Share {
         self.own.load(Ordering::Relaxed)
     }
 
-    fn of_all(&self) -> u64 {
+    fn total(&self) -> u64 {
         self.all.load(Ordering::Relaxed)
     }
 }
 
-impl Drop for Share {
+impl Drop for SharedCounter {
     fn drop(&mut self) {
         self.set(0);
     }
 }
 
 /// Returns the memtable size for a write buffer of `each_bytes`.
-fn part_bytes(each_bytes: u64) -> u64 {
-    (each_bytes / WRITE_BUFFER_PARTS).max(PART_BYTES_MIN)
+fn memtable_bytes(each_bytes: u64) -> u64 {
+    (each_bytes / MEMTABLES_PER_BUFFER).max(MEMTABLE_BYTES_MIN)
 }
 
-impl Budget {
-    pub(crate) fn new(settings: &StateOptions, mut env: Env) -> Result<Budget, Error> {
+impl RocksResources {
+    pub(crate) fn new(settings: &StateOptions, mut env: Env) -> Result<RocksResources, Error> {
         settings.check()?;
         let rows = RowCache::new(settings.rows_bytes(), settings.seed);
         let cache = Cache::new_lru_cache((settings.memory_bytes - settings.rows_bytes()) as usize);
         // No stalls: the host bounds unflushed state by flushing the replica with the oldest log
         // entries. A stall here would block apply and all reads that wait for it.
         let write_buffers = WriteBufferManager::new_write_buffer_manager_with_cache(
-            NEVER_BYTES,
+            UNLIMITED_BYTES,
             false,
             cache.clone(),
         );
@@ -275,14 +275,14 @@ impl Budget {
         }
         options.set_max_background_jobs(settings.background_threads as i32);
         options.set_max_open_files(settings.open_files_max as i32);
-        let part_bytes = part_bytes(each_bytes);
-        options.set_write_buffer_size(part_bytes as usize);
-        options.set_arena_block_size((part_bytes / PART_BLOCKS) as usize);
+        let memtable_bytes = memtable_bytes(each_bytes);
+        options.set_write_buffer_size(memtable_bytes as usize);
+        options.set_arena_block_size((memtable_bytes / ARENA_BLOCKS) as usize);
         // Only explicit flushes.
-        options.set_max_write_buffer_number(PARTS_MAX);
-        options.set_min_write_buffer_number_to_merge(PARTS_MAX - 1);
+        options.set_max_write_buffer_number(MEMTABLES_MAX);
+        options.set_min_write_buffer_number_to_merge(MEMTABLES_MAX - 1);
         set_integrity(&mut options);
-        set_shape(&mut options);
+        set_lsm_options(&mut options);
         options.set_block_based_table_factory(&table(&cache));
         options.set_prefix_extractor(SliceTransform::create(
             "coracle.prefix.1",
@@ -290,15 +290,15 @@ impl Budget {
             Some(has_prefix),
         ));
         let write_buffer_bytes = [each_bytes, settings.write_buffers_bytes()];
-        let (written, waiting, seed) = (Arc::default(), Arc::default(), settings.seed);
-        Ok(Budget {
+        let (written, deferred, seed) = (Arc::default(), Arc::default(), settings.seed);
+        Ok(RocksResources {
             options,
             cache,
             rows,
             write_buffers,
             write_buffer_bytes,
             written,
-            waiting,
+            deferred,
             seed,
         })
     }
@@ -306,7 +306,7 @@ impl Budget {
     /// Returns the base options for the database in `dir`; resources stay shared.
     pub(crate) fn options(&self, dir: &Path) -> Options {
         let mut options = self.options.clone();
-        let (files, _) = self.draws(dir);
+        let (files, _) = self.jittered_triggers(dir);
         options.set_level_zero_file_num_compaction_trigger(files);
         // Size level 1 like a full level 0. A smaller one would trigger compaction before the file
         // count does.
@@ -316,7 +316,7 @@ impl Budget {
 
     /// Picks the values of [`LEVEL_ZERO_FILES`] and [`FLUSHED_AT_PERCENT`] for the database in
     /// `dir`.
-    fn draws(&self, dir: &Path) -> (i32, u64) {
+    fn jittered_triggers(&self, dir: &Path) -> (i32, u64) {
         let dir = u64::from(crc32fast::hash(dir.as_os_str().as_encoded_bytes()));
         let mut random = SmallRng::seed_from_u64(self.seed ^ dir);
         (random.random_range(LEVEL_ZERO_FILES), random.random_range(FLUSHED_AT_PERCENT))
@@ -331,21 +331,21 @@ impl Budget {
     }
 
     pub(crate) fn write_buffer_bytes_used(&self) -> u64 {
-        self.write_buffers.get_usage() as u64 + self.waiting.load(Ordering::Relaxed)
+        self.write_buffers.get_usage() as u64 + self.deferred.load(Ordering::Relaxed)
     }
 
     /// Creates the write buffer accounting for the database in `dir`.
     pub(crate) fn write_buffer(&self, dir: &Path) -> WriteBuffer {
         let [each_bytes, all_bytes] = self.write_buffer_bytes;
-        let (_, percent) = self.draws(dir);
+        let (_, percent) = self.jittered_triggers(dir);
         WriteBuffer {
             manager: self.write_buffers.clone(),
             each_bytes,
             full_bytes: each_bytes / 100 * percent,
             all_bytes,
-            written: Share::of(&self.written),
-            waiting: Share::of(&self.waiting),
-            pace: Pace::default(),
+            written: SharedCounter::of(&self.written),
+            deferred: SharedCounter::of(&self.deferred),
+            throttle: WriteThrottle::default(),
         }
     }
 }
@@ -367,7 +367,7 @@ fn set_integrity(options: &mut Options) {
     options.set_keep_log_file_num(INFO_LOGS);
 }
 
-fn set_shape(options: &mut Options) {
+fn set_lsm_options(options: &mut Options) {
     options.set_compaction_style(DBCompactionStyle::Level);
     options.set_level_compaction_dynamic_level_bytes(true);
     options.set_compression_type(DBCompressionType::Lz4);
@@ -412,7 +412,7 @@ fn prefix(physical: &[u8]) -> &[u8] {
 }
 
 fn has_prefix(physical: &[u8]) -> bool {
-    const WHOLE: [u8; 3] = [Kind::Meta as u8, Kind::Result as u8, Kind::Mark as u8];
+    const WHOLE: [u8; 3] = [Kind::Meta as u8, Kind::Result as u8, Kind::Watermark as u8];
     physical.first().is_some_and(|kind| WHOLE.contains(kind))
         || key::data_prefix_len(physical).is_some()
 }
@@ -436,7 +436,7 @@ mod tests {
     #[test]
     fn prefix_of_a_prefix_is_itself() {
         let data = key::data(3, b"a\0b", 9);
-        for physical in [&data[..], &key::mark(1), &key::result(1, 2, 3)] {
+        for physical in [&data[..], &key::watermark(1), &key::result(1, 2, 3)] {
             assert!(has_prefix(physical));
             assert!(has_prefix(prefix(physical)));
             assert_eq!(prefix(prefix(physical)), prefix(physical));

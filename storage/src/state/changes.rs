@@ -14,7 +14,7 @@ use crate::state::physical::PhysicalKey;
 
 /// Pending change of a key.
 #[derive(Clone, Eq, PartialEq, Debug)]
-pub(crate) enum Change {
+pub(crate) enum KeyChange {
     /// Put of a key that is not in the store; a later delete cancels it.
     New(Bytes),
     /// Put of a key that may be in the store.
@@ -23,11 +23,11 @@ pub(crate) enum Change {
     Delete,
 }
 
-impl Change {
+impl KeyChange {
     fn value(&self) -> Option<&Bytes> {
         match self {
-            Change::New(value) | Change::Put(value) => Some(value),
-            Change::Delete => None,
+            KeyChange::New(value) | KeyChange::Put(value) => Some(value),
+            KeyChange::Delete => None,
         }
     }
 
@@ -42,7 +42,7 @@ const CHANGE_OVERHEAD_BYTES: usize = 128;
 /// Pending changes in key order, one per key.
 #[derive(Clone, Default)]
 pub(crate) struct Changes {
-    changes: BTreeMap<PhysicalKey, Change>,
+    changes: BTreeMap<PhysicalKey, KeyChange>,
     /// Total size of keys and values.
     bytes: usize,
 }
@@ -60,8 +60,8 @@ impl Changes {
 
     fn put(&mut self, key: PhysicalKey, value: Bytes) {
         self.change(key, |before| match before {
-            Some(Change::New(_)) => Some(Change::New(value)),
-            _ => Some(Change::Put(value)),
+            Some(KeyChange::New(_)) => Some(KeyChange::New(value)),
+            _ => Some(KeyChange::Put(value)),
         });
     }
 
@@ -69,15 +69,15 @@ impl Changes {
     fn put_new(&mut self, key: PhysicalKey, value: Bytes) {
         self.change(key, |before| match before {
             // Deleted only here: the store may still have it.
-            Some(Change::Put(_) | Change::Delete) => Some(Change::Put(value)),
-            _ => Some(Change::New(value)),
+            Some(KeyChange::Put(_) | KeyChange::Delete) => Some(KeyChange::Put(value)),
+            _ => Some(KeyChange::New(value)),
         });
     }
 
     pub(crate) fn delete(&mut self, key: PhysicalKey) {
         self.change(key, |before| match before {
-            Some(Change::New(_)) => None,
-            _ => Some(Change::Delete),
+            Some(KeyChange::New(_)) => None,
+            _ => Some(KeyChange::Delete),
         });
     }
 
@@ -93,7 +93,11 @@ impl Changes {
     }
 
     /// Replaces the change of `key` with the result of `to`.
-    fn change(&mut self, key: PhysicalKey, to: impl FnOnce(Option<&Change>) -> Option<Change>) {
+    fn change(
+        &mut self,
+        key: PhysicalKey,
+        to: impl FnOnce(Option<&KeyChange>) -> Option<KeyChange>,
+    ) {
         let key_bytes = key.len();
         match self.changes.entry(key) {
             Entry::Vacant(slot) => {
@@ -119,7 +123,7 @@ impl Changes {
 
     /// Returns the pending value of a key; `None` if it is unchanged.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<&Bytes>> {
-        self.changes.get(key).map(Change::value)
+        self.changes.get(key).map(KeyChange::value)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -134,9 +138,9 @@ impl Changes {
     /// Converts the changes to batch operations.
     pub(crate) fn into_ops(self) -> impl ExactSizeIterator<Item = BatchOp> {
         self.changes.into_iter().map(|(key, change)| match change {
-            Change::New(value) => BatchOp::PutNew(key, value),
-            Change::Put(value) => BatchOp::Put(key, value),
-            Change::Delete => BatchOp::Delete(key),
+            KeyChange::New(value) => BatchOp::PutNew(key, value),
+            KeyChange::Put(value) => BatchOp::Put(key, value),
+            KeyChange::Delete => BatchOp::Delete(key),
         })
     }
 
@@ -171,12 +175,12 @@ impl Changes {
 }
 
 /// A store view with pending changes overlaid.
-pub(crate) struct Changed<C> {
+pub(crate) struct OverlayView<C> {
     pub(crate) changes: C,
     pub(crate) below: Box<dyn View>,
 }
 
-impl<C: Deref<Target = Changes> + Send> View for Changed<C> {
+impl<C: Deref<Target = Changes> + Send> View for OverlayView<C> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         match self.changes.get(key) {
             Some(value) => Ok(value.cloned()),
@@ -190,7 +194,7 @@ impl<C: Deref<Target = Changes> + Send> View for Changed<C> {
 
     fn seek(&self, range: Range<Vec<u8>>, reverse: bool) -> Result<Box<dyn Cursor + '_>, Error> {
         let below = self.below.seek(range.clone(), reverse)?;
-        Ok(Box::new(ChangedCursor {
+        Ok(Box::new(OverlayCursor {
             changes: &self.changes,
             next_change: if reverse {
                 Bound::Excluded(range.end.clone())
@@ -205,7 +209,7 @@ impl<C: Deref<Target = Changes> + Send> View for Changed<C> {
     }
 }
 
-struct ChangedCursor<'a> {
+struct OverlayCursor<'a> {
     changes: &'a Changes,
     range: Range<Vec<u8>>,
     reverse: bool,
@@ -219,13 +223,13 @@ struct ChangedCursor<'a> {
 #[derive(Clone, Copy)]
 enum Source<'a> {
     /// A pending key and value.
-    Change(&'a [u8], &'a Bytes),
+    KeyChange(&'a [u8], &'a Bytes),
     /// The store's entry, or the end of the range.
     Below,
 }
 
-impl<'a> ChangedCursor<'a> {
-    fn peek_change(&self) -> Option<(&'a PhysicalKey, &'a Change)> {
+impl<'a> OverlayCursor<'a> {
+    fn peek_change(&self) -> Option<(&'a PhysicalKey, &'a KeyChange)> {
         let (start, end) =
             (Bound::Included(&self.range.start[..]), Bound::Excluded(&self.range.end[..]));
         let own = self.next_change.as_ref().map(|key| &key[..]);
@@ -238,7 +242,7 @@ impl<'a> ChangedCursor<'a> {
     }
 
     /// Finds the source of the next entry, skipping deleted and overwritten ones.
-    fn look(&mut self) -> Result<Source<'a>, Error> {
+    fn next_source(&mut self) -> Result<Source<'a>, Error> {
         loop {
             let Some((key, change)) = self.peek_change() else {
                 return Ok(Source::Below);
@@ -251,21 +255,21 @@ impl<'a> ChangedCursor<'a> {
             }
             self.next_change = Bound::Excluded(key.to_vec());
             if let Some(value) = change.value() {
-                return Ok(Source::Change(key, value));
+                return Ok(Source::KeyChange(key, value));
             }
         }
     }
 }
 
-impl Cursor for ChangedCursor<'_> {
+impl Cursor for OverlayCursor<'_> {
     fn entry(&mut self) -> Result<Option<engine::Entry<'_>>, Error> {
         let source = match self.source {
             Some(source) => source,
-            None => self.look()?,
+            None => self.next_source()?,
         };
         self.source = Some(source);
         match source {
-            Source::Change(key, value) => Ok(Some((key, value))),
+            Source::KeyChange(key, value) => Ok(Some((key, value))),
             Source::Below => self.below.entry(),
         }
     }
@@ -324,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_store_never_had_leaves_nothing_when_it_is_removed() {
+    fn delete_cancels_put_of_new_key() {
         let came_to_nothing = steps(|changes| {
             changes.put_new(key(), VALUE);
             changes.put(key(), VALUE);
@@ -339,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_set_anew_where_the_store_may_have_it_still_is_not_new() {
+    fn put_after_delete_is_not_new() {
         let steps = steps(|changes| {
             changes.delete(key());
             changes.put_new(key(), VALUE);
@@ -349,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_forgotten_takes_no_memory() {
+    fn discarded_changes_use_no_memory() {
         let steps = steps(|changes| {
             changes.put(key(), VALUE);
             changes.delete(b"kez"[..].into());

@@ -34,8 +34,8 @@ const FILES_MAX: u32 = 1 << 20;
 const NAME_BYTES_MAX: usize = 255;
 /// Space that an incoming checkpoint must leave free: a fraction (1/n) of the disk, with a cap. The
 /// log and the stores keep growing meanwhile.
-const LEFT_PART: u64 = 16;
-const LEFT_BYTES_MAX: u64 = 256 << 20;
+const HEADROOM_DIVISOR: u64 = 16;
+const HEADROOM_BYTES_MAX: u64 = 256 << 20;
 
 /// One file of a checkpoint.
 #[derive(Clone, Eq, PartialEq, Debug)]
@@ -138,7 +138,7 @@ impl Manifest {
     /// Decodes the output of [`Manifest::encode`]. Rejects names that could escape the directory.
     /// Errors name `origin`.
     pub fn decode(origin: &Path, bytes: &[u8]) -> Result<Manifest, Error> {
-        let mut reader = Reader { origin, bytes, at: 0 };
+        let mut reader = ManifestDecoder { origin, bytes, at: 0 };
         let crc_at = bytes.len().checked_sub(4).ok_or_else(|| reader.damaged("truncated"))?;
         if bytes[crc_at..] != crc32fast::hash(&bytes[..crc_at]).to_le_bytes() {
             return Err(Error::corruption(
@@ -174,13 +174,13 @@ impl Manifest {
     }
 }
 
-struct Reader<'a> {
+struct ManifestDecoder<'a> {
     origin: &'a Path,
     bytes: &'a [u8],
     at: usize,
 }
 
-impl Reader<'_> {
+impl ManifestDecoder<'_> {
     fn damaged(&self, why: &str) -> Error {
         Error::corruption(self.origin, self.at as u64, format!("manifest: {why}"))
     }
@@ -236,46 +236,50 @@ fn checksums(fs: &dyn Fs, path: &Path) -> io::Result<(u64, Vec<u32>)> {
 }
 
 /// A checkpoint being received. Accepts chunks in any order and verifies each before writing it.
-pub struct Incoming {
+pub struct IncomingCheckpoint {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     manifest: Manifest,
     files: Vec<Arc<dyn File>>,
 }
 
-impl Incoming {
+impl IncomingCheckpoint {
     /// Fails if the checkpoint does not fit on the disk next to the store that it will replace.
-    pub fn check_room(fs: &dyn Fs, dir: &Path, bytes: u64) -> Result<(), Error> {
+    pub fn check_space(fs: &dyn Fs, dir: &Path, bytes: u64) -> Result<(), Error> {
         let parent = dir.parent().unwrap_or(dir);
         let space = fs.space(parent).map_err(|error| Error::io(parent, error))?;
-        let left = (space.total_bytes / LEFT_PART).min(LEFT_BYTES_MAX);
-        fs::check_room(fs, parent, bytes, left).map_err(|error| Error::io(dir, error))
+        let left = (space.total_bytes / HEADROOM_DIVISOR).min(HEADROOM_BYTES_MAX);
+        fs::check_space(fs, parent, bytes, left).map_err(|error| Error::io(dir, error))
     }
 
     /// Starts receiving into `dir`, removing its previous content. [`Error::Full`] leaves nothing
     /// behind.
-    pub fn begin(fs: Arc<dyn Fs>, dir: &Path, manifest: Manifest) -> Result<Incoming, Error> {
+    pub fn begin(
+        fs: Arc<dyn Fs>,
+        dir: &Path,
+        manifest: Manifest,
+    ) -> Result<IncomingCheckpoint, Error> {
         remove_dir(&*fs, dir)?;
-        Incoming::check_room(&*fs, dir, manifest.bytes())?;
-        let files = Incoming::reserve(&*fs, dir, &manifest);
+        IncomingCheckpoint::check_space(&*fs, dir, manifest.bytes())?;
+        let files = IncomingCheckpoint::reserve(&*fs, dir, &manifest);
         if files.is_err() {
             // Best effort: report the original error.
             let _ = remove_dir(&*fs, dir);
         }
-        Ok(Incoming { files: files?, fs, dir: dir.to_path_buf(), manifest })
+        Ok(IncomingCheckpoint { files: files?, fs, dir: dir.to_path_buf(), manifest })
     }
 
     fn reserve(fs: &dyn Fs, dir: &Path, manifest: &Manifest) -> Result<Vec<Arc<dyn File>>, Error> {
         fs.create_dir_all(dir).map_err(|error| Error::io(dir, error))?;
         let files = manifest.files.iter().map(|file| {
             let path = dir.join(&file.name);
-            let made = fs.open(&path, OpenMode::CreateNew).and_then(|made| {
+            let finish_create = fs.open(&path, OpenMode::CreateNew).and_then(|finish_create| {
                 if file.bytes > 0 {
-                    made.allocate(file.bytes)?;
+                    finish_create.allocate(file.bytes)?;
                 }
-                Ok(made)
+                Ok(finish_create)
             });
-            made.map_err(|error| Error::io(&path, error))
+            finish_create.map_err(|error| Error::io(&path, error))
         });
         files.collect()
     }
@@ -318,7 +322,7 @@ impl Incoming {
 }
 
 /// Replaces the closed or missing store `live` with its verified, synced sibling `incoming`.
-/// Durable when it returns. After an earlier crash, [`settle`] leaves one of the two intact.
+/// Durable when it returns. After an earlier crash, [`recover`] leaves one of the two intact.
 pub fn swap_in(fs: &dyn Fs, incoming: &Path, live: &Path) -> Result<(), Error> {
     let (parent, name) = split(live)?;
     if incoming.parent() != Some(parent) || !exists(fs, incoming)? {
@@ -329,19 +333,19 @@ pub fn swap_in(fs: &dyn Fs, incoming: &Path, live: &Path) -> Result<(), Error> {
     }
     let ready = parent.join(format!("{name}.ready"));
     // Finish an earlier committed swap before superseding it.
-    settle_one(fs, parent, &name)?;
+    finish_swap(fs, parent, &name)?;
     let step = || {
         fs.sync_dir(incoming)?;
         fs.rename(incoming, &ready)?;
         fs.sync_dir(parent)
     };
     step().map_err(|error| Error::io(incoming, error))?;
-    settle_one(fs, parent, &name)
+    finish_swap(fs, parent, &name)
 }
 
-/// Marks `live`, which does not exist yet, as being created in place. A crash before [`made`]
+/// Marks `live`, which does not exist yet, as being created in place. A crash before [`finish_create`]
 /// removes it. Durable when it returns.
-pub fn making(fs: &dyn Fs, live: &Path) -> Result<(), Error> {
+pub fn mark_incomplete(fs: &dyn Fs, live: &Path) -> Result<(), Error> {
     let (parent, name) = split(live)?;
     let mark = parent.join(format!("{name}.making"));
     let marked = fs.create_dir_all(&mark).and_then(|()| fs.sync_dir(parent));
@@ -349,13 +353,13 @@ pub fn making(fs: &dyn Fs, live: &Path) -> Result<(), Error> {
 }
 
 /// Returns whether the creation of `live` started but never completed.
-pub fn is_making(fs: &dyn Fs, live: &Path) -> Result<bool, Error> {
+pub fn is_incomplete(fs: &dyn Fs, live: &Path) -> Result<bool, Error> {
     let (parent, name) = split(live)?;
     exists(fs, &parent.join(format!("{name}.making")))
 }
 
 /// Marks the synced store `live` as complete. Durable when it returns.
-pub fn made(fs: &dyn Fs, live: &Path) -> Result<(), Error> {
+pub fn finish_create(fs: &dyn Fs, live: &Path) -> Result<(), Error> {
     let (parent, name) = split(live)?;
     let mark = parent.join(format!("{name}.making"));
     let removed = fs.remove_dir_all(&mark).and_then(|()| fs.sync_dir(parent));
@@ -364,7 +368,7 @@ pub fn made(fs: &dyn Fs, live: &Path) -> Result<(), Error> {
 
 /// Finishes or undoes interrupted work in the stores' parent directory and returns the live names.
 /// Call it once at startup, before opening a store.
-pub fn settle(fs: &dyn Fs, parent: &Path) -> Result<Vec<String>, Error> {
+pub fn recover(fs: &dyn Fs, parent: &Path) -> Result<Vec<String>, Error> {
     let io = |error| Error::io(parent, error);
     let names = fs.read_dir(parent).map_err(io)?;
     let unmade: BTreeSet<&str> =
@@ -384,17 +388,17 @@ pub fn settle(fs: &dyn Fs, parent: &Path) -> Result<Vec<String>, Error> {
     }
     for name in unmade {
         remove_dir(fs, &parent.join(name))?;
-        made(fs, &parent.join(name))?;
+        finish_create(fs, &parent.join(name))?;
         live.remove(name);
     }
     for name in &live {
-        settle_one(fs, parent, name)?;
+        finish_swap(fs, parent, name)?;
     }
     fs.sync_dir(parent).map_err(io)?;
     Ok(live.into_iter().collect())
 }
 
-fn settle_one(fs: &dyn Fs, parent: &Path, name: &str) -> Result<(), Error> {
+fn finish_swap(fs: &dyn Fs, parent: &Path, name: &str) -> Result<(), Error> {
     let (live, ready) = (parent.join(name), parent.join(format!("{name}.ready")));
     if !exists(fs, &ready)? {
         return Ok(());
@@ -464,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn bit_flips_and_truncation_are_detected() {
         let bytes = sample().encode();
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
@@ -477,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_lead_elsewhere_are_refused() {
+    fn path_traversal_is_rejected() {
         for name in ["", ".", "..", "../x", "a/b", "a\\b", "a\0b", &"n".repeat(256)] {
             let file = FileEntry { name: name.into(), bytes: 0, chunk_crcs: vec![] };
             let bytes = Manifest { files: vec![file] }.encode();

@@ -7,9 +7,9 @@
 //!
 //! **The durable state is still a prefix of the batches.** RocksDB flushes whole memtables, and
 //! none is sealed while records are deferred: a batch that may fill one includes them all (see
-//! [`WriteBuffer::may_end`](crate::state::budget::WriteBuffer::may_end)). So does every batch
+//! [`WriteBuffer::may_seal`](crate::state::budget::WriteBuffer::may_seal)). So does every batch
 //! during a flush, checkpoint or manual compaction. If a memtable is sealed anyway, the
-//! [`MetaName::LATE`] marker survives a crash, the store is rejected as damaged, and its group
+//! [`MetaName::DEFERRED`] marker survives a crash, the store is rejected as damaged, and its group
 //! rebuilds the replica.
 
 use std::mem;
@@ -28,17 +28,17 @@ pub(crate) struct Deferred {
     /// Shared with views, copy-on-write.
     changes: Arc<Changes>,
     /// Flushes, checkpoints and compactions in progress. Nothing is deferred while it is above 0.
-    pub(crate) passes: u32,
+    pub(crate) bypasses: u32,
 }
 
 /// Returns whether writes of this key are deferred.
-pub(crate) fn is_late(key: &[u8]) -> bool {
+pub(crate) fn is_deferred(key: &[u8]) -> bool {
     key.first().is_some_and(|kind| *kind < Kind::Data as u8)
 }
 
 impl Deferred {
     /// Buffers the deferrable operations of a batch and returns the rest.
-    pub(crate) fn sift(&mut self, batch: Batch) -> WriteBatch {
+    pub(crate) fn defer(&mut self, batch: Batch) -> WriteBatch {
         let mut rest =
             WriteBatch::with_capacity_bytes(batch.bytes() as usize + 16 * batch.ops.len());
         for op in batch.ops {
@@ -46,14 +46,14 @@ impl Deferred {
                 BatchOp::Put(ref key, _)
                 | BatchOp::PutNew(ref key, _)
                 | BatchOp::Delete(ref key)
-                    if is_late(key) =>
+                    if is_deferred(key) =>
                 {
-                    self.late().add(op)
+                    self.changes_mut().add(op)
                 }
                 BatchOp::Put(key, value) | BatchOp::PutNew(key, value) => rest.put(key, value),
                 BatchOp::Delete(key) => rest.delete(key),
                 BatchOp::DeleteRange(from, to) if from < to => {
-                    self.late().forget_range(&from, &to);
+                    self.changes_mut().forget_range(&from, &to);
                     rest.delete_range(from, to);
                 }
                 BatchOp::DeleteRange(..) => {}
@@ -63,17 +63,17 @@ impl Deferred {
     }
 
     /// Returns the changes for mutation, copying them if a view is open. Data writes need no copy.
-    fn late(&mut self) -> &mut Changes {
+    fn changes_mut(&mut self) -> &mut Changes {
         Arc::make_mut(&mut self.changes)
     }
 
     /// Moves all deferred records into a write batch.
-    pub(crate) fn drain_into(&mut self, steps: &mut WriteBatch) {
+    pub(crate) fn drain_into(&mut self, ops: &mut WriteBatch) {
         let changes = mem::take(&mut self.changes);
         for op in Arc::unwrap_or_clone(changes).into_ops() {
             match op {
-                BatchOp::Put(key, value) | BatchOp::PutNew(key, value) => steps.put(key, value),
-                BatchOp::Delete(key) => steps.delete(key),
+                BatchOp::Put(key, value) | BatchOp::PutNew(key, value) => ops.put(key, value),
+                BatchOp::Delete(key) => ops.delete(key),
                 BatchOp::DeleteRange(..) => unreachable!("range deletes are not buffered"),
             }
         }
@@ -81,13 +81,13 @@ impl Deferred {
 
     /// Adds the marker that flags RocksDB's state as incomplete, if records are deferred. Its
     /// deletion is deferred too, so readers never see it.
-    pub(crate) fn mark_in(&mut self, steps: &mut WriteBatch) {
-        let mark = key::meta(MetaName::LATE);
+    pub(crate) fn add_marker(&mut self, ops: &mut WriteBatch) {
+        let mark = key::meta(MetaName::DEFERRED);
         if self.changes.is_empty() || self.changes.get(&mark).is_some() {
             return;
         }
-        steps.put(&mark, b"");
-        self.late().delete(mark);
+        ops.put(&mark, b"");
+        self.changes_mut().delete(mark);
     }
 
     /// Returns the pending value of a key; `None` if nothing is deferred for it.

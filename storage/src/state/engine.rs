@@ -28,7 +28,7 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Runs [`Engine::first`] as a cached read. Returns `None` if that needs file I/O or is
     /// unsupported.
-    fn first_at_hand(
+    fn first_cached(
         &self,
         _from: &[u8],
         _prefix: &[u8],
@@ -55,7 +55,7 @@ pub trait Engine: Send + Sync + 'static {
     fn flush(&self) -> Result<(), Error>;
 
     /// Fails with [`Error::Full`] if the disk has no space for an upcoming write of this size.
-    fn check_room_for(&self, _bytes: u64) -> Result<(), Error> {
+    fn check_space_for(&self, _bytes: u64) -> Result<(), Error> {
         Ok(())
     }
 
@@ -77,11 +77,11 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Cancels a running [`Engine::compact`] and fails later ones with [`Error::Stopped`], so that
     /// closing need not wait for a rewrite of the store. Blocks briefly.
-    fn end_compactions(&self);
+    fn cancel_compactions(&self);
 
     /// Returns the key ranges of the store's files, if it has any. They may overlap and exclude
     /// unflushed data.
-    fn strata(&self) -> Result<Vec<Stratum>, Error> {
+    fn file_ranges(&self) -> Result<Vec<FileRange>, Error> {
         Ok(Vec::new())
     }
 
@@ -115,7 +115,7 @@ pub trait Engine: Send + Sync + 'static {
 
 /// Key range and size of one file of a store.
 #[derive(Clone, Eq, PartialEq, Debug)]
-pub struct Stratum {
+pub struct FileRange {
     /// First physical key.
     pub first: Bytes,
     /// Last physical key.

@@ -9,13 +9,13 @@ use std::ops::Range;
 
 use crate::error::Error;
 use crate::state::engine::View;
-use crate::state::filter::{Pass, Verdict};
+use crate::state::filter::{FilterDecision, FilterPass};
 use crate::state::key::Kind;
 use crate::state::value::HEADER_BYTES;
 
 /// Sample points per 32 MiB of a part, and entries per point. This reads about 1% of the part.
-const PLACES: u64 = 3;
-const PLACES_BYTES: u64 = 32 << 20;
+const SAMPLES: u64 = 3;
+const SAMPLED_SPAN_BYTES: u64 = 32 << 20;
 const ENTRIES: usize = 16;
 /// Minimum garbage ratio for compacting a part, in bytes per thousand.
 const GARBAGE_MIN: u64 = 200;
@@ -26,7 +26,7 @@ const RANGE_BYTES: u64 = 1 << 30;
 
 /// An SST file.
 #[derive(Clone, Debug)]
-pub(crate) struct File {
+pub(crate) struct SstFile {
     /// LSM level. Files overlap only within level 0; the deepest level holds most data.
     pub(crate) level: i32,
     /// First physical key.
@@ -36,7 +36,7 @@ pub(crate) struct File {
     pub(crate) bytes: u64,
 }
 
-impl File {
+impl SstFile {
     fn overlaps(&self, first: &[u8], last: &[u8]) -> bool {
         self.first[..] <= *last && *first <= self.last[..]
     }
@@ -54,21 +54,21 @@ struct Part {
 /// Returns the ranges worth compacting. `bytes` estimates the size between two keys; `pass` creates
 /// a filter pass that sees all of `view`.
 pub(crate) fn ranges(
-    files: &[File],
+    files: &[SstFile],
     view: &dyn View,
     bytes: impl Fn(&[u8], &[u8]) -> Result<u64, Error>,
-    mut pass: impl FnMut() -> Result<Pass, Error>,
+    mut pass: impl FnMut() -> Result<FilterPass, Error>,
 ) -> Result<Vec<Range<Vec<u8>>>, Error> {
     let mut parts = parts(files);
     add_gaps(&mut parts, files, bytes)?;
     for part in &mut parts {
-        part.garbage = look(part, view, &mut pass()?)?;
+        part.garbage = garbage_ratio(part, view, &mut pass()?)?;
     }
-    Ok(worthy(&parts, files))
+    Ok(select_ranges(&parts, files))
 }
 
 /// Returns the files that hold data, each with its first data key and its last key.
-fn of_data(files: &[File]) -> impl Iterator<Item = (&File, Vec<u8>, &Vec<u8>)> + Clone {
+fn data_files(files: &[SstFile]) -> impl Iterator<Item = (&SstFile, Vec<u8>, &Vec<u8>)> + Clone {
     let Range { start, end } = Kind::Data.range();
     let files = files.iter().filter(move |file| file.first < end);
     files
@@ -77,8 +77,8 @@ fn of_data(files: &[File]) -> impl Iterator<Item = (&File, Vec<u8>, &Vec<u8>)> +
 }
 
 /// Partitions the key range by the deepest level's files, which cover most of it.
-fn parts(files: &[File]) -> Vec<Part> {
-    let files = of_data(files);
+fn parts(files: &[SstFile]) -> Vec<Part> {
+    let files = data_files(files);
     let deepest = files.clone().map(|(file, ..)| file.level).max().unwrap_or(0);
     let mut parts: Vec<Part> = files
         .filter(|(file, ..)| file.level == deepest)
@@ -106,13 +106,13 @@ fn parts(files: &[File]) -> Vec<Part> {
 /// that increase with time lie there, never having been compacted to the deepest level.
 fn add_gaps(
     parts: &mut Vec<Part>,
-    files: &[File],
+    files: &[SstFile],
     bytes: impl Fn(&[u8], &[u8]) -> Result<u64, Error>,
 ) -> Result<(), Error> {
     // A gap is identified by the number of parts before it.
     let mut gaps = BTreeSet::new();
     let (mut lowest, mut highest) = (None, None);
-    for (_, first, last) in of_data(files) {
+    for (_, first, last) in data_files(files) {
         for end in [&first, last] {
             let before = parts.partition_point(|part| part.first <= *end);
             let is_covered = before > 0 && *end <= parts[before - 1].last;
@@ -138,21 +138,21 @@ fn add_gaps(
     Ok(())
 }
 
-fn look(part: &Part, view: &dyn View, pass: &mut Pass) -> Result<u64, Error> {
+fn garbage_ratio(part: &Part, view: &dyn View, pass: &mut FilterPass) -> Result<u64, Error> {
     let end = [&part.last[..], &[0]].concat();
     let mut cursor = view.seek(part.first.clone()..end, false)?;
     let (mut met, mut garbage) = (0, 0);
-    let places = PLACES * (part.bytes / PLACES_BYTES).max(1);
+    let places = SAMPLES * (part.bytes / SAMPLED_SPAN_BYTES).max(1);
     for place in 0..places {
-        cursor.seek_to(&between(&part.first, &part.last, place, places))?;
+        cursor.seek_to(&interpolate(&part.first, &part.last, place, places))?;
         for _ in 0..ENTRIES {
             let Some((physical, stored)) = cursor.entry()? else { break };
             let bytes = physical.len() + stored.len();
             met += bytes;
             garbage += match pass.decide(physical, stored) {
-                Verdict::Keep => 0,
-                Verdict::Bury => stored.len() - HEADER_BYTES,
-                Verdict::Drop => bytes,
+                FilterDecision::Keep => 0,
+                FilterDecision::Tombstone => stored.len() - HEADER_BYTES,
+                FilterDecision::Drop => bytes,
             };
             cursor.advance();
         }
@@ -161,7 +161,7 @@ fn look(part: &Part, view: &dyn View, pass: &mut Pass) -> Result<u64, Error> {
 }
 
 /// Interpolates the key at `part`/`of` of the way from `first` to `last`.
-fn between(first: &[u8], last: &[u8], part: u64, of: u64) -> Vec<u8> {
+fn interpolate(first: &[u8], last: &[u8], part: u64, of: u64) -> Vec<u8> {
     let same = first.iter().zip(last).take_while(|(one, other)| one == other).count();
     let number = |key: &[u8]| {
         let mut bytes = [0; 8];
@@ -177,11 +177,11 @@ fn between(first: &[u8], last: &[u8], part: u64, of: u64) -> Vec<u8> {
 }
 
 /// Selects runs of parts whose garbage justifies rewriting all overlapping files.
-fn worthy(parts: &[Part], files: &[File]) -> Vec<Range<Vec<u8>>> {
+fn select_ranges(parts: &[Part], files: &[SstFile]) -> Vec<Range<Vec<u8>>> {
     let mut ranges = Vec::new();
     for run in parts.split(|part| part.garbage < GARBAGE_MIN) {
         let (Some(first), Some(last)) = (run.first(), run.last()) else { continue };
-        let overlaps = |file: &&File| file.overlaps(&first.first, &last.last);
+        let overlaps = |file: &&SstFile| file.overlaps(&first.first, &last.last);
         let rewritten: u64 = files.iter().filter(overlaps).map(|file| file.bytes).sum();
         let garbage: u64 = run.iter().map(|part| part.bytes * part.garbage / 1_000).sum();
         if garbage * REWRITTEN_MAX < rewritten {
@@ -209,15 +209,15 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn file(level: i32, first: u32, last: u32, bytes: u64) -> File {
+    fn file(level: i32, first: u32, last: u32, bytes: u64) -> SstFile {
         let key = |number: u32| [&[Kind::Data as u8][..], &number.to_be_bytes()].concat();
-        File { level, first: key(first), last: key(last), bytes }
+        SstFile { level, first: key(first), last: key(last), bytes }
     }
 
     /// Returns the ranges chosen in a store of 100 bottom-level files, as first and last file
     /// numbers.
-    fn found(garbage: impl Fn(u32) -> u64, above: &[File]) -> Vec<(u32, u32)> {
-        let mut files: Vec<File> =
+    fn found(garbage: impl Fn(u32) -> u64, above: &[SstFile]) -> Vec<(u32, u32)> {
+        let mut files: Vec<SstFile> =
             (0..100).map(|n| file(6, n * 10, n * 10 + 9, 32 * MIB)).collect();
         files.extend_from_slice(above);
         let mut parts = parts(&files);
@@ -225,12 +225,12 @@ mod tests {
         (0..).zip(&mut parts).for_each(|(n, part)| part.garbage = garbage(n));
         let number =
             |key: &[u8]| u32::from_be_bytes(key[1..5].try_into().expect("a test key")) / 10;
-        let ranges = worthy(&parts, &files);
+        let ranges = select_ranges(&parts, &files);
         ranges.iter().map(|range| (number(&range.start), number(&range.end))).collect()
     }
 
     #[test]
-    fn what_is_worth_it_is_rewritten_in_steps() {
+    fn garbage_is_compacted_in_bounded_ranges() {
         assert_eq!(found(|_| 150, &[]), []);
         assert_eq!(found(|n| if n == 7 { 900 } else { 0 }, &[]), [(7, 7)]);
         assert_eq!(found(|_| 250, &[]), [(0, 31), (32, 63), (64, 95), (96, 99)]);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_beside_the_deepest_files_is_a_part_too() {
+    fn gaps_around_the_deepest_files_are_sampled() {
         let files = [
             file(6, 100, 199, MIB),
             file(6, 300, 399, MIB),
@@ -264,11 +264,12 @@ mod tests {
     }
 
     #[test]
-    fn places_lie_in_order_within_the_part() {
+    fn sample_points_are_ordered_and_in_range() {
         let (first, last) = (&b"\x10abc0017"[..], &b"\x10abc0921zz"[..]);
-        let places: Vec<_> = (0..PLACES).map(|place| between(first, last, place, PLACES)).collect();
+        let places: Vec<_> =
+            (0..SAMPLES).map(|place| interpolate(first, last, place, SAMPLES)).collect();
         assert!(places[0].starts_with(first));
-        assert!(places.is_sorted() && places[PLACES as usize - 1][..] < *last, "{places:?}");
-        assert!(between(first, first, 2, 3).starts_with(first));
+        assert!(places.is_sorted() && places[SAMPLES as usize - 1][..] < *last, "{places:?}");
+        assert!(interpolate(first, first, 2, 3).starts_with(first));
     }
 }

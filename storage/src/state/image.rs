@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn bit_flips_and_truncation_are_detected() {
         let (_, image) = golden();
         for bit in 0..image.len() * 8 {
             let mut flipped = image.clone();

@@ -20,7 +20,7 @@ pub enum Kind {
     /// Index over `Result` in the order in which results are evicted.
     ResultAge = 0x03,
     /// Client watermark: a client's lowest unanswered sequence number.
-    Mark = 0x04,
+    Watermark = 0x04,
     /// One version of one user key.
     Data = 0x10,
 }
@@ -46,9 +46,9 @@ impl MetaName {
     /// The group clock.
     pub const CLOCK: MetaName = MetaName(0x04);
     /// The version ceiling.
-    pub const CEILING: MetaName = MetaName(0x05);
+    pub const VERSION_CEILING: MetaName = MetaName(0x05);
     /// Eviction watermark: unknown requests created at or before it are refused.
-    pub const FLOOR: MetaName = MetaName(0x06);
+    pub const EVICTION_WATERMARK: MetaName = MetaName(0x06);
     /// The group's own descriptor: shard, arc, epoch.
     pub const DESCRIPTOR: MetaName = MetaName(0x07);
     /// Progress of a merge.
@@ -58,7 +58,7 @@ impl MetaName {
     /// Keyspace settings that the group has adopted.
     pub const KEYSPACES: MetaName = MetaName(0x0a);
     /// Epoch since which the store has no out-of-range keys.
-    pub const FOREIGN_FREE: MetaName = MetaName(0x0b);
+    pub const IN_RANGE_SINCE: MetaName = MetaName(0x0b);
     /// The cluster format version that the group may write.
     pub const ACTIVE_VERSION: MetaName = MetaName(0x0c);
     /// The groups that this group's keys came from.
@@ -67,7 +67,7 @@ impl MetaName {
     pub const RULES: MetaName = MetaName(0x0e);
     /// Marks that RocksDB lacks deferred records. Valid only in memory: a store that opens with it
     /// is damaged.
-    pub(crate) const LATE: MetaName = MetaName(0x0f);
+    pub(crate) const DEFERRED: MetaName = MetaName(0x0f);
 }
 
 /// A decoded physical key.
@@ -82,19 +82,19 @@ pub enum Key {
         /// The client's sequence number.
         sequence: u64,
         /// Creation time of the request id.
-        birth: u64,
+        created: u64,
     },
     /// See [`Kind::ResultAge`]: the fields of a result key, in eviction order.
     ResultAge {
         /// Creation time of the request id.
-        birth: u64,
+        created: u64,
         /// The client id.
         client: u64,
         /// The client's sequence number.
         sequence: u64,
     },
-    /// See [`Kind::Mark`].
-    Mark {
+    /// See [`Kind::Watermark`].
+    Watermark {
         /// The client id.
         client: u64,
     },
@@ -121,9 +121,11 @@ impl Key {
     pub fn encode(&self) -> PhysicalKey {
         match self {
             Key::Meta(name) => meta(*name),
-            Key::Result { client, sequence, birth } => result(*client, *sequence, *birth),
-            Key::ResultAge { birth, client, sequence } => result_age(*birth, *client, *sequence),
-            Key::Mark { client } => mark(*client),
+            Key::Result { client, sequence, created } => result(*client, *sequence, *created),
+            Key::ResultAge { created, client, sequence } => {
+                result_age(*created, *client, *sequence)
+            }
+            Key::Watermark { client } => watermark(*client),
             Key::Data { keyspace, key, version } => data(*keyspace, key, *version),
         }
     }
@@ -134,14 +136,16 @@ impl Key {
         match kind {
             k if k == Kind::Meta as u8 && rest.len() == 1 => Some(Key::Meta(MetaName(rest[0]))),
             k if k == Kind::Result as u8 => {
-                let [client, sequence, birth] = numbers(rest)?;
-                Some(Key::Result { client, sequence, birth })
+                let [client, sequence, created] = numbers(rest)?;
+                Some(Key::Result { client, sequence, created })
             }
             k if k == Kind::ResultAge as u8 => {
-                let [birth, client, sequence] = numbers(rest)?;
-                Some(Key::ResultAge { birth, client, sequence })
+                let [created, client, sequence] = numbers(rest)?;
+                Some(Key::ResultAge { created, client, sequence })
             }
-            k if k == Kind::Mark as u8 => numbers(rest).map(|[client]| Key::Mark { client }),
+            k if k == Kind::Watermark as u8 => {
+                numbers(rest).map(|[client]| Key::Watermark { client })
+            }
             k if k == Kind::Data as u8 => {
                 let (prefix, version) = split_data(bytes)?;
                 let (keyspace, key) = decode_prefix(prefix)?;
@@ -175,18 +179,18 @@ pub fn meta(name: MetaName) -> PhysicalKey {
 }
 
 /// Returns the key of a `Result` record.
-pub fn result(client: u64, sequence: u64, birth: u64) -> PhysicalKey {
-    join(Kind::Result, &[client, sequence, birth])
+pub fn result(client: u64, sequence: u64, created: u64) -> PhysicalKey {
+    join(Kind::Result, &[client, sequence, created])
 }
 
 /// Returns the key of a `ResultAge` record.
-pub fn result_age(birth: u64, client: u64, sequence: u64) -> PhysicalKey {
-    join(Kind::ResultAge, &[birth, client, sequence])
+pub fn result_age(created: u64, client: u64, sequence: u64) -> PhysicalKey {
+    join(Kind::ResultAge, &[created, client, sequence])
 }
 
 /// Returns the key of a client watermark.
-pub fn mark(client: u64) -> PhysicalKey {
-    join(Kind::Mark, &[client])
+pub fn watermark(client: u64) -> PhysicalKey {
+    join(Kind::Watermark, &[client])
 }
 
 /// Returns the key of one version of a user key.
@@ -329,14 +333,14 @@ mod tests {
         let golden: [(Key, &[u8]); 6] = [
             (Key::Meta(MetaName::APPLIED), b"\x01\x02"),
             (
-                Key::Result { client: 1, sequence: 2, birth: 3 },
+                Key::Result { client: 1, sequence: 2, created: 3 },
                 b"\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03",
             ),
             (
-                Key::ResultAge { birth: 3, client: 1, sequence: 2 },
+                Key::ResultAge { created: 3, client: 1, sequence: 2 },
                 b"\x03\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02",
             ),
-            (Key::Mark { client: 0x0102 }, b"\x04\0\0\0\0\0\0\x01\x02"),
+            (Key::Watermark { client: 0x0102 }, b"\x04\0\0\0\0\0\0\x01\x02"),
             (
                 Key::Data { keyspace: 7, key: b"a\0b".to_vec(), version: 1 },
                 b"\x10\0\0\0\x07a\0\xffb\0\x01\xff\xff\xff\xff\xff\xff\xff\xfe",
@@ -353,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_key_is_refused() {
+    fn malformed_keys_are_rejected() {
         let refused: [&[u8]; 9] = [
             b"",
             b"\x00",

@@ -16,7 +16,7 @@ use crate::mutant::Mutant;
 use crate::options::OnFatal;
 use crate::state::batch::{Batch, BatchOp};
 use crate::state::engine::{self, Cursor, Engine, Engines, Entry, OpenState, View};
-use crate::state::filter::{Filter, Sees, Verdict};
+use crate::state::filter::{Coverage, Filter, FilterDecision};
 use crate::state::image::{self, Entries};
 use crate::state::row_cache::RowCache;
 use crate::state::value;
@@ -121,7 +121,7 @@ struct Inner {
     unflushed_bytes: u64,
     /// Reason why the store stopped. After a failed flush the durable state is unknown.
     failed: Option<String>,
-    /// Set by [`Engine::end_compactions`].
+    /// Set by [`Engine::cancel_compactions`].
     closing: bool,
 }
 
@@ -144,7 +144,7 @@ impl Engine for MapEngine {
     }
 
     /// Reports a cache miss for half of all keys, so that simulation covers both paths.
-    fn first_at_hand(
+    fn first_cached(
         &self,
         from: &[u8],
         prefix: &[u8],
@@ -208,10 +208,11 @@ impl Engine for MapEngine {
         Ok(())
     }
 
-    fn check_room_for(&self, bytes: u64) -> Result<(), Error> {
+    fn check_space_for(&self, bytes: u64) -> Result<(), Error> {
         // A flush writes everything.
         let needed = self.approximate_bytes() + bytes;
-        fs::check_room(&*self.fs, &self.dir, needed, 0).map_err(|error| Error::io(&self.dir, error))
+        fs::check_space(&*self.fs, &self.dir, needed, 0)
+            .map_err(|error| Error::io(&self.dir, error))
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<(), Error> {
@@ -231,25 +232,27 @@ impl Engine for MapEngine {
             return Err(Error::Stopped { why });
         }
         // Only a full pass may drop dead versions: a range may start between two versions of a key.
-        let mut pass = self.filter.pass(if range.is_none() { Sees::All } else { Sees::Part });
+        let mut pass =
+            self.filter.pass(if range.is_none() { Coverage::All } else { Coverage::Partial });
         let in_range = |key: &Bytes| {
             range.as_ref().is_none_or(|range| *range.start <= key[..] && key[..] < *range.end)
         };
         let mut dropped = 0;
         Arc::make_mut(&mut inner.entries).retain(|key, value| {
-            let verdict = if in_range(key) { pass.judge(key, value) } else { Verdict::Keep };
-            if verdict == Verdict::Bury {
+            let verdict =
+                if in_range(key) { pass.evaluate(key, value) } else { FilterDecision::Keep };
+            if verdict == FilterDecision::Tombstone {
                 *value = Bytes::from_static(&value::TOMBSTONE);
             }
-            dropped += if verdict == Verdict::Keep { 0 } else { key.len() as u64 };
-            verdict != Verdict::Drop
+            dropped += if verdict == FilterDecision::Keep { 0 } else { key.len() as u64 };
+            verdict != FilterDecision::Drop
         });
         inner.unflushed_bytes += dropped;
         drop(inner);
         self.flush()
     }
 
-    fn end_compactions(&self) {
+    fn cancel_compactions(&self) {
         // A running compaction holds the lock, so this waits for it, briefly.
         self.inner.lock().closing = true;
     }
@@ -293,7 +296,7 @@ impl View for MapView {
     fn seek(&self, range: Range<Vec<u8>>, reverse: bool) -> Result<Box<dyn Cursor + '_>, Error> {
         let from = Bound::Included(Bytes::from(range.start.clone()));
         let to = Bound::Excluded(Bytes::from(range.end.clone()));
-        Ok(Box::new(MapCursor { entries: &self.0, range, from, to, reverse, shown: None }))
+        Ok(Box::new(MapCursor { entries: &self.0, range, from, to, reverse, current: None }))
     }
 }
 
@@ -311,27 +314,27 @@ struct MapCursor<'a> {
     to: Bound<Bytes>,
     reverse: bool,
     /// The current entry, once resolved.
-    shown: Option<(&'a Bytes, &'a Bytes)>,
+    current: Option<(&'a Bytes, &'a Bytes)>,
 }
 
 impl Cursor for MapCursor<'_> {
     fn entry(&mut self) -> Result<Option<Entry<'_>>, Error> {
-        if self.shown.is_none() && !is_empty(&self.from, &self.to) {
+        if self.current.is_none() && !is_empty(&self.from, &self.to) {
             let mut rest = self.entries.range((self.from.clone(), self.to.clone()));
-            self.shown = if self.reverse { rest.next_back() } else { rest.next() };
+            self.current = if self.reverse { rest.next_back() } else { rest.next() };
         }
-        Ok(self.shown.map(|(key, value)| (&key[..], &value[..])))
+        Ok(self.current.map(|(key, value)| (&key[..], &value[..])))
     }
 
     fn advance(&mut self) {
-        if let Some((key, _)) = self.shown.take() {
+        if let Some((key, _)) = self.current.take() {
             let beyond = Bound::Excluded(key.clone());
             *(if self.reverse { &mut self.to } else { &mut self.from }) = beyond;
         }
     }
 
     fn seek_to(&mut self, key: &[u8]) -> Result<(), Error> {
-        self.shown = None;
+        self.current = None;
         let (start, end) = (&self.range.start[..], &self.range.end[..]);
         self.from = Bound::Included(Bytes::copy_from_slice(start));
         self.to = Bound::Excluded(Bytes::copy_from_slice(end));
@@ -364,7 +367,7 @@ mod tests {
     use crate::state::key;
 
     #[test]
-    fn a_flush_without_room_changes_nothing_and_is_made_later() {
+    fn flush_on_full_disk_can_be_retried() {
         let disk = FaultyFs::new(0);
         let on_fatal = Arc::new(|error: &Error| panic!("a full disk must not be fatal: {error}"));
         let engines = MapEngines::new(Arc::new(disk.clone())).with_on_fatal(on_fatal);
@@ -375,7 +378,7 @@ mod tests {
         batch.put(at.clone(), vec![7; 1_000]);
         engine.write(batch).expect("a write needs no disk space");
         disk.set_capacity(disk.used_bytes());
-        assert!(matches!(engine.check_room_for(1), Err(Error::Full { .. })));
+        assert!(matches!(engine.check_space_for(1), Err(Error::Full { .. })));
         assert!(matches!(engine.flush(), Err(Error::Full { .. })));
         disk.set_capacity(1 << 30);
         engine.flush().expect("the disk has space");

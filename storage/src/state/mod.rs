@@ -52,18 +52,18 @@ mod sample;
 
 mod db;
 
-pub use at_hand::AtHand;
+pub use at_hand::CachedReads;
 pub use batch::{Batch, BatchOp};
 pub use budget::StateOptions;
-pub use checkpoint::{CHUNK_BYTES, FileEntry, Incoming, Manifest};
+pub use checkpoint::{CHUNK_BYTES, FileEntry, IncomingCheckpoint, Manifest};
 pub use db::ReplicaState;
-pub use engine::{Cursor, Engine, EngineMemory, Engines, Entry, OpenState, Stratum, View};
+pub use engine::{Cursor, Engine, EngineMemory, Engines, Entry, FileRange, OpenState, View};
 pub use filter::{ArcFilter, Filter, FilterState};
 pub use key::{Key, Kind, MetaName};
 pub use memory::MapEngines;
-pub use overlay::Overlay;
+pub use overlay::IndexedBatch;
 pub use physical::PhysicalKey;
-pub use read::{Found, KeyRange, Reader, Scan, Versioned};
+pub use read::{KeyRange, Reader, Scan, ScanItem, Versioned};
 pub use rocks::RocksEngines;
 pub use rocks_version::ROCKSDB_VERSION;
 pub use row_cache::RowCache;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::error::Error;
 use crate::state::batch::{Batch, BatchOp};
-use crate::state::changes::{Changed, Changes};
+use crate::state::changes::{Changes, OverlayView};
 use crate::state::engine::{Engine, View};
 use crate::state::key::{self, MetaName};
 use crate::state::physical::PhysicalKey;
@@ -17,24 +17,24 @@ use crate::state::value;
 /// A write batch under construction, overlaid on the latest state of a store.
 ///
 /// Only the store's single writer uses it, so the store does not change underneath.
-pub struct Overlay {
+pub struct IndexedBatch {
     engine: Arc<dyn Engine>,
     /// Operations before the last read, indexed by key.
-    ordered: Changes,
+    indexed: Changes,
     /// Operations since the last read. Indexed lazily, since most batches are never read.
-    newest: Vec<BatchOp>,
+    unindexed: Vec<BatchOp>,
     bytes: u64,
 }
 
-impl Overlay {
+impl IndexedBatch {
     /// Creates an empty batch over a store.
-    pub fn new(engine: Arc<dyn Engine>) -> Overlay {
-        Overlay { engine, ordered: Changes::default(), newest: Vec::new(), bytes: 0 }
+    pub fn new(engine: Arc<dyn Engine>) -> IndexedBatch {
+        IndexedBatch { engine, indexed: Changes::default(), unindexed: Vec::new(), bytes: 0 }
     }
 
     /// Indexes pending operations before a read.
-    fn order(&mut self) {
-        self.newest.drain(..).for_each(|op| self.ordered.add(op));
+    fn update_index(&mut self) {
+        self.unindexed.drain(..).for_each(|op| self.indexed.add(op));
     }
 
     /// Returns the newest version of a key, including tombstones and expired values.
@@ -56,9 +56,9 @@ impl Overlay {
     ) -> Result<Option<Versioned>, Error> {
         let prefix = key::data_prefix(keyspace, user_key);
         let from = key::data_at(&prefix, version_max);
-        self.order();
+        self.update_index();
         let below = |from: &[u8]| self.engine.first(from, &prefix);
-        let first = self.ordered.first(&from, &prefix, below)?;
+        let first = self.indexed.first(&from, &prefix, below)?;
         first.map(|(physical, stored)| read::versioned(&physical, &stored)).transpose()
     }
 
@@ -84,8 +84,8 @@ impl Overlay {
 
     /// Returns the value of a physical key.
     pub fn get(&mut self, physical: &[u8]) -> Result<Option<Bytes>, Error> {
-        self.order();
-        match self.ordered.get(physical) {
+        self.update_index();
+        match self.indexed.get(physical) {
             Some(pending) => Ok(pending.cloned()),
             None => self.engine.get(physical),
         }
@@ -95,7 +95,7 @@ impl Overlay {
     pub fn put_raw(&mut self, physical: impl Into<PhysicalKey>, value: impl Into<Bytes>) {
         let (physical, value) = (physical.into(), value.into());
         self.bytes += (physical.len() + value.len()) as u64;
-        self.newest.push(BatchOp::Put(physical, value));
+        self.unindexed.push(BatchOp::Put(physical, value));
     }
 
     /// Sets a physical key that exists neither in the store nor in the batch. Deleting it soon
@@ -103,14 +103,14 @@ impl Overlay {
     pub fn put_new(&mut self, physical: impl Into<PhysicalKey>, value: impl Into<Bytes>) {
         let (physical, value) = (physical.into(), value.into());
         self.bytes += (physical.len() + value.len()) as u64;
-        self.newest.push(BatchOp::PutNew(physical, value));
+        self.unindexed.push(BatchOp::PutNew(physical, value));
     }
 
     /// Removes a physical key.
     pub fn delete_raw(&mut self, physical: impl Into<PhysicalKey>) {
         let physical = physical.into();
         self.bytes += physical.len() as u64;
-        self.newest.push(BatchOp::Delete(physical));
+        self.unindexed.push(BatchOp::Delete(physical));
     }
 
     /// Reads a `Meta` record.
@@ -152,11 +152,11 @@ impl Overlay {
 
     /// Returns the finished batch.
     pub fn into_batch(self) -> Batch {
-        Batch { ops: self.ordered.into_ops().chain(self.newest).collect() }
+        Batch { ops: self.indexed.into_ops().chain(self.unindexed).collect() }
     }
 
-    fn view(&mut self) -> Result<Changed<&Changes>, Error> {
-        self.order();
-        Ok(Changed { changes: &self.ordered, below: self.engine.view()? })
+    fn view(&mut self) -> Result<OverlayView<&Changes>, Error> {
+        self.update_index();
+        Ok(OverlayView { changes: &self.indexed, below: self.engine.view()? })
     }
 }

@@ -12,30 +12,30 @@ use std::time::Duration;
 /// flushes to free the log.
 const FILES_MAX: u64 = 24;
 /// Write rate at that file count. The rate is inversely proportional to the count.
-const BYTES_A_SECOND: u64 = 32 << 20;
+const BYTES_PER_SECOND: u64 = 32 << 20;
 /// Maximum slowdown factor. Compactions keep up with that rate unless they are blocked.
-const SLOWEST_PART: u64 = 8;
+const SLOWDOWN_MAX: u64 = 8;
 /// Minimum sleep. Shorter delays accumulate, because threads oversleep.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
 /// Write throttle of one store. Supports one writer at a time.
 #[derive(Default)]
-pub(crate) struct Pace {
+pub(crate) struct WriteThrottle {
     /// Last reported level 0 file count.
     files: AtomicU64,
     /// Accumulated delay not yet slept, in microseconds.
     owed: AtomicU64,
 }
 
-impl Pace {
+impl WriteThrottle {
     /// Updates the level 0 file count.
-    pub(crate) fn tell(&self, files: u64) {
+    pub(crate) fn set_files(&self, files: u64) {
         self.files.store(files, Ordering::Relaxed);
     }
 
     /// Sleeps as needed for a write of `bytes`.
     #[allow(clippy::disallowed_methods, reason = "writes run on blocking threads")]
-    pub(crate) fn keep(&self, bytes: u64) {
+    pub(crate) fn wait(&self, bytes: u64) {
         let pause = self.pause(bytes);
         if !pause.is_zero() {
             thread::sleep(pause);
@@ -43,11 +43,11 @@ impl Pace {
     }
 
     fn pause(&self, bytes: u64) -> Duration {
-        let files = self.files.load(Ordering::Relaxed).min(FILES_MAX * SLOWEST_PART);
+        let files = self.files.load(Ordering::Relaxed).min(FILES_MAX * SLOWDOWN_MAX);
         if files < FILES_MAX {
             return Duration::ZERO;
         }
-        let takes = bytes.saturating_mul(files * 1_000_000) / (FILES_MAX * BYTES_A_SECOND);
+        let takes = bytes.saturating_mul(files * 1_000_000) / (FILES_MAX * BYTES_PER_SECOND);
         let owed = Duration::from_micros(self.owed.load(Ordering::Relaxed) + takes);
         let pause = if owed < PAUSE_MIN { Duration::ZERO } else { owed };
         self.owed.store((owed - pause).as_micros() as u64, Ordering::Relaxed);
@@ -61,12 +61,13 @@ mod tests {
 
     #[test]
     fn writes_slow_down_with_the_files_of_level_0_and_never_stop() {
-        let pace = Pace::default();
+        let throttle = WriteThrottle::default();
         // Many small writes pause as long as one large one.
         for (files, millis) in [(0, 0), (23, 0), (24, 1_000), (48, 2_000), (100_000, 8_000)] {
-            pace.tell(files);
-            assert_eq!(pace.pause(BYTES_A_SECOND).as_millis(), millis, "{files} files");
-            let small: Duration = (0..1 << 15).map(|_| pace.pause(BYTES_A_SECOND >> 15)).sum();
+            throttle.set_files(files);
+            assert_eq!(throttle.pause(BYTES_PER_SECOND).as_millis(), millis, "{files} files");
+            let small: Duration =
+                (0..1 << 15).map(|_| throttle.pause(BYTES_PER_SECOND >> 15)).sum();
             assert!(small.as_millis().abs_diff(millis) <= millis / 20, "{files} files: {small:?}");
         }
     }

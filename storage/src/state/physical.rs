@@ -9,32 +9,32 @@ use bytes::Bytes;
 
 /// An inline key: its bytes, zero padding, and its length in the last byte. Fits all non-data keys
 /// and user keys of up to 16 bytes.
-type Short = [u8; 32];
-const SHORT_MAX: usize = size_of::<Short>() - 1;
+type InlineKey = [u8; 32];
+const INLINE_MAX: usize = size_of::<InlineKey>() - 1;
 
 /// A physical key. Short keys are inline, so a map of thousands stores and compares them without
 /// extra allocations.
 #[derive(Clone)]
-pub struct PhysicalKey(Place);
+pub struct PhysicalKey(Repr);
 
 #[derive(Clone)]
-enum Place {
-    Here(Short),
-    Elsewhere(Bytes),
+enum Repr {
+    Inline(InlineKey),
+    Heap(Bytes),
 }
 
 impl PhysicalKey {
     /// Builds a key of `len` bytes; `fill` writes into a zeroed buffer.
     pub(crate) fn build(len: usize, fill: impl FnOnce(&mut [u8])) -> PhysicalKey {
-        if len > SHORT_MAX {
+        if len > INLINE_MAX {
             let mut bytes = vec![0; len];
             fill(&mut bytes);
-            return PhysicalKey(Place::Elsewhere(bytes.into()));
+            return PhysicalKey(Repr::Heap(bytes.into()));
         }
-        let mut short = Short::default();
+        let mut short = InlineKey::default();
         fill(&mut short[..len]);
-        short[SHORT_MAX] = len as u8;
-        PhysicalKey(Place::Here(short))
+        short[INLINE_MAX] = len as u8;
+        PhysicalKey(Repr::Inline(short))
     }
 }
 
@@ -43,8 +43,8 @@ impl Deref for PhysicalKey {
 
     fn deref(&self) -> &[u8] {
         match &self.0 {
-            Place::Here(short) => &short[..short[SHORT_MAX] as usize],
-            Place::Elsewhere(bytes) => bytes,
+            Repr::Inline(short) => &short[..short[INLINE_MAX] as usize],
+            Repr::Heap(bytes) => bytes,
         }
     }
 }
@@ -66,14 +66,14 @@ impl Ord for PhysicalKey {
         match (&self.0, &other.0) {
             // Padding sorts lowest, and the length byte orders keys that differ only in trailing
             // zeros.
-            (Place::Here(ours), Place::Here(theirs)) => in_order(ours).cmp(&in_order(theirs)),
+            (Repr::Inline(ours), Repr::Inline(theirs)) => sort_key(ours).cmp(&sort_key(theirs)),
             _ => self[..].cmp(&other[..]),
         }
     }
 }
 
 /// Converts an inline key to integers with the same order.
-fn in_order(short: &Short) -> [u128; 2] {
+fn sort_key(short: &InlineKey) -> [u128; 2] {
     let (halves, _) = short.as_chunks();
     [u128::from_be_bytes(halves[0]), u128::from_be_bytes(halves[1])]
 }
@@ -106,11 +106,7 @@ impl From<&[u8]> for PhysicalKey {
 
 impl From<Bytes> for PhysicalKey {
     fn from(bytes: Bytes) -> PhysicalKey {
-        if bytes.len() > SHORT_MAX {
-            PhysicalKey(Place::Elsewhere(bytes))
-        } else {
-            bytes[..].into()
-        }
+        if bytes.len() > INLINE_MAX { PhysicalKey(Repr::Heap(bytes)) } else { bytes[..].into() }
     }
 }
 
@@ -123,8 +119,8 @@ impl From<Vec<u8>> for PhysicalKey {
 impl From<PhysicalKey> for Bytes {
     fn from(key: PhysicalKey) -> Bytes {
         match key.0 {
-            Place::Here(_) => Bytes::copy_from_slice(&key),
-            Place::Elsewhere(bytes) => bytes,
+            Repr::Inline(_) => Bytes::copy_from_slice(&key),
+            Repr::Heap(bytes) => bytes,
         }
     }
 }
@@ -144,12 +140,12 @@ mod tests {
     /// Generates zero-heavy keys on both sides of the inline limit.
     fn bytes() -> impl Strategy<Value = Vec<u8>> {
         let tail = prop::collection::vec(prop_oneof![Just(0_u8), Just(1), Just(0xff)], 0..5);
-        (0..SHORT_MAX + 2, tail).prop_map(|(zeros, tail)| [vec![0; zeros], tail].concat())
+        (0..INLINE_MAX + 2, tail).prop_map(|(zeros, tail)| [vec![0; zeros], tail].concat())
     }
 
     proptest! {
         #[test]
-        fn a_key_is_its_bytes_and_keys_are_in_their_order(a in bytes(), b in bytes()) {
+        fn keys_round_trip_and_sort_bytewise(a in bytes(), b in bytes()) {
             let (key, other) = (PhysicalKey::from(&a[..]), PhysicalKey::from(b.clone()));
             prop_assert_eq!(&key[..], &a[..]);
             prop_assert_eq!(&Bytes::from(key.clone())[..], &a[..]);

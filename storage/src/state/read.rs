@@ -70,7 +70,7 @@ impl KeyRange {
 
 /// One result of a scan.
 #[derive(Clone, Eq, PartialEq, Debug)]
-pub struct Found {
+pub struct ScanItem {
     /// The user key.
     pub key: Bytes,
     /// Its newest version at the scan's version.
@@ -90,40 +90,40 @@ pub struct Reader<'a> {
     /// Row cache consistent with the view, if used.
     rows: Option<ViewedRows>,
     /// For cached reads only: set on a cache miss.
-    lacks: Option<Arc<AtomicBool>>,
+    miss_flag: Option<Arc<AtomicBool>>,
 }
 
 impl<'a> Reader<'a> {
     /// Creates a reader on a view.
     pub fn new(view: Box<dyn View + 'a>) -> Reader<'a> {
-        Reader { view, rows: None, lacks: None }
+        Reader { view, rows: None, miss_flag: None }
     }
 
     /// Creates a reader with a row cache handle, which must be obtained before the view.
     pub(crate) fn with_rows(view: Box<dyn View + 'a>, rows: ViewedRows) -> Reader<'a> {
-        Reader { view, rows: Some(rows), lacks: None }
+        Reader { view, rows: Some(rows), miss_flag: None }
     }
 
-    /// Creates a reader for cached reads. `view` sets `lacks` on a miss.
-    pub(crate) fn at_hand(
+    /// Creates a reader for cached reads. `view` sets `miss_flag` on a miss.
+    pub(crate) fn cached(
         view: Box<dyn View + 'a>,
         rows: ViewedRows,
-        lacks: Arc<AtomicBool>,
+        miss_flag: Arc<AtomicBool>,
     ) -> Reader<'a> {
-        Reader { view, rows: Some(rows), lacks: Some(lacks) }
+        Reader { view, rows: Some(rows), miss_flag: Some(miss_flag) }
     }
 
-    /// Returns whether it does only cached reads (see [`AtHand`]).
+    /// Returns whether it does only cached reads (see [`CachedReads`]).
     ///
-    /// [`AtHand`]: crate::state::AtHand
-    pub fn may_lack(&self) -> bool {
-        self.lacks.is_some()
+    /// [`CachedReads`]: crate::state::AtHand
+    pub fn is_cache_only(&self) -> bool {
+        self.miss_flag.is_some()
     }
 
     /// Returns whether a cache miss occurred since the last call. If so, discard all results
     /// derived from its reads.
-    pub fn lacked(&self) -> bool {
-        self.lacks.as_ref().is_some_and(|lacks| lacks.swap(false, Ordering::Relaxed))
+    pub fn missed(&self) -> bool {
+        self.miss_flag.as_ref().is_some_and(|miss_flag| miss_flag.swap(false, Ordering::Relaxed))
     }
 
     /// Returns the underlying view, for non-data records.
@@ -147,7 +147,7 @@ impl<'a> Reader<'a> {
         let first = self.view.first(&key::data_at(&prefix, version_max), &prefix)?;
         let found = first.map(|(physical, stored)| versioned(&physical, &stored)).transpose()?;
         if let (Some(rows), Some(found), u64::MAX) = (&self.rows, &found, version_max) {
-            rows.keep(&prefix, found);
+            rows.insert(&prefix, found);
         }
         Ok(found)
     }
@@ -169,7 +169,7 @@ impl<'a> Reader<'a> {
     /// `arc`. Equal states hash equally regardless of compaction. Reads the whole store.
     pub fn state_hash(&self, arc: Option<&ArcFilter>, version: u64) -> Result<u64, Error> {
         let mut hash = Fnv64::new();
-        for kind in [Kind::Result, Kind::Mark] {
+        for kind in [Kind::Result, Kind::Watermark] {
             let mut cursor = self.view.seek(kind.range(), false)?;
             while let Some((key, value)) = cursor.next()? {
                 hash.part(&key);
@@ -328,15 +328,15 @@ impl<'a> Scan<'a> {
 }
 
 impl Iterator for Scan<'_> {
-    type Item = Result<Found, Error>;
+    type Item = Result<ScanItem, Error>;
 
-    fn next(&mut self) -> Option<Result<Found, Error>> {
+    fn next(&mut self) -> Option<Result<ScanItem, Error>> {
         let (prefix, found) = match self.step() {
             Ok(step) => step?,
             Err(error) => return Some(Err(error)),
         };
         let (_, user_key) = key::decode_prefix(&prefix).expect("a scan returns valid prefixes");
-        Some(Ok(Found {
+        Some(Ok(ScanItem {
             key: user_key.into(),
             version: found.version,
             value: found.value,

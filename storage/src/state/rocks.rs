@@ -19,17 +19,17 @@ use crate::error::Error;
 use crate::fs::{Fs, RealFs};
 use crate::options::OnFatal;
 use crate::state::batch::Batch;
-use crate::state::budget::{Budget, PROTECTION_BYTES, StateOptions, WriteBuffer};
-use crate::state::changes::Changed;
+use crate::state::budget::{PROTECTION_BYTES, RocksResources, StateOptions, WriteBuffer};
+use crate::state::changes::OverlayView;
 use crate::state::checkpoint;
 use crate::state::deferred::Deferred;
-use crate::state::engine::{self, Engine, EngineMemory, Engines, OpenState, Stratum, View};
+use crate::state::engine::{self, Engine, EngineMemory, Engines, FileRange, OpenState, View};
 use crate::state::filter::Filter;
 use crate::state::image::{self, Entries};
 use crate::state::key::{self, MetaName};
-use crate::state::rocks_pass::PassFactory;
+use crate::state::rocks_pass::FilterFactory;
 use crate::state::rocks_view::{self, DataView, OpenDb, RocksView, map_error};
-use crate::state::room::{Failure, FlushRoom, Listener, Room};
+use crate::state::room::{BackgroundError, FlushReservation, RocksListener, SpaceManager};
 use crate::state::row_cache::RowCache;
 
 mod compact;
@@ -40,23 +40,23 @@ const LOAD_BATCH_BYTES: u64 = 1 << 20;
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 /// Limit on a store's deferred records (a few thousand). Above it they are all written at once,
 /// which blocks the shard's reads.
-const WAITING_BYTES_MAX: u64 = 1 << 20;
+const DEFERRED_BYTES_MAX: u64 = 1 << 20;
 
 /// Open file limit while verifying a checkpoint.
 const CHECKED_FILES_MAX: i32 = 16;
 
 /// Factory for RocksDB stores that share one budget.
 pub struct RocksEngines {
-    budget: Budget,
-    place: Place,
+    budget: RocksResources,
+    backend: Backend,
     /// Disk space accounting, for stores on a real disk.
-    pub(super) room: Option<Room>,
+    pub(super) space: Option<SpaceManager>,
     fs: Arc<dyn Fs>,
     on_fatal: OnFatal,
 }
 
 /// Location of the databases' files.
-enum Place {
+enum Backend {
     Disk,
     /// RocksDB's private memory env; checkpoints are exported as image files. The set lists its
     /// databases.
@@ -70,7 +70,7 @@ impl RocksEngines {
         let env =
             Env::new().map_err(|error| map_error(Path::new("RocksDB environment"), &error))?;
         let engines = Self::on_env(options, env, on_fatal)?;
-        Ok(RocksEngines { room: Some(Room::new(engines.fs.clone())), ..engines })
+        Ok(RocksEngines { space: Some(SpaceManager::new(engines.fs.clone())), ..engines })
     }
 
     /// Creates a factory on a crash test's RocksDB env.
@@ -81,9 +81,9 @@ impl RocksEngines {
         on_fatal: OnFatal,
     ) -> Result<RocksEngines, Error> {
         Ok(RocksEngines {
-            budget: Budget::new(options, env)?,
-            place: Place::Disk,
-            room: None,
+            budget: RocksResources::new(options, env)?,
+            backend: Backend::Disk,
+            space: None,
             fs: Arc::new(RealFs),
             on_fatal,
         })
@@ -99,9 +99,9 @@ impl RocksEngines {
         let env = Env::mem_env()
             .map_err(|error| map_error(Path::new("RocksDB memory environment"), &error))?;
         Ok(RocksEngines {
-            budget: Budget::new(options, env)?,
-            place: Place::Memory(Mutex::default()),
-            room: None,
+            budget: RocksResources::new(options, env)?,
+            backend: Backend::Memory(Mutex::default()),
+            space: None,
             fs,
             on_fatal,
         })
@@ -111,26 +111,26 @@ impl RocksEngines {
         let filter = Arc::new(Filter::default());
         let mut options = self.budget.options(dir);
         options.create_if_missing(create);
-        let (opened, failure) = (Arc::new(OnceLock::new()), Arc::new(Failure::default()));
-        let factory = PassFactory { filter: filter.clone(), db: opened.clone() };
+        let (opened, failure) = (Arc::new(OnceLock::new()), Arc::new(BackgroundError::default()));
+        let factory = FilterFactory { filter: filter.clone(), db: opened.clone() };
         options.set_compaction_filter_factory(factory);
-        options.add_event_listener(Listener {
+        options.add_event_listener(RocksListener {
             dir: dir.to_path_buf(),
             failure: failure.clone(),
-            room: self.room.clone(),
+            manager: self.space.clone(),
         });
-        if let Some(room) = &self.room {
-            room.tell(dir);
-            options.set_sst_file_manager(&room.files);
+        if let Some(space) = &self.space {
+            space.update_limit(dir);
+            options.set_sst_file_manager(&space.files);
         }
         let db = DB::open(&options, dir).map_err(|error| map_error(dir, &error))?;
         let db = Arc::new(OpenDb::new(db));
-        if let Some(room) = &self.room {
+        if let Some(space) = &self.space {
             // RocksDB counts the store's existing files as newly used space.
-            room.tell(dir);
+            space.update_limit(dir);
         }
         opened.get_or_init(|| Arc::downgrade(&db));
-        if db.newest(&key::meta(MetaName::LATE))?.is_some() {
+        if db.newest(&key::meta(MetaName::DEFERRED))?.is_some() {
             let why = "RocksDB flushed on its own while records were deferred";
             return Err(Error::corruption(dir, 0, why));
         }
@@ -141,7 +141,7 @@ impl RocksEngines {
             db,
             write_buffer: self.budget.write_buffer(dir),
             dir: dir.to_path_buf(),
-            room: self.room.clone(),
+            space: self.space.clone(),
             failure,
             fs: self.fs.clone(),
             filter,
@@ -149,7 +149,7 @@ impl RocksEngines {
             closing: AtomicBool::new(false),
             on_fatal: self.on_fatal.clone(),
             write_options,
-            in_memory: matches!(self.place, Place::Memory(_)),
+            in_memory: matches!(self.backend, Backend::Memory(_)),
         })
     }
 
@@ -205,15 +205,15 @@ impl RocksEngines {
 
 impl Engines for RocksEngines {
     fn open(&self, dir: &Path, options: OpenState) -> Result<Arc<dyn Engine>, Error> {
-        let engine = match &self.place {
-            Place::Disk => self.open_on_disk(dir, options)?,
-            Place::Memory(known) => self.open_in_memory(known, dir, options)?,
+        let engine = match &self.backend {
+            Backend::Disk => self.open_on_disk(dir, options)?,
+            Backend::Memory(known) => self.open_in_memory(known, dir, options)?,
         };
         Ok(Arc::new(engine))
     }
 
     fn destroy(&self, dir: &Path) -> Result<(), Error> {
-        if let Place::Memory(known) = &self.place
+        if let Backend::Memory(known) = &self.backend
             && known.lock().remove(dir)
         {
             DB::destroy(&self.budget.options(dir), dir).map_err(|error| map_error(dir, &error))?;
@@ -242,14 +242,14 @@ struct RocksEngine {
     db: Arc<OpenDb>,
     write_buffer: WriteBuffer,
     dir: PathBuf,
-    room: Option<Room>,
+    space: Option<SpaceManager>,
     /// First background error.
-    failure: Arc<Failure>,
+    failure: Arc<BackgroundError>,
     fs: Arc<dyn Fs>,
     filter: Arc<Filter>,
     /// Set by the first failed write or flush; all later ones are rejected.
     failed: AtomicBool,
-    /// Set by [`Engine::end_compactions`].
+    /// Set by [`Engine::cancel_compactions`].
     closing: AtomicBool,
     on_fatal: OnFatal,
     write_options: WriteOptions,
@@ -277,11 +277,11 @@ impl RocksEngine {
 
     /// Reserves disk space for a flush until the result is dropped. A flush that ran out of space
     /// would leave the durable state unknown.
-    fn flush_room(&self) -> Result<Option<FlushRoom>, Error> {
+    fn reserve_flush(&self) -> Result<Option<FlushReservation>, Error> {
         let last_write = self.db.latest_sequence_number();
-        match (&self.room, self.unflushed_bytes()) {
+        match (&self.space, self.unflushed_bytes()) {
             (None, _) | (_, 0) => Ok(None),
-            (Some(room), bytes) => room.begin_flush(&self.dir, last_write, bytes).map(Some),
+            (Some(space), bytes) => space.begin_flush(&self.dir, last_write, bytes).map(Some),
         }
     }
 
@@ -315,15 +315,14 @@ impl RocksEngine {
     /// Writes a batch, with the deferred records if a memtable may be sealed or flushed. Then
     /// flushes a full write buffer in the background. `deferred` must be locked since before the
     /// batch was split.
-    fn write_steps(&self, deferred: &mut Deferred, mut steps: WriteBatch) -> Result<(), Error> {
-        let taken = |steps: &WriteBatch| {
-            (steps.size_in_bytes() + steps.len() * ENTRY_OVERHEAD_BYTES) as u64
-        };
-        let (coming, waiting) = (taken(&steps), deferred.memory_bytes());
+    fn write_ops(&self, deferred: &mut Deferred, mut ops: WriteBatch) -> Result<(), Error> {
+        let taken =
+            |ops: &WriteBatch| (ops.size_in_bytes() + ops.len() * ENTRY_OVERHEAD_BYTES) as u64;
+        let (coming, waiting) = (taken(&ops), deferred.memory_bytes());
         let allocated = self.db.property_int_value(properties::CUR_SIZE_ACTIVE_MEM_TABLE);
-        let may_end = allocated.ok().flatten().is_none_or(|allocated| {
+        let may_seal = allocated.ok().flatten().is_none_or(|allocated| {
             // Include the deferral marker.
-            self.write_buffer.may_end(allocated, coming + ENTRY_OVERHEAD_BYTES as u64)
+            self.write_buffer.may_seal(allocated, coming + ENTRY_OVERHEAD_BYTES as u64)
         });
         let is_flushing = || {
             self.property(properties::MEM_TABLE_FLUSH_PENDING) > 0
@@ -331,19 +330,19 @@ impl RocksEngine {
         };
         let written = self.write_buffer.written.get();
         let is_full = self.write_buffer.is_full(written + coming + waiting, is_flushing);
-        if is_full || may_end || deferred.passes > 0 || waiting >= WAITING_BYTES_MAX {
-            deferred.drain_into(&mut steps);
-        } else if !steps.is_empty() {
-            deferred.mark_in(&mut steps);
+        if is_full || may_seal || deferred.bypasses > 0 || waiting >= DEFERRED_BYTES_MAX {
+            deferred.drain_into(&mut ops);
+        } else if !ops.is_empty() {
+            deferred.add_marker(&mut ops);
         }
-        self.write_buffer.waiting.set(deferred.memory_bytes());
-        self.write_buffer.written.set(written + taken(&steps));
-        if !steps.is_empty() {
-            self.write_buffer.pace.keep(taken(&steps));
-            self.map_fatal(self.db.write_opt(&steps, &self.write_options))?;
+        self.write_buffer.deferred.set(deferred.memory_bytes());
+        self.write_buffer.written.set(written + taken(&ops));
+        if !ops.is_empty() {
+            self.write_buffer.throttle.wait(taken(&ops));
+            self.map_fatal(self.db.write_opt(&ops, &self.write_options))?;
         }
         // Without disk space the data stays buffered, and the next write retries.
-        if is_full && let Ok(room) = self.flush_room() {
+        if is_full && let Ok(space) = self.reserve_flush() {
             let mut options = FlushOptions::default();
             let unflushed = self.property(properties::CUR_SIZE_ALL_MEM_TABLES);
             options.set_wait(self.write_buffer.is_behind(unflushed));
@@ -354,10 +353,10 @@ impl RocksEngine {
                 flushed => {
                     self.map_fatal(flushed)?;
                     self.write_buffer.written.set(0);
-                    if let Some(room) = room
+                    if let Some(space) = space
                         && is_flushing()
                     {
-                        room.go_on();
+                        space.detach();
                     }
                 }
             }
@@ -368,11 +367,11 @@ impl RocksEngine {
     /// Writes all deferred records and disables deferral until the guard is dropped, so that
     /// RocksDB may flush at any time.
     fn write_through(&self) -> Result<WriteThrough<'_>, Error> {
-        self.db.deferred.lock().passes += 1;
+        self.db.deferred.lock().bypasses += 1;
         let through = WriteThrough(&self.db);
         let mut deferred = self.db.deferred.lock();
         self.check_not_failed()?;
-        self.write_steps(&mut deferred, WriteBatch::default())?;
+        self.write_ops(&mut deferred, WriteBatch::default())?;
         // Every caller flushes immediately.
         self.write_buffer.written.set(0);
         drop(deferred);
@@ -380,7 +379,7 @@ impl RocksEngine {
     }
 
     /// Runs a RocksDB operation that implicitly flushes all earlier writes.
-    fn with_its_own_flush<T>(&self, act: impl FnOnce() -> T) -> T {
+    fn with_auto_flush<T>(&self, act: impl FnOnce() -> T) -> T {
         let before = self.write_buffer.written.get();
         let done = act();
         let _writer = self.db.deferred.lock();
@@ -412,8 +411,8 @@ impl RocksEngine {
 
 impl Drop for RocksEngine {
     fn drop(&mut self) {
-        if let Some(room) = &self.room {
-            room.end_flushes(&self.dir, u64::MAX);
+        if let Some(space) = &self.space {
+            space.end_flushes(&self.dir, u64::MAX);
         }
     }
 }
@@ -423,7 +422,7 @@ struct WriteThrough<'a>(&'a OpenDb);
 
 impl Drop for WriteThrough<'_> {
     fn drop(&mut self) {
-        self.0.deferred.lock().passes -= 1;
+        self.0.deferred.lock().bypasses -= 1;
     }
 }
 
@@ -436,18 +435,18 @@ impl Engine for RocksEngine {
         rocks_view::first(&self.db, from, prefix)
     }
 
-    fn first_at_hand(
+    fn first_cached(
         &self,
         from: &[u8],
         prefix: &[u8],
     ) -> Result<Option<Option<(Bytes, Bytes)>>, Error> {
-        rocks_view::first_at_hand(&self.db, from, prefix)
+        rocks_view::first_cached(&self.db, from, prefix)
     }
 
     fn view(&self) -> Result<Box<dyn View>, Error> {
         let deferred = self.db.deferred.lock();
         let below = Box::new(RocksView::new(self.db.clone()));
-        Ok(Box::new(Changed { changes: deferred.changes(), below }))
+        Ok(Box::new(OverlayView { changes: deferred.changes(), below }))
     }
 
     fn data_view(&self) -> Result<Box<dyn View>, Error> {
@@ -459,13 +458,13 @@ impl Engine for RocksEngine {
         // Check under the lock: part of a failed batch may be deferred. RocksDB itself rejects
         // writes after a background error.
         self.check_not_failed()?;
-        let steps = deferred.sift(batch);
-        self.write_steps(&mut deferred, steps)
+        let ops = deferred.defer(batch);
+        self.write_ops(&mut deferred, ops)
     }
 
     fn flush(&self) -> Result<(), Error> {
         self.check()?;
-        let _room = self.flush_room()?;
+        let _space = self.reserve_flush()?;
         let _through = self.write_through()?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
@@ -475,8 +474,8 @@ impl Engine for RocksEngine {
         self.check()
     }
 
-    fn check_room_for(&self, bytes: u64) -> Result<(), Error> {
-        self.room.as_ref().map_or(Ok(()), |room| room.check(&self.dir, bytes))
+    fn check_space_for(&self, bytes: u64) -> Result<(), Error> {
+        self.space.as_ref().map_or(Ok(()), |space| space.check(&self.dir, bytes))
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<(), Error> {
@@ -492,8 +491,8 @@ impl Engine for RocksEngine {
         self.flush()?;
         let maker = self.map(Checkpoint::new(&*self.db))?;
         // Covers writes since the flush.
-        let _room = self.flush_room()?;
-        self.map(self.with_its_own_flush(|| maker.create_checkpoint(dir)))?;
+        let _space = self.reserve_flush()?;
+        self.map(self.with_auto_flush(|| maker.create_checkpoint(dir)))?;
         // RocksDB syncs the files and the new directory, but not its final rename.
         let parent =
             dir.parent().ok_or_else(|| Error::invalid("a checkpoint needs a parent directory"))?;
@@ -508,17 +507,17 @@ impl Engine for RocksEngine {
         self.find_garbage()
     }
 
-    fn end_compactions(&self) {
+    fn cancel_compactions(&self) {
         if !self.closing.swap(true, Ordering::AcqRel) {
             // Manual compactions stop at their next entry; closing cancels automatic ones.
             self.db.disable_manual_compaction();
         }
     }
 
-    fn strata(&self) -> Result<Vec<Stratum>, Error> {
+    fn file_ranges(&self) -> Result<Vec<FileRange>, Error> {
         let part = |file: LiveFile| {
             let (first, last) = (file.start_key?.into(), file.end_key?.into());
-            Some(Stratum { first, last, bytes: file.size as u64 })
+            Some(FileRange { first, last, bytes: file.size as u64 })
         };
         Ok(self.map(self.db.live_files())?.into_iter().filter_map(part).collect())
     }
@@ -529,7 +528,7 @@ impl Engine for RocksEngine {
 
     fn unflushed_bytes(&self) -> u64 {
         // Read this first: deferred records may move to the memtable meanwhile.
-        let waiting = self.write_buffer.waiting.get();
+        let waiting = self.write_buffer.deferred.get();
         let entries = self.property(properties::NUM_ENTRIES_ACTIVE_MEM_TABLE)
             + self.property(properties::NUM_ENTRIES_IMM_MEM_TABLES)
             + self.property(properties::NUM_DELETES_ACTIVE_MEM_TABLE)
@@ -542,10 +541,10 @@ impl Engine for RocksEngine {
     }
 
     fn health(&self) -> Result<(), Error> {
-        if let Some(room) = &self.room {
-            room.tell(&self.dir);
+        if let Some(space) = &self.space {
+            space.update_limit(&self.dir);
         }
-        self.write_buffer.pace.tell(self.property(&properties::num_files_at_level(0)));
+        self.write_buffer.throttle.set_files(self.property(&properties::num_files_at_level(0)));
         self.db.damage().map_or_else(|| self.check(), Err)
     }
 
@@ -588,7 +587,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_of_a_write_buffer_ends_only_behind_a_batch_of_which_nothing_waits() {
+    fn memtable_is_never_sealed_with_deferred_records() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let engines = RocksEngines::on_disk(&StateOptions::test_min(), Arc::new(|_| {}));
         let engines = engines.expect("valid options");
@@ -621,7 +620,7 @@ mod tests {
 
     /// Tests the safety net for a case that `deferred` should prevent.
     #[test]
-    fn a_store_that_rocksdb_has_flushed_by_itself_is_damaged() {
+    fn flush_without_deferred_records_is_corruption() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let engines = RocksEngines::on_disk(&StateOptions::test_min(), Arc::new(|_| {}));
         let engines = engines.expect("valid options");

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use rocksdb::{DB, DBRawIterator, ErrorKind, ReadOptions, ReadTier};
 
 use crate::error::Error;
-use crate::state::deferred::{Deferred, is_late};
+use crate::state::deferred::{Deferred, is_deferred};
 use crate::state::engine::{Cursor, Entry, View};
 
 /// Returns the first entry at or after `from` that starts with `prefix`. Does one seek, using the
@@ -27,7 +27,7 @@ pub(crate) fn first(
 }
 
 /// Runs the same seek as a cached read; `None` if it needs file I/O.
-pub(crate) fn first_at_hand(
+pub(crate) fn first_cached(
     db: &OpenDb,
     from: &[u8],
     prefix: &[u8],
@@ -49,7 +49,7 @@ fn seek_first(
     prefix: &[u8],
 ) -> Result<Option<(Bytes, Bytes)>, rocksdb::Error> {
     assert!(from.starts_with(prefix), "a prefix seek must start within its prefix");
-    assert!(!is_late(prefix), "prefix seeks support only data keys");
+    assert!(!is_deferred(prefix), "prefix seeks support only data keys");
     options.set_prefix_same_as_start(true);
     let mut iterator = db.raw_iterator_opt(options);
     iterator.seek(from);
@@ -101,7 +101,7 @@ impl OpenDb {
 
     /// Returns the latest value of a key, including deferred writes.
     pub(crate) fn newest(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        if is_late(key)
+        if is_deferred(key)
             && let Some(value) = self.deferred.lock().get(key)
         {
             return Ok(value);
@@ -133,7 +133,7 @@ impl Deref for OpenDb {
 /// view often serves dozens.
 pub(crate) struct RocksView {
     holder: Mutex<Pin<Box<dyn Future<Output = ()> + Send>>>,
-    desk: Arc<Mutex<Desk>>,
+    mailbox: Arc<Mutex<Mailbox>>,
     /// For gets, which may share one set of options.
     options: ReadOptions,
     db: Arc<OpenDb>,
@@ -141,68 +141,68 @@ pub(crate) struct RocksView {
 
 /// Request and response slots shared with the holder future.
 #[derive(Default)]
-struct Desk {
+struct Mailbox {
     /// Seek key and prefix length of a point read. The buffer is reused.
     from: Vec<u8>,
     prefix: usize,
-    asks_first: bool,
+    wants_seek: bool,
     options: Option<ReadOptions>,
     first: Option<Result<Option<(Bytes, Bytes)>, rocksdb::Error>>,
 }
 
 impl RocksView {
     pub(crate) fn new(db: Arc<OpenDb>) -> RocksView {
-        RocksView::made(db, true)
+        RocksView::create(db, true)
     }
 
     /// Creates a view that does not fill the block cache, for one-time passes.
-    pub(crate) fn passing(db: Arc<OpenDb>) -> RocksView {
-        RocksView::made(db, false)
+    pub(crate) fn without_cache_fill(db: Arc<OpenDb>) -> RocksView {
+        RocksView::create(db, false)
     }
 
-    fn made(db: Arc<OpenDb>, fills_cache: bool) -> RocksView {
-        let desk: Arc<Mutex<Desk>> = Arc::default();
+    fn create(db: Arc<OpenDb>, fills_cache: bool) -> RocksView {
+        let mailbox: Arc<Mutex<Mailbox>> = Arc::default();
         let mut holder: Pin<Box<dyn Future<Output = ()> + Send>> =
-            Box::pin(hold(db.clone(), desk.clone(), fills_cache));
-        let options = next_options(&mut holder, &desk);
-        RocksView { holder: Mutex::new(holder), desk, options, db }
+            Box::pin(hold(db.clone(), mailbox.clone(), fills_cache));
+        let options = next_options(&mut holder, &mailbox);
+        RocksView { holder: Mutex::new(holder), mailbox, options, db }
     }
 
     /// Returns read options bound to the snapshot. Users must borrow the view, so that the snapshot
     /// outlives them.
     fn options(&self) -> ReadOptions {
-        next_options(&mut self.holder.lock(), &self.desk)
+        next_options(&mut self.holder.lock(), &self.mailbox)
     }
 }
 
-async fn hold(db: Arc<OpenDb>, desk: Arc<Mutex<Desk>>, fills_cache: bool) {
+async fn hold(db: Arc<OpenDb>, mailbox: Arc<Mutex<Mailbox>>, fills_cache: bool) {
     let snapshot = db.snapshot();
     let mut points: Option<DBRawIterator<'_>> = None;
     loop {
         {
-            let mut desk = desk.lock();
-            let desk = &mut *desk;
+            let mut mailbox = mailbox.lock();
+            let mailbox = &mut *mailbox;
             let snapshot_options = || {
                 let mut options = ReadOptions::default();
                 options.set_snapshot(&snapshot);
                 options.fill_cache(fills_cache);
                 options
             };
-            if std::mem::take(&mut desk.asks_first) {
+            if std::mem::take(&mut mailbox.wants_seek) {
                 let points = points.get_or_insert_with(|| {
                     let mut options = snapshot_options();
                     options.set_prefix_same_as_start(true);
                     db.raw_iterator_opt(options)
                 });
-                points.seek(&desk.from);
-                let prefix = &desk.from[..desk.prefix];
+                points.seek(&mailbox.from);
+                let prefix = &mailbox.from[..mailbox.prefix];
                 let found = match points.item() {
                     Some((key, value)) => Ok(key.starts_with(prefix).then(|| copy(key, value))),
                     None => points.status().map(|()| None),
                 };
-                desk.first = Some(found);
+                mailbox.first = Some(found);
             } else {
-                desk.options = Some(snapshot_options());
+                mailbox.options = Some(snapshot_options());
             }
         }
         let mut resumed = false;
@@ -213,17 +213,17 @@ async fn hold(db: Arc<OpenDb>, desk: Arc<Mutex<Desk>>, fills_cache: bool) {
     }
 }
 
-fn ask(holder: &mut Pin<Box<dyn Future<Output = ()> + Send>>) {
+fn poll_holder(holder: &mut Pin<Box<dyn Future<Output = ()> + Send>>) {
     let polled = holder.as_mut().poll(&mut Context::from_waker(Waker::noop()));
     assert!(polled.is_pending(), "the holder of a snapshot never finishes");
 }
 
 fn next_options(
     holder: &mut Pin<Box<dyn Future<Output = ()> + Send>>,
-    desk: &Mutex<Desk>,
+    mailbox: &Mutex<Mailbox>,
 ) -> ReadOptions {
-    ask(holder);
-    desk.lock().options.take().expect("the holder answers at every poll")
+    poll_holder(holder);
+    mailbox.lock().options.take().expect("the holder answers at every poll")
 }
 
 impl View for RocksView {
@@ -235,19 +235,19 @@ impl View for RocksView {
         assert!(from.starts_with(prefix), "a prefix seek must start within its prefix");
         let mut holder = self.holder.lock();
         {
-            let mut desk = self.desk.lock();
-            desk.from.clear();
-            desk.from.extend_from_slice(from);
-            (desk.prefix, desk.asks_first) = (prefix.len(), true);
+            let mut mailbox = self.mailbox.lock();
+            mailbox.from.clear();
+            mailbox.from.extend_from_slice(from);
+            (mailbox.prefix, mailbox.wants_seek) = (prefix.len(), true);
         }
-        ask(&mut holder);
-        let found = self.desk.lock().first.take().expect("the holder answers at every poll");
+        poll_holder(&mut holder);
+        let found = self.mailbox.lock().first.take().expect("the holder answers at every poll");
         found.map_err(|error| self.db.map(&error))
     }
 
     fn seek(&self, range: Range<Vec<u8>>, reverse: bool) -> Result<Box<dyn Cursor + '_>, Error> {
         if range.is_empty() {
-            return Ok(Box::new(NoEntries));
+            return Ok(Box::new(EmptyCursor));
         }
         let mut options = self.options();
         options.set_iterate_lower_bound(range.start);
@@ -267,7 +267,7 @@ pub(crate) struct DataView(pub(crate) RocksView);
 
 impl View for DataView {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        if is_late(key) { self.0.db.newest(key) } else { self.0.get(key) }
+        if is_deferred(key) { self.0.db.newest(key) } else { self.0.get(key) }
     }
 
     fn first(&self, from: &[u8], prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
@@ -275,15 +275,15 @@ impl View for DataView {
     }
 
     fn seek(&self, range: Range<Vec<u8>>, reverse: bool) -> Result<Box<dyn Cursor + '_>, Error> {
-        assert!(!is_late(&range.start), "a data view can scan only data keys");
+        assert!(!is_deferred(&range.start), "a data view can scan only data keys");
         self.0.seek(range, reverse)
     }
 }
 
 /// Cursor over an empty range, for which RocksDB's bounds are undefined.
-struct NoEntries;
+struct EmptyCursor;
 
-impl Cursor for NoEntries {
+impl Cursor for EmptyCursor {
     fn entry(&mut self) -> Result<Option<Entry<'_>>, Error> {
         Ok(None)
     }
@@ -339,7 +339,7 @@ pub(crate) fn map_error(dir: &Path, error: &rocksdb::Error) -> Error {
     match error.kind() {
         ErrorKind::Corruption => Error::corruption(&named_file(dir, why), named_offset(why), why),
         // Missing files ("No such file or directory") also arrive as this kind.
-        ErrorKind::IOError if says_full(why) => Error::Full { path: named_file(dir, why) },
+        ErrorKind::IOError if is_disk_full(why) => Error::Full { path: named_file(dir, why) },
         ErrorKind::IOError if is_unreadable(why) => {
             Error::corruption(&named_file(dir, why), named_offset(why), why)
         }
@@ -349,7 +349,7 @@ pub(crate) fn map_error(dir: &Path, error: &rocksdb::Error) -> Error {
 }
 
 /// Returns whether the message reports a full disk or an exceeded quota.
-pub(crate) fn says_full(why: &str) -> bool {
+pub(crate) fn is_disk_full(why: &str) -> bool {
     why.contains("No space left") || why.contains("Disk quota exceeded")
 }
 

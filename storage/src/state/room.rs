@@ -3,7 +3,7 @@
 //!
 //! **Compactions wait.** RocksDB's limit for all stores is their current size plus the free space
 //! minus [`reserve`]. It postpones a compaction that does not fit and retries every second.
-//! **Flushes are refused before they start** ([`Room::begin_flush`]), and their owner retries.
+//! **Flushes are refused before they start** ([`SpaceManager::begin_flush`]), and their owner retries.
 //! Neither loses data, which is still in the log. If space runs out midway, RocksDB reports a
 //! background error. For a compaction the error is cleared and the compaction retried, since its
 //! inputs are intact. For a flush it is fatal like any disk error: the node exits, and refuses
@@ -21,7 +21,7 @@ use rocksdb::event_listener::{
 
 use crate::error::Error;
 use crate::fs::{Fs, Space};
-use crate::state::rocks_view::says_full;
+use crate::state::rocks_view::is_disk_full;
 
 /// Space that compactions leave free on top of running flushes, at most 1/16 of the disk. Each
 /// compaction writes one more file before it sees the limit, and the log needs space too. A larger
@@ -32,7 +32,7 @@ const SPARE_BYTES: u64 = 4 << 20;
 
 /// Disk space accounting for a node's RocksDB stores.
 #[derive(Clone)]
-pub(crate) struct Room {
+pub(crate) struct SpaceManager {
     pub(crate) files: SstFileManager,
     fs: Arc<dyn Fs>,
     flushes: Flushes,
@@ -60,37 +60,37 @@ fn flushing(flushes: &[Arc<Flush>], but: Option<&Path>) -> u64 {
     stores.values().sum()
 }
 
-/// Space reservation of one flush, released on drop or by [`Room::end_flushes`].
+/// Space reservation of one flush, released on drop or by [`SpaceManager::end_flushes`].
 #[must_use]
-pub(crate) struct FlushRoom {
+pub(crate) struct FlushReservation {
     flush: Arc<Flush>,
     flushes: Flushes,
-    goes_on: bool,
+    detached: bool,
 }
 
-impl FlushRoom {
+impl FlushReservation {
     /// Keeps the reservation while the flush continues in the background.
-    pub(crate) fn go_on(mut self) {
-        self.goes_on = true;
+    pub(crate) fn detach(mut self) {
+        self.detached = true;
     }
 }
 
-impl Drop for FlushRoom {
+impl Drop for FlushReservation {
     fn drop(&mut self) {
-        if !self.goes_on {
+        if !self.detached {
             self.flushes.lock().retain(|flush| !Arc::ptr_eq(flush, &self.flush));
         }
     }
 }
 
-impl Room {
-    pub(crate) fn new(fs: Arc<dyn Fs>) -> Room {
-        Room { files: SstFileManager::new(), fs, flushes: Arc::default() }
+impl SpaceManager {
+    pub(crate) fn new(fs: Arc<dyn Fs>) -> SpaceManager {
+        SpaceManager { files: SstFileManager::new(), fs, flushes: Arc::default() }
     }
 
     /// Updates RocksDB's space limit. Every health check calls it, since other writers share the
     /// disk.
-    pub(crate) fn tell(&self, dir: &Path) {
+    pub(crate) fn update_limit(&self, dir: &Path) {
         let flushing = flushing(&self.flushes.lock(), None);
         if let Ok(space) = self.fs.space(dir) {
             let left = space.free_bytes.saturating_sub(reserve(&space) + flushing);
@@ -106,7 +106,7 @@ impl Room {
         dir: &Path,
         last_write: u64,
         bytes: u64,
-    ) -> Result<FlushRoom, Error> {
+    ) -> Result<FlushReservation, Error> {
         let flush = Arc::new(Flush { dir: dir.to_path_buf(), last_write, bytes });
         {
             let mut flushes = self.flushes.lock();
@@ -114,8 +114,8 @@ impl Room {
             flushes.push(flush.clone());
         }
         // Lower the limit, so that running compactions stop before they use this space.
-        self.tell(dir);
-        Ok(FlushRoom { flush, flushes: self.flushes.clone(), goes_on: false })
+        self.update_limit(dir);
+        Ok(FlushReservation { flush, flushes: self.flushes.clone(), detached: false })
     }
 
     /// Releases a store's reservations up to `last_write`.
@@ -151,25 +151,25 @@ fn reserve(space: &Space) -> u64 {
 
 /// A store's first permanent background error.
 #[derive(Default)]
-pub(crate) struct Failure(Mutex<Option<rocksdb::Error>>);
+pub(crate) struct BackgroundError(Mutex<Option<rocksdb::Error>>);
 
-impl Failure {
+impl BackgroundError {
     pub(crate) fn get(&self) -> Option<rocksdb::Error> {
         self.0.lock().clone()
     }
 }
 
 /// Listener for RocksDB's background events.
-pub(crate) struct Listener {
+pub(crate) struct RocksListener {
     pub(crate) dir: PathBuf,
-    pub(crate) failure: Arc<Failure>,
-    pub(crate) room: Option<Room>,
+    pub(crate) failure: Arc<BackgroundError>,
+    pub(crate) manager: Option<SpaceManager>,
 }
 
-impl EventListener for Listener {
+impl EventListener for RocksListener {
     fn on_flush_completed(&self, flushed: &FlushJobInfo) {
-        if let Some(room) = &self.room {
-            room.end_flushes(&self.dir, flushed.largest_seqno());
+        if let Some(manager) = &self.manager {
+            manager.end_flushes(&self.dir, flushed.largest_seqno());
         }
     }
 
@@ -177,13 +177,13 @@ impl EventListener for Listener {
         let Err(error) = status.result() else { return };
         let why = error.as_ref();
         // A successful flush also reports the space limit if it exceeds it; that is not a failure.
-        let passes = match reason {
+        let is_transient = match reason {
             DBBackgroundErrorReason::KCompaction => {
-                says_full(why) || why.contains("Space limit reached")
+                is_disk_full(why) || why.contains("Space limit reached")
             }
             _ => why.contains("Space limit reached"),
         };
-        if passes {
+        if is_transient {
             tracing::warn!(dir = %self.dir.display(), %error, "compactions are waiting for disk space");
             status.reset();
         } else {
@@ -220,7 +220,7 @@ mod tests {
         let on_fatal = Arc::new(|error: &Error| panic!("unexpected fatal error: {error}"));
         let engines = RocksEngines::on_disk(&StateOptions::test_min(), on_fatal);
         let mut engines = engines.expect("valid options");
-        engines.room = Some(Room::new(Arc::new(disk.clone())));
+        engines.space = Some(SpaceManager::new(Arc::new(disk.clone())));
         engines
     }
 
@@ -242,7 +242,7 @@ mod tests {
     /// Level 0 grows while compactions wait.
     #[test]
     #[allow(clippy::disallowed_methods, reason = "the test uses a real thread")]
-    fn writes_never_stop_for_compactions_that_wait_for_room() {
+    fn postponed_compactions_never_stop_writes() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let disk = FaultyFs::new(0);
         let engines = engines_on(&disk);
@@ -270,14 +270,14 @@ mod tests {
             let began = Instant::now();
             (0..4).for_each(|user_key| put_mib(&*engine, user_key, 63));
             assert!(began.elapsed() >= Duration::from_millis(200), "writes are throttled");
-            let _ = ended.send(engine.strata().expect("readable").len());
+            let _ = ended.send(engine.file_ranges().expect("readable").len());
         });
         let files = end.recv_timeout(Duration::from_secs(60)).expect("writes continue");
         assert!(files >= 60, "{files} files: compactions were not postponed");
     }
 
     #[test]
-    fn what_a_store_brings_along_is_not_taken_for_new() {
+    fn existing_files_do_not_count_as_new_usage() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let disk = FaultyFs::new(0);
         let engines = engines_on(&disk);
@@ -285,13 +285,13 @@ mod tests {
         fill(&*open(true).expect("a new store"), 2);
         disk.set_capacity(1 << 20);
         let _engine = open(false).expect("the store exists");
-        let room = engines.room.as_ref().expect("set above");
-        assert!(!room.files.is_max_allowed_space_reached(), "no compaction could finish");
+        let manager = engines.space.as_ref().expect("set above");
+        assert!(!manager.files.is_max_allowed_space_reached(), "no compaction could finish");
     }
 
     /// Only the mock disk is full.
     #[test]
-    fn without_room_flushes_and_compactions_wait_and_writes_go_on() {
+    fn full_disk_postpones_flushes_and_compactions_but_not_writes() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let disk = FaultyFs::new(0);
         let engines = engines_on(&disk);
@@ -310,7 +310,7 @@ mod tests {
         assert!(matches!(engine.compact(None), Err(Error::Full { .. })));
         // Exceed the normal write buffer limit: RocksDB must not start a flush either.
         (3..8_000).for_each(write);
-        assert_eq!(engine.strata().expect("readable").len(), 1);
+        assert_eq!(engine.file_ranges().expect("readable").len(), 1);
         engine.health().expect("waiting is not a failure");
         disk.set_capacity(1 << 30);
         engine.health().expect("the store is healthy");
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn no_compaction_takes_the_room_of_a_flush() {
+    fn compactions_respect_flush_reservations() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let disk = FaultyFs::new(0);
         let engines = engines_on(&disk);
@@ -330,27 +330,27 @@ mod tests {
         fill(&*engine, 2);
         disk.set_capacity(64 << 20);
         engine.health().expect("enough space");
-        let room = engines.room.as_ref().expect("set above");
-        assert!(!room.files.is_max_allowed_space_reached());
-        let flush = room.begin_flush(Path::new("other"), 1, 60 << 20).expect("enough space");
-        assert!(room.files.is_max_allowed_space_reached(), "a failed flush would stop the node");
+        let manager = engines.space.as_ref().expect("set above");
+        assert!(!manager.files.is_max_allowed_space_reached());
+        let flush = manager.begin_flush(Path::new("other"), 1, 60 << 20).expect("enough space");
+        assert!(manager.files.is_max_allowed_space_reached(), "a failed flush would stop the node");
         drop(flush);
         engine.health().expect("enough space");
-        assert!(!room.files.is_max_allowed_space_reached());
+        assert!(!manager.files.is_max_allowed_space_reached());
     }
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "the test waits for RocksDB's threads")]
-    fn flushes_in_the_background_give_their_room_back() {
+    fn background_flushes_release_their_reservations() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let engines = engines_on(&FaultyFs::new(0));
         let engine = engines.open(&temporary.path().join("1"), OpenState { create: true });
         let engine = engine.expect("a new store");
         // Each write exceeds a write buffer.
         (1..20).for_each(|version| put_mib(&*engine, 1, version));
-        let room = engines.room.as_ref().expect("set above");
+        let manager = engines.space.as_ref().expect("set above");
         let (until, is_taken) =
-            (Instant::now() + Duration::from_secs(30), || !room.flushes.lock().is_empty());
+            (Instant::now() + Duration::from_secs(30), || !manager.flushes.lock().is_empty());
         while is_taken() && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -358,37 +358,37 @@ mod tests {
     }
 
     #[test]
-    fn no_two_stores_flush_into_the_same_room() {
+    fn stores_cannot_reserve_the_same_space() {
         let disk = FaultyFs::new(0);
         disk.set_capacity(SPARE_BYTES + 100);
-        let room = Room::new(Arc::new(disk));
+        let manager = SpaceManager::new(Arc::new(disk));
         let [one, two] = ["1", "2"].map(Path::new);
-        let first = room.begin_flush(one, 1, 60).expect("nothing is reserved");
+        let first = manager.begin_flush(one, 1, 60).expect("nothing is reserved");
         let is_full = |found| matches!(found, Err(Error::Full { .. }));
-        assert!(is_full(room.begin_flush(two, 1, 60)));
-        let second = room.begin_flush(one, 2, 70).expect("one store's reservations overlap");
+        assert!(is_full(manager.begin_flush(two, 1, 60)));
+        let second = manager.begin_flush(one, 2, 70).expect("one store's reservations overlap");
         drop((first, second));
-        let _flush = room.begin_flush(two, 1, 60).expect("the reservations are released");
+        let _flush = manager.begin_flush(two, 1, 60).expect("the reservations are released");
     }
 
     #[test]
-    fn a_flush_keeps_its_room_until_it_has_ended_itself() {
+    fn reservation_lasts_until_its_own_flush_ends() {
         let disk = FaultyFs::new(0);
         disk.set_capacity(SPARE_BYTES + 100);
-        let room = Room::new(Arc::new(disk));
+        let manager = SpaceManager::new(Arc::new(disk));
         let [one, two] = ["1", "2"].map(Path::new);
-        let has_room = || room.begin_flush(two, 1, 60).is_ok();
-        room.begin_flush(one, 10, 60).expect("nothing is reserved").go_on();
-        assert!(room.begin_flush(one, 20, 101).is_err(), "exceeds the free space");
-        assert!(!has_room(), "a refused flush does not release the first reservation");
-        room.begin_flush(one, 20, 80).expect("one store's reservations overlap").go_on();
-        room.end_flushes(one, 10);
-        assert!(!has_room(), "the second flush is still running");
-        drop(room.begin_flush(one, 20, 80).expect("one store's reservations overlap"));
-        assert!(!has_room(), "an empty flush does not release it");
-        room.end_flushes(two, 99);
-        assert!(!has_room(), "another store's flush does not release it");
-        room.end_flushes(one, 21);
-        assert!(has_room());
+        let has_space = || manager.begin_flush(two, 1, 60).is_ok();
+        manager.begin_flush(one, 10, 60).expect("nothing is reserved").detach();
+        assert!(manager.begin_flush(one, 20, 101).is_err(), "exceeds the free space");
+        assert!(!has_space(), "a refused flush does not release the first reservation");
+        manager.begin_flush(one, 20, 80).expect("one store's reservations overlap").detach();
+        manager.end_flushes(one, 10);
+        assert!(!has_space(), "the second flush is still running");
+        drop(manager.begin_flush(one, 20, 80).expect("one store's reservations overlap"));
+        assert!(!has_space(), "an empty flush does not release it");
+        manager.end_flushes(two, 99);
+        assert!(!has_space(), "another store's flush does not release it");
+        manager.end_flushes(one, 21);
+        assert!(has_space());
     }
 }

@@ -37,15 +37,15 @@ const VALUE_BYTES_MAX: usize = 16 << 10;
 /// Memory per row besides key and value: two allocations and the cache's table entries.
 const ROW_OVERHEAD_BYTES: u64 = 224;
 /// Size of a separately locked cache shard, small enough to keep evictions short.
-const PART_BYTES: u64 = 1 << 20;
-const PARTS_MAX: u64 = 1 << 10;
+const CACHE_SHARD_BYTES: u64 = 1 << 20;
+const CACHE_SHARDS_MAX: u64 = 1 << 10;
 /// Lock stripes per store. A write keeps concurrent reads of its stripe from being cached; the next
 /// read caches them.
-const MARKS: usize = 256;
+const STRIPES: usize = 256;
 
 /// Row cache shared by a node's stores. Over budget it evicts rows that were not read recently.
 pub struct RowCache {
-    rows: Cache<RowKey, Row, Weigh, Hashed>,
+    rows: Cache<RowKey, Row, RowWeighter, IdentityHasher>,
     seed: u64,
     stores: AtomicU64,
 }
@@ -55,13 +55,17 @@ impl RowCache {
     pub(crate) fn new(bytes: u64, seed: u64) -> Arc<RowCache> {
         let typical = ROW_OVERHEAD_BYTES + 256;
         let options = OptionsBuilder::new()
-            .shards((bytes / PART_BYTES).clamp(1, PARTS_MAX) as usize)
+            .shards((bytes / CACHE_SHARD_BYTES).clamp(1, CACHE_SHARDS_MAX) as usize)
             .estimated_items_capacity((bytes / typical) as usize)
             .weight_capacity(bytes)
             .build();
         let options = options.expect("all required options are set");
-        let rows =
-            Cache::with_options(options, Weigh, Hashed::default(), DefaultLifecycle::default());
+        let rows = Cache::with_options(
+            options,
+            RowWeighter,
+            IdentityHasher::default(),
+            DefaultLifecycle::default(),
+        );
         Arc::new(RowCache { rows, seed, stores: AtomicU64::new(0) })
     }
 
@@ -80,17 +84,17 @@ pub(crate) struct Rows {
     /// Number of the last completed batch.
     done: AtomicU64,
     /// Rows from before this batch are invalid.
-    ended_before: AtomicU64,
+    valid_from: AtomicU64,
     /// Last batch that touched each key stripe.
-    marks: Box<[Mutex<u64>]>,
+    stripes: Box<[Mutex<u64>]>,
 }
 
 impl Rows {
     pub(crate) fn new(cache: Arc<RowCache>) -> Arc<Rows> {
         let store = cache.stores.fetch_add(1, Ordering::Relaxed);
-        let marks = (0..MARKS).map(|_| Mutex::default()).collect();
-        let (last, done, ended_before) = Default::default();
-        Arc::new(Rows { cache, store, last, done, ended_before, marks })
+        let stripes = (0..STRIPES).map(|_| Mutex::default()).collect();
+        let (last, done, valid_from) = Default::default();
+        Arc::new(Rows { cache, store, last, done, valid_from, stripes })
     }
 
     /// Returns a handle for a view taken after this call.
@@ -112,33 +116,33 @@ impl Rows {
         let mut last = self.last.lock();
         *last += 1;
         if batch.ops.iter().any(|op| matches!(op, BatchOp::DeleteRange(..))) {
-            self.ended_before.store(*last, Ordering::Release);
+            self.valid_from.store(*last, Ordering::Release);
         } else {
-            batch.ops.iter().for_each(|op| self.follow(op, *last));
+            batch.ops.iter().for_each(|op| self.update_row(op, *last));
         }
         let written = write(batch);
         if written.is_err() {
             // The cache may now hold values that the store lacks.
-            self.end_all(&mut last);
+            self.invalidate_locked(&mut last);
         }
         self.done.store(*last, Ordering::Release);
         written
     }
 
     /// Invalidates all rows, after the store may have dropped their entries.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn invalidate(&self) {
         let mut last = self.last.lock();
-        self.end_all(&mut last);
+        self.invalidate_locked(&mut last);
         self.done.store(*last, Ordering::Release);
     }
 
-    fn end_all(&self, last: &mut u64) {
+    fn invalidate_locked(&self, last: &mut u64) {
         *last += 1;
-        self.ended_before.store(*last, Ordering::Release);
+        self.valid_from.store(*last, Ordering::Release);
     }
 
     /// Updates a written key's row, if cached: a key that was read once is usually read again.
-    fn follow(&self, op: &BatchOp, number: u64) {
+    fn update_row(&self, op: &BatchOp, number: u64) {
         let (physical, stored) = match op {
             BatchOp::Put(physical, stored) | BatchOp::PutNew(physical, stored) => {
                 (physical, Some(stored))
@@ -147,16 +151,16 @@ impl Rows {
             BatchOp::DeleteRange(..) => unreachable!("a range delete invalidates all rows"),
         };
         let Some((prefix, _)) = key::split_data(physical) else { return };
-        if Mutant::KeepsOldRows.is_in() {
+        if Mutant::KeepsOldRows.enabled() {
             return;
         }
-        let at = self.at(prefix);
-        let mut mark = self.mark(&at).lock();
-        *mark = number;
+        let at = self.key_ref(prefix);
+        let mut stripe = self.stripe(&at).lock();
+        *stripe = number;
         let Some(row) = self.cache.rows.peek(&at) else { return };
         let written = stored.and_then(|stored| versioned(physical, stored).ok());
         let written = written.filter(|written| written.value.len() <= VALUE_BYTES_MAX);
-        match written.filter(|_| row.since >= self.ended_before.load(Ordering::Acquire)) {
+        match written.filter(|_| row.since >= self.valid_from.load(Ordering::Acquire)) {
             // An older version does not replace the row.
             Some(older) if older.version < row.found.version => {}
             Some(found) => {
@@ -169,13 +173,13 @@ impl Rows {
         }
     }
 
-    fn at<'a>(&self, prefix: &'a [u8]) -> At<'a> {
+    fn key_ref<'a>(&self, prefix: &'a [u8]) -> RowKeyRef<'a> {
         let hash = xxh3_64_with_seed(prefix, self.cache.seed ^ self.store);
-        At { hash, store: self.store, prefix }
+        RowKeyRef { hash, store: self.store, prefix }
     }
 
-    fn mark(&self, at: &At<'_>) -> &Mutex<u64> {
-        &self.marks[at.hash as usize % MARKS]
+    fn stripe(&self, at: &RowKeyRef<'_>) -> &Mutex<u64> {
+        &self.stripes[at.hash as usize % STRIPES]
     }
 }
 
@@ -192,19 +196,19 @@ impl ViewedRows {
     /// Returns the view's newest version at or below `version_max` for a data `prefix`; `None` on a
     /// cache miss.
     pub(crate) fn get(&self, prefix: &[u8], version_max: u64) -> Option<Versioned> {
-        let Row { since, found } = self.rows.cache.rows.get(&self.rows.at(prefix))?;
-        let holds = since <= self.known && since >= self.rows.ended_before.load(Ordering::Acquire);
+        let Row { since, found } = self.rows.cache.rows.get(&self.rows.key_ref(prefix))?;
+        let holds = since <= self.known && since >= self.rows.valid_from.load(Ordering::Acquire);
         (holds && found.version <= version_max.min(self.newest)).then_some(found)
     }
 
     /// Caches the newest version of a key, as read through the view.
-    pub(crate) fn keep(&self, prefix: &[u8], found: &Versioned) {
+    pub(crate) fn insert(&self, prefix: &[u8], found: &Versioned) {
         if found.value.len() > VALUE_BYTES_MAX {
             return;
         }
-        let (rows, at) = (&*self.rows, self.rows.at(prefix));
-        let mark = rows.mark(&at).lock();
-        if *mark <= self.known && rows.ended_before.load(Ordering::Acquire) <= self.known {
+        let (rows, at) = (&*self.rows, self.rows.key_ref(prefix));
+        let stripe = rows.stripe(&at).lock();
+        if *stripe <= self.known && rows.valid_from.load(Ordering::Acquire) <= self.known {
             rows.cache.rows.insert(at.to_key(), Row { since: self.known, found: found.clone() });
         }
     }
@@ -224,19 +228,19 @@ struct RowKey {
 }
 
 /// A row's key, borrowed.
-struct At<'a> {
+struct RowKeyRef<'a> {
     hash: u64,
     store: u64,
     prefix: &'a [u8],
 }
 
-impl At<'_> {
+impl RowKeyRef<'_> {
     fn to_key(&self) -> RowKey {
         RowKey { hash: self.hash, store: self.store, prefix: self.prefix.into() }
     }
 }
 
-impl Equivalent<RowKey> for At<'_> {
+impl Equivalent<RowKey> for RowKeyRef<'_> {
     fn equivalent(&self, key: &RowKey) -> bool {
         self.store == key.store && *self.prefix == *key.prefix
     }
@@ -256,7 +260,7 @@ impl Hash for RowKey {
     }
 }
 
-impl Hash for At<'_> {
+impl Hash for RowKeyRef<'_> {
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write_u64(self.hash);
     }
@@ -264,17 +268,17 @@ impl Hash for At<'_> {
 
 /// Hasher that passes a precomputed hash through.
 #[derive(Clone, Default)]
-struct Hashed(u64);
+struct IdentityHasher(u64);
 
-impl BuildHasher for Hashed {
-    type Hasher = Hashed;
+impl BuildHasher for IdentityHasher {
+    type Hasher = IdentityHasher;
 
-    fn build_hasher(&self) -> Hashed {
-        Hashed(0)
+    fn build_hasher(&self) -> IdentityHasher {
+        IdentityHasher(0)
     }
 }
 
-impl Hasher for Hashed {
+impl Hasher for IdentityHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -289,9 +293,9 @@ impl Hasher for Hashed {
 }
 
 #[derive(Clone)]
-struct Weigh;
+struct RowWeighter;
 
-impl Weighter<RowKey, Row> for Weigh {
+impl Weighter<RowKey, Row> for RowWeighter {
     fn weight(&self, key: &RowKey, row: &Row) -> u64 {
         (key.prefix.len() + row.found.value.len()) as u64 + ROW_OVERHEAD_BYTES
     }
@@ -319,7 +323,7 @@ mod tests {
     fn read_once() -> (Arc<Rows>, Vec<u8>) {
         let (rows, prefix) = (Rows::new(RowCache::new(1 << 20, 0)), key::data_prefix(1, KEY));
         rows.write(put(5), |_| Ok(())).expect("a write");
-        rows.for_next_view().keep(&prefix, &found(5));
+        rows.for_next_view().insert(&prefix, &found(5));
         (rows, prefix)
     }
 
@@ -328,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_answers_the_views_that_show_it() {
+    fn row_serves_only_views_that_see_it() {
         let (rows, prefix) = read_once();
         let before = rows.for_next_view();
         assert_eq!((version(&before, &prefix), before.get(&prefix, 4)), (Some(5), None));
@@ -339,7 +343,7 @@ mod tests {
         })
         .expect("a write");
         assert_eq!(version(&before, &prefix), None);
-        before.keep(&prefix, &found(5));
+        before.insert(&prefix, &found(5));
         let after = rows.for_next_view();
         assert_eq!(version(&after, &prefix), Some(7), "a stale view does not fill the cache");
         rows.write(put(6), |_| Ok(())).expect("a write");
@@ -351,30 +355,30 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_written_is_in_no_row() {
+    fn failed_write_is_not_cached() {
         let (rows, prefix) = read_once();
         assert!(rows.write(put(7), |_| Err(Error::invalid("a test"))).is_err());
         assert_eq!(version(&rows.for_next_view(), &prefix), None);
     }
 
     #[test]
-    fn what_a_compaction_or_a_range_may_have_dropped_is_in_no_row_and_comes_back_by_no_write() {
+    fn invalidated_rows_are_not_revived_by_writes() {
         let ranged = |rows: &Rows| {
             let mut range = put(10);
             range.delete_range(key::data_prefix(1, b"a"), key::data_prefix(1, b"b"));
             rows.write(range, |_| Ok(())).expect("a write");
         };
-        for drops in [Rows::forget, ranged] {
+        for drops in [Rows::invalidate, ranged] {
             let (rows, prefix) = read_once();
             let before = rows.for_next_view();
             drops(&rows);
-            before.keep(&prefix, &found(5));
+            before.insert(&prefix, &found(5));
             assert_eq!(version(&before, &prefix), None);
             assert_eq!(version(&rows.for_next_view(), &prefix), None);
             rows.write(put(7), |_| Ok(())).expect("a write");
             let after = rows.for_next_view();
             assert_eq!(version(&after, &prefix), None, "the store may hold the newer 10");
-            after.keep(&prefix, &found(10));
+            after.insert(&prefix, &found(10));
             assert_eq!(version(&after, &prefix), Some(10));
         }
     }

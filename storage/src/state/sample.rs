@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use crate::error::Error;
-use crate::state::engine::{Engine, Stratum};
+use crate::state::engine::{Engine, FileRange};
 use crate::state::key::{self, Kind};
 
 /// Minimum samples per file; fewer would not be representative.
-const PART_MIN: usize = 16;
+const FILE_SAMPLES_MIN: usize = 16;
 
 /// A sampled key and its weight.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,14 +23,14 @@ pub struct Sample {
 /// Samples about `max` data entries across the store's files.
 pub(crate) fn sample(engine: &dyn Engine, max: usize) -> Result<Vec<Sample>, Error> {
     let data = Kind::Data.range();
-    let mut parts = engine.strata()?;
+    let mut parts = engine.file_ranges()?;
     parts.retain(|part| part.last[..] >= data.start[..]);
     if parts.is_empty() {
         let whole = engine.approximate_bytes();
         let (first, last) = (data.start.clone().into(), data.end.clone().into());
-        parts.push(Stratum { first, last, bytes: whole });
+        parts.push(FileRange { first, last, bytes: whole });
     }
-    let each = (max / parts.len()).max(PART_MIN);
+    let each = (max / parts.len()).max(FILE_SAMPLES_MIN);
     let view = engine.data_view()?;
     let mut samples = Vec::new();
     for part in parts {

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_value_is_refused() {
+    fn malformed_values_are_rejected() {
         let refused: [&[u8]; 5] = [
             b"",
             b"\x01\x00\0\0\0\0\0\0\0",

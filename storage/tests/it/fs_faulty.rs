@@ -93,7 +93,7 @@ fn names_need_the_sync_of_their_directory() {
 }
 
 #[test]
-fn what_is_under_way_in_a_directory_never_appears_in_a_later_one_of_its_name() {
+fn unsynced_entries_follow_a_renamed_directory() {
     let mut kept = 0;
     for seed in 0..64 {
         let fs = FaultyFs::new(seed);
@@ -140,7 +140,7 @@ fn a_crash_at_any_operation_leaves_an_atomic_write_old_or_new() {
 }
 
 #[test]
-fn links_and_renames_keep_to_the_rules() {
+fn links_and_renames_follow_posix() {
     let fs = FaultyFs::new(1);
     fs.create_dir_all(path("d/e")).expect("created");
     let f = file(&fs, "f", 0);
@@ -170,7 +170,7 @@ fn links_and_renames_keep_to_the_rules() {
 }
 
 #[test]
-fn a_full_disk_refuses_growth_and_reserved_room_is_kept() {
+fn full_disk_rejects_growth_but_honours_preallocation() {
     let fs = FaultyFs::new(1);
     fs.set_capacity(8192);
     let f = file(&fs, "f", 4096);
@@ -185,7 +185,7 @@ fn a_full_disk_refuses_growth_and_reserved_room_is_kept() {
 }
 
 #[test]
-fn failures_on_order_come_when_ordered() {
+fn scheduled_faults_fire_on_time() {
     let fs = FaultyFs::new(1);
     let f = file(&fs, "f", 8);
     fs.fail_write(2);
@@ -236,7 +236,7 @@ fn a_hook_sees_every_operation_before_it_happens() {
 }
 
 #[test]
-fn a_seed_means_the_same_for_ever() {
+fn crashes_are_deterministic_per_seed() {
     let survivors = |seed| {
         let fs = FaultyFs::new(seed);
         let f = file(&fs, "f", 16 * 512);

@@ -53,14 +53,14 @@ fn conforms(fs: &dyn Fs, root: &Path) {
 }
 
 #[test]
-fn both_sides_answer_alike() {
+fn real_and_faulty_fs_behave_alike() {
     let dir = tempfile::tempdir().expect("a directory");
     conforms(&RealFs, dir.path());
     conforms(&FaultyFs::new(1), Path::new(""));
 }
 
 #[test]
-fn what_cannot_be_looked_up_is_not_taken_for_absent() {
+fn lookup_error_is_not_reported_as_missing() {
     let dir = tempfile::tempdir().expect("a directory");
     assert!(!RealFs.try_exists(&dir.path().join("f")).expect("the lookup succeeds"));
     RealFs.try_exists(&dir.path().join("f".repeat(300))).expect_err("the name is too long");

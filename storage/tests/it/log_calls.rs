@@ -7,46 +7,48 @@ use coracle_storage::fs::faulty::{FaultyFs, Loss};
 use coracle_storage::log::testing::StepExec;
 use coracle_storage::{Error, Log, LogOptions, RealExec, RealFs, ReplicaId};
 
-use crate::log_rig::{A, B, C, DIR, Outcomes, Rig, entries, entry, ignore, segment, well};
+use crate::log_rig::{
+    A, B, C, DIR, LogHarness, Outcomes, entries, entry, expect_ok, ignore, segment,
+};
 
 #[test]
 fn entries_are_readable_at_once_and_answered_in_order_after_one_sync() {
-    let rig = Rig::new(LogOptions::test_min()).with(&[A, B]);
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A, B]);
     let outcomes = Outcomes::default();
-    rig.log.append(A, entries(1..4, 10), outcomes.done(0));
-    rig.log.save_vote(B, Bytes::from_static(b"vote"), outcomes.done(1));
-    rig.log.append(B, entries(5..6, 10), outcomes.done(2));
-    rig.log.truncate_after(A, Some(2), outcomes.done(3));
-    assert_eq!(rig.read(A).expect("readable"), entries(1..3, 10));
-    assert_eq!(rig.vote_of(B).as_deref(), Some(b"vote".as_slice()));
+    harness.log.append(A, entries(1..4, 10), outcomes.done(0));
+    harness.log.save_vote(B, Bytes::from_static(b"vote"), outcomes.done(1));
+    harness.log.append(B, entries(5..6, 10), outcomes.done(2));
+    harness.log.truncate_after(A, Some(2), outcomes.done(3));
+    assert_eq!(harness.read(A).expect("readable"), entries(1..3, 10));
+    assert_eq!(harness.vote_of(B).as_deref(), Some(b"vote".as_slice()));
     assert_eq!(outcomes.take().len(), 0, "nothing completes before it is durable");
-    let before = rig.fs.ops();
-    rig.exec.run();
-    assert_eq!(rig.fs.ops() - before, 2, "one write, one sync");
+    let before = harness.fs.ops();
+    harness.exec.run();
+    assert_eq!(harness.fs.ops() - before, 2, "one write, one sync");
     assert_eq!(outcomes.names(), [0, 1, 2, 3]);
-    let rig = rig.restart(Loss::All);
-    assert_eq!(rig.read(A).expect("readable"), entries(1..3, 10));
-    assert_eq!(rig.read(B).expect("readable"), entries(5..6, 10));
-    assert_eq!(rig.recovery.replicas, [A, B]);
+    let harness = harness.restart(Loss::All);
+    assert_eq!(harness.read(A).expect("readable"), entries(1..3, 10));
+    assert_eq!(harness.read(B).expect("readable"), entries(5..6, 10));
+    assert_eq!(harness.recovery.replicas, [A, B]);
 }
 
 #[test]
 fn state_ids_and_ranges() {
-    let rig = Rig::new(LogOptions::test_min()).with(&[A]);
-    let state = rig.log.state(A).expect("known");
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A]);
+    let state = harness.log.state(A).expect("known");
     assert_eq!((state.last, state.purged, state.first_index, state.bytes), (None, None, 0, 0));
-    rig.append(A, 3..9, 100);
-    rig.purge(A, 4);
-    let state = rig.log.state(A).expect("known");
+    harness.append(A, 3..9, 100);
+    harness.purge(A, 4);
+    let state = harness.log.state(A).expect("known");
     assert_eq!(state.last, Some((8, entry(8, 0).id)));
     assert_eq!(state.purged, Some((4, entry(4, 0).id)));
     assert_eq!((state.first_index, state.bytes), (5, 400));
-    let id_at = |index| rig.log.id_at(A, index).expect("known");
+    let id_at = |index| harness.log.id_at(A, index).expect("known");
     assert_eq!(id_at(3), None);
     assert_eq!(id_at(4), Some(entry(4, 0).id));
     assert_eq!(id_at(8), Some(entry(8, 0).id));
     assert_eq!(id_at(9), None);
-    let read = |range, bytes_max| rig.log.read(A, range, bytes_max).expect("readable");
+    let read = |range, bytes_max| harness.log.read(A, range, bytes_max).expect("readable");
     assert_eq!(read(0..100, usize::MAX), entries(5..9, 100));
     assert_eq!(read(6..8, usize::MAX), entries(6..8, 100));
     assert_eq!(read(6..8, 0), entries(6..7, 100), "at least one");
@@ -54,221 +56,227 @@ fn state_ids_and_ranges() {
     assert_eq!(read(9..12, usize::MAX), []);
     assert_eq!(read(0..5, usize::MAX), []);
     // After a snapshot the purge goes beyond the last entry.
-    rig.purge(A, 20);
-    let state = rig.log.state(A).expect("known");
+    harness.purge(A, 20);
+    let state = harness.log.state(A).expect("known");
     assert_eq!((state.last, state.first_index), (Some((20, entry(20, 0).id)), 21));
     let outcomes = Outcomes::default();
-    rig.log.append(A, entries(22..23, 1), outcomes.done(0));
+    harness.log.append(A, entries(22..23, 1), outcomes.done(0));
     assert!(matches!(*outcomes.error(), Error::Invalid { .. }));
-    rig.append(A, 21..22, 1);
+    harness.append(A, 21..22, 1);
 }
 
 #[test]
 fn wrong_calls_are_refused_and_change_nothing() {
-    let rig = Rig::new(LogOptions::test_min()).with(&[A, B]);
-    rig.append(A, 1..3, 10);
-    rig.log.destroy(B, well());
-    rig.exec.run();
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A, B]);
+    harness.append(A, 1..3, 10);
+    harness.log.destroy(B, expect_ok());
+    harness.exec.run();
     let outcomes = Outcomes::default();
     let invalid = |what: &str| {
         let error = outcomes.error();
         assert!(matches!(*error, Error::Invalid { .. }), "{what}: {error}");
     };
-    rig.log.create(A, outcomes.done(0));
+    harness.log.create(A, outcomes.done(0));
     invalid("create of an existing replica");
-    rig.log.create(B, outcomes.done(0));
+    harness.log.create(B, outcomes.done(0));
     invalid("create of a destroyed replica");
-    rig.log.forget(A, outcomes.done(0));
+    harness.log.forget(A, outcomes.done(0));
     invalid("forget of a live replica");
-    rig.log.append(A, entries(4..5, 1), outcomes.done(0));
+    harness.log.append(A, entries(4..5, 1), outcomes.done(0));
     invalid("a gap");
-    rig.log.append(A, vec![entry(3, 1), entry(3, 1)], outcomes.done(0));
+    harness.log.append(A, vec![entry(3, 1), entry(3, 1)], outcomes.done(0));
     invalid("a duplicate index");
-    rig.log.append(A, entries(2..3, 1), outcomes.done(0));
+    harness.log.append(A, entries(2..3, 1), outcomes.done(0));
     invalid("an overwrite");
-    rig.log.append(A, entries(3..4, 17 << 10), outcomes.done(0));
+    harness.log.append(A, entries(3..4, 17 << 10), outcomes.done(0));
     invalid("an entry that is too large");
-    rig.log.append(A, entries(u64::MAX - 1..u64::MAX, 1), outcomes.done(0));
+    harness.log.append(A, entries(u64::MAX - 1..u64::MAX, 1), outcomes.done(0));
     invalid("a huge gap");
     for (what, call) in [
-        ("destroy", Box::new(|done| rig.log.destroy(C, done)) as Box<dyn Fn(_)>),
-        ("append", Box::new(|done| rig.log.append(C, entries(1..2, 1), done))),
-        ("vote", Box::new(|done| rig.log.save_vote(C, Bytes::new(), done))),
-        ("truncate", Box::new(|done| rig.log.truncate_after(C, None, done))),
-        ("purge", Box::new(|done| rig.log.purge(C, 1, [0; 16], done))),
-        ("append after destroy", Box::new(|done| rig.log.append(B, vec![], done))),
+        ("destroy", Box::new(|done| harness.log.destroy(C, done)) as Box<dyn Fn(_)>),
+        ("append", Box::new(|done| harness.log.append(C, entries(1..2, 1), done))),
+        ("vote", Box::new(|done| harness.log.save_vote(C, Bytes::new(), done))),
+        ("truncate", Box::new(|done| harness.log.truncate_after(C, None, done))),
+        ("purge", Box::new(|done| harness.log.purge(C, 1, [0; 16], done))),
+        ("append after destroy", Box::new(|done| harness.log.append(B, vec![], done))),
     ] {
         call(outcomes.done(0));
         assert!(matches!(*outcomes.error(), Error::UnknownReplica(_)), "{what}");
     }
-    assert!(matches!(rig.log.state(C), Err(Error::UnknownReplica(C))));
-    assert_eq!(rig.read(A).expect("readable"), entries(1..3, 10));
-    let rig = rig.restart(Loss::All);
-    assert_eq!(rig.read(A).expect("readable"), entries(1..3, 10));
+    assert!(matches!(harness.log.state(C), Err(Error::UnknownReplica(C))));
+    assert_eq!(harness.read(A).expect("readable"), entries(1..3, 10));
+    let harness = harness.restart(Loss::All);
+    assert_eq!(harness.read(A).expect("readable"), entries(1..3, 10));
     assert_eq!(
-        (rig.recovery.replicas.as_slice(), rig.recovery.destroyed.as_slice()),
+        (harness.recovery.replicas.as_slice(), harness.recovery.destroyed.as_slice()),
         ([A].as_slice(), [B].as_slice())
     );
 }
 
 #[test]
-fn what_changes_nothing_is_still_answered_in_its_turn() {
-    let rig = Rig::new(LogOptions::test_min()).with(&[A]);
-    rig.append(A, 1..5, 1);
-    rig.purge(A, 2);
+fn no_ops_complete_in_queue_order() {
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A]);
+    harness.append(A, 1..5, 1);
+    harness.purge(A, 2);
     let outcomes = Outcomes::default();
-    rig.log.append(A, entries(5..6, 1), outcomes.done(0));
-    rig.log.append(A, vec![], outcomes.done(1));
-    rig.log.truncate_after(A, Some(9), outcomes.done(2));
-    rig.log.purge(A, 1, [9; 16], outcomes.done(3));
+    harness.log.append(A, entries(5..6, 1), outcomes.done(0));
+    harness.log.append(A, vec![], outcomes.done(1));
+    harness.log.truncate_after(A, Some(9), outcomes.done(2));
+    harness.log.purge(A, 1, [9; 16], outcomes.done(3));
     assert!(outcomes.take().is_empty());
-    rig.exec.run();
+    harness.exec.run();
     assert_eq!(outcomes.names(), [0, 1, 2, 3]);
-    assert_eq!(rig.log.state(A).expect("known").purged, Some((2, entry(2, 0).id)));
+    assert_eq!(harness.log.state(A).expect("known").purged, Some((2, entry(2, 0).id)));
 }
 
 #[test]
 fn a_destroyed_replica_is_remembered_until_it_is_forgotten() {
-    let rig = Rig::new(LogOptions::test_min()).with(&[A, B]);
-    rig.append(A, 1..5, 100);
-    rig.log.destroy(A, well());
-    rig.exec.run();
-    let rig = rig.restart(Loss::All);
-    assert_eq!((rig.recovery.replicas.clone(), rig.recovery.destroyed.clone()), (vec![B], vec![A]));
-    rig.log.forget(A, well());
-    rig.exec.run();
-    let rig = rig.restart(Loss::All);
-    assert_eq!((rig.recovery.replicas.clone(), rig.recovery.destroyed.clone()), (vec![B], vec![]));
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A, B]);
+    harness.append(A, 1..5, 100);
+    harness.log.destroy(A, expect_ok());
+    harness.exec.run();
+    let harness = harness.restart(Loss::All);
+    assert_eq!(
+        (harness.recovery.replicas.clone(), harness.recovery.destroyed.clone()),
+        (vec![B], vec![A])
+    );
+    harness.log.forget(A, expect_ok());
+    harness.exec.run();
+    let harness = harness.restart(Loss::All);
+    assert_eq!(
+        (harness.recovery.replicas.clone(), harness.recovery.destroyed.clone()),
+        (vec![B], vec![])
+    );
 }
 
 #[test]
-fn beyond_the_queue_there_is_no_room_then_appends_are_refused_and_control_later() {
+fn full_queue_rejects_appends_before_control_operations() {
     let options = LogOptions { queue_bytes: 20 << 10, ..LogOptions::test_min() };
-    let rig = Rig::new(options).with(&[A]);
+    let harness = LogHarness::new(options).with(&[A]);
     let outcomes = Outcomes::default();
     let mut index = 1;
-    let mut room_for = 0;
+    let mut accepted = 0;
     while outcomes.is_empty() {
-        room_for += u64::from(rig.log.has_room());
-        rig.log.append(A, entries(index..index + 1, 1000), outcomes.done(index as usize));
+        accepted += u64::from(harness.log.has_queue_space());
+        harness.log.append(A, entries(index..index + 1, 1000), outcomes.done(index as usize));
         index += 1;
     }
     let refused = index - 1;
     assert!(matches!(*outcomes.error(), Error::Overloaded { .. }));
-    assert!((15..=20).contains(&room_for), "{room_for}");
+    assert!((15..=20).contains(&accepted), "{accepted}");
     assert!((280..=330).contains(&refused), "{refused}");
-    assert_eq!(rig.log.state(A).expect("known").last.map(|(last, _)| last), Some(refused - 1));
-    rig.log.save_vote(A, Bytes::from_static(b"vote"), outcomes.done(0));
+    assert_eq!(harness.log.state(A).expect("known").last.map(|(last, _)| last), Some(refused - 1));
+    harness.log.save_vote(A, Bytes::from_static(b"vote"), outcomes.done(0));
     assert!(outcomes.is_empty(), "a vote is still accepted");
     let mut votes = 1;
     while outcomes.is_empty() {
-        rig.log.save_vote(A, Bytes::from(vec![0; 1000]), outcomes.done(0));
+        harness.log.save_vote(A, Bytes::from(vec![0; 1000]), outcomes.done(0));
         votes += 1;
         assert!(votes < 1_000, "votes are bounded too");
     }
     assert!(matches!(*outcomes.error(), Error::Overloaded { .. }));
-    rig.exec.run();
+    harness.exec.run();
     assert_eq!(outcomes.names().len() as u64, refused - 1 + votes - 1);
-    assert!(rig.log.has_room(), "the queue is drained");
-    rig.append(A, refused..refused + 1, 1000);
+    assert!(harness.log.has_queue_space(), "the queue is drained");
+    harness.append(A, refused..refused + 1, 1000);
 }
 
 #[test]
 fn a_batch_is_bounded_and_a_larger_operation_gets_a_larger_segment() {
     let options =
         LogOptions { batch_bytes: 8 << 10, entry_bytes: 100 << 10, ..LogOptions::test_min() };
-    let rig = Rig::new(options).with(&[A]);
-    rig.append(A, 1..2, 90 << 10);
+    let harness = LogHarness::new(options).with(&[A]);
+    harness.append(A, 1..2, 90 << 10);
     let outcomes = Outcomes::default();
     for index in 2..10 {
-        rig.log.append(A, entries(index..index + 1, 4000), outcomes.done(index as usize));
+        harness.log.append(A, entries(index..index + 1, 4000), outcomes.done(index as usize));
     }
-    let before = rig.fs.ops();
-    rig.exec.run();
+    let before = harness.fs.ops();
+    harness.exec.run();
     assert_eq!(outcomes.names(), (2..10).collect::<Vec<_>>());
-    assert!(rig.fs.ops() - before >= 8, "several batches");
-    let rig = rig.restart(Loss::All);
+    assert!(harness.fs.ops() - before >= 8, "several batches");
+    let harness = harness.restart(Loss::All);
     let mut expected = entries(1..2, 90 << 10);
     expected.extend(entries(2..10, 4000));
-    assert_eq!(rig.read(A).expect("readable"), expected);
+    assert_eq!(harness.read(A).expect("readable"), expected);
 }
 
 #[test]
-fn what_leaves_the_cache_is_read_back_from_disk() {
+fn evicted_entries_are_read_from_disk() {
     let options =
         LogOptions { cache_bytes: 3000, log_bytes_target: 1 << 30, ..LogOptions::test_min() };
-    let rig = Rig::new(options).with(&[A, B]);
+    let harness = LogHarness::new(options).with(&[A, B]);
     for index in 1..21 {
-        rig.append(A, index..index + 1, 500);
-        rig.append(B, index..index + 1, 100);
+        harness.append(A, index..index + 1, 500);
+        harness.append(B, index..index + 1, 100);
     }
-    let stats = rig.log.stats();
+    let stats = harness.log.stats();
     assert!(stats.cache_bytes <= 3000, "{stats:?}");
     assert!(stats.segments > 3, "{stats:?}");
-    assert_eq!(rig.read(A).expect("readable"), entries(1..21, 500));
-    assert_eq!(rig.read(B).expect("readable"), entries(1..21, 100));
-    rig.fs.fail_reads(&segment(1), 0..u64::MAX);
-    assert!(matches!(rig.read(A), Err(Error::Io { .. })), "entry 1 is on disk only");
-    let newest = rig.log.read(A, 20..21, usize::MAX).expect("still in memory");
+    assert_eq!(harness.read(A).expect("readable"), entries(1..21, 500));
+    assert_eq!(harness.read(B).expect("readable"), entries(1..21, 100));
+    harness.fs.fail_reads(&segment(1), 0..u64::MAX);
+    assert!(matches!(harness.read(A), Err(Error::Io { .. })), "entry 1 is on disk only");
+    let newest = harness.log.read(A, 20..21, usize::MAX).expect("still in memory");
     assert_eq!(newest, entries(20..21, 500));
-    rig.fs.heal_reads();
-    assert_eq!(rig.read(A).expect("a read error is not damage"), entries(1..21, 500));
+    harness.fs.heal_reads();
+    assert_eq!(harness.read(A).expect("a read error is not damage"), entries(1..21, 500));
 }
 
 #[test]
-fn what_is_not_written_stays_in_memory_beyond_the_cache() {
+fn unwritten_entries_are_never_evicted() {
     let options = LogOptions { cache_bytes: 0, ..LogOptions::test_min() };
-    let rig = Rig::new(options).with(&[A]);
-    rig.log.append(A, entries(1..9, 1000), well());
-    assert_eq!(rig.log.stats().cache_bytes, 8000);
-    assert_eq!(rig.read(A).expect("readable"), entries(1..9, 1000));
-    rig.exec.run();
-    assert_eq!(rig.log.stats().cache_bytes, 0);
-    assert_eq!(rig.read(A).expect("readable"), entries(1..9, 1000));
+    let harness = LogHarness::new(options).with(&[A]);
+    harness.log.append(A, entries(1..9, 1000), expect_ok());
+    assert_eq!(harness.log.stats().cache_bytes, 8000);
+    assert_eq!(harness.read(A).expect("readable"), entries(1..9, 1000));
+    harness.exec.run();
+    assert_eq!(harness.log.stats().cache_bytes, 0);
+    assert_eq!(harness.read(A).expect("readable"), entries(1..9, 1000));
 }
 
 #[test]
 fn a_probe_marks_the_last_batch_and_does_not_grow_an_idle_log() {
-    let rig = Rig::new(LogOptions::test_min()).with(&[A]);
-    rig.append(A, 1..2, 10);
-    rig.probe();
-    let live = rig.log.stats().live_bytes;
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A]);
+    harness.append(A, 1..2, 10);
+    harness.probe();
+    let live = harness.log.stats().live_bytes;
     for _ in 0..100 {
-        let before = rig.fs.ops();
-        rig.probe();
-        assert_eq!(rig.fs.ops() - before, 2, "a write and a sync");
+        let before = harness.fs.ops();
+        harness.probe();
+        assert_eq!(harness.fs.ops() - before, 2, "a write and a sync");
     }
-    assert_eq!(rig.log.stats().live_bytes, live);
-    rig.append(A, 2..3, 10);
-    let rig = rig.restart(Loss::All);
-    assert_eq!(rig.read(A).expect("readable"), entries(1..3, 10));
+    assert_eq!(harness.log.stats().live_bytes, live);
+    harness.append(A, 2..3, 10);
+    let harness = harness.restart(Loss::All);
+    assert_eq!(harness.read(A).expect("readable"), entries(1..3, 10));
 }
 
 /// Other nodes rely on this to detect a rolled-back data directory.
 #[test]
-fn an_older_copy_of_the_log_ends_before_what_was_told_with_each_acknowledgement() {
-    let changes: [fn(&Rig); 4] = [
-        |rig| rig.vote(A, b"vote"),
-        |rig| rig.append(A, 9..10, 10),
-        |rig| rig.purge(A, 3),
-        |rig| {
-            rig.log.truncate_after(A, Some(7), well());
-            rig.exec.run();
+fn older_copy_ends_before_the_reported_durable_batch() {
+    let changes: [fn(&LogHarness); 4] = [
+        |harness| harness.vote(A, b"vote"),
+        |harness| harness.append(A, 9..10, 10),
+        |harness| harness.purge(A, 3),
+        |harness| {
+            harness.log.truncate_after(A, Some(7), expect_ok());
+            harness.exec.run();
         },
     ];
     for probes in 0..3 {
-        let rig = Rig::new(LogOptions::test_min()).with(&[A]);
-        rig.append(A, 1..9, 10);
+        let harness = LogHarness::new(LogOptions::test_min()).with(&[A]);
+        harness.append(A, 1..9, 10);
         for (at, change) in changes.iter().enumerate() {
-            (0..probes).for_each(|_| rig.probe());
-            let copy = rig.fs.fork();
+            (0..probes).for_each(|_| harness.probe());
+            let copy = harness.fs.fork();
             assert!(
-                rig.log.durable_batch() <= last_batch(&rig, rig.fs.fork()),
+                harness.log.durable_batch() <= last_batch(&harness, harness.fs.fork()),
                 "the copy is current"
             );
-            change(&rig);
+            change(&harness);
             assert!(
-                last_batch(&rig, copy) < rig.log.durable_batch(),
+                last_batch(&harness, copy) < harness.log.durable_batch(),
                 "change {at}, {probes} probes"
             );
         }
@@ -276,22 +284,26 @@ fn an_older_copy_of_the_log_ends_before_what_was_told_with_each_acknowledgement(
 }
 
 /// Returns the number of the last batch on a disk.
-fn last_batch(rig: &Rig, disk: FaultyFs) -> u64 {
-    Rig::on(disk, rig.options.clone()).expect("the log opens").recovery.last_batch
+fn last_batch(harness: &LogHarness, disk: FaultyFs) -> u64 {
+    LogHarness::on(disk, harness.options.clone()).expect("the log opens").recovery.last_batch
 }
 
 #[test]
-fn closing_finishes_what_is_queued_and_refuses_the_rest() {
-    let rig = Rig::new(LogOptions::test_min()).with(&[A]);
+fn close_drains_the_queue_and_rejects_new_calls() {
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A]);
     let outcomes = Outcomes::default();
-    rig.log.append(A, entries(1..2, 10), outcomes.done(1));
-    rig.log.close();
-    rig.log.append(A, entries(2..3, 10), outcomes.done(2));
+    harness.log.append(A, entries(1..2, 10), outcomes.done(1));
+    harness.log.close();
+    harness.log.append(A, entries(2..3, 10), outcomes.done(2));
     assert!(matches!(*outcomes.error(), Error::Stopped { .. }));
-    rig.exec.run();
+    harness.exec.run();
     assert_eq!(outcomes.names(), [1]);
-    assert!(matches!(rig.log.state(A), Err(Error::Stopped { .. })));
-    assert_eq!(rig.fatal.load(std::sync::atomic::Ordering::SeqCst), 0, "closing is not a failure");
+    assert!(matches!(harness.log.state(A), Err(Error::Stopped { .. })));
+    assert_eq!(
+        harness.fatal.load(std::sync::atomic::Ordering::SeqCst),
+        0,
+        "closing is not a failure"
+    );
 }
 
 #[test]
@@ -373,18 +385,18 @@ fn many_threads_on_real_files() {
 }
 
 #[test]
-fn a_dropped_log_lets_go_of_its_worker() {
-    let rig = Rig::new(LogOptions::test_min()).with(&[A]);
-    let weak = Arc::downgrade(&rig.exec);
-    rig.log.append(A, entries(1..2, 10), ignore());
-    let Rig { log, exec, fs, options, .. } = rig;
+fn dropped_log_releases_its_worker() {
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A]);
+    let weak = Arc::downgrade(&harness.exec);
+    harness.log.append(A, entries(1..2, 10), ignore());
+    let LogHarness { log, exec, fs, options, .. } = harness;
     drop(log);
     exec.run();
     drop(exec);
     assert!(weak.upgrade().is_none());
-    let rig = Rig::on(fs.crash(Loss::All), options).expect("opens");
+    let harness = LogHarness::on(fs.crash(Loss::All), options).expect("opens");
     assert_eq!(
-        rig.read(A).expect("readable"),
+        harness.read(A).expect("readable"),
         entries(1..2, 10),
         "queued entries were still written"
     );

@@ -13,7 +13,7 @@ fn number(name: &str) -> Option<u64> {
 
 /// `CORACLE_LOG_HISTORIES` sets the number of histories; `CORACLE_SEED` runs a single one.
 #[test]
-fn after_any_crash_the_log_holds_a_first_part_with_all_that_was_acknowledged() {
+fn crash_leaves_a_prefix_with_all_acknowledged_operations() {
     if let Some(seed) = number("CORACLE_SEED") {
         let report = run_history(seed, None).unwrap_or_else(|why| panic!("{why}"));
         println!("{report:?}");

@@ -9,7 +9,7 @@ use coracle_storage::fs::faulty::Loss;
 use coracle_storage::fs::read_file;
 use coracle_storage::{Error, Fs, LogEntry, LogOptions, OpenMode, ReplicaId};
 
-use crate::log_rig::{A, B, C, Outcomes, Rig, entries, segment, well};
+use crate::log_rig::{A, B, C, LogHarness, Outcomes, entries, expect_ok, segment};
 
 const D: ReplicaId = ReplicaId(4);
 const BLOCK: u64 = 4096;
@@ -17,31 +17,31 @@ const BLOCK: u64 = 4096;
 const FIRST: u64 = 3 * BLOCK;
 const RECORD_HEADER: u64 = 32;
 
-type Shown = BTreeMap<ReplicaId, (Option<Bytes>, Vec<LogEntry>)>;
+type Contents = BTreeMap<ReplicaId, (Option<Bytes>, Vec<LogEntry>)>;
 
-fn shown(rig: &Rig, replicas: &[ReplicaId]) -> Shown {
-    let read = |id| rig.read(id).expect("an intact replica is readable");
-    replicas.iter().map(|&id| (id, (rig.vote_of(id), read(id)))).collect()
+fn contents(harness: &LogHarness, replicas: &[ReplicaId]) -> Contents {
+    let read = |id| harness.read(id).expect("an intact replica is readable");
+    replicas.iter().map(|&id| (id, (harness.vote_of(id), read(id)))).collect()
 }
 
-fn recovering(rig: &Rig) -> Vec<ReplicaId> {
-    rig.recovery.recovering.iter().map(|damage| damage.replica).collect()
+fn recovering(harness: &LogHarness) -> Vec<ReplicaId> {
+    harness.recovery.recovering.iter().map(|damage| damage.replica).collect()
 }
 
 /// Builds a log with three replicas and several batches, all marked as durable.
-fn filled() -> Rig {
+fn filled() -> LogHarness {
     let options = LogOptions { segment_bytes: 64 << 10, ..LogOptions::test_min() };
-    let rig = Rig::new(options).with(&[A, B, C]);
-    rig.append(A, 1..3, 50);
-    rig.log.append(A, entries(3..5, 60), well());
-    rig.log.append(B, entries(1..3, 70), well());
-    rig.log.save_vote(C, Bytes::from_static(b"vote of C"), well());
-    rig.exec.run();
-    rig.append(C, 7..9, 80);
-    rig.vote(A, b"vote of A");
-    rig.purge(B, 1);
-    rig.probe();
-    rig
+    let harness = LogHarness::new(options).with(&[A, B, C]);
+    harness.append(A, 1..3, 50);
+    harness.log.append(A, entries(3..5, 60), expect_ok());
+    harness.log.append(B, entries(1..3, 70), expect_ok());
+    harness.log.save_vote(C, Bytes::from_static(b"vote of C"), expect_ok());
+    harness.exec.run();
+    harness.append(C, 7..9, 80);
+    harness.vote(A, b"vote of A");
+    harness.purge(B, 1);
+    harness.probe();
+    harness
 }
 
 /// Returns the size of a batch header that lists `replicas` replicas.
@@ -50,10 +50,10 @@ fn batch_head(replicas: u64) -> u64 {
 }
 
 #[test]
-fn a_flipped_bit_anywhere_is_never_shown_and_is_named() {
-    let rig = filled();
-    let whole = shown(&rig, &[A, B, C]);
-    let content = read_file(&rig.fs, &segment(1)).expect("readable");
+fn bit_flip_is_reported_and_never_returned() {
+    let harness = filled();
+    let whole = contents(&harness, &[A, B, C]);
+    let content = read_file(&harness.fs, &segment(1)).expect("readable");
     let used = content.iter().rposition(|&byte| byte != 0).expect("not empty") as u64;
     let mut hurt = 0;
     // Flip a bit in every non-zero byte and in some zero bytes.
@@ -62,13 +62,13 @@ fn a_flipped_bit_anywhere_is_never_shown_and_is_named() {
         if !in_use && offset % 61 != 0 {
             continue;
         }
-        let fs = rig.fs.fork();
+        let fs = harness.fs.fork();
         fs.flip_bit(&segment(1), offset, (offset % 8) as u8);
-        let after = match Rig::on(fs, rig.options.clone()) {
+        let after = match LogHarness::on(fs, harness.options.clone()) {
             Ok(after) => after,
             Err(error) => panic!("byte {offset}: {error}"),
         };
-        for (id, state) in shown(&after, &after.recovery.replicas) {
+        for (id, state) in contents(&after, &after.recovery.replicas) {
             assert_eq!(state, whole[&id], "byte {offset}: replica {id} has wrong data");
         }
         let mut all = recovering(&after);
@@ -88,219 +88,221 @@ fn a_flipped_bit_anywhere_is_never_shown_and_is_named() {
 }
 
 #[test]
-fn damage_in_a_body_costs_only_its_replica() {
-    let rig = filled();
+fn damaged_body_affects_only_its_replica() {
+    let harness = filled();
     // Block 4 holds a batch header for three replicas, two entries of A, then B's.
     let record = FIRST + BLOCK + batch_head(3) + 2 * (RECORD_HEADER + 16 + 60);
-    rig.fs.flip_bit(&segment(1), record + RECORD_HEADER + 16 + 69 + RECORD_HEADER + 16, 3);
-    let rig = rig.restart(Loss::All);
-    assert_eq!(recovering(&rig), [B]);
-    assert!(!rig.recovery.lossy, "the damage is attributed to one replica");
-    assert_eq!(rig.recovery.replicas, [A, C]);
-    let damage = &rig.recovery.recovering[0];
+    harness.fs.flip_bit(&segment(1), record + RECORD_HEADER + 16 + 69 + RECORD_HEADER + 16, 3);
+    let harness = harness.restart(Loss::All);
+    assert_eq!(recovering(&harness), [B]);
+    assert!(!harness.recovery.lossy, "the damage is attributed to one replica");
+    assert_eq!(harness.recovery.replicas, [A, C]);
+    let damage = &harness.recovery.recovering[0];
     let second = record + RECORD_HEADER + 16 + 70;
     assert_eq!((damage.file.as_path(), damage.offset), (segment(1).as_path(), second));
     assert!(damage.why.contains("entry 2"), "{}", damage.why);
-    let refused = rig.read(B).expect_err("a recovering replica serves nothing");
+    let refused = harness.read(B).expect_err("a recovering replica serves nothing");
     assert!(matches!(refused, Error::Recovering { replica: B, .. }), "{refused}");
     let text = refused.to_string();
     assert!(text.contains("0000000000000001.log") && text.contains("fresh id"), "{text}");
     let outcomes = Outcomes::default();
-    rig.log.save_vote(B, Bytes::new(), outcomes.done(0));
+    harness.log.save_vote(B, Bytes::new(), outcomes.done(0));
     assert!(matches!(*outcomes.error(), Error::Recovering { .. }));
-    rig.append(A, 5..6, 10);
+    harness.append(A, 5..6, 10);
     // The damage persists across restarts until `destroy`.
-    let before = rig.recovery.recovering.clone();
-    let rig = rig.restart(Loss::All);
-    assert_eq!(rig.recovery.recovering, before);
-    rig.log.destroy(B, well());
-    rig.log.create(D, well());
-    rig.exec.run();
-    rig.append(D, 1..2, 10);
-    let rig = rig.restart(Loss::All);
-    assert_eq!(recovering(&rig), []);
-    assert_eq!(rig.recovery.replicas, [A, C, D]);
-    assert_eq!(rig.recovery.destroyed, [B]);
+    let before = harness.recovery.recovering.clone();
+    let harness = harness.restart(Loss::All);
+    assert_eq!(harness.recovery.recovering, before);
+    harness.log.destroy(B, expect_ok());
+    harness.log.create(D, expect_ok());
+    harness.exec.run();
+    harness.append(D, 1..2, 10);
+    let harness = harness.restart(Loss::All);
+    assert_eq!(recovering(&harness), []);
+    assert_eq!(harness.recovery.replicas, [A, C, D]);
+    assert_eq!(harness.recovery.destroyed, [B]);
 }
 
 #[test]
-fn damage_in_a_records_header_costs_the_replicas_that_the_batch_lists() {
-    let rig = filled();
-    rig.fs.flip_bit(&segment(1), FIRST + batch_head(1) + 8, 0);
-    let rig = rig.restart(Loss::All);
-    assert_eq!(recovering(&rig), [A], "only A had records in that batch");
-    assert!(rig.recovery.lossy, "part of the log is unreadable");
-    assert_eq!(rig.recovery.replicas, [B, C]);
+fn damaged_record_header_affects_the_replicas_of_its_batch() {
+    let harness = filled();
+    harness.fs.flip_bit(&segment(1), FIRST + batch_head(1) + 8, 0);
+    let harness = harness.restart(Loss::All);
+    assert_eq!(recovering(&harness), [A], "only A had records in that batch");
+    assert!(harness.recovery.lossy, "part of the log is unreadable");
+    assert_eq!(harness.recovery.replicas, [B, C]);
 }
 
 #[test]
-fn damage_in_a_batch_head_costs_all_but_later_replicas() {
-    let rig = filled();
-    rig.log.create(D, well());
-    rig.exec.run();
-    rig.append(D, 1..2, 10);
-    rig.probe();
-    rig.fs.flip_bit(&segment(1), FIRST + BLOCK + 5, 0);
-    let rig = rig.restart(Loss::All);
-    assert_eq!(recovering(&rig), [A, B, C]);
-    assert_eq!(rig.recovery.replicas, [D]);
-    assert_eq!(rig.read(D).expect("whole"), entries(1..2, 10));
-    assert_eq!(rig.recovery.recovering[0].offset, FIRST + BLOCK);
+fn damaged_batch_header_affects_all_older_replicas() {
+    let harness = filled();
+    harness.log.create(D, expect_ok());
+    harness.exec.run();
+    harness.append(D, 1..2, 10);
+    harness.probe();
+    harness.fs.flip_bit(&segment(1), FIRST + BLOCK + 5, 0);
+    let harness = harness.restart(Loss::All);
+    assert_eq!(recovering(&harness), [A, B, C]);
+    assert_eq!(harness.recovery.replicas, [D]);
+    assert_eq!(harness.read(D).expect("whole"), entries(1..2, 10));
+    assert_eq!(harness.recovery.recovering[0].offset, FIRST + BLOCK);
     // The next start finds the same damage and affects no other replica.
-    let rig = rig.with(&[ReplicaId(5)]).restart(Loss::All);
-    assert_eq!(recovering(&rig), [A, B, C]);
-    assert_eq!(rig.recovery.replicas, [D, ReplicaId(5)]);
+    let harness = harness.with(&[ReplicaId(5)]).restart(Loss::All);
+    assert_eq!(recovering(&harness), [A, B, C]);
+    assert_eq!(harness.recovery.replicas, [D, ReplicaId(5)]);
 }
 
 #[test]
-fn damage_to_what_was_overtaken_harms_nobody() {
-    let rig = Rig::new(LogOptions::test_min()).with(&[A]);
-    rig.append(A, 1..2, 100);
-    rig.vote(A, b"old vote");
-    rig.append(A, 2..3, 100);
-    rig.vote(A, b"new vote");
-    rig.purge(A, 1);
-    rig.probe();
-    rig.fs.flip_bit(&segment(1), FIRST + batch_head(1) + RECORD_HEADER + 50, 0);
-    rig.fs.flip_bit(&segment(1), FIRST + BLOCK + batch_head(1) + RECORD_HEADER + 2, 0);
-    let rig = rig.restart(Loss::All);
-    assert_eq!(recovering(&rig), []);
-    assert_eq!(rig.vote_of(A).as_deref(), Some(b"new vote".as_slice()));
-    assert_eq!(rig.read(A).expect("whole"), entries(2..3, 100));
+fn damage_to_superseded_records_is_harmless() {
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A]);
+    harness.append(A, 1..2, 100);
+    harness.vote(A, b"old vote");
+    harness.append(A, 2..3, 100);
+    harness.vote(A, b"new vote");
+    harness.purge(A, 1);
+    harness.probe();
+    harness.fs.flip_bit(&segment(1), FIRST + batch_head(1) + RECORD_HEADER + 50, 0);
+    harness.fs.flip_bit(&segment(1), FIRST + BLOCK + batch_head(1) + RECORD_HEADER + 2, 0);
+    let harness = harness.restart(Loss::All);
+    assert_eq!(recovering(&harness), []);
+    assert_eq!(harness.vote_of(A).as_deref(), Some(b"new vote".as_slice()));
+    assert_eq!(harness.read(A).expect("whole"), entries(2..3, 100));
 }
 
 #[test]
-fn the_unmarked_last_batch_is_the_limit() {
-    let rig = Rig::new(LogOptions::test_min()).with(&[A]);
-    rig.append(A, 1..2, 100);
-    rig.append(A, 2..3, 100);
+fn damage_to_unmarked_last_batch_looks_torn() {
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A]);
+    harness.append(A, 1..2, 100);
+    harness.append(A, 2..3, 100);
     let flip = FIRST + BLOCK + batch_head(1) + RECORD_HEADER + 20;
-    let fs = rig.fs.fork();
+    let fs = harness.fs.fork();
     fs.flip_bit(&segment(1), flip, 0);
-    let after = Rig::on(fs, rig.options.clone()).expect("opens");
+    let after = LogHarness::on(fs, harness.options.clone()).expect("opens");
     assert_eq!(recovering(&after), [], "indistinguishable from a torn write");
     assert!(after.recovery.torn_bytes > 0);
     assert_eq!(after.read(A).expect("whole"), entries(1..2, 100));
-    rig.probe();
-    rig.fs.flip_bit(&segment(1), flip, 0);
-    let after = rig.restart(Loss::All);
+    harness.probe();
+    harness.fs.flip_bit(&segment(1), flip, 0);
+    let after = harness.restart(Loss::All);
     assert_eq!(recovering(&after), [A], "after the marker it is data loss");
 }
 
 #[test]
 fn a_disk_that_lied_about_a_sync_is_found_out() {
-    let rig = Rig::new(LogOptions::test_min()).with(&[A, B]);
-    rig.append(A, 1..2, 100);
-    rig.fs.lie_about_sync(true);
-    rig.append(B, 1..2, 100);
-    let fs = rig.fs.fork();
-    let lost = Rig::on(fs.crash(Loss::All), rig.options.clone()).expect("opens");
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A, B]);
+    harness.append(A, 1..2, 100);
+    harness.fs.lie_about_sync(true);
+    harness.append(B, 1..2, 100);
+    let fs = harness.fs.fork();
+    let lost = LogHarness::on(fs.crash(Loss::All), harness.options.clone()).expect("opens");
     assert_eq!(recovering(&lost), [], "a lost last batch is undetectable");
     // Only the last write reaches the disk; the one before it is lost.
-    let fs = rig.fs.fork();
+    let fs = harness.fs.fork();
     let before = fs.crash(Loss::All);
-    rig.append(A, 2..3, 100);
-    let content = read_file(&rig.fs, &segment(1)).expect("readable");
+    harness.append(A, 2..3, 100);
+    let content = read_file(&harness.fs, &segment(1)).expect("readable");
     let last = (FIRST + 2 * BLOCK) as usize;
     let file = before.open(&segment(1), OpenMode::ReadWrite).expect("there");
     file.write_at(&content[last..last + BLOCK as usize], last as u64).expect("a write");
     file.sync().expect("a sync");
-    let rig = Rig::on(before, rig.options.clone()).expect("opens");
-    assert_eq!(recovering(&rig), [A, B]);
-    assert_eq!(rig.recovery.recovering[0].offset, FIRST + BLOCK);
+    let harness = LogHarness::on(before, harness.options.clone()).expect("opens");
+    assert_eq!(recovering(&harness), [A, B]);
+    assert_eq!(harness.recovery.recovering[0].offset, FIRST + BLOCK);
 }
 
 /// Builds a log of several segments, none of which can be freed.
-fn long() -> Rig {
+fn long() -> LogHarness {
     let options =
         LogOptions { rewrite_small_bytes: 0, log_bytes_target: 1 << 30, ..LogOptions::test_min() };
-    let rig = Rig::new(options).with(&[A, B]);
+    let harness = LogHarness::new(options).with(&[A, B]);
     for index in 1..40 {
-        rig.append(A, index..index + 1, 2000);
+        harness.append(A, index..index + 1, 2000);
     }
-    rig.vote(B, b"vote of B");
-    rig.probe();
-    assert!(rig.log.stats().segments >= 5, "{:?}", rig.log.stats());
-    rig
+    harness.vote(B, b"vote of B");
+    harness.probe();
+    assert!(harness.log.stats().segments >= 5, "{:?}", harness.log.stats());
+    harness
 }
 
 #[test]
-fn a_missing_segment_costs_all() {
+fn missing_segment_affects_all_replicas() {
     for missing in [1, 2, 3] {
-        let rig = long();
-        rig.fs.remove_file(&segment(missing)).expect("there");
-        rig.fs.sync_dir(Path::new("log")).expect("a sync");
-        let rig = rig.restart(Loss::All);
-        assert_eq!(recovering(&rig), [A, B], "segment {missing}");
-        assert_eq!(rig.recovery.recovering[0].file, segment(missing));
-        assert!(rig.recovery.recovering[0].why.contains("missing"));
+        let harness = long();
+        harness.fs.remove_file(&segment(missing)).expect("there");
+        harness.fs.sync_dir(Path::new("log")).expect("a sync");
+        let harness = harness.restart(Loss::All);
+        assert_eq!(recovering(&harness), [A, B], "segment {missing}");
+        assert_eq!(harness.recovery.recovering[0].file, segment(missing));
+        assert!(harness.recovery.recovering[0].why.contains("missing"));
     }
 }
 
 #[test]
-fn a_damaged_segment_header_costs_all_unless_the_batches_go_on() {
+fn damaged_segment_header_is_harmless_if_the_chain_continues() {
     for (damaged, flip) in [(1, 20), (2, 3), (3, 66)] {
-        let rig = long();
-        rig.fs.flip_bit(&segment(damaged), flip, 1);
-        let fs = rig.fs.fork();
-        let rig = rig.restart(Loss::All);
-        assert_eq!(recovering(&rig), [], "segment {damaged}: every batch is there");
-        assert_eq!(rig.read(A).expect("whole"), entries(1..40, 2000));
-        let rig = rig.restart(Loss::All);
-        assert_eq!(recovering(&rig), [], "segment {damaged}: nothing is lost later either");
+        let harness = long();
+        harness.fs.flip_bit(&segment(damaged), flip, 1);
+        let fs = harness.fs.fork();
+        let harness = harness.restart(Loss::All);
+        assert_eq!(recovering(&harness), [], "segment {damaged}: every batch is there");
+        assert_eq!(harness.read(A).expect("whole"), entries(1..40, 2000));
+        let harness = harness.restart(Loss::All);
+        assert_eq!(recovering(&harness), [], "segment {damaged}: nothing is lost later either");
 
         fs.flip_bit(&segment(damaged), BLOCK + 40, 1);
-        let rig = Rig::on(fs, rig.options.clone()).expect("opens");
+        let harness = LogHarness::on(fs, harness.options.clone()).expect("opens");
         let all: &[ReplicaId] = if damaged == 1 { &[] } else { &[A, B] };
-        assert_eq!(recovering(&rig), all, "the first batch of the first segment holds nothing");
-        for damage in &rig.recovery.recovering {
+        assert_eq!(recovering(&harness), all, "the first batch of the first segment holds nothing");
+        for damage in &harness.recovery.recovering {
             assert_eq!((damage.file.as_path(), damage.offset), (segment(damaged).as_path(), 0));
         }
     }
 }
 
 #[test]
-fn a_segment_that_was_cut_short_costs_all() {
-    let rig = long();
-    let file = rig.fs.open(&segment(2), OpenMode::ReadWrite).expect("there");
+fn truncated_segment_affects_all_replicas() {
+    let harness = long();
+    let file = harness.fs.open(&segment(2), OpenMode::ReadWrite).expect("there");
     file.set_len(3 * BLOCK).expect("cut");
     file.sync().expect("a sync");
-    let rig = rig.restart(Loss::All);
-    assert_eq!(recovering(&rig), [A, B]);
-    let damage = &rig.recovery.recovering[0];
+    let harness = harness.restart(Loss::All);
+    assert_eq!(recovering(&harness), [A, B]);
+    let damage = &harness.recovery.recovering[0];
     assert_eq!((damage.file.as_path(), damage.offset), (segment(2).as_path(), 3 * BLOCK));
 }
 
 #[test]
-fn damage_that_a_read_meets_stops_the_replica_and_is_remembered() {
+fn damage_found_by_a_read_stops_the_replica_durably() {
     let options = LogOptions { cache_bytes: 0, ..LogOptions::test_min() };
-    let rig = Rig::new(options).with(&[A, B]);
-    rig.append(A, 1..3, 100);
-    rig.append(B, 1..3, 100);
-    rig.fs.flip_bit(&segment(1), FIRST + batch_head(1) + RECORD_HEADER + 60, 0);
-    let error = rig.read(A).expect_err("damaged");
+    let harness = LogHarness::new(options).with(&[A, B]);
+    harness.append(A, 1..3, 100);
+    harness.append(B, 1..3, 100);
+    harness.fs.flip_bit(&segment(1), FIRST + batch_head(1) + RECORD_HEADER + 60, 0);
+    let error = harness.read(A).expect_err("damaged");
     assert!(matches!(error, Error::Corruption { .. }), "{error}");
-    assert!(matches!(rig.log.state(A), Err(Error::Recovering { .. })));
-    assert_eq!(rig.read(B).expect("another replica"), entries(1..3, 100));
-    rig.exec.run();
+    assert!(matches!(harness.log.state(A), Err(Error::Recovering { .. })));
+    assert_eq!(harness.read(B).expect("another replica"), entries(1..3, 100));
+    harness.exec.run();
     // The replica stays damaged even if the bit flips back.
-    rig.fs.flip_bit(&segment(1), FIRST + batch_head(1) + RECORD_HEADER + 60, 0);
-    let rig = rig.restart(Loss::All);
-    assert_eq!(recovering(&rig), [A]);
-    assert_eq!(rig.recovery.replicas, [B]);
+    harness.fs.flip_bit(&segment(1), FIRST + batch_head(1) + RECORD_HEADER + 60, 0);
+    let harness = harness.restart(Loss::All);
+    assert_eq!(recovering(&harness), [A]);
+    assert_eq!(harness.recovery.replicas, [B]);
 }
 
 #[test]
 fn a_read_error_at_open_is_not_taken_for_a_torn_tail() {
-    let rig = filled();
-    let whole = shown(&rig, &[A, B, C]);
-    let fs = rig.fs.fork().crash(Loss::All);
+    let harness = filled();
+    let whole = contents(&harness, &[A, B, C]);
+    let fs = harness.fs.fork().crash(Loss::All);
     fs.fail_reads(&segment(1), FIRST + 2 * BLOCK..u64::MAX);
-    let refused = Rig::on(fs.clone(), rig.options.clone()).map(|_| ()).expect_err("cannot be read");
+    let refused = LogHarness::on(fs.clone(), harness.options.clone())
+        .map(|_| ())
+        .expect_err("cannot be read");
     assert!(matches!(refused, Error::Io { .. }), "{refused}");
     fs.heal_reads();
-    let rig = Rig::on(fs, rig.options.clone()).expect("opens");
-    assert_eq!(shown(&rig, &[A, B, C]), whole);
+    let harness = LogHarness::on(fs, harness.options.clone()).expect("opens");
+    assert_eq!(contents(&harness, &[A, B, C]), whole);
 }
 
 #[test]
@@ -309,14 +311,15 @@ fn early_read_error_does_not_hide_an_unreadable_tail() {
     let fs = node.fs.fork().crash(Loss::All);
     fs.fail_reads(&segment(1), 0..BLOCK);
     fs.fail_reads(&segment(1), FIRST + 2 * BLOCK..u64::MAX);
-    let refused = Rig::on(fs, node.options.clone()).map(|_| ()).expect_err("unreadable tail");
+    let refused =
+        LogHarness::on(fs, node.options.clone()).map(|_| ()).expect_err("unreadable tail");
     assert!(matches!(refused, Error::Io { .. }), "{refused}");
 }
 
 #[test]
 fn a_log_of_a_newer_program_is_refused_untouched() {
-    let rig = filled();
-    let file = rig.fs.open(&segment(1), OpenMode::ReadWrite).expect("there");
+    let harness = filled();
+    let file = harness.fs.open(&segment(1), OpenMode::ReadWrite).expect("there");
     let mut header = vec![0; 68];
     assert_eq!(file.read_at(&mut header, 0).expect("readable"), 68);
     header[8] = 9;
@@ -324,9 +327,10 @@ fn a_log_of_a_newer_program_is_refused_untouched() {
     header[64..].copy_from_slice(&crc.to_le_bytes());
     file.write_at(&header, 0).expect("a write");
     file.sync().expect("a sync");
-    let fs = rig.fs.crash(Loss::All);
+    let fs = harness.fs.crash(Loss::All);
     let ops = fs.ops();
-    let refused = Rig::on(fs.clone(), rig.options.clone()).map(|_| ()).expect_err("too new");
+    let refused =
+        LogHarness::on(fs.clone(), harness.options.clone()).map(|_| ()).expect_err("too new");
     assert!(matches!(refused, Error::Format { found: 9, known: 1, .. }), "{refused}");
     assert!(refused.to_string().contains("newer release"), "{refused}");
     assert!(fs.ops() <= ops + 1, "only the directory sync is allowed");

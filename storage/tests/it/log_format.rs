@@ -6,7 +6,7 @@ use coracle_storage::fs::faulty::FaultyFs;
 use coracle_storage::fs::{read_exact_at, read_file};
 use coracle_storage::{Fs, LogEntry, LogOptions, OpenMode, ReplicaId};
 
-use crate::log_rig::{A, B, C, DIR, Rig, entry, segment, well};
+use crate::log_rig::{A, B, C, DIR, LogHarness, entry, expect_ok, segment};
 
 const D: ReplicaId = ReplicaId(4);
 const PINNED: &str = include_str!("log_v1.hex");
@@ -38,20 +38,20 @@ fn text_entry(index: u64, text: &'static str) -> LogEntry {
 
 #[test]
 fn the_writer_writes_the_pinned_bytes() {
-    let rig = Rig::new(options());
+    let harness = LogHarness::new(options());
     for replica in [A, B, C, D] {
-        rig.log.create(replica, well());
+        harness.log.create(replica, expect_ok());
     }
-    rig.log.save_vote(A, Bytes::from_static(b"vote"), well());
-    rig.log.append(A, vec![text_entry(5, "five"), text_entry(6, "six")], well());
-    rig.log.truncate_after(A, Some(5), well());
-    rig.log.purge(B, 9, entry(9, 0).id, well());
-    rig.log.destroy(C, well());
-    rig.log.forget(C, well());
-    rig.log.destroy(D, well());
-    rig.log.save_committed(A, Bytes::from_static(b"hint"));
-    rig.exec.run();
-    let written = read_file(&rig.fs, &segment(1)).expect("readable");
+    harness.log.save_vote(A, Bytes::from_static(b"vote"), expect_ok());
+    harness.log.append(A, vec![text_entry(5, "five"), text_entry(6, "six")], expect_ok());
+    harness.log.truncate_after(A, Some(5), expect_ok());
+    harness.log.purge(B, 9, entry(9, 0).id, expect_ok());
+    harness.log.destroy(C, expect_ok());
+    harness.log.forget(C, expect_ok());
+    harness.log.destroy(D, expect_ok());
+    harness.log.save_committed(A, Bytes::from_static(b"hint"));
+    harness.exec.run();
+    let written = read_file(&harness.fs, &segment(1)).expect("readable");
     let mut expected = vec![0; written.len()];
     // The last part holds records that only a damaged or long log writes.
     for (offset, bytes) in &pinned()[..3] {
@@ -61,7 +61,7 @@ fn the_writer_writes_the_pinned_bytes() {
 }
 
 #[test]
-fn the_pinned_bytes_open_for_ever() {
+fn golden_log_still_opens() {
     let fs = FaultyFs::new(1);
     fs.create_dir_all(DIR.as_ref()).expect("created");
     let file = fs.open(&segment(1), OpenMode::CreateNew).expect("created");
@@ -70,21 +70,21 @@ fn the_pinned_bytes_open_for_ever() {
         file.write_at(&bytes, offset).expect("written");
     }
     // The configured salt differs; the file's salt takes precedence.
-    let rig = Rig::on(fs, LogOptions::test_min()).expect("opens");
-    assert_eq!(rig.recovery.replicas, [A]);
-    assert_eq!(rig.recovery.destroyed, [D]);
-    assert_eq!(rig.recovery.torn_bytes, 0);
-    let [damage] = rig.recovery.recovering.as_slice() else { panic!("{:?}", rig.recovery) };
+    let harness = LogHarness::on(fs, LogOptions::test_min()).expect("opens");
+    assert_eq!(harness.recovery.replicas, [A]);
+    assert_eq!(harness.recovery.destroyed, [D]);
+    assert_eq!(harness.recovery.torn_bytes, 0);
+    let [damage] = harness.recovery.recovering.as_slice() else { panic!("{:?}", harness.recovery) };
     assert_eq!((damage.replica, damage.offset), (B, 77));
     assert_eq!((damage.file.to_str(), damage.why.as_str()), (Some("log/some file"), "some reason"));
-    let state = rig.log.state(A).expect("whole");
+    let state = harness.log.state(A).expect("whole");
     assert_eq!(state.vote.as_deref(), Some(b"vote".as_slice()));
     assert_eq!(state.committed.as_deref(), Some(b"hint".as_slice()));
-    assert_eq!(rig.read(A).expect("whole"), [text_entry(5, "five")]);
+    assert_eq!(harness.read(A).expect("whole"), [text_entry(5, "five")]);
     // Appends continue after the last batch.
-    rig.append(A, 6..7, 10);
+    harness.append(A, 6..7, 10);
     let mut mark = [0; 1];
-    read_exact_at(&*rig.fs.open(&segment(1), OpenMode::Read).expect("there"), &mut mark, 20480)
+    read_exact_at(&*harness.fs.open(&segment(1), OpenMode::Read).expect("there"), &mut mark, 20480)
         .expect("readable");
     assert_ne!(mark, [0], "batch 5 follows the marker batch 4 at 16384");
 }

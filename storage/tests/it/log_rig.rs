@@ -16,7 +16,7 @@ pub(crate) const B: ReplicaId = ReplicaId(2);
 pub(crate) const C: ReplicaId = ReplicaId(3);
 
 /// A node's log with its disk.
-pub(crate) struct Rig {
+pub(crate) struct LogHarness {
     pub(crate) fs: FaultyFs,
     pub(crate) exec: Arc<StepExec>,
     pub(crate) log: Log,
@@ -66,7 +66,7 @@ pub(crate) fn ignore() -> Done {
 }
 
 /// Returns a callback that asserts success.
-pub(crate) fn well() -> Done {
+pub(crate) fn expect_ok() -> Done {
     Box::new(|outcome| assert!(outcome.is_ok(), "{outcome:?}"))
 }
 
@@ -84,12 +84,12 @@ pub(crate) fn segment(number: u64) -> PathBuf {
     Path::new(DIR).join(format!("{number:016}.log"))
 }
 
-impl Rig {
-    pub(crate) fn new(options: LogOptions) -> Rig {
-        Rig::on(FaultyFs::new(1), options).expect("an empty disk opens")
+impl LogHarness {
+    pub(crate) fn new(options: LogOptions) -> LogHarness {
+        LogHarness::on(FaultyFs::new(1), options).expect("an empty disk opens")
     }
 
-    pub(crate) fn on(fs: FaultyFs, mut options: LogOptions) -> Result<Rig, Error> {
+    pub(crate) fn on(fs: FaultyFs, mut options: LogOptions) -> Result<LogHarness, Error> {
         let fatal = Arc::new(AtomicUsize::new(0));
         let counted = fatal.clone();
         options.on_fatal = Arc::new(move |_| {
@@ -99,23 +99,23 @@ impl Rig {
         let disk: Arc<dyn Fs> = Arc::new(fs.clone());
         let (log, recovery) = Log::open(disk, exec.clone(), Path::new(DIR), options.clone())?;
         exec.run();
-        Ok(Rig { fs, exec, log, recovery, options, fatal })
+        Ok(LogHarness { fs, exec, log, recovery, options, fatal })
     }
 
     /// Creates replicas, durably.
-    pub(crate) fn with(self, replicas: &[ReplicaId]) -> Rig {
+    pub(crate) fn with(self, replicas: &[ReplicaId]) -> LogHarness {
         for replica in replicas {
-            self.log.create(*replica, well());
+            self.log.create(*replica, expect_ok());
         }
         self.exec.run();
         self
     }
 
     /// Crashes the disk and reopens the log.
-    pub(crate) fn restart(self, loss: Loss) -> Rig {
-        let Rig { fs, exec, log, options, .. } = self;
+    pub(crate) fn restart(self, loss: Loss) -> LogHarness {
+        let LogHarness { fs, exec, log, options, .. } = self;
         drop((log, exec));
-        Rig::on(fs.crash(loss), options).expect("the disk opens again")
+        LogHarness::on(fs.crash(loss), options).expect("the disk opens again")
     }
 
     /// Appends one batch durably.
@@ -141,7 +141,7 @@ impl Rig {
     }
 
     pub(crate) fn probe(&self) {
-        self.log.probe(well());
+        self.log.probe(expect_ok());
         self.exec.run();
     }
 

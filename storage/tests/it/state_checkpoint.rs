@@ -6,10 +6,12 @@ use std::sync::Arc;
 use coracle_storage::fs::faulty::{FaultyFs, Loss};
 use coracle_storage::fs::{read_file, write_file_atomic};
 use coracle_storage::state::{Batch, Engines};
-use coracle_storage::state::{CHUNK_BYTES, Engine, FileEntry, Incoming, Manifest, checkpoint};
+use coracle_storage::state::{
+    CHUNK_BYTES, Engine, FileEntry, IncomingCheckpoint, Manifest, checkpoint,
+};
 use coracle_storage::{Error, Fs, RealFs};
 
-use crate::state_rig::{ALL, Rig, dump};
+use crate::state_rig::{ALL, StoreHarness, dump};
 
 fn put(engine: &dyn Engine, key: &str, value: &[u8]) {
     let mut batch = Batch::new();
@@ -19,40 +21,40 @@ fn put(engine: &dyn Engine, key: &str, value: &[u8]) {
 
 /// Returns incompressible bytes, so that a file spans several chunks.
 fn noise(bytes: usize) -> Vec<u8> {
-    let mut dice = coracle_storage::fs::faulty::Dice::new(7);
-    (0..bytes).map(|_| dice.roll() as u8).collect()
+    let mut rng = coracle_storage::fs::faulty::SeededRng::new(7);
+    (0..bytes).map(|_| rng.next_u64() as u8).collect()
 }
 
 #[test]
 fn a_checkpoint_holds_what_was_written_before_it() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let engine = rig.open("1");
+        let harness = StoreHarness::new(kind);
+        let engine = harness.open("1");
         put(&*engine, "flushed", b"1");
         engine.flush().expect("a flush");
         put(&*engine, "unflushed", b"2");
-        let dir = rig.dir("2");
+        let dir = harness.dir("2");
         engine.checkpoint(&dir).expect("a checkpoint");
         put(&*engine, "later", b"3");
         assert!(matches!(engine.checkpoint(&dir), Err(Error::Invalid { .. })), "{kind:?}: exists");
         drop(engine);
         let wanted = [(b"flushed".to_vec(), b"1".to_vec()), (b"unflushed".to_vec(), b"2".to_vec())];
-        assert_eq!(dump(&*rig.reopen("2")), wanted, "{kind:?}");
+        assert_eq!(dump(&*harness.reopen("2")), wanted, "{kind:?}");
         // Reopen again: the loaded data must be durable too.
-        assert_eq!(dump(&*rig.reopen("2")), wanted, "{kind:?}");
+        assert_eq!(dump(&*harness.reopen("2")), wanted, "{kind:?}");
     }
 }
 
 #[test]
 fn a_checkpoint_is_independent_of_its_origin() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let engine = rig.open("1");
+        let harness = StoreHarness::new(kind);
+        let engine = harness.open("1");
         put(&*engine, "k", b"1");
-        engine.checkpoint(&rig.dir("2")).expect("a checkpoint");
+        engine.checkpoint(&harness.dir("2")).expect("a checkpoint");
         drop(engine);
-        rig.engines.destroy(&rig.dir("1")).expect("a removal");
-        let copy = rig.reopen("2");
+        harness.engines.destroy(&harness.dir("1")).expect("a removal");
+        let copy = harness.reopen("2");
         put(&*copy, "k", b"2");
         copy.compact(None).expect("a compaction");
         assert_eq!(dump(&*copy), [(b"k".to_vec(), b"2".to_vec())], "{kind:?}");
@@ -70,11 +72,11 @@ fn replace(fs: &dyn Fs, path: &Path, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u
 #[test]
 fn a_manifest_notices_every_kind_of_damage() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let fs = rig.fs();
-        let engine = rig.open("1");
+        let harness = StoreHarness::new(kind);
+        let fs = harness.fs();
+        let engine = harness.open("1");
         put(&*engine, "k", &noise(3 * CHUNK_BYTES as usize / 2));
-        let dir = rig.dir("1.sent");
+        let dir = harness.dir("1.sent");
         engine.checkpoint(&dir).expect("a checkpoint");
         let manifest = Manifest::of(&*fs, &dir).expect("a manifest");
         assert!(manifest.bytes() > CHUNK_BYTES, "{kind:?}: more than one chunk");
@@ -120,9 +122,9 @@ fn a_manifest_notices_every_kind_of_damage() {
 
 /// Receives a checkpoint chunk by chunk, last first, and swaps it in over an older store.
 #[test]
-fn a_checkpoint_travels_and_replaces_a_store() {
+fn received_checkpoint_replaces_a_store() {
     for kind in ALL {
-        let (from, to) = (Rig::new(kind), Rig::new(kind));
+        let (from, to) = (StoreHarness::new(kind), StoreHarness::new(kind));
         let engine = from.open("1");
         put(&*engine, "k", &noise(CHUNK_BYTES as usize + 10));
         let wanted = dump(&*engine);
@@ -135,7 +137,8 @@ fn a_checkpoint_travels_and_replaces_a_store() {
         drop(old);
         let dir = to.dir("9.incoming");
         to.fs().create_dir_all(&dir).expect("left by an earlier attempt");
-        let incoming = Incoming::begin(to.fs(), &dir, manifest.clone()).expect("a beginning");
+        let incoming =
+            IncomingCheckpoint::begin(to.fs(), &dir, manifest.clone()).expect("a beginning");
         for (index, file) in manifest.files.iter().enumerate().rev() {
             let content = read_file(&*from.fs(), &from.dir("1.sent").join(&file.name))
                 .expect("a readable file");
@@ -170,13 +173,14 @@ fn a_checkpoint_travels_and_replaces_a_store() {
 #[test]
 fn an_unfinished_checkpoint_is_refused() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let engine = rig.open("1");
+        let harness = StoreHarness::new(kind);
+        let engine = harness.open("1");
         put(&*engine, "k", b"v");
-        engine.checkpoint(&rig.dir("1.sent")).expect("a checkpoint");
-        let manifest = Manifest::of(&*rig.fs(), &rig.dir("1.sent")).expect("a manifest");
+        engine.checkpoint(&harness.dir("1.sent")).expect("a checkpoint");
+        let manifest = Manifest::of(&*harness.fs(), &harness.dir("1.sent")).expect("a manifest");
         let incoming =
-            Incoming::begin(rig.fs(), &rig.dir("2.incoming"), manifest).expect("a beginning");
+            IncomingCheckpoint::begin(harness.fs(), &harness.dir("2.incoming"), manifest)
+                .expect("a beginning");
         assert!(
             matches!(incoming.finish(), Err(Error::Corruption { .. })),
             "{kind:?}: chunks are missing"
@@ -187,7 +191,7 @@ fn an_unfinished_checkpoint_is_refused() {
 /// The sender retries, so leftovers would accumulate, and even a brief allocation starves other
 /// writers.
 #[test]
-fn a_checkpoint_that_has_no_room_takes_none() {
+fn checkpoint_that_does_not_fit_uses_no_space() {
     const MIB: u64 = 1 << 20;
     let disk = FaultyFs::new(0);
     disk.create_dir_all(Path::new("/shards")).expect("a healthy disk");
@@ -199,7 +203,8 @@ fn a_checkpoint_that_has_no_room_takes_none() {
             chunk_crcs: vec![0; mib as usize],
         };
         let manifest = Manifest { files: (0..files).map(file).collect() };
-        Incoming::begin(Arc::new(disk.clone()), Path::new("/shards/7.incoming"), manifest).map(drop)
+        IncomingCheckpoint::begin(Arc::new(disk.clone()), Path::new("/shards/7.incoming"), manifest)
+            .map(drop)
     };
     // The second would fit but leave almost no space.
     for (files, mib) in [(7, 10), (1, 61)] {
@@ -242,7 +247,7 @@ fn crash_swap_at(crash_at: u64, loss: Loss, with_live: bool) -> bool {
     let crashed = disk.crashed();
     assert!(crashed || swapped.is_ok());
     let disk = disk.crash(loss);
-    let live = checkpoint::settle(&disk, Path::new("/shards")).expect("a start");
+    let live = checkpoint::recover(&disk, Path::new("/shards")).expect("a start");
     let names = disk.read_dir(Path::new("/shards")).expect("a listing");
     assert_eq!(names, live, "crash at {crash_at}, {loss:?}: nothing is left over");
     let (old, new) = (vec![b"old".to_vec(); 2], vec![b"new".to_vec(); 2]);
@@ -279,12 +284,12 @@ fn a_swap_survives_a_crash_at_every_operation() {
 /// An I/O error while looking for a committed swap must not revive the old store.
 #[test]
 #[allow(clippy::disallowed_methods, reason = "only a real disk has links")]
-fn a_swap_that_the_disk_does_not_tell_of_is_not_passed_over() {
+fn lookup_error_does_not_skip_a_committed_swap() {
     let temporary = tempfile::tempdir().expect("a temporary directory");
     write_dir(&RealFs, &temporary.path().join("7"), b"old");
     let ready = temporary.path().join("7.ready");
     std::os::unix::fs::symlink(&ready, &ready).expect("a link to itself");
-    let settled = checkpoint::settle(&RealFs, temporary.path());
+    let settled = checkpoint::recover(&RealFs, temporary.path());
     assert!(matches!(settled, Err(Error::Io { .. })), "{settled:?}");
 }
 
@@ -299,9 +304,9 @@ fn a_start_that_finishes_a_swap_may_crash_as_well() {
             let disk = disk.crash(Loss::Subset);
             disk.crash_at(disk.ops() + second);
             // Fails if it crashes; the next start resumes.
-            drop(checkpoint::settle(&disk, Path::new("/shards")));
+            drop(checkpoint::recover(&disk, Path::new("/shards")));
             let disk = disk.crash(Loss::Subset);
-            assert_eq!(checkpoint::settle(&disk, Path::new("/shards")).expect("a start"), ["7"]);
+            assert_eq!(checkpoint::recover(&disk, Path::new("/shards")).expect("a start"), ["7"]);
             let content = content(&disk, Path::new(LIVE));
             assert!(content[0] == content[1], "never a mixture");
             assert!(swapped.is_err() || content[0] == b"new");
@@ -309,21 +314,21 @@ fn a_start_that_finishes_a_swap_may_crash_as_well() {
     }
 }
 
-/// Creates a store in place, ending with `made`.
+/// Creates a store in place, ending with `finish_create`.
 fn make(disk: &FaultyFs) -> Result<(), Error> {
     let live = Path::new(LIVE);
-    checkpoint::making(disk, live)?;
+    checkpoint::mark_incomplete(disk, live)?;
     disk.create_dir_all(live).map_err(|error| Error::io(live, error))?;
     for name in ["a", "b"] {
         let path = live.join(name);
         write_file_atomic(disk, &path, b"new").map_err(|error| Error::io(&path, error))?;
     }
     disk.sync_dir(Path::new("/shards")).map_err(|error| Error::io(live, error))?;
-    checkpoint::made(disk, live)
+    checkpoint::finish_create(disk, live)
 }
 
 #[test]
-fn what_is_being_made_is_there_whole_or_not_at_all() {
+fn store_creation_is_atomic() {
     for loss in [Loss::All, Loss::Subset, Loss::Nothing] {
         let (mut crashes, mut whole) = (0, 0);
         for crash_at in 1.. {
@@ -334,7 +339,7 @@ fn what_is_being_made_is_there_whole_or_not_at_all() {
             let made = make(&disk);
             let crashed = disk.crashed();
             let disk = disk.crash(loss);
-            let live = checkpoint::settle(&disk, Path::new("/shards")).expect("a start");
+            let live = checkpoint::recover(&disk, Path::new("/shards")).expect("a start");
             let names = disk.read_dir(Path::new("/shards")).expect("a listing");
             assert_eq!(names, live, "crash at {crash_at}, {loss:?}: nothing is left over");
             assert!(
@@ -356,19 +361,19 @@ fn what_is_being_made_is_there_whole_or_not_at_all() {
 }
 
 #[test]
-fn a_start_clears_what_was_being_made() {
+fn startup_removes_incomplete_directories() {
     let disk = FaultyFs::new(1);
     for name in
         ["5", "5.making", "5.removed", "7", "7.incoming", "7.sent.tmp", "8.removed", "9.ready"]
     {
         write_dir(&disk, &Path::new("/shards").join(name), b"x");
     }
-    assert_eq!(checkpoint::settle(&disk, Path::new("/shards")).expect("a start"), ["7", "9"]);
+    assert_eq!(checkpoint::recover(&disk, Path::new("/shards")).expect("a start"), ["7", "9"]);
     assert_eq!(disk.read_dir(Path::new("/shards")).expect("a listing"), ["7", "9"]);
 }
 
 #[test]
-fn a_swap_needs_its_names() {
+fn swap_rejects_invalid_paths() {
     let (disk, incoming) = disk_before_a_swap(1, true);
     let refused = |incoming: &Path, live: &str| {
         matches!(checkpoint::swap_in(&disk, incoming, Path::new(live)), Err(Error::Invalid { .. }))

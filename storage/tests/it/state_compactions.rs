@@ -8,14 +8,14 @@ use coracle_storage::fs::read_file;
 use coracle_storage::state::{Batch, Engines, OpenState, RocksEngines, StateOptions, key};
 
 use crate::state_engine::put;
-use crate::state_rig::{ALL, Kind, Rig, dump};
+use crate::state_rig::{ALL, EngineKind, StoreHarness, dump};
 
 /// The only file spans the range but has no key in it, so RocksDB rightly skips it.
 #[test]
 fn a_compaction_of_a_range_without_keys_is_no_error() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let engine = rig.open("1");
+        let harness = StoreHarness::new(kind);
+        let engine = harness.open("1");
         put(&*engine, "a", "1");
         put(&*engine, "z", "1");
         engine.compact(None).expect("a full compaction");
@@ -28,14 +28,14 @@ fn a_compaction_of_a_range_without_keys_is_no_error() {
 /// Reads the trigger from RocksDB's OPTIONS file.
 #[test]
 fn stores_begin_to_compact_at_different_times() {
-    let rig = Rig::new(Kind::RocksOnDisk);
+    let harness = StoreHarness::new(EngineKind::RocksOnDisk);
     let trigger = |name: usize| {
         let name = name.to_string();
-        let _engine = rig.open(&name);
-        let names = rig.fs().read_dir(&rig.dir(&name)).expect("a listing");
+        let _engine = harness.open(&name);
+        let names = harness.fs().read_dir(&harness.dir(&name)).expect("a listing");
         let options =
             names.iter().find(|name| name.starts_with("OPTIONS")).expect("an OPTIONS file");
-        let options = read_file(&*rig.fs(), &rig.dir(&name).join(options)).expect("a file");
+        let options = read_file(&*harness.fs(), &harness.dir(&name).join(options)).expect("a file");
         let options = String::from_utf8(options).expect("text");
         let line = options
             .lines()
@@ -53,7 +53,7 @@ fn stores_begin_to_compact_at_different_times() {
 /// At 64 KiB/s the compaction takes a minute; closing must not wait for it.
 #[test]
 #[allow(clippy::disallowed_methods, reason = "the test uses a real thread")]
-fn a_compaction_under_way_is_ended() {
+fn running_compaction_is_cancelled() {
     let temporary = tempfile::tempdir().expect("a temporary directory");
     let on_fatal = Arc::new(|error: &Error| panic!("background error: {error}"));
     let options = StateOptions { write_bytes_per_second: 64 << 10, ..StateOptions::test_min() };
@@ -85,7 +85,7 @@ fn a_compaction_under_way_is_ended() {
     });
     let early = end.recv_timeout(std::time::Duration::from_millis(500));
     assert!(early.is_err(), "4 MiB at 64 KiB/s finished too early: {early:?}");
-    engine.end_compactions();
+    engine.cancel_compactions();
     let result =
         end.recv_timeout(std::time::Duration::from_secs(20)).expect("the compaction stops");
     assert!(matches!(result, Err(Error::Stopped { .. })), "{result:?}");
@@ -97,12 +97,12 @@ fn a_compaction_under_way_is_ended() {
 #[test]
 fn a_store_about_to_be_closed_is_not_compacted() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let engine = rig.open("1");
+        let harness = StoreHarness::new(kind);
+        let engine = harness.open("1");
         put(&*engine, "a", "1");
         engine.compact(None).expect("a compaction");
-        engine.end_compactions();
-        engine.end_compactions();
+        engine.cancel_compactions();
+        engine.cancel_compactions();
         let refused = engine.compact(None);
         assert!(matches!(refused, Err(Error::Stopped { .. })), "{kind:?}: {refused:?}");
         put(&*engine, "b", "1");

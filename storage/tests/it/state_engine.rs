@@ -12,12 +12,12 @@ use coracle_storage::state::{
 use coracle_storage::{Error, Fs, RealFs};
 use proptest::prelude::*;
 
-use crate::state_rig::{ALL, Kind, Rig, dump, flip_byte, flip_byte_in_place};
+use crate::state_rig::{ALL, EngineKind, StoreHarness, dump, flip_byte, flip_byte_in_place};
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
 #[derive(Clone, Debug)]
-enum Step {
+enum EngineOp {
     Write(Vec<Op>),
     Flush,
     /// Drops every handle and opens again, without a flush.
@@ -50,11 +50,11 @@ fn raw_key() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         prop::collection::vec(1u8..5, 1..4),
         (0u8..4, 0u64..4).prop_map(|(key, version)| key::data(1, &[key], version).to_vec()),
-        (0u64..4).prop_map(|client| key::mark(client).to_vec()),
+        (0u64..4).prop_map(|client| key::watermark(client).to_vec()),
     ]
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<EngineOp>> {
     let op = prop_oneof![
         6 => (raw_key(), any::<u8>()).prop_map(|(key, value)| Op::Put(key, value)),
         3 => (raw_key(), any::<u8>()).prop_map(|(key, value)| Op::PutNew(key, value)),
@@ -62,15 +62,15 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => (raw_key(), raw_key()).prop_map(|(from, to)| Op::DeleteRange(from, to)),
     ];
     let scan = (raw_key(), raw_key(), any::<bool>(), prop::collection::vec(raw_key(), 0..4))
-        .prop_map(|(from, to, reverse, seeks)| Step::Scan { range: from..to, reverse, seeks });
+        .prop_map(|(from, to, reverse, seeks)| EngineOp::Scan { range: from..to, reverse, seeks });
     let step = prop_oneof![
-        6 => prop::collection::vec(op, 0..6).prop_map(Step::Write),
-        2 => Just(Step::Flush),
-        1 => Just(Step::Crash),
-        1 => Just(Step::TakeView),
+        6 => prop::collection::vec(op, 0..6).prop_map(EngineOp::Write),
+        2 => Just(EngineOp::Flush),
+        1 => Just(EngineOp::Crash),
+        1 => Just(EngineOp::TakeView),
         6 => scan,
-        4 => (0u8..5, 0u64..5).prop_map(|(key, from)| Step::First { key, from }),
-        1 => Just(Step::Compact),
+        4 => (0u8..5, 0u64..5).prop_map(|(key, from)| EngineOp::First { key, from }),
+        1 => Just(EngineOp::Compact),
     ];
     prop::collection::vec(step, 1..40)
 }
@@ -164,38 +164,38 @@ fn check_all(view: &dyn View, model: &Model) {
     }
 }
 
-fn run(kind: Kind, steps: &[Step]) {
-    let rig = Rig::new(kind);
-    let mut engine = rig.open("1");
+fn run(kind: EngineKind, steps: &[EngineOp]) {
+    let harness = StoreHarness::new(kind);
+    let mut engine = harness.open("1");
     let (mut model, mut flushed) = (Model::new(), Model::new());
     let mut view: Option<(Box<dyn View>, Model)> = None;
     for step in steps {
         match step {
-            Step::Write(ops) => {
+            EngineOp::Write(ops) => {
                 let batch = batch_of(ops, &model);
                 apply(&mut model, &batch);
                 engine.write(batch).expect("a write");
             }
-            Step::Flush => {
+            EngineOp::Flush => {
                 engine.flush().expect("a flush");
                 assert_eq!(engine.unflushed_bytes(), 0);
                 flushed = model.clone();
             }
-            Step::Crash => {
+            EngineOp::Crash => {
                 drop(view.take());
                 drop(engine);
-                engine = rig.reopen("1");
+                engine = harness.reopen("1");
                 model = flushed.clone();
                 check_all(&*engine.view().expect("a view"), &model);
             }
-            Step::TakeView => view = Some((engine.view().expect("a view"), model.clone())),
-            Step::Scan { range, reverse, seeks } => {
+            EngineOp::TakeView => view = Some((engine.view().expect("a view"), model.clone())),
+            EngineOp::Scan { range, reverse, seeks } => {
                 check_scan(&*engine.view().expect("a view"), &model, range, *reverse, seeks);
                 if let Some((view, model)) = &view {
                     check_scan(&**view, model, range, *reverse, seeks);
                 }
             }
-            Step::First { key, from } => {
+            EngineOp::First { key, from } => {
                 check_first(&*engine.view().expect("a view"), &model, *key, *from);
                 if let Some((view, model)) = &view {
                     check_first(&**view, model, *key, *from);
@@ -204,7 +204,7 @@ fn run(kind: Kind, steps: &[Step]) {
                 let newest = engine.first(&key::data_at(&prefix, *from), &prefix).expect("a read");
                 assert_eq!(newest.map(|(key, _)| key.to_vec()), wanted_first(&model, *key, *from));
             }
-            Step::Compact => {
+            EngineOp::Compact => {
                 engine.compact(None).expect("a compaction");
                 flushed = model.clone();
             }
@@ -220,7 +220,7 @@ proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 200, ..ProptestConfig::with_cases(24) })]
     #[test]
     fn rocks_on_disk_keeps_the_contract(steps in steps()) {
-        run(Kind::RocksOnDisk, &steps);
+        run(EngineKind::RocksOnDisk, &steps);
     }
 }
 
@@ -228,7 +228,7 @@ proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 200, ..ProptestConfig::with_cases(24) })]
     #[test]
     fn rocks_in_memory_keeps_the_contract(steps in steps()) {
-        run(Kind::RocksInMemory, &steps);
+        run(EngineKind::RocksInMemory, &steps);
     }
 }
 
@@ -236,7 +236,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
     #[test]
     fn map_keeps_the_contract(steps in steps()) {
-        run(Kind::Map, &steps);
+        run(EngineKind::Map, &steps);
     }
 }
 
@@ -249,14 +249,14 @@ pub(crate) fn put(engine: &dyn Engine, key: &str, value: &str) {
 #[test]
 fn closing_flushes_nothing() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let engine = rig.open("1");
+        let harness = StoreHarness::new(kind);
+        let engine = harness.open("1");
         put(&*engine, "a", "flushed");
         engine.flush().expect("a flush");
         put(&*engine, "b", "not flushed");
         assert!(engine.unflushed_bytes() > 0, "{kind:?}");
         drop(engine);
-        let engine = rig.reopen("1");
+        let engine = harness.reopen("1");
         assert_eq!(engine.get(b"a").expect("a read").as_deref(), Some(&b"flushed"[..]), "{kind:?}");
         assert_eq!(engine.get(b"b").expect("a read"), None, "{kind:?}: closing must not flush");
     }
@@ -265,8 +265,8 @@ fn closing_flushes_nothing() {
 #[test]
 fn a_view_outlives_its_engine_handle() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let engine = rig.open("1");
+        let harness = StoreHarness::new(kind);
+        let engine = harness.open("1");
         put(&*engine, "a", "1");
         let view = engine.view().expect("a view");
         put(&*engine, "a", "2");
@@ -278,9 +278,9 @@ fn a_view_outlives_its_engine_handle() {
 #[test]
 fn a_missing_store_never_comes_up_empty() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let dir = rig.dir("1");
-        let open = |create| rig.engines.open(&dir, OpenState { create });
+        let harness = StoreHarness::new(kind);
+        let dir = harness.dir("1");
+        let open = |create| harness.engines.open(&dir, OpenState { create });
         let is_missing = |opened: Result<Arc<dyn Engine>, Error>| match opened {
             Err(Error::Io { source, .. }) => source.kind() == std::io::ErrorKind::NotFound,
             _ => false,
@@ -290,34 +290,34 @@ fn a_missing_store_never_comes_up_empty() {
         assert!(open(true).is_err(), "{kind:?}: one handle at a time");
         drop(engine);
         drop(open(true).expect("an existing store"));
-        rig.engines.destroy(&dir).expect("a removal");
-        rig.engines.destroy(&dir).expect("removing a missing store succeeds");
+        harness.engines.destroy(&dir).expect("a removal");
+        harness.engines.destroy(&dir).expect("removing a missing store succeeds");
         assert!(is_missing(open(false)), "{kind:?}: destroyed");
-        assert!(!rig.fs().exists(&dir), "{kind:?}");
+        assert!(!harness.fs().exists(&dir), "{kind:?}");
         let engine = open(true).expect("a new store");
         assert_eq!(dump(&*engine), [], "{kind:?}");
     }
 }
 
 #[test]
-fn stores_of_one_factory_do_not_meet() {
+fn stores_of_one_factory_are_isolated() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let (one, two) = (rig.open("1"), rig.open("2"));
+        let harness = StoreHarness::new(kind);
+        let (one, two) = (harness.open("1"), harness.open("2"));
         put(&*one, "a", "1");
         put(&*two, "a", "2");
         one.flush().expect("a flush");
         drop((one, two));
-        assert_eq!(dump(&*rig.reopen("1")), [(b"a".to_vec(), b"1".to_vec())], "{kind:?}");
-        assert_eq!(dump(&*rig.reopen("2")), [], "{kind:?}");
+        assert_eq!(dump(&*harness.reopen("1")), [(b"a".to_vec(), b"1".to_vec())], "{kind:?}");
+        assert_eq!(dump(&*harness.reopen("2")), [], "{kind:?}");
     }
 }
 
 #[test]
-fn a_batch_is_larger_than_a_write_buffer_and_still_whole() {
+fn large_batches_stay_atomic_across_flushes() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let engine = rig.open("1");
+        let harness = StoreHarness::new(kind);
+        let engine = harness.open("1");
         // Minimal write buffers hold 512 KiB, so some batch triggers a background flush.
         let value = vec![7u8; 64 << 10];
         for round in 0u8..24 {
@@ -329,7 +329,7 @@ fn a_batch_is_larger_than_a_write_buffer_and_still_whole() {
             engine.write(batch).expect("a write");
         }
         drop(engine);
-        let survived = dump(&*rig.reopen("1"));
+        let survived = dump(&*harness.reopen("1"));
         let rounds: Vec<u8> = survived.iter().map(|(_, value)| value[0]).collect();
         assert!(rounds.is_empty() || rounds.len() == 3, "{kind:?}: {rounds:?}");
         assert!(rounds.windows(2).all(|pair| pair[0] == pair[1]), "{kind:?}: {rounds:?}");
@@ -338,11 +338,11 @@ fn a_batch_is_larger_than_a_write_buffer_and_still_whole() {
 
 /// Writes small batches with two deferred records each; any batch may trigger a flush.
 #[test]
-fn whatever_batch_a_write_buffer_ends_at_what_is_durable_is_whole() {
+fn background_flush_includes_deferred_records() {
     let mut survivors = std::collections::BTreeSet::new();
     for last in (1_000..1_040_u32).step_by(5) {
-        let rig = Rig::new(Kind::RocksOnDisk);
-        let engine = rig.open("1");
+        let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+        let engine = harness.open("1");
         for round in 1..=last {
             let bytes = 50 + round.wrapping_mul(2_654_435_761) as usize % 6_000;
             let (round, mut batch) = (round.to_be_bytes(), Batch::new());
@@ -356,7 +356,7 @@ fn whatever_batch_a_write_buffer_ends_at_what_is_durable_is_whole() {
             engine.write(batch).expect("a write");
         }
         drop(engine);
-        let survived = dump(&*rig.reopen("1"));
+        let survived = dump(&*harness.reopen("1"));
         let of = |key: &[u8]| survived.iter().find(|(found, _)| found == key);
         let round = of(&[1, 1])
             .map_or(0, |(_, round)| u32::from_be_bytes(round[..].try_into().expect("four bytes")));
@@ -373,22 +373,22 @@ fn whatever_batch_a_write_buffer_ends_at_what_is_durable_is_whole() {
 
 #[test]
 fn a_flipped_byte_in_a_table_is_corruption_with_its_file() {
-    let rig = Rig::new(Kind::RocksOnDisk);
-    let engine = rig.open("1");
+    let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+    let engine = harness.open("1");
     put(&*engine, "key", &"value".repeat(100));
     engine.flush().expect("a flush");
     drop(engine);
-    let names = rig.fs().read_dir(&rig.dir("1")).expect("a listing");
+    let names = harness.fs().read_dir(&harness.dir("1")).expect("a listing");
     let tables: Vec<_> = names
         .iter()
         .filter(|name| name.ends_with(".sst"))
-        .map(|name| rig.dir("1").join(name))
+        .map(|name| harness.dir("1").join(name))
         .collect();
     assert_eq!(tables.len(), 1);
-    flip_byte(&*rig.fs(), &tables[0], 10);
-    let read = rig
+    flip_byte(&*harness.fs(), &tables[0], 10);
+    let read = harness
         .engines
-        .open(&rig.dir("1"), OpenState { create: false })
+        .open(&harness.dir("1"), OpenState { create: false })
         .and_then(|engine| engine.get(b"key"));
     match read {
         Err(Error::Corruption { file, .. }) => assert_eq!(file, tables[0]),
@@ -397,10 +397,10 @@ fn a_flipped_byte_in_a_table_is_corruption_with_its_file() {
 }
 
 #[test]
-fn a_failed_flush_stops_the_store_and_is_told_once() {
+fn failed_flush_stops_the_store_and_is_reported_once() {
     let temporary = tempfile::tempdir().expect("a temporary directory");
-    let told = Arc::new(AtomicUsize::new(0));
-    let count = told.clone();
+    let fatal_calls = Arc::new(AtomicUsize::new(0));
+    let count = fatal_calls.clone();
     let on_fatal = Arc::new(move |_: &Error| {
         count.fetch_add(1, Ordering::SeqCst);
     });
@@ -418,11 +418,11 @@ fn a_failed_flush_stops_the_store_and_is_told_once() {
     for refused in [engine.write(batch), engine.flush(), engine.health(), engine.compact(None)] {
         assert!(matches!(refused, Err(Error::Stopped { .. })), "{refused:?}");
     }
-    assert_eq!(told.load(Ordering::SeqCst), 1);
+    assert_eq!(fatal_calls.load(Ordering::SeqCst), 1);
 }
 
 #[test]
-fn damage_that_a_compaction_meets_stops_the_store_and_not_the_node() {
+fn corruption_in_compaction_stops_only_the_store() {
     let temporary = tempfile::tempdir().expect("a temporary directory");
     let on_fatal = Arc::new(|error: &Error| panic!("unexpected fatal error: {error}"));
     let engines =
@@ -443,29 +443,29 @@ fn damage_that_a_compaction_meets_stops_the_store_and_not_the_node() {
 }
 
 #[test]
-fn damage_that_a_read_meets_is_told_by_the_stores_health() {
-    let rig = Rig::new(Kind::RocksOnDisk);
-    let engine = rig.open("1");
+fn health_reports_corruption_found_by_a_read() {
+    let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+    let engine = harness.open("1");
     put(&*engine, "key", &"value".repeat(100));
     engine.flush().expect("a flush");
-    let names = rig.fs().read_dir(&rig.dir("1")).expect("a listing");
+    let names = harness.fs().read_dir(&harness.dir("1")).expect("a listing");
     let table = names.iter().find(|name| name.ends_with(".sst")).expect("an SST file");
-    flip_byte_in_place(&*rig.fs(), &rig.dir("1").join(table), 10);
+    flip_byte_in_place(&*harness.fs(), &harness.dir("1").join(table), 10);
     engine.health().expect("no read has hit the damage");
     assert!(engine.get(b"key").is_err());
     assert!(matches!(engine.health(), Err(Error::Corruption { .. })));
 }
 
 #[test]
-fn a_store_that_is_verified_finds_damage_that_nobody_has_met() {
-    let rig = Rig::new(Kind::RocksOnDisk);
-    let engine = rig.open("1");
+fn verify_finds_latent_corruption() {
+    let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+    let engine = harness.open("1");
     put(&*engine, "key", &"value".repeat(100));
     engine.flush().expect("a flush");
     engine.verify().expect("the store is intact");
-    let names = rig.fs().read_dir(&rig.dir("1")).expect("a listing");
+    let names = harness.fs().read_dir(&harness.dir("1")).expect("a listing");
     let table = names.iter().find(|name| name.ends_with(".sst")).expect("an SST file");
-    flip_byte_in_place(&*rig.fs(), &rig.dir("1").join(table), 10);
+    flip_byte_in_place(&*harness.fs(), &harness.dir("1").join(table), 10);
     assert!(matches!(engine.verify(), Err(Error::Corruption { .. })));
     assert!(matches!(engine.health(), Err(Error::Corruption { .. })), "health reports it too");
 }
@@ -474,8 +474,8 @@ fn a_store_that_is_verified_finds_damage_that_nobody_has_met() {
 #[test]
 fn damage_in_a_checkpoint_is_found_there_after_the_store_has_replaced_the_file() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let engine = rig.open("1");
+        let harness = StoreHarness::new(kind);
+        let engine = harness.open("1");
         for key in 0..2_000_u32 {
             put(&*engine, &format!("key {key:08}"), &format!("{key:08}").repeat(20));
         }
@@ -486,14 +486,18 @@ fn damage_in_a_checkpoint_is_found_there_after_the_store_has_replaced_the_file()
         while cursor.next().expect("all can be read").is_some() {}
         drop(cursor);
         drop(view);
-        let checkpoint = rig.dir("1.checkpoint");
+        let checkpoint = harness.dir("1.checkpoint");
         engine.checkpoint(&checkpoint).expect("a checkpoint");
-        let before = rig.fs().read_dir(&checkpoint).expect("a listing");
+        let before = harness.fs().read_dir(&checkpoint).expect("a listing");
         engine.verify_checkpoint(&checkpoint).expect("the checkpoint is intact");
-        assert_eq!(rig.fs().read_dir(&checkpoint).expect("a listing"), before, "nothing is added");
+        assert_eq!(
+            harness.fs().read_dir(&checkpoint).expect("a listing"),
+            before,
+            "nothing is added"
+        );
         let is_data = |name: &&String| name.ends_with(".sst") || name.ends_with(".image");
         let data = before.iter().find(is_data).expect("a data file");
-        flip_byte_in_place(&*rig.fs(), &checkpoint.join(data), 5_000);
+        flip_byte_in_place(&*harness.fs(), &checkpoint.join(data), 5_000);
         engine.compact(None).expect("a compaction from cached blocks");
         engine.verify().expect("the store itself is intact");
         let found = engine.verify_checkpoint(&checkpoint);
@@ -510,10 +514,10 @@ fn crash_map_at(crash_at: u64, loss: Loss) -> bool {
     disk.sync_dir(std::path::Path::new("/")).expect("a sync");
     let dir = shards.join("1");
     disk.crash_at(disk.ops() + crash_at);
-    let told = Arc::new(AtomicUsize::new(0));
-    let tell = told.clone();
+    let fatal_calls = Arc::new(AtomicUsize::new(0));
+    let counter = fatal_calls.clone();
     let engines = MapEngines::new(Arc::new(disk.clone())).with_on_fatal(Arc::new(move |_| {
-        tell.fetch_add(1, Ordering::SeqCst);
+        counter.fetch_add(1, Ordering::SeqCst);
     }));
     let mut acknowledged = None;
     if let Ok(engine) = engines.open(&dir, OpenState { create: true }) {
@@ -526,7 +530,7 @@ fn crash_map_at(crash_at: u64, loss: Loss) -> bool {
                     matches!(engine.flush(), Err(Error::Stopped { .. })),
                     "a failed flush is not retried"
                 );
-                assert_eq!(told.load(Ordering::SeqCst), 1, "the node is notified once");
+                assert_eq!(fatal_calls.load(Ordering::SeqCst), 1, "the node is notified once");
                 break;
             }
             acknowledged = Some(round);

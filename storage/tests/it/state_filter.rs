@@ -7,14 +7,14 @@ use coracle_storage::state::{ArcFilter, FilterState, KeyRange, ReplicaState, key
 use proptest::prelude::*;
 
 use crate::state_model::{Model, Write, add, puts, scan, writes};
-use crate::state_rig::{ALL, Kind, Rig, dump};
+use crate::state_rig::{ALL, EngineKind, StoreHarness, dump};
 
 #[derive(Clone, Debug)]
-enum Step {
+enum FilterOp {
     Write(Vec<Write>),
     Flush,
     /// Raises the GC threshold to `history` below the flushed clock, unless a pin holds it.
-    Forget {
+    RaiseThreshold {
         history: u64,
         pin: bool,
     },
@@ -25,28 +25,28 @@ enum Step {
         newer: bool,
     },
     /// Compacts the ranges reported as garbage.
-    Clear,
+    CompactGarbage,
     Crash,
 }
 
-fn filter_steps() -> impl Strategy<Value = Vec<Step>> {
+fn filter_steps() -> impl Strategy<Value = Vec<FilterOp>> {
     let step = prop_oneof![
-        6 => writes(12).prop_map(Step::Write),
-        3 => Just(Step::Flush),
+        6 => writes(12).prop_map(FilterOp::Write),
+        3 => Just(FilterOp::Flush),
         3 => (0u64..12, prop::bool::weighted(0.2))
-            .prop_map(|(history, pin)| Step::Forget { history, pin }),
-        1 => Just(Step::CompactAll),
+            .prop_map(|(history, pin)| FilterOp::RaiseThreshold { history, pin }),
+        1 => Just(FilterOp::CompactAll),
         4 => (0u64..60, any::<bool>())
-            .prop_map(|(version, newer)| Step::CompactPart { version, newer }),
-        2 => Just(Step::Clear),
-        1 => Just(Step::Crash),
+            .prop_map(|(version, newer)| FilterOp::CompactPart { version, newer }),
+        2 => Just(FilterOp::CompactGarbage),
+        1 => Just(FilterOp::Crash),
     ];
     prop::collection::vec(step, 1..30)
 }
 
 /// A store, its model, and their flushed state.
 struct Run {
-    rig: Rig,
+    harness: StoreHarness,
     state: Option<ReplicaState>,
     model: Model,
     clock: u64,
@@ -55,12 +55,12 @@ struct Run {
 }
 
 impl Run {
-    fn new(kind: Kind) -> Run {
-        let rig = Rig::new(kind);
-        let state = Some(rig.state("1"));
+    fn new(kind: EngineKind) -> Run {
+        let harness = StoreHarness::new(kind);
+        let state = Some(harness.state("1"));
         let flushed = (Model::default(), 1);
         Run {
-            rig,
+            harness,
             state,
             model: Model::default(),
             clock: 1,
@@ -78,15 +78,15 @@ impl Run {
         self.flushed = (self.model.clone(), self.clock);
     }
 
-    fn step(&mut self, step: &Step) {
+    fn step(&mut self, step: &FilterOp) {
         match step {
-            Step::Write(writes) => {
-                let mut overlay = self.state().overlay();
+            FilterOp::Write(writes) => {
+                let mut overlay = self.state().indexed_batch();
                 add(&mut overlay, &mut self.model, &mut self.clock, writes);
                 self.state().write(overlay.into_batch()).expect("a write");
             }
-            Step::Flush => self.flush(),
-            Step::Forget { history, pin } => {
+            FilterOp::Flush => self.flush(),
+            FilterOp::RaiseThreshold { history, pin } => {
                 let pinned = self.filter.threshold(0);
                 self.filter.clock = self.flushed.1;
                 let wanted = self.flushed.1.saturating_sub(*history).max(pinned);
@@ -96,20 +96,20 @@ impl Run {
                 self.filter.thresholds.insert(0, self.filter.threshold);
                 self.state().filter().set(self.filter.clone());
             }
-            Step::CompactAll => self.compact(None),
-            Step::CompactPart { version, newer } => {
+            FilterOp::CompactAll => self.compact(None),
+            FilterOp::CompactPart { version, newer } => {
                 let data = key::Kind::Data.range();
                 let at = key::data(0, b"hot", *version).to_vec();
                 self.compact(Some(if *newer { data.start..at } else { at..data.end }));
             }
-            Step::Clear => {
+            FilterOp::CompactGarbage => {
                 for range in self.state().garbage().expect("a look") {
                     self.compact(Some(range));
                 }
             }
-            Step::Crash => {
+            FilterOp::Crash => {
                 self.state = None;
-                self.state = Some(self.rig.state("1"));
+                self.state = Some(self.harness.state("1"));
                 (self.model, self.clock) = self.flushed.clone();
                 self.state().filter().set(self.filter.clone());
             }
@@ -122,7 +122,7 @@ impl Run {
     }
 
     /// Checks that reads at or above the GC threshold match the model.
-    fn check(&self, after: &Step) {
+    fn check(&self, after: &FilterOp) {
         let reader = self.state().reader().expect("a reader");
         let threshold = self.filter.threshold(0);
         for version in [threshold, threshold + 3, self.clock, self.clock + 9] {
@@ -135,7 +135,7 @@ impl Run {
     }
 }
 
-fn run_filter(kind: Kind, steps: &[Step]) {
+fn run_filter(kind: EngineKind, steps: &[FilterOp]) {
     let mut run = Run::new(kind);
     for step in steps {
         run.step(step);
@@ -147,8 +147,8 @@ proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 200, ..ProptestConfig::with_cases(40) })]
     #[test]
     fn rocks_compactions_change_no_read(steps in filter_steps()) {
-        run_filter(Kind::RocksOnDisk, &steps);
-        run_filter(Kind::RocksInMemory, &steps);
+        run_filter(EngineKind::RocksOnDisk, &steps);
+        run_filter(EngineKind::RocksInMemory, &steps);
     }
 }
 
@@ -156,7 +156,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
     fn map_compactions_change_no_read(steps in filter_steps()) {
-        run_filter(Kind::Map, &steps);
+        run_filter(EngineKind::Map, &steps);
     }
 }
 
@@ -172,8 +172,8 @@ fn data_entries(state: &ReplicaState) -> Vec<(Vec<u8>, u64)> {
 #[test]
 fn compaction_reclaims_and_a_partial_one_resurrects_nothing() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let state = rig.state("1");
+        let harness = StoreHarness::new(kind);
+        let state = harness.state("1");
         puts(&state, &[("dead", 1, Some("old")), ("live", 2, Some("old"))]);
         puts(&state, &[("dead", 3, None), ("live", 4, Some("new"))]);
         state.filter().set(FilterState { clock: 9, threshold: 9, ..FilterState::default() });
@@ -195,14 +195,14 @@ fn compaction_reclaims_and_a_partial_one_resurrects_nothing() {
 /// Writes 3,000 keys starting at `from`: a third each live, expired by version 9, and deleted.
 fn fill(state: &ReplicaState, from: u32) {
     let keys = || from..from + 3_000;
-    let mut overlay = state.overlay();
+    let mut overlay = state.indexed_batch();
     for number in keys() {
         let expires_at = if number % 3 == 1 { 7 } else { 0 };
         overlay.put(1, &number.to_be_bytes(), 5, &number.to_le_bytes().repeat(25), expires_at);
     }
     state.write(overlay.into_batch()).expect("a write");
     state.flush().expect("a flush");
-    let mut overlay = state.overlay();
+    let mut overlay = state.indexed_batch();
     for number in keys().filter(|number| number % 3 == 2) {
         overlay.delete(1, &number.to_be_bytes(), 6);
     }
@@ -212,10 +212,10 @@ fn fill(state: &ReplicaState, from: u32) {
 
 /// A large store is never compacted in one pass.
 #[test]
-fn what_is_dead_leaves_a_part_of_a_store() {
-    for kind in [Kind::RocksOnDisk, Kind::RocksInMemory] {
-        let rig = Rig::new(kind);
-        let state = rig.state("1");
+fn partial_compaction_reclaims_dead_keys() {
+    for kind in [EngineKind::RocksOnDisk, EngineKind::RocksInMemory] {
+        let harness = StoreHarness::new(kind);
+        let state = harness.state("1");
         fill(&state, 0);
         state.compact(None).expect("a compaction that may drop nothing");
         fill(&state, 10_000);
@@ -233,9 +233,9 @@ fn what_is_dead_leaves_a_part_of_a_store() {
 }
 
 #[test]
-fn garbage_is_found_where_it_is_and_goes() {
-    let rig = Rig::new(Kind::RocksOnDisk);
-    let state = rig.state("1");
+fn garbage_is_found_and_reclaimed() {
+    let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+    let state = harness.state("1");
     fill(&state, 0);
     assert_eq!(state.garbage().expect("a look"), [], "a new filter drops nothing");
     state.filter().set(FilterState { clock: 9, threshold: 9, ..FilterState::default() });
@@ -251,9 +251,9 @@ fn garbage_is_found_where_it_is_and_goes() {
 /// Keys that increase with time sort after all compacted files.
 #[test]
 fn garbage_is_found_beyond_the_deepest_files() {
-    let rig = Rig::new(Kind::RocksOnDisk);
-    let state = rig.state("1");
-    let mut overlay = state.overlay();
+    let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+    let state = harness.state("1");
+    let mut overlay = state.indexed_batch();
     for number in 0..3_000_u32 {
         overlay.put(1, &number.to_be_bytes(), 4, &number.to_le_bytes().repeat(25), 0);
     }
@@ -268,10 +268,10 @@ fn garbage_is_found_beyond_the_deepest_files() {
 }
 
 #[test]
-fn foreign_keys_are_gone_after_a_compaction_and_never_counted() {
+fn out_of_range_keys_are_compacted_and_never_hashed() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let state = rig.state("1");
+        let harness = StoreHarness::new(kind);
+        let state = harness.state("1");
         let keys: Vec<String> = (0..200).map(|number| format!("{number:03}")).collect();
         for chunk in keys.chunks(50) {
             let chunk: Vec<_> = chunk.iter().map(|key| (&key[..], 5, Some("v"))).collect();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coracle_storage::state::{Found, KeyRange, Overlay, Reader, ReplicaState, Versioned};
+use coracle_storage::state::{IndexedBatch, KeyRange, Reader, ReplicaState, ScanItem, Versioned};
 use proptest::prelude::*;
 
 /// Every version ever written: value and expiry, or a tombstone.
@@ -36,15 +36,15 @@ impl Model {
         range: &KeyRange,
         reverse: bool,
         version: u64,
-    ) -> Vec<Found> {
+    ) -> Vec<ScanItem> {
         let inside = |user_key: &Vec<u8>| {
             *user_key >= range.start && range.end.as_ref().is_none_or(|end| user_key < end)
         };
         let keys = self.0.keys().filter(|(of, user_key)| *of == keyspace && inside(user_key));
-        let mut found: Vec<Found> = keys
+        let mut found: Vec<ScanItem> = keys
             .filter_map(|(_, user_key)| {
                 let found = self.visible(keyspace, user_key, version)?;
-                Some(Found {
+                Some(ScanItem {
                     key: user_key.clone().into(),
                     version: found.version,
                     value: found.value,
@@ -84,7 +84,12 @@ pub(crate) fn writes(max: usize) -> impl Strategy<Value = Vec<Write>> {
 }
 
 /// Adds writes to the batch and the model, each with its own version, as apply does.
-pub(crate) fn add(overlay: &mut Overlay, model: &mut Model, clock: &mut u64, writes: &[Write]) {
+pub(crate) fn add(
+    overlay: &mut IndexedBatch,
+    model: &mut Model,
+    clock: &mut u64,
+    writes: &[Write],
+) {
     for write in writes {
         *clock += 1;
         let versions = model.0.entry((write.keyspace, write.key.clone())).or_default();
@@ -109,13 +114,13 @@ pub(crate) fn scan(
     range: &KeyRange,
     reverse: bool,
     version: u64,
-) -> Vec<Found> {
+) -> Vec<ScanItem> {
     let scan = reader.scan(keyspace, range.clone(), reverse, version).expect("a scan");
     scan.collect::<Result<_, _>>().expect("readable entries")
 }
 
 pub(crate) fn puts(state: &ReplicaState, puts: &[(&str, u64, Option<&str>)]) {
-    let mut overlay = state.overlay();
+    let mut overlay = state.indexed_batch();
     for (user_key, version, value) in puts {
         match value {
             Some(value) => overlay.put(1, user_key.as_bytes(), *version, value.as_bytes(), 0),

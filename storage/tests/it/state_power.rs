@@ -6,7 +6,7 @@ use std::ffi::c_void;
 use std::path::Path;
 use std::sync::Arc;
 
-use coracle_storage::fs::faulty::Dice;
+use coracle_storage::fs::faulty::SeededRng;
 use coracle_storage::state::{Batch, Engine, Engines, OpenState, RocksEngines, StateOptions};
 
 use crate::state_rig::dump;
@@ -84,17 +84,17 @@ fn state(engine: &dyn Engine) -> State {
 }
 
 /// Builds the next batch as apply does: data plus the applied position.
-fn next(before: &State, dice: &mut Dice) -> (Batch, State) {
+fn next(before: &State, rng: &mut SeededRng) -> (Batch, State) {
     let (mut batch, mut after) = (Batch::new(), before.clone());
-    for _ in 0..1 + dice.below(4) {
+    for _ in 0..1 + rng.below(4) {
         // Results and data.
-        let kind = if dice.one_in(3) { 0x02 } else { 0x10 };
-        let key = vec![kind, dice.below(24) as u8];
-        if dice.one_in(4) {
+        let kind = if rng.one_in(3) { 0x02 } else { 0x10 };
+        let key = vec![kind, rng.below(24) as u8];
+        if rng.one_in(4) {
             batch.delete(key.clone());
             after.remove(&key);
         } else {
-            let value = vec![dice.below(256) as u8; 1 + dice.below(6_000) as usize];
+            let value = vec![rng.below(256) as u8; 1 + rng.below(6_000) as usize];
             batch.put(key.clone(), value.clone());
             after.insert(key, value);
         }
@@ -106,8 +106,8 @@ fn next(before: &State, dice: &mut Dice) -> (Batch, State) {
 }
 
 /// Runs a store through several power cuts. Returns how many interrupted a flush or compaction.
-fn lives(seed: u64) -> u64 {
-    let mut dice = Dice::new(seed);
+fn run_power_cuts(seed: u64) -> u64 {
+    let mut rng = SeededRng::new(seed);
     let temporary = tempfile::tempdir().expect("a temporary directory");
     let dir = temporary.path().join("1");
     let power = Power::new();
@@ -115,19 +115,19 @@ fn lives(seed: u64) -> u64 {
     let mut possible = vec![State::new()];
     let (mut exists, mut in_the_middle) = (false, 0);
     for _ in 0..6 {
-        power.cut_at(power.done() + 1 + dice.below(60));
+        power.cut_at(power.done() + 1 + rng.below(60));
         let engines = power.engines();
         let create = OpenState { create: true };
         if let Ok(engine) = engines.open(&dir, create) {
             exists = true;
             possible = vec![found(&*engine, &possible, seed)];
             for _ in 0..40 {
-                let (batch, after) = next(possible.last().expect("never empty"), &mut dice);
+                let (batch, after) = next(possible.last().expect("never empty"), &mut rng);
                 if engine.write(batch).is_err() {
                     break;
                 }
                 possible.push(after);
-                let settled = match dice.below(12) {
+                let settled = match rng.below(12) {
                     0..=2 => engine.flush(),
                     3 => engine.compact(None),
                     _ => continue,
@@ -140,7 +140,7 @@ fn lives(seed: u64) -> u64 {
             }
         }
         drop(engines);
-        power.lose(dice.below(3) as u32);
+        power.lose(rng.below(3) as u32);
     }
     let engines = power.engines();
     let engine = engines.open(&dir, OpenState { create: !exists }).expect("the power is back");
@@ -162,12 +162,12 @@ fn found(engine: &dyn Engine, possible: &[State], seed: u64) -> State {
 
 #[test]
 fn a_power_cut_at_any_operation_leaves_a_whole_state_no_older_than_the_last_flush() {
-    let in_the_middle: u64 = (0..40).map(lives).sum();
+    let in_the_middle: u64 = (0..40).map(run_power_cuts).sum();
     assert!(in_the_middle >= 20, "only {in_the_middle} cuts hit a flush or compaction");
 }
 
 #[test]
-fn what_was_not_flushed_is_gone_and_what_was_is_there() {
+fn only_flushed_data_survives_power_loss() {
     let temporary = tempfile::tempdir().expect("a temporary directory");
     let dir = temporary.path().join("1");
     let power = Power::new();

@@ -12,41 +12,42 @@ use coracle_storage::{Error, Fs};
 
 /// An engine under test.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum Kind {
+pub(crate) enum EngineKind {
     RocksOnDisk,
     RocksInMemory,
     Map,
 }
 
-pub(crate) const ALL: [Kind; 3] = [Kind::RocksOnDisk, Kind::RocksInMemory, Kind::Map];
+pub(crate) const ALL: [EngineKind; 3] =
+    [EngineKind::RocksOnDisk, EngineKind::RocksInMemory, EngineKind::Map];
 
 /// A factory with a directory for its stores.
-pub(crate) struct Rig {
+pub(crate) struct StoreHarness {
     pub(crate) engines: Arc<dyn Engines>,
     pub(crate) root: PathBuf,
     _temporary: Option<tempfile::TempDir>,
 }
 
-impl Rig {
-    pub(crate) fn new(kind: Kind) -> Rig {
+impl StoreHarness {
+    pub(crate) fn new(kind: EngineKind) -> StoreHarness {
         let options = StateOptions::test_min();
         let on_fatal = || Arc::new(|error: &Error| panic!("background error: {error}"));
-        if kind == Kind::RocksOnDisk {
+        if kind == EngineKind::RocksOnDisk {
             let temporary = tempfile::tempdir().expect("a temporary directory");
             let engines = RocksEngines::on_disk(&options, on_fatal()).expect("valid options");
             let root = temporary.path().to_path_buf();
-            return Rig { engines: Arc::new(engines), root, _temporary: Some(temporary) };
+            return StoreHarness { engines: Arc::new(engines), root, _temporary: Some(temporary) };
         }
         let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(1));
         let root = PathBuf::from("/shards");
         fs.create_dir_all(&root).expect("a directory in memory");
         let engines: Arc<dyn Engines> = match kind {
-            Kind::Map => Arc::new(MapEngines::new(fs)),
+            EngineKind::Map => Arc::new(MapEngines::new(fs)),
             _ => {
                 Arc::new(RocksEngines::in_memory(&options, fs, on_fatal()).expect("valid options"))
             }
         };
-        Rig { engines, root, _temporary: None }
+        StoreHarness { engines, root, _temporary: None }
     }
 
     pub(crate) fn dir(&self, name: &str) -> PathBuf {

@@ -7,13 +7,13 @@ use coracle_storage::state::{Batch, Reader, ReplicaState, key, value};
 use proptest::prelude::*;
 
 use crate::state_model::puts;
-use crate::state_rig::{ALL, Kind, Rig};
+use crate::state_rig::{ALL, EngineKind, StoreHarness};
 
 const KEYS: u8 = 5;
 
 /// An operation on a store with a few keys.
 #[derive(Clone, Debug)]
-enum Step {
+enum CacheOp {
     /// Writes new versions or tombstones.
     Write(Vec<(u8, bool)>),
     /// Physically removes the newest version of a key.
@@ -26,21 +26,21 @@ enum Step {
     Read(usize, u8),
     /// Makes the current state the one that cached reads use.
     Publish,
-    ReadAtHand(u8),
+    ReadCached(u8),
     Compact,
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<CacheOp>> {
     let key = || 0..KEYS;
     let step = prop_oneof![
-        4 => prop::collection::vec((key(), prop::bool::weighted(0.8)), 1..4).prop_map(Step::Write),
-        1 => key().prop_map(Step::Remove),
-        1 => (key(), key()).prop_map(|(from, to)| Step::RemoveRange(from, to)),
-        4 => (0..3usize).prop_map(Step::View),
-        12 => (0..3usize, key()).prop_map(|(view, key)| Step::Read(view, key)),
-        2 => Just(Step::Publish),
-        8 => key().prop_map(Step::ReadAtHand),
-        1 => Just(Step::Compact),
+        4 => prop::collection::vec((key(), prop::bool::weighted(0.8)), 1..4).prop_map(CacheOp::Write),
+        1 => key().prop_map(CacheOp::Remove),
+        1 => (key(), key()).prop_map(|(from, to)| CacheOp::RemoveRange(from, to)),
+        4 => (0..3usize).prop_map(CacheOp::View),
+        12 => (0..3usize, key()).prop_map(|(view, key)| CacheOp::Read(view, key)),
+        2 => Just(CacheOp::Publish),
+        8 => key().prop_map(CacheOp::ReadCached),
+        1 => Just(CacheOp::Compact),
     ];
     prop::collection::vec(step, 1..120)
 }
@@ -58,9 +58,9 @@ fn check(reader: &Reader<'_>, user_key: &[u8], version_max: u64) {
     assert_eq!(got.map(|found| (found.version, found.value)), below, "{user_key:?}");
 }
 
-fn run(kind: Kind, steps: &[Step]) {
-    let rig = Rig::new(kind);
-    let state = rig.state("1");
+fn run(kind: EngineKind, steps: &[CacheOp]) {
+    let harness = StoreHarness::new(kind);
+    let state = harness.state("1");
     let mut views: BTreeMap<usize, Reader<'static>> = BTreeMap::new();
     let mut versions: BTreeMap<u8, Vec<u64>> = BTreeMap::new();
     let mut clock = 0_u64;
@@ -69,7 +69,7 @@ fn run(kind: Kind, steps: &[Step]) {
     for step in steps {
         let mut batch = Batch::new();
         match step {
-            Step::Write(puts) => {
+            CacheOp::Write(puts) => {
                 for (user_key, live) in puts {
                     clock += 1;
                     let bytes = if *live { clock.to_be_bytes().to_vec() } else { Vec::new() };
@@ -79,39 +79,39 @@ fn run(kind: Kind, steps: &[Step]) {
                     versions.entry(*user_key).or_default().push(clock);
                 }
             }
-            Step::Remove(user_key) => {
+            CacheOp::Remove(user_key) => {
                 if let Some(version) = versions.entry(*user_key).or_default().pop() {
                     batch.delete(key::data(1, &[*user_key], version));
                     published.1.remove(user_key);
                 }
             }
-            Step::RemoveRange(from, to) => {
+            CacheOp::RemoveRange(from, to) => {
                 batch.delete_range(key::data_prefix(1, &[*from]), key::data_prefix(1, &[*to]));
                 versions.retain(|user_key, _| !(from..to).contains(&user_key));
                 published.1.retain(|user_key, _| !(from..to).contains(&user_key));
             }
-            Step::View(at) => {
+            CacheOp::View(at) => {
                 views.insert(*at, state.data_reader().expect("a view"));
             }
-            Step::Read(at, user_key) => {
+            CacheOp::Read(at, user_key) => {
                 if let Some(reader) = views.get(at) {
                     check(reader, &[*user_key], u64::MAX);
                     check(reader, &[*user_key], clock / 2);
                 }
             }
-            Step::Publish => {
+            CacheOp::Publish => {
                 let newest = |user_key| state.get_at(1, &[user_key], u64::MAX).expect("a read");
                 published = (clock, (0..KEYS).map(|key| (key, newest(key))).collect());
             }
-            Step::ReadAtHand(user_key) => {
-                let reader = state.at_hand().reader(published.0, 1);
+            CacheOp::ReadCached(user_key) => {
+                let reader = state.cached_reads().reader(published.0, 1);
                 let found = reader.get_at(1, &[*user_key], u64::MAX);
-                assert_eq!(found.is_err(), reader.lacked());
+                assert_eq!(found.is_err(), reader.missed());
                 if let (Ok(found), Some(then)) = (found, published.1.get(user_key)) {
                     assert_eq!(&found, then, "{user_key:?}");
                 }
             }
-            Step::Compact => state.compact(None).expect("a compaction"),
+            CacheOp::Compact => state.compact(None).expect("a compaction"),
         }
         if !batch.is_empty() {
             state.write(batch).expect("a write");
@@ -123,8 +123,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn rows_are_what_the_view_shows(steps in steps()) {
-        run(Kind::Map, &steps);
+    fn row_cache_matches_map_view(steps in steps()) {
+        run(EngineKind::Map, &steps);
     }
 }
 
@@ -132,38 +132,38 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(20))]
 
     #[test]
-    fn rows_are_what_rocksdbs_view_shows(steps in steps()) {
-        run(Kind::RocksInMemory, &steps);
+    fn row_cache_matches_rocksdb_view(steps in steps()) {
+        run(EngineKind::RocksInMemory, &steps);
     }
 }
 
 /// Partial compactions run often, to reclaim expired keys.
 #[test]
-fn rows_outlive_the_compaction_of_a_part() {
-    let rig = Rig::new(Kind::RocksInMemory);
-    let state = rig.state("1");
+fn rows_survive_partial_compaction() {
+    let harness = StoreHarness::new(EngineKind::RocksInMemory);
+    let state = harness.state("1");
     puts(&state, &[("k", 5, Some("v"))]);
     state.data_reader().expect("a view").get_at(1, b"k", u64::MAX).expect("a read");
-    let is_at_hand = || state.at_hand().reader(9, 0).get_at(1, b"k", 9).is_ok();
-    assert!(is_at_hand());
+    let is_cached = || state.cached_reads().reader(9, 0).get_at(1, b"k", 9).is_ok();
+    assert!(is_cached());
     state.compact(Some(key::Kind::Data.range())).expect("a compaction");
-    assert!(is_at_hand());
+    assert!(is_cached());
     state.compact(None).expect("a compaction");
-    assert!(!is_at_hand(), "a merge may bring another value");
+    assert!(!is_cached(), "a merge may bring another value");
 }
 
 fn put(state: &ReplicaState, user_key: u8, version: u64) {
-    let mut overlay = state.overlay();
+    let mut overlay = state.indexed_batch();
     overlay.put(1, &[user_key], version, &version.to_be_bytes(), 0);
     state.write(overlay.into_batch()).expect("a write");
 }
 
 /// Checks that cached reads return the state at `clock` despite concurrent writes.
-fn check_at_hand(state: &ReplicaState, clock: u64) {
+fn check_cached(state: &ReplicaState, clock: u64) {
     for (user_key, seeks_max) in (0..KEYS).flat_map(|user_key| [(user_key, 0), (user_key, 1)]) {
-        let reader = state.at_hand().reader(clock, seeks_max);
+        let reader = state.cached_reads().reader(clock, seeks_max);
         let found = reader.get_at(1, &[user_key], u64::MAX);
-        if !reader.lacked() {
+        if !reader.missed() {
             let since = (clock + u64::from(KEYS - user_key)) % u64::from(KEYS);
             let version = found.expect("a cache hit").map_or(0, |found| found.version);
             assert_eq!(version, clock.saturating_sub(since), "{user_key} at {clock}");
@@ -174,9 +174,9 @@ fn check_at_hand(state: &ReplicaState, clock: u64) {
 /// Reader threads hold views that a write may overtake at any time.
 #[allow(clippy::disallowed_methods, reason = "readers run concurrently with the writer")]
 #[test]
-fn rows_are_what_views_show_beside_a_writer() {
-    let rig = Rig::new(Kind::RocksOnDisk);
-    let (state, done) = (rig.state("1"), AtomicU64::new(0));
+fn row_cache_matches_views_during_writes() {
+    let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+    let (state, done) = (harness.state("1"), AtomicU64::new(0));
     std::thread::scope(|scope| {
         for _ in 0..3 {
             scope.spawn(|| {
@@ -190,7 +190,7 @@ fn rows_are_what_views_show_beside_a_writer() {
                         Some(reader.get_at(1, &[user_key], u64::MAX).expect("a read")?.version)
                     });
                     assert!(newest.max().unwrap_or(0) >= least, "completed writes are visible");
-                    check_at_hand(&state, done.load(Ordering::Acquire));
+                    check_cached(&state, done.load(Ordering::Acquire));
                 }
             });
         }
@@ -203,46 +203,46 @@ fn rows_are_what_views_show_beside_a_writer() {
 
 /// Otherwise the tests above would compare the view with itself.
 #[test]
-fn what_is_read_again_comes_from_a_row() {
+fn repeated_read_hits_the_row_cache() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let (state, other) = (rig.state("1"), rig.state("2"));
+        let harness = StoreHarness::new(kind);
+        let (state, other) = (harness.state("1"), harness.state("2"));
         put(&state, 1, 7);
         put(&other, 1, 9);
-        let rows = || rig.engines.memory().row_bytes;
+        let rows = || harness.engines.memory().row_bytes;
         let read = |state: &ReplicaState, user_key: u8| {
             let reader = state.data_reader().expect("a view");
             let found = reader.get_at(1, &[user_key], u64::MAX).expect("a read");
             found.map(|found| found.version)
         };
         assert_eq!((read(&state, 1), read(&other, 1), read(&state, 2)), (Some(7), Some(9), None));
-        if kind == Kind::Map {
+        if kind == EngineKind::Map {
             continue;
         }
         let kept = rows();
         assert!(kept > 0, "{kind:?}");
-        let at_hand = state.at_hand().reader(7, 0).get_at(1, &[1], u64::MAX);
-        assert_eq!(at_hand.expect("the row is cached").map(|found| found.version), Some(7));
+        let cached = state.cached_reads().reader(7, 0).get_at(1, &[1], u64::MAX);
+        assert_eq!(cached.expect("the row is cached").map(|found| found.version), Some(7));
         assert_eq!((read(&state, 1), read(&other, 1)), (Some(7), Some(9)));
         assert_eq!(rows(), kept, "one row per key and store");
     }
 }
 
 #[test]
-fn what_stands_in_a_file_alone_is_not_at_hand() {
-    let rig = Rig::new(Kind::RocksOnDisk);
-    let state = rig.state("1");
+fn cached_read_misses_data_only_on_disk() {
+    let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+    let state = harness.state("1");
     put(&state, 1, 7);
     state.flush().expect("a healthy disk");
     drop(state);
-    let state = rig.state("1");
+    let state = harness.state("1");
     let read = |reader: &Reader<'_>| {
         let found = reader.get_at(1, &[1], u64::MAX);
-        (found.ok().flatten().map(|found| found.version), reader.lacked())
+        (found.ok().flatten().map(|found| found.version), reader.missed())
     };
-    let at_hand = |clock| read(&state.at_hand().reader(clock, 1));
-    assert_eq!(at_hand(7), (None, true));
+    let cached = |clock| read(&state.cached_reads().reader(clock, 1));
+    assert_eq!(cached(7), (None, true));
     assert_eq!(read(&state.data_reader().expect("a view")), (Some(7), false));
-    assert_eq!(at_hand(7), (Some(7), false));
-    assert_eq!(at_hand(6), (None, true), "7 is above the clock");
+    assert_eq!(cached(7), (Some(7), false));
+    assert_eq!(cached(6), (None, true), "7 is above the clock");
 }

@@ -7,7 +7,7 @@ use coracle_storage::state::{
 use proptest::prelude::*;
 
 use crate::state_model::{Model, Write, add, puts, scan, user_key, writes};
-use crate::state_rig::{ALL, Kind, Rig, dump};
+use crate::state_rig::{ALL, EngineKind, StoreHarness, dump};
 
 fn check_reader(
     reader: &Reader<'_>,
@@ -32,12 +32,12 @@ fn check_reader(
     }
 }
 
-fn run_reads(kind: Kind, stored: &[Write], pending: &[Write], range: &KeyRange) {
-    let rig = Rig::new(kind);
-    let state = rig.state("1");
+fn run_reads(kind: EngineKind, stored: &[Write], pending: &[Write], range: &KeyRange) {
+    let harness = StoreHarness::new(kind);
+    let state = harness.state("1");
     let (mut model, mut clock) = (Model::default(), 0);
     for (part, writes) in stored.chunks(20).enumerate() {
-        let mut overlay = state.overlay();
+        let mut overlay = state.indexed_batch();
         add(&mut overlay, &mut model, &mut clock, writes);
         state.write(overlay.into_batch()).expect("a write");
         if part % 2 == 0 {
@@ -49,12 +49,12 @@ fn run_reads(kind: Kind, stored: &[Write], pending: &[Write], range: &KeyRange) 
 
     // Reads through the batch must match the store after the batch is written.
     let before = model.clone();
-    let mut overlay = state.overlay();
+    let mut overlay = state.indexed_batch();
     overlay.put_meta(MetaName::CLOCK, clock.to_be_bytes().to_vec());
     for client in 0..3 {
-        overlay.put_raw(key::mark(client), b"mark".to_vec());
+        overlay.put_raw(key::watermark(client), b"mark".to_vec());
     }
-    overlay.delete_raw(key::mark(1));
+    overlay.delete_raw(key::watermark(1));
     add(&mut overlay, &mut model, &mut clock, pending);
     check_reader(
         &overlay.reader().expect("a reader"),
@@ -90,8 +90,8 @@ proptest! {
     fn rocks_reads_what_was_written(
         stored in writes(150), pending in writes(30), range in key_range()
     ) {
-        run_reads(Kind::RocksOnDisk, &stored, &pending, &range);
-        run_reads(Kind::RocksInMemory, &stored, &pending, &range);
+        run_reads(EngineKind::RocksOnDisk, &stored, &pending, &range);
+        run_reads(EngineKind::RocksInMemory, &stored, &pending, &range);
     }
 }
 
@@ -101,23 +101,23 @@ proptest! {
     fn map_reads_what_was_written(
         stored in writes(150), pending in writes(30), range in key_range()
     ) {
-        run_reads(Kind::Map, &stored, &pending, &range);
+        run_reads(EngineKind::Map, &stored, &pending, &range);
     }
 }
 
 /// Pending deletes hide stored entries in both scan directions and after seeks.
 #[test]
-fn an_overlay_hides_what_it_removed() {
+fn indexed_batch_hides_its_deletes() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let state = rig.state("1");
-        let mut overlay = state.overlay();
+        let harness = StoreHarness::new(kind);
+        let state = harness.state("1");
+        let mut overlay = state.indexed_batch();
         for version in 1..=20 {
             overlay.put(1, b"a", version, b"v", 0);
             overlay.put(1, b"c", version, b"v", 0);
         }
         state.write(overlay.into_batch()).expect("a write");
-        let mut overlay = state.overlay();
+        let mut overlay = state.indexed_batch();
         for version in 15..=20 {
             overlay.delete_raw(key::data(1, b"a", version));
         }
@@ -151,12 +151,12 @@ fn an_overlay_hides_what_it_removed() {
 #[test]
 fn equal_state_hashes_equal_on_every_engine() {
     let hashes = ALL.map(|kind| {
-        let rig = Rig::new(kind);
-        let state = rig.state("1");
+        let harness = StoreHarness::new(kind);
+        let state = harness.state("1");
         puts(&state, &[("a", 1, Some("x")), ("b", 2, Some("y")), ("b", 3, None)]);
         let mut batch = Batch::new();
         batch.put(key::result(1, 2, 3), &b"result"[..]);
-        batch.put(key::mark(1), &b"mark"[..]);
+        batch.put(key::watermark(1), &b"mark"[..]);
         state.write(batch).expect("a write");
         let hash =
             |version| state.reader().expect("a reader").state_hash(None, version).expect("a hash");
@@ -176,10 +176,10 @@ fn equal_state_hashes_equal_on_every_engine() {
 #[test]
 fn the_applied_record_is_the_durable_one() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let state = rig.state("1");
+        let harness = StoreHarness::new(kind);
+        let state = harness.state("1");
         let apply = |applied: &str| {
-            let mut overlay = state.overlay();
+            let mut overlay = state.indexed_batch();
             overlay.put_meta(MetaName::APPLIED, applied.as_bytes().to_vec());
             state.write(overlay.into_batch()).expect("a write");
         };
@@ -195,7 +195,7 @@ fn the_applied_record_is_the_durable_one() {
             "{kind:?}"
         );
         drop(state);
-        let state = rig.state("1");
+        let state = harness.state("1");
         assert_eq!(state.applied_bytes().as_deref(), Some(&b"1"[..]), "{kind:?}: as after a crash");
     }
 }
@@ -203,12 +203,13 @@ fn the_applied_record_is_the_durable_one() {
 #[test]
 fn an_unknown_format_is_refused() {
     for kind in ALL {
-        let rig = Rig::new(kind);
-        let open = || ReplicaState::open(&*rig.engines, &rig.dir("1"), OpenState { create: true });
+        let harness = StoreHarness::new(kind);
+        let open =
+            || ReplicaState::open(&*harness.engines, &harness.dir("1"), OpenState { create: true });
         let write = |value: Option<&[u8]>| {
-            let state = rig.open("1");
+            let state = harness.open("1");
             let mut batch = Batch::new();
-            batch.put(key::mark(1), &b"mark"[..]);
+            batch.put(key::watermark(1), &b"mark"[..]);
             match value {
                 Some(value) => batch.put(key::meta(MetaName::FORMAT), value.to_vec()),
                 None => batch.delete(key::meta(MetaName::FORMAT)),

@@ -8,10 +8,10 @@ use coracle_client::NodeId;
 use coracle_client::admin::NodeProblem;
 use serde::Serialize;
 
-use super::super::Picture;
+use super::super::ClusterState;
 
 /// Time without contact after which a peer counts as partitioned or down.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lag beyond which a voter no longer adds fault tolerance. Longer than catch-up after a restart.
 const LAG_MAX: Duration = Duration::from_secs(10);
@@ -41,26 +41,26 @@ impl SickNode {
     }
 
     /// Returns whether the node's replicas still accept writes and so count toward fault tolerance.
-    pub(super) fn counts(&self) -> bool {
-        const NO_HELP: [&str; 5] =
+    pub(super) fn can_write(&self) -> bool {
+        const BLOCKING: [&str; 5] =
             ["disk_full", "disk_slow", "isolated", "old_copy", "replica_lagging"];
-        !NO_HELP.contains(&self.problem.as_str())
+        !BLOCKING.contains(&self.problem.as_str())
     }
 
     /// Formats the problem as one line.
-    pub(super) fn sentence(&self) -> String {
+    pub(super) fn summary(&self) -> String {
         format!("n{}: {}. next: {}", self.node, self.detail, self.next)
     }
 }
 
 /// Returns the unhealthy nodes, with one entry per cause.
-pub(super) fn find(picture: &Picture) -> Vec<SickNode> {
-    let said = picture.problems.iter().filter(|(_, problem)| problem.name != WRITES_REFUSED);
+pub(super) fn find(cluster: &ClusterState) -> Vec<SickNode> {
+    let reported = cluster.problems.iter().filter(|(_, problem)| problem.name != WRITES_REFUSED);
     let mut sick: Vec<SickNode> =
-        said.map(|(node, problem)| SickNode::new(*node, problem)).collect();
-    for found in unheard(picture).into_iter().chain(lagging(picture)) {
+        reported.map(|(node, problem)| SickNode::new(*node, problem)).collect();
+    for found in isolated(cluster).into_iter().chain(lagging(cluster)) {
         // A problem that the node reports itself explains the symptoms that its peers observe.
-        if !sick.iter().any(|known| known.node == found.node && !known.counts()) {
+        if !sick.iter().any(|known| known.node == found.node && !known.can_write()) {
             sick.push(found);
         }
     }
@@ -69,16 +69,16 @@ pub(super) fn find(picture: &Picture) -> Vec<SickNode> {
 }
 
 /// Returns the shards whose leader reports that it rejects writes.
-pub(super) fn refusing(picture: &Picture) -> impl Iterator<Item = u64> {
-    let refused = picture.problems.iter().filter(|(_, problem)| problem.name == WRITES_REFUSED);
+pub(super) fn refusing(cluster: &ClusterState) -> impl Iterator<Item = u64> {
+    let refused = cluster.problems.iter().filter(|(_, problem)| problem.name == WRITES_REFUSED);
     refused.flat_map(|(_, problem)| problem.shards.iter().map(|shard| shard.0))
 }
 
 /// Returns the damaged replicas that nodes report. A node-wide problem is listed once for the node,
 /// not per replica.
-pub(super) fn recovering(picture: &Picture) -> Vec<String> {
-    let texts = picture.nodes.iter().flat_map(|(node, status)| {
-        let its = picture.problems.iter().filter(move |(of, _)| of == node);
+pub(super) fn recovering(cluster: &ClusterState) -> Vec<String> {
+    let texts = cluster.nodes.iter().flat_map(|(node, status)| {
+        let its = cluster.problems.iter().filter(move |(of, _)| of == node);
         let is_named =
             move |text: &&String| its.clone().any(|(_, problem)| problem.detail == **text);
         let texts = status.recovering.iter().filter(move |text| !is_named(text));
@@ -88,32 +88,33 @@ pub(super) fn recovering(picture: &Picture) -> Vec<String> {
 }
 
 /// Finds nodes that the CLI can reach but most of their peers cannot.
-fn unheard(picture: &Picture) -> Vec<SickNode> {
-    let others = picture.nodes.len().saturating_sub(1);
-    let silent_to = |node: NodeId| {
-        let hears = |other: &NodeId| {
-            let peers = &picture.nodes[other].peers;
-            peers.iter().all(|peer| peer.node != node || peer.silent <= SILENCE_MAX)
+fn isolated(cluster: &ClusterState) -> Vec<SickNode> {
+    let others = cluster.nodes.len().saturating_sub(1);
+    let cut_off_from = |node: NodeId| {
+        let reaches = |other: &NodeId| {
+            let peers = &cluster.nodes[other].peers;
+            peers.iter().all(|peer| peer.node != node || peer.silent <= CONTACT_TIMEOUT)
         };
-        let deaf = picture.nodes.keys().filter(|other| **other != node && !hears(other));
-        deaf.map(|other| format!("n{other}")).collect::<Vec<_>>()
+        let cut_off = cluster.nodes.keys().filter(|other| **other != node && !reaches(other));
+        cut_off.map(|other| format!("n{other}")).collect::<Vec<_>>()
     };
     let cut = |node: &NodeId| {
-        let deaf = silent_to(*node);
+        let cut_off = cut_off_from(*node);
         let next = format!("fix the network between n{node} and its peers");
-        let detail = format!("responds to the CLI, but cannot be reached by {}", deaf.join(", "));
-        (deaf.len() * 2 > others)
+        let detail =
+            format!("responds to the CLI, but cannot be reached by {}", cut_off.join(", "));
+        (cut_off.len() * 2 > others)
             .then(|| SickNode::new(*node, &NodeProblem::new("isolated", detail, next)))
     };
-    picture.nodes.keys().filter_map(cut).collect()
+    cluster.nodes.keys().filter_map(cut).collect()
 }
 
 /// Finds nodes whose voters lag far behind their leaders.
-fn lagging(picture: &Picture) -> Vec<SickNode> {
+fn lagging(cluster: &ClusterState) -> Vec<SickNode> {
     let mut behind: BTreeMap<NodeId, (usize, Duration)> = BTreeMap::new();
-    let groups = picture.nodes.values().flat_map(|status| &status.groups);
+    let groups = cluster.nodes.values().flat_map(|status| &status.groups);
     for member in groups.filter(|group| group.role == "leader").flat_map(|group| &group.members) {
-        if member.voter && member.lag > LAG_MAX && picture.nodes.contains_key(&member.node) {
+        if member.voter && member.lag > LAG_MAX && cluster.nodes.contains_key(&member.node) {
             let (shards, lag) = behind.entry(member.node).or_default();
             (*shards, *lag) = (*shards + 1, member.lag.max(*lag));
         }
@@ -135,53 +136,53 @@ mod tests {
     use super::super::tests::{map, statuses};
     use super::*;
 
-    fn picture() -> Picture {
+    fn cluster() -> ClusterState {
         let map = map();
         let nodes = statuses(&map, &[1, 2, 3, 4, 5], 1);
-        Picture { map, nodes, problems: Vec::new() }
+        ClusterState { map, nodes, problems: Vec::new() }
     }
 
     #[test]
-    fn a_full_disk_is_named_with_what_helps_and_no_more_nodes_may_go() {
-        let mut picture = picture();
+    fn full_disk_is_reported_and_reduces_fault_tolerance() {
+        let mut cluster = cluster();
         let next = "coracle node decommission n2";
-        picture
+        cluster
             .problems
             .push((NodeId(2), NodeProblem::new("disk_full", "3 MiB of disk free", next)));
-        let health = Health::of(&picture);
-        assert!(health.is_available() && !health.is_well());
+        let health = Health::of(&cluster);
+        assert!(health.is_available() && !health.is_healthy());
         assert_eq!(health.problems(), [format!("n2: 3 MiB of disk free. next: {next}")]);
-        assert_eq!(health.nodes_to_lose, 0, "{}", health.sentence());
+        assert_eq!(health.nodes_to_lose, 0, "{}", health.summary());
         let (what, first) = health.verdict().expect("the cluster is degraded");
         assert!(what.starts_with("all keys are available") && first == next, "{what} {first}");
     }
 
     #[test]
-    fn an_old_copy_is_named_once_with_what_helps_and_is_no_voter() {
-        let mut picture = picture();
+    fn old_copy_is_reported_once_and_does_not_count() {
+        let mut cluster = cluster();
         let (why, next) = ("this data directory is a copy", "start n4");
-        picture.nodes.get_mut(&NodeId(2)).expect("node responds").recovering = vec![why.to_owned()];
-        picture.problems.push((NodeId(2), NodeProblem::new("old_copy", why, next)));
-        let health = Health::of(&picture);
+        cluster.nodes.get_mut(&NodeId(2)).expect("node responds").recovering = vec![why.to_owned()];
+        cluster.problems.push((NodeId(2), NodeProblem::new("old_copy", why, next)));
+        let health = Health::of(&cluster);
         assert_eq!(health.problems(), [format!("n2: {why}. next: {next}")]);
-        assert_eq!((health.nodes_to_lose, health.is_well()), (0, false));
+        assert_eq!((health.nodes_to_lose, health.is_healthy()), (0, false));
     }
 
     #[test]
-    fn shards_without_writes_come_before_how_many_nodes_may_go() {
-        let mut picture = picture();
+    fn rejected_writes_take_priority_in_the_summary() {
+        let mut cluster = cluster();
         let mut problem = NodeProblem::new(WRITES_REFUSED, "the disk of n2 is full", "");
         problem.shards = vec![coracle_client::ShardId(1)];
-        picture.problems.push((NodeId(1), problem));
-        let health = Health::of(&picture);
+        cluster.problems.push((NodeId(1), problem));
+        let health = Health::of(&cluster);
         assert_eq!(health.refusing_writes, [1]);
-        assert!(health.sentence().contains("1 shard rejects writes"), "{}", health.sentence());
+        assert!(health.summary().contains("1 shard rejects writes"), "{}", health.summary());
         assert_eq!(health.verdict().expect("wrong").0, "some shards reject writes");
     }
 
     #[test]
-    fn a_node_that_only_this_program_hears_is_cut_off() {
-        let mut picture = picture();
+    fn node_reachable_only_by_the_cli_is_isolated() {
+        let mut cluster = cluster();
         let peer = |node: u64, seconds: u64| PeerStatus {
             node: NodeId(node),
             address: String::new(),
@@ -189,10 +190,10 @@ mod tests {
             silent: Duration::from_secs(seconds),
         };
         for node in [1, 2, 4] {
-            let status = picture.nodes.get_mut(&NodeId(node)).expect("node responds");
+            let status = cluster.nodes.get_mut(&NodeId(node)).expect("node responds");
             status.peers = vec![peer(3, 60), peer(5, 1)];
         }
-        let health = Health::of(&picture);
+        let health = Health::of(&cluster);
         let names: Vec<(u64, &str)> =
             health.sick_nodes.iter().map(|sick| (sick.node, sick.problem.as_str())).collect();
         assert_eq!(names, [(3, "isolated")]);
@@ -201,8 +202,8 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_far_behind_is_no_help_and_a_read_replica_is_not_missed() {
-        let mut picture = picture();
+    fn lag_is_reported_for_voters_only() {
+        let mut cluster = cluster();
         let member = |node: u64, voter: bool| MemberStatus {
             replica: ReplicaId(node),
             node: NodeId(node),
@@ -212,9 +213,9 @@ mod tests {
             lag: Duration::from_secs(90),
             heard: Some(Duration::ZERO),
         };
-        let leader = picture.nodes.get_mut(&NodeId(1)).expect("node responds");
+        let leader = cluster.nodes.get_mut(&NodeId(1)).expect("node responds");
         leader.groups[0].members = vec![member(3, true), member(5, false)];
-        let health = Health::of(&picture);
+        let health = Health::of(&cluster);
         assert_eq!(health.problems().len(), 1, "{health:?}");
         assert!(health.problems()[0].starts_with("n3: 1 of its replicas are up to 90 s behind"));
         assert_eq!(health.nodes_to_lose, 0);

@@ -6,12 +6,12 @@ use std::time::Duration;
 use coracle_client::NodeId;
 use coracle_client::topology::{Node, NodeState};
 
-use super::super::Picture;
+use super::super::ClusterState;
 
 /// Returns one message per unreachable member. A node is replaced after `down_after` without
 /// contact. Call only if every shard has a quorum, because replacement requires one.
-pub fn outlook(picture: &Picture, down_after: Duration) -> Vec<String> {
-    let Picture { map, nodes, .. } = picture;
+pub fn outlook(cluster: &ClusterState, down_after: Duration) -> Vec<String> {
+    let ClusterState { map, nodes, .. } = cluster;
     let is_silent = |node: &&Node| !node.state.has_left() && !nodes.contains_key(&node.id);
     let takes = |node: &&Node| node.state == NodeState::Active && nodes.contains_key(&node.id);
     // A node holds at most one replica per shard.
@@ -20,13 +20,13 @@ pub fn outlook(picture: &Picture, down_after: Duration) -> Vec<String> {
         map.nodes.iter().filter(takes).count() >= voters.unwrap_or(0).max(map.voters_wanted);
     let one = |node: &Node| {
         let id = node.id;
-        let silence = silence(picture, id);
-        let since = silence.map_or_else(
+        let downtime = downtime(cluster, id);
+        let since = downtime.map_or_else(
             || "is unreachable".to_owned(),
-            |silence| format!("has been unreachable for {}", span(silence)),
+            |downtime| format!("has been unreachable for {}", span(downtime)),
         );
         let holds = map.shards.iter().any(|shard| shard.replicas.iter().any(|it| it.node == id));
-        let left = down_after.saturating_sub(silence.unwrap_or_default());
+        let left = down_after.saturating_sub(downtime.unwrap_or_default());
         match () {
             () if !holds => {
                 format!(
@@ -51,12 +51,12 @@ pub fn outlook(picture: &Picture, down_after: Duration) -> Vec<String> {
 }
 
 /// Returns one message per node that was marked as gone but is running again.
-pub fn returned(picture: &Picture) -> Vec<String> {
+pub fn returned(cluster: &ClusterState) -> Vec<String> {
     let is_gone =
-        |node: &&Node| node.state == NodeState::Gone && picture.nodes.contains_key(&node.id);
-    let gone = picture.map.nodes.iter().filter(is_gone);
+        |node: &&Node| node.state == NodeState::Gone && cluster.nodes.contains_key(&node.id);
+    let gone = cluster.map.nodes.iter().filter(is_gone);
     let votes = |id: NodeId| {
-        picture.map.shards.iter().any(|shard| super::voters(shard).any(|voter| voter == id))
+        cluster.map.shards.iter().any(|shard| super::voters(shard).any(|voter| voter == id))
     };
     gone.map(|node| {
         let id = node.id;
@@ -77,11 +77,11 @@ pub fn returned(picture: &Picture) -> Vec<String> {
 }
 
 /// Returns the time since any peer last had contact with `node`, or `None` if unknown.
-fn silence(picture: &Picture, node: NodeId) -> Option<Duration> {
-    let peers = picture.nodes.values().flat_map(|status| &status.peers);
+fn downtime(cluster: &ClusterState, node: NodeId) -> Option<Duration> {
+    let peers = cluster.nodes.values().flat_map(|status| &status.peers);
     let silences = peers.filter(|peer| peer.node == node).map(|peer| peer.silent);
     // A peer that started after the node went down has never had contact with it.
-    silences.min().filter(|silence| *silence < NEVER)
+    silences.min().filter(|downtime| *downtime < NEVER)
 }
 
 /// Times since last contact above this value mean that there never was any.
@@ -107,59 +107,59 @@ mod tests {
     const DOWN_AFTER: Duration = Duration::from_secs(300);
 
     /// Returns the messages when n2 has been unreachable for `silent` and the given nodes respond.
-    fn said(answering: &[u64], silent: Duration) -> Vec<String> {
+    fn notices(answering: &[u64], silent: Duration) -> Vec<String> {
         let map = map();
         let mut nodes = statuses(&map, answering, 1);
         for status in nodes.values_mut() {
             let (node, address) = (NodeId(2), String::new());
             status.peers = vec![PeerStatus { node, address, connected: false, silent }];
         }
-        outlook(&Picture { map, nodes, problems: Vec::new() }, DOWN_AFTER)
+        outlook(&ClusterState { map, nodes, problems: Vec::new() }, DOWN_AFTER)
     }
 
     #[test]
-    fn a_silent_node_is_replaced_by_itself_and_one_can_have_it_sooner() {
-        let soon = said(&[1, 3, 4, 5], Duration::from_secs(40));
+    fn unreachable_node_shows_time_until_replacement() {
+        let soon = notices(&[1, 3, 4, 5], Duration::from_secs(40));
         let expected = "n2 has been unreachable for 40 s; its replicas will be replaced in 4 min 20 s. \
              To replace them now: coracle node gone n2";
         assert_eq!(soon, [expected]);
-        let now = said(&[1, 3, 4, 5], Duration::from_secs(301));
+        let now = notices(&[1, 3, 4, 5], Duration::from_secs(301));
         assert!(now[0].contains("are being replaced: coracle operation ls"), "{now:?}");
-        let unheard = said(&[1, 3, 4, 5], Duration::from_millis(u64::MAX));
-        assert!(unheard[0].starts_with("n2 is unreachable; its replicas"), "{unheard:?}");
+        let no_contact = notices(&[1, 3, 4, 5], Duration::from_millis(u64::MAX));
+        assert!(no_contact[0].starts_with("n2 is unreachable; its replicas"), "{no_contact:?}");
     }
 
     #[test]
-    fn nobody_is_promised_a_replacement_without_a_node_for_it() {
-        let both = said(&[1, 3], Duration::from_secs(40));
+    fn replacement_requires_a_spare_node() {
+        let both = notices(&[1, 3], Duration::from_secs(40));
         assert!(both[0].contains("no other node can take its replicas"), "{both:?}");
-        let idle = said(&[1, 2, 3, 4], Duration::ZERO);
+        let idle = notices(&[1, 2, 3, 4], Duration::ZERO);
         assert_eq!(idle.len(), 1);
         assert!(idle[0].starts_with("n5 is unreachable; it holds no replicas"), "{idle:?}");
     }
 
     #[test]
-    fn who_has_left_is_not_waited_for() {
+    fn removed_node_is_not_reported() {
         let mut map = map();
         map.nodes[4].state = NodeState::Gone;
         let nodes = statuses(&map, &[1, 2, 3, 4], 1);
-        let picture = Picture { map, nodes, problems: Vec::new() };
-        assert_eq!(outlook(&picture, DOWN_AFTER), Vec::<String>::new());
-        assert_eq!(returned(&picture), Vec::<String>::new());
+        let cluster = ClusterState { map, nodes, problems: Vec::new() };
+        assert_eq!(outlook(&cluster, DOWN_AFTER), Vec::<String>::new());
+        assert_eq!(returned(&cluster), Vec::<String>::new());
     }
 
     #[test]
-    fn one_that_was_given_up_and_runs_again_is_named() {
+    fn running_gone_node_is_reported() {
         let mut map = map();
         map.nodes[4].state = NodeState::Gone;
         let nodes = statuses(&map, &[1, 2, 3, 4, 5], 1);
-        let said = returned(&Picture { map: map.clone(), nodes, problems: Vec::new() });
-        assert!(said[0].starts_with("n5 was marked as gone but is running"), "{said:?}");
-        assert!(said[0].contains("cannot rejoin. Stop it"), "{said:?}");
-        assert_eq!(said.len(), 1);
+        let notices = returned(&ClusterState { map: map.clone(), nodes, problems: Vec::new() });
+        assert!(notices[0].starts_with("n5 was marked as gone but is running"), "{notices:?}");
+        assert!(notices[0].contains("cannot rejoin. Stop it"), "{notices:?}");
+        assert_eq!(notices.len(), 1);
         map.nodes[2].state = NodeState::Gone;
         let nodes = statuses(&map, &[1, 2, 3, 4], 1);
-        let said = returned(&Picture { map, nodes, problems: Vec::new() });
-        assert!(said[0].contains("It votes until its replicas are replaced"), "{said:?}");
+        let notices = returned(&ClusterState { map, nodes, problems: Vec::new() });
+        assert!(notices[0].contains("It votes until its replicas are replaced"), "{notices:?}");
     }
 }

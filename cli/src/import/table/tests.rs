@@ -18,18 +18,18 @@ fn table(key: &str, value: &str) -> Table {
 fn read(name: &str, text: &[u8], table: &Table) -> Result<Vec<String>, String> {
     let layout = recognise(text, Path::new(name), None, table)?;
     let records = Records::new(BufReader::with_capacity(3, text), layout, Position::default());
-    let said = records.map(|step| {
+    let lines = records.map(|step| {
         let step = step.expect("in-memory reads succeed");
         match step.record {
             Ok(record) => format!("{}={}", escape(&record.key), escape(&record.value)),
             Err(_) => format!("{}", step.line),
         }
     });
-    Ok(said.collect())
+    Ok(lines.collect())
 }
 
 #[test]
-fn a_table_gives_the_same_in_every_form() {
+fn table_variants_parse_identically() {
     let clean = "id,city,name\n1,\"Bonn, Rhein\",Ada\n2,Köln,C:\\temp\n";
     let semicolons = "id;city;name\r\n1;Bonn, Rhein;Ada\r\n2;Köln;C:\\temp\r\n";
     for (form, text) in [
@@ -73,7 +73,7 @@ fn columns_by_number_and_by_their_usual_names() {
 }
 
 #[test]
-fn the_content_says_what_the_name_does_not() {
+fn format_is_detected_from_content() {
     let none = Table::default();
     for (text, format) in [
         ("{\"key\":\"a\",\"value\":\"b\"}\n", RecordFormat::Ndjson),
@@ -95,7 +95,7 @@ fn the_content_says_what_the_name_does_not() {
 }
 
 #[test]
-fn what_cannot_be_read_names_the_cause_and_the_flag() {
+fn errors_name_the_cause_and_the_flag() {
     for (name, text, key, why) in [
         ("a.tsv", &b"\xff\xfea\0\t\0"[..], "", "UTF-16"),
         ("a.tsv", b"a\0\t\0b\0", "", "UTF-16"),
@@ -118,7 +118,7 @@ fn what_cannot_be_read_names_the_cause_and_the_flag() {
 }
 
 #[test]
-fn what_a_spreadsheet_means_otherwise_is_refused_or_said() {
+fn spreadsheet_syntax_in_tsv_fails_or_warns() {
     let none = Table::default();
     let steps = |text: &[u8], format| {
         let layout = recognise(text, Path::new("a.tsv"), format, &none).unwrap();
@@ -136,21 +136,21 @@ fn what_a_spreadsheet_means_otherwise_is_refused_or_said() {
         assert!(why.contains("--key-column 1") && why.contains("--format tsv"), "{why}");
         // With an explicit format the field is read literally, with one warning.
         let read = steps(text, Some(RecordFormat::Tsv));
-        assert!(read[1].record.is_ok() && read[1].doubt.is_some(), "{read:?}");
+        assert!(read[1].record.is_ok() && read[1].warning.is_some(), "{read:?}");
     }
     // Excel saves "Text (tab delimited)" in the Windows code page.
     let foreign = steps(b"a\tM\xfcller\n", None).remove(0).record;
     assert!(foreign.is_err_and(|why| why.contains("UTF-8") && why.contains("--format tsv")));
     for text in [&b"a\tC:\\temp\\new\n"[..], b"a\t\"Bonn, Rhein\"\n"] {
         let read = steps(&text.repeat(2), None);
-        assert!(read[0].record.is_ok() && read[0].doubt.is_some() && read[1].doubt.is_none());
+        assert!(read[0].record.is_ok() && read[0].warning.is_some() && read[1].warning.is_none());
     }
     // Exported forms of such a path, of a value with a tab, and of JSON.
     for exported in
         [&b"a\tC:\\\\temp\n"[..], b"a\tb\\tc\n", b"C:\\n\t1\n", b"b\t\"d\"\nc\t{\"d\":\"\"}\n"]
     {
         let read = steps(exported, None);
-        assert!(read.iter().all(|step| step.record.is_ok() && step.doubt.is_none()), "{read:?}");
+        assert!(read.iter().all(|step| step.record.is_ok() && step.warning.is_none()), "{read:?}");
     }
 }
 
@@ -164,7 +164,7 @@ fn exports_of_the_first_release_import_without_flags() {
         // A spreadsheet on Linux saves the same bytes, so the import warns.
         let layout = recognise(line.as_bytes(), Path::new("a.tsv"), None, &none).unwrap();
         let first = Records::new(line.as_bytes(), layout, Position::default()).next().unwrap();
-        assert!(first.unwrap().doubt.unwrap().contains("--key-column 1"), "{line}");
+        assert!(first.unwrap().warning.unwrap().contains("--key-column 1"), "{line}");
     }
     let ndjson = b"{\"key\":{\"utf8\":\"a\"},\"value\":{\"utf8\":\"b\"}}\n";
     for name in ["a.TSV", "a.csv", "a.txt", "-"] {
@@ -184,7 +184,7 @@ fn a_spreadsheets_tsv_has_quotes_where_columns_are_chosen() {
 }
 
 #[test]
-fn a_title_of_a_tsv_is_said_to_be_a_record() {
+fn tsv_title_causes_a_warning() {
     for text in ["Key\tValue\na\t1\n", "Report\t\n\t\na\t1\nb\t2\n"] {
         assert!(title(text.as_bytes()).unwrap_or_default().contains("--skip-header"), "{text}");
     }

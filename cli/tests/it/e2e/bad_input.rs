@@ -4,16 +4,16 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
-use coracle_cli::demo::process::{NodePlan, NodeProcess};
+use coracle_cli::demo::process::{NodeProcess, NodeSpec};
 
-use super::{Bench, free_ports, plan, until};
+use super::{Testbed, free_ports, plan, until};
 
 /// Timeout for a server to refuse to start.
-const REFUSAL: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the configuration of a standalone node.
-fn node(dir: &std::path::Path) -> NodePlan {
-    NodePlan {
+fn node(dir: &std::path::Path) -> NodeSpec {
+    NodeSpec {
         program: env!("CARGO_BIN_EXE_coracle").into(),
         data_dir: dir.to_owned(),
         ports: free_ports(),
@@ -24,10 +24,10 @@ fn node(dir: &std::path::Path) -> NodePlan {
 }
 
 /// Asserts that the node fails to start and logs all of `words`.
-async fn refuses(plan: NodePlan, words: &[&str]) {
+async fn refuses(plan: NodeSpec, words: &[&str]) {
     let mut process = NodeProcess::new(plan);
     process.start().unwrap_or_else(|failure| panic!("{failure:?}"));
-    let status = process.wait(REFUSAL).await;
+    let status = process.wait(TIMEOUT).await;
     let log = process.log_tail();
     assert_eq!(status.and_then(|status| status.code()), Some(1), "{log}");
     for word in words {
@@ -38,7 +38,7 @@ async fn refuses(plan: NodePlan, words: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_keys_and_values_are_refused_and_nothing_changes() {
-    let bench = Bench::start(1).await;
+    let bench = Testbed::start(1).await;
     bench.expect(&["put", "kept", "1"], 0).await;
     let long_key = "k".repeat(4_097);
     let (_, err) = bench.expect(&["put", &long_key, "v"], 2).await;
@@ -99,7 +99,7 @@ async fn a_directory_that_cannot_be_used_is_named() {
     let mut process = tokio::process::Command::new(&plan.program);
     let args = plan.args().into_iter().filter(|arg| !arg.starts_with("--data-dir"));
     let ended = process.args(args).kill_on_drop(true).output();
-    let ended = tokio::time::timeout(REFUSAL, ended).await.unwrap().unwrap();
+    let ended = tokio::time::timeout(TIMEOUT, ended).await.unwrap().unwrap();
     let err = crate::lone::text(&ended.stderr);
     assert_eq!(ended.status.code(), Some(1), "{err}");
     assert!(err.contains(&under_a_file.display().to_string()), "{err}");
@@ -107,7 +107,7 @@ async fn a_directory_that_cannot_be_used_is_named() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_that_is_in_use_is_refused() {
-    let mut bench = Bench::start(1).await;
+    let mut bench = Testbed::start(1).await;
     let data_dir = bench.cluster.process(0).plan().data_dir.clone();
     // Use a symlink so that the second process gets its own log file.
     let alias = bench.home.path().join("alias");
@@ -119,11 +119,11 @@ async fn a_directory_that_is_in_use_is_refused() {
 
 /// A node never switches clusters. It logs the foreign cluster's id and keeps serving its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_of_another_cluster_is_kept_out_and_told_so() {
-    let mut bench = Bench::start(1).await;
+async fn node_of_another_cluster_is_rejected() {
+    let mut bench = Testbed::start(1).await;
     let other_dir = bench.home.path().join("other");
     let other = plan(1, Some(&other_dir), &[]);
-    let mut other = coracle_cli::demo::cluster::Cluster::prepare(&other).unwrap();
+    let mut other = coracle_cli::demo::cluster::LocalCluster::prepare(&other).unwrap();
     other.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     other.stop().await;
 
@@ -134,10 +134,10 @@ async fn a_node_of_another_cluster_is_kept_out_and_told_so() {
     let address = stray.ports.client.to_string();
     let mut stray = NodeProcess::new(stray);
     stray.start().unwrap_or_else(|failure| panic!("{failure:?}"));
-    let told = format!("this is a node of cluster {}", here.cluster_id);
-    until("the stray node logs the cluster", REFUSAL, async || stray.log_tail().contains(&told))
+    let line = format!("this is a node of cluster {}", here.cluster_id);
+    until("the stray node logs the cluster", TIMEOUT, async || stray.log_tail().contains(&line))
         .await;
-    until("the stray node serves its own cluster", REFUSAL, async || {
+    until("the stray node serves its own cluster", TIMEOUT, async || {
         bench.cluster.client().admin().map_of(&address).await.is_ok()
     })
     .await;
@@ -153,7 +153,7 @@ async fn a_node_of_another_cluster_is_kept_out_and_told_so() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_refuses_writes_and_recovers() {
-    let mut bench = Bench::start(1).await;
+    let mut bench = Testbed::start(1).await;
     bench.expect(&["put", "kept", "1"], 0).await;
     bench.cluster.process(0).stop(Duration::from_secs(40)).await;
     // Simulate a full disk with a reserve that is larger than the disk.

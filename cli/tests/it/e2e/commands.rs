@@ -2,17 +2,17 @@
 
 use serde_json::Value;
 
-use super::Bench;
+use super::Testbed;
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_go_in_and_come_out() {
-    let bench = Bench::start(3).await;
-    let (said, _) = bench.expect(&["put", "hello", "world"], 0).await;
-    assert!(said.starts_with("hello written, version "), "{said}");
+async fn put_get_delete_and_scan() {
+    let bench = Testbed::start(3).await;
+    let (stdout, _) = bench.expect(&["put", "hello", "world"], 0).await;
+    assert!(stdout.starts_with("hello written, version "), "{stdout}");
     assert_eq!(bench.expect(&["get", "hello"], 0).await.0, "world");
     let (out, err) = bench.expect(&["get", "nothing"], 3).await;
     assert!(out.is_empty() && err.contains("nothing"), "{out} {err}");
@@ -66,7 +66,7 @@ async fn keys_go_in_and_come_out() {
     bench.stop().await;
 }
 
-async fn delete_a_keyspace(bench: &Bench) {
+async fn delete_a_keyspace(bench: &Testbed) {
     bench.expect(&["keyspace", "create", "try-1"], 0).await;
     bench.expect(&["put", "a", "1", "-k", "try-1"], 0).await;
     let (_, err) = bench.expect(&["keyspace", "delete", "try-1"], 2).await;
@@ -89,8 +89,8 @@ async fn delete_a_keyspace(bench: &Bench) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_cluster_shows_itself() {
-    let mut bench = Bench::start(3).await;
+async fn admin_commands_inspect_and_change_the_cluster() {
+    let mut bench = Testbed::start(3).await;
     let status = bench.expect(&["status"], 0).await.0;
     assert!(status.starts_with("Fault tolerance: can lose any 1 node, or any 1 zone,"), "{status}");
     let nodes = json(&bench.expect(&["node", "ls", "-o", "json"], 0).await.0);
@@ -153,8 +153,8 @@ async fn the_cluster_shows_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn files_go_in_and_come_out_the_same() {
-    let bench = Bench::start(3).await;
+async fn import_and_export_round_trip() {
+    let bench = Testbed::start(3).await;
     let dir = bench.home.path();
     let path = |name: &str| dir.join(name).display().to_string();
     let record = |number: u32| format!("key/{number:05}\tvalue {number}\\n\n");
@@ -219,7 +219,7 @@ async fn files_go_in_and_come_out_the_same() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sheet_is_imported_as_it_was_saved() {
-    let bench = Bench::start(1).await;
+    let bench = Testbed::start(1).await;
     let path = |name: &str| bench.home.path().join(name).display().to_string();
     let (sheet, state) = (path("people.csv"), path("state"));
     let rows = "\u{feff}id;city;name\r\n1;\"Bonn; Rhein\";Ada\r\n";
@@ -231,8 +231,8 @@ async fn a_sheet_is_imported_as_it_was_saved() {
     bench.expect(&import, 0).await;
     assert_eq!(bench.expect(&["get", "1"], 0).await.0, "Bonn; Rhein");
     // An unchanged file imports nothing, a grown file its new rows, and a changed file all rows.
-    let (said, _) = bench.expect(&import, 0).await;
-    assert_eq!(said, "1 records in keyspace default, 1 of them by earlier runs\n");
+    let (stdout, _) = bench.expect(&import, 0).await;
+    assert_eq!(stdout, "1 records in keyspace default, 1 of them by earlier runs\n");
     std::fs::write(&sheet, format!("{rows}2;Kiel;Bo\r\n")).unwrap();
     bench.expect(&import, 0).await;
     assert_eq!(bench.expect(&["get", "2"], 0).await.0, "Kiel");

@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
-use super::{ALONE, run, until};
+use super::{CLUSTER_LOCK, run, until};
 use crate::lone::{coracle, text};
 
 /// A running demo.
@@ -18,7 +18,7 @@ struct Demo {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
     /// All output so far.
-    said: String,
+    output: String,
 }
 
 impl Demo {
@@ -27,14 +27,14 @@ impl Demo {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        Demo { child, lines, said: String::new() }
+        Demo { child, lines, output: String::new() }
     }
 
     /// Reads output until a line contains `wanted`, and returns that line.
-    async fn says(&mut self, wanted: &str) -> String {
+    async fn wait_for(&mut self, wanted: &str) -> String {
         let read = async {
             while let Some(line) = self.lines.next_line().await.unwrap() {
-                self.said.push_str(&format!("{line}\n"));
+                self.output.push_str(&format!("{line}\n"));
                 if line.contains(wanted) {
                     return Some(line);
                 }
@@ -43,7 +43,7 @@ impl Demo {
         };
         let found = tokio::time::timeout(Duration::from_secs(90), read).await;
         let found = found.ok().flatten();
-        found.unwrap_or_else(|| panic!("{wanted:?} was not printed:\n{}", self.said))
+        found.unwrap_or_else(|| panic!("{wanted:?} was not printed:\n{}", self.output))
     }
 
     async fn type_line(&mut self, line: &str) {
@@ -56,17 +56,17 @@ impl Demo {
         kill_process(Pid::from_raw(pid).unwrap(), signal).unwrap();
     }
 
-    async fn ends(&mut self) -> Option<i32> {
+    async fn wait_exit(&mut self) -> Option<i32> {
         let ended = tokio::time::timeout(Duration::from_secs(10), self.child.wait()).await;
         ended.expect("the demo exits within seconds").unwrap().code()
     }
 
     /// Waits for startup and returns the first node's address.
     async fn ready(&mut self) -> String {
-        let line = self.says("n1  zone a").await;
+        let line = self.wait_for("n1  zone a").await;
         let address = line.split_whitespace().find(|word| word.starts_with("127.0.0.1:"));
         let address = address.unwrap().to_owned();
-        self.says("Second terminal").await;
+        self.wait_for("Second terminal").await;
         address
     }
 }
@@ -75,14 +75,14 @@ fn contexts(home: &Path) -> String {
     std::fs::read_to_string(home.join(".config/coracle/contexts.toml")).unwrap_or_default()
 }
 
-async fn silent(address: &str) {
-    let nobody = async || TcpStream::connect(address).is_err();
-    until("the port is closed", Duration::from_secs(10), nobody).await;
+async fn wait_closed(address: &str) {
+    let is_closed = async || TcpStream::connect(address).is_err();
+    until("the port is closed", Duration::from_secs(10), is_closed).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_terminal_needs_no_flags_and_nothing_stays() {
-    let _alone = ALONE.lock().await;
+    let _alone = CLUSTER_LOCK.lock().await;
     let home = tempfile::tempdir().unwrap();
     let mut demo = Demo::start(home.path());
     let address = demo.ready().await;
@@ -92,39 +92,39 @@ async fn a_second_terminal_needs_no_flags_and_nothing_stays() {
     }
     assert_eq!(run(home.path(), &["get", "hello"], b"").await.stdout, b"world");
     demo.type_line(":kill n2").await;
-    demo.says("killed n2").await;
+    demo.wait_for("killed n2").await;
     demo.type_line("r").await;
-    demo.says("n2 is back").await;
+    demo.wait_for("n2 is back").await;
     demo.type_line("x").await;
-    demo.says("unknown command").await;
+    demo.wait_for("unknown command").await;
     demo.signal(Signal::INT);
-    demo.says("data deleted").await;
-    assert_eq!(demo.ends().await, Some(130));
+    demo.wait_for("data deleted").await;
+    assert_eq!(demo.wait_exit().await, Some(130));
     assert!(!contexts(home.path()).contains("demo"), "{}", contexts(home.path()));
-    silent(&address).await;
+    wait_closed(&address).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quitting_checks_what_was_acknowledged() {
-    let _alone = ALONE.lock().await;
+    let _alone = CLUSTER_LOCK.lock().await;
     let home = tempfile::tempdir().unwrap();
     let mut demo = Demo::start(home.path());
     demo.ready().await;
     demo.type_line("s").await;
-    demo.says("Fault tolerance").await;
+    demo.wait_for("Fault tolerance").await;
     demo.type_line("q").await;
-    let line = demo.says("acknowledged writes checked").await;
+    let line = demo.wait_for("acknowledged writes checked").await;
     assert!(line.ends_with(", 0 lost"), "{line}");
-    assert_eq!(demo.ends().await, Some(0));
+    assert_eq!(demo.wait_exit().await, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_do_not_outlive_a_demo_that_was_killed() {
-    let _alone = ALONE.lock().await;
+    let _alone = CLUSTER_LOCK.lock().await;
     let home = tempfile::tempdir().unwrap();
     let mut demo = Demo::start(home.path());
     let address = demo.ready().await;
     demo.signal(Signal::KILL);
-    demo.ends().await;
-    silent(&address).await;
+    demo.wait_exit().await;
+    wait_closed(&address).await;
 }

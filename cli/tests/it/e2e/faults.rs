@@ -9,7 +9,7 @@ use coracle_cli::demo::ledger::{Failover, Ledger};
 use coracle_cli::demo::load::{Load, verify};
 use coracle_cli::demo::tour::busiest;
 
-use super::{Bench, until};
+use super::{Testbed, until};
 
 /// Failover timeout. Far above the target because the test machine may be busy; a separate command
 /// measures the actual time.
@@ -22,17 +22,17 @@ enum Fault {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_leader_is_followed_by_another() {
-    goes_on(Fault::Kill).await;
+async fn killed_leader_fails_over() {
+    check_failover(Fault::Kill).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_cut_off_is_followed_by_another() {
-    goes_on(Fault::CutOff).await;
+async fn isolated_leader_fails_over() {
+    check_failover(Fault::CutOff).await;
 }
 
-async fn goes_on(fault: Fault) {
-    let mut bench = Bench::start(3).await;
+async fn check_failover(fault: Fault) {
+    let mut bench = Testbed::start(3).await;
     let ledger = Arc::new(Ledger::new("fault"));
     let keyspace = bench.cluster.client().keyspace("default");
     let load = Load::start(vec![keyspace; 16], ledger.clone(), 400);
@@ -65,7 +65,7 @@ async fn goes_on(fault: Fault) {
     .unwrap_or_else(|failure| panic!("{failure:?}"));
     let caught_up = bench.cluster.wait_caught_up(at, Instant::now() + FAILOVER).await;
     caught_up.unwrap_or_else(|failure| panic!("{failure:?}"));
-    assert_eq!(load.take_window().lost, 0, "a read missed an acknowledged write");
+    assert_eq!(load.take_stats().lost, 0, "a read missed an acknowledged write");
     load.finish().await;
     let verified = verify(bench.cluster.client(), "default", &ledger).await;
     let verified = verified.unwrap_or_else(|failure| panic!("{failure:?}"));

@@ -7,19 +7,19 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
-use super::{Bench, until};
+use super::{Testbed, until};
 use crate::lone::coracle;
 
-const SAYS: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_comes_next_is_said_before_there_is_a_cluster() {
-    let mut bench = Bench::prepare(2, &[]).await;
+async fn next_step_is_printed_before_bootstrap() {
+    let mut bench = Testbed::prepare(2, &[]).await;
     let endpoint = bench.cluster.nodes()[0].address();
     let first = bench.cluster.process(0);
     first.start().unwrap_or_else(|failure| panic!("{failure:?}"));
     let next = format!("coracle init --nodes 2 --endpoints {endpoint}");
-    until("the node logs the command", SAYS, async || first.log_tail().contains(&next)).await;
+    until("the node logs the command", TIMEOUT, async || first.log_tail().contains(&next)).await;
 
     let (_, early) = bench.expect(&["put", "a", "b"], 5).await;
     let next = format!("coracle init --nodes N --endpoints {endpoint}");
@@ -32,10 +32,10 @@ async fn what_comes_next_is_said_before_there_is_a_cluster() {
     let mut init = Command::from(coracle(bench.home.path(), &args));
     let mut init = init.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let mut lines = BufReader::new(init.stderr.take().unwrap()).lines();
-    let said = tokio::time::timeout(SAYS, lines.next_line()).await;
-    let said = said.expect("init reports what it waits for").unwrap().unwrap_or_default();
+    let line = tokio::time::timeout(TIMEOUT, lines.next_line()).await;
+    let line = line.expect("init reports what it waits for").unwrap().unwrap_or_default();
     let peer = bench.cluster.process(0).plan().ports.peer.to_string();
-    assert!(said.contains("2 nodes") && said.ends_with(&format!("--join {peer}")), "{said}");
+    assert!(line.contains("2 nodes") && line.ends_with(&format!("--join {peer}")), "{line}");
 
     let second = bench.cluster.process(1);
     second.start().unwrap_or_else(|failure| panic!("{failure:?}"));

@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::Bench;
+use super::Testbed;
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
@@ -11,7 +11,7 @@ fn json(text: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn counters_and_several_keys() {
-    let bench = Bench::start(3).await;
+    let bench = Testbed::start(3).await;
     assert_eq!(bench.expect(&["increment", "visits"], 0).await.0, "1\n");
     assert_eq!(bench.expect(&["increment", "visits", "41"], 0).await.0, "42\n");
     let counter = json(&bench.expect(&["incr", "visits", "-50", "-o", "json"], 0).await.0);
@@ -43,7 +43,7 @@ async fn counters_and_several_keys() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_shows_its_shard() {
-    let bench = Bench::start(3).await;
+    let bench = Testbed::start(3).await;
     let create = ["keyspace", "create", "orders", "--entity", "delimiter:/"];
     assert!(bench.expect(&create, 0).await.0.contains("created"));
     let (again, _) = bench.expect(&create, 0).await;
@@ -70,14 +70,14 @@ async fn a_key_shows_its_shard() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_is_applied_whole_or_not_at_all() {
-    let bench = Bench::start(3).await;
+async fn batch_is_atomic() {
+    let bench = Testbed::start(3).await;
     bench.expect(&["keyspace", "create", "orders", "--entity", "delimiter:/"], 0).await;
     let batch = ["batch", "-k", "orders"];
     let expect = async |more: &[&str], code| bench.expect(&[&batch[..], more].concat(), code).await;
-    let (said, _) = expect(&["put 7/state open --if-absent", "increment 7/events 4"], 0).await;
-    assert!(said.starts_with("2 operations applied, version "), "{said}");
-    assert!(said.ends_with("\n7/events is 4 now\n"), "{said}");
+    let (out, _) = expect(&["put 7/state open --if-absent", "increment 7/events 4"], 0).await;
+    assert!(out.starts_with("2 operations applied, version "), "{out}");
+    assert!(out.ends_with("\n7/events is 4 now\n"), "{out}");
 
     let lines = b"put 7/state 'to be sent' --if-value open\r\n\r\nincrement 7/events\r\n";
     let run = async || bench.run_with(&[&batch[..], &["-", "-o", "json"]].concat(), lines).await;

@@ -9,11 +9,11 @@ use coracle_client::topology::ShardId;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::{Bench, plan, until};
+use super::{Testbed, plan, until};
 
 const SOFT: u64 = 200;
 const HARD: u64 = 1_024;
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn gauge(http: std::net::SocketAddr, name: &str) -> u64 {
     let mut stream = tokio::net::TcpStream::connect(http).await.unwrap();
@@ -25,11 +25,11 @@ async fn gauge(http: std::net::SocketAddr, name: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn more_clients_than_file_handles_do_not_end_a_node() {
+async fn node_survives_more_clients_than_descriptors() {
     // The test process needs descriptors for the client ends.
     let own = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: own.maximum, ..own }).unwrap();
-    let alone = super::ALONE.lock().await;
+    let alone = super::CLUSTER_LOCK.lock().await;
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("coracle");
     let text = format!(
@@ -40,9 +40,9 @@ async fn more_clients_than_file_handles_do_not_end_a_node() {
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
     let mut plan = plan(1, None, &[]);
     plan.program = program;
-    let cluster = coracle_cli::demo::cluster::Cluster::prepare(&plan).unwrap();
+    let cluster = coracle_cli::demo::cluster::LocalCluster::prepare(&plan).unwrap();
     let home = tempfile::tempdir().unwrap();
-    let mut bench = Bench { cluster, home, _alone: alone };
+    let mut bench = Testbed { cluster, home, _alone: alone };
     bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     let ports = bench.cluster.process(0).plan().ports;
     assert_eq!(gauge(ports.http, "process_max_fds").await, HARD, "the soft limit is raised");
@@ -52,7 +52,7 @@ async fn more_clients_than_file_handles_do_not_end_a_node() {
     let flood: Vec<TcpStream> =
         (0..HARD + 100).map(|_| TcpStream::connect(ports.client).unwrap()).collect();
     let is_full = async || gauge(ports.http, "process_open_fds").await > HARD / 2;
-    until("the descriptors are in use", PATIENCE, is_full).await;
+    until("the descriptors are in use", TIMEOUT, is_full).await;
     for at in 0..200 {
         known.put(format!("during/{at}"), vec![0; 1 << 10]).await.unwrap();
     }
@@ -67,7 +67,7 @@ async fn more_clients_than_file_handles_do_not_end_a_node() {
     assert!(open < HARD * 9 / 10, "{open} of {HARD}");
     drop(flood);
     let free = async || bench.run_with(&["get", "before"], b"").await.stdout == b"1";
-    until("new clients are served again", PATIENCE, free).await;
+    until("new clients are served again", TIMEOUT, free).await;
     assert!(bench.cluster.process(0).ended().is_none());
     bench.stop().await;
 }

@@ -4,18 +4,18 @@
 use std::path::Path;
 use std::time::Duration;
 
-use coracle_cli::demo::process::{NodePlan, NodeProcess};
+use coracle_cli::demo::process::{NodeProcess, NodeSpec};
 
-use super::{Bench, free_ports, run, until};
+use super::{Testbed, free_ports, run, until};
 use crate::lone::text;
 
-const JOINS: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Bench {
+impl Testbed {
     /// Prepares a new node that joins through one existing node.
-    pub(super) fn newcomer(&mut self, data_dir: &Path) -> NodeProcess {
+    pub(super) fn joining_node(&mut self, data_dir: &Path) -> NodeProcess {
         let other = self.cluster.process(1).plan().clone();
-        NodeProcess::new(NodePlan {
+        NodeProcess::new(NodeSpec {
             data_dir: data_dir.to_owned(),
             ports: free_ports(),
             // One seed is enough to discover the other nodes.
@@ -26,18 +26,18 @@ impl Bench {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_knows_nobody_is_added() {
-    let mut bench = Bench::start(3).await;
+async fn node_without_seeds_can_be_added() {
+    let mut bench = Testbed::start(3).await;
     let dir = tempfile::tempdir().expect("a scratch directory");
-    let plan = bench.newcomer(&dir.path().join("n4")).plan().clone();
+    let plan = bench.joining_node(&dir.path().join("n4")).plan().clone();
     let address = plan.ports.peer.to_string();
-    let (_, nobody) = bench.expect(&["node", "add", &address], 8).await;
-    assert!(nobody.contains("no node without a cluster answers"), "{nobody}");
-    let mut node = NodeProcess::new(NodePlan { join: Vec::new(), ..plan });
+    let (_, err) = bench.expect(&["node", "add", &address], 8).await;
+    assert!(err.contains("no node without a cluster answers"), "{err}");
+    let mut node = NodeProcess::new(NodeSpec { join: Vec::new(), ..plan });
     node.start().unwrap_or_else(|failure| panic!("{failure:?}"));
     // The second add finds the node already in the cluster.
     for _ in 0..2 {
-        until("the node is added", JOINS, async || {
+        until("the node is added", TIMEOUT, async || {
             bench.run_with(&["node", "add", &address], b"").await.status.success()
         })
         .await;
@@ -45,41 +45,41 @@ async fn a_node_that_knows_nobody_is_added() {
         let (nodes, _) = bench.expect(&["node", "ls"], 0).await;
         assert!(nodes.contains("n4 ") && !nodes.contains("n5 "), "{nodes}");
     }
-    until("the node gets replicas", JOINS, async || {
+    until("the node gets replicas", TIMEOUT, async || {
         let nodes = bench.expect(&["node", "ls", "-o", "json"], 0).await.0;
         let nodes: serde_json::Value = serde_json::from_str(&nodes).expect("JSON");
         nodes["items"][3]["replicas"].as_u64().is_some_and(|replicas| replicas > 0)
     })
     .await;
-    let ended = node.stop(JOINS).await;
+    let ended = node.stop(TIMEOUT).await;
     assert!(ended.is_some_and(|status| status.success()), "{ended:?}: {}", node.log_tail());
     bench.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_address_of_clients_in_join_is_named() {
-    let mut bench = Bench::start(2).await;
+async fn client_address_in_join_causes_a_warning() {
+    let mut bench = Testbed::start(2).await;
     let dir = tempfile::tempdir().expect("a scratch directory");
-    let plan = bench.newcomer(&dir.path().join("n3")).plan().clone();
+    let plan = bench.joining_node(&dir.path().join("n3")).plan().clone();
     let ports = bench.cluster.process(1).plan().ports;
-    let mut node = NodeProcess::new(NodePlan { join: vec![ports.client.to_string()], ..plan });
+    let mut node = NodeProcess::new(NodeSpec { join: vec![ports.client.to_string()], ..plan });
     node.start().unwrap_or_else(|failure| panic!("{failure:?}"));
     let meant = format!("restart this node with --join {}", ports.peer);
-    until("the peer address is logged", JOINS, async || node.log_tail().contains(&meant)).await;
-    node.stop(JOINS).await;
+    until("the peer address is logged", TIMEOUT, async || node.log_tail().contains(&meant)).await;
+    node.stop(TIMEOUT).await;
     bench.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_joins_a_running_cluster() {
-    let mut bench = Bench::start(3).await;
+    let mut bench = Testbed::start(3).await;
     bench.expect(&["put", "early", "1"], 0).await;
     let dir = tempfile::tempdir().expect("a scratch directory");
-    let mut node = bench.newcomer(&dir.path().join("n4"));
+    let mut node = bench.joining_node(&dir.path().join("n4"));
     let endpoint = node.plan().ports.client.to_string();
     for round in 0..2 {
         node.start().unwrap_or_else(|failure| panic!("{failure:?}"));
-        until("the node is listed once", JOINS, async || {
+        until("the node is listed once", TIMEOUT, async || {
             let (nodes, _) = bench.expect(&["node", "ls"], 0).await;
             let listed = nodes.lines().filter(|line| line.starts_with("n4 ")).count();
             assert!(!nodes.contains("n5"), "{nodes}");
@@ -96,12 +96,13 @@ async fn a_node_joins_a_running_cluster() {
                 run(&home, &all, b"").await
             }
         };
-        until("n4 serves", JOINS, async || at_it(&["put", &key, "x"]).await.status.success()).await;
+        until("n4 serves", TIMEOUT, async || at_it(&["put", &key, "x"]).await.status.success())
+            .await;
         assert_eq!(at_it(&["get", "early"]).await.stdout, b"1");
         assert_eq!(bench.expect(&["get", &key], 0).await.0, "x");
         let init = at_it(&["init"]).await;
         assert_eq!(init.status.code(), Some(8), "{}", text(&init.stderr));
-        let ended = node.stop(JOINS).await;
+        let ended = node.stop(TIMEOUT).await;
         assert!(ended.is_some_and(|status| status.success()), "{ended:?}: {}", node.log_tail());
     }
     bench.stop().await;

@@ -9,7 +9,7 @@ use coracle_cli::demo::load::{Load, verify};
 use coracle_client::Client;
 use rand::RngExt;
 
-use super::{Bench, until};
+use super::{Testbed, until};
 
 const NODES: usize = 3;
 const CLIENTS: usize = 64;
@@ -22,8 +22,8 @@ fn rounds() -> u32 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_survives_the_kill_of_all_nodes() {
-    let mut bench = Bench::start(NODES).await;
+async fn acknowledged_writes_survive_killing_all_nodes() {
+    let mut bench = Testbed::start(NODES).await;
     let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
     let ledger = Arc::new(Ledger::new("kill"));
     let clients: Vec<Client> = (0..CLIENTS)
@@ -49,10 +49,10 @@ async fn what_was_acknowledged_survives_the_kill_of_all_nodes() {
         for at in 0..NODES {
             bench.cluster.reap(at).await;
         }
-        let places: Vec<usize> = (0..NODES).collect();
-        let restarted = bench.cluster.restart(&places).await;
+        let indexes: Vec<usize> = (0..NODES).collect();
+        let restarted = bench.cluster.restart(&indexes).await;
         restarted.unwrap_or_else(|failure| panic!("round {round}: {failure:?}"));
-        let window = load.take_window();
+        let window = load.take_stats();
         lost += window.lost;
         println!(
             "round {round}: {acknowledged} acknowledged, {} ms, lost so far {lost}",

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-use coracle_cli::demo::cluster::{Cluster, ClusterPlan, Node};
+use coracle_cli::demo::cluster::{ClusterSpec, LocalCluster, Node};
 use coracle_cli::demo::ledger::Ledger;
 use coracle_cli::demo::load::{Load, verify};
 use coracle_cli::demo::ports::{self, Ports};
@@ -39,29 +39,29 @@ use tokio::sync::{Mutex, MutexGuard};
 use crate::lone::{coracle, text};
 
 /// Allows one cluster at a time. Concurrent clusters would compete for CPU and time out.
-static ALONE: Mutex<()> = Mutex::const_new(());
+static CLUSTER_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// A test's cluster, with the lock that excludes other tests.
-struct Bench {
-    cluster: Cluster,
+struct Testbed {
+    cluster: LocalCluster,
     home: tempfile::TempDir,
     _alone: MutexGuard<'static, ()>,
 }
 
-impl Bench {
+impl Testbed {
     /// Starts and bootstraps a cluster.
-    async fn start(nodes: usize) -> Bench {
-        let mut bench = Bench::prepare(nodes, &[]).await;
+    async fn start(nodes: usize) -> Testbed {
+        let mut bench = Testbed::prepare(nodes, &[]).await;
         bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
         bench
     }
 
     /// Prepares a cluster without starting it.
-    async fn prepare(nodes: usize, settings: &[&str]) -> Bench {
-        let alone = ALONE.lock().await;
-        let cluster = Cluster::prepare(&plan(nodes, None, settings));
+    async fn prepare(nodes: usize, settings: &[&str]) -> Testbed {
+        let alone = CLUSTER_LOCK.lock().await;
+        let cluster = LocalCluster::prepare(&plan(nodes, None, settings));
         let cluster = cluster.unwrap_or_else(|failure| panic!("{failure:?}"));
-        Bench { cluster, home: tempfile::tempdir().unwrap(), _alone: alone }
+        Testbed { cluster, home: tempfile::tempdir().unwrap(), _alone: alone }
     }
 
     fn endpoints(&self) -> String {
@@ -80,12 +80,12 @@ impl Bench {
     /// Runs a command and asserts its exit code. Returns standard output and standard error.
     #[track_caller]
     fn expect(&self, args: &[&str], code: i32) -> impl Future<Output = (String, String)> {
-        let place = std::panic::Location::caller();
+        let caller = std::panic::Location::caller();
         async move {
             let output = self.run_with(args, b"").await;
             let (out, err) = (text(&output.stdout), text(&output.stderr));
             let found = output.status.code();
-            assert_eq!(found, Some(code), "{place}: {args:?}\nstdout: {out}\nstderr: {err}");
+            assert_eq!(found, Some(code), "{caller}: {args:?}\nstdout: {out}\nstderr: {err}");
             (out, err)
         }
     }
@@ -111,8 +111,8 @@ impl Bench {
 }
 
 /// Stops the load and asserts that no acknowledged write was lost.
-async fn nothing_is_lost(load: Load, client: &Client, ledger: &Arc<Ledger>) {
-    let window = load.take_window();
+async fn assert_no_loss(load: Load, client: &Client, ledger: &Arc<Ledger>) {
+    let window = load.take_stats();
     load.finish().await;
     println!("{} answered, {} failed: {:?}", window.ok, window.failed, window.last_failure);
     assert_eq!(window.lost, 0);
@@ -135,8 +135,8 @@ fn port_range() -> Range<u16> {
     first..first + EACH
 }
 
-fn plan(nodes: usize, data_dir: Option<&Path>, settings: &[&str]) -> ClusterPlan {
-    ClusterPlan {
+fn plan(nodes: usize, data_dir: Option<&Path>, settings: &[&str]) -> ClusterSpec {
+    ClusterSpec {
         program: env!("CARGO_BIN_EXE_coracle").into(),
         nodes,
         zones: vec!["a".to_owned(), "b".to_owned(), "c".to_owned()],

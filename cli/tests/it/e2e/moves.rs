@@ -11,9 +11,9 @@ use coracle_cli::demo::load::Load;
 use coracle_client::Client;
 use coracle_client::topology::{NodeId, Shard};
 
-use super::{Bench, nothing_is_lost, until};
+use super::{Testbed, assert_no_loss, until};
 
-const COMES_TRUE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const SHARDS: usize = 16;
 
 /// Returns each shard's voter nodes, starting with the meta group.
@@ -30,7 +30,7 @@ async fn holds(client: &Client, node: u64) -> usize {
     voters(client).await.iter().filter(|voters| voters.contains(&node)).count()
 }
 
-impl Bench {
+impl Testbed {
     fn directories_of(&mut self, at: usize) -> usize {
         let dir = self.cluster.process(at).plan().data_dir.join("shards");
         std::fs::read_dir(dir).expect("the directory exists").count()
@@ -47,7 +47,7 @@ impl Bench {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn voters_move_and_nodes_leave_without_a_loss() {
     // Zones a, b, c, a, b.
-    let mut bench = Bench::start(5).await;
+    let mut bench = Testbed::start(5).await;
     bench.expect(&["rebalance", "auto", "off"], 0).await;
     let ledger = Arc::new(Ledger::new("moves"));
     let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
@@ -64,22 +64,22 @@ async fn voters_move_and_nodes_leave_without_a_loss() {
     bench.expect(&one, 0).await;
     let moved = &voters(&client).await[3];
     assert!(moved.contains(&to) && !moved.contains(&from) && moved.len() == 3, "{moved:?}");
-    let (_, said) = bench.expect(&["rebalance", "undo"], 0).await;
-    assert!(said.contains("coracle rebalance auto on"), "{said}");
-    until("the move is undone", COMES_TRUE, async || voters(&client).await == before).await;
+    let (_, stderr) = bench.expect(&["rebalance", "undo"], 0).await;
+    assert!(stderr.contains("coracle rebalance auto on"), "{stderr}");
+    until("the move is undone", TIMEOUT, async || voters(&client).await == before).await;
 
     // Decommission n5 and kill the controller midway.
     let held = holds(&client, 5).await;
     assert!(held > 0);
     bench.expect(&["node", "decommission", "n5"], 0).await;
-    until("some replicas moved", COMES_TRUE, async || holds(&client, 5).await < held).await;
+    until("some replicas moved", TIMEOUT, async || holds(&client, 5).await < held).await;
     bench.restart_controller().await;
     let wait = ["node", "decommission", "n5", "--wait", "--timeout", "50s"];
     let (out, err) = bench.expect(&wait, 0).await;
     assert!(format!("{out}{err}").contains("holds no data"), "{out}{err}");
     assert_eq!(holds(&client, 5).await, 0);
     assert!(voters(&client).await.iter().all(|voters| voters.len() == 3));
-    until("n5 has no replica files", COMES_TRUE, async || bench.directories_of(4) == 0).await;
+    until("n5 has no replica files", TIMEOUT, async || bench.directories_of(4) == 0).await;
 
     // Return n5 to service. A plan gives it its share.
     bench.expect(&["node", "undrain", "n5"], 0).await;
@@ -93,34 +93,34 @@ async fn voters_move_and_nodes_leave_without_a_loss() {
     bench.cluster.kill(3);
     bench.cluster.reap(3).await;
     bench.expect(&["rebalance", "set", "--down-after", "10s"], 0).await;
-    until("all replicas of n4 are replaced", COMES_TRUE, async || {
+    until("all replicas of n4 are replaced", TIMEOUT, async || {
         let voters = voters(&client).await;
         voters.iter().all(|voters| voters.len() == 3 && !voters.contains(&4))
     })
     .await;
     // When n4 returns, it deletes its obsolete replicas.
     bench.cluster.restart(&[3]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
-    until("n4 deleted its replicas", COMES_TRUE, async || bench.directories_of(3) == 0).await;
+    until("n4 deleted its replicas", TIMEOUT, async || bench.directories_of(3) == 0).await;
     assert!(client.admin().map().await.expect("known").node(NodeId(4)).is_some());
 
-    nothing_is_lost(load, &client, &ledger).await;
+    assert_no_loss(load, &client, &ledger).await;
     client.close().await;
     bench.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_added_fills_by_itself() {
-    let mut bench = Bench::start(3).await;
+async fn new_node_gets_replicas_automatically() {
+    let mut bench = Testbed::start(3).await;
     let ledger = Arc::new(Ledger::new("fills"));
     let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
     let client = Client::builder().seeds(seeds).connect_lazy().unwrap();
     let load = Load::start(vec![client.keyspace("default")], ledger.clone(), 100);
     let dir = tempfile::tempdir().expect("a scratch directory");
-    let mut node = bench.newcomer(&dir.path().join("n4"));
+    let mut node = bench.joining_node(&dir.path().join("n4"));
     node.start().unwrap_or_else(|failure| panic!("{failure:?}"));
     // The new node automatically shares its zone's 17 voters with one other node.
-    until("n4 has its share", COMES_TRUE, async || holds(&client, 4).await >= 8).await;
-    until("all operations ended", COMES_TRUE, async || {
+    until("n4 has its share", TIMEOUT, async || holds(&client, 4).await >= 8).await;
+    until("all operations ended", TIMEOUT, async || {
         let list = client.admin().operations().await.expect("the operation list");
         list.operations.iter().all(|operation| operation.has_ended())
     })
@@ -132,10 +132,10 @@ async fn a_node_that_is_added_fills_by_itself() {
     assert!(plan.contains("Nothing to move") || plan.contains(": 0 replica moves"), "{plan}");
     // Halving the weight moves some replicas away.
     bench.expect(&["node", "weight", "n4", "0.5"], 0).await;
-    until("n4 has fewer replicas", COMES_TRUE, async || holds(&client, 4).await < 8).await;
-    nothing_is_lost(load, &client, &ledger).await;
+    until("n4 has fewer replicas", TIMEOUT, async || holds(&client, 4).await < 8).await;
+    assert_no_loss(load, &client, &ledger).await;
     client.close().await;
-    let ended = node.stop(COMES_TRUE).await;
+    let ended = node.stop(TIMEOUT).await;
     assert!(ended.is_some(), "{}", node.log_tail());
     bench.stop().await;
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use super::Bench;
+use super::Testbed;
 use crate::lone::text;
 
 /// Timeout of the example, which takes two seconds on an idle machine.
@@ -18,15 +18,15 @@ const KEYS: usize = 200;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_generated_client_uses_any_node_for_any_key() {
     let python = python();
-    let mut bench = Bench::start(3).await;
+    let mut bench = Testbed::start(3).await;
     let out = example(&python, &bench).await;
-    let said =
-        |line: &str| assert!(out.lines().any(|said| said.starts_with(line)), "{line}: {out}");
+    let printed =
+        |line: &str| assert!(out.lines().any(|printed| printed.starts_with(line)), "{line}: {out}");
     for reason in ["TOO_LARGE", "INVALID_ARGUMENT", "CROSS_ENTITY", "UNKNOWN_KEYSPACE"] {
-        said(&format!("error {reason}: "));
+        printed(&format!("error {reason}: "));
     }
-    said("8 threads: 200 increments, each applied once");
-    said(&format!("ok: {KEYS} keys through 3 nodes"));
+    printed("8 threads: 200 increments, each applied once");
+    printed(&format!("ok: {KEYS} keys through 3 nodes"));
     // Verify the example's writes with another client.
     let scan = ["scan", "--prefix", "python/", "--keys-only"];
     assert_eq!(bench.expect(&scan, 0).await.0.lines().count(), KEYS);
@@ -40,7 +40,7 @@ async fn a_generated_client_uses_any_node_for_any_key() {
 }
 
 /// Runs the example against all nodes and returns its output.
-async fn example(python: &Path, bench: &Bench) -> String {
+async fn example(python: &Path, bench: &Testbed) -> String {
     let mut command = tokio::process::Command::from(clean(python));
     command.arg(example_dir().join("example.py")).kill_on_drop(true);
     command.args(bench.endpoints().split(','));

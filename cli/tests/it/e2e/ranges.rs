@@ -3,15 +3,15 @@
 
 use serde_json::Value;
 
-use super::Bench;
+use super::Testbed;
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ranges_are_counted_deleted_and_gone_on_with() {
-    let bench = Bench::start(3).await;
+async fn delete_range_counts_deletes_and_resumes() {
+    let bench = Testbed::start(3).await;
     bench.expect(&["keyspace", "create", "orders", "--entity", "delimiter:/"], 0).await;
     let table: String = (0..300).map(|n| format!("{}/{n:03}\tx\n", n % 3)).collect();
     let path = bench.home.path().join("in.tsv").display().to_string();
@@ -29,8 +29,8 @@ async fn ranges_are_counted_deleted_and_gone_on_with() {
         (&"DeleteRangeDryRun".into(), &300.into())
     );
 
-    let (said, _) = bench.expect(&with(&["--prefix", "0/", "--atomic"]), 0).await;
-    assert_eq!(said, "100 keys of keyspace orders deleted\n");
+    let (out, _) = bench.expect(&with(&["--prefix", "0/", "--atomic"]), 0).await;
+    assert_eq!(out, "100 keys of keyspace orders deleted\n");
     let (_, err) = bench.expect(&with(&["--start", "1/", "--atomic"]), 2).await;
     assert!(err.contains("CROSS_ENTITY"), "{err}");
 
@@ -43,15 +43,15 @@ async fn ranges_are_counted_deleted_and_gone_on_with() {
     assert_eq!((&saved["deleted"], &saved["done"]), (&66.into(), &true.into()));
     // After completion, the same command starts over and deletes newer keys.
     bench.expect(&["put", "1/299", "x", "-k", "orders"], 0).await;
-    let (said, _) = bench.expect(&resumed, 0).await;
-    assert_eq!(said, "1 keys of keyspace orders deleted\n");
+    let (out, _) = bench.expect(&resumed, 0).await;
+    assert_eq!(out, "1 keys of keyspace orders deleted\n");
     bench.expect(&["get", "1/299", "-k", "orders"], 3).await;
     let other = [&delete[..], &["--prefix", "1/", "--resume", &state]].concat();
     let (_, err) = bench.expect(&other, 2).await;
     assert!(err.contains("another delete-range"), "{err}");
 
-    let (said, _) = bench.expect(&with(&["--yes"]), 0).await;
-    assert_eq!(said, "134 keys of keyspace orders deleted\n");
+    let (out, _) = bench.expect(&with(&["--yes"]), 0).await;
+    assert_eq!(out, "134 keys of keyspace orders deleted\n");
     assert_eq!(bench.expect(&["scan", "-k", "orders"], 0).await.0, "");
     bench.stop().await;
 }

@@ -9,13 +9,13 @@ use coracle_cli::demo::load::Load;
 use coracle_client::{Client, Consistency};
 use serde_json::Value;
 
-use super::{Bench, nothing_is_lost, until};
+use super::{Testbed, assert_no_loss, until};
 use crate::lone::text;
 
-const COMES_TRUE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const SHARDS: usize = 16;
 
-impl Bench {
+impl Testbed {
     async fn replicas(&self) -> Vec<Value> {
         let (out, _) = self.expect(&["replica", "ls", "-o", "json"], 0).await;
         let list: Value = serde_json::from_str(&out).expect("one document");
@@ -46,10 +46,10 @@ impl Bench {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn read_replicas_come_and_go_while_their_controller_is_killed() {
+async fn read_replica_changes_survive_a_controller_kill() {
     // Zones are a, b, c, a, b. In zone a, each shard has a voter on n1 or n4, leaving the other
     // free.
-    let mut bench = Bench::start(5).await;
+    let mut bench = Testbed::start(5).await;
     let before = bench.directories();
     let ledger = Arc::new(Ledger::new("replicas"));
     let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
@@ -66,7 +66,7 @@ async fn read_replicas_come_and_go_while_their_controller_is_killed() {
     bench.expect(&["replica", "set", "--learners", "0", "--zone", "c"], 0).await;
 
     bench.expect(&set, 0).await;
-    until("a learner exists", COMES_TRUE, async || !bench.learners().await.is_empty()).await;
+    until("a learner exists", TIMEOUT, async || !bench.learners().await.is_empty()).await;
     let controller = bench.meta_leader().await;
     bench.cluster.kill(controller);
     bench.cluster.reap(controller).await;
@@ -93,7 +93,7 @@ async fn read_replicas_come_and_go_while_their_controller_is_killed() {
     assert!(by_learners > 0, "no learner served a read");
     let mut status = String::new();
     // During an election some keys are unavailable and `status` exits with an error.
-    until("all keys are available", COMES_TRUE, async || {
+    until("all keys are available", TIMEOUT, async || {
         let run = bench.run_with(&["status"], b"").await;
         status = text(&run.stdout);
         run.status.success()
@@ -109,15 +109,15 @@ async fn read_replicas_come_and_go_while_their_controller_is_killed() {
     bench.cluster.restart(&[controller]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     bench.expect(&[&none[..], &["--wait", "--timeout", "50s"]].concat(), 0).await;
     assert_eq!(bench.learners().await, []);
-    until("their files are deleted", COMES_TRUE, async || bench.directories() == before).await;
+    until("their files are deleted", TIMEOUT, async || bench.directories() == before).await;
 
-    nothing_is_lost(load, &client, &ledger).await;
+    assert_no_loss(load, &client, &ledger).await;
     client.close().await;
     bench.stop().await;
 }
 
 /// Checks the output of `replica set`, given one read replica configured in zone c.
-async fn settings_are_shown(bench: &Bench) {
+async fn settings_are_shown(bench: &Testbed) {
     let (shown, _) = bench.expect(&["replica", "set"], 0).await;
     assert!(shown.lines().any(|line| line.split_whitespace().eq(["c", "1"])), "{shown}");
     let (kept, _) = bench.expect(&["replica", "set", "--learners", "0"], 0).await;
@@ -137,8 +137,8 @@ fn learner_on(replicas: &[Value], node: u64) -> Option<(u64, u64)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_read_replica_comes_anew() {
-    let mut bench = Bench::start(4).await;
+async fn damaged_read_replica_is_replaced() {
+    let mut bench = Testbed::start(4).await;
     // Each shard has three voters. n4, in zone a, gets learners for the shards with a voter on n1.
     let set = ["replica", "set", "--learners", "1", "--zone", "a", "--wait", "--timeout", "50s"];
     bench.expect(&set, 0).await;
@@ -151,8 +151,8 @@ async fn a_damaged_read_replica_comes_anew() {
     let store = shards.join(format!("{damaged:016x}"));
     std::fs::remove_dir_all(&store).expect("the directory exists");
     bench.cluster.restart(&[at]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
-    let mut said = false;
-    until("the replica is replaced", COMES_TRUE, async || {
+    let mut reported = false;
+    until("the replica is replaced", TIMEOUT, async || {
         let replicas = bench.replicas().await;
         let its = |replica: &&Value| replica["shard"] == shard && replica["node"] == node;
         let found: Vec<&Value> = replicas.iter().filter(its).collect();
@@ -162,13 +162,13 @@ async fn a_damaged_read_replica_comes_anew() {
             };
             found.iter().any(|replica| wanted(&replica))
         };
-        said |= is("damaged", true);
+        reported |= is("damaged", true);
         is("following", false)
     })
     .await;
-    assert!(said, "replica ls never reported the damage");
+    assert!(reported, "replica ls never reported the damage");
     assert!(!store.exists(), "the old replica left no files");
-    until("the cluster is healthy", COMES_TRUE, async || {
+    until("the cluster is healthy", TIMEOUT, async || {
         let run = bench.run_with(&["status"], b"").await;
         run.status.success()
     })

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use coracle_client::Consistency;
 
-use super::Bench;
+use super::Testbed;
 
 const KEYS: u32 = 200;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_replica_serves_the_newest_state() {
-    let bench = Bench::start(3).await;
+    let bench = Testbed::start(3).await;
     let client = bench.cluster.client();
     let mut by_followers = 0;
     for round in 0..3 {
@@ -39,8 +39,8 @@ async fn every_replica_serves_the_newest_state() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bounded_reads_are_no_older_than_they_may_be() {
-    let bench = Bench::start(3).await;
+async fn bounded_reads_respect_their_bound() {
+    let bench = Testbed::start(3).await;
     let client = bench.cluster.client();
     let bound = Duration::from_millis(200);
     let bounded = client.with_consistency(Consistency::Bounded(bound));

@@ -12,9 +12,9 @@ use coracle_client::admin::{OperationKind, OperationState};
 use coracle_client::{Client, ShardId};
 use futures_util::StreamExt;
 
-use super::{Bench, nothing_is_lost, until};
+use super::{Testbed, assert_no_loss, until};
 
-const COMES_TRUE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const KEYS: usize = 400;
 
 async fn shards(client: &Client) -> BTreeSet<ShardId> {
@@ -22,7 +22,7 @@ async fn shards(client: &Client) -> BTreeSet<ShardId> {
     map.shards.iter().map(|shard| shard.id).collect()
 }
 
-async fn has_all(client: &Client) {
+async fn assert_all_keys(client: &Client) {
     let found: Vec<_> = client.scan(..).prefix("fixed/").stream().collect().await;
     let keys: Vec<_> = found.into_iter().map(|entry| entry.expect("scan succeeds").key).collect();
     let unique: BTreeSet<_> = keys.iter().cloned().collect();
@@ -48,7 +48,7 @@ async fn median_key(client: &Client) -> (ShardId, u64, String) {
 }
 
 /// Counts the replica directories on all nodes and the replicas in the shard map.
-async fn leftovers(bench: &mut Bench, client: &Client) -> (usize, usize) {
+async fn leftovers(bench: &mut Testbed, client: &Client) -> (usize, usize) {
     let map = client.admin().map().await.expect("the shard map");
     let wanted = map.shards.iter().map(|shard| shard.replicas.len()).sum();
     let nodes = bench.cluster.nodes().len();
@@ -60,8 +60,8 @@ async fn leftovers(bench: &mut Bench, client: &Client) -> (usize, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shards_are_split_under_a_load_whoever_sees_to_it() {
-    let mut bench = Bench::start(3).await;
+async fn splits_and_merges_survive_a_controller_kill() {
+    let mut bench = Testbed::start(3).await;
     bench.expect(&["rebalance", "auto", "off"], 0).await;
     let ledger = Arc::new(Ledger::new("splits"));
     let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
@@ -73,16 +73,16 @@ async fn shards_are_split_under_a_load_whoever_sees_to_it() {
     let before = shards(&client).await;
 
     // A dry run reports the split point and changes nothing.
-    let (looked, _) = bench.expect(&["shard", "split", "1", "--dry-run", "-o", "json"], 0).await;
-    let looked: serde_json::Value = serde_json::from_str(&looked).expect("JSON");
-    let at = looked["at"].as_str().expect("a position").to_owned();
+    let (dry, _) = bench.expect(&["shard", "split", "1", "--dry-run", "-o", "json"], 0).await;
+    let dry: serde_json::Value = serde_json::from_str(&dry).expect("JSON");
+    let at = dry["at"].as_str().expect("a position").to_owned();
     assert_eq!(shards(&client).await, before);
     let (done, _) =
         bench.expect(&["shard", "split", "1", "--at", &at, "--wait", "--timeout", "50s"], 0).await;
     assert!(done.contains("is done"), "{done}");
     let after = shards(&client).await;
     assert_eq!(after.len(), before.len() + 1);
-    has_all(&client).await;
+    assert_all_keys(&client).await;
 
     // Check the exit codes of invalid requests, then split at a key.
     bench.expect(&["shard", "split", "99"], 1).await;
@@ -102,7 +102,7 @@ async fn shards_are_split_under_a_load_whoever_sees_to_it() {
     bench.cluster.kill(controller);
     bench.cluster.reap(controller).await;
     bench.cluster.restart(&[controller]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
-    until("all splits ended", COMES_TRUE, async || {
+    until("all splits ended", TIMEOUT, async || {
         let Ok(list) = client.admin().operations().await else { return false };
         list.operations.iter().all(|operation| operation.has_ended())
     })
@@ -111,21 +111,21 @@ async fn shards_are_split_under_a_load_whoever_sees_to_it() {
     let splits = list.operations.iter().filter(|it| it.kind == OperationKind::Split);
     assert!(splits.clone().all(|it| it.state == OperationState::Done), "{list:?}");
     assert_eq!(shards(&client).await.len(), before.len() + 2 + some.len());
-    has_all(&client).await;
-    until("every replica has its directory", COMES_TRUE, async || {
+    assert_all_keys(&client).await;
+    until("every replica has its directory", TIMEOUT, async || {
         let (found, wanted) = leftovers(&mut bench, &client).await;
         found == wanted
     })
     .await;
     merged_again(&mut bench, &client, &some).await;
     assert_eq!(shards(&client).await.len(), before.len() + 2);
-    nothing_is_lost(load, &client, &ledger).await;
+    assert_no_loss(load, &client, &ledger).await;
     client.close().await;
     bench.stop().await;
 }
 
 /// Merges each of `lefts` with its right neighbour while the controller is killed.
-async fn merged_again(bench: &mut Bench, client: &Client, lefts: &[String]) {
+async fn merged_again(bench: &mut Testbed, client: &Client, lefts: &[String]) {
     let before = client.admin().map().await.expect("the shard map");
     let find = |id: &str| before.shards.iter().find(|shard| shard.id.0.to_string() == id);
     let right = |left: &String| {
@@ -143,7 +143,7 @@ async fn merged_again(bench: &mut Bench, client: &Client, lefts: &[String]) {
     bench.cluster.kill(controller);
     bench.cluster.reap(controller).await;
     bench.cluster.restart(&[controller]).await.unwrap_or_else(|failure| panic!("{failure:?}"));
-    until("all are merged", COMES_TRUE, async || {
+    until("all are merged", TIMEOUT, async || {
         let Ok(list) = client.admin().operations().await else { return false };
         if !list.operations.iter().all(|operation| operation.has_ended()) {
             return false;
@@ -160,8 +160,8 @@ async fn merged_again(bench: &mut Bench, client: &Client, lefts: &[String]) {
         open.is_empty()
     })
     .await;
-    has_all(client).await;
-    until("the merged replicas left no files", COMES_TRUE, async || {
+    assert_all_keys(client).await;
+    until("the merged replicas left no files", TIMEOUT, async || {
         let (found, wanted) = leftovers(bench, client).await;
         found == wanted
     })

@@ -14,14 +14,14 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy_bi
 use tokio::net::{TcpListener, TcpStream};
 
 use super::python::{clean, example_dir, python};
-use super::{Bench, nothing_is_lost};
+use super::{Testbed, assert_no_loss};
 use crate::lone::text;
 
 /// Delay before the load balancer sees a change in readiness.
-const LATE: Duration = Duration::from_millis(700);
+const HEALTH_DELAY: Duration = Duration::from_millis(700);
 /// Health check interval.
-const LOOK: Duration = Duration::from_millis(50);
-const PATIENCE: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A round-robin TCP load balancer over the nodes that were recently ready.
 struct Balancer {
@@ -43,10 +43,10 @@ impl Balancer {
                 let mut seen = std::collections::VecDeque::new();
                 loop {
                     seen.push_back((Instant::now(), is_ready(http).await));
-                    while seen.front().is_some_and(|(at, _)| at.elapsed() >= LATE) {
+                    while seen.front().is_some_and(|(at, _)| at.elapsed() >= HEALTH_DELAY) {
                         ready.lock().unwrap()[at] = seen.pop_front().expect("not empty").1;
                     }
-                    tokio::time::sleep(LOOK).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             });
         }
@@ -86,7 +86,7 @@ async fn is_ready(http: SocketAddr) -> bool {
 async fn restarts_and_old_connections_fail_no_call() {
     let python = python();
     let settings = ["node.stop_delay=1500ms", "limits.connection_age=500ms"];
-    let mut bench = Bench::prepare(3, &settings).await;
+    let mut bench = Testbed::prepare(3, &settings).await;
     bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     let ports = (0..3).map(|at| bench.cluster.process(at).plan().ports);
     let balancer = Balancer::start(ports.map(|ports| (ports.client, ports.http)).collect()).await;
@@ -96,8 +96,8 @@ async fn restarts_and_old_connections_fail_no_call() {
     plain.arg(example_dir()).arg(balancer.address.to_string()).kill_on_drop(true);
     plain.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut plain = plain.spawn().unwrap();
-    let mut said = BufReader::new(plain.stdout.take().unwrap()).lines();
-    let first = tokio::time::timeout(PATIENCE, said.next_line()).await.expect("in time");
+    let mut stdout = BufReader::new(plain.stdout.take().unwrap()).lines();
+    let first = tokio::time::timeout(TIMEOUT, stdout.next_line()).await.expect("in time");
     assert_eq!(first.unwrap().as_deref(), Some("ready"));
 
     let ledger = Arc::new(Ledger::new("restarts"));
@@ -107,7 +107,7 @@ async fn restarts_and_old_connections_fail_no_call() {
     let load = Load::start(writers, ledger.clone(), 400);
     for at in 0..3 {
         let began = Instant::now();
-        let status = bench.cluster.process(at).stop(PATIENCE).await;
+        let status = bench.cluster.process(at).stop(TIMEOUT).await;
         let took = began.elapsed();
         let tail = bench.cluster.process(at).log_tail();
         assert!(status.is_some_and(|status| status.success()), "{status:?}: {tail}");
@@ -116,21 +116,21 @@ async fn restarts_and_old_connections_fail_no_call() {
         let restarted = bench.cluster.restart(&[at]).await;
         restarted.unwrap_or_else(|failure| panic!("{failure:?}"));
         let all = async || balancer.ready.lock().unwrap().iter().all(|ready| *ready);
-        super::until("the balancer sees the node", PATIENCE, all).await;
+        super::until("the balancer sees the node", TIMEOUT, all).await;
     }
     drop(plain.stdin.take());
     let mut rest = Vec::new();
-    said.into_inner().read_to_end(&mut rest).await.unwrap();
+    stdout.into_inner().read_to_end(&mut rest).await.unwrap();
     let rest = text(&rest);
     println!("{rest}");
     assert!(!rest.contains("failed"), "{rest}");
     assert!(plain.wait().await.unwrap().success());
-    let window = load.take_window();
+    let window = load.take_stats();
     println!("p99 {:?}, longest {:?}", window.quantile(0.99), window.quantile(1.0));
     assert_eq!((window.failed, window.last_failure), (0, None));
     // Expect thousands of calls, or a few hundred on a busy machine.
     assert!(window.ok > 100, "only {} calls succeeded", window.ok);
-    nothing_is_lost(load, &client, &ledger).await;
+    assert_no_loss(load, &client, &ledger).await;
     drop(balancer.tasks);
     bench.stop().await;
 }

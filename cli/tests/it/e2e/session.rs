@@ -3,13 +3,13 @@
 
 use coracle_client::Consistency;
 
-use super::Bench;
+use super::Testbed;
 
 const KEYS: u32 = 200;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_serve_a_session_and_it_never_goes_back() {
-    let bench = Bench::start(3).await;
+    let bench = Testbed::start(3).await;
     let writer = bench.cluster.client();
     let reads = writer.with_consistency(Consistency::Session);
     let mut by_followers = 0;

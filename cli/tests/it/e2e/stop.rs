@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::{Bench, run};
+use super::{Testbed, run};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sigterm_hands_leaders_over_and_ends_with_0() {
-    let mut bench = Bench::start(3).await;
+async fn sigterm_drains_and_exits_with_0() {
+    let mut bench = Testbed::start(3).await;
     bench.expect(&["put", "before", "1"], 0).await;
     for at in 0..3 {
         let status = bench.cluster.process(at).stop(Duration::from_secs(40)).await;
@@ -28,13 +28,13 @@ async fn sigterm_hands_leaders_over_and_ends_with_0() {
 async fn a_whole_cluster_comes_back_at_new_addresses() {
     let dir = tempfile::tempdir().unwrap();
     let home = tempfile::tempdir().unwrap();
-    let _alone = super::ALONE.lock().await;
+    let _alone = super::CLUSTER_LOCK.lock().await;
     for (round, args) in
         [["put", "key", "value"].as_slice(), &["get", "key"]].into_iter().enumerate()
     {
         // Each round uses new ports.
         let plan = super::plan(3, Some(dir.path()), &[]);
-        let mut cluster = coracle_cli::demo::cluster::Cluster::prepare(&plan).unwrap();
+        let mut cluster = coracle_cli::demo::cluster::LocalCluster::prepare(&plan).unwrap();
         let started = cluster.start(|_, _| {}).await;
         started.unwrap_or_else(|failure| panic!("round {round}: {failure:?}"));
         let endpoint = cluster.nodes()[0].address();

@@ -7,19 +7,19 @@ use super::tree::{self, File};
 use super::{expect_none, expect_one};
 
 /// Documents whose references to files and items are checked.
-const MAPS: &[&str] =
+const CHECKED_DOCS: &[&str] =
     &["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "docs/splits-and-merges.md"];
 
 /// Maximum word count per document. Readers skip longer ones.
 const WORDS_MAX: &[(&str, usize)] = &[("README.md", 400), ("ARCHITECTURE.md", 3_500)];
 
 /// Extensions that mark a code span as a file name, even without a directory.
-const ENDINGS: &[&str] = &[".rs", ".proto", ".md"];
+const EXTENSIONS: &[&str] = &[".rs", ".proto", ".md"];
 
 #[test]
 fn paths_and_items_in_documents_exist() {
     let files = tree::files();
-    let mut problems: Vec<String> = MAPS
+    let mut problems: Vec<String> = CHECKED_DOCS
         .iter()
         .filter(|path| tree::find(&files, path).is_none())
         .map(|path| format!("{path} is missing"))
@@ -29,7 +29,7 @@ fn paths_and_items_in_documents_exist() {
 }
 
 #[test]
-fn links_between_documents_lead_somewhere() {
+fn document_links_resolve() {
     expect_none("a relative link must point to an existing file", &dead_links(&tree::files()));
 }
 
@@ -86,13 +86,13 @@ fn the_rules_can_fail() {
 
 fn stale(files: &[File]) -> Vec<String> {
     let crates = tree::crates(files);
-    let places = places(files);
+    let paths = paths(files);
     let mut problems = Vec::new();
-    for document in files.iter().filter(|file| MAPS.contains(&file.path.as_str())) {
+    for document in files.iter().filter(|file| CHECKED_DOCS.contains(&file.path.as_str())) {
         for (number, line) in prose(&document.text) {
             for span in spans(line) {
                 let missing =
-                    missing_path(&places, span).or_else(|| missing_item(files, &crates, span));
+                    missing_path(&paths, span).or_else(|| missing_item(files, &crates, span));
                 if let Some(missing) = missing {
                     problems.push(format!("{}:{number}: {missing} in `{span}`", document.path));
                 }
@@ -118,18 +118,18 @@ fn spans(line: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns every file and directory in the checkout.
-fn places(files: &[File]) -> BTreeSet<&str> {
-    let mut places = BTreeSet::new();
+fn paths(files: &[File]) -> BTreeSet<&str> {
+    let mut paths = BTreeSet::new();
     for file in files {
-        places.insert(file.path.as_str());
-        places.extend(file.path.match_indices('/').map(|(at, _)| &file.path[..at]));
+        paths.insert(file.path.as_str());
+        paths.extend(file.path.match_indices('/').map(|(at, _)| &file.path[..at]));
     }
-    places
+    paths
 }
 
 /// Returns the first path in `span` that looks like a repository path but does not exist. A path
 /// may start at any directory (`src/apply.rs`), as in a crate's own documents.
-fn missing_path(places: &BTreeSet<&str>, span: &str) -> Option<String> {
+fn missing_path(paths: &BTreeSet<&str>, span: &str) -> Option<String> {
     let fits = |char: char| char.is_ascii_alphanumeric() || "._-/{},*:".contains(char);
     if !span.chars().all(fits) || span.contains("::") || span.starts_with('/') {
         return None;
@@ -138,12 +138,12 @@ fn missing_path(places: &BTreeSet<&str>, span: &str) -> Option<String> {
     let path =
         span.split(':').next().unwrap_or(span).trim_start_matches("./").trim_end_matches('/');
     let top = path.split('/').next().unwrap_or(path);
-    let ours = path.contains('/') && places.contains(top);
-    if !ours && !ENDINGS.iter().any(|ending| path.ends_with(ending)) {
+    let ours = path.contains('/') && paths.contains(top);
+    if !ours && !EXTENSIONS.iter().any(|ending| path.ends_with(ending)) {
         return None;
     }
     braces(path).into_iter().find(|path| {
-        !places.iter().any(|place| {
+        !paths.iter().any(|place| {
             let same_depth = place.rsplit('/').take(path.matches('/').count() + 1);
             same_depth.zip(path.rsplit('/')).all(|(name, pattern)| matches(name, pattern))
                 && place.matches('/').count() >= path.matches('/').count()
@@ -197,7 +197,7 @@ fn missing_item(files: &[File], crates: &[&str], span: &str) -> Option<String> {
 }
 
 fn dead_links(files: &[File]) -> Vec<String> {
-    let places = places(files);
+    let paths = paths(files);
     let mut problems = Vec::new();
     for document in files.iter().filter(|file| file.path.ends_with(".md")) {
         for (number, line) in prose(&document.text) {
@@ -207,7 +207,7 @@ fn dead_links(files: &[File]) -> Vec<String> {
                 if path.is_empty() || path.contains("://") || path.starts_with("mailto:") {
                     continue;
                 }
-                if !places.contains(resolve(&document.path, path).as_str()) {
+                if !paths.contains(resolve(&document.path, path).as_str()) {
                     problems.push(format!("{}:{number}: {target}", document.path));
                 }
             }

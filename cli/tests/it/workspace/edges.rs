@@ -20,7 +20,7 @@ const EDGES: &[(&str, &[&str])] = &[
 
 /// Packages restricted to certain crates, so that replacing one stays local. `benches` measures raw
 /// RocksDB as an upper bound.
-const CONTAINED: &[(&str, &[&str])] = &[
+const RESTRICTED: &[(&str, &[&str])] = &[
     ("openraft", &["raft"]),
     ("openraft-rt", &["raft"]),
     ("openraft-rt-tokio", &["raft"]),
@@ -28,7 +28,7 @@ const CONTAINED: &[(&str, &[&str])] = &[
 ];
 
 #[test]
-fn crates_know_only_what_they_are_built_on() {
+fn crate_dependencies_match_the_architecture() {
     expect_none(
         "dependencies between our crates must match ARCHITECTURE.md (Crates); adding one is \
          a design decision",
@@ -46,7 +46,7 @@ fn openraft_and_rocksdb_stay_in_one_crate() {
 
 /// The only crate with a build script. The script generates nothing: it checks whether `./x setup`
 /// compiled RocksDB's fault-injection environment, which the power-loss tests need.
-const ASKS_THE_SETUP: &str = "storage";
+const BUILD_SCRIPT_CRATE: &str = "storage";
 
 #[test]
 fn our_crates_have_no_build_scripts() {
@@ -120,7 +120,7 @@ fn wrong_edges(packages: &[Package], edges: &[(&str, &[&str])]) -> Vec<String> {
 fn escaped(packages: &[Package]) -> Vec<String> {
     let mut problems = Vec::new();
     for package in packages {
-        for (contained, homes) in CONTAINED {
+        for (contained, homes) in RESTRICTED {
             let names = package.dependencies.iter().any(|(name, _)| name == contained);
             if names && package.folder().is_some_and(|folder| !homes.contains(&folder)) {
                 problems.push(format!("{} depends on {contained}", package.name));
@@ -134,7 +134,7 @@ fn build_scripts(packages: &[Package]) -> Vec<String> {
     packages
         .iter()
         .filter(|package| package.folder().is_some() && package.build_script)
-        .filter(|package| package.folder().is_some_and(|folder| folder != ASKS_THE_SETUP))
+        .filter(|package| package.folder().is_some_and(|folder| folder != BUILD_SCRIPT_CRATE))
         .map(|package| format!("{} has a build script", package.name))
         .collect()
 }

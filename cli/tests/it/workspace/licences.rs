@@ -63,12 +63,12 @@ fn every_licence_is_allowed() {
 }
 
 #[test]
-fn nothing_banned_comes_in() {
+fn no_banned_packages() {
     expect_none("these packages are banned", &banned(&graph::packages()));
 }
 
 #[test]
-fn some_packages_are_there_only_once() {
+fn key_packages_have_one_version() {
     expect_none("one version only", &doubled(&graph::packages()));
 }
 
@@ -106,7 +106,7 @@ fn the_rules_can_fail() {
 }
 
 #[test]
-fn expressions_are_judged_as_spdx_says() {
+fn spdx_expressions_are_evaluated() {
     for (expression, good) in [
         ("MIT", true),
         ("MIT/Apache-2.0", true),

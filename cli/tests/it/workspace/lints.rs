@@ -12,7 +12,7 @@ use super::{expect_none, expect_one};
 const SIMULATED: &[&str] = &["raft", "storage", "server"];
 
 /// One example of each kind of call that bypasses the env. The files ban many more.
-const SEAMS: &[&str] = &[
+const ENV_BYPASSES: &[&str] = &[
     "std::time::Instant::now",
     "std::time::SystemTime::now",
     "std::thread::spawn",
@@ -40,7 +40,7 @@ fn crates_repeat_the_bans_of_the_root() {
 }
 
 #[test]
-fn every_seam_is_guarded() {
+fn env_bypasses_are_banned() {
     expect_none(
         "in raft, storage and server, clocks, randomness, sockets, files and spawning must \
          go through the env, and clippy.toml must ban the direct calls",
@@ -69,7 +69,7 @@ fn the_rules_can_fail() {
     assert!(not_repeated(&[root(), File::new("raft/clippy.toml", &ban("a::b"))]).is_empty());
 
     let missing = unguarded(&[]);
-    assert_eq!(missing.len(), SEAMS.len() * SIMULATED.len());
+    assert_eq!(missing.len(), ENV_BYPASSES.len() * SIMULATED.len());
 
     let bare = "disallowed-types = [\"a::B\"]";
     expect_one(&without_reason(&[File::new("clippy.toml", bare)]), "a::B");
@@ -100,8 +100,8 @@ fn unguarded(files: &[File]) -> Vec<String> {
         let path = format!("{folder}/clippy.toml");
         let own = tree::find(files, &path).map(settings).unwrap_or_default();
         let banned = bans(&own, "disallowed-methods");
-        for seam in SEAMS.iter().filter(|seam| !banned.contains(**seam)) {
-            problems.push(format!("{path} does not ban {seam}"));
+        for call in ENV_BYPASSES.iter().filter(|call| !banned.contains(**call)) {
+            problems.push(format!("{path} does not ban {call}"));
         }
     }
     problems

@@ -17,7 +17,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 const VAGUE: &[&str] = &["util.rs", "utils.rs", "common.rs", "helper.rs", "helpers.rs", "misc.rs"];
 
 #[test]
-fn every_file_says_what_it_owns() {
+fn every_file_has_a_header() {
     expect_none(
         "a .rs file must start with a `//!` header that says what it does",
         &headless(&tree::files()),
@@ -33,7 +33,7 @@ fn files_stay_short() {
 }
 
 #[test]
-fn no_file_is_bulk() {
+fn no_file_is_oversized() {
     expect_none("no file may exceed 1 MiB", &bulk(&tree::files()));
 }
 

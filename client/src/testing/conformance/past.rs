@@ -6,7 +6,7 @@ use coracle_proto::limits::HISTORY_MAX;
 use futures_util::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
-use super::{KEYSPACE, default, keys, ok, refused, stamp, value};
+use super::{KEYSPACE, default, keys, ok, refused, run_id, value};
 use crate::admin::NewKeyspace;
 use crate::answer::Version;
 use crate::client::{Client, Keyspace};
@@ -18,7 +18,7 @@ use crate::session::Consistency;
 const HISTORY_KEYSPACE: &str = "conformance-history";
 
 /// Time allowed for shards to adopt a setting and for the minimum history to pass.
-const FOLLOWED_WITHIN: Duration = Duration::from_secs(60);
+const GC_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn found(kv: &Keyspace, prefix: &str, at: Option<Version>) -> Vec<String> {
     let scan = kv.scan(..).prefix(prefix.to_owned());
@@ -29,7 +29,7 @@ async fn found(kv: &Keyspace, prefix: &str, at: Option<Version>) -> Vec<String> 
     keys(&scan.stream().try_collect().await)
 }
 
-pub(super) async fn ranges_go_in_steps(kv: &Client) {
+pub(super) async fn stepwise_delete_range(kv: &Client) {
     let kv = kv.keyspace(KEYSPACE);
     // Several entities, so that the keys span shards.
     let all: Vec<String> = (0..40).map(|number| format!("d{number:02}/k")).collect();
@@ -42,11 +42,11 @@ pub(super) async fn ranges_go_in_steps(kv: &Client) {
     let range = || kv.delete_range("d05/k".."d35").step_keys(1);
     fill().await;
     let mut steps = range().stream();
-    let (mut told, mut rounds) = (0, 0);
+    let (mut reported, mut rounds) = (0, 0);
     loop {
         let progress = ok(steps.try_next().await).expect("a final progress report");
-        assert!(progress.deleted >= told, "{} after {told}", progress.deleted);
-        (told, rounds) = (progress.deleted, rounds + 1);
+        assert!(progress.deleted >= reported, "{} after {reported}", progress.deleted);
+        (reported, rounds) = (progress.deleted, rounds + 1);
         if progress.done {
             break;
         }
@@ -54,7 +54,7 @@ pub(super) async fn ranges_go_in_steps(kv: &Client) {
     }
     assert!(ok(steps.try_next().await).is_none(), "the stream ends after done");
     assert!(rounds > 1, "30 keys in steps of one");
-    assert_eq!(told, 30, "each key once");
+    assert_eq!(reported, 30, "each key once");
     assert_eq!(found(&kv, "d", None).await, left, "nothing beyond the range");
     assert_eq!(ok(range().await).deleted, 0, "deleted keys are not counted again");
 
@@ -86,7 +86,7 @@ pub(super) async fn ranges_go_in_steps(kv: &Client) {
     ok(kv.delete_range(..).prefix("d").await);
 }
 
-pub(super) async fn ranges_go_at_once(kv: &Client) {
+pub(super) async fn atomic_delete_range(kv: &Client) {
     let kv = kv.keyspace(KEYSPACE);
     let puts = (0..6).map(|number| Operation::put(format!("x/{number}"), "x"));
     let before = ok(kv.batch(puts).await).applied.expect("no condition");
@@ -112,10 +112,10 @@ pub(super) async fn ranges_go_at_once(kv: &Client) {
     assert_eq!(value(&kv, "y/1").await.as_deref(), Some(&b"x"[..]), "nothing beyond it");
 }
 
-pub(super) async fn too_much_at_once_is_refused(kv: &Client) {
+pub(super) async fn atomic_delete_range_limit(kv: &Client) {
     let kv = kv.keyspace(KEYSPACE);
     // Use a new entity: tombstones from earlier runs would count against the limit.
-    let entity = format!("z{}/", stamp());
+    let entity = format!("z{}/", run_id());
     for part in 0..11 {
         let keys = part * 1_000..10_001.min((part + 1) * 1_000);
         let puts = keys.map(|number| Operation::put(format!("{entity}{number:05}"), ""));
@@ -130,7 +130,7 @@ pub(super) async fn too_much_at_once_is_refused(kv: &Client) {
     assert!(found(&kv, &entity, None).await.is_empty());
 }
 
-pub(super) async fn the_past_is_read(kv: &Client) {
+pub(super) async fn historical_reads(kv: &Client) {
     let kv = default(kv);
     let key = "conformance-past";
     ok(kv.delete(key).await);
@@ -162,7 +162,7 @@ pub(super) async fn the_past_is_read(kv: &Client) {
     refused(scanned, ErrorKind::VersionGone);
 }
 
-pub(super) async fn the_past_is_scanned(kv: &Client) {
+pub(super) async fn historical_scans(kv: &Client) {
     let kv = kv.keyspace(KEYSPACE);
     ok(kv.delete_range(..).prefix("p/").atomic().await);
     let puts = |keys: [&'static str; 3], value: &'static str| {
@@ -207,7 +207,7 @@ pub(super) async fn history_is_set(kv: &Client) {
     assert_eq!((set.id, set.history, shown().await.history), (made.id, none, none));
     let again = ok(admin.set_history(HISTORY_KEYSPACE, none, false).await);
     assert_eq!(again.history, none, "the call is idempotent");
-    let deadline = Instant::now() + FOLLOWED_WITHIN;
+    let deadline = Instant::now() + GC_TIMEOUT;
     let gone = |read: Result<_, Error>| match read {
         Ok(_) => false,
         Err(error) if error.kind() == ErrorKind::VersionGone => true,

@@ -10,24 +10,24 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::status::{self, Status};
-use super::{Broke, Room, Shown};
-use crate::chaos::clock::Clock;
+use super::status::{self, CliStatus};
+use super::{CaseContext, CaseError, CaseReport};
+use crate::chaos::clock::FakeClock;
 use crate::chaos::disk::Disk;
 use crate::chaos::load::Load;
 use crate::chaos::{desk, site};
-use crate::cluster::process::{Cluster, Place, Setup, http_get};
+use crate::cluster::process::{Cluster, NodeEnv, Setup, http_get};
 
 /// Deadline for reads and writes to resume once nothing prevents them.
-pub(super) const BACK_MAX: Duration = Duration::from_secs(10);
+pub(super) const RESUME_MAX: Duration = Duration::from_secs(10);
 /// Deadline for all replicas to be in place and caught up.
-pub(super) const WELL_MAX: Duration = Duration::from_secs(60);
+pub(super) const RECOVERY_MAX: Duration = Duration::from_secs(60);
 /// Longest allowed gap between responses while available: a few elections on a busy machine.
 const GAP_MAX: Duration = Duration::from_secs(5);
 /// `RestartSec` of `deploy/coracle.service`.
 const RESTART: Duration = Duration::from_secs(2);
 /// Number of exits above which a node counts as crash-looping.
-const ENDS_MAX: usize = 3;
+const EXITS_MAX: usize = 3;
 const POLL: Duration = Duration::from_millis(50);
 /// Workloads that detect lost writes, refused writes that were applied, and duplicates.
 const WORKLOADS: &[&str] = &["register", "set", "counter"];
@@ -40,7 +40,7 @@ const SETTINGS: &[&str] = &[
 ];
 
 /// Gauges that must be zero on an idle node.
-const HELD: &[&str] = &[
+const IDLE_GAUGES: &[&str] = &[
     "coracle_requests_in_flight",
     "coracle_memory_bytes{part=\"requests\"}",
     "coracle_memory_bytes{part=\"log_queue\"}",
@@ -48,7 +48,7 @@ const HELD: &[&str] = &[
 
 /// Initial configuration of a scenario.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Opening {
+pub(super) struct ScenarioSetup {
     pub(super) nodes: usize,
     /// Size of each node's disk; `None` for plain directories.
     pub(super) disk_bytes: Option<u64>,
@@ -60,128 +60,135 @@ pub(super) struct Opening {
 }
 
 /// A running scenario.
-pub(super) struct Scene {
+pub(super) struct Scenario {
     began: Instant,
     pub(super) cluster: Cluster,
     pub(super) disks: Vec<Disk>,
-    pub(super) clocks: Vec<Clock>,
+    pub(super) clocks: Vec<FakeClock>,
     pub(super) dir: PathBuf,
     program: PathBuf,
-    load: Option<Load>,
+    start_load: Option<Load>,
     /// Nodes that are intentionally down.
     down: BTreeSet<usize>,
     /// Nodes with a duplicated data directory, which may exit any number of times.
-    doubles: BTreeSet<usize>,
+    duplicates: BTreeSet<usize>,
     /// Times at which the supervisor restarts exited nodes.
-    again: BTreeMap<usize, Instant>,
-    ends: BTreeMap<usize, Vec<String>>,
-    told: Vec<String>,
+    restart_at: BTreeMap<usize, Instant>,
+    exits: BTreeMap<usize, Vec<String>>,
+    notes: Vec<String>,
     wrong: Vec<String>,
 }
 
 /// Returns a node's loopback address. A copied cluster gets different addresses from its original.
-fn address(opening: &Opening, at: usize) -> Ipv4Addr {
-    Ipv4Addr::new(127, 0, if opening.copies.is_empty() { 1 } else { 2 }, at as u8 + 1)
+fn address(config: &ScenarioSetup, at: usize) -> Ipv4Addr {
+    Ipv4Addr::new(127, 0, if config.copies.is_empty() { 1 } else { 2 }, at as u8 + 1)
 }
 
-impl Scene {
+impl Scenario {
     /// Starts a cluster. Failing to form in time is a violation.
-    pub(super) async fn open(room: &Room, opening: &Opening) -> Result<Scene, Broke> {
+    pub(super) async fn open(
+        ctx: &CaseContext,
+        config: &ScenarioSetup,
+    ) -> Result<Scenario, CaseError> {
         let (mut disks, mut clocks, mut places) = (Vec::new(), Vec::new(), Vec::new());
-        for at in 0..opening.nodes {
-            let place = seat(room, opening, at, &mut disks, &mut clocks)?;
-            if let Some(copy) = opening.copies.get(at) {
-                fs::rename(copy, &place.dir).map_err(untried)?;
+        for at in 0..config.nodes {
+            let place = prepare_node(ctx, config, at, &mut disks, &mut clocks)?;
+            if let Some(copy) = config.copies.get(at) {
+                fs::rename(copy, &place.dir).map_err(inconclusive)?;
             }
             places.push(place);
         }
-        let settings = SETTINGS.iter().copied().map(str::to_owned).chain(opening.settings.clone());
+        let settings = SETTINGS.iter().copied().map(str::to_owned).chain(config.settings.clone());
         let setup = Setup {
-            program: Some(room.program.clone()),
-            nodes: opening.nodes,
+            program: Some(ctx.program.clone()),
+            nodes: config.nodes,
             shards: 4,
             settings: settings.collect(),
             places,
-            exists: !opening.copies.is_empty(),
+            exists: !config.copies.is_empty(),
             ..Setup::default()
         };
         let cluster =
-            Cluster::start_as(setup).await.map_err(|why| format!("startup failed: {why}"))?;
-        Ok(Scene {
+            Cluster::start_with(setup).await.map_err(|why| format!("startup failed: {why}"))?;
+        Ok(Scenario {
             began: Instant::now(),
             cluster,
             disks,
             clocks,
-            dir: room.dir.clone(),
-            program: room.program.clone(),
-            load: None,
+            dir: ctx.dir.clone(),
+            program: ctx.program.clone(),
+            start_load: None,
             down: BTreeSet::new(),
-            doubles: BTreeSet::new(),
-            again: BTreeMap::new(),
-            ends: BTreeMap::new(),
-            told: Vec::new(),
+            duplicates: BTreeSet::new(),
+            restart_at: BTreeMap::new(),
+            exits: BTreeMap::new(),
+            notes: Vec::new(),
             wrong: Vec::new(),
         })
     }
 
     /// Starts the load. Its first writes must succeed.
-    pub(super) async fn load(&mut self, room: &Room) -> Result<(), Broke> {
-        let mut desks = desk::all(Instant::now());
-        desks.retain(|desk| WORKLOADS.contains(&desk.name()));
-        let load = Load::start(&self.cluster, desks, room.seed).await;
-        self.load = Some(load.map_err(|why| format!("cannot start the load: {why}"))?);
-        self.flows("initially", BACK_MAX).await
+    pub(super) async fn start_load(&mut self, ctx: &CaseContext) -> Result<(), CaseError> {
+        let mut workloads = desk::all(Instant::now());
+        workloads.retain(|workload| WORKLOADS.contains(&workload.name()));
+        let load = Load::start(&self.cluster, workloads, ctx.seed).await;
+        self.start_load = Some(load.map_err(|why| format!("cannot start the load: {why}"))?);
+        self.wait_available("initially", RESUME_MAX).await
     }
 
-    /// Adds a node with a disk and a clock like the others; [`Scene::start`] starts it.
-    pub(super) fn join(&mut self, room: &Room, opening: &Opening) -> Result<usize, Broke> {
+    /// Adds a node with a disk and a clock like the others; [`Scenario::start`] starts it.
+    pub(super) fn join(
+        &mut self,
+        ctx: &CaseContext,
+        config: &ScenarioSetup,
+    ) -> Result<usize, CaseError> {
         let at = self.cluster.len();
-        let place = seat(room, opening, at, &mut self.disks, &mut self.clocks)?;
+        let place = prepare_node(ctx, config, at, &mut self.disks, &mut self.clocks)?;
         self.down.insert(at);
-        Ok(self.cluster.place(place))
+        Ok(self.cluster.add_with_env(place))
     }
 
     /// Adds a process that uses a copy of another node's directory at a new address.
     pub(super) fn add_clone(&mut self, dir: PathBuf) -> usize {
         let at = self.cluster.len();
         self.down.insert(at);
-        self.doubles.insert(at);
-        let (address, log) = (address(&Opening::default(), at), dir.with_extension("log"));
-        self.cluster.place(Place { address, dir, log, through: Vec::new() })
+        self.duplicates.insert(at);
+        let (address, log) = (address(&ScenarioSetup::default(), at), dir.with_extension("log"));
+        self.cluster.add_with_env(NodeEnv { address, dir, log, wrapper: Vec::new() })
     }
 
     /// Marks a node as duplicated: it or its clone has to exit.
-    pub(super) fn may_end(&mut self, at: usize) {
-        self.doubles.insert(at);
+    pub(super) fn allow_exit(&mut self, at: usize) {
+        self.duplicates.insert(at);
     }
 
     /// Returns how often a node has exited on its own.
-    pub(super) fn ends(&self, at: usize) -> usize {
-        self.ends.get(&at).map_or(0, Vec::len)
+    pub(super) fn exits(&self, at: usize) -> usize {
+        self.exits.get(&at).map_or(0, Vec::len)
     }
 
     /// Stops a node with SIGTERM.
-    pub(super) async fn stop(&mut self, at: usize) -> Result<(), Broke> {
+    pub(super) async fn stop(&mut self, at: usize) -> Result<(), CaseError> {
         self.down.insert(at);
-        self.again.remove(&at);
+        self.restart_at.remove(&at);
         Ok(self.cluster.terminate(at).await.map(drop)?)
     }
 
     /// Kills a node with SIGKILL.
-    pub(super) fn kill(&mut self, at: usize) -> Result<(), Broke> {
+    pub(super) fn kill(&mut self, at: usize) -> Result<(), CaseError> {
         self.down.insert(at);
-        self.again.remove(&at);
+        self.restart_at.remove(&at);
         Ok(self.cluster.kill(at)?)
     }
 
-    pub(super) fn start(&mut self, at: usize) -> Result<(), Broke> {
+    pub(super) fn start(&mut self, at: usize) -> Result<(), CaseError> {
         self.down.remove(&at);
-        self.cluster.restart(at).map_err(Broke::Untried)
+        self.cluster.restart(at).map_err(CaseError::Inconclusive)
     }
 
     /// Adds an informational line to the report.
-    pub(super) fn tell(&mut self, line: impl Into<String>) {
-        self.told.push(line.into());
+    pub(super) fn note(&mut self, line: impl Into<String>) {
+        self.notes.push(line.into());
     }
 
     /// Records a violation; the case continues.
@@ -190,60 +197,65 @@ impl Scene {
     }
 
     /// Runs one supervisor pass: detects exits and restarts the nodes that are due.
-    fn tend(&mut self) -> Result<(), Broke> {
+    fn supervise(&mut self) -> Result<(), CaseError> {
         let now = Instant::now();
         for at in (0..self.cluster.len()).filter(|at| !self.down.contains(at)) {
-            if let Some(why) = site::ended(&mut self.cluster, at) {
-                self.ends.entry(at).or_default().push(why);
+            if let Some(why) = site::exit_reason(&mut self.cluster, at) {
+                self.exits.entry(at).or_default().push(why);
                 self.cluster.kill(at)?;
-                self.again.insert(at, now + RESTART);
+                self.restart_at.insert(at, now + RESTART);
             }
-            if self.again.get(&at).is_some_and(|due| *due <= now) {
-                self.again.remove(&at);
-                self.cluster.restart(at).map_err(Broke::Untried)?;
+            if self.restart_at.get(&at).is_some_and(|due| *due <= now) {
+                self.restart_at.remove(&at);
+                self.cluster.restart(at).map_err(CaseError::Inconclusive)?;
             }
         }
         Ok(())
     }
 
     /// Sleeps while running the supervisor.
-    pub(super) async fn pass(&mut self, lasts: Duration) -> Result<(), Broke> {
+    pub(super) async fn run_for(&mut self, lasts: Duration) -> Result<(), CaseError> {
         let until = Instant::now() + lasts;
         while Instant::now() < until {
-            self.tend()?;
+            self.supervise()?;
             tokio::time::sleep(POLL).await;
         }
         Ok(())
     }
 
     /// Waits until every shard serves reads and writes. A timeout is a violation.
-    pub(super) async fn flows(&mut self, when: &str, within: Duration) -> Result<(), Broke> {
-        self.flow(when, (true, true), within).await
+    pub(super) async fn wait_available(
+        &mut self,
+        when: &str,
+        within: Duration,
+    ) -> Result<(), CaseError> {
+        self.wait_serving(when, (true, true), within).await
     }
 
     /// Waits until every shard serves the selected kinds of request.
-    pub(super) async fn flow(
+    pub(super) async fn wait_serving(
         &mut self,
         when: &str,
         (reads, writes): (bool, bool),
         within: Duration,
-    ) -> Result<(), Broke> {
-        let took = self.wait_flow(when, (reads, writes), within).await?.as_secs_f64();
-        self.tell(format!("{when}: available after {took:.1} s"));
+    ) -> Result<(), CaseError> {
+        let took = self.time_to_serve(when, (reads, writes), within).await?.as_secs_f64();
+        self.note(format!("{when}: available after {took:.1} s"));
         Ok(())
     }
 
     /// Returns the time until requests sent from now on succeed.
-    async fn wait_flow(
+    async fn time_to_serve(
         &mut self,
         when: &str,
         (reads, writes): (bool, bool),
         within: Duration,
-    ) -> Result<Duration, Broke> {
+    ) -> Result<Duration, CaseError> {
         let began = Instant::now();
         loop {
-            self.tend()?;
-            let flows = self.load.as_ref().map_or((true, true), |load| load.probes.flow(began));
+            self.supervise()?;
+            let flows =
+                self.start_load.as_ref().map_or((true, true), |load| load.probes.available(began));
             if (flows.0 || !reads) && (flows.1 || !writes) {
                 return Ok(began.elapsed());
             }
@@ -251,7 +263,7 @@ impl Scene {
                 let (reads, writes) = flows;
                 let why =
                     format!("{when}: after {within:?}, readable: {reads}, writable: {writes}");
-                return Err(Broke::Finding(why));
+                return Err(CaseError::Violation(why));
             }
             tokio::time::sleep(POLL).await;
         }
@@ -259,11 +271,15 @@ impl Scene {
 
     /// Checks that every shard serves reads and writes for `lasts` without a long gap, and still
     /// does at the end.
-    pub(super) async fn go_on(&mut self, when: &str, lasts: Duration) -> Result<(), Broke> {
+    pub(super) async fn check_available(
+        &mut self,
+        when: &str,
+        lasts: Duration,
+    ) -> Result<(), CaseError> {
         let began = Instant::now();
-        self.pass(lasts).await?;
-        self.wait_flow(when, (true, true), GAP_MAX).await?;
-        let Some(load) = &self.load else { return Ok(()) };
+        self.run_for(lasts).await?;
+        self.time_to_serve(when, (true, true), GAP_MAX).await?;
+        let Some(load) = &self.start_load else { return Ok(()) };
         let gaps = load.probes.gaps(began, Instant::now());
         if gaps.reads.max(gaps.writes) > GAP_MAX {
             let (reads, writes) = (gaps.reads.as_secs_f64(), gaps.writes.as_secs_f64());
@@ -274,55 +290,59 @@ impl Scene {
 
     /// Waits until all nodes that should run are ready, all shards are fully replicated, and
     /// `coracle status` reports no problem. Only the supervisor intervenes.
-    pub(super) async fn well(&mut self, when: &str) -> Result<(), Broke> {
+    pub(super) async fn wait_healthy(&mut self, when: &str) -> Result<(), CaseError> {
         let began = Instant::now();
         loop {
-            self.tend()?;
-            let Some(why) = self.ill().await else {
+            self.supervise()?;
+            let Some(why) = self.health_problem().await else {
                 let took = began.elapsed().as_secs_f64();
-                self.tell(format!("{when}: healthy after {took:.1} s"));
+                self.note(format!("{when}: healthy after {took:.1} s"));
                 return Ok(());
             };
-            if began.elapsed() >= WELL_MAX {
-                let why = format!("{when}: still unhealthy after {WELL_MAX:?}: {why}");
-                return Err(Broke::Finding(why));
+            if began.elapsed() >= RECOVERY_MAX {
+                let why = format!("{when}: still unhealthy after {RECOVERY_MAX:?}: {why}");
+                return Err(CaseError::Violation(why));
             }
             tokio::time::sleep(POLL).await;
         }
     }
 
-    async fn ill(&self) -> Option<String> {
+    async fn health_problem(&self) -> Option<String> {
         let up = (0..self.cluster.len()).filter(|at| !self.down.contains(at));
-        if let Some(ill) = site::ill(&self.cluster, up).await {
+        if let Some(ill) = site::health_problem(&self.cluster, up).await {
             return Some(ill.into());
         }
         // The status command rightly reports a node that stays down.
-        if self.down.iter().any(|at| !self.doubles.contains(at)) {
+        if self.down.iter().any(|at| !self.duplicates.contains(at)) {
             return None;
         }
         match self.status() {
-            Ok(status) => status.wrong(),
+            Ok(status) => status.problems(),
             Err(why) => Some(why),
         }
     }
 
-    fn status(&self) -> Result<Status, String> {
-        let members = (0..self.cluster.len()).filter(|at| !self.doubles.contains(at));
+    fn status(&self) -> Result<CliStatus, String> {
+        let members = (0..self.cluster.len()).filter(|at| !self.duplicates.contains(at));
         let addresses: Vec<&str> = members.map(|at| self.cluster.address(at)).collect();
-        status::ask(&self.program, &addresses)
+        status::query(&self.program, &addresses)
     }
 
     /// Checks that `coracle status` reports `problem` for a node in time.
-    pub(super) async fn is_named(&mut self, at: usize, problem: &str) -> Result<(), Broke> {
+    pub(super) async fn check_reported(
+        &mut self,
+        at: usize,
+        problem: &str,
+    ) -> Result<(), CaseError> {
         let began = Instant::now();
         loop {
-            self.tend()?;
-            let status = self.status().map_err(Broke::Untried)?;
+            self.supervise()?;
+            let status = self.status().map_err(CaseError::Inconclusive)?;
             // Node ids were assigned in address order.
-            if status.names(at + 1, problem) {
+            if status.reports(at + 1, problem) {
                 return Ok(());
             }
-            if began.elapsed() >= BACK_MAX {
+            if began.elapsed() >= RESUME_MAX {
                 let node = format!("n{}", at + 1);
                 self.wrong(format!(
                     "`coracle status` does not report {problem} for {node}: {status}"
@@ -334,7 +354,7 @@ impl Scene {
     }
 
     /// Checks that idle nodes hold no request resources, which would be a leak.
-    async fn at_rest(&mut self) {
+    async fn check_idle(&mut self) {
         let began = Instant::now();
         for at in 0..self.cluster.len() {
             loop {
@@ -344,7 +364,7 @@ impl Scene {
                 if held.is_empty() {
                     break;
                 }
-                if began.elapsed() >= BACK_MAX {
+                if began.elapsed() >= RESUME_MAX {
                     self.wrong(format!("n{} holds while idle: {}", at + 1, held.join(", ")));
                     break;
                 }
@@ -354,64 +374,68 @@ impl Scene {
     }
 
     /// Stops the load and checks the histories and logs.
-    pub(super) async fn end(mut self, played: Result<(), Broke>) -> Result<Shown, Broke> {
-        match played {
-            Err(Broke::Untried(why)) => return Err(Broke::Untried(why)),
-            Err(Broke::Finding(why)) => self.wrong(why),
+    pub(super) async fn finish(
+        mut self,
+        result: Result<(), CaseError>,
+    ) -> Result<CaseReport, CaseError> {
+        match result {
+            Err(CaseError::Inconclusive(why)) => return Err(CaseError::Inconclusive(why)),
+            Err(CaseError::Violation(why)) => self.wrong(why),
             Ok(()) => {}
         }
         let mut operations = 0;
-        if let Some(load) = self.load.take() {
+        if let Some(load) = self.start_load.take() {
             self.wrong.extend(load.probes.lost(self.began));
-            let judged = load.end(&self.cluster, &self.dir).await.map_err(Broke::Untried)?;
-            operations = judged.operations;
-            self.wrong.extend(judged.missing);
-            self.wrong.extend(judged.found.into_iter().map(|finding| finding.text));
+            let checked =
+                load.finish(&self.cluster, &self.dir).await.map_err(CaseError::Inconclusive)?;
+            operations = checked.operations;
+            self.wrong.extend(checked.missing);
+            self.wrong.extend(checked.found.into_iter().map(|finding| finding.text));
         }
-        self.at_rest().await;
-        for (at, ends) in &self.ends {
-            let (count, last) = (ends.len(), ends.last().map_or("", String::as_str));
+        self.check_idle().await;
+        for (at, exits) in &self.exits {
+            let (count, last) = (exits.len(), exits.last().map_or("", String::as_str));
             let line = format!("n{} exited on its own {count} times: {last}", at + 1);
-            match count > ENDS_MAX && !self.doubles.contains(at) {
+            match count > EXITS_MAX && !self.duplicates.contains(at) {
                 true => self.wrong.push(line),
-                false => self.told.push(line),
+                false => self.notes.push(line),
             }
         }
         for at in 0..self.cluster.len() {
             let log = fs::read_to_string(self.cluster.log(at)).unwrap_or_default();
             self.wrong.extend(panics(&log).map(|panic| format!("n{}: {panic}", at + 1)));
         }
-        Ok(Shown { operations, told: self.told, wrong: self.wrong })
+        Ok(CaseReport { operations, notes: self.notes, wrong: self.wrong })
     }
 }
 
 /// Prepares a node's address, directory, disk and clock.
-fn seat(
-    room: &Room,
-    opening: &Opening,
+fn prepare_node(
+    ctx: &CaseContext,
+    config: &ScenarioSetup,
     at: usize,
     disks: &mut Vec<Disk>,
-    clocks: &mut Vec<Clock>,
-) -> Result<Place, Broke> {
+    clocks: &mut Vec<FakeClock>,
+) -> Result<NodeEnv, CaseError> {
     let name = format!("n{}", at + 1);
-    let mut place = Place {
-        address: address(opening, at),
-        dir: room.dir.join(&name),
-        log: room.dir.join(&name).with_extension("log"),
-        through: Vec::new(),
+    let mut place = NodeEnv {
+        address: address(config, at),
+        dir: ctx.dir.join(&name),
+        log: ctx.dir.join(&name).with_extension("log"),
+        wrapper: Vec::new(),
     };
-    if let Some(bytes) = opening.disk_bytes {
-        let disk = Disk::make(&room.dir, &name, bytes).map_err(Broke::Untried)?;
-        disk.is_real().map_err(Broke::Untried)?;
+    if let Some(bytes) = config.disk_bytes {
+        let disk = Disk::make(&ctx.dir, &name, bytes).map_err(CaseError::Inconclusive)?;
+        disk.check_supported().map_err(CaseError::Inconclusive)?;
         place.dir = disk.folder().join("data");
         disks.push(disk);
     }
-    if let Some(seconds) = opening.clocks.get(at) {
-        let clock = Clock::make(room.dir.join(&name).with_extension("clock"));
-        let clock = clock.map_err(Broke::Untried)?;
-        clock.is_ours().map_err(Broke::Untried)?;
-        clock.set(*seconds).map_err(Broke::Untried)?;
-        place.through = clock.through();
+    if let Some(seconds) = config.clocks.get(at) {
+        let clock = FakeClock::make(ctx.dir.join(&name).with_extension("clock"));
+        let clock = clock.map_err(CaseError::Inconclusive)?;
+        clock.check_supported().map_err(CaseError::Inconclusive)?;
+        clock.set(*seconds).map_err(CaseError::Inconclusive)?;
+        place.wrapper = clock.wrapper();
         clocks.push(clock);
     }
     Ok(place)
@@ -419,28 +443,28 @@ fn seat(
 
 /// Lists the request and log queue gauges that are nonzero or missing.
 fn held(metrics: &str) -> Vec<String> {
-    let told: BTreeMap<&str, &str> =
+    let found: BTreeMap<&str, &str> =
         metrics.lines().filter_map(|line| line.rsplit_once(' ')).collect();
-    let of = |name: &&str| match told.get(name) {
+    let of = |name: &&str| match found.get(name) {
         Some(&"0") => None,
         value => Some(format!("{name} {}", value.unwrap_or(&"is missing"))),
     };
-    HELD.iter().filter_map(of).collect()
+    IDLE_GAUGES.iter().filter_map(of).collect()
 }
 
 /// Converts an I/O error of the harness into an inconclusive result.
-pub(super) fn untried(error: std::io::Error) -> Broke {
-    Broke::Untried(error.to_string())
+pub(super) fn inconclusive(error: std::io::Error) -> CaseError {
+    CaseError::Inconclusive(error.to_string())
 }
 
 /// Returns the distinct panics in a log, with location and message.
 fn panics(log: &str) -> impl Iterator<Item = String> {
     let lines: Vec<&str> = log.lines().collect();
     let at = (0..lines.len()).filter(|at| lines[*at].contains("panicked at"));
-    let told: BTreeSet<String> = at
+    let found: BTreeSet<String> = at
         .map(|at| format!("{} {}", lines[at], lines.get(at + 1).copied().unwrap_or_default()))
         .collect();
-    told.into_iter()
+    found.into_iter()
 }
 
 #[cfg(test)]
@@ -448,7 +472,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_held_at_rest_is_found() {
+    fn nonzero_idle_gauges_are_found() {
         let metrics = "# HELP coracle_requests_in_flight Requests being worked on.\n\
             coracle_requests_in_flight 0\ncoracle_memory_bytes{part=\"rows\"} 7\n\
             coracle_memory_bytes{part=\"requests\"} 31\n";
@@ -457,11 +481,11 @@ mod tests {
     }
 
     #[test]
-    fn each_panic_is_told_once() {
+    fn each_panic_is_reported_once() {
         let log = "INFO started\nthread 'a' panicked at src/a.rs:1:2:\nno\nINFO\n\
             thread 'a' panicked at src/a.rs:1:2:\nno\nthread 'b' panicked at src/b.rs:3:4:";
-        let told: Vec<String> = panics(log).collect();
-        assert_eq!(told.len(), 2);
-        assert!(told[0].ends_with("src/a.rs:1:2: no"), "{told:?}");
+        let found: Vec<String> = panics(log).collect();
+        assert_eq!(found.len(), 2);
+        assert!(found[0].ends_with("src/a.rs:1:2: no"), "{found:?}");
     }
 }

@@ -1,71 +1,71 @@
 //! Kills one node or a whole zone, or performs a rolling restart.
 
-use super::{Doing, Fault, Installed, Missed};
-use crate::chaos::site::{NODES, Site, Target, zone_of};
+use super::{Fault, FaultFuture, InjectError, Installed};
+use crate::chaos::site::{NODES, Target, Testbed, zone_of};
 
-enum Who {
+enum Scope {
     Leader,
     Zone,
 }
 
 /// A crash by SIGKILL.
-struct Crash(Who);
+struct Crash(Scope);
 
 pub(super) fn leader() -> Box<dyn Fault> {
-    Box::new(Crash(Who::Leader))
+    Box::new(Crash(Scope::Leader))
 }
 
 pub(super) fn zone() -> Box<dyn Fault> {
-    Box::new(Crash(Who::Zone))
+    Box::new(Crash(Scope::Zone))
 }
 
 impl Fault for Crash {
     fn install<'a>(
         &'a mut self,
-        site: &'a mut Site,
+        testbed: &'a mut Testbed,
         target: &'a Target,
-    ) -> Doing<'a, Result<Installed, Missed>> {
+    ) -> FaultFuture<'a, Result<Installed, InjectError>> {
         Box::pin(async move {
-            let struck: Vec<usize> = match self.0 {
-                Who::Leader => vec![target.at],
-                Who::Zone => (0..NODES).filter(|at| zone_of(*at) == zone_of(target.at)).collect(),
+            let victims: Vec<usize> = match self.0 {
+                Scope::Leader => vec![target.at],
+                Scope::Zone => (0..NODES).filter(|at| zone_of(*at) == zone_of(target.at)).collect(),
             };
-            for at in &struck {
-                site.cluster.kill(*at)?;
+            for at in &victims {
+                testbed.cluster.kill(*at)?;
             }
-            Installed::by(format!("{} processes killed", struck.len()))
+            Installed::confirmed(format!("{} processes killed", victims.len()))
         })
     }
 
-    fn heal<'a>(&'a mut self, _: &'a mut Site) -> Doing<'a, Result<(), String>> {
+    fn heal<'a>(&'a mut self, _: &'a mut Testbed) -> FaultFuture<'a, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
 }
 
 /// A rolling restart by SIGTERM, which waits for each node to be ready before the next.
-struct Roll;
+struct RollingRestart;
 
 pub(super) fn roll() -> Box<dyn Fault> {
-    Box::new(Roll)
+    Box::new(RollingRestart)
 }
 
-impl Fault for Roll {
+impl Fault for RollingRestart {
     fn install<'a>(
         &'a mut self,
-        site: &'a mut Site,
+        testbed: &'a mut Testbed,
         _: &'a Target,
-    ) -> Doing<'a, Result<Installed, Missed>> {
+    ) -> FaultFuture<'a, Result<Installed, InjectError>> {
         Box::pin(async move {
             for at in 0..NODES {
-                site.cluster.terminate(at).await?;
-                site.cluster.restart(at)?;
-                site.cluster.wait_ready(at).await?;
+                testbed.cluster.terminate(at).await?;
+                testbed.cluster.restart(at)?;
+                testbed.cluster.wait_ready(at).await?;
             }
-            Installed::by("every node exited cleanly and restarted")
+            Installed::confirmed("every node exited cleanly and restarted")
         })
     }
 
-    fn heal<'a>(&'a mut self, _: &'a mut Site) -> Doing<'a, Result<(), String>> {
+    fn heal<'a>(&'a mut self, _: &'a mut Testbed) -> FaultFuture<'a, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
 }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Doing, Fault, Installed, Missed};
-use crate::chaos::site::{Site, Target};
+use super::{Fault, FaultFuture, InjectError, Installed};
+use crate::chaos::site::{Target, Testbed};
 
-const BITE_MAX: Duration = Duration::from_secs(1);
+const EFFECT_MAX: Duration = Duration::from_secs(1);
 
 /// A pause by SIGSTOP and SIGCONT.
 #[derive(Default)]
@@ -20,21 +20,21 @@ pub(super) fn make() -> Box<dyn Fault> {
 impl Fault for Pause {
     fn install<'a>(
         &'a mut self,
-        site: &'a mut Site,
+        testbed: &'a mut Testbed,
         target: &'a Target,
-    ) -> Doing<'a, Result<Installed, Missed>> {
+    ) -> FaultFuture<'a, Result<Installed, InjectError>> {
         Box::pin(async move {
-            site.cluster.pause(target.at, true)?;
+            testbed.cluster.pause(target.at, true)?;
             self.0 = Some(target.at);
-            let pid = site.cluster.pid(target.at).unwrap_or_default();
+            let pid = testbed.cluster.pid(target.at).unwrap_or_default();
             let began = Instant::now();
             loop {
                 let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"));
                 let stat = stat.map_err(|error| error.to_string())?;
                 // The state follows the process name, which is in parentheses.
                 match stat.rsplit(") ").next().and_then(|rest| rest.chars().next()) {
-                    Some('T') => return Installed::by("the kernel reports it as stopped"),
-                    state if began.elapsed() >= BITE_MAX => {
+                    Some('T') => return Installed::confirmed("the kernel reports it as stopped"),
+                    state if began.elapsed() >= EFFECT_MAX => {
                         return Err(format!("process state is {state:?}").into());
                     }
                     // The signal has not reached all threads yet.
@@ -44,7 +44,7 @@ impl Fault for Pause {
         })
     }
 
-    fn heal<'a>(&'a mut self, site: &'a mut Site) -> Doing<'a, Result<(), String>> {
-        Box::pin(async move { self.0.take().map_or(Ok(()), |at| site.cluster.pause(at, false)) })
+    fn heal<'a>(&'a mut self, testbed: &'a mut Testbed) -> FaultFuture<'a, Result<(), String>> {
+        Box::pin(async move { self.0.take().map_or(Ok(()), |at| testbed.cluster.pause(at, false)) })
     }
 }

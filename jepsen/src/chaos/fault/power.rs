@@ -1,50 +1,50 @@
 //! Simulates a power cut, which loses unsynced data, on one node or on all. A cut on all nodes
 //! exposes writes that were acknowledged before their sync.
 
-use super::{Doing, Fault, Installed, Missed};
-use crate::chaos::site::{NODES, Site, Target};
+use super::{Fault, FaultFuture, InjectError, Installed};
+use crate::chaos::site::{NODES, Target, Testbed};
 
-struct Power {
+struct PowerCut {
     all: bool,
-    struck: Vec<usize>,
+    victims: Vec<usize>,
 }
 
 pub(super) fn one() -> Box<dyn Fault> {
-    Box::new(Power { all: false, struck: Vec::new() })
+    Box::new(PowerCut { all: false, victims: Vec::new() })
 }
 
 pub(super) fn all() -> Box<dyn Fault> {
-    Box::new(Power { all: true, struck: Vec::new() })
+    Box::new(PowerCut { all: true, victims: Vec::new() })
 }
 
-impl Fault for Power {
+impl Fault for PowerCut {
     fn install<'a>(
         &'a mut self,
-        site: &'a mut Site,
+        testbed: &'a mut Testbed,
         target: &'a Target,
-    ) -> Doing<'a, Result<Installed, Missed>> {
+    ) -> FaultFuture<'a, Result<Installed, InjectError>> {
         Box::pin(async move {
-            let struck = if self.all { (0..NODES).collect() } else { vec![target.at] };
-            for at in &struck {
-                site.disks[*at].is_real().map_err(Missed::Skipped)?;
+            let victims = if self.all { (0..NODES).collect() } else { vec![target.at] };
+            for at in &victims {
+                testbed.disks[*at].check_supported().map_err(InjectError::Skipped)?;
             }
-            for at in &struck {
-                self.struck.push(*at);
-                site.disks[*at].cut_power()?;
+            for at in &victims {
+                self.victims.push(*at);
+                testbed.disks[*at].cut_power()?;
             }
-            for at in &struck {
-                site.cluster.kill(*at)?;
+            for at in &victims {
+                testbed.cluster.kill(*at)?;
             }
-            Installed::by("an unsynced file was lost")
+            Installed::confirmed("an unsynced file was lost")
         })
     }
 
-    fn heal<'a>(&'a mut self, site: &'a mut Site) -> Doing<'a, Result<(), String>> {
+    fn heal<'a>(&'a mut self, testbed: &'a mut Testbed) -> FaultFuture<'a, Result<(), String>> {
         Box::pin(async move {
             let mut restored = Ok(());
-            for at in self.struck.drain(..) {
-                site.cluster.kill(at)?;
-                restored = restored.and(site.disks[at].restore_power());
+            for at in self.victims.drain(..) {
+                testbed.cluster.kill(at)?;
+                restored = restored.and(testbed.disks[at].restore_power());
             }
             restored
         })

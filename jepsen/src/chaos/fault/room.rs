@@ -1,30 +1,32 @@
 //! Fills a node's disk completely, as another program might.
 
-use super::{Doing, Fault, Installed, Missed};
-use crate::chaos::site::{Site, Target};
+use super::{Fault, FaultFuture, InjectError, Installed};
+use crate::chaos::site::{Target, Testbed};
 
 #[derive(Default)]
-struct Full(Option<usize>);
+struct DiskFull(Option<usize>);
 
 pub(super) fn make() -> Box<dyn Fault> {
-    Box::new(Full::default())
+    Box::new(DiskFull::default())
 }
 
-impl Fault for Full {
+impl Fault for DiskFull {
     fn install<'a>(
         &'a mut self,
-        site: &'a mut Site,
+        testbed: &'a mut Testbed,
         target: &'a Target,
-    ) -> Doing<'a, Result<Installed, Missed>> {
+    ) -> FaultFuture<'a, Result<Installed, InjectError>> {
         Box::pin(async move {
-            site.disks[target.at].is_real().map_err(Missed::Skipped)?;
+            testbed.disks[target.at].check_supported().map_err(InjectError::Skipped)?;
             self.0 = Some(target.at);
-            site.disks[target.at].fill()?;
-            Installed::by(format!("{} bytes are free", site.disks[target.at].free()?))
+            testbed.disks[target.at].fill()?;
+            Installed::confirmed(format!("{} bytes are free", testbed.disks[target.at].free()?))
         })
     }
 
-    fn heal<'a>(&'a mut self, site: &'a mut Site) -> Doing<'a, Result<(), String>> {
-        Box::pin(async move { self.0.take().map_or(Ok(()), |at| site.disks[at].empty()) })
+    fn heal<'a>(&'a mut self, testbed: &'a mut Testbed) -> FaultFuture<'a, Result<(), String>> {
+        Box::pin(
+            async move { self.0.take().map_or(Ok(()), |at| testbed.disks[at].remove_filler()) },
+        )
     }
 }

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Doing, Fault, Installed, Missed};
-use crate::chaos::site::{Site, Target};
+use super::{Fault, FaultFuture, InjectError, Installed};
+use crate::chaos::site::{Target, Testbed};
 
 /// Guaranteed deadline for giving up leadership.
-const LEADS_ON_MAX: Duration = Duration::from_secs(3);
+const STEP_DOWN_MAX: Duration = Duration::from_secs(3);
 /// Duration of the stall; well below the 20 s after which the process exits.
-const HANGS: Duration = Duration::from_secs(4);
+const STALL_TIME: Duration = Duration::from_secs(4);
 /// Limit of the measurement if the deadline is missed.
-const LOOK_MAX: Duration = Duration::from_secs(12);
+const MEASURE_MAX: Duration = Duration::from_secs(12);
 const POLL: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
@@ -26,38 +26,38 @@ pub(super) fn make() -> Box<dyn Fault> {
 impl Fault for Stall {
     fn install<'a>(
         &'a mut self,
-        site: &'a mut Site,
+        testbed: &'a mut Testbed,
         target: &'a Target,
-    ) -> Doing<'a, Result<Installed, Missed>> {
+    ) -> FaultFuture<'a, Result<Installed, InjectError>> {
         Box::pin(async move {
             let at = target.at;
-            site.disks[at].is_real().map_err(Missed::Skipped)?;
-            let mut led = site.cluster.leaders().await;
+            testbed.disks[at].check_supported().map_err(InjectError::Skipped)?;
+            let mut led = testbed.cluster.leaders().await;
             led.retain(|_, leads| leads.at == at);
             self.0 = Some(at);
             let began = Instant::now();
-            site.disks[at].freeze(true)?;
-            let mut installed = Installed::by("the file system is frozen")?;
+            testbed.disks[at].freeze(true)?;
+            let mut installed = Installed::confirmed("the file system is frozen")?;
             let took = loop {
-                let now = site.cluster.leaders().await;
+                let now = testbed.cluster.leaders().await;
                 let given_up = led.iter().all(|(shard, then)| {
                     now.get(shard).is_some_and(|leads| leads.at != at && leads.term > then.term)
                 });
                 let took = began.elapsed();
-                if given_up || took >= LOOK_MAX {
+                if given_up || took >= MEASURE_MAX {
                     break took;
                 }
                 tokio::time::sleep(POLL).await;
             };
-            installed.led_on = Some(took);
-            if took > LEADS_ON_MAX {
-                installed.broken.push(format!("a node with a stalled disk led for {took:.1?}"));
+            installed.step_down = Some(took);
+            if took > STEP_DOWN_MAX {
+                installed.violations.push(format!("a node with a stalled disk led for {took:.1?}"));
             }
-            while began.elapsed() < HANGS {
-                let leaders = site.cluster.leaders().await;
+            while began.elapsed() < STALL_TIME {
+                let leaders = testbed.cluster.leaders().await;
                 if let Some((shard, _)) = leaders.iter().find(|(_, leads)| leads.at == at) {
                     let why = format!("a node with a stalled disk leads shard {shard} again");
-                    installed.broken.push(why);
+                    installed.violations.push(why);
                     break;
                 }
                 tokio::time::sleep(POLL).await;
@@ -66,7 +66,7 @@ impl Fault for Stall {
         })
     }
 
-    fn heal<'a>(&'a mut self, site: &'a mut Site) -> Doing<'a, Result<(), String>> {
-        Box::pin(async move { self.0.take().map_or(Ok(()), |at| site.disks[at].freeze(false)) })
+    fn heal<'a>(&'a mut self, testbed: &'a mut Testbed) -> FaultFuture<'a, Result<(), String>> {
+        Box::pin(async move { self.0.take().map_or(Ok(()), |at| testbed.disks[at].freeze(false)) })
     }
 }

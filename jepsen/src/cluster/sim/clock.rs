@@ -12,9 +12,9 @@ const EPOCH_MS: u64 = 1_700_000_000_000;
 
 /// A wall clock. Clones share it, and it survives node restarts.
 #[derive(Clone)]
-pub struct SimClock(Arc<Mutex<State>>);
+pub struct SimClock(Arc<Mutex<ClockState>>);
 
-struct State {
+struct ClockState {
     began: Instant,
     offset_ms: i64,
     /// Drift in parts per million; positive is fast.
@@ -24,7 +24,7 @@ struct State {
 impl SimClock {
     /// Creates a clock with the given offset and drift.
     pub fn new(offset_ms: i64, drift_ppm: i64) -> SimClock {
-        SimClock(Arc::new(Mutex::new(State { began: Instant::now(), offset_ms, drift_ppm })))
+        SimClock(Arc::new(Mutex::new(ClockState { began: Instant::now(), offset_ms, drift_ppm })))
     }
 
     /// Moves the clock forward or backward.
@@ -33,7 +33,7 @@ impl SimClock {
     }
 
     /// Corrects the offset, as NTP would. The drift remains.
-    pub fn set_right(&self) {
+    pub fn correct(&self) {
         let mut state = self.0.lock();
         state.offset_ms = 0;
         state.offset_ms = -state.error_ms();
@@ -45,7 +45,7 @@ impl SimClock {
     }
 }
 
-impl State {
+impl ClockState {
     fn error_ms(&self) -> i64 {
         let elapsed_ms = self.began.elapsed().as_millis() as i64;
         self.offset_ms + elapsed_ms * self.drift_ppm / 1_000_000

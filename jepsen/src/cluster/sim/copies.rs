@@ -10,18 +10,18 @@ use coracle_storage::fs::faulty::Loss;
 
 use super::net::Down;
 use super::tests::SETTINGS;
-use super::{Cluster, Settings};
+use super::{Settings, SimCluster};
 use crate::trace::{Detail, Trace, log_by_env};
 
-pub(super) fn run(seed: u64, nodes: usize, test: impl AsyncFnOnce(&Cluster, Client)) {
+pub(super) fn run(seed: u64, nodes: usize, test: impl AsyncFnOnce(&SimCluster, Client)) {
     log_by_env();
     coracle_raft::runtime::seed_thread(Some(seed));
     let runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");
     runtime.block_on(async {
         let settings = Settings { nodes, ..SETTINGS };
-        let cluster = Cluster::new(settings, seed, Trace::begin(Detail::Silent));
-        cluster.form().await.expect("a cluster");
+        let cluster = SimCluster::new(settings, seed, Trace::begin(Detail::Silent));
+        cluster.bootstrap().await.expect("a cluster");
         let client = cluster.client("load").connect().await.expect("a client");
         test(&cluster, client).await;
     });
@@ -43,13 +43,13 @@ pub(super) async fn missing(client: &Client, numbers: std::ops::Range<u64>) -> V
     missing
 }
 
-pub(super) fn replicas(cluster: &Cluster, at: usize) -> BTreeSet<u64> {
+pub(super) fn replicas(cluster: &SimCluster, at: usize) -> BTreeSet<u64> {
     let host = cluster.node(at).and_then(|node| node.host());
     host.iter().flat_map(|host| host.groups()).map(|group| group.replica().0).collect()
 }
 
 /// Returns whether all replicas of a node are voters and none is in a joint configuration.
-fn votes(cluster: &Cluster, at: usize) -> bool {
+fn votes(cluster: &SimCluster, at: usize) -> bool {
     let host = cluster.node(at).and_then(|node| node.host());
     host.iter().flat_map(|host| host.groups()).all(|group| {
         let status = group.status();
@@ -59,7 +59,7 @@ fn votes(cluster: &Cluster, at: usize) -> bool {
 }
 
 /// Waits until the node is healthy and all its replicas have been replaced by new voters.
-async fn is_made_anew(cluster: &Cluster, at: usize, before: &BTreeSet<u64>) {
+async fn await_rebuild(cluster: &SimCluster, at: usize, before: &BTreeSet<u64>) {
     for _ in 0..1_200 {
         tokio::time::sleep(Duration::from_millis(100)).await;
         let node = cluster.node(at).expect("the node is running");
@@ -77,7 +77,7 @@ async fn is_made_anew(cluster: &Cluster, at: usize, before: &BTreeSet<u64>) {
 }
 
 #[test]
-fn a_node_whose_disk_went_back_forgets_no_write_and_harms_nobody() {
+fn disk_rollback_loses_no_write_and_stops_no_node() {
     // The copy is from the same start or an earlier one, and may restart repeatedly before it
     // reaches a peer.
     for (seed, restarts, alone) in [(1, 0, 0), (2, 1, 0), (3, 2, 4)] {
@@ -105,7 +105,7 @@ fn a_node_whose_disk_went_back_forgets_no_write_and_harms_nobody() {
             }
             cluster.net.heal();
             cluster.boot(2).await.expect("the node starts");
-            is_made_anew(cluster, 2, &before).await;
+            await_rebuild(cluster, 2, &before).await;
             for at in 0..3 {
                 assert_eq!(cluster.why_stopped(at), None, "n{}", at + 1);
                 let host = cluster.node(at).and_then(|node| node.host()).expect("a member");
@@ -123,7 +123,7 @@ fn a_node_whose_disk_went_back_forgets_no_write_and_harms_nobody() {
 }
 
 #[test]
-fn a_clone_ends_and_its_original_goes_on() {
+fn clone_stops_and_original_continues() {
     run(4, 4, async |cluster, client| {
         put(&client, 0..10).await;
         let (original, machine) = (2, 3);

@@ -4,30 +4,30 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_raft::leadership::Standing;
+use coracle_raft::leadership::RaftRole;
 use coracle_storage::fs::faulty::Loss;
 use tokio::time::Instant;
 
-use super::Cluster;
+use super::SimCluster;
 use crate::situation::Situation;
 
 /// Window after an acknowledgement in which a power loss hits the most recently written data.
-const BEHIND_AN_ANSWER: Duration = Duration::from_millis(20);
+const ACK_WINDOW: Duration = Duration::from_millis(20);
 
 /// Window in which power losses count as simultaneous.
-const TOGETHER: Duration = Duration::from_millis(100);
+const SIMULTANEOUS: Duration = Duration::from_millis(100);
 
 /// Time of each machine's last power loss.
-pub(super) type Deaths = BTreeMap<usize, Instant>;
+pub(super) type PowerLosses = BTreeMap<usize, Instant>;
 
-impl Cluster {
+impl SimCluster {
     /// Records a crash's situations. Must be called before the node is killed.
-    pub(super) fn look_at_death(&self, at: usize, loss: Loss) {
-        let sightings = &self.points.sightings;
-        let unfinished = sightings.died(at);
+    pub(super) fn record_crash(&self, at: usize, loss: Loss) {
+        let coverage = &self.points.coverage;
+        let unfinished = coverage.died(at);
         let Some(host) = self.node(at).and_then(|node| node.host()) else { return };
-        unfinished.situations.iter().for_each(|situation| sightings.saw(*situation));
-        let led = |status: &coracle_raft::leadership::GroupStatus| status.state == Standing::Leader;
+        unfinished.situations.iter().for_each(|situation| coverage.record(*situation));
+        let led = |status: &coracle_raft::leadership::GroupStatus| status.state == RaftRole::Leader;
         for group in host.groups() {
             let (shard, status) = (group.shard(), group.status());
             if !led(&status) {
@@ -39,23 +39,23 @@ impl Cluster {
             if unfinished.unsynced.contains(&group.replica().0) && { followers }
                 .any(|follower| has_all(follower.status().last_index))
             {
-                sightings.saw(Situation::DiesBeforeItsOwnSync);
+                coverage.record(Situation::DiesBeforeItsOwnSync);
             }
-            let answered = sightings.last_answer(shard.0).map(|answered| answered.elapsed());
-            if loss != Loss::Nothing && answered.is_some_and(|age| age <= BEHIND_AN_ANSWER) {
-                sightings.saw(Situation::PowerLostBehindAnAnswer);
+            let answered = coverage.last_ack(shard.0).map(|answered| answered.elapsed());
+            if loss != Loss::Nothing && answered.is_some_and(|age| age <= ACK_WINDOW) {
+                coverage.record(Situation::PowerLostBehindAnAnswer);
             }
         }
         if loss != Loss::Nothing {
             let mut deaths = self.deaths.borrow_mut();
             deaths.insert(at, Instant::now());
-            let together = deaths.values().filter(|died| died.elapsed() <= TOGETHER).count();
+            let together = deaths.values().filter(|died| died.elapsed() <= SIMULTANEOUS).count();
             if together == self.len() / 2 + 1 {
-                sightings.saw(Situation::MajorityLosesPower);
+                coverage.record(Situation::MajorityLosesPower);
             }
         }
         if (0..self.len()).all(|other| other == at || self.node(other).is_none()) {
-            sightings.saw(Situation::AllAreDown);
+            coverage.record(Situation::AllAreDown);
         }
     }
 }

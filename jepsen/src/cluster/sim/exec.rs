@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use coracle_storage::Point;
-use coracle_storage::exec::{Exec, Job, Next, Step, Task, Wake};
-use coracle_storage::fs::faulty::Dice;
-use coracle_storage::point::Course;
+use coracle_storage::Failpoint;
+use coracle_storage::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
+use coracle_storage::fs::faulty::SeededRng;
+use coracle_storage::point::FailAction;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tracing::Instrument;
 
 use super::long_jobs::LongJob;
-use super::points::Points;
+use super::points::Failpoints;
 
 /// Maximum duration of a checkpoint or compaction, in syncs; longer than any other store operation.
 const LONG_SYNCS_MAX: u64 = 40;
@@ -35,7 +35,7 @@ pub struct DiskSpeed {
 #[derive(Clone)]
 pub struct SimDisk {
     speed: DiskSpeed,
-    dice: Arc<Mutex<Dice>>,
+    rng: Arc<Mutex<SeededRng>>,
     stalled: watch::Sender<bool>,
     /// Latency multiplier.
     times: Arc<AtomicU64>,
@@ -46,7 +46,7 @@ impl SimDisk {
     pub fn new(speed: DiskSpeed, seed: u64) -> SimDisk {
         SimDisk {
             speed,
-            dice: Arc::new(Mutex::new(Dice::new(seed))),
+            rng: Arc::new(Mutex::new(SeededRng::new(seed))),
             stalled: watch::Sender::new(false),
             times: Arc::new(AtomicU64::new(1)),
         }
@@ -67,9 +67,9 @@ impl SimDisk {
         self.times.store(times, Ordering::Relaxed);
     }
 
-    async fn wait(&self, draw: impl FnOnce(&mut Dice, &DiskSpeed) -> u64) {
+    async fn wait(&self, draw: impl FnOnce(&mut SeededRng, &DiskSpeed) -> u64) {
         let times = self.times.load(Ordering::Relaxed);
-        let ms = times * draw(&mut self.dice.lock(), &self.speed);
+        let ms = times * draw(&mut self.rng.lock(), &self.speed);
         if ms > 0 {
             tokio::time::sleep(Duration::from_millis(ms)).await;
         }
@@ -78,21 +78,21 @@ impl SimDisk {
     }
 
     async fn wait_for_sync(&self) {
-        self.wait(|dice, speed| {
-            let ms = dice.below(speed.sync_ms_max + 1);
-            if dice.one_in(speed.slow_one_in) { 10 * (ms + 1) } else { ms }
+        self.wait(|rng, speed| {
+            let ms = rng.below(speed.sync_ms_max + 1);
+            if rng.one_in(speed.slow_one_in) { 10 * (ms + 1) } else { ms }
         })
         .await;
     }
 
     /// Waits only occasionally: most blocking jobs are served from memory.
     async fn wait_for_job(&self) {
-        self.wait(|dice, speed| if dice.one_in(8) { dice.below(speed.sync_ms_max + 1) } else { 0 })
+        self.wait(|rng, speed| if rng.one_in(8) { rng.below(speed.sync_ms_max + 1) } else { 0 })
             .await;
     }
 
     async fn wait_for_long(&self) {
-        self.wait(|dice, speed| dice.below(LONG_SYNCS_MAX * speed.sync_ms_max + 1)).await;
+        self.wait(|rng, speed| rng.below(LONG_SYNCS_MAX * speed.sync_ms_max + 1)).await;
     }
 }
 
@@ -114,10 +114,10 @@ pub struct Machine {
     /// The disk's latency model.
     pub disk: SimDisk,
     /// The cluster's failpoints.
-    pub points: Points,
+    pub points: Failpoints,
     /// Disconnects disk and network from a node killed at a failpoint. The harness cleans the node
     /// up later.
-    pub unplug: Box<dyn Fn(Point) + Send + Sync>,
+    pub unplug: Box<dyn Fn(Failpoint) + Send + Sync>,
 }
 
 impl SimExec {
@@ -146,7 +146,7 @@ impl SimExec {
         self.ended.send_replace(true);
     }
 
-    fn keep(&self, task: impl Future<Output = ()> + Send + 'static) {
+    fn spawn_tracked(&self, task: impl Future<Output = ()> + Send + 'static) {
         if self.dead.load(Ordering::SeqCst) {
             return;
         }
@@ -159,11 +159,11 @@ impl SimExec {
 }
 
 impl Exec for SimExec {
-    fn worker(&self, _name: &str, mut step: Step) -> Wake {
+    fn worker(&self, _name: &str, mut step: WorkerStep) -> Wake {
         // Capacity one: if the channel is full, the next step covers this wake too.
         let (sender, mut woken) = mpsc::channel::<()>(1);
         let (disk, dead) = (self.machine.disk.clone(), self.dead.clone());
-        self.keep(async move {
+        self.spawn_tracked(async move {
             while woken.recv().await.is_some() {
                 loop {
                     if dead.load(Ordering::SeqCst) {
@@ -171,9 +171,9 @@ impl Exec for SimExec {
                     }
                     match step() {
                         // Simulate the latency of syncing what the step wrote.
-                        Next::AtOnce => disk.wait_for_sync().await,
-                        Next::AfterWake => break,
-                        Next::Never => return,
+                        NextStep::Immediately => disk.wait_for_sync().await,
+                        NextStep::AfterWake => break,
+                        NextStep::Never => return,
                     }
                 }
             }
@@ -185,7 +185,7 @@ impl Exec for SimExec {
 
     fn blocking(&self, job: Job) {
         let (disk, dead) = (self.machine.disk.clone(), self.dead.clone());
-        self.keep(async move {
+        self.spawn_tracked(async move {
             disk.wait_for_job().await;
             if !dead.load(Ordering::SeqCst) {
                 job();
@@ -196,25 +196,25 @@ impl Exec for SimExec {
     /// Runs a job that other work can interleave with.
     fn background(&self, job: Job) {
         let (disk, dead) = (self.machine.disk.clone(), self.dead.clone());
-        self.keep(async move {
+        self.spawn_tracked(async move {
             disk.wait_for_job().await;
             let mut job = LongJob::new(job);
-            while !dead.load(Ordering::SeqCst) && job.go_on() {
+            while !dead.load(Ordering::SeqCst) && job.resume() {
                 disk.wait_for_long().await;
             }
         });
     }
 
     fn spawn(&self, _name: &'static str, task: Task) {
-        self.keep(task);
+        self.spawn_tracked(task);
     }
 
-    fn course(&self, point: Point, of: u64) -> Course {
+    fn failpoint_action(&self, point: Failpoint, of: u64) -> FailAction {
         if self.dead.load(Ordering::SeqCst) {
-            return Course::End;
+            return FailAction::End;
         }
         let course = self.machine.points.course(self.machine.at, point, of);
-        if course == Course::End {
+        if course == FailAction::End {
             (self.machine.unplug)(point);
             self.kill();
         }

@@ -4,24 +4,24 @@ use std::path::Path;
 use std::time::Duration;
 
 use coracle_client::admin::Init;
-use coracle_raft::leadership::Standing;
+use coracle_raft::leadership::RaftRole;
 use coracle_raft::types::ShardId;
 use coracle_storage::Fs;
 use coracle_storage::fs::faulty::Loss;
 
 use super::net::Down;
 use super::tests::SETTINGS;
-use super::{Cluster, listen};
+use super::{SimCluster, listen};
 use crate::trace::{Detail, Trace};
 
-async fn boot_all(cluster: &Cluster) {
+async fn boot_all(cluster: &SimCluster) {
     for at in 0..cluster.len() {
         cluster.boot(at).await.expect("the node starts");
     }
 }
 
 /// Requests an init at one node; returns `None` on timeout.
-async fn init(cluster: &Cluster, at: usize, within: Duration) -> Option<Result<(), String>> {
+async fn init(cluster: &SimCluster, at: usize, within: Duration) -> Option<Result<(), String>> {
     let client = cluster.client("init").seeds([listen(at, 7400)]);
     let client = client.connect_lazy().expect("valid settings");
     let asked = Init { shards: 4, replicas: 3, nodes: 3 };
@@ -34,14 +34,14 @@ async fn init(cluster: &Cluster, at: usize, within: Duration) -> Option<Result<(
 }
 
 #[test]
-fn an_init_that_was_cut_short_is_finished_from_any_node() {
+fn any_node_finishes_an_interrupted_init() {
     let mut cut = 0;
     for seed in 0..36 {
         coracle_raft::runtime::seed_thread(Some(seed));
         let runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");
         runtime.block_on(async {
-            let cluster = Cluster::new(SETTINGS, seed, Trace::begin(Detail::Silent));
+            let cluster = SimCluster::new(SETTINGS, seed, Trace::begin(Detail::Silent));
             boot_all(&cluster).await;
             let (first, second) = (seed as usize % 3, seed as usize / 3 % 3);
             let soon = Duration::from_millis(5 + 15 * seed);
@@ -69,7 +69,7 @@ fn an_init_that_was_cut_short_is_finished_from_any_node() {
 }
 
 /// Waits until a running node's replica of the shard is in `state`, and returns that node.
-async fn node_in_state(cluster: &Cluster, shard: ShardId, state: Standing) -> usize {
+async fn node_in_state(cluster: &SimCluster, shard: ShardId, state: RaftRole) -> usize {
     let state_on = |at: usize| Some(cluster.node(at)?.host()?.group(shard)?.status().state);
     for _ in 0..30_000 {
         if let Some(at) = (0..cluster.len()).find(|at| state_on(*at) == Some(state)) {
@@ -87,15 +87,15 @@ fn shard_elects_a_leader_if_its_planned_leader_dies_during_init() {
         let runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");
         runtime.block_on(async {
-            let cluster = Cluster::new(SETTINGS, seed, Trace::begin(Detail::Silent));
+            let cluster = SimCluster::new(SETTINGS, seed, Trace::begin(Detail::Silent));
             boot_all(&cluster).await;
             let shard = ShardId(seed % 5);
             let crash = async {
-                let planned = node_in_state(&cluster, shard, Standing::Candidate).await;
+                let planned = node_in_state(&cluster, shard, RaftRole::Candidate).await;
                 // Covers crashes before and after the followers vote.
                 tokio::time::sleep(Duration::from_millis(seed / 5 * 2)).await;
                 cluster.crash(planned, Down::Power, Loss::All);
-                node_in_state(&cluster, shard, Standing::Leader).await;
+                node_in_state(&cluster, shard, RaftRole::Leader).await;
             };
             // Init itself fails if it runs on the crashed node.
             let _ = tokio::join!(init(&cluster, 0, Duration::from_secs(10)), crash);

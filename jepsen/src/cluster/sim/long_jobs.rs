@@ -16,17 +16,17 @@ thread_local! {
 }
 
 struct Link {
-    stands_still: Sender<()>,
-    goes_on: Receiver<()>,
+    suspended_tx: Sender<()>,
+    resumed: Receiver<()>,
 }
 
 /// Suspends this thread's job until it is resumed; a job dropped meanwhile unwinds here. The caller
 /// must hold no contended lock. Does nothing on other threads.
-pub(super) fn stand_still() {
+pub(super) fn suspend() {
     LINK.with_borrow(|link| {
         let Some(link) = link.as_ref().filter(|_| !thread::panicking()) else { return };
-        let goes_on = link.stands_still.send(()).is_ok() && link.goes_on.recv().is_ok();
-        if !goes_on {
+        let resumed = link.suspended_tx.send(()).is_ok() && link.resumed.recv().is_ok();
+        if !resumed {
             // Unwinds without calling the panic hook.
             resume_unwind(Box::new("the job was dropped"));
         }
@@ -35,31 +35,31 @@ pub(super) fn stand_still() {
 
 /// A job on its own thread. Dropping it aborts the job where it is suspended.
 pub(super) struct LongJob {
-    go_on: Option<Sender<()>>,
-    stood_still: Receiver<()>,
+    resume: Option<Sender<()>>,
+    suspended_rx: Receiver<()>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl LongJob {
     /// Creates a job without starting it. Must be called inside the run's runtime.
     pub(super) fn new(job: Job) -> LongJob {
-        let (go_on, goes_on) = channel();
-        let (stands_still, stood_still) = channel();
+        let (resume, resumed) = channel();
+        let (suspended_tx, suspended_rx) = channel();
         let (runtime, span) = (Handle::current(), Span::current());
         let thread = thread::spawn(move || {
             let _entered = runtime.enter();
-            if goes_on.recv().is_ok() {
-                LINK.set(Some(Link { stands_still, goes_on }));
+            if resumed.recv().is_ok() {
+                LINK.set(Some(Link { suspended_tx, resumed }));
                 span.in_scope(job);
             }
         });
-        LongJob { go_on: Some(go_on), stood_still, thread: Some(thread) }
+        LongJob { resume: Some(resume), suspended_rx, thread: Some(thread) }
     }
 
     /// Runs the job until it suspends; returns false if it has finished.
-    pub(super) fn go_on(&mut self) -> bool {
-        let told = self.go_on.as_ref().is_some_and(|go_on| go_on.send(()).is_ok());
-        if told && self.stood_still.recv().is_ok() {
+    pub(super) fn resume(&mut self) -> bool {
+        let sent = self.resume.as_ref().is_some_and(|resume| resume.send(()).is_ok());
+        if sent && self.suspended_rx.recv().is_ok() {
             return true;
         }
         if let Some(Err(panic)) = self.thread.take().map(JoinHandle::join) {
@@ -71,7 +71,7 @@ impl LongJob {
 
 impl Drop for LongJob {
     fn drop(&mut self) {
-        self.go_on = None;
+        self.resume = None;
         // Join, so that the job's resources are released on return.
         let _ = self.thread.take().map(JoinHandle::join);
     }
@@ -86,26 +86,26 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn others_go_on_while_a_job_stands_still_and_one_that_is_dropped_ends_there() {
+    async fn suspended_job_interleaves_and_aborts_on_drop() {
         let steps = Arc::new(Mutex::new(Vec::new()));
         let job = |steps: Arc<Mutex<Vec<u32>>>| {
             LongJob::new(Box::new(move || {
                 steps.lock().push(1);
-                stand_still();
+                suspend();
                 steps.lock().push(3);
             }))
         };
         let mut long = job(steps.clone());
         assert_eq!(*steps.lock(), [0; 0], "the job has not started");
-        assert!(long.go_on());
+        assert!(long.resume());
         steps.lock().push(2);
-        assert!(!long.go_on());
+        assert!(!long.resume());
         assert_eq!(*steps.lock(), [1, 2, 3]);
         let mut dropped = job(steps.clone());
-        assert!(dropped.go_on());
+        assert!(dropped.resume());
         drop((dropped, job(steps.clone())));
         assert_eq!(*steps.lock(), [1, 2, 3, 1]);
         assert_eq!(Arc::strong_count(&steps), 1, "the jobs released their references");
-        stand_still();
+        suspend();
     }
 }

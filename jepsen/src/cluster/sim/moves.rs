@@ -8,21 +8,21 @@ use coracle_client::admin::BalancingChange;
 use coracle_storage::Fs;
 use coracle_storage::fs::faulty::Loss;
 
-use super::Cluster;
+use super::SimCluster;
 use super::copies::{missing, put, replicas, run};
 use super::net::Down;
 
 /// Longer than any timeout after which a node stops itself.
 const LONG: Duration = Duration::from_secs(40);
 
-async fn boot_all(cluster: &Cluster, machines: &[usize]) {
+async fn boot_all(cluster: &SimCluster, machines: &[usize]) {
     for at in machines {
         cluster.boot(*at).await.expect("the node starts");
     }
 }
 
 #[test]
-fn nodes_at_the_addresses_of_others_stay_who_they_are() {
+fn nodes_keep_their_identity_at_swapped_addresses() {
     // Pairs of source and target machine. In the second case node 1 stays down, and the others
     // reach node 2 at its address.
     for (seed, moves) in [(11, vec![(1, 0), (2, 1), (3, 2), (0, 3)]), (12, vec![(1, 0)])] {
@@ -63,7 +63,7 @@ fn nodes_at_the_addresses_of_others_stay_who_they_are() {
 
 /// Follows the procedure in `docs/operating.md`.
 #[test]
-fn disks_of_different_moments_serve_again_when_their_starts_are_removed() {
+fn restored_disks_serve_after_start_history_is_removed() {
     run(13, 3, async |cluster, client| {
         put(&client, 0..10).await;
         let mut disks = Vec::new();
@@ -80,8 +80,12 @@ fn disks_of_different_moments_serve_again_when_their_starts_are_removed() {
         boot_all(cluster, &[0, 1, 2]).await;
         tokio::time::sleep(LONG).await;
         for at in 0..2 {
-            let said = cluster.node(at).expect("the node is running").status().recovering;
-            assert!(said.iter().any(|why| why.contains("rolled back")), "n{}: {said:?}", at + 1);
+            let reasons = cluster.node(at).expect("the node is running").status().recovering;
+            assert!(
+                reasons.iter().any(|why| why.contains("rolled back")),
+                "n{}: {reasons:?}",
+                at + 1
+            );
         }
         for at in 0..3 {
             cluster.crash(at, Down::Process, Loss::All);

@@ -16,13 +16,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_server::net::{Accepted, Listener, Net, Stream};
-use coracle_storage::fs::faulty::Dice;
+use coracle_storage::fs::faulty::SeededRng;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use self::pipe::{Connection, End, Item, Pipe, Pull, Push};
+use self::pipe::{Connection, EndState, Packet, Pipe, Pull, Push};
 use self::stream::SimStream;
 use crate::trace::Trace;
 
@@ -60,12 +60,12 @@ pub struct NetStats {
 /// The simulated network. Clones share it.
 #[derive(Clone)]
 pub struct SimNet {
-    world: Arc<Mutex<World>>,
+    world: Arc<Mutex<NetState>>,
     /// Changes when links are healed or hosts come back.
     changes: Arc<watch::Sender<u64>>,
 }
 
-struct World {
+struct NetState {
     seed: u64,
     speed: LinkSpeed,
     trace: Trace,
@@ -73,9 +73,9 @@ struct World {
     /// The host that last listened on each address.
     owners: BTreeMap<String, String>,
     /// How often each host went down.
-    lives: BTreeMap<String, u64>,
+    generations: BTreeMap<String, u64>,
     /// Hosts without power.
-    dark: BTreeSet<String>,
+    powered_off: BTreeSet<String>,
     blocked: BTreeSet<(String, String)>,
     slow: BTreeMap<(String, String), u64>,
     /// Dial counts by host and address; they seed each connection's RNG.
@@ -88,14 +88,14 @@ struct World {
 impl SimNet {
     /// Creates a network without faults.
     pub fn new(seed: u64, speed: LinkSpeed, trace: Trace) -> SimNet {
-        let world = World {
+        let world = NetState {
             seed,
             speed,
             trace,
             listeners: BTreeMap::new(),
             owners: BTreeMap::new(),
-            lives: BTreeMap::new(),
-            dark: BTreeSet::new(),
+            generations: BTreeMap::new(),
+            powered_off: BTreeSet::new(),
             blocked: BTreeSet::new(),
             slow: BTreeMap::new(),
             dialled: BTreeMap::new(),
@@ -107,9 +107,9 @@ impl SimNet {
     }
 
     /// Returns a host's handle to the network. It is valid until the host goes down.
-    pub fn host(&self, name: &str) -> Arc<Host> {
-        let life = self.world.lock().life(name);
-        Arc::new(Host { net: self.clone(), name: name.to_owned(), life })
+    pub fn host(&self, name: &str) -> Arc<SimHost> {
+        let generation = self.world.lock().generation(name);
+        Arc::new(SimHost { net: self.clone(), name: name.to_owned(), generation })
     }
 
     /// Blocks traffic in one direction until it is healed.
@@ -123,28 +123,28 @@ impl SimNet {
     }
 
     /// Returns whether no link is blocked or slow.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         let world = self.world.lock();
         world.blocked.is_empty() && world.slow.values().all(|times| *times == 1)
     }
 
     /// Unblocks all links and retransmits held data. Slow links stay slow.
     pub fn heal(&self) {
-        self.lift(|_, _| true);
+        self.unblock(|_, _| true);
     }
 
     /// Unblocks the directions that match the predicate.
-    pub fn lift(&self, is_meant: impl Fn(&str, &str) -> bool) {
+    pub fn unblock(&self, filter: impl Fn(&str, &str) -> bool) {
         let woken = {
             let mut world = self.world.lock();
             let all = std::mem::take(&mut world.blocked);
             let (blocked, others): (BTreeSet<_>, BTreeSet<_>) =
-                all.into_iter().partition(|(from, to)| is_meant(from, to));
+                all.into_iter().partition(|(from, to)| filter(from, to));
             world.blocked = others;
             let mut woken = Vec::new();
             for connection in world.connections.values_mut() {
                 for side in 0..2 {
-                    let way = connection.way(side);
+                    let way = connection.direction(side);
                     if blocked.contains(&way) {
                         woken.extend(connection.pipes[side].retransmit());
                     }
@@ -164,7 +164,7 @@ impl SimNet {
             for connection in world.connections.values_mut() {
                 let hosts = [connection.hosts[0].as_str(), connection.hosts[1].as_str()];
                 if hosts == [one, other] || hosts == [other, one] {
-                    connection.ends = [End::Reset; 2];
+                    connection.ends = [EndState::Reset; 2];
                     woken.extend(connection.wakers());
                     resets += 1;
                 }
@@ -180,10 +180,10 @@ impl SimNet {
         let mut woken = Vec::new();
         {
             let mut world = self.world.lock();
-            *world.lives.entry(host.to_owned()).or_default() += 1;
+            *world.generations.entry(host.to_owned()).or_default() += 1;
             world.listeners.retain(|_, (owner, _)| owner != host);
             if how == Down::Power {
-                world.dark.insert(host.to_owned());
+                world.powered_off.insert(host.to_owned());
             }
             for connection in world.connections.values_mut() {
                 for side in 0..2 {
@@ -202,10 +202,11 @@ impl SimNet {
         let mut woken = Vec::new();
         {
             let mut world = self.world.lock();
-            if world.dark.remove(host) {
+            if world.powered_off.remove(host) {
                 for connection in world.connections.values_mut() {
                     for side in 0..2 {
-                        if connection.hosts[side] == host && connection.ends[side] == End::Dead {
+                        if connection.hosts[side] == host && connection.ends[side] == EndState::Dead
+                        {
                             woken.extend(connection.answer_with_reset(side));
                         }
                     }
@@ -225,7 +226,12 @@ impl SimNet {
         self.changes.send_modify(|changes| *changes += 1);
     }
 
-    async fn connect(self, from: String, life: u64, address: String) -> io::Result<SimStream> {
+    async fn connect(
+        self,
+        from: String,
+        generation: u64,
+        address: String,
+    ) -> io::Result<SimStream> {
         let mut changes = self.changes.subscribe();
         let (number, round_trip) = self.world.lock().begin_dial(&from, &address);
         tokio::time::sleep(round_trip).await;
@@ -233,13 +239,13 @@ impl SimNet {
             changes.borrow_and_update();
             let dialled = {
                 let mut world = self.world.lock();
-                match world.life(&from) == life {
+                match world.generation(&from) == generation {
                     true => world.open(&self, &from, &address, number),
                     false => Dialled::NoAnswer,
                 }
             };
             match dialled {
-                Dialled::Stands(stream) => return Ok(stream),
+                Dialled::Connected(stream) => return Ok(stream),
                 Dialled::Refused => return Err(io::ErrorKind::ConnectionRefused.into()),
                 // The caller's own timeout ends the wait.
                 Dialled::NoAnswer => {
@@ -249,14 +255,14 @@ impl SimNet {
         }
     }
 
-    fn pull(&self, number: u64, side: usize, room: usize, context: &mut Context<'_>) -> Pull {
+    fn pull(&self, number: u64, side: usize, capacity: usize, context: &mut Context<'_>) -> Pull {
         let mut world = self.world.lock();
         let world = &mut *world;
         let Some(connection) = world.connections.get_mut(&number) else {
             return Pull::Broken;
         };
-        let is_blocked = world.blocked.contains(&connection.way(1 - side));
-        let (pulled, woken) = connection.pull(side, room, is_blocked, context);
+        let is_blocked = world.blocked.contains(&connection.direction(1 - side));
+        let (pulled, woken) = connection.pull(side, capacity, is_blocked, context);
         if let Pull::Bytes(_, true) = &pulled {
             // Trace neither sizes nor read counts: gRPC responses carry the real time of day,
             // compressed, so their length varies by a byte.
@@ -274,13 +280,13 @@ impl SimNet {
         let Some(connection) = world.connections.get_mut(&number) else {
             return Push::Broken;
         };
-        let (there, back) = (connection.way(side), connection.way(1 - side));
-        let is_heard = !world.blocked.contains(&there) && !world.blocked.contains(&back);
-        let is_dark = world.dark.contains(&there.1);
-        world.stats.half_open += u64::from(is_dark);
+        let (there, back) = (connection.direction(side), connection.direction(1 - side));
+        let is_reachable = !world.blocked.contains(&there) && !world.blocked.contains(&back);
+        let is_off = world.powered_off.contains(&there.1);
+        world.stats.half_open += u64::from(is_off);
         let times = world.slow.get(&there).copied().unwrap_or(1);
-        let item = Item::Data(Bytes::copy_from_slice(data));
-        let (pushed, woken) = connection.push(side, item, times, is_heard, is_dark, context);
+        let item = Packet::Data(Bytes::copy_from_slice(data));
+        let (pushed, woken) = connection.push(side, item, times, is_reachable, is_off, context);
         if let Some(waker) = woken {
             waker.wake();
         }
@@ -315,14 +321,14 @@ impl SimNet {
 }
 
 enum Dialled {
-    Stands(SimStream),
+    Connected(SimStream),
     Refused,
     NoAnswer,
 }
 
-impl World {
-    fn life(&self, host: &str) -> u64 {
-        self.lives.get(host).copied().unwrap_or(0)
+impl NetState {
+    fn generation(&self, host: &str) -> u64 {
+        self.generations.get(host).copied().unwrap_or(0)
     }
 
     /// Returns the dial's sequence number and round-trip time.
@@ -330,8 +336,8 @@ impl World {
         let number = self.dialled.entry((from.to_owned(), address.to_owned())).or_default();
         *number += 1;
         let number = *number;
-        let mut dice = self.luck(from, address, number, 2);
-        let ms = self.speed.draw(&mut dice) + self.speed.draw(&mut dice);
+        let mut rng = self.pipe_rng(from, address, number, 2);
+        let ms = self.speed.draw(&mut rng) + self.speed.draw(&mut rng);
         (number, Duration::from_millis(ms))
     }
 
@@ -341,7 +347,7 @@ impl World {
         };
         let is_cut = self.blocked.contains(&(from.to_owned(), owner.clone()))
             || self.blocked.contains(&(owner.clone(), from.to_owned()));
-        if is_cut || self.dark.contains(&owner) {
+        if is_cut || self.powered_off.contains(&owner) {
             return Dialled::NoAnswer;
         }
         // A stopping node has dropped its listener.
@@ -352,7 +358,7 @@ impl World {
         let incoming = incoming.clone();
         self.last += 1;
         let id = self.last;
-        let pipe = |side| Pipe::new(self.luck(from, address, number, side), self.speed);
+        let pipe = |side| Pipe::new(self.pipe_rng(from, address, number, side), self.speed);
         let connection = Connection::new([from.to_owned(), owner], [pipe(0), pipe(1)]);
         self.connections.insert(id, connection);
         self.stats.connections += 1;
@@ -360,16 +366,16 @@ impl World {
         let far = SimStream::new(net.clone(), id, 1);
         let sent = incoming.send((Box::new(far), format!("{from}:1")));
         assert!(sent.is_ok(), "a listener cannot close within one simulation step");
-        Dialled::Stands(SimStream::new(net.clone(), id, 0))
+        Dialled::Connected(SimStream::new(net.clone(), id, 0))
     }
 
     /// Returns the RNG for one direction of one connection, independent of all other traffic.
-    fn luck(&self, from: &str, address: &str, number: u64, side: u64) -> Dice {
+    fn pipe_rng(&self, from: &str, address: &str, number: u64, side: u64) -> SeededRng {
         let mut seed = self.seed ^ number.rotate_left(32) ^ side;
         for byte in from.bytes().chain([b'>']).chain(address.bytes()) {
-            seed = Dice::new(seed ^ u64::from(byte)).roll();
+            seed = SeededRng::new(seed ^ u64::from(byte)).next_u64();
         }
-        Dice::new(seed)
+        SeededRng::new(seed)
     }
 
     /// Removes connections whose ends are both closed or dead.
@@ -379,27 +385,27 @@ impl World {
 }
 
 impl LinkSpeed {
-    fn draw(&self, dice: &mut Dice) -> u64 {
+    fn draw(&self, rng: &mut SeededRng) -> u64 {
         let span = self.latency_ms_max.saturating_sub(self.latency_ms_min);
-        let ms = self.latency_ms_min + dice.below(span + 1);
-        if dice.one_in(self.slow_one_in) { ms * 10 } else { ms }
+        let ms = self.latency_ms_min + rng.below(span + 1);
+        if rng.one_in(self.slow_one_in) { ms * 10 } else { ms }
     }
 }
 
 /// One host's handle to the network. Implements the `Net` traits of server and client.
-pub struct Host {
+pub struct SimHost {
     net: SimNet,
     name: String,
-    life: u64,
+    generation: u64,
 }
 
-impl Host {
+impl SimHost {
     fn dial(&self, address: &str) -> impl Future<Output = io::Result<SimStream>> + use<> {
-        self.net.clone().connect(self.name.clone(), self.life, address.to_owned())
+        self.net.clone().connect(self.name.clone(), self.generation, address.to_owned())
     }
 }
 
-impl Net for Host {
+impl Net for SimHost {
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
         let dialling = self.dial(address);
         Box::pin(async move { Ok(Box::new(dialling.await?) as Box<dyn Stream>) })
@@ -408,7 +414,7 @@ impl Net for Host {
     fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
         let (sender, incoming) = mpsc::unbounded_channel();
         let mut world = self.net.world.lock();
-        if world.life(&self.name) != self.life {
+        if world.generation(&self.name) != self.generation {
             return Box::pin(std::future::ready(Err(io::ErrorKind::NetworkDown.into())));
         }
         world.owners.insert(address.to_owned(), self.name.clone());
@@ -418,7 +424,7 @@ impl Net for Host {
     }
 }
 
-impl coracle_client::net::Net for Host {
+impl coracle_client::net::Net for SimHost {
     fn connect(&self, address: &str) -> coracle_client::net::Connecting {
         let dialling = self.dial(address);
         Box::pin(
@@ -460,7 +466,7 @@ mod tests {
     use crate::trace::Detail;
 
     #[test]
-    fn what_was_sent_before_closing_is_read_also_by_one_who_writes_first() {
+    fn data_sent_before_close_is_delivered() {
         let runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = { runtime }.enable_time().start_paused(true).build().expect("a runtime");
         runtime.block_on(async {

@@ -5,107 +5,107 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_storage::Point;
-use coracle_storage::point::Course;
+use coracle_storage::Failpoint;
+use coracle_storage::point::FailAction;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::situation::Sightings;
+use crate::situation::Coverage;
 
 /// A one-shot failpoint trigger.
 #[derive(Clone, Debug)]
-pub struct Order {
+pub struct Trigger {
     /// Fires at the first of these failpoints that is reached.
-    pub points: BTreeSet<Point>,
+    pub points: BTreeSet<Failpoint>,
     /// The target machine; `None` for any.
     pub node: Option<usize>,
     /// Number of hits to skip before firing.
     pub skips: u64,
     /// The action to take.
-    pub course: Course,
+    pub course: FailAction,
 }
 
 /// How often each failpoint was reached and triggered.
-pub type Tally = BTreeMap<Point, [u64; 2]>;
+pub type HitCounts = BTreeMap<Failpoint, [u64; 2]>;
 
 /// The failpoints of all nodes of a cluster. Clones share them.
 #[derive(Clone, Default)]
-pub struct Points {
-    state: Arc<Mutex<State>>,
+pub struct Failpoints {
+    state: Arc<Mutex<FailpointState>>,
     /// Situation coverage, notified of every failpoint.
-    pub sightings: Sightings,
+    pub coverage: Coverage,
 }
 
 #[derive(Default)]
-struct State {
-    tally: Tally,
-    order: Option<Order>,
+struct FailpointState {
+    tally: HitCounts,
+    trigger: Option<Trigger>,
     /// A delay for the next node that reaches one of these failpoints.
-    hold: Option<(Vec<Point>, Duration)>,
-    taken: Option<(usize, Point)>,
+    delay: Option<(Vec<Failpoint>, Duration)>,
+    fired: Option<(usize, Failpoint)>,
     /// Machines that got an injected error since their last boot.
     refused: BTreeSet<usize>,
     /// Machines whose disk is full; survives restarts.
     full: BTreeSet<usize>,
     /// When each failpoint was last reached.
-    passed: BTreeMap<Point, Instant>,
+    passed: BTreeMap<Failpoint, Instant>,
 }
 
-impl Points {
+impl Failpoints {
     /// Records that a node reached a failpoint, and returns the action to take.
-    pub(super) fn course(&self, node: usize, point: Point, of: u64) -> Course {
-        self.sightings.passed(node, point, of);
+    pub(super) fn course(&self, node: usize, point: Failpoint, of: u64) -> FailAction {
+        self.coverage.passed(node, point, of);
         let mut state = self.state.lock();
         state.tally.entry(point).or_default()[0] += 1;
         state.passed.insert(point, Instant::now());
-        if let Some((_, lasts)) = state.hold.take_if(|(points, _)| points.contains(&point)) {
-            return Course::Wait(lasts);
+        if let Some((_, lasts)) = state.delay.take_if(|(points, _)| points.contains(&point)) {
+            return FailAction::Wait(lasts);
         }
-        let is_meant = |order: &&mut Order| {
-            order.points.contains(&point) && order.node.is_none_or(|only| only == node)
+        let applies = |trigger: &&mut Trigger| {
+            trigger.points.contains(&point) && trigger.node.is_none_or(|only| only == node)
         };
-        let Some(order) = state.order.as_mut().filter(is_meant) else {
-            return Course::GoOn;
+        let Some(trigger) = state.trigger.as_mut().filter(applies) else {
+            return FailAction::GoOn;
         };
-        if order.skips > 0 {
-            order.skips -= 1;
-            return Course::GoOn;
+        if trigger.skips > 0 {
+            trigger.skips -= 1;
+            return FailAction::GoOn;
         }
-        let course = order.course;
-        state.order = None;
-        state.taken = Some((node, point));
+        let course = trigger.course;
+        state.trigger = None;
+        state.fired = Some((node, point));
         state.tally.entry(point).or_default()[1] += 1;
-        if course == Course::Fail {
+        if course == FailAction::Fail {
             state.refused.insert(node);
         }
         course
     }
 
     /// Returns when a failpoint was last reached.
-    pub fn last_pass(&self, point: Point) -> Option<Instant> {
+    pub fn last_hit(&self, point: Failpoint) -> Option<Instant> {
         self.state.lock().passed.get(&point).copied()
     }
 
     /// Delays the next node that reaches one of these failpoints, independently of the trigger. An
     /// empty list cancels the delay.
-    pub fn hold(&self, points: &[Point], lasts: Duration) {
-        self.state.lock().hold = Some((points.to_vec(), lasts));
+    pub fn delay(&self, points: &[Failpoint], lasts: Duration) {
+        self.state.lock().delay = Some((points.to_vec(), lasts));
     }
 
     /// Arms a trigger, replacing the previous one.
-    pub fn order(&self, order: Order) {
+    pub fn trigger(&self, trigger: Trigger) {
         let mut state = self.state.lock();
-        (state.order, state.taken) = (Some(order), None);
+        (state.trigger, state.fired) = (Some(trigger), None);
     }
 
     /// Returns the machine and failpoint at which the last trigger fired.
-    pub fn taken(&self) -> Option<(usize, Point)> {
-        self.state.lock().taken
+    pub fn fired(&self) -> Option<(usize, Failpoint)> {
+        self.state.lock().fired
     }
 
     /// Disarms the trigger.
-    pub fn withdraw(&self) {
-        self.state.lock().order = None;
+    pub fn disarm(&self) {
+        self.state.lock().trigger = None;
     }
 
     /// Marks a machine's disk as full or not. The machine still counts as having had injected
@@ -133,7 +133,7 @@ impl Points {
     }
 
     /// Returns how often each failpoint was reached and triggered.
-    pub fn tally(&self) -> Tally {
+    pub fn tally(&self) -> HitCounts {
         self.state.lock().tally.clone()
     }
 }
@@ -143,26 +143,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_order_is_carried_out_once_and_only_where_it_is_meant() {
-        let points = Points::default();
-        points.order(Order {
-            points: [Point::LogSync, Point::VoteSave].into(),
+    fn trigger_fires_once_at_its_target() {
+        let points = Failpoints::default();
+        points.trigger(Trigger {
+            points: [Failpoint::LogSync, Failpoint::VoteSave].into(),
             node: Some(1),
             skips: 1,
-            course: Course::Fail,
+            course: FailAction::Fail,
         });
-        assert_eq!(points.course(0, Point::LogSync, 0), Course::GoOn, "another node");
-        assert_eq!(points.course(1, Point::Apply, 0), Course::GoOn, "another failpoint");
-        assert_eq!(points.course(1, Point::LogSync, 0), Course::GoOn, "skipped");
-        assert_eq!(points.course(1, Point::VoteSave, 0), Course::Fail);
-        assert_eq!(points.course(1, Point::VoteSave, 0), Course::GoOn, "once");
-        assert_eq!(points.taken(), Some((1, Point::VoteSave)));
+        assert_eq!(points.course(0, Failpoint::LogSync, 0), FailAction::GoOn, "another node");
+        assert_eq!(points.course(1, Failpoint::Apply, 0), FailAction::GoOn, "another failpoint");
+        assert_eq!(points.course(1, Failpoint::LogSync, 0), FailAction::GoOn, "skipped");
+        assert_eq!(points.course(1, Failpoint::VoteSave, 0), FailAction::Fail);
+        assert_eq!(points.course(1, Failpoint::VoteSave, 0), FailAction::GoOn, "once");
+        assert_eq!(points.fired(), Some((1, Failpoint::VoteSave)));
         assert!(points.was_refused(1) && !points.was_refused(0));
-        assert_eq!(points.tally()[&Point::VoteSave], [2, 1]);
+        assert_eq!(points.tally()[&Failpoint::VoteSave], [2, 1]);
         let lasts = Duration::from_millis(5);
-        points.hold(&[Point::Split], lasts);
-        assert_eq!(points.course(0, Point::Apply, 0), Course::GoOn);
-        assert_eq!(points.course(0, Point::Split, 0), Course::Wait(lasts));
-        assert_eq!(points.course(0, Point::Split, 0), Course::GoOn, "once");
+        points.delay(&[Failpoint::Split], lasts);
+        assert_eq!(points.course(0, Failpoint::Apply, 0), FailAction::GoOn);
+        assert_eq!(points.course(0, Failpoint::Split, 0), FailAction::Wait(lasts));
+        assert_eq!(points.course(0, Failpoint::Split, 0), FailAction::GoOn, "once");
     }
 }

@@ -8,24 +8,24 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use coracle_storage::state::{
-    Batch, Engine, EngineMemory, Engines, Filter, MapEngines, OpenState, RowCache, Stratum, View,
+    Batch, Engine, EngineMemory, Engines, FileRange, Filter, MapEngines, OpenState, RowCache, View,
 };
 use coracle_storage::{Error, Fs};
 
-use super::long_jobs::stand_still;
-use crate::situation::{Sightings, Situation};
+use super::long_jobs::suspend;
+use crate::situation::{Coverage, Situation};
 
 /// The stores of a node.
-pub(super) struct Stores {
+pub(super) struct SlowStores {
     pub(super) engines: MapEngines,
     /// Situation coverage, notified of writes during a checkpoint or compaction.
-    pub(super) sightings: Sightings,
+    pub(super) coverage: Coverage,
 }
 
-impl Engines for Stores {
+impl Engines for SlowStores {
     fn open(&self, dir: &Path, options: OpenState) -> Result<Arc<dyn Engine>, Error> {
-        let (engine, sightings) = (self.engines.open(dir, options)?, self.sightings.clone());
-        Ok(Arc::new(Store { engine, sightings, busy: AtomicU64::new(0) }))
+        let (engine, coverage) = (self.engines.open(dir, options)?, self.coverage.clone());
+        Ok(Arc::new(SlowStore { engine, coverage, busy: AtomicU64::new(0) }))
     }
 
     fn destroy(&self, dir: &Path) -> Result<(), Error> {
@@ -45,21 +45,21 @@ impl Engines for Stores {
     }
 }
 
-struct Store {
+struct SlowStore {
     engine: Arc<dyn Engine>,
-    sightings: Sightings,
+    coverage: Coverage,
     /// Number of checkpoints and compactions in progress.
     busy: AtomicU64,
 }
 
-impl Store {
+impl SlowStore {
     /// Suspends before and after `act`. Callers hold no lock, because on real disks the work takes
     /// minutes.
-    fn take_long<T>(&self, act: impl FnOnce() -> T) -> T {
+    fn run_slowly<T>(&self, act: impl FnOnce() -> T) -> T {
         let busy = Busy::new(&self.busy);
-        stand_still();
+        suspend();
         let done = act();
-        stand_still();
+        suspend();
         drop(busy);
         done
     }
@@ -81,18 +81,18 @@ impl Drop for Busy<'_> {
     }
 }
 
-impl Engine for Store {
+impl Engine for SlowStore {
     fn checkpoint(&self, dir: &Path) -> Result<(), Error> {
-        self.take_long(|| self.engine.checkpoint(dir))
+        self.run_slowly(|| self.engine.checkpoint(dir))
     }
 
     fn compact(&self, range: Option<Range<Vec<u8>>>) -> Result<(), Error> {
-        self.take_long(|| self.engine.compact(range))
+        self.run_slowly(|| self.engine.compact(range))
     }
 
     fn write(&self, batch: Batch) -> Result<(), Error> {
         if self.busy.load(Ordering::Relaxed) > 0 {
-            self.sightings.saw(Situation::WrittenWhileCopied);
+            self.coverage.record(Situation::WrittenWhileCopied);
         }
         self.engine.write(batch)
     }
@@ -105,12 +105,12 @@ impl Engine for Store {
         self.engine.first(from, prefix)
     }
 
-    fn first_at_hand(
+    fn first_cached(
         &self,
         from: &[u8],
         prefix: &[u8],
     ) -> Result<Option<Option<(Bytes, Bytes)>>, Error> {
-        self.engine.first_at_hand(from, prefix)
+        self.engine.first_cached(from, prefix)
     }
 
     fn view(&self) -> Result<Box<dyn View>, Error> {
@@ -125,20 +125,20 @@ impl Engine for Store {
         self.engine.flush()
     }
 
-    fn check_room_for(&self, bytes: u64) -> Result<(), Error> {
-        self.engine.check_room_for(bytes)
+    fn check_space_for(&self, bytes: u64) -> Result<(), Error> {
+        self.engine.check_space_for(bytes)
     }
 
     fn garbage(&self) -> Result<Vec<Range<Vec<u8>>>, Error> {
         self.engine.garbage()
     }
 
-    fn end_compactions(&self) {
-        self.engine.end_compactions();
+    fn cancel_compactions(&self) {
+        self.engine.cancel_compactions();
     }
 
-    fn strata(&self) -> Result<Vec<Stratum>, Error> {
-        self.engine.strata()
+    fn file_ranges(&self) -> Result<Vec<FileRange>, Error> {
+        self.engine.file_ranges()
     }
 
     fn approximate_bytes(&self) -> u64 {

@@ -11,11 +11,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use coracle_storage::Mutant;
 use coracle_storage::state::{Batch, FilterState, Kind, MetaName, ReplicaState, key};
 
-use super::{Current, SharedState, no_store};
+use super::{AppliedState, LiveState, no_store};
 use crate::apply::{GroupState, Neighbour};
-use crate::birth::Sealed;
+use crate::birth::FrozenReplica;
 use crate::command::AbsorbShard;
-use crate::dedup::Remembered;
+use crate::dedup::DedupSize;
 use crate::merge_status::{Absorbed, Frozen, MergeStatus};
 use crate::state_machine::flush;
 use crate::types::{Entry, Replies};
@@ -25,7 +25,7 @@ use crate::wire::{Malformed, Reader};
 const INGEST_BATCH_BYTES: usize = 1 << 20;
 
 /// A store compacted to the arc in `group`.
-pub(crate) struct Rewritten {
+pub(crate) struct Compacted {
     store: ReplicaState,
     group: GroupState,
     /// The compaction filter's pause count when the compaction began.
@@ -33,33 +33,33 @@ pub(crate) struct Rewritten {
 }
 
 /// A pending flush and the state that it will make durable.
-pub(crate) struct Sealing {
-    shared: SharedState,
+pub(crate) struct PendingFlush {
+    shared: AppliedState,
     /// Keeps the store open.
     store: ReplicaState,
     filter: FilterState,
-    durable: Durable,
+    durable: DurableProgress,
 }
 
 /// The merge progress that survives a crash of this replica.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Durable {
+pub(super) struct DurableProgress {
     frozen: Option<(u64, u64)>,
     absorbed: Option<u64>,
-    foreign_free: Option<u64>,
+    clean_epoch: Option<u64>,
 }
 
-impl Current {
+impl LiveState {
     /// Returns the progress that a flush would make durable.
-    pub(super) fn once_durable(&self) -> Durable {
+    pub(super) fn once_durable(&self) -> DurableProgress {
         let merge = self.group.merge;
-        let foreign_free = self.foreign_free;
-        Durable { frozen: merge.frozen, absorbed: merge.absorbed, foreign_free }
+        let clean_epoch = self.clean_epoch;
+        DurableProgress { frozen: merge.frozen, absorbed: merge.absorbed, clean_epoch }
     }
 
     /// Records a completed flush. Flushes may finish out of order, so values that have changed
     /// since are ignored.
-    fn note_flushed(&mut self, flushed: Durable) {
+    fn note_flushed(&mut self, flushed: DurableProgress) {
         let (now, durable) = (self.once_durable(), &mut self.durable);
         if flushed.frozen == now.frozen {
             durable.frozen = now.frozen;
@@ -67,33 +67,33 @@ impl Current {
         if flushed.absorbed == now.absorbed {
             durable.absorbed = now.absorbed;
         }
-        if flushed.foreign_free == now.foreign_free {
-            durable.foreign_free = now.foreign_free;
+        if flushed.clean_epoch == now.clean_epoch {
+            durable.clean_epoch = now.clean_epoch;
         }
     }
 
     /// Returns whether compaction may resume: the durable arc covers all keys copied from a
     /// neighbour.
-    pub(super) fn owns_all_that_is_durable(&self) -> bool {
-        self.durable.absorbed == self.group.merge.absorbed && !self.may_be_taking_in()
+    pub(super) fn may_resume_compaction(&self) -> bool {
+        self.durable.absorbed == self.group.merge.absorbed && !self.may_be_absorbing()
     }
 
     /// Returns whether the store may have a neighbour's keys that are still outside the arc, as
     /// after a crash before the absorb batch was durable. Only a replica that is durably free of
     /// out-of-range keys starts copying.
-    pub(super) fn may_be_taking_in(&self) -> bool {
+    pub(super) fn may_be_absorbing(&self) -> bool {
         let merge = self.group.merge;
-        let takes_in = |(of, absorbs)| absorbs && merge.absorbed != Some(of);
-        merge.merging.is_some_and(takes_in) && self.foreign_free.is_some()
+        let absorbing = |(of, absorbs)| absorbs && merge.absorbed != Some(of);
+        merge.merging.is_some_and(absorbing) && self.clean_epoch.is_some()
     }
 }
 
-impl Sealing {
+impl PendingFlush {
     /// Flushes, and returns whether this made an absorb durable. Blocks.
-    pub(crate) fn end(self) -> io::Result<bool> {
+    pub(crate) fn run(self) -> io::Result<bool> {
         let flushed = flush(&self.store, self.filter);
-        let lacks_room = matches!(flushed, Err(coracle_storage::Error::Full { .. }));
-        self.shared.0.lacks_room.store(lacks_room, Ordering::Release);
+        let disk_full = matches!(flushed, Err(coracle_storage::Error::Full { .. }));
+        self.shared.0.disk_full.store(disk_full, Ordering::Release);
         flushed.map_err(io::Error::other)?;
         let mut current = self.shared.0.current.write();
         if current.store.is_none() {
@@ -102,84 +102,87 @@ impl Sealing {
         }
         let before = current.durable.absorbed;
         current.note_flushed(self.durable);
-        if current.owns_all_that_is_durable() {
-            self.store.filter().hold(false);
+        if current.may_resume_compaction() {
+            self.store.filter().set_paused(false);
         }
-        *self.shared.0.seen.write() = current.seen();
+        *self.shared.0.summary.write() = current.summary();
         Ok(current.durable.absorbed != before)
     }
 }
 
-impl SharedState {
+impl AppliedState {
     /// Returns this replica's merge progress.
     pub(crate) fn merge_status(&self) -> MergeStatus {
-        let seen = self.0.seen.read();
-        let durable = seen.durable;
-        let frozen = durable.frozen.filter(|_| durable.frozen == seen.merge.frozen);
-        let absorbed = seen
+        let summary = self.0.summary.read();
+        let durable = summary.durable;
+        let frozen = durable.frozen.filter(|_| durable.frozen == summary.merge.frozen);
+        let absorbed = summary
             .merge
             .absorbed
             .map(|merge| Absorbed { merge, flushed: durable.absorbed == Some(merge) });
         MergeStatus {
-            merging: seen.merge.merging.map(|(merge, _)| merge),
+            merging: summary.merge.merging.map(|(merge, _)| merge),
             frozen: frozen.map(|(merge, index)| Frozen { merge, index }),
-            foreign_free: seen.foreign_free.filter(|_| durable.foreign_free == seen.foreign_free),
+            clean_epoch: summary.clean_epoch.filter(|_| durable.clean_epoch == summary.clean_epoch),
             absorbed,
         }
     }
 
     /// Returns the log index at which the group last inherited another group's data; 0 if it never
     /// did.
-    pub(crate) fn taken_over_at(&self) -> u64 {
-        *self.0.taken_over_at.borrow()
+    pub(crate) fn inherited_at(&self) -> u64 {
+        *self.0.inherited_at.borrow()
     }
 
     /// Waits until the group inherits data after `index`.
-    pub(crate) async fn takes_over_after(&self, index: u64) {
-        let mut at = self.0.taken_over_at.subscribe();
+    pub(crate) async fn wait_inherited_after(&self, index: u64) {
+        let mut at = self.0.inherited_at.subscribe();
         // The sender lives in `self`, so the wait cannot fail.
         let _ = at.wait_for(|at| *at > index).await;
     }
 
     /// Flushes the state and publishes it as durable to compaction and the controller.
-    pub(crate) fn seal(&self) -> io::Result<()> {
-        self.sealing()?.end().map(|_| ())
+    pub(crate) fn flush(&self) -> io::Result<()> {
+        self.pending_flush()?.run().map(|_| ())
     }
 
     /// Captures the current state for a later flush.
-    pub(crate) fn sealing(&self) -> io::Result<Sealing> {
+    pub(crate) fn pending_flush(&self) -> io::Result<PendingFlush> {
         let current = self.0.current.read();
         let store = current.store.clone().ok_or_else(no_store)?;
         let (filter, durable) = (current.filter(), current.once_durable());
-        Ok(Sealing { shared: self.clone(), store, filter, durable })
+        Ok(PendingFlush { shared: self.clone(), store, filter, durable })
     }
 
     /// Returns this replica's state for the absorbing group, if it is frozen for `merge`.
-    pub(crate) fn sealed(&self, merge: u64) -> Option<Sealed> {
+    pub(crate) fn frozen_replica(&self, merge: u64) -> Option<FrozenReplica> {
         let current = self.0.current.read();
         let frozen = current.group.merge.frozen.is_some_and(|(by, _)| by == merge);
         let store = current.store.clone().filter(|_| frozen)?;
-        Some(Sealed { state: current.group.clone(), store })
+        Some(FrozenReplica { state: current.group.clone(), store })
     }
 
     /// Fails if the disk has no space for the neighbour's data, which would otherwise all stay in
     /// memory.
-    pub(in crate::state_machine) fn check_room_for(&self, sealed: &Sealed) -> io::Result<()> {
-        let bytes = sealed.store.engine().approximate_bytes();
-        self.store()?.engine().check_room_for(bytes).map_err(io::Error::other)
+    pub(in crate::state_machine) fn check_space_for(
+        &self,
+        frozen_replica: &FrozenReplica,
+    ) -> io::Result<()> {
+        let bytes = frozen_replica.store.engine().approximate_bytes();
+        self.store()?.engine().check_space_for(bytes).map_err(io::Error::other)
     }
 
     /// Copies the keys inside the neighbour's arc. Idempotent.
     pub(in crate::state_machine) fn ingest(
         &self,
-        sealed: &Sealed,
+        frozen_replica: &FrozenReplica,
         plan: &AbsorbShard,
     ) -> io::Result<()> {
-        if Mutant::TakesNothingIn.is_in() {
+        if Mutant::TakesNothingIn.enabled() {
             return Ok(());
         }
         let store = self.store()?;
-        let view = sealed.store.engine().data_view().map_err(io::Error::other)?;
+        let view = frozen_replica.store.engine().data_view().map_err(io::Error::other)?;
         let mut cursor = view.seek(Kind::Data.range(), false).map_err(io::Error::other)?;
         let (mut batch, mut bytes) = (Batch::new(), 0);
         let (mut prefix, mut own) = (Vec::new(), false);
@@ -205,13 +208,13 @@ impl SharedState {
         }
         store.write(batch).map_err(io::Error::other)?;
         // These writes bypass the backlog, so a prepared child store may lack them.
-        self.0.current.write().later = None;
+        self.0.current.write().backlog = None;
         Ok(())
     }
 
-    /// Pauses compaction until the merged arc is durable (see [`Sealing::end`]).
-    pub(in crate::state_machine) fn hold_compaction(&self) -> io::Result<()> {
-        self.store()?.filter().hold(true);
+    /// Pauses compaction until the merged arc is durable (see [`PendingFlush::run`]).
+    pub(in crate::state_machine) fn pause_compaction(&self) -> io::Result<()> {
+        self.store()?.filter().set_paused(true);
         Ok(())
     }
 
@@ -219,48 +222,48 @@ impl SharedState {
     pub(in crate::state_machine) fn absorb(
         &self,
         entry: &Entry,
-        sealed: &Sealed,
+        frozen_replica: &FrozenReplica,
     ) -> io::Result<Vec<Replies>> {
-        let view = sealed.store.engine().view().map_err(io::Error::other)?;
-        let neighbour = Neighbour { state: &sealed.state, view: &*view };
+        let view = frozen_replica.store.engine().view().map_err(io::Error::other)?;
+        let neighbour = Neighbour { state: &frozen_replica.state, view: &*view };
         let prepared = self.prepare(std::slice::from_ref(entry), Some(&neighbour))?;
         self.commit(prepared)
     }
 
     /// Returns whether out-of-range keys may exist and can be identified.
-    pub(crate) fn is_untidy(&self) -> bool {
-        let seen = self.0.seen.read();
+    pub(crate) fn needs_cleanup(&self) -> bool {
+        let summary = self.0.summary.read();
         // A frozen replica is being copied and will be destroyed.
-        seen.foreign_free.is_none() && seen.can_tell && seen.merge.frozen.is_none()
+        summary.clean_epoch.is_none() && summary.has_rules && summary.merge.frozen.is_none()
     }
 
     /// Drops out-of-range keys and records that none remain. Returns false if a stored keyspace has
     /// no known rule, except during a merge, which supplies all relevant rules. Blocks for a full
     /// compaction.
-    pub(crate) fn drop_foreign(&self) -> io::Result<bool> {
-        let rewritten = self.rewrite()?;
-        self.is_free_of_foreign(&rewritten)
+    pub(crate) fn drop_out_of_range(&self) -> io::Result<bool> {
+        let compacted = self.compact_to_arc()?;
+        self.mark_clean(&compacted)
     }
 
-    /// Runs the compaction of [`SharedState::drop_foreign`], without holding a lock.
-    pub(crate) fn rewrite(&self) -> io::Result<Rewritten> {
+    /// Runs the compaction of [`AppliedState::drop_out_of_range`], without holding a lock.
+    pub(crate) fn compact_to_arc(&self) -> io::Result<Compacted> {
         let (store, group) = {
             let current = self.0.current.read();
             (current.store.clone().ok_or_else(no_store)?, current.group.clone())
         };
-        self.seal()?;
-        let holds = store.filter().holds();
+        self.flush()?;
+        let holds = store.filter().pause_count();
         if store.filter().state().paused {
             // A paused filter would drop nothing, yet the store would be marked as clean.
             return Err(io::Error::other("absorbed data is not durable yet"));
         }
         store.compact(None).map_err(io::Error::other)?;
-        Ok(Rewritten { store, group, holds })
+        Ok(Compacted { store, group, holds })
     }
 
     /// Marks the store as free of out-of-range keys, if the compaction is still valid.
-    pub(crate) fn is_free_of_foreign(&self, rewritten: &Rewritten) -> io::Result<bool> {
-        let Rewritten { store, group, holds } = rewritten;
+    pub(crate) fn mark_clean(&self, compacted: &Compacted) -> io::Result<bool> {
+        let Compacted { store, group, holds } = compacted;
         let all_known = group.merge.merging.is_some();
         let known = group.known_keyspaces();
         let keyspaces = store.keyspaces().map_err(io::Error::other)?;
@@ -271,43 +274,43 @@ impl SharedState {
         {
             // The lock keeps batches from changing the arc.
             let mut current = self.0.current.write();
-            if current.store.is_none() || !current.group.has_the_arc_of(group) {
+            if current.store.is_none() || !current.group.has_same_arc(group) {
                 return Ok(false);
             }
-            if store.filter().holds() != *holds {
+            if store.filter().pause_count() != *holds {
                 // Copying a neighbour's keys began before the compaction finished.
                 return Ok(false);
             }
-            let mut overlay = store.overlay();
-            overlay.put_meta(MetaName::FOREIGN_FREE, foreign_free_bytes(epoch));
+            let mut overlay = store.indexed_batch();
+            overlay.put_meta(MetaName::IN_RANGE_SINCE, encode_clean_epoch(epoch));
             store.write(overlay.into_batch()).map_err(io::Error::other)?;
-            current.foreign_free = Some(epoch);
-            *self.0.seen.write() = current.seen();
+            current.clean_epoch = Some(epoch);
+            *self.0.summary.write() = current.summary();
         }
         // Merge decisions rely on this record, so it must survive a crash.
         store.flush().map_err(io::Error::other)?;
         let mut current = self.0.current.write();
-        if current.store.is_some() && current.foreign_free == Some(epoch) {
-            current.durable.foreign_free = Some(epoch);
-            *self.0.seen.write() = current.seen();
+        if current.store.is_some() && current.clean_epoch == Some(epoch) {
+            current.durable.clean_epoch = Some(epoch);
+            *self.0.summary.write() = current.summary();
         }
         Ok(true)
     }
 
     /// Returns the size of the dedup table.
-    pub(crate) fn remembered(&self) -> Remembered {
-        self.0.seen.read().remembered
+    pub(crate) fn dedup_size(&self) -> DedupSize {
+        self.0.summary.read().dedup_size
     }
 }
 
-fn foreign_free_bytes(epoch: u64) -> Bytes {
+fn encode_clean_epoch(epoch: u64) -> Bytes {
     let mut bytes = BytesMut::with_capacity(9);
     bytes.put_u8(1);
     bytes.put_u64(epoch);
     bytes.freeze()
 }
 
-pub(super) fn foreign_free_from(bytes: Bytes) -> io::Result<u64> {
+pub(super) fn decode_clean_epoch(bytes: Bytes) -> io::Result<u64> {
     let mut reader = Reader::new(bytes);
     let epoch = match reader.u8() {
         Ok(1) => reader.u64(),
@@ -329,9 +332,9 @@ mod tests {
 
     use super::*;
     use crate::apply::GroupState;
-    use crate::command::Planned;
+    use crate::command::PlannedState;
     use crate::descriptor::Descriptor;
-    use crate::rules::Rules;
+    use crate::rules::EntityRules;
     use crate::types::{Position, log_id};
 
     const AT: u64 = 1 << 63;
@@ -339,24 +342,26 @@ mod tests {
 
     /// Returns a store as left by a crash in this merge state, with one key inside the arc and one
     /// outside.
-    fn left_behind(merging: Option<(u64, bool)>, absorbed: Option<u64>) -> SharedState {
-        made((merging, absorbed), Some(4), &FaultyFs::new(0))
+    fn crashed_state(merging: Option<(u64, bool)>, absorbed: Option<u64>) -> AppliedState {
+        new_state((merging, absorbed), Some(4), &FaultyFs::new(0))
     }
 
-    fn made(
+    fn new_state(
         (merging, absorbed): (Option<(u64, bool)>, Option<u64>),
-        foreign_free: Option<u64>,
+        clean_epoch: Option<u64>,
         disk: &FaultyFs,
-    ) -> SharedState {
-        let rules =
-            Rules { hash_seed: 7, keyspaces: BTreeMap::from([(KEYSPACE, EntityRule::Whole)]) };
+    ) -> AppliedState {
+        let rules = EntityRules {
+            hash_seed: 7,
+            keyspaces: BTreeMap::from([(KEYSPACE, EntityRule::Whole)]),
+        };
         let engines = MapEngines::new(Arc::new(disk.clone()));
         let store = ReplicaState::open(&engines, Path::new("/state"), OpenState { create: true });
         let store = store.expect("an empty disk");
-        let mut overlay = store.overlay();
+        let mut overlay = store.indexed_batch();
         let mut state = GroupState { clock: 9, ceiling: 9, ..GroupState::default() };
         state.descriptor = Some(Descriptor { shard: 1, arc: Some((0, AT)), epoch: 4 });
-        state.kin.learn(&rules);
+        state.lineage.add_rules(&rules);
         (state.merge.merging, state.merge.absorbed) = (merging, absorbed);
         for upper in [false, true] {
             let name = (0..).map(|n: u32| n.to_be_bytes()).find(|key| {
@@ -364,23 +369,23 @@ mod tests {
             });
             overlay.put(KEYSPACE, &name.expect("half of all keys match"), 5, b"v", 0);
         }
-        if let Some(epoch) = foreign_free {
-            overlay.put_meta(MetaName::FOREIGN_FREE, foreign_free_bytes(epoch));
+        if let Some(epoch) = clean_epoch {
+            overlay.put_meta(MetaName::IN_RANGE_SINCE, encode_clean_epoch(epoch));
         }
-        state.store_whole(&mut overlay);
+        state.store_all(&mut overlay);
         store.write(overlay.into_batch()).expect("a healthy disk");
         store.flush().expect("a healthy disk");
-        SharedState::open(store).expect("valid records")
+        AppliedState::open(store).expect("valid records")
     }
 
-    fn keys(state: &SharedState) -> usize {
+    fn keys(state: &AppliedState) -> usize {
         let view = state.store().expect("open").engine().view().expect("a healthy disk");
         let mut cursor = view.seek(Kind::Data.range(), false).expect("a healthy disk");
         std::iter::from_fn(|| cursor.next().expect("a healthy disk")).count()
     }
 
     #[test]
-    fn after_a_crash_what_may_be_half_taken_in_is_kept_until_it_is_taken_in_again() {
+    fn partially_absorbed_keys_survive_compaction_after_a_crash() {
         for (merging, absorbed, kept) in [
             (Some((7, true)), None, 2),
             (Some((7, true)), Some(6), 2),
@@ -388,120 +393,121 @@ mod tests {
             (Some((7, false)), None, 1),
             (None, Some(7), 1),
         ] {
-            let state = left_behind(merging, absorbed);
+            let state = crashed_state(merging, absorbed);
             state.reclaim().expect("a healthy disk");
             assert_eq!(keys(&state), kept, "{merging:?} {absorbed:?}");
-            state.store().expect("open").filter().hold(false);
+            state.store().expect("open").filter().set_paused(false);
             state.reclaim().expect("a healthy disk");
             assert_eq!(keys(&state), 1, "{merging:?} {absorbed:?}");
         }
     }
 
     #[test]
-    fn no_store_is_said_to_be_free_of_foreign_keys_while_compaction_is_held_back() {
-        let state = left_behind(Some((7, true)), None);
-        assert!(state.drop_foreign().is_err(), "the keys may be from a partial absorb");
+    fn cleanup_fails_while_compaction_is_paused() {
+        let state = crashed_state(Some((7, true)), None);
+        assert!(state.drop_out_of_range().is_err(), "the keys may be from a partial absorb");
         assert_eq!(keys(&state), 2);
         // The merge ended and a split was applied before the absorbed data was flushed.
         {
             let mut current = state.0.current.write();
             (current.group.merge.merging, current.group.merge.absorbed) = (None, Some(7));
-            current.foreign_free = None;
-            assert!(!current.owns_all_that_is_durable(), "recovery would absorb again");
+            current.clean_epoch = None;
+            assert!(!current.may_resume_compaction(), "recovery would absorb again");
         }
-        assert!(state.drop_foreign().expect("a healthy disk"));
+        assert!(state.drop_out_of_range().expect("a healthy disk"));
         assert_eq!(keys(&state), 1);
     }
 
     #[test]
-    fn a_flush_that_ends_late_takes_back_nothing_that_is_durable() {
-        let state = left_behind(Some((7, true)), None);
-        let said = |state: &SharedState| {
+    fn late_flush_does_not_revert_durable_progress() {
+        let state = crashed_state(Some((7, true)), None);
+        let reported = |state: &AppliedState| {
             let status = state.merge_status();
-            (status.absorbed.is_some_and(|it| it.flushed), status.foreign_free)
+            (status.absorbed.is_some_and(|it| it.flushed), status.clean_epoch)
         };
         let early = {
             let mut current = state.0.current.write();
-            let early = Durable { foreign_free: None, ..current.once_durable() };
+            let early = DurableProgress { clean_epoch: None, ..current.once_durable() };
             current.group.merge.absorbed = Some(7);
-            (current.foreign_free, current.durable) = (Some(5), Durable::default());
-            *state.0.seen.write() = current.seen();
+            (current.clean_epoch, current.durable) = (Some(5), DurableProgress::default());
+            *state.0.summary.write() = current.summary();
             early
         };
-        assert_eq!(said(&state), (false, None), "not before it is flushed");
-        state.seal().expect("a healthy disk");
-        assert_eq!(said(&state), (true, Some(5)));
+        assert_eq!(reported(&state), (false, None), "not before it is flushed");
+        state.flush().expect("a healthy disk");
+        assert_eq!(reported(&state), (true, Some(5)));
         {
             let mut current = state.0.current.write();
             current.note_flushed(early);
-            *state.0.seen.write() = current.seen();
+            *state.0.summary.write() = current.summary();
         }
-        assert_eq!(said(&state), (true, Some(5)));
+        assert_eq!(reported(&state), (true, Some(5)));
     }
 
     #[test]
-    fn that_no_foreign_key_is_left_is_said_once_it_survives_a_crash() {
+    fn clean_epoch_is_reported_once_durable() {
         let disk = FaultyFs::new(0);
-        let state = made((None, None), None, &disk);
-        assert!(state.is_untidy() && state.merge_status().foreign_free.is_none());
-        assert!(state.drop_foreign().expect("a healthy disk"), "all rules are known");
-        assert_eq!((keys(&state), state.merge_status().foreign_free), (1, Some(4)));
-        assert!(!state.is_untidy());
+        let state = new_state((None, None), None, &disk);
+        assert!(state.needs_cleanup() && state.merge_status().clean_epoch.is_none());
+        assert!(state.drop_out_of_range().expect("a healthy disk"), "all rules are known");
+        assert_eq!((keys(&state), state.merge_status().clean_epoch), (1, Some(4)));
+        assert!(!state.needs_cleanup());
         drop(state);
         let engines = MapEngines::new(Arc::new(disk.crash(Loss::All)));
         let store = ReplicaState::open(&engines, Path::new("/state"), OpenState { create: false });
-        let after = SharedState::open(store.expect("the store exists")).expect("valid records");
-        assert_eq!(after.merge_status().foreign_free, Some(4));
+        let after = AppliedState::open(store.expect("the store exists")).expect("valid records");
+        assert_eq!(after.merge_status().clean_epoch, Some(4));
     }
 
     #[test]
-    fn what_is_left_of_a_deleted_keyspace_does_not_keep_a_merge_from_ending() {
+    fn deleted_keyspace_does_not_block_a_merge() {
         let [into, from] =
-            [1, 2].map(|disk| made((Some((7, true)), None), None, &FaultyFs::new(disk)));
+            [1, 2].map(|disk| new_state((Some((7, true)), None), None, &FaultyFs::new(disk)));
         let store = from.store().expect("open");
         let state = from.0.current.read().group.clone();
         let plan = AbsorbShard {
-            planned: Planned { epoch: 4, membership: Position::default() },
+            planned: PlannedState { epoch: 4, membership: Position::default() },
             merge: 7,
             other: Descriptor { shard: 2, arc: Some((AT, 0)), epoch: 4 },
             frozen_at: 3,
             replicas: BTreeMap::new(),
-            rules: Rules::default(),
+            rules: EntityRules::default(),
         };
-        into.ingest(&Sealed { state, store }, &plan).expect("keys without a rule are skipped");
+        into.ingest(&FrozenReplica { state, store }, &plan)
+            .expect("keys without a rule are skipped");
     }
 
     #[test]
-    fn that_no_foreign_key_is_left_is_not_said_of_keys_that_came_in_since() {
-        let state = made((Some((7, true)), None), None, &FaultyFs::new(0));
-        let rewritten = state.rewrite().expect("a healthy disk");
+    fn concurrent_ingest_invalidates_cleanup() {
+        let state = new_state((Some((7, true)), None), None, &FaultyFs::new(0));
+        let compacted = state.compact_to_arc().expect("a healthy disk");
         // Concurrently, the state machine starts copying the neighbour's keys.
-        state.hold_compaction().expect("open");
-        assert!(!state.is_free_of_foreign(&rewritten).expect("a healthy disk"));
-        assert_eq!(state.merge_status().foreign_free, None);
+        state.pause_compaction().expect("open");
+        assert!(!state.mark_clean(&compacted).expect("a healthy disk"));
+        assert_eq!(state.merge_status().clean_epoch, None);
     }
 
     #[test]
-    fn that_no_foreign_key_is_left_is_not_forgotten_over_a_batch_that_was_judged_before() {
-        let state = made((None, None), None, &FaultyFs::new(0));
+    fn clean_epoch_survives_a_batch_prepared_earlier() {
+        let state = new_state((None, None), None, &FaultyFs::new(0));
         let entry =
             Entry { log_id: log_id(Position { term: 1, index: 1 }), payload: EntryPayload::Blank };
         let prepared = state.prepare(std::slice::from_ref(&entry), None).expect("a valid entry");
-        assert!(state.drop_foreign().expect("a healthy disk"), "all rules are known");
+        assert!(state.drop_out_of_range().expect("a healthy disk"), "all rules are known");
         state.commit(prepared).expect("a healthy disk");
-        assert_eq!(state.merge_status().foreign_free, Some(4));
-        assert!(!state.is_untidy(), "the store would be compacted again");
+        assert_eq!(state.merge_status().clean_epoch, Some(4));
+        assert!(!state.needs_cleanup(), "the store would be compacted again");
     }
 
     #[test]
-    fn who_is_to_be_taken_in_drops_others_keys_too_until_it_is_frozen() {
-        let state = made((Some((7, false)), None), None, &FaultyFs::new(0));
-        assert!(state.is_untidy(), "the merge would read out-of-range keys");
+    fn absorbed_side_needs_cleanup_until_frozen() {
+        let state = new_state((Some((7, false)), None), None, &FaultyFs::new(0));
+        assert!(state.needs_cleanup(), "the merge would read out-of-range keys");
         {
             let mut current = state.0.current.write();
             current.group.merge.frozen = Some((7, 3));
-            *state.0.seen.write() = current.seen();
+            *state.0.summary.write() = current.summary();
         }
-        assert!(!state.is_untidy());
+        assert!(!state.needs_cleanup());
     }
 }

@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use coracle_storage::state::{Filter, Reader};
 
-use super::SharedState;
+use super::AppliedState;
 use crate::descriptor::Descriptor;
 use crate::error::GroupError;
 use crate::history::History;
 use crate::types::{Position, StoredMembership, position};
 
 /// A consistent view of a replica's state.
-pub struct ReadState {
+pub struct ReadView {
     /// The reader of keys and versions. Other records support only point lookups, which see the
     /// latest state.
     pub reader: Reader<'static>,
@@ -22,7 +22,7 @@ pub struct ReadState {
     /// nothing.
     pub descriptor: Option<Descriptor>,
     /// The descriptor, even while frozen.
-    pub(crate) held: Option<Descriptor>,
+    pub(crate) raw_descriptor: Option<Descriptor>,
     /// The last applied entry.
     pub position: Position,
     /// The group clock: the highest version in the view.
@@ -33,7 +33,7 @@ pub struct ReadState {
     pub(crate) membership: Arc<StoredMembership>,
 }
 
-impl ReadState {
+impl ReadView {
     /// Returns a keyspace's GC threshold.
     pub fn threshold(&self, keyspace: u32) -> u64 {
         self.history.threshold(keyspace)
@@ -43,7 +43,7 @@ impl ReadState {
     /// open views. With short retention it may drop a version that is the newest in this view, and
     /// after a split it drops the child's keys. Call this after reading the newest state; a read at
     /// a fixed version checks the GC threshold instead.
-    pub fn is_whole(&self, keyspace: u32) -> bool {
+    pub fn is_complete(&self, keyspace: u32) -> bool {
         let filter = self.filter.state();
         let arc = self.descriptor.as_ref().and_then(|descriptor| descriptor.arc);
         // A paused filter drops nothing, and its extent may predate a merge.
@@ -64,16 +64,16 @@ fn covers(kept: (u64, u64), arc: (u64, u64)) -> bool {
     kept.0 <= arc.0 && last(arc) <= last(kept)
 }
 
-impl SharedState {
+impl AppliedState {
     /// Returns a view of the state with its matching descriptor.
-    pub(crate) fn read(&self) -> Result<ReadState, GroupError> {
+    pub(crate) fn read(&self) -> Result<ReadView, GroupError> {
         let current = self.0.current.read();
         let store = current.store.as_ref().ok_or(GroupError::TooStale)?;
         let reader = store.data_reader().map_err(|error| GroupError::Storage(error.to_string()))?;
-        Ok(ReadState {
+        Ok(ReadView {
             reader,
             descriptor: current.group.descriptor.clone().filter(|_| !current.group.is_frozen()),
-            held: current.group.descriptor.clone(),
+            raw_descriptor: current.group.descriptor.clone(),
             position: current.last_applied.as_ref().map(position).unwrap_or_default(),
             clock: current.group.clock,
             history: current.group.history.clone(),
@@ -83,23 +83,23 @@ impl SharedState {
     }
 
     /// Returns a view for cached reads, or `None` if the store is closing. Never waits for a write,
-    /// so async tasks may call it. For `seeks_max`, see [`AtHand::reader`].
+    /// so async tasks may call it. For `seeks_max`, see [`CachedReads::reader`].
     ///
-    /// [`AtHand::reader`]: coracle_storage::state::AtHand::reader
-    pub(crate) fn at_hand(&self, seeks_max: u32) -> Option<ReadState> {
-        let seen = self.0.seen.read();
+    /// [`CachedReads::reader`]: coracle_storage::state::AtHand::reader
+    pub(crate) fn cached_view(&self, seeks_max: u32) -> Option<ReadView> {
+        let summary = self.0.summary.read();
         // Create the reader last: it may see rows of later batches, whose versions exceed this
         // clock, but must not miss an earlier batch.
-        let reader = seen.at_hand.as_ref()?.reader(seen.clock, seeks_max);
-        Some(ReadState {
+        let reader = summary.cached_reads.as_ref()?.reader(summary.clock, seeks_max);
+        Some(ReadView {
             reader,
-            descriptor: seen.descriptor.clone().filter(|_| seen.merge.frozen.is_none()),
-            held: seen.descriptor.clone(),
-            position: seen.position,
-            clock: seen.clock,
-            history: seen.history.clone(),
-            filter: seen.filter.clone(),
-            membership: seen.membership.clone(),
+            descriptor: summary.descriptor.clone().filter(|_| summary.merge.frozen.is_none()),
+            raw_descriptor: summary.descriptor.clone(),
+            position: summary.position,
+            clock: summary.clock,
+            history: summary.history.clone(),
+            filter: summary.filter.clone(),
+            membership: summary.membership.clone(),
         })
     }
 }

@@ -11,25 +11,25 @@ use coracle_proto::{peer, v1};
 use tokio::time::Instant;
 use v1::NodeState;
 
-use crate::cluster::Cluster;
-use crate::cluster::knowledge::Knowledge;
+use crate::cluster::Controller;
+use crate::cluster::knowledge::ObservedState;
 use crate::cluster::operations::holds;
-use crate::records::Snapshot;
+use crate::records::RecordSet;
 
 /// Removed nodes that the map keeps for operators to see. Far below the map's limit, because every
 /// node and client holds the map.
-const PAST_MAX: usize = 50;
+const REMOVED_MAX: usize = 50;
 /// Unreachable nodes that the map keeps indefinitely. A pruned node cannot rejoin, and half a
 /// cluster may be without power for a day.
-const AWAY_MAX: usize = NODES_MAX / 2;
+const UNREACHABLE_MAX: usize = NODES_MAX / 2;
 /// Minimum time without contact before a node is pruned.
-const SILENT_FOR: Duration = Duration::from_secs(60);
+const PRUNE_AFTER: Duration = Duration::from_secs(60);
 
 /// Prunes the oldest departed nodes. Returns whether there were too many.
-pub(super) fn forget(snapshot: &mut Snapshot, known: &Knowledge, now: Instant) -> bool {
+pub(super) fn prune(snapshot: &mut RecordSet, known: &ObservedState, now: Instant) -> bool {
     let is_idle = |node: &&v1::Node| {
         let silent = known.silent.get(&node.id);
-        silent.is_some_and(|since| now.duration_since(*since) >= SILENT_FOR)
+        silent.is_some_and(|since| now.duration_since(*since) >= PRUNE_AFTER)
             && !holds(&snapshot.map, node.id)
     };
     let (past, others): (Vec<&v1::Node>, Vec<&v1::Node>) = snapshot
@@ -37,9 +37,10 @@ pub(super) fn forget(snapshot: &mut Snapshot, known: &Knowledge, now: Instant) -
         .nodes
         .iter()
         .partition(|node| matches!(node.state(), NodeState::Gone | NodeState::Decommissioned));
-    let away = others.into_iter().filter(|node| known.lost(node, &snapshot.operations, now));
-    let past = oldest(past.into_iter().filter(is_idle), PAST_MAX);
-    let gone = &past | &oldest(away.filter(is_idle), AWAY_MAX);
+    let away =
+        others.into_iter().filter(|node| known.is_node_lost(node, &snapshot.operations, now));
+    let past = oldest(past.into_iter().filter(is_idle), REMOVED_MAX);
+    let gone = &past | &oldest(away.filter(is_idle), UNREACHABLE_MAX);
     snapshot.map.nodes.retain(|node| !gone.contains(&node.id));
     !gone.is_empty()
 }
@@ -51,13 +52,14 @@ fn oldest<'a>(nodes: impl Iterator<Item = &'a v1::Node>, stay: usize) -> BTreeSe
     nodes.into_iter().take(surplus).collect()
 }
 
-impl Cluster {
+impl Controller {
     /// Disconnects the nodes that were pruned from the map.
-    pub(in crate::cluster) fn forget_past(&self) {
+    pub(in crate::cluster) fn forget_pruned(&self) {
         let Some(map) = self.map.current() else { return };
         let nodes: BTreeSet<u64> = map.nodes().map(|node| node.id.0).collect();
         let own = self.commands.own().node;
-        for node in taken_out(&nodes, &self.commands.known()).into_iter().filter(|it| *it != own) {
+        for node in pruned_nodes(&nodes, &self.commands.known()).into_iter().filter(|it| *it != own)
+        {
             tracing::info!(node, "forgetting a node that was removed from the cluster");
             self.commands.forget(NodeId(node));
         }
@@ -66,7 +68,7 @@ impl Cluster {
 
 /// Returns the known nodes that were pruned. Ids increase, so a missing id below the map's highest
 /// cannot be a new node.
-fn taken_out(map: &BTreeSet<u64>, known: &[peer::KnownNode]) -> Vec<u64> {
+fn pruned_nodes(map: &BTreeSet<u64>, known: &[peer::KnownNode]) -> Vec<u64> {
     let last = map.last().copied().unwrap_or(0);
     let known = known.iter().map(|known| known.node);
     known.filter(|node| *node != 0 && *node < last && !map.contains(node)).collect()
@@ -77,10 +79,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_was_taken_out_is_forgotten_though_the_map_has_more_nodes_than_are_known() {
+    fn pruned_nodes_are_found_among_known_nodes() {
         let known = [1, 2, 9, 0, 4].map(|node| peer::KnownNode { node, ..Default::default() });
         // n4 was pruned, n9 has just joined, and this node has never contacted most others.
         let map = BTreeSet::from([1, 2, 3, 5, 6, 7, 8]);
-        assert_eq!(taken_out(&map, &known), [4]);
+        assert_eq!(pruned_nodes(&map, &known), [4]);
     }
 }

@@ -5,31 +5,31 @@ use crate::cluster::testing;
 
 const NOW_MS: u64 = 1_000;
 
-fn records() -> Snapshot {
+fn records() -> RecordSet {
     testing::records([1].into_iter().map(testing::shard), 4)
 }
 
-fn set(snapshot: &mut Snapshot, state: NodeState, is_heard: bool) -> Result<(), Reason> {
+fn set(snapshot: &mut RecordSet, state: NodeState, is_reachable: bool) -> Result<(), Reason> {
     let request = v1::SetNodeStateRequest { node: 3, state: state.into() };
-    set_node_state(snapshot, &request, is_heard).map_err(|(reason, _)| reason)
+    set_node_state(snapshot, &request, is_reachable).map_err(|(reason, _)| reason)
 }
 
-fn begun(snapshot: &mut Snapshot, kind: OperationKind, node: u64) -> u64 {
+fn begun(snapshot: &mut RecordSet, kind: OperationKind, node: u64) -> u64 {
     let moves = vec![v1::PlannedMove { shard: 1, from_node: 3, to_node: 4, bytes: 1 }];
-    let work = Work { kind, node, moves, ..Work::default() };
+    let work = OperationSpec { kind, node, moves, ..OperationSpec::default() };
     operations::begin(snapshot, work, NOW_MS).expect("no conflict")
 }
 
-fn controlled(snapshot: &mut Snapshot, id: u64, control: OperationControl) -> Result<u64, Reason> {
+fn controlled(snapshot: &mut RecordSet, id: u64, control: OperationControl) -> Result<u64, Reason> {
     let request = v1::ControlOperationRequest { id, control: control.into() };
     super::control(snapshot, &request, NOW_MS).map_err(|(reason, _)| reason)
 }
 
 #[test]
-fn states_follow_on_each_other_and_what_is_gone_stays_gone() {
+fn node_state_transitions_are_checked_and_gone_is_final() {
     use NodeState::{Active, Decommissioned, Decommissioning, Draining, Gone, Joining};
     let mut snapshot = records();
-    let state = |snapshot: &Snapshot| snapshot.map.nodes[2].state();
+    let state = |snapshot: &RecordSet| snapshot.map.nodes[2].state();
     for wanted in [Draining, Active, Decommissioning, Draining, Decommissioning, Active] {
         assert_eq!(set(&mut snapshot, wanted, true), Ok(()));
         assert_eq!(state(&snapshot), wanted);
@@ -50,7 +50,7 @@ fn states_follow_on_each_other_and_what_is_gone_stays_gone() {
 }
 
 #[test]
-fn one_that_stays_after_all_is_emptied_no_more() {
+fn reactivating_a_node_cancels_its_decommission() {
     for stays in [NodeState::Active, NodeState::Draining] {
         let mut snapshot = records();
         set(&mut snapshot, NodeState::Decommissioning, true).expect("allowed");
@@ -65,12 +65,12 @@ fn one_that_stays_after_all_is_emptied_no_more() {
 }
 
 #[test]
-fn what_is_under_way_can_be_paused_resumed_and_cancelled_and_what_has_ended_undone() {
+fn operations_can_be_paused_resumed_cancelled_and_undone() {
     use OperationControl::{Cancel, Pause, Resume, Undo};
     let mut snapshot = records();
     assert_eq!(controlled(&mut snapshot, 0, Pause), Err(Reason::Conflict), "no operation");
     let id = begun(&mut snapshot, OperationKind::Move, 0);
-    let state = |snapshot: &Snapshot| snapshot.operations.find(id).expect("known").state();
+    let state = |snapshot: &RecordSet| snapshot.operations.find(id).expect("known").state();
     assert_eq!(controlled(&mut snapshot, 0, Pause), Ok(id), "0 selects the only operation");
     assert_eq!(state(&snapshot), OperationState::Paused);
     assert_eq!(controlled(&mut snapshot, id, Resume), Ok(id));
@@ -102,7 +102,7 @@ fn what_is_under_way_can_be_paused_resumed_and_cancelled_and_what_has_ended_undo
 }
 
 #[test]
-fn what_is_cancelled_does_not_begin_again_by_itself() {
+fn cancelled_operation_does_not_restart() {
     let mut snapshot = records();
     let id = begun(&mut snapshot, OperationKind::Balance, 0);
     controlled(&mut snapshot, id, OperationControl::Cancel).expect("allowed");

@@ -8,7 +8,7 @@ use crate::cluster::testing;
 const SHARDS: u64 = 8;
 
 /// Eight shards of equal arcs on three nodes; n1 leads the first three.
-fn world() -> (Snapshot, Knowledge, Instant) {
+fn world() -> (RecordSet, ObservedState, Instant) {
     let part = 1_u64 << 61;
     let shard = |id: u64| v1::Shard {
         start: id.saturating_sub(1) * part,
@@ -18,21 +18,21 @@ fn world() -> (Snapshot, Knowledge, Instant) {
     let snapshot = testing::records((0..=SHARDS).map(shard), 3);
     ShardMap::from_proto(&snapshot.map).expect("a map");
     let begun = Instant::now();
-    let known = Knowledge {
+    let known = ObservedState {
         bytes: (0..=SHARDS).map(|shard| (shard, 1 << 20)).collect(),
         leaders: (0..=SHARDS).map(|shard| (shard, 1 + shard.saturating_sub(1) / 3)).collect(),
         loads: (0..=SHARDS).map(|shard| ((shard, 1), 10)).collect(),
         reported: (1..=3).map(|node| (node, begun)).collect(),
         nodes: Some((vec![1, 2, 3], begun)),
-        ..Knowledge::default()
+        ..ObservedState::default()
     };
     (snapshot, known, begun + Duration::from_secs(60))
 }
 
 /// Polls once a second for `seconds`. Returns the first choice and its second.
 fn found(
-    growing: &mut Growing,
-    (snapshot, known): (&Snapshot, &Knowledge),
+    growing: &mut AutoSplit,
+    (snapshot, known): (&RecordSet, &ObservedState),
     from: Instant,
     seconds: u64,
 ) -> Option<(u64, (u64, SplitBy))> {
@@ -43,9 +43,9 @@ fn found(
 }
 
 #[test]
-fn what_is_busy_for_a_minute_is_split_by_load() {
+fn shard_hot_for_a_minute_is_split_by_load() {
     let (snapshot, mut known, now) = world();
-    let mut growing = Growing::default();
+    let mut growing = AutoSplit::default();
     assert_eq!(found(&mut growing, (&snapshot, &known), now, 300), None);
     known.loads.insert((2, 1), 5_000);
     let hot = now + Duration::from_secs(300);
@@ -62,12 +62,12 @@ fn what_is_busy_for_a_minute_is_split_by_load() {
 }
 
 #[test]
-fn what_is_little_even_or_turned_off_is_left_alone() {
-    let look = |change: &dyn Fn(&mut Snapshot, &mut Knowledge)| {
+fn no_split_if_load_is_low_or_even_or_balancing_is_off() {
+    let look = |change: &dyn Fn(&mut RecordSet, &mut ObservedState)| {
         let (mut snapshot, mut known, now) = world();
         known.loads.insert((2, 1), 5_000);
         change(&mut snapshot, &mut known);
-        found(&mut Growing::default(), (&snapshot, &known), now, 200).map(|(_, what)| what)
+        found(&mut AutoSplit::default(), (&snapshot, &known), now, 200).map(|(_, what)| what)
     };
     assert_eq!(look(&|_, _| ()), Some((2, SplitBy::Load)));
     assert_eq!(look(&|_, known| known.loads.extend([((2, 1), 1_999)])), None, "load too low");
@@ -79,14 +79,14 @@ fn what_is_little_even_or_turned_off_is_left_alone() {
         Some((2, SplitBy::Load)),
         "the threshold is configurable"
     );
-    let same = |_: &mut Snapshot, known: &mut Knowledge| {
+    let same = |_: &mut RecordSet, known: &mut ObservedState| {
         known.loads.extend((1..=SHARDS).map(|shard| ((shard, 1), 5_000)));
     };
     assert_eq!(look(&same), None, "all shards have equal load");
     assert_eq!(look(&|snapshot, _| snapshot.operations.manual = true), None);
-    let one = |snapshot: &mut Snapshot, _: &mut Knowledge| snapshot.map.nodes.truncate(1);
+    let one = |snapshot: &mut RecordSet, _: &mut ObservedState| snapshot.map.nodes.truncate(1);
     assert_eq!(look(&one), None, "no other node could take load");
-    let dead = |snapshot: &mut Snapshot, known: &mut Knowledge| {
+    let dead = |snapshot: &mut RecordSet, known: &mut ObservedState| {
         // All three nodes lead the same load.
         known.loads.extend((1..=SHARDS).map(|shard| ((shard, 1), 500)));
         known.loads.extend([((2, 1), 5_000), ((4, 1), 5_000), ((7, 1), 5_500)]);
@@ -98,17 +98,17 @@ fn what_is_little_even_or_turned_off_is_left_alone() {
         }
     };
     assert_eq!(look(&dead), None, "dead nodes do not lower the mean");
-    let work = |snapshot: &mut Snapshot, _: &mut Knowledge| {
+    let work = |snapshot: &mut RecordSet, _: &mut ObservedState| {
         let state = v1::OperationState::Running.into();
         snapshot.operations.list.push(v1::ClusterOperation { state, ..Default::default() });
     };
     assert_eq!(look(&work), None, "one operation at a time");
-    let large = |_: &mut Snapshot, known: &mut Knowledge| {
+    let large = |_: &mut RecordSet, known: &mut ObservedState| {
         known.loads.clear();
         known.bytes.insert(5, 64 << 30);
     };
     assert_eq!(look(&large), Some((5, SplitBy::Size)));
-    let meta = |_: &mut Snapshot, known: &mut Knowledge| {
+    let meta = |_: &mut RecordSet, known: &mut ObservedState| {
         known.loads = [((0, 1), 9_000)].into();
         known.bytes.insert(0, 64 << 30);
     };
@@ -116,10 +116,10 @@ fn what_is_little_even_or_turned_off_is_left_alone() {
 }
 
 #[test]
-fn what_could_not_be_split_is_said_and_left_alone_for_a_while() {
+fn refused_split_is_reported_and_backs_off() {
     let (snapshot, mut known, now) = world();
     known.bytes.insert(5, 64 << 30);
-    let mut growing = Growing::default();
+    let mut growing = AutoSplit::default();
     assert_eq!(found(&mut growing, (&snapshot, &known), now, 1), Some((0, (5, SplitBy::Size))));
     growing.refused(5, "one entity".to_owned(), now);
     assert_eq!(growing.reasons(), [(5, "one entity".to_owned())].into());
@@ -139,7 +139,7 @@ fn buckets(loads: &[u64]) -> Vec<peer::LoadBucket> {
 }
 
 #[test]
-fn a_split_by_load_has_as_much_on_each_side_and_one_entity_is_not_split() {
+fn load_split_halves_the_load_and_skips_a_hot_entity() {
     let shard = v1::Shard { id: 4, start: 100, end: 140, ..Default::default() };
     let at = |loads: &[u64]| {
         let points = peer::SplitPoints { load: buckets(loads), ..Default::default() };

@@ -9,7 +9,7 @@ use crate::cluster::testing;
 const NOW: u64 = 1_000;
 
 /// Shards 1 and 2 on n1 to n3, of five nodes.
-fn records() -> Snapshot {
+fn records() -> RecordSet {
     let mut snapshot = testing::records([1, 2].into_iter().map(testing::shard), 5);
     snapshot.ids.next_replica = 100;
     snapshot
@@ -19,16 +19,16 @@ fn planned(shard: u64, from_node: u64, to_node: u64) -> v1::PlannedMove {
     v1::PlannedMove { shard, from_node, to_node, bytes: 7 }
 }
 
-fn work(kind: OperationKind, moves: &[v1::PlannedMove]) -> Work {
-    Work { kind, moves: moves.to_vec(), ..Work::default() }
+fn work(kind: OperationKind, moves: &[v1::PlannedMove]) -> OperationSpec {
+    OperationSpec { kind, moves: moves.to_vec(), ..OperationSpec::default() }
 }
 
-fn joining(snapshot: &Snapshot) -> Vec<v1::Replica> {
+fn joining(snapshot: &RecordSet) -> Vec<v1::Replica> {
     let replicas = snapshot.map.shards.iter().flat_map(|shard| &shard.replicas);
     replicas.filter(|replica| replica.joining).copied().collect()
 }
 
-fn voters(snapshot: &Snapshot, shard: usize) -> Vec<u64> {
+fn voters(snapshot: &RecordSet, shard: usize) -> Vec<u64> {
     let replicas = snapshot.map.shards[shard - 1].replicas.iter();
     let voters = replicas.filter(|replica| replica.role() == ReplicaRole::Voter);
     let mut nodes: Vec<u64> = voters.map(|replica| replica.node).collect();
@@ -37,7 +37,7 @@ fn voters(snapshot: &Snapshot, shard: usize) -> Vec<u64> {
 }
 
 /// Updates the map as if all pending promotions and removals had completed.
-fn settle(snapshot: &mut Snapshot) {
+fn settle(snapshot: &mut RecordSet) {
     for shard in &mut snapshot.map.shards {
         let gone: Vec<u64> =
             shard.replicas.iter().map(|r| r.replaces).filter(|r| *r != 0).collect();
@@ -52,33 +52,33 @@ fn settle(snapshot: &mut Snapshot) {
 }
 
 /// Abandons all joining replicas.
-fn give_up(snapshot: &mut Snapshot) {
+fn give_up(snapshot: &mut RecordSet) {
     for shard in &mut snapshot.map.shards {
         shard.replicas.retain(|replica| !replica.joining);
     }
 }
 
-fn state(snapshot: &Snapshot, id: u64) -> OperationState {
+fn state(snapshot: &RecordSet, id: u64) -> OperationState {
     snapshot.operations.find(id).expect("operation exists").state()
 }
 
-fn begun(snapshot: &mut Snapshot, work: Work) -> u64 {
+fn begun(snapshot: &mut RecordSet, work: OperationSpec) -> u64 {
     let id = begin(snapshot, work, NOW).expect("no conflict");
-    assert!(advance(snapshot, &Reach::default(), NOW));
+    assert!(advance(snapshot, &Reachability::default(), NOW));
     id
 }
 
 #[test]
-fn a_move_enters_a_replica_that_takes_a_voters_place_and_ends_when_the_map_says_so() {
+fn move_adds_a_replacement_and_ends_with_the_map() {
     let mut snapshot = records();
     let id = begun(&mut snapshot, work(OperationKind::Move, &[planned(1, 2, 4)]));
     let comes = joining(&snapshot);
     let [comes] = comes.as_slice() else { panic!("expected one joining: {comes:?}") };
     assert_eq!((comes.id, comes.node, comes.replaces), (100, 4, 12));
     assert!(comes.becomes_voter && comes.role() == ReplicaRole::Learner);
-    assert!(!advance(&mut snapshot, &Reach::default(), NOW), "nothing has changed");
+    assert!(!advance(&mut snapshot, &Reachability::default(), NOW), "nothing has changed");
     settle(&mut snapshot);
-    assert!(advance(&mut snapshot, &Reach::default(), NOW + 5));
+    assert!(advance(&mut snapshot, &Reachability::default(), NOW + 5));
     assert_eq!(voters(&snapshot, 1), [1, 3, 4]);
     let ended = snapshot.operations.find(id).expect("operation exists");
     assert_eq!(
@@ -88,19 +88,19 @@ fn a_move_enters_a_replica_that_takes_a_voters_place_and_ends_when_the_map_says_
 }
 
 #[test]
-fn moves_of_one_shard_follow_each_other_and_a_node_takes_few_at_a_time() {
+fn moves_are_serial_per_shard_and_limited_per_node() {
     let mut snapshot = records();
     let moves = [planned(1, 1, 4), planned(1, 2, 5), planned(2, 1, 4)];
     let id = begun(&mut snapshot, work(OperationKind::Rebalance, &moves));
-    let at = |snapshot: &Snapshot| {
+    let at = |snapshot: &RecordSet| {
         joining(snapshot).iter().map(|r| (r.replaces, r.node)).collect::<Vec<_>>()
     };
     assert_eq!(at(&snapshot), [(11, 4), (21, 4)]);
     settle(&mut snapshot);
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     assert_eq!(at(&snapshot), [(12, 5)]);
     settle(&mut snapshot);
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     assert_eq!(state(&snapshot, id), OperationState::Done);
     assert_eq!((voters(&snapshot, 1), voters(&snapshot, 2)), (vec![3, 4, 5], vec![2, 3, 4]));
 
@@ -120,18 +120,18 @@ fn a_shard_with_two_voters_gets_its_third_before_others_get_their_second() {
     for wanted in [(vec![1, 2], vec![1]), (vec![1, 2, 3], vec![1]), (vec![1, 2, 3], vec![1, 2])] {
         settle(&mut snapshot);
         assert_eq!((voters(&snapshot, 1), voters(&snapshot, 2)), wanted);
-        advance(&mut snapshot, &Reach::default(), NOW);
+        advance(&mut snapshot, &Reachability::default(), NOW);
     }
 }
 
 #[test]
-fn a_move_that_its_node_does_not_take_is_tried_again_and_then_given_up() {
+fn refused_move_is_retried_then_fails() {
     let mut snapshot = records();
     let id = begun(&mut snapshot, work(OperationKind::Move, &[planned(1, 2, 4)]));
     for attempt in 1..=3 {
         assert_eq!(joining(&snapshot).len(), 1, "attempt {attempt}");
         give_up(&mut snapshot);
-        advance(&mut snapshot, &Reach::default(), NOW);
+        advance(&mut snapshot, &Reachability::default(), NOW);
     }
     assert_eq!(state(&snapshot, id), OperationState::Failed);
     let failed = snapshot.operations.find(id).expect("operation exists");
@@ -141,13 +141,13 @@ fn a_move_that_its_node_does_not_take_is_tried_again_and_then_given_up() {
 }
 
 #[test]
-fn a_cancelled_operation_takes_back_what_does_not_vote_yet_and_begins_nothing() {
+fn cancel_rolls_back_unpromoted_replicas() {
     let mut snapshot = records();
     snapshot.operations.moves_at_a_time = 1;
     let moves = [planned(1, 2, 4), planned(2, 2, 4)];
     let id = begun(&mut snapshot, work(OperationKind::Rebalance, &moves));
     snapshot.operations.list[0].cancelling = true;
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     assert_eq!(joining(&snapshot), [], "the joining replica is withdrawn");
     let left = peer::LeavingReplica { shard: 1, replica: 100, node: 4, ..Default::default() };
     assert_eq!(snapshot.leaving, [left], "it awaits deletion");
@@ -159,7 +159,7 @@ fn a_cancelled_operation_takes_back_what_does_not_vote_yet_and_begins_nothing() 
     // Cancelling an operation's only move must be recorded too.
     begun(&mut snapshot, work(OperationKind::Move, &[planned(1, 2, 4)]));
     snapshot.operations.list[1].cancelling = true;
-    assert!(advance(&mut snapshot, &Reach::default(), NOW), "the records changed");
+    assert!(advance(&mut snapshot, &Reachability::default(), NOW), "the records changed");
     assert_eq!(joining(&snapshot), []);
     snapshot.leaving.clear();
 
@@ -167,74 +167,77 @@ fn a_cancelled_operation_takes_back_what_does_not_vote_yet_and_begins_nothing() 
     let id = begun(&mut snapshot, work(OperationKind::Move, &[planned(1, 2, 4)]));
     settle(&mut snapshot);
     snapshot.operations.list[2].cancelling = true;
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     assert_eq!(voters(&snapshot, 1), [1, 3, 4]);
     let moved = snapshot.operations.find(id).expect("operation exists");
     assert_eq!((moved.state(), moved.moves_done), (OperationState::Cancelled, 1));
 }
 
 #[test]
-fn a_paused_operation_ends_what_it_began_and_begins_nothing() {
+fn pause_finishes_running_moves_only() {
     let mut snapshot = records();
     snapshot.operations.moves_at_a_time = 1;
     let moves = [planned(1, 2, 4), planned(2, 2, 4)];
     let id = begun(&mut snapshot, work(OperationKind::Rebalance, &moves));
     snapshot.operations.list[0].state = OperationState::Paused.into();
     settle(&mut snapshot);
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     assert_eq!((voters(&snapshot, 1), joining(&snapshot).len()), (vec![1, 3, 4], 0));
     assert_eq!(state(&snapshot, id), OperationState::Paused);
     snapshot.operations.list[0].state = OperationState::Running.into();
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     assert_eq!(joining(&snapshot).len(), 1);
 }
 
 #[test]
-fn an_undone_operation_leaves_the_placement_before_it() {
+fn undo_restores_the_placement() {
     let mut snapshot = records();
     let moves = [planned(1, 1, 4), planned(1, 2, 5), planned(2, 3, 5)];
     let id = begun(&mut snapshot, work(OperationKind::Rebalance, &moves));
     for _ in 0..3 {
         settle(&mut snapshot);
-        advance(&mut snapshot, &Reach::default(), NOW);
+        advance(&mut snapshot, &Reachability::default(), NOW);
     }
     assert_eq!(state(&snapshot, id), OperationState::Done);
     let back = reversed(snapshot.operations.find(id).expect("with its moves"));
     let undo = begun(&mut snapshot, back);
     for _ in 0..3 {
         settle(&mut snapshot);
-        advance(&mut snapshot, &Reach::default(), NOW);
+        advance(&mut snapshot, &Reachability::default(), NOW);
     }
     assert_eq!(state(&snapshot, undo), OperationState::Done);
     assert_eq!((voters(&snapshot, 1), voters(&snapshot, 2)), (vec![1, 2, 3], vec![1, 2, 3]));
 }
 
 #[test]
-fn a_voter_comes_beside_the_others_and_goes_without_another() {
+fn voter_can_be_added_or_removed_alone() {
     let mut snapshot = records();
     begun(&mut snapshot, work(OperationKind::Repair, &[planned(1, 0, 4)]));
     settle(&mut snapshot);
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     assert_eq!(voters(&snapshot, 1), [1, 2, 3, 4]);
     let id = begun(&mut snapshot, work(OperationKind::Move, &[planned(1, 2, 0)]));
     let goes = snapshot.map.shards[0].replicas.iter().filter(|replica| replica.goes);
     assert_eq!(goes.map(|replica| replica.node).collect::<Vec<_>>(), [2]);
     settle(&mut snapshot);
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     assert_eq!((voters(&snapshot, 1), state(&snapshot, id)), (vec![1, 3, 4], OperationState::Done));
 }
 
 #[test]
-fn a_decommissioned_node_ends_empty_and_only_then() {
+fn decommission_ends_only_when_the_node_is_empty() {
     let mut snapshot = records();
     snapshot.map.nodes[2].state = NodeState::Decommissioning.into();
     let moves = [planned(1, 3, 4)];
-    let id = begun(&mut snapshot, Work { node: 3, ..work(OperationKind::Decommission, &moves) });
+    let id = begun(
+        &mut snapshot,
+        OperationSpec { node: 3, ..work(OperationKind::Decommission, &moves) },
+    );
     settle(&mut snapshot);
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     assert_eq!(state(&snapshot, id), OperationState::Running, "s2 is still on n3");
     assert!(extend(&mut snapshot, id, &[planned(2, 3, 5)]));
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     settle(&mut snapshot);
     snapshot.leaving.push(peer::LeavingReplica {
         shard: 2,
@@ -242,10 +245,10 @@ fn a_decommissioned_node_ends_empty_and_only_then() {
         node: 3,
         ..Default::default()
     });
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     assert_eq!(state(&snapshot, id), OperationState::Running, "a replica awaits deletion");
     snapshot.leaving.clear();
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     assert_eq!(state(&snapshot, id), OperationState::Done);
     assert_eq!(snapshot.map.nodes[2].state(), NodeState::Decommissioned);
     let ended = snapshot.operations.find(id).expect("operation exists");
@@ -253,18 +256,21 @@ fn a_decommissioned_node_ends_empty_and_only_then() {
 }
 
 #[test]
-fn a_decommissioned_node_that_is_switched_off_early_keeps_nothing_waiting() {
+fn decommission_ends_if_the_node_is_switched_off_early() {
     let mut snapshot = records();
     snapshot.map.nodes[2].state = NodeState::Decommissioning.into();
     let moves = [planned(1, 3, 4), planned(2, 3, 5)];
-    let id = begun(&mut snapshot, Work { node: 3, ..work(OperationKind::Decommission, &moves) });
+    let id = begun(
+        &mut snapshot,
+        OperationSpec { node: 3, ..work(OperationKind::Decommission, &moves) },
+    );
     let (shard, replica, node) = (1, 13, 3);
     snapshot.leaving.push(peer::LeavingReplica { shard, replica, node, ..Default::default() });
-    let off = Reach { lost: BTreeSet::from([3]), ..Reach::default() };
+    let off = Reachability { lost: BTreeSet::from([3]), ..Reachability::default() };
     advance(&mut snapshot, &off, NOW);
     assert_eq!(state(&snapshot, id), OperationState::Running, "its replicas are replaced first");
     settle(&mut snapshot);
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     assert_eq!(state(&snapshot, id), OperationState::Running, "the node may return");
     advance(&mut snapshot, &off, NOW);
     assert_eq!(state(&snapshot, id), OperationState::Done);
@@ -293,7 +299,7 @@ fn operations_that_would_undo_each_other_are_refused() {
     snapshot.operations.list[0].state = OperationState::Paused.into();
     begin(&mut snapshot, work(OperationKind::Repair, &[planned(2, 1, 5)]), NOW).expect("a repair");
     settle(&mut snapshot);
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     assert_eq!(joining(&snapshot).iter().map(|r| r.node).collect::<Vec<_>>(), [5]);
     let waits = snapshot.operations.find(id).expect("operation exists");
     assert_eq!(waits.moves[1].state(), OperationState::Cancelled);
@@ -309,7 +315,7 @@ fn operations_that_would_undo_each_other_are_refused() {
 }
 
 #[test]
-fn a_node_that_takes_nothing_or_holds_a_replica_fails_the_move() {
+fn move_to_an_ineligible_node_fails() {
     for (to, state) in [(4, NodeState::Draining), (4, NodeState::Gone), (3, NodeState::Active)] {
         let mut snapshot = records();
         snapshot.map.nodes[to as usize - 1].state = state.into();
@@ -320,7 +326,7 @@ fn a_node_that_takes_nothing_or_holds_a_replica_fails_the_move() {
 }
 
 #[test]
-fn a_move_to_a_node_that_is_given_up_fails_and_waits_for_nothing() {
+fn move_to_a_timed_out_node_fails_immediately() {
     let mut snapshot = records();
     let id = begun(&mut snapshot, work(OperationKind::Repair, &[planned(1, 2, 4)]));
     give_up(&mut snapshot);
@@ -331,14 +337,17 @@ fn a_move_to_a_node_that_is_given_up_fails_and_waits_for_nothing() {
         node: 4,
         ..Default::default()
     });
-    let reach = Reach { closed: BTreeMap::from([(4, "does not answer")]), ..Reach::default() };
+    let reach = Reachability {
+        closed: BTreeMap::from([(4, "does not answer")]),
+        ..Reachability::default()
+    };
     advance(&mut snapshot, &reach, NOW);
     assert_eq!(state(&snapshot, id), OperationState::Failed);
     assert!(!snapshot.operations.is_busy(1), "another node can take it");
 }
 
 #[test]
-fn an_only_voter_goes_when_the_other_votes_and_one_that_went_by_itself_ends_the_move() {
+fn sole_voter_leaves_last_and_a_vanished_source_fails_the_move() {
     let mut snapshot = records();
     snapshot.map.shards[0].replicas.truncate(1);
     let id = begun(&mut snapshot, work(OperationKind::Move, &[planned(1, 1, 4)]));
@@ -347,27 +356,27 @@ fn an_only_voter_goes_when_the_other_votes_and_one_that_went_by_itself_ends_the_
     let role = ReplicaRole::Voter.into();
     snapshot.map.shards[0].replicas[1] =
         v1::Replica { id: comes.id, node: comes.node, role, ..Default::default() };
-    assert!(advance(&mut snapshot, &Reach::default(), NOW), "the records changed");
+    assert!(advance(&mut snapshot, &Reachability::default(), NOW), "the records changed");
     assert!(snapshot.map.shards[0].replicas[0].goes);
     settle(&mut snapshot);
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     assert_eq!((voters(&snapshot, 1), state(&snapshot, id)), (vec![4], OperationState::Done));
 
     let mut snapshot = records();
     let id = begun(&mut snapshot, work(OperationKind::Move, &[planned(1, 2, 4)]));
     snapshot.map.shards[0].replicas.retain(|replica| replica.node != 2);
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     assert_eq!((joining(&snapshot), state(&snapshot, id)), (vec![], OperationState::Failed));
 }
 
 #[test]
-fn what_has_ended_is_remembered_for_a_while_and_the_newest_with_its_moves() {
+fn history_is_bounded_and_keeps_the_newest_moves() {
     let mut snapshot = records();
     for round in 0..20 {
         let (from, to) = if round % 2 == 0 { (2, 4) } else { (4, 2) };
         begun(&mut snapshot, work(OperationKind::Move, &[planned(1, from, to)]));
         settle(&mut snapshot);
-        advance(&mut snapshot, &Reach::default(), NOW);
+        advance(&mut snapshot, &Reachability::default(), NOW);
     }
     let list = &snapshot.operations.list;
     assert_eq!((list.len(), list[0].id, snapshot.operations.last_id), (16, 5, 20));
@@ -378,16 +387,16 @@ fn what_has_ended_is_remembered_for_a_while_and_the_newest_with_its_moves() {
 }
 
 #[test]
-fn a_shard_without_a_majority_takes_no_place_from_others() {
+fn shard_without_quorum_uses_no_move_slot() {
     let mut snapshot = records();
     snapshot.operations.moves_at_a_time = 1;
     (snapshot.map.shards[1].replicas[1].node, snapshot.map.shards[1].replicas[2].node) = (4, 5);
     let moves = [planned(1, 1, 4), planned(2, 1, 3)];
     let id = begun(&mut snapshot, work(OperationKind::Repair, &moves));
-    let at = |snapshot: &Snapshot| joining(snapshot).iter().map(|r| r.node).collect::<Vec<_>>();
+    let at = |snapshot: &RecordSet| joining(snapshot).iter().map(|r| r.node).collect::<Vec<_>>();
     assert_eq!(at(&snapshot), [4], "one at a time");
     // n2 dies too, which blocks s1 indefinitely.
-    let reach = Reach { silent: BTreeSet::from([1, 2]), ..Reach::default() };
+    let reach = Reachability { silent: BTreeSet::from([1, 2]), ..Reachability::default() };
     assert!(advance(&mut snapshot, &reach, NOW));
     assert_eq!(at(&snapshot), [4, 3]);
     assert_eq!(state(&snapshot, id), OperationState::Running);
@@ -406,19 +415,19 @@ fn a_shard_without_a_majority_takes_no_place_from_others() {
 }
 
 #[test]
-fn a_node_that_restarts_finds_no_more_moves_begun_than_it_takes_at_a_time() {
+fn no_moves_pile_up_for_a_restarting_node() {
     let mut snapshot = testing::records((1..=8).map(testing::shard), 5);
     let moves: Vec<_> = (1..=8).map(|shard| planned(shard, 1, 4)).collect();
     let id = begun(&mut snapshot, work(OperationKind::Rebalance, &moves));
-    assert_eq!(joining(&snapshot).len(), MOVES_TO_A_NODE);
-    let away = Reach { silent: BTreeSet::from([4]), ..Reach::default() };
+    assert_eq!(joining(&snapshot).len(), MOVES_PER_NODE);
+    let away = Reachability { silent: BTreeSet::from([4]), ..Reachability::default() };
     for _ in 0..10 {
         advance(&mut snapshot, &away, NOW);
     }
-    assert_eq!(joining(&snapshot).len(), MOVES_TO_A_NODE, "n4 would get all snapshots at once");
+    assert_eq!(joining(&snapshot).len(), MOVES_PER_NODE, "n4 would get all snapshots at once");
     // Moves stop waiting once the node has timed out or is marked gone.
-    let gone = Reach { lost: BTreeSet::from([4]), ..away.clone() };
-    let closed = Reach { closed: BTreeMap::from([(4, "does not answer")]), ..away };
+    let gone = Reachability { lost: BTreeSet::from([4]), ..away.clone() };
+    let closed = Reachability { closed: BTreeMap::from([(4, "does not answer")]), ..away };
     for reach in [closed, gone] {
         let mut snapshot = snapshot.clone();
         if reach.closed.is_empty() {
@@ -427,28 +436,28 @@ fn a_node_that_restarts_finds_no_more_moves_begun_than_it_takes_at_a_time() {
         advance(&mut snapshot, &reach, NOW);
         let moves = &snapshot.operations.find(id).expect("operation exists").moves;
         let failed = moves.iter().filter(|step| step.state() == OperationState::Failed);
-        assert_eq!(failed.count(), 8 - MOVES_TO_A_NODE);
+        assert_eq!(failed.count(), 8 - MOVES_PER_NODE);
     }
 }
 
 #[test]
-fn what_is_lost_is_mended_before_and_beside_any_number_of_nodes_that_leave() {
+fn repair_outranks_any_number_of_decommissions() {
     let mut snapshot = records();
     snapshot.operations.moves_at_a_time = 1;
     let moves = [planned(1, 3, 4), planned(2, 3, 4)];
-    let leaves = Work { node: 3, ..work(OperationKind::Decommission, &moves) };
+    let leaves = OperationSpec { node: 3, ..work(OperationKind::Decommission, &moves) };
     begun(&mut snapshot, leaves);
-    let limit = ACTIVE_MAX + MENDING_MAX;
+    let limit = ACTIVE_MAX + REPAIRS_MAX;
     for node in 10..9 + limit as u64 {
-        let leaves = Work { node, ..work(OperationKind::Decommission, &[]) };
+        let leaves = OperationSpec { node, ..work(OperationKind::Decommission, &[]) };
         begin(&mut snapshot, leaves, NOW).expect("within the limit");
     }
     let one_more = begin(&mut snapshot, work(OperationKind::Decommission, &[]), NOW);
     assert!(one_more.expect_err("over the limit").contains("20 operations"));
-    let lost = Work { node: 2, ..work(OperationKind::Repair, &[planned(2, 2, 5)]) };
+    let lost = OperationSpec { node: 2, ..work(OperationKind::Repair, &[planned(2, 2, 5)]) };
     begin(&mut snapshot, lost, NOW).expect("decommissions do not block repairs");
     settle(&mut snapshot);
-    advance(&mut snapshot, &Reach::default(), NOW);
+    advance(&mut snapshot, &Reachability::default(), NOW);
     let comes: Vec<_> = joining(&snapshot).iter().map(|it| (it.replaces, it.node)).collect();
     assert_eq!(comes, [(22, 5)]);
 }

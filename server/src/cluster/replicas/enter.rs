@@ -9,16 +9,16 @@ use coracle_proto::{peer, v1};
 use tokio::time::Instant;
 
 use super::patience::Avoided;
-use crate::cluster::operations::STANDING_MAX;
-use crate::placement::learners::{Holder, LearnerPlan, Placed, plan};
-use crate::records::Snapshot;
+use crate::cluster::operations::REPLICAS_AT_REST_MAX;
+use crate::placement::learners::{LearnerNode, LearnerPlan, LearnerShard, plan};
+use crate::records::RecordSet;
 
 /// Maximum joining replicas in the cluster. Each costs a leader a snapshot on top of client load.
 const JOINING_MAX: usize = 4;
 
 /// An idempotent change of the records.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum ReplicaChange {
     Settle {
         shard: u64,
         replica: u64,
@@ -47,7 +47,7 @@ pub(super) enum Change {
 
 /// Observed state that read replica planning needs.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Outlook {
+pub(super) struct Constraints {
     /// Unreachable nodes, and since when. They get no new replicas.
     pub(super) silent: BTreeMap<u64, Instant>,
     /// Targets in backoff.
@@ -55,7 +55,7 @@ pub(super) struct Outlook {
     /// Joining replicas that make no progress and so use no resources.
     pub(super) stalled: BTreeSet<u64>,
     /// Lost or full nodes. Their read replicas are removed once replacements have caught up.
-    pub(super) left: BTreeSet<u64>,
+    pub(super) shedding: BTreeSet<u64>,
 }
 
 pub(super) fn is_voter(replica: &v1::Replica) -> bool {
@@ -63,13 +63,13 @@ pub(super) fn is_voter(replica: &v1::Replica) -> bool {
 }
 
 /// Returns whether a shard has formed, so that its membership may change.
-pub(super) fn is_tended(shard: &v1::Shard) -> bool {
+pub(super) fn is_formed(shard: &v1::Shard) -> bool {
     !shard.forming
 }
 
 /// Returns whether a shard may have read replicas: only formed data shards do.
 fn has_read_replicas(shard: &v1::Shard) -> bool {
-    shard.id != META_SHARD.0 && is_tended(shard)
+    shard.id != META_SHARD.0 && is_formed(shard)
 }
 
 /// Returns whether a replica is neither a voter nor due for promotion.
@@ -78,7 +78,7 @@ fn is_read_replica(replica: &v1::Replica) -> bool {
 }
 
 /// Plans the additions and removals that the read replica settings require.
-pub(super) fn planned(snapshot: &Snapshot, outlook: &Outlook) -> LearnerPlan {
+pub(super) fn planned(snapshot: &RecordSet, constraints: &Constraints) -> LearnerPlan {
     let map = &snapshot.map;
     let nodes = map.nodes.iter().filter(|node| {
         !matches!(
@@ -86,15 +86,15 @@ pub(super) fn planned(snapshot: &Snapshot, outlook: &Outlook) -> LearnerPlan {
             v1::NodeState::Gone | v1::NodeState::Decommissioning | v1::NodeState::Decommissioned
         )
     });
-    let holders = nodes.map(|node| Holder {
+    let holders = nodes.map(|node| LearnerNode {
         node: NodeId(node.id),
         zone: node.zone.clone(),
-        takes: node.state() == v1::NodeState::Active
-            && !outlook.silent.contains_key(&node.id)
-            && !outlook.avoided.nodes.contains(&node.id),
+        accepts: node.state() == v1::NodeState::Active
+            && !constraints.silent.contains_key(&node.id)
+            && !constraints.avoided.nodes.contains(&node.id),
     });
     let goes = |replica: &&v1::Replica| {
-        is_read_replica(replica) && !replica.joining && outlook.left.contains(&replica.node)
+        is_read_replica(replica) && !replica.joining && constraints.shedding.contains(&replica.node)
     };
     // Wait until the replacement has caught up.
     let is_replaced = |shard: &v1::Shard| {
@@ -105,7 +105,7 @@ pub(super) fn planned(snapshot: &Snapshot, outlook: &Outlook) -> LearnerPlan {
     let stays =
         |shard: &&v1::Shard| !snapshot.operations.will_be_reshaped(shard.id) && !is_replaced(shard);
     let shards = map.shards.iter().filter(|shard| has_read_replicas(shard)).filter(stays);
-    let placed = shards.map(|shard| Placed {
+    let placed = shards.map(|shard| LearnerShard {
         shard: ShardId(shard.id),
         voters: {
             let voters = shard.replicas.iter().filter(|replica| !is_read_replica(replica));
@@ -118,10 +118,15 @@ pub(super) fn planned(snapshot: &Snapshot, outlook: &Outlook) -> LearnerPlan {
             .map(|replica| (ReplicaId(replica.id), NodeId(replica.node)))
             .collect(),
         avoided: {
-            let places = outlook.avoided.places.range((shard.id, 0)..=(shard.id, u64::MAX));
+            let places = constraints.avoided.places.range((shard.id, 0)..=(shard.id, u64::MAX));
             places.map(|(_, node)| NodeId(*node)).collect()
         },
-        going: shard.replicas.iter().filter(goes).map(|replica| ReplicaId(replica.id)).collect(),
+        departing: shard
+            .replicas
+            .iter()
+            .filter(goes)
+            .map(|replica| ReplicaId(replica.id))
+            .collect(),
     });
     let rules = map
         .read_replicas
@@ -132,27 +137,28 @@ pub(super) fn planned(snapshot: &Snapshot, outlook: &Outlook) -> LearnerPlan {
 }
 
 /// Records the next part of the plan. Returns whether anything changed.
-pub(super) fn enter_plan(snapshot: &mut Snapshot, outlook: &Outlook) -> bool {
+pub(super) fn apply_plan(snapshot: &mut RecordSet, constraints: &Constraints) -> bool {
     let learners =
         |map: &v1::ShardMap| map.shards.iter().flat_map(|s| &s.replicas).any(is_read_replica);
     if snapshot.map.read_replicas.is_empty() && !learners(&snapshot.map) {
         return false;
     }
-    let plan = planned(snapshot, outlook);
+    let plan = planned(snapshot, constraints);
     let mut changed = false;
     for (shard, replica, node) in plan.remove {
         let (shard, replica, node) = (shard.0, replica.0, node.0);
-        changed |= enter(snapshot, &Change::Withdraw { shard, replica, node, stray: false });
+        changed |=
+            apply_change(snapshot, &ReplicaChange::Withdraw { shard, replica, node, stray: false });
     }
     let shards = &mut snapshot.map.shards;
     // Stalled replicas and those on unreachable nodes use no resources, so they do not count.
     let joining = shards.iter().flat_map(|shard| &shard.replicas).filter(|replica| {
         replica.joining
-            && !outlook.silent.contains_key(&replica.node)
-            && !outlook.stalled.contains(&replica.id)
+            && !constraints.silent.contains_key(&replica.node)
+            && !constraints.stalled.contains(&replica.id)
     });
     let joining = joining.count();
-    let mut room = JOINING_MAX.saturating_sub(joining);
+    let mut slots = JOINING_MAX.saturating_sub(joining);
     let taking = shards.iter().flat_map(|shard| &shard.replicas).filter(|it| it.joining);
     let mut taking: BTreeSet<u64> = taking.map(|replica| replica.node).collect();
     for (shard, node) in plan.add {
@@ -161,13 +167,15 @@ pub(super) fn enter_plan(snapshot: &mut Snapshot, outlook: &Outlook) -> bool {
             .iter()
             .any(|leaving| leaving.shard == shard.0 && leaving.node == node.0);
         let Some(entry) = shards.iter_mut().find(|entry| entry.id == shard.0) else { continue };
-        let full = entry.replicas.len() >= STANDING_MAX;
+        let full = entry.replicas.len() >= REPLICAS_AT_REST_MAX;
         // Each replacement was checked against current disk usage. Several at once could fill the
         // disk and cost a quorum.
         let mut replicas = entry.replicas.iter();
-        let replaces = replicas.any(|it| is_read_replica(it) && outlook.left.contains(&it.node));
+        let replaces =
+            replicas.any(|it| is_read_replica(it) && constraints.shedding.contains(&it.node));
         let waits = replaces && taking.contains(&node.0);
-        if room == 0 || leaves || full || waits || entry.replicas.iter().any(|r| r.node == node.0) {
+        if slots == 0 || leaves || full || waits || entry.replicas.iter().any(|r| r.node == node.0)
+        {
             continue;
         }
         taking.insert(node.0);
@@ -179,16 +187,16 @@ pub(super) fn enter_plan(snapshot: &mut Snapshot, outlook: &Outlook) -> bool {
             ..Default::default()
         });
         snapshot.ids.next_replica += 1;
-        room -= 1;
+        slots -= 1;
         changed = true;
     }
     changed
 }
 
 /// Applies a change. Returns false if it is already applied or obsolete.
-pub(super) fn enter(snapshot: &mut Snapshot, change: &Change) -> bool {
-    let Snapshot { map, ids, leaving, operations, .. } = snapshot;
-    if let Change::Epoch { shard, .. } | Change::Voters { shard, .. } = change
+pub(super) fn apply_change(snapshot: &mut RecordSet, change: &ReplicaChange) -> bool {
+    let RecordSet { map, ids, leaving, operations, .. } = snapshot;
+    if let ReplicaChange::Epoch { shard, .. } | ReplicaChange::Voters { shard, .. } = change
         && operations.is_reshaped(*shard)
     {
         // The change predates the reshape. Recording an epoch without its arc would misroute
@@ -196,22 +204,22 @@ pub(super) fn enter(snapshot: &mut Snapshot, change: &Change) -> bool {
         return false;
     }
     match *change {
-        Change::Settle { shard, replica } => find(map, shard).is_some_and(|shard| {
+        ReplicaChange::Settle { shard, replica } => find(map, shard).is_some_and(|shard| {
             let mut replicas = shard.replicas.iter_mut();
             let joining = replicas.find(|known| known.id == replica && known.joining);
             joining.map(|replica| replica.joining = false).is_some()
         }),
-        Change::Epoch { shard, epoch } => find(map, shard).is_some_and(|shard| {
+        ReplicaChange::Epoch { shard, epoch } => find(map, shard).is_some_and(|shard| {
             let newer = epoch > shard.epoch;
             if newer {
                 shard.epoch = epoch;
             }
             newer
         }),
-        Change::Voters { shard, epoch, ref voters } => {
-            find(map, shard).is_some_and(|shard| enter_voters(shard, leaving, epoch, voters))
+        ReplicaChange::Voters { shard, epoch, ref voters } => {
+            find(map, shard).is_some_and(|shard| apply_voters(shard, leaving, epoch, voters))
         }
-        Change::Withdraw { shard, replica, node, stray } => {
+        ReplicaChange::Withdraw { shard, replica, node, stray } => {
             // Ignore replicas that are already leaving or now vote, and unassigned ids.
             if leaving.iter().any(|known| known.replica == replica) || replica >= ids.next_replica {
                 return false;
@@ -232,7 +240,7 @@ pub(super) fn enter(snapshot: &mut Snapshot, change: &Change) -> bool {
             leaving.push(left);
             true
         }
-        Change::Forget { replica } => {
+        ReplicaChange::Forget { replica } => {
             let before = leaving.len();
             leaving.retain(|known| known.replica != replica);
             leaving.len() < before
@@ -242,7 +250,7 @@ pub(super) fn enter(snapshot: &mut Snapshot, change: &Change) -> bool {
 
 /// Copies a group's voters into the map and marks former voters as leaving. Returns false if the
 /// map is current or newer.
-fn enter_voters(
+fn apply_voters(
     shard: &mut v1::Shard,
     leaving: &mut Vec<peer::LeavingReplica>,
     epoch: u64,
@@ -285,7 +293,7 @@ fn find(map: &mut v1::ShardMap, id: u64) -> Option<&mut v1::Shard> {
     map.shards.iter_mut().find(|shard| shard.id == id)
 }
 
-pub(super) fn told(plan: &LearnerPlan) -> v1::SetReadReplicasResponse {
+pub(super) fn to_proto(plan: &LearnerPlan) -> v1::SetReadReplicasResponse {
     let made = plan.add.iter().map(|(shard, node)| v1::ReplicaChange {
         shard: shard.0,
         node: node.0,

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 const REFUSED_MAX: Duration = Duration::from_secs(30);
 /// Time without progress after which a joining replica stops counting against the concurrency
 /// limit.
-const MOVES_WITHIN: Duration = Duration::from_secs(60);
+const STALLED_AFTER: Duration = Duration::from_secs(60);
 /// Time without progress before a joining replica is abandoned, on top of its copy time at the
 /// minimum rate. A snapshot shows no progress until it is installed, and a replacement starts from
 /// zero.
@@ -35,53 +35,53 @@ pub(super) struct Avoided {
 
 /// Progress of joining replicas, and backoff of failed targets.
 #[derive(Debug, Default)]
-pub(super) struct Patience {
-    joining: BTreeMap<u64, Joining>,
+pub(super) struct ReplicaBackoff {
+    joining: BTreeMap<u64, JoinProgress>,
     /// By shard and node.
-    failed: BTreeMap<(u64, u64), Failed>,
+    failed: BTreeMap<(u64, u64), TargetBackoff>,
 }
 
 #[derive(Debug)]
-struct Joining {
+struct JoinProgress {
     /// Last known size of the shard.
     bytes: u64,
-    moved: Instant,
+    progress_at: Instant,
     matched: u64,
     refused: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Failed {
+struct TargetBackoff {
     times: u32,
     until: Instant,
 }
 
-impl Patience {
+impl ReplicaBackoff {
     /// Tracks exactly these joining replicas, given with their shard sizes.
-    pub(super) fn follow(&mut self, now: Instant, joining: &BTreeMap<u64, u64>) {
+    pub(super) fn track(&mut self, now: Instant, joining: &BTreeMap<u64, u64>) {
         self.joining.retain(|replica, _| joining.contains_key(replica));
         for (replica, bytes) in joining {
-            let new = || Joining { bytes: 0, moved: now, matched: 0, refused: None };
+            let new = || JoinProgress { bytes: 0, progress_at: now, matched: 0, refused: None };
             self.joining.entry(*replica).or_insert_with(new).bytes = *bytes;
         }
         self.failed.retain(|_, failed| now < failed.until + BACKOFF_MAX);
     }
 
     /// Notes a replica's matched log index.
-    pub(super) fn holds(&mut self, now: Instant, replica: u64, matched: u64) {
+    pub(super) fn note_matched(&mut self, now: Instant, replica: u64, matched: u64) {
         if let Some(joining) = self.joining.get_mut(&replica)
             && joining.matched < matched
         {
-            (joining.moved, joining.matched, joining.refused) = (now, matched, None);
+            (joining.progress_at, joining.matched, joining.refused) = (now, matched, None);
         }
     }
 
     /// Notes the result of a create command.
-    pub(super) fn asked(&mut self, now: Instant, replica: u64, refused: bool) {
+    pub(super) fn note_create(&mut self, now: Instant, replica: u64, refused: bool) {
         let Some(joining) = self.joining.get_mut(&replica) else { return };
         match refused {
             true => drop(joining.refused.get_or_insert(now)),
-            false => (joining.moved, joining.refused) = (now, None),
+            false => (joining.progress_at, joining.refused) = (now, None),
         }
     }
 
@@ -89,25 +89,25 @@ impl Patience {
     pub(super) fn stuck(&self, now: Instant) -> BTreeSet<u64> {
         self.joining_where(|joining| {
             let copying = Duration::from_secs(joining.bytes / BYTES_PER_SECOND_MIN);
-            now.duration_since(joining.moved) >= STUCK_MIN + copying
+            now.duration_since(joining.progress_at) >= STUCK_MIN + copying
                 || joining.refused.is_some_and(|since| now.duration_since(since) >= REFUSED_MAX)
         })
     }
 
     /// Returns the replicas that no longer count against the concurrency limit.
     pub(super) fn stalled(&self, now: Instant) -> BTreeSet<u64> {
-        self.joining_where(|joining| now.duration_since(joining.moved) >= MOVES_WITHIN)
+        self.joining_where(|joining| now.duration_since(joining.progress_at) >= STALLED_AFTER)
     }
 
-    fn joining_where(&self, wanted: impl Fn(&Joining) -> bool) -> BTreeSet<u64> {
+    fn joining_where(&self, wanted: impl Fn(&JoinProgress) -> bool) -> BTreeSet<u64> {
         let found = self.joining.iter().filter(|(_, joining)| wanted(joining));
         found.map(|(replica, _)| *replica).collect()
     }
 
     /// Notes that a replica was abandoned. If it was `lost` rather than stuck, the first failure
     /// has no backoff.
-    pub(super) fn gave_up(&mut self, now: Instant, shard: u64, node: u64, lost: bool) {
-        let new = Failed { times: 0, until: now };
+    pub(super) fn note_abandoned(&mut self, now: Instant, shard: u64, node: u64, lost: bool) {
+        let new = TargetBackoff { times: 0, until: now };
         let failed = self.failed.entry((shard, node)).or_insert(new);
         let doublings = if lost { failed.times.checked_sub(1) } else { Some(failed.times) };
         failed.times += 1;
@@ -144,65 +144,65 @@ mod tests {
     }
 
     #[test]
-    fn a_large_shard_has_the_time_that_a_slow_copy_takes() {
-        let (mut patience, start) = (Patience::default(), Instant::now());
-        patience.follow(start, &BTreeMap::from([(1, 0), (2, 64 << 30)]));
-        assert_eq!(patience.stuck(at(start, 3_600)), set(&[1]));
-        assert_eq!(patience.stuck(at(start, 36_000)), set(&[1]));
-        assert_eq!(patience.stuck(at(start, 37_000)), set(&[1, 2]));
+    fn timeout_grows_with_shard_size() {
+        let (mut backoff, start) = (ReplicaBackoff::default(), Instant::now());
+        backoff.track(start, &BTreeMap::from([(1, 0), (2, 64 << 30)]));
+        assert_eq!(backoff.stuck(at(start, 3_600)), set(&[1]));
+        assert_eq!(backoff.stuck(at(start, 36_000)), set(&[1]));
+        assert_eq!(backoff.stuck(at(start, 37_000)), set(&[1, 2]));
     }
 
     #[test]
-    fn one_whose_node_refuses_is_given_up_soon_and_one_that_moves_never() {
-        let (mut patience, start) = (Patience::default(), Instant::now());
-        patience.follow(start, &small(&[1, 2, 3]));
+    fn refused_replica_times_out_and_progressing_one_does_not() {
+        let (mut backoff, start) = (ReplicaBackoff::default(), Instant::now());
+        backoff.track(start, &small(&[1, 2, 3]));
         for second in (0..5_000).step_by(10) {
             let now = at(start, second);
-            patience.follow(now, &small(&[1, 2, 3]));
-            patience.asked(now, 1, true);
-            patience.holds(now, 2, second);
-            let (stuck, stalled) = (patience.stuck(now), patience.stalled(now));
+            backoff.track(now, &small(&[1, 2, 3]));
+            backoff.note_create(now, 1, true);
+            backoff.note_matched(now, 2, second);
+            let (stuck, stalled) = (backoff.stuck(now), backoff.stalled(now));
             assert_eq!(stuck.contains(&1), second >= 30, "{second}");
             assert_eq!(stalled.contains(&3), second >= 60, "{second}");
             assert_eq!(stuck.contains(&3), second >= 3_600, "{second}");
             assert!(!stuck.contains(&2) && !stalled.contains(&2), "{second}");
         }
         let now = at(start, 5_000);
-        patience.asked(now, 1, false);
-        assert_eq!(patience.stuck(now), set(&[3]), "replica 1 was finally created");
-        patience.follow(now, &small(&[2]));
-        assert_eq!(patience.stuck(now), set(&[]));
+        backoff.note_create(now, 1, false);
+        assert_eq!(backoff.stuck(now), set(&[3]), "replica 1 was finally created");
+        backoff.track(now, &small(&[2]));
+        assert_eq!(backoff.stuck(now), set(&[]));
     }
 
     #[test]
-    fn a_place_that_fails_again_waits_longer_and_others_do_not() {
-        let (mut patience, start) = (Patience::default(), Instant::now());
-        patience.gave_up(start, 7, 4, false);
-        assert_eq!(patience.avoided(at(start, 29)).places, [(7, 4)].into());
-        assert_eq!(patience.avoided(at(start, 29)).nodes, set(&[]));
-        assert_eq!(patience.avoided(at(start, 30)), Avoided::default());
-        patience.gave_up(at(start, 100), 7, 4, false);
-        assert_eq!(patience.avoided(at(start, 159)).places.len(), 1);
-        assert_eq!(patience.avoided(at(start, 160)), Avoided::default());
-        patience.gave_up(at(start, 200), 8, 4, false);
-        patience.gave_up(at(start, 201), 9, 4, false);
-        assert_eq!(patience.avoided(at(start, 202)).nodes, set(&[4]), "n4 failed two shards");
+    fn backoff_grows_per_target() {
+        let (mut backoff, start) = (ReplicaBackoff::default(), Instant::now());
+        backoff.note_abandoned(start, 7, 4, false);
+        assert_eq!(backoff.avoided(at(start, 29)).places, [(7, 4)].into());
+        assert_eq!(backoff.avoided(at(start, 29)).nodes, set(&[]));
+        assert_eq!(backoff.avoided(at(start, 30)), Avoided::default());
+        backoff.note_abandoned(at(start, 100), 7, 4, false);
+        assert_eq!(backoff.avoided(at(start, 159)).places.len(), 1);
+        assert_eq!(backoff.avoided(at(start, 160)), Avoided::default());
+        backoff.note_abandoned(at(start, 200), 8, 4, false);
+        backoff.note_abandoned(at(start, 201), 9, 4, false);
+        assert_eq!(backoff.avoided(at(start, 202)).nodes, set(&[4]), "n4 failed two shards");
         for time in 0..40 {
-            patience.gave_up(at(start, 300 + time), 7, 4, false);
+            backoff.note_abandoned(at(start, 300 + time), 7, 4, false);
         }
-        assert_eq!(patience.avoided(at(start, 340 + 1_800)), Avoided::default(), "capped");
-        patience.follow(at(start, 10_000), &small(&[]));
-        patience.gave_up(at(start, 10_000), 7, 4, false);
-        assert_eq!(patience.avoided(at(start, 10_030)), Avoided::default(), "long forgotten");
+        assert_eq!(backoff.avoided(at(start, 340 + 1_800)), Avoided::default(), "capped");
+        backoff.track(at(start, 10_000), &small(&[]));
+        backoff.note_abandoned(at(start, 10_000), 7, 4, false);
+        assert_eq!(backoff.avoided(at(start, 10_030)), Avoided::default(), "long forgotten");
     }
 
     #[test]
-    fn what_was_lost_comes_back_at_once_but_not_again_and_again() {
-        let (mut patience, start) = (Patience::default(), Instant::now());
-        patience.gave_up(start, 7, 4, true);
-        assert_eq!(patience.avoided(start), Avoided::default());
-        patience.gave_up(at(start, 60), 7, 4, true);
-        assert_eq!(patience.avoided(at(start, 61)).places, [(7, 4)].into());
-        assert_eq!(patience.avoided(at(start, 90)), Avoided::default());
+    fn lost_replica_backs_off_from_the_second_failure() {
+        let (mut backoff, start) = (ReplicaBackoff::default(), Instant::now());
+        backoff.note_abandoned(start, 7, 4, true);
+        assert_eq!(backoff.avoided(start), Avoided::default());
+        backoff.note_abandoned(at(start, 60), 7, 4, true);
+        assert_eq!(backoff.avoided(at(start, 61)).places, [(7, 4)].into());
+        assert_eq!(backoff.avoided(at(start, 90)), Avoided::default());
     }
 }

@@ -11,12 +11,12 @@ use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::enter::{Outlook, planned, told};
-use crate::cluster::knowledge::SILENT;
-use crate::cluster::{Cluster, done, refused};
-use crate::records::{RecordsError, Snapshot};
+use super::enter::{Constraints, planned, to_proto};
+use crate::cluster::knowledge::UNREACHABLE_AFTER;
+use crate::cluster::{Controller, done, refused};
+use crate::records::{RecordSet, RecordsError};
 
-impl Cluster {
+impl Controller {
     /// Sets a zone's read replica count through the controller. Callable on any node.
     pub async fn set_read_replicas(
         &self,
@@ -24,22 +24,22 @@ impl Cluster {
         deadline: Instant,
     ) -> Result<v1::SetReadReplicasResponse, peer::CommandDone> {
         let kind = Kind::SetReadReplicas(Bytes::from(request.encode_to_vec()));
-        let body = self.by_meta_leader(kind, deadline).await?;
+        let body = self.call_controller(kind, deadline).await?;
         v1::SetReadReplicasResponse::decode(body).map_err(|error| refused(error.to_string()))
     }
 
-    pub(in crate::cluster) async fn set_read_replicas_here(
+    pub(in crate::cluster) async fn handle_set_read_replicas(
         &self,
         request: v1::SetReadReplicasRequest,
     ) -> peer::CommandDone {
         let mut response = v1::SetReadReplicasResponse::default();
-        let silent = |snapshot: &Snapshot| {
+        let silent = |snapshot: &RecordSet| {
             let nodes = snapshot.map.nodes.iter().filter(|node| {
-                let silence = self.commands.silence(NodeId(node.id));
-                silence.is_none_or(|silence| silence >= SILENT)
+                let silence = self.commands.since_contact(NodeId(node.id));
+                silence.is_none_or(|silence| silence >= UNREACHABLE_AFTER)
             });
             let silent = nodes.map(|node| (node.id, Instant::now())).collect();
-            Outlook { silent, ..Outlook::default() }
+            Constraints { silent, ..Constraints::default() }
         };
         let changed = self.records.change_all(|snapshot| {
             let rules = &mut snapshot.map.read_replicas;
@@ -55,7 +55,7 @@ impl Cluster {
                 return Err(Reason::TooLarge.as_str().to_owned());
             }
             let changed = before != *rules;
-            response = told(&planned(snapshot, &silent(snapshot)));
+            response = to_proto(&planned(snapshot, &silent(snapshot)));
             Ok(changed && !request.validate_only)
         });
         match changed.await {

@@ -9,7 +9,7 @@ pub(super) enum Recorded {
     /// In the map.
     Present,
     /// In the map as a voter to remove without replacement.
-    Going,
+    Retiring,
     /// Out of the map, awaiting destruction.
     Leaving,
     /// Not recorded.
@@ -18,9 +18,9 @@ pub(super) enum Recorded {
 
 /// State of a replica in its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Membership {
+pub(super) enum MemberState {
     /// The membership could not be read.
-    NotAsked,
+    NotRead,
     /// Not a member.
     Absent,
     /// A non-voting member.
@@ -34,24 +34,24 @@ pub(super) enum Membership {
 
 /// Liveness of a replica's node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Home {
+pub(super) enum NodeLiveness {
     /// Reachable, or within its grace period.
-    Hoped,
+    Live,
     /// Unreachable for longer than a joining replica waits.
-    Silent,
+    Unreachable,
     /// Permanently gone.
     Gone,
 }
 
 /// All inputs of the decision about one replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct ReplicaFacts {
     /// State in the records.
     pub(super) recorded: Recorded,
     /// State in its group.
-    pub(super) member: Membership,
+    pub(super) member: MemberState,
     /// Liveness of its node.
-    pub(super) home: Home,
+    pub(super) liveness: NodeLiveness,
     /// Its node acknowledged the creation to this controller.
     pub(super) made: bool,
     /// Its node reports it as damaged or absent.
@@ -64,7 +64,7 @@ pub(super) struct Seen {
 
 /// Next step for a replica. All steps are idempotent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Step {
+pub(super) enum ReplicaStep {
     /// Do nothing: the replica is reconciled, or blocked.
     Wait,
     /// Create it on its node, without a membership.
@@ -91,28 +91,36 @@ pub(super) enum Step {
 /// its data must not come back empty under the same id. It is destroyed only after its group
 /// removed it, and forgotten only after that. A lost replica is withdrawn, and the unmet setting
 /// then adds one under a fresh id.
-pub(super) fn next(seen: Seen) -> Step {
-    use Membership::{Absent, Learner, NotAsked, Voter};
+pub(super) fn next(seen: ReplicaFacts) -> ReplicaStep {
+    use MemberState::{Absent, Learner, NotRead, Voter};
     match (seen.recorded, seen.member) {
-        (Recorded::Joining | Recorded::Present, Voter) => Step::Wait,
-        (Recorded::Joining, _) if seen.home != Home::Hoped || seen.stuck => Step::Withdraw,
-        (Recorded::Present, Learner { .. } | Absent) if seen.home == Home::Gone => Step::Withdraw,
-        (_, NotAsked) => Step::Wait,
-        (Recorded::Joining | Recorded::Present, Learner { .. }) if seen.lost => Step::Withdraw,
-        (Recorded::Joining, Absent) if !seen.made => Step::Make,
-        (Recorded::Joining | Recorded::Present, Absent) => Step::Add,
-        (Recorded::Joining, Learner { caught_up: true }) if seen.becomes_voter => Step::Promote,
-        (Recorded::Joining, Learner { caught_up: true }) => Step::Settle,
-        (Recorded::Going, Voter) => Step::Retire,
-        (Recorded::Leaving, Learner { .. }) => Step::Remove,
-        (Recorded::Leaving, Absent) if seen.home == Home::Gone => Step::Forget,
-        (Recorded::Leaving, Absent) => Step::Destroy,
+        (Recorded::Joining | Recorded::Present, Voter) => ReplicaStep::Wait,
+        (Recorded::Joining, _) if seen.liveness != NodeLiveness::Live || seen.stuck => {
+            ReplicaStep::Withdraw
+        }
+        (Recorded::Present, Learner { .. } | Absent) if seen.liveness == NodeLiveness::Gone => {
+            ReplicaStep::Withdraw
+        }
+        (_, NotRead) => ReplicaStep::Wait,
+        (Recorded::Joining | Recorded::Present, Learner { .. }) if seen.lost => {
+            ReplicaStep::Withdraw
+        }
+        (Recorded::Joining, Absent) if !seen.made => ReplicaStep::Make,
+        (Recorded::Joining | Recorded::Present, Absent) => ReplicaStep::Add,
+        (Recorded::Joining, Learner { caught_up: true }) if seen.becomes_voter => {
+            ReplicaStep::Promote
+        }
+        (Recorded::Joining, Learner { caught_up: true }) => ReplicaStep::Settle,
+        (Recorded::Retiring, Voter) => ReplicaStep::Retire,
+        (Recorded::Leaving, Learner { .. }) => ReplicaStep::Remove,
+        (Recorded::Leaving, Absent) if seen.liveness == NodeLiveness::Gone => ReplicaStep::Forget,
+        (Recorded::Leaving, Absent) => ReplicaStep::Destroy,
         // A delayed command added an unrecorded learner.
-        (Recorded::Unknown, Learner { .. }) => Step::Withdraw,
-        (Recorded::Unknown, Absent) => Step::Wait,
-        (Recorded::Joining | Recorded::Present, Learner { .. }) => Step::Wait,
+        (Recorded::Unknown, Learner { .. }) => ReplicaStep::Withdraw,
+        (Recorded::Unknown, Absent) => ReplicaStep::Wait,
+        (Recorded::Joining | Recorded::Present, Learner { .. }) => ReplicaStep::Wait,
         // The map copies the voters from the group.
-        (Recorded::Going, _) | (_, Voter) => Step::Wait,
+        (Recorded::Retiring, _) | (_, Voter) => ReplicaStep::Wait,
     }
 }
 
@@ -134,42 +142,52 @@ mod tests {
     const RECORDED: [Recorded; 4] =
         [Recorded::Joining, Recorded::Present, Recorded::Leaving, Recorded::Unknown];
 
-    fn seen(world: World, made: bool, home: Home) -> Seen {
+    fn seen(world: World, made: bool, liveness: NodeLiveness) -> ReplicaFacts {
         let member = match world.member {
-            true => Membership::Learner { caught_up: world.on_node },
-            false => Membership::Absent,
+            true => MemberState::Learner { caught_up: world.on_node },
+            false => MemberState::Absent,
         };
         let recorded = RECORDED[world.recorded as usize];
-        Seen { recorded, member, home, made, lost: false, stuck: false, becomes_voter: false }
+        ReplicaFacts {
+            recorded,
+            member,
+            liveness,
+            made,
+            lost: false,
+            stuck: false,
+            becomes_voter: false,
+        }
     }
 
-    fn done(mut world: World, step: Step) -> World {
+    fn done(mut world: World, step: ReplicaStep) -> World {
         match step {
-            Step::Wait => {}
-            Step::Make => world.on_node |= !world.was_destroyed,
-            Step::Add => world.member = true,
-            Step::Settle => world.recorded = 1,
-            Step::Withdraw => world.recorded = 2,
-            Step::Remove => world.member = false,
-            Step::Destroy => (world.on_node, world.was_destroyed) = (false, true),
-            Step::Forget => world.recorded = 3,
-            Step::Promote | Step::Retire => unreachable!("a read replica never votes"),
+            ReplicaStep::Wait => {}
+            ReplicaStep::Make => world.on_node |= !world.was_destroyed,
+            ReplicaStep::Add => world.member = true,
+            ReplicaStep::Settle => world.recorded = 1,
+            ReplicaStep::Withdraw => world.recorded = 2,
+            ReplicaStep::Remove => world.member = false,
+            ReplicaStep::Destroy => (world.on_node, world.was_destroyed) = (false, true),
+            ReplicaStep::Forget => world.recorded = 3,
+            ReplicaStep::Promote | ReplicaStep::Retire => {
+                unreachable!("a read replica never votes")
+            }
         }
         world
     }
 
-    fn run(mut world: World, forget_made_at: usize) -> (World, BTreeSet<Step>) {
+    fn run(mut world: World, forget_made_at: usize) -> (World, BTreeSet<ReplicaStep>) {
         let mut made = false;
         let mut taken = BTreeSet::new();
         for round in 0..20 {
             // A new controller does not know which replicas were created.
             made &= round != forget_made_at;
-            let step = next(seen(world, made, Home::Hoped));
+            let step = next(seen(world, made, NodeLiveness::Live));
             taken.insert(step);
-            made |= step == Step::Make;
+            made |= step == ReplicaStep::Make;
             world = done(world, step);
-            if step == Step::Destroy {
-                world = done(world, Step::Forget);
+            if step == ReplicaStep::Destroy {
+                world = done(world, ReplicaStep::Forget);
             }
         }
         (world, taken)
@@ -188,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn what_leaves_is_gone_everywhere_in_the_end() {
+    fn leaving_replica_is_eventually_destroyed() {
         for (recorded, member, on_node) in [
             (2, true, true),
             (2, false, true),
@@ -204,81 +222,106 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_does_not_come_back_is_given_up_by_those_who_wait_for_it() {
+    fn replicas_on_a_dead_node_are_abandoned() {
         let world = World { recorded: 0, member: true, on_node: false, was_destroyed: false };
-        assert_eq!(next(seen(world, false, Home::Hoped)), Step::Wait);
-        assert_eq!(next(seen(world, false, Home::Silent)), Step::Withdraw);
+        assert_eq!(next(seen(world, false, NodeLiveness::Live)), ReplicaStep::Wait);
+        assert_eq!(next(seen(world, false, NodeLiveness::Unreachable)), ReplicaStep::Withdraw);
         let present = World { recorded: 1, on_node: true, ..world };
-        assert_eq!(next(seen(present, false, Home::Silent)), Step::Wait, "the node may return");
-        assert_eq!(next(seen(present, false, Home::Gone)), Step::Withdraw);
+        assert_eq!(
+            next(seen(present, false, NodeLiveness::Unreachable)),
+            ReplicaStep::Wait,
+            "the node may return"
+        );
+        assert_eq!(next(seen(present, false, NodeLiveness::Gone)), ReplicaStep::Withdraw);
         let leaving = World { recorded: 2, member: false, ..world };
         assert_eq!(
-            next(seen(leaving, false, Home::Silent)),
-            Step::Destroy,
+            next(seen(leaving, false, NodeLiveness::Unreachable)),
+            ReplicaStep::Destroy,
             "retried until the node responds"
         );
-        assert_eq!(next(seen(leaving, false, Home::Gone)), Step::Forget);
+        assert_eq!(next(seen(leaving, false, NodeLiveness::Gone)), ReplicaStep::Forget);
     }
 
     #[test]
-    fn what_its_node_has_lost_goes_and_so_does_what_never_comes() {
-        let member = |caught_up| Membership::Learner { caught_up };
+    fn lost_and_stuck_replicas_are_withdrawn() {
+        let member = |caught_up| MemberState::Learner { caught_up };
         let seen = |recorded, member, lost, stuck| {
-            let (home, becomes_voter) = (Home::Hoped, false);
-            next(Seen { recorded, member, home, made: true, lost, stuck, becomes_voter })
+            let (liveness, becomes_voter) = (NodeLiveness::Live, false);
+            next(ReplicaFacts {
+                recorded,
+                member,
+                liveness,
+                made: true,
+                lost,
+                stuck,
+                becomes_voter,
+            })
         };
         for recorded in [Recorded::Joining, Recorded::Present] {
-            assert_eq!(seen(recorded, member(false), true, false), Step::Withdraw);
-            assert_eq!(seen(recorded, Membership::Voter, true, true), Step::Wait);
-            assert_eq!(seen(recorded, Membership::NotAsked, true, false), Step::Wait);
+            assert_eq!(seen(recorded, member(false), true, false), ReplicaStep::Withdraw);
+            assert_eq!(seen(recorded, MemberState::Voter, true, true), ReplicaStep::Wait);
+            assert_eq!(seen(recorded, MemberState::NotRead, true, false), ReplicaStep::Wait);
         }
-        for membership in [member(false), Membership::Absent, Membership::NotAsked] {
-            assert_eq!(seen(Recorded::Joining, membership, false, true), Step::Withdraw);
+        for membership in [member(false), MemberState::Absent, MemberState::NotRead] {
+            assert_eq!(seen(Recorded::Joining, membership, false, true), ReplicaStep::Withdraw);
         }
-        assert_eq!(seen(Recorded::Present, member(false), false, true), Step::Wait);
-        assert_eq!(seen(Recorded::Leaving, member(false), true, true), Step::Remove);
-        assert_eq!(seen(Recorded::Leaving, Membership::Absent, true, true), Step::Destroy);
+        assert_eq!(seen(Recorded::Present, member(false), false, true), ReplicaStep::Wait);
+        assert_eq!(seen(Recorded::Leaving, member(false), true, true), ReplicaStep::Remove);
+        assert_eq!(seen(Recorded::Leaving, MemberState::Absent, true, true), ReplicaStep::Destroy);
     }
 
     #[test]
-    fn one_that_shall_vote_is_promoted_when_it_has_caught_up_and_one_that_goes_is_retired() {
+    fn voters_are_promoted_and_retired() {
         let seen = |recorded, member, becomes_voter| {
-            let (home, made, lost, stuck) = (Home::Hoped, true, false, false);
-            next(Seen { recorded, member, home, made, lost, stuck, becomes_voter })
+            let (liveness, made, lost, stuck) = (NodeLiveness::Live, true, false, false);
+            next(ReplicaFacts { recorded, member, liveness, made, lost, stuck, becomes_voter })
         };
-        let learner = |caught_up| Membership::Learner { caught_up };
-        assert_eq!(seen(Recorded::Joining, Membership::Absent, true), Step::Add);
-        assert_eq!(seen(Recorded::Joining, learner(false), true), Step::Wait);
-        assert_eq!(seen(Recorded::Joining, learner(true), true), Step::Promote);
-        assert_eq!(seen(Recorded::Joining, learner(true), false), Step::Settle);
+        let learner = |caught_up| MemberState::Learner { caught_up };
+        assert_eq!(seen(Recorded::Joining, MemberState::Absent, true), ReplicaStep::Add);
+        assert_eq!(seen(Recorded::Joining, learner(false), true), ReplicaStep::Wait);
+        assert_eq!(seen(Recorded::Joining, learner(true), true), ReplicaStep::Promote);
+        assert_eq!(seen(Recorded::Joining, learner(true), false), ReplicaStep::Settle);
         for recorded in RECORDED {
-            assert_eq!(seen(recorded, Membership::Voter, true), Step::Wait, "{recorded:?}");
+            assert_eq!(seen(recorded, MemberState::Voter, true), ReplicaStep::Wait, "{recorded:?}");
         }
-        assert_eq!(seen(Recorded::Going, Membership::Voter, false), Step::Retire);
-        assert_eq!(seen(Recorded::Going, Membership::NotAsked, false), Step::Wait);
+        assert_eq!(seen(Recorded::Retiring, MemberState::Voter, false), ReplicaStep::Retire);
+        assert_eq!(seen(Recorded::Retiring, MemberState::NotRead, false), ReplicaStep::Wait);
         assert_eq!(
-            seen(Recorded::Going, Membership::Absent, false),
-            Step::Wait,
+            seen(Recorded::Retiring, MemberState::Absent, false),
+            ReplicaStep::Wait,
             "the map catches up first"
         );
     }
 
     #[test]
-    fn nothing_is_made_or_destroyed_while_the_group_knows_it_or_cannot_be_asked() {
+    fn possible_member_is_never_created_or_destroyed() {
         for recorded in RECORDED {
             for member in [
-                Membership::NotAsked,
-                Membership::Voter,
-                Membership::Learner { caught_up: false },
-                Membership::Learner { caught_up: true },
+                MemberState::NotRead,
+                MemberState::Voter,
+                MemberState::Learner { caught_up: false },
+                MemberState::Learner { caught_up: true },
             ] {
-                for home in [Home::Hoped, Home::Silent, Home::Gone] {
+                for liveness in [NodeLiveness::Live, NodeLiveness::Unreachable, NodeLiveness::Gone]
+                {
                     for made in [false, true] {
                         let (lost, stuck) = (false, false);
                         let becomes_voter = false;
-                        let step =
-                            next(Seen { recorded, member, home, made, lost, stuck, becomes_voter });
-                        let touches = [Step::Make, Step::Destroy, Step::Forget, Step::Add];
+                        let step = next(ReplicaFacts {
+                            recorded,
+                            member,
+                            liveness,
+                            made,
+                            lost,
+                            stuck,
+                            becomes_voter,
+                        });
+                        let touches = [
+                            ReplicaStep::Make,
+                            ReplicaStep::Destroy,
+                            ReplicaStep::Forget,
+                            ReplicaStep::Add,
+                        ];
                         assert!(!touches.contains(&step), "{step:?}: {recorded:?}, {member:?}");
                     }
                 }
@@ -295,16 +338,16 @@ mod tests {
         }
         // `Forget` is part of `Destroy`, and a separate step only if the node is gone.
         let gone = World { recorded: 2, member: false, on_node: false, was_destroyed: false };
-        taken.insert(next(seen(gone, false, Home::Gone)));
+        taken.insert(next(seen(gone, false, NodeLiveness::Gone)));
         let all = [
-            Step::Wait,
-            Step::Make,
-            Step::Add,
-            Step::Settle,
-            Step::Withdraw,
-            Step::Remove,
-            Step::Destroy,
-            Step::Forget,
+            ReplicaStep::Wait,
+            ReplicaStep::Make,
+            ReplicaStep::Add,
+            ReplicaStep::Settle,
+            ReplicaStep::Withdraw,
+            ReplicaStep::Remove,
+            ReplicaStep::Destroy,
+            ReplicaStep::Forget,
         ];
         assert_eq!(taken, all.into_iter().collect());
     }

@@ -12,12 +12,12 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
-use super::enter::{is_tended, is_voter};
-use super::step::Home;
-use super::{GRACE, Job, Outcome, Tending};
-use crate::cluster::Cluster;
+use super::enter::{is_formed, is_voter};
+use super::step::NodeLiveness;
+use super::{GRACE, Reconciler, ShardJob, ShardOutcome};
+use crate::cluster::Controller;
 use crate::cluster::knowledge::has_majority;
-use crate::records::Snapshot;
+use crate::records::RecordSet;
 
 /// Shards reconciled per round. Each costs a request to its leader.
 const SHARDS_AT_ONCE: usize = 16;
@@ -30,34 +30,34 @@ const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 /// turns.
 pub(super) const ROUND_MAX: Duration = Duration::from_millis(500);
 /// Maximum turns in flight. Only hung nodes cause more than [`SHARDS_AT_ONCE`].
-const UNDER_WAY_MAX: usize = 64;
+const IN_FLIGHT_MAX: usize = 64;
 
 /// Work in flight. It outlives a round if nodes hang.
 #[derive(Default)]
-pub(super) struct Turns<'a> {
-    pub(super) working: FuturesUnordered<BoxFuture<'a, Outcome>>,
+pub(super) struct ShardTurns<'a> {
+    pub(super) working: FuturesUnordered<BoxFuture<'a, ShardOutcome>>,
     /// Maps being published.
-    pub(super) telling: FuturesUnordered<BoxFuture<'a, ()>>,
+    pub(super) publishing: FuturesUnordered<BoxFuture<'a, ()>>,
 }
 
-impl Turns<'_> {
+impl ShardTurns<'_> {
     /// Waits for all work and discards the results. The next controller rediscovers them.
     pub(super) async fn end(&mut self) {
         while self.working.next().await.is_some() {}
-        while self.telling.next().await.is_some() {}
+        while self.publishing.next().await.is_some() {}
     }
 }
 
-impl Cluster {
+impl Controller {
     /// Returns the turns of this round.
-    pub(super) fn jobs(&self, snapshot: &Snapshot, tending: &mut Tending) -> Vec<Job> {
-        if tending.under_way.len() + SHARDS_AT_ONCE > UNDER_WAY_MAX {
+    pub(super) fn jobs(&self, snapshot: &RecordSet, state: &mut Reconciler) -> Vec<ShardJob> {
+        if state.in_flight.len() + SHARDS_AT_ONCE > IN_FLIGHT_MAX {
             return Vec::new();
         }
         let now = Instant::now();
-        let silent: BTreeSet<u64> = tending.silent.keys().copied().collect();
+        let silent: BTreeSet<u64> = state.silent.keys().copied().collect();
         let (full, left_behind) = {
-            let known = self.knowledge.lock();
+            let known = self.observed.lock();
             (known.full.clone(), known.left_behind(&snapshot.leaving))
         };
         let leaves = |leaving: &&peer::LeavingReplica| !left_behind.contains(&leaving.replica);
@@ -69,23 +69,23 @@ impl Cluster {
                     || shard.replicas.iter().any(|replica| replica.joining || replica.goes))
         };
         let audit_due = |shard: &v1::Shard| {
-            let worked = tending.worked.get(&shard.id);
+            let worked = state.worked.get(&shard.id);
             worked.is_none_or(|at| now.duration_since(*at) >= AUDIT_INTERVAL)
         };
         // A split or merge manages its shards' arcs, epochs and members itself.
         let shards = snapshot.map.shards.iter().filter(|shard| {
-            is_tended(shard)
+            is_formed(shard)
                 && !snapshot.operations.is_reshaped(shard.id)
-                && !tending.under_way.contains(&shard.id)
+                && !state.in_flight.contains(&shard.id)
         });
         let mut due: Vec<&v1::Shard> =
             shards.filter(|shard| has_work(shard) || audit_due(shard)).collect();
-        due.sort_by_key(|shard| tending.worked.get(&shard.id).copied());
-        let due = in_turn(due.into_iter().partition(|shard| has_work(shard)));
-        let grace = self.holding.patience(GRACE);
-        let homes: BTreeMap<u64, Home> =
-            snapshot.map.nodes.iter().map(|node| (node.id, tending.home(node, grace))).collect();
-        let mut stuck = tending.patience.stuck(now);
+        due.sort_by_key(|shard| state.worked.get(&shard.id).copied());
+        let due = select_round(due.into_iter().partition(|shard| has_work(shard)));
+        let grace = self.failpoints.grace(GRACE);
+        let homes: BTreeMap<u64, NodeLiveness> =
+            snapshot.map.nodes.iter().map(|node| (node.id, state.liveness(node, grace))).collect();
+        let mut stuck = state.backoff.stuck(now);
         // A replica cannot catch up on a full node: try another.
         let replicas = due.iter().flat_map(|shard| &shard.replicas);
         let nowhere = replicas.filter(|it| it.joining && full.contains(&it.node));
@@ -93,12 +93,12 @@ impl Cluster {
         let mut jobs = Vec::new();
         for shard in due {
             let leaving = snapshot.leaving.iter().filter(|leaving| leaving.shard == shard.id);
-            tending.worked.insert(shard.id, now);
-            jobs.push(Job {
-                ask: may_be_led(shard, &silent).then(|| self.whom_to_ask(shard, tending)),
+            state.worked.insert(shard.id, now);
+            jobs.push(ShardJob {
+                ask: may_have_quorum(shard, &silent).then(|| self.presumed_leader(shard, state)),
                 leaving: leaving.copied().collect(),
-                made: tending.made.clone(),
-                homes: homes.clone(),
+                made: state.made.clone(),
+                liveness: homes.clone(),
                 silent: silent.clone(),
                 stuck: stuck.clone(),
                 shard: shard.clone(),
@@ -108,31 +108,31 @@ impl Cluster {
     }
 
     /// Returns the last known leader or, after a failure, the next voter, which can redirect.
-    fn whom_to_ask(&self, shard: &v1::Shard, tending: &Tending) -> NodeId {
-        let failed = tending.failed.get(&shard.id).copied().unwrap_or(0);
-        let told = tending.leaders.get(&shard.id).copied();
+    fn presumed_leader(&self, shard: &v1::Shard, state: &Reconciler) -> NodeId {
+        let failed = state.failed.get(&shard.id).copied().unwrap_or(0);
+        let reported = state.leaders.get(&shard.id).copied();
         let hint = || self.map.current()?.shard(ShardId(shard.id))?.leader;
         let voters = shard.replicas.iter().filter(|replica| is_voter(replica));
         let voters: Vec<NodeId> = voters.map(|replica| NodeId(replica.node)).collect();
         let any = voters[failed % voters.len()];
-        told.or_else(|| hint().filter(|_| failed == 0)).unwrap_or(any)
+        reported.or_else(|| hint().filter(|_| failed == 0)).unwrap_or(any)
     }
 }
 
-impl Tending {
-    fn home(&self, node: &v1::Node, grace: Duration) -> Home {
+impl Reconciler {
+    fn liveness(&self, node: &v1::Node, grace: Duration) -> NodeLiveness {
         match (node.state(), self.silent.get(&node.id)) {
             // A removed node that is still reachable can delete its replicas.
-            (v1::NodeState::Gone | v1::NodeState::Decommissioned, Some(_)) => Home::Gone,
-            (_, Some(since)) if since.elapsed() >= grace => Home::Silent,
-            _ => Home::Hoped,
+            (v1::NodeState::Gone | v1::NodeState::Decommissioned, Some(_)) => NodeLiveness::Gone,
+            (_, Some(since)) if since.elapsed() >= grace => NodeLiveness::Unreachable,
+            _ => NodeLiveness::Live,
         }
     }
 }
 
 /// Returns whether a quorum may be reachable. A joining replica may already vote before the map
 /// shows it.
-fn may_be_led(shard: &v1::Shard, silent: &BTreeSet<u64>) -> bool {
+fn may_have_quorum(shard: &v1::Shard, silent: &BTreeSet<u64>) -> bool {
     let voters = shard.replicas.iter().filter(|replica| is_voter(replica)).count();
     let may_vote = |replica: &&v1::Replica| is_voter(replica) || replica.becomes_voter;
     let heard = shard.replicas.iter().filter(may_vote).filter(|it| !silent.contains(&it.node));
@@ -141,10 +141,10 @@ fn may_be_led(shard: &v1::Shard, silent: &BTreeSet<u64>) -> bool {
 
 /// Selects this round's shards from two ordered lists. Pending work goes first: a move needs
 /// several turns, and with a thousand shards audits would take every slot.
-fn in_turn<T>((mut work, mut looks): (Vec<T>, Vec<T>)) -> Vec<T> {
-    work.truncate(SHARDS_AT_ONCE - looks.len().min(AUDITS_AT_ONCE));
-    looks.truncate(SHARDS_AT_ONCE - work.len());
-    work.append(&mut looks);
+fn select_round<T>((mut work, mut audits): (Vec<T>, Vec<T>)) -> Vec<T> {
+    work.truncate(SHARDS_AT_ONCE - audits.len().min(AUDITS_AT_ONCE));
+    audits.truncate(SHARDS_AT_ONCE - work.len());
+    work.append(&mut audits);
     work
 }
 
@@ -153,9 +153,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn work_goes_before_looks_and_leaves_them_some_turns() {
+    fn work_precedes_audits_without_starving_them() {
         let shards = |from: usize, count: usize| (from..from + count).collect::<Vec<_>>();
-        let turns = |work, looks| in_turn((shards(0, work), shards(1_000, looks)));
+        let turns = |work, audits| select_round((shards(0, work), shards(1_000, audits)));
         assert_eq!(turns(3, 4_096), [shards(0, 3), shards(1_000, 13)].concat());
         assert_eq!(turns(400, 4_096), [shards(0, 12), shards(1_000, 4)].concat());
         assert_eq!(turns(400, 1), [shards(0, 15), shards(1_000, 1)].concat());

@@ -1,56 +1,56 @@
 //! Applies the start, steps and end of splits and merges to the records, each in one write with the
 //! map.
 //!
-//! Every change has a precondition ([`On`]), which fails if another controller was faster.
+//! Every change has a precondition ([`Precondition`]), which fails if another controller was faster.
 
 use coracle_proto::{peer, v1};
 use v1::{MergeStep, OperationKind, OperationState, SplitStep};
 
 use super::{
-    ATTEMPTS_MAX, Entry, On, PREPARE_MAX_MS, are_neighbours, attempt, find, has_open_moves,
-    is_decided, is_inside, is_voter, moves, pauses,
+    ATTEMPTS_MAX, PREPARE_MAX_MS, Precondition, ReshapeChange, are_neighbours, attempt, find,
+    has_open_moves, is_decided, is_inside, is_voter, moves, must_pace,
 };
 use crate::cluster::operations;
-use crate::records::Snapshot;
+use crate::records::RecordSet;
 use crate::records::operations::has_ended;
 
 /// Maximum active splits and merges. Each probes all its replicas several times a second.
 const RESHAPES_MAX: usize = 16;
 
 /// Applies a change. Returns false if another controller made it obsolete.
-pub(in crate::cluster) fn enter(
-    snapshot: &mut Snapshot,
+pub(in crate::cluster) fn apply_change(
+    snapshot: &mut RecordSet,
     id: u64,
-    (on, entry): (On, &Entry),
+    (on, entry): (Precondition, &ReshapeChange),
     now_ms: u64,
 ) -> bool {
     // If several operations were ready at once, only one starts.
-    let waits = |known: &v1::ClusterOperation| pauses(snapshot, known, now_ms);
-    let begins = matches!(entry, Entry::PlanSplit { .. } | Entry::Freeze { .. });
+    let waits = |known: &v1::ClusterOperation| must_pace(snapshot, known, now_ms);
+    let begins = matches!(entry, ReshapeChange::PlanSplit { .. } | ReshapeChange::Freeze { .. });
     if begins && snapshot.operations.find(id).is_some_and(waits) {
         return false;
     }
     let mut list = std::mem::take(&mut snapshot.operations.list);
     let operation = list
         .iter_mut()
-        .find(|known| known.id == id && !has_ended(known.state()) && On::of(known) == on);
-    let entered = operation.is_some_and(|operation| enter_one(snapshot, operation, entry, now_ms));
+        .find(|known| known.id == id && !has_ended(known.state()) && Precondition::of(known) == on);
+    let applied = operation.is_some_and(|operation| apply_one(snapshot, operation, entry, now_ms));
     snapshot.operations.list = list;
-    entered
+    applied
 }
 
-fn enter_one(
-    snapshot: &mut Snapshot,
+fn apply_one(
+    snapshot: &mut RecordSet,
     operation: &mut v1::ClusterOperation,
-    entry: &Entry,
+    entry: &ReshapeChange,
     now_ms: u64,
 ) -> bool {
     match entry {
-        Entry::End { state, message } => {
+        ReshapeChange::End { state, message } => {
             close(operation, *state, message.clone(), now_ms);
             return true;
         }
-        Entry::GiveUp { why } => {
+        ReshapeChange::GiveUp { why } => {
             if operation.cancelling || is_decided(operation) {
                 return false;
             }
@@ -60,8 +60,8 @@ fn enter_one(
         _ => {}
     }
     match (&operation.split, &operation.merge) {
-        (Some(_), _) => enter_split(snapshot, operation, entry, now_ms),
-        (None, Some(_)) => enter_merge(snapshot, operation, entry, now_ms),
+        (Some(_), _) => apply_split(snapshot, operation, entry, now_ms),
+        (None, Some(_)) => apply_merge(snapshot, operation, entry, now_ms),
         (None, None) => false,
     }
 }
@@ -79,7 +79,7 @@ fn close(
 
 /// Handles a failed attempt: the operation retries, fails, or ends as cancelled if that was
 /// requested.
-fn tried(operation: &mut v1::ClusterOperation, attempts: u32, why: String, now_ms: u64) {
+fn retry_or_end(operation: &mut v1::ClusterOperation, attempts: u32, why: String, now_ms: u64) {
     if operation.cancelling {
         close(operation, OperationState::Cancelled, operation.message.clone(), now_ms);
     } else if attempts >= ATTEMPTS_MAX {
@@ -89,10 +89,10 @@ fn tried(operation: &mut v1::ClusterOperation, attempts: u32, why: String, now_m
     }
 }
 
-fn enter_split(
-    snapshot: &mut Snapshot,
+fn apply_split(
+    snapshot: &mut RecordSet,
     operation: &mut v1::ClusterOperation,
-    entry: &Entry,
+    entry: &ReshapeChange,
     now_ms: u64,
 ) -> bool {
     let Some(split) = &mut operation.split else { return false };
@@ -101,7 +101,7 @@ fn enter_split(
     };
     let shard = &snapshot.map.shards[at];
     match (entry, split.step()) {
-        (Entry::PlanSplit { left_behind }, SplitStep::Plan | SplitStep::Unspecified) => {
+        (ReshapeChange::PlanSplit { left_behind }, SplitStep::Plan | SplitStep::Unspecified) => {
             if moves(snapshot, shard, left_behind) || !is_inside(shard, split.at) {
                 return false;
             }
@@ -121,7 +121,7 @@ fn enter_split(
             split.set_step(SplitStep::Split);
             operation.message.clear();
         }
-        (Entry::Split { epoch, child_epoch, leader }, SplitStep::Split) => {
+        (ReshapeChange::Split { epoch, child_epoch, leader }, SplitStep::Split) => {
             let child = v1::Shard {
                 id: split.child,
                 start: split.at,
@@ -134,7 +134,7 @@ fn enter_split(
             };
             split.set_step(SplitStep::Done);
             if !split.automatic {
-                snapshot.operations.asked_for(1);
+                snapshot.operations.adjust_shard_count(1);
             }
             let shards = &mut snapshot.map.shards;
             (shards[at].end, shards[at].epoch) = (split.at, *epoch);
@@ -142,7 +142,7 @@ fn enter_split(
             shards[at + 1].replicas.iter_mut().for_each(|replica| replica.replaces = 0);
             close(operation, OperationState::Done, String::new(), now_ms);
         }
-        (Entry::SplitAgain { epoch }, SplitStep::Split) => {
+        (ReshapeChange::SplitAgain { epoch }, SplitStep::Split) => {
             if operation.cancelling {
                 // This operation raised the epoch. In the other case membership changed, and the
                 // map must learn that first.
@@ -152,30 +152,35 @@ fn enter_split(
             split.set_step(SplitStep::Plan);
             split.attempts += 1;
             let attempts = split.attempts;
-            tried(operation, attempts, "the shard's members have changed".to_owned(), now_ms);
+            retry_or_end(
+                operation,
+                attempts,
+                "the shard's members have changed".to_owned(),
+                now_ms,
+            );
         }
         _ => return false,
     }
     true
 }
 
-fn enter_merge(
-    snapshot: &mut Snapshot,
+fn apply_merge(
+    snapshot: &mut RecordSet,
     operation: &mut v1::ClusterOperation,
-    entry: &Entry,
+    entry: &ReshapeChange,
     now_ms: u64,
 ) -> bool {
     let merge_id = attempt(operation);
     let Some(merge) = &mut operation.merge else { return false };
     let place =
-        |snapshot: &Snapshot, id: u64| snapshot.map.shards.iter().position(|shard| shard.id == id);
+        |snapshot: &RecordSet, id: u64| snapshot.map.shards.iter().position(|shard| shard.id == id);
     let (left, right) = (place(snapshot, merge.left), place(snapshot, merge.right));
     let Some(left) = left else { return false };
     match (entry, merge.step(), right) {
-        (Entry::Gather { moves, withdraw }, MergeStep::Gather, Some(_)) => {
-            return enter_gather(snapshot, operation, moves, withdraw);
+        (ReshapeChange::Gather { moves, withdraw }, MergeStep::Gather, Some(_)) => {
+            return apply_gather(snapshot, operation, moves, withdraw);
         }
-        (Entry::Prepare, MergeStep::Gather, Some(right)) => {
+        (ReshapeChange::Prepare, MergeStep::Gather, Some(right)) => {
             let shards = &snapshot.map.shards;
             (merge.left_epoch, merge.right_epoch) = (shards[left].epoch, shards[right].epoch);
             merge.set_step(MergeStep::Prepare);
@@ -184,16 +189,16 @@ fn enter_merge(
             merge.freeze_until_ms = now_ms + PREPARE_MAX_MS;
             operation.message.clear();
         }
-        (Entry::Freeze { for_ms }, MergeStep::Prepare, Some(_)) => {
+        (ReshapeChange::Freeze { for_ms }, MergeStep::Prepare, Some(_)) => {
             (merge.freeze_until_ms, operation.message) = (now_ms + for_ms, String::new());
             merge.set_step(MergeStep::Freeze);
         }
-        (Entry::Absorb { frozen_at, epoch }, MergeStep::Freeze, Some(right)) => {
+        (ReshapeChange::Absorb { frozen_at, epoch }, MergeStep::Freeze, Some(right)) => {
             let taken = v1::Shard { epoch: *epoch, ..snapshot.map.shards[right].clone() };
             (merge.frozen_at, merge.taken) = (*frozen_at, Some(taken));
             merge.set_step(MergeStep::Absorb);
         }
-        (Entry::Taken { epoch }, MergeStep::Absorb, Some(right)) => {
+        (ReshapeChange::Taken { epoch }, MergeStep::Absorb, Some(right)) => {
             let end = snapshot.map.shards[right].end;
             let shards = &mut snapshot.map.shards;
             (shards[left].end, shards[left].epoch) = (end, *epoch);
@@ -201,7 +206,7 @@ fn enter_merge(
             merge.left_epoch = *epoch;
             merge.set_step(MergeStep::Flush);
         }
-        (Entry::Flushed, MergeStep::Flush, _) => {
+        (ReshapeChange::Flushed, MergeStep::Flush, _) => {
             let taken = merge.taken.clone().unwrap_or_default();
             snapshot.leaving.extend(taken.replicas.iter().map(|replica| peer::LeavingReplica {
                 shard: taken.id,
@@ -212,19 +217,19 @@ fn enter_merge(
             }));
             merge.set_step(MergeStep::End);
         }
-        (Entry::Ended { epoch }, MergeStep::End, _) => {
+        (ReshapeChange::Ended { epoch }, MergeStep::End, _) => {
             snapshot.map.shards[left].epoch = *epoch;
             merge.set_step(MergeStep::Done);
             if !merge.automatic {
-                snapshot.operations.asked_for(-1);
+                snapshot.operations.adjust_shard_count(-1);
             }
             close(operation, OperationState::Done, String::new(), now_ms);
         }
-        (Entry::Cancel { why }, MergeStep::Prepare | MergeStep::Freeze, Some(_)) => {
+        (ReshapeChange::Cancel { why }, MergeStep::Prepare | MergeStep::Freeze, Some(_)) => {
             merge.set_step(MergeStep::Cancel);
             operation.message = why.clone();
         }
-        (Entry::Back { left: first, right: second }, MergeStep::Cancel, Some(right)) => {
+        (ReshapeChange::Back { left: first, right: second }, MergeStep::Cancel, Some(right)) => {
             let shards = &mut snapshot.map.shards;
             shards[left].epoch = shards[left].epoch.max(*first);
             shards[right].epoch = shards[right].epoch.max(*second);
@@ -232,15 +237,15 @@ fn enter_merge(
             merge.freeze_until_ms = now_ms;
             merge.attempts += 1;
             let (attempts, why) = (merge.attempts, operation.message.clone());
-            tried(operation, attempts, why, now_ms);
+            retry_or_end(operation, attempts, why, now_ms);
         }
         _ => return false,
     }
     true
 }
 
-fn enter_gather(
-    snapshot: &mut Snapshot,
+fn apply_gather(
+    snapshot: &mut RecordSet,
     operation: &mut v1::ClusterOperation,
     moves: &[(u64, u64)],
     withdraw: &[(u64, u64, u64)],
@@ -252,7 +257,7 @@ fn enter_gather(
     let mut changed = false;
     for (from_node, to_node) in moves.iter().copied() {
         let planned = v1::PlannedMove { shard: right, from_node, to_node, bytes: 0 };
-        let Ok(step) = operations::entered(&snapshot.map, &planned) else { continue };
+        let Ok(step) = operations::to_recorded(&snapshot.map, &planned) else { continue };
         operation.moves.push(step);
         operation.moves_all += 1;
         changed = true;
@@ -273,7 +278,7 @@ fn enter_gather(
 
 /// Parameters of a new split.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::cluster) struct SplitWork {
+pub(in crate::cluster) struct SplitSpec {
     pub(in crate::cluster) shard: u64,
     pub(in crate::cluster) at: u64,
     pub(in crate::cluster) by: v1::SplitBy,
@@ -283,8 +288,8 @@ pub(in crate::cluster) struct SplitWork {
 
 /// Records a new split.
 pub(in crate::cluster) fn begin_split(
-    snapshot: &mut Snapshot,
-    work: SplitWork,
+    snapshot: &mut RecordSet,
+    work: SplitSpec,
     now_ms: u64,
 ) -> Result<u64, String> {
     check_free(snapshot, &[work.shard])?;
@@ -314,7 +319,7 @@ pub(in crate::cluster) fn begin_split(
 
 /// Records a new merge.
 pub(in crate::cluster) fn begin_merge(
-    snapshot: &mut Snapshot,
+    snapshot: &mut RecordSet,
     (left, right): (u64, u64),
     undoes: u64,
     now_ms: u64,
@@ -329,7 +334,7 @@ pub(in crate::cluster) fn begin_merge(
 }
 
 /// Records whether a merge was started automatically.
-pub(in crate::cluster) fn by_itself(snapshot: &mut Snapshot, id: u64, automatic: bool) -> u64 {
+pub(in crate::cluster) fn set_automatic(snapshot: &mut RecordSet, id: u64, automatic: bool) -> u64 {
     let begun = snapshot.operations.list.iter_mut().find(|known| known.id == id);
     if let Some(merge) = begun.and_then(|begun| begun.merge.as_mut()) {
         merge.automatic = automatic;
@@ -339,7 +344,7 @@ pub(in crate::cluster) fn by_itself(snapshot: &mut Snapshot, id: u64, automatic:
 
 /// Returns the boundary between two adjacent shards. The error is for the requester.
 pub(in crate::cluster) fn check_merge(
-    snapshot: &Snapshot,
+    snapshot: &RecordSet,
     (left, right): (u64, u64),
 ) -> Result<u64, String> {
     let shard = |id: u64| find(snapshot, id).ok_or_else(|| format!("there is no shard s{id}"));
@@ -353,7 +358,7 @@ pub(in crate::cluster) fn check_merge(
     }
 }
 
-pub(in crate::cluster) fn check_free(snapshot: &Snapshot, shards: &[u64]) -> Result<(), String> {
+pub(in crate::cluster) fn check_free(snapshot: &RecordSet, shards: &[u64]) -> Result<(), String> {
     for shard in shards {
         if *shard == 0 {
             return Err("the meta group has no arc".to_owned());
@@ -370,7 +375,7 @@ pub(in crate::cluster) fn check_free(snapshot: &Snapshot, shards: &[u64]) -> Res
 }
 
 fn begin(
-    snapshot: &mut Snapshot,
+    snapshot: &mut RecordSet,
     kind: OperationKind,
     now_ms: u64,
     with: impl FnOnce(&mut v1::ClusterOperation),
@@ -387,7 +392,7 @@ fn begin(
 
 /// Starts the merge that undoes a split, or the split that undoes a merge.
 pub(in crate::cluster) fn begin_undo(
-    snapshot: &mut Snapshot,
+    snapshot: &mut RecordSet,
     done: &v1::ClusterOperation,
     now_ms: u64,
 ) -> Result<u64, String> {
@@ -397,15 +402,15 @@ pub(in crate::cluster) fn begin_undo(
     if let Some(split) = &done.split {
         let pair = (split.shard, split.child);
         let begun = begin_merge(snapshot, pair, done.id, now_ms)?;
-        return Ok(by_itself(snapshot, begun, split.automatic));
+        return Ok(set_automatic(snapshot, begun, split.automatic));
     }
     let merge = done.merge.as_ref().ok_or("it was neither a split nor a merge")?;
-    let work = SplitWork {
+    let work = SplitSpec {
         shard: merge.left,
         at: merge.boundary,
         automatic: merge.automatic,
         undoes: done.id,
-        ..SplitWork::default()
+        ..SplitSpec::default()
     };
     begin_split(snapshot, work, now_ms)
 }

@@ -5,26 +5,26 @@
 use coracle_proto::{peer, v1};
 use peer::ReshapeStep;
 
-use super::Entry;
-use crate::cluster::points::Point;
+use super::ReshapeChange;
+use crate::cluster::points::Failpoint;
 
 /// Returns the failpoints before and after a command.
-pub(in crate::cluster) fn around(
+pub(in crate::cluster) fn failpoints_around(
     operation: &v1::ClusterOperation,
     step: ReshapeStep,
-) -> (Option<Point>, Option<Point>) {
+) -> (Option<Failpoint>, Option<Failpoint>) {
     let merge = operation.merge.as_ref();
     let (before, after) = match step {
-        ReshapeStep::Split => (Point::Split, Point::SplitDone),
-        ReshapeStep::Thaw if merge.is_none() => (Point::SplitCancel, Point::SplitCancelled),
-        ReshapeStep::Prepare => (Point::Announce, Point::Announced),
-        ReshapeStep::Freeze => (Point::Freeze, Point::Frozen),
-        ReshapeStep::Absorb => (Point::Absorb, Point::Absorbed),
-        ReshapeStep::Thaw => (Point::Thaw, Point::Thawed),
+        ReshapeStep::Split => (Failpoint::Split, Failpoint::SplitDone),
+        ReshapeStep::Thaw if merge.is_none() => (Failpoint::SplitCancel, Failpoint::SplitCancelled),
+        ReshapeStep::Prepare => (Failpoint::Announce, Failpoint::Announced),
+        ReshapeStep::Freeze => (Failpoint::Freeze, Failpoint::Frozen),
+        ReshapeStep::Absorb => (Failpoint::Absorb, Failpoint::Absorbed),
+        ReshapeStep::Thaw => (Failpoint::Thaw, Failpoint::Thawed),
         ReshapeStep::End if merge.is_some_and(|it| it.step() == v1::MergeStep::Cancel) => {
-            (Point::Release, Point::Released)
+            (Failpoint::Release, Failpoint::Released)
         }
-        ReshapeStep::End => (Point::EndMerge, Point::MergeEnded),
+        ReshapeStep::End => (Failpoint::EndMerge, Failpoint::MergeEnded),
         // These change no replicated state.
         ReshapeStep::Unspecified | ReshapeStep::Points | ReshapeStep::Expect => {
             return (None, None);
@@ -34,20 +34,22 @@ pub(in crate::cluster) fn around(
 }
 
 /// Returns the failpoint after a recorded change.
-pub(in crate::cluster) fn behind(entry: &Entry) -> Option<Point> {
+pub(in crate::cluster) fn failpoint_after(entry: &ReshapeChange) -> Option<Failpoint> {
     Some(match entry {
-        Entry::PlanSplit { .. } => Point::SplitPlanned,
-        Entry::Split { .. } => Point::SplitRecorded,
-        Entry::SplitAgain { .. } => Point::SplitTakenBack,
-        Entry::Gather { .. } => Point::GatherBegun,
-        Entry::Prepare => Point::MergePlanned,
-        Entry::Freeze { .. } => Point::FreezePlanned,
-        Entry::Absorb { .. } => Point::AbsorbDecided,
-        Entry::Taken { .. } => Point::MergeRecorded,
-        Entry::Flushed => Point::MergeFlushed,
-        Entry::Cancel { .. } => Point::CancelDecided,
-        Entry::Back { .. } => Point::MergeTakenBack,
+        ReshapeChange::PlanSplit { .. } => Failpoint::SplitPlanned,
+        ReshapeChange::Split { .. } => Failpoint::SplitRecorded,
+        ReshapeChange::SplitAgain { .. } => Failpoint::SplitTakenBack,
+        ReshapeChange::Gather { .. } => Failpoint::GatherBegun,
+        ReshapeChange::Prepare => Failpoint::MergePlanned,
+        ReshapeChange::Freeze { .. } => Failpoint::FreezePlanned,
+        ReshapeChange::Absorb { .. } => Failpoint::AbsorbDecided,
+        ReshapeChange::Taken { .. } => Failpoint::MergeRecorded,
+        ReshapeChange::Flushed => Failpoint::MergeFlushed,
+        ReshapeChange::Cancel { .. } => Failpoint::CancelDecided,
+        ReshapeChange::Back { .. } => Failpoint::MergeTakenBack,
         // These end the operation, or only request its cancellation.
-        Entry::Ended { .. } | Entry::End { .. } | Entry::GiveUp { .. } => return None,
+        ReshapeChange::Ended { .. } | ReshapeChange::End { .. } | ReshapeChange::GiveUp { .. } => {
+            return None;
+        }
     })
 }

@@ -13,28 +13,29 @@ use peer::ReshapeStep;
 use v1::{MergeStep, OperationState};
 
 use super::{
-    AGAIN_AFTER_MS, ATTEMPTS_MAX, Entry, FREEZE_MAX_MS, GATHER_MAX_MS, LAG_MAX, Next, PAUSES, Seen,
-    attempt, cancelled, failed, find, has_open_moves, is_paused, moves, order, pauses, wait,
+    ATTEMPTS_MAX, Action, BACKOFF_MS, FREEZE_MAX_MS, GATHER_MAX_MS, LAG_MAX, PACING_MESSAGE,
+    ReshapeChange, ReshapeFacts, attempt, cancelled, command, failed, find, has_open_moves,
+    is_paused, moves, must_pace, wait,
 };
-use crate::records::Snapshot;
+use crate::records::RecordSet;
 
 /// Failpoints between recording a freeze and the decision, plus a margin. Their pauses extend the
 /// freeze deadline.
-const FREEZE_POINTS: u64 = 6;
+const FREEZE_FAILPOINTS: u64 = 6;
 
 /// Decides the next action.
 pub(super) fn next(
-    snapshot: &Snapshot,
+    snapshot: &RecordSet,
     operation: &v1::ClusterOperation,
     merge: &v1::ShardMerge,
-    seen: &Seen,
-) -> Next {
+    seen: &ReshapeFacts,
+) -> Action {
     let (left, right) = (find(snapshot, merge.left), find(snapshot, merge.right));
     match (merge.step(), left, right) {
         (MergeStep::Absorb, Some(left), Some(_)) => absorb(operation, merge, left, seen),
         (MergeStep::Flush, Some(left), _) => flush(operation, left, seen),
         (MergeStep::End, Some(left), _) => end(operation, merge, left, seen),
-        (MergeStep::Cancel, Some(_), Some(_)) => back(operation, merge, seen),
+        (MergeStep::Cancel, Some(_), Some(_)) => roll_back(operation, merge, seen),
         (MergeStep::Freeze, Some(left), Some(right)) => {
             freeze(operation, merge, (left, right), seen)
         }
@@ -61,7 +62,7 @@ fn nodes<'a>(
 }
 
 /// Describes a lost replica of either shard. It cannot be repaired during the merge.
-fn broken((left, right): (&v1::Shard, &v1::Shard), seen: &Seen) -> Option<String> {
+fn broken((left, right): (&v1::Shard, &v1::Shard), seen: &ReshapeFacts) -> Option<String> {
     let mut replicas =
         [left, right].into_iter().flat_map(|it| it.replicas.iter().map(|replica| (it.id, replica)));
     let (shard, lost) = replicas.find(|(_, replica)| seen.is_broken(replica))?;
@@ -70,7 +71,7 @@ fn broken((left, right): (&v1::Shard, &v1::Shard), seen: &Seen) -> Option<String
 
 /// Describes a node that may lack space for the right shard. After the commit, both shards are
 /// unavailable until a majority has absorbed it.
-fn without_room(pair: (&v1::Shard, &v1::Shard), seen: &Seen) -> Option<String> {
+fn without_space(pair: (&v1::Shard, &v1::Shard), seen: &ReshapeFacts) -> Option<String> {
     let node = nodes(pair, &seen.full).next()?;
     Some(format!(
         "the disk of n{node} is under its reserve: a merge copies one of the shards there"
@@ -78,12 +79,12 @@ fn without_room(pair: (&v1::Shard, &v1::Shard), seen: &Seen) -> Option<String> {
 }
 
 fn gather(
-    snapshot: &Snapshot,
+    snapshot: &RecordSet,
     operation: &v1::ClusterOperation,
     merge: &v1::ShardMerge,
     (left, right): (&v1::Shard, &v1::Shard),
-    seen: &Seen,
-) -> Next {
+    seen: &ReshapeFacts,
+) -> Action {
     let pair = (left, right);
     if has_open_moves(operation) {
         return wait("moving replicas to the same nodes");
@@ -107,7 +108,7 @@ fn gather(
     if let Some(why) = broken(pair, seen) {
         return failed(format!("{why}: it must be replaced first"));
     }
-    if let Some(why) = without_room(pair, seen) {
+    if let Some(why) = without_space(pair, seen) {
         return failed(why);
     }
     if let Some(node) = nodes(pair, &seen.silent).next() {
@@ -123,21 +124,25 @@ fn gather(
             false => wait("waiting for the shards' replica moves to finish"),
         };
     }
-    let (moves, withdraw) = (apart(left, right), in_the_way(left, right));
+    let (moves, withdraw) = (colocation_moves(left, right), unpaired_learners(left, right));
     if !moves.is_empty() || !withdraw.is_empty() {
-        return Next::Enter(Entry::Gather { moves, withdraw });
+        return Action::Record(ReshapeChange::Gather { moves, withdraw });
     }
     let pause = match merge.attempts {
         0 => 0,
-        attempts => AGAIN_AFTER_MS << attempts.min(ATTEMPTS_MAX),
+        attempts => BACKOFF_MS << attempts.min(ATTEMPTS_MAX),
     };
     match seen.now_ms >= merge.freeze_until_ms.saturating_add(pause) {
-        true => Next::Enter(Entry::Prepare),
-        false => Next::Wait(operation.message.clone()),
+        true => Action::Record(ReshapeChange::Prepare),
+        false => Action::Wait(operation.message.clone()),
     }
 }
 
-fn pair_moves(snapshot: &Snapshot, (left, right): (&v1::Shard, &v1::Shard), seen: &Seen) -> bool {
+fn pair_moves(
+    snapshot: &RecordSet,
+    (left, right): (&v1::Shard, &v1::Shard),
+    seen: &ReshapeFacts,
+) -> bool {
     [left, right].into_iter().any(|shard| moves(snapshot, shard, &seen.left_behind))
 }
 
@@ -147,7 +152,7 @@ pub(super) fn is_voter(replica: &v1::Replica) -> bool {
 
 /// Returns the (from, to) nodes that colocate the right shard's voters with the left's; 0 means
 /// none.
-pub(in crate::cluster) fn apart(left: &v1::Shard, right: &v1::Shard) -> Vec<(u64, u64)> {
+pub(in crate::cluster) fn colocation_moves(left: &v1::Shard, right: &v1::Shard) -> Vec<(u64, u64)> {
     let on = |shard: &v1::Shard| -> BTreeSet<u64> {
         shard.replicas.iter().filter(|replica| is_voter(replica)).map(|r| r.node).collect()
     };
@@ -165,7 +170,7 @@ pub(in crate::cluster) fn apart(left: &v1::Shard, right: &v1::Shard) -> Vec<(u64
 
 /// Returns (shard, replica, node) of read replicas on nodes without the other shard. They are
 /// re-added after the merge.
-fn in_the_way(left: &v1::Shard, right: &v1::Shard) -> Vec<(u64, u64, u64)> {
+fn unpaired_learners(left: &v1::Shard, right: &v1::Shard) -> Vec<(u64, u64, u64)> {
     let lone = |shard: &v1::Shard, other: &v1::Shard| -> Vec<(u64, u64, u64)> {
         let lone = shard.replicas.iter().filter(|replica| {
             !is_voter(replica) && other.replicas.iter().all(|o| o.node != replica.node)
@@ -176,21 +181,21 @@ fn in_the_way(left: &v1::Shard, right: &v1::Shard) -> Vec<(u64, u64, u64)> {
 }
 
 fn prepare(
-    snapshot: &Snapshot,
+    snapshot: &RecordSet,
     operation: &v1::ClusterOperation,
     merge: &v1::ShardMerge,
     (left, right): (&v1::Shard, &v1::Shard),
-    seen: &Seen,
-) -> Next {
+    seen: &ReshapeFacts,
+) -> Action {
     let pair = (left, right);
-    let stop = |why: String| Next::Enter(Entry::Cancel { why });
+    let stop = |why: String| Action::Record(ReshapeChange::Cancel { why });
     if operation.cancelling {
         return stop(operation.message.clone());
     }
     if let Some(node) = nodes(pair, &seen.silent).chain(nodes(pair, &seen.lost)).next() {
         return stop(format!("n{node} does not answer"));
     }
-    if let Some(why) = broken(pair, seen).or_else(|| without_room(pair, seen)) {
+    if let Some(why) = broken(pair, seen).or_else(|| without_space(pair, seen)) {
         return stop(why);
     }
     if seen.now_ms >= merge.freeze_until_ms {
@@ -207,11 +212,11 @@ fn prepare(
         }
         if group.merging != attempt(operation) {
             let other = if absorbs { merge.right } else { merge.left };
-            let order = order(operation, shard.id, ReshapeStep::Prepare, epoch);
+            let command = command(operation, shard.id, ReshapeStep::Prepare, epoch);
             // The group checks these against its membership while the merge can still be cancelled.
             let own = |replica: &v1::Replica| peer::ReplicaPair { replica: replica.id, other: 0 };
             let replicas = shard.replicas.iter().map(own).collect();
-            return Next::Ask(Box::new(peer::Reshape { other, absorbs, replicas, ..order }));
+            return Action::Send(Box::new(peer::Reshape { other, absorbs, replicas, ..command }));
         }
     }
     for shard in [left, right] {
@@ -224,14 +229,16 @@ fn prepare(
     }
     match () {
         () if is_paused(operation) => wait("paused"),
-        () if pauses(snapshot, operation, seen.now_ms) => wait(PAUSES),
-        () => Next::Enter(Entry::Freeze { for_ms: FREEZE_MAX_MS + FREEZE_POINTS * seen.hold_ms }),
+        () if must_pace(snapshot, operation, seen.now_ms) => wait(PACING_MESSAGE),
+        () => Action::Record(ReshapeChange::Freeze {
+            for_ms: FREEZE_MAX_MS + FREEZE_FAILPOINTS * seen.failpoint_ms,
+        }),
     }
 }
 
 /// Returns why a shard cannot freeze or absorb yet. A replica's report on out-of-range keys counts
 /// only at the current epoch; an older one may predate a split.
-fn unready(shard: &v1::Shard, seen: &Seen) -> Option<String> {
+fn unready(shard: &v1::Shard, seen: &ReshapeFacts) -> Option<String> {
     let group = seen.shard(shard.id)?;
     let near = |it: &v1::GroupStatus| {
         it.epoch == group.epoch && it.applied_index + LAG_MAX >= group.applied_index
@@ -249,7 +256,7 @@ fn unready(shard: &v1::Shard, seen: &Seen) -> Option<String> {
 
 /// Returns why a shard is too large to absorb, once its leader reports a size without out-of-range
 /// keys.
-fn too_large(right: &v1::Shard, seen: &Seen) -> Option<String> {
+fn too_large(right: &v1::Shard, seen: &ReshapeFacts) -> Option<String> {
     let leader = seen.leading(right.id).filter(|leader| leader.foreign_free > 0)?;
     check_size(right.id, leader.state_bytes).err()
 }
@@ -271,8 +278,8 @@ fn freeze(
     operation: &v1::ClusterOperation,
     merge: &v1::ShardMerge,
     (left, right): (&v1::Shard, &v1::Shard),
-    seen: &Seen,
-) -> Next {
+    seen: &ReshapeFacts,
+) -> Action {
     let frozen = |replica: &v1::Replica| {
         seen.of(replica).filter(|status| status.frozen_for == attempt(operation))
     };
@@ -282,32 +289,34 @@ fn freeze(
             true => operation.message.clone(),
             false => format!("s{} was not frozen everywhere within half a second", right.id),
         };
-        return Next::Enter(Entry::Cancel { why });
+        return Action::Record(ReshapeChange::Cancel { why });
     }
     let passed = |shard: &v1::Shard, epoch| seen.shard(shard.id).is_some_and(|it| it.epoch > epoch);
     // A freeze keeps the epoch, so a higher epoch means that this attempt was ended.
     if passed(left, merge.left_epoch) || passed(right, merge.right_epoch) {
-        return Next::Enter(Entry::Cancel { why: "ended by another controller".to_owned() });
+        return Action::Record(ReshapeChange::Cancel {
+            why: "ended by another controller".to_owned(),
+        });
     }
     if let Some(first) = all.iter().flatten().next() {
         return match all.iter().all(Option::is_some) {
             true => {
                 let (frozen_at, epoch) = (first.frozen_at, first.epoch);
-                Next::Enter(Entry::Absorb { frozen_at, epoch })
+                Action::Record(ReshapeChange::Absorb { frozen_at, epoch })
             }
-            false => Next::Look,
+            false => Action::Poll,
         };
     }
-    let order = order(operation, right.id, ReshapeStep::Freeze, merge.right_epoch);
-    Next::Ask(Box::new(order))
+    let command = command(operation, right.id, ReshapeStep::Freeze, merge.right_epoch);
+    Action::Send(Box::new(command))
 }
 
 fn absorb(
     operation: &v1::ClusterOperation,
     merge: &v1::ShardMerge,
     left: &v1::Shard,
-    seen: &Seen,
-) -> Next {
+    seen: &ReshapeFacts,
+) -> Action {
     let Some(taken) = &merge.taken else { return wait("the right shard is not recorded") };
     let Some(group) = seen.shard(left.id) else {
         return wait(format!("s{} does not answer", left.id));
@@ -315,31 +324,31 @@ fn absorb(
     if group.absorbed == attempt(operation)
         || (group.epoch > merge.left_epoch && group.end == taken.end)
     {
-        return Next::Enter(Entry::Taken { epoch: group.epoch });
+        return Action::Record(ReshapeChange::Taken { epoch: group.epoch });
     }
-    if let Some((from, to)) = led_elsewhere(attempt(operation), (left, taken), seen) {
-        return Next::HandOver { shard: left.id, from, to };
+    if let Some((from, to)) = needed_transfer(attempt(operation), (left, taken), seen) {
+        return Action::Transfer { shard: left.id, from, to };
     }
     let pair = |replica: &v1::Replica| {
         let other = taken.replicas.iter().find(|other| other.node == replica.node)?;
         Some(peer::ReplicaPair { replica: replica.id, other: other.id })
     };
-    let order = peer::Reshape {
+    let command = peer::Reshape {
         other: taken.id,
         replicas: left.replicas.iter().filter_map(pair).collect(),
         descriptor: prost::Message::encode_to_vec(taken).into(),
         frozen_at: merge.frozen_at,
-        ..order(operation, left.id, ReshapeStep::Absorb, merge.left_epoch)
+        ..command(operation, left.id, ReshapeStep::Absorb, merge.left_epoch)
     };
-    Next::Ask(Box::new(order))
+    Action::Send(Box::new(command))
 }
 
 /// Returns a leadership transfer if the left leader's local replica of the right shard is not
 /// frozen or is unusable. The merge is committed, so another voter must absorb it.
-fn led_elsewhere(
+fn needed_transfer(
     merge: u64,
     (left, taken): (&v1::Shard, &v1::Shard),
-    seen: &Seen,
+    seen: &ReshapeFacts,
 ) -> Option<(u64, u64)> {
     let from = seen.leader(left.id)?;
     let frozen = |node: u64| {
@@ -357,7 +366,7 @@ fn led_elsewhere(
     others.find(|node| frozen(*node) == Some(true)).map(|to| (from, to))
 }
 
-fn flush(operation: &v1::ClusterOperation, left: &v1::Shard, seen: &Seen) -> Next {
+fn flush(operation: &v1::ClusterOperation, left: &v1::Shard, seen: &ReshapeFacts) -> Action {
     let merge = attempt(operation);
     let durable = |replica: &v1::Replica| {
         seen.of(replica).is_some_and(|it| it.absorbed == merge && it.absorbed_durable)
@@ -372,14 +381,14 @@ fn flush(operation: &v1::ClusterOperation, left: &v1::Shard, seen: &Seen) -> Nex
     };
     match left.replicas.iter().find(|replica| !durable(replica) && !goes_on(replica)) {
         Some(replica) => wait(format!("merged data is not yet durable on n{}", replica.node)),
-        None => Next::Enter(Entry::Flushed),
+        None => Action::Record(ReshapeChange::Flushed),
     }
 }
 
 /// Returns the absorbing shard's replica on the same node, which may still need a leaving replica's
 /// files.
 pub(in crate::cluster) fn needed_by<'a>(
-    snapshot: &'a Snapshot,
+    snapshot: &'a RecordSet,
     leaving: &peer::LeavingReplica,
 ) -> Option<&'a v1::Replica> {
     let shard = find(snapshot, leaving.taken_by).filter(|_| leaving.taken_by != 0)?;
@@ -388,7 +397,7 @@ pub(in crate::cluster) fn needed_by<'a>(
 
 /// Returns whether the absorbing replica has flushed this merge or a later one, and so no longer
 /// needs the files.
-pub(in crate::cluster) fn has_taken(
+pub(in crate::cluster) fn has_absorbed(
     leaving: &peer::LeavingReplica,
     status: &v1::GroupStatus,
 ) -> bool {
@@ -406,21 +415,25 @@ fn end(
     operation: &v1::ClusterOperation,
     merge: &v1::ShardMerge,
     left: &v1::Shard,
-    seen: &Seen,
-) -> Next {
+    seen: &ReshapeFacts,
+) -> Action {
     match seen.shard(left.id) {
         None => wait(format!("s{} does not answer", left.id)),
         Some(group) if group.epoch > merge.left_epoch && group.merging != attempt(operation) => {
-            Next::Enter(Entry::Ended { epoch: group.epoch })
+            Action::Record(ReshapeChange::Ended { epoch: group.epoch })
         }
         Some(_) => {
-            Next::Ask(Box::new(order(operation, left.id, ReshapeStep::End, merge.left_epoch)))
+            Action::Send(Box::new(command(operation, left.id, ReshapeStep::End, merge.left_epoch)))
         }
     }
 }
 
 /// Rolls an attempt back. Both epochs rise, which fences its commands.
-fn back(operation: &v1::ClusterOperation, merge: &v1::ShardMerge, seen: &Seen) -> Next {
+fn roll_back(
+    operation: &v1::ClusterOperation,
+    merge: &v1::ShardMerge,
+    seen: &ReshapeFacts,
+) -> Action {
     let mut epochs = Vec::new();
     for (shard, epoch, step) in [
         (merge.right, merge.right_epoch, ReshapeStep::Thaw),
@@ -431,9 +444,9 @@ fn back(operation: &v1::ClusterOperation, merge: &v1::ShardMerge, seen: &Seen) -
         };
         let is_free = ![group.merging, group.frozen_for].contains(&attempt(operation));
         if group.epoch <= epoch || !is_free {
-            return Next::Ask(Box::new(order(operation, shard, step, group.epoch.max(epoch))));
+            return Action::Send(Box::new(command(operation, shard, step, group.epoch.max(epoch))));
         }
         epochs.push(group.epoch);
     }
-    Next::Enter(Entry::Back { right: epochs[0], left: epochs[1] })
+    Action::Record(ReshapeChange::Back { right: epochs[0], left: epochs[1] })
 }

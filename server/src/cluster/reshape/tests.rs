@@ -11,13 +11,13 @@ use v1::{OperationControl, ReplicaRole};
 use self::world::{HALF, L, R, World, replica, world};
 use super::*;
 use crate::cluster::operations;
-use crate::cluster::points::Point;
+use crate::cluster::points::Failpoint;
 
 #[test]
-fn a_split_ends_with_both_in_the_map_and_the_childs_replicas_beside_the_parents() {
+fn split_records_a_colocated_child() {
     for trouble in 0..4 {
         let mut world = world();
-        world.trouble = if trouble == 1 { 0 } else { trouble };
+        world.delay_every = if trouble == 1 { 0 } else { trouble };
         let id = world.split();
         let ended = world.run(id);
         assert_eq!(ended.state(), OperationState::Done);
@@ -41,7 +41,7 @@ fn a_split_waits_for_moves_and_is_planned_again_when_members_have_changed() {
     world.snapshot.map.shards[1]
         .replicas
         .push(v1::Replica { joining: true, ..replica(50, 5, ReplicaRole::Learner) });
-    assert!(matches!(world.step(id), Next::Wait(_)));
+    assert!(matches!(world.step(id), Action::Wait(_)));
     world.snapshot.map.shards[1].replicas.pop();
     world.step(id);
     let first = world.operation(id).split.expect("a split");
@@ -49,7 +49,7 @@ fn a_split_waits_for_moves_and_is_planned_again_when_members_have_changed() {
     // The group's epoch rises, which fences the planned command.
     let group = world.groups.get_mut(&L).expect("group exists");
     group.epoch += 1;
-    assert_eq!(world.step(id), Next::Enter(Entry::SplitAgain { epoch: 6 }));
+    assert_eq!(world.step(id), Action::Record(ReshapeChange::SplitAgain { epoch: 6 }));
     world.snapshot.map.shards[1].epoch = 6;
     let ended = world.run(id);
     let split = ended.split.expect("a split");
@@ -66,29 +66,36 @@ fn a_split_waits_for_no_node_that_has_only_files_to_remove() {
     world.snapshot.leaving.push(left);
     let operation = world.operation(id);
     let waits = next(&world.snapshot, &operation, &world.seen());
-    assert!(matches!(waits, Next::Wait(_)), "it may still be a member: {waits:?}");
-    let seen = Seen { left_behind: BTreeSet::from([replica]), ..world.seen() };
-    let Next::Enter(entry) = next(&world.snapshot, &operation, &seen) else { panic!("it waits") };
-    assert!(enter(&mut world.snapshot, id, (On::of(&operation), &entry), world.now_ms));
+    assert!(matches!(waits, Action::Wait(_)), "it may still be a member: {waits:?}");
+    let seen = ReshapeFacts { left_behind: BTreeSet::from([replica]), ..world.seen() };
+    let Action::Record(entry) = next(&world.snapshot, &operation, &seen) else {
+        panic!("it waits")
+    };
+    assert!(apply_change(
+        &mut world.snapshot,
+        id,
+        (Precondition::of(&operation), &entry),
+        world.now_ms
+    ));
     assert_eq!(world.operation(id).split.expect("a split").step(), SplitStep::Split);
 }
 
 #[test]
-fn between_two_of_a_series_nodes_have_a_pause() {
+fn reshapes_on_a_node_are_paced() {
     let mut world = world();
     let pause_ms = world.snapshot.operations.split_pause_ms();
     let begin = |world: &mut World, shard, at| {
-        let work = SplitWork { shard, at, ..SplitWork::default() };
+        let work = SplitSpec { shard, at, ..SplitSpec::default() };
         begin_split(&mut world.snapshot, work, world.now_ms).expect("no conflict")
     };
     let step = |world: &World, id| world.operation(id).split.expect("a split").step();
     // Both splits are requested together and share two of three nodes.
     let (first, second) = (begin(&mut world, L, HALF / 2), begin(&mut world, R, HALF + HALF / 2));
-    let on = On::of(&world.operation(second));
+    let on = Precondition::of(&world.operation(second));
     world.step(first);
     assert_eq!(step(&world, first), SplitStep::Split, "the first split does not wait");
-    let plan = Entry::PlanSplit { left_behind: BTreeSet::new() };
-    let planned = enter(&mut world.snapshot, second, (on, &plan), world.now_ms);
+    let plan = ReshapeChange::PlanSplit { left_behind: BTreeSet::new() };
+    let planned = apply_change(&mut world.snapshot, second, (on, &plan), world.now_ms);
     assert!(!planned, "a decision from before the first split is stale");
     let ended_ms = world.run(first).ended_ms;
     while step(&world, second) == SplitStep::Plan {
@@ -105,7 +112,7 @@ fn between_two_of_a_series_nodes_have_a_pause() {
 }
 
 #[test]
-fn a_merge_freezes_behind_the_pause_and_a_split_waits_for_it() {
+fn merges_and_splits_pace_each_other() {
     let mut world = world();
     let split = world.split();
     let ended_ms = world.run(split).ended_ms;
@@ -113,9 +120,9 @@ fn a_merge_freezes_behind_the_pause_and_a_split_waits_for_it() {
     let merge = begin_merge(&mut world.snapshot, (L, 3), 0, world.now_ms).expect("neighbours");
     world.until(merge, MergeStep::Freeze);
     assert!(world.now_ms >= ended_ms + pause_ms, "the shard serves during the pause");
-    let work = SplitWork { shard: R, at: HALF + HALF / 2, ..SplitWork::default() };
+    let work = SplitSpec { shard: R, at: HALF + HALF / 2, ..SplitSpec::default() };
     let other = begin_split(&mut world.snapshot, work, world.now_ms).expect("no conflict");
-    assert_eq!(world.step(other), Next::Wait(PAUSES.to_owned()));
+    assert_eq!(world.step(other), Action::Wait(PACING_MESSAGE.to_owned()));
     let ended_ms = world.run(merge).ended_ms;
     let began_ms = world.run(other).ended_ms;
     assert!(began_ms >= ended_ms + pause_ms, "{began_ms}, {ended_ms}");
@@ -126,9 +133,9 @@ fn a_split_that_is_cancelled_never_happens_afterwards() {
     let mut world = world();
     let id = world.split();
     world.step(id);
-    world.trouble = 1;
-    assert!(matches!(world.step(id), Next::Ask(_)));
-    world.trouble = 0;
+    world.delay_every = 1;
+    assert!(matches!(world.step(id), Action::Send(_)));
+    world.delay_every = 0;
     let mut list = world.snapshot.operations.list.iter_mut();
     list.next().expect("operation exists").cancelling = true;
     let ended = world.run(id);
@@ -144,10 +151,10 @@ fn a_split_that_is_cancelled_never_happens_afterwards() {
 }
 
 #[test]
-fn a_merge_gathers_freezes_takes_in_and_leaves_nothing_behind() {
+fn merge_runs_all_steps_and_cleans_up() {
     for trouble in [0, 2, 3, 4] {
         let mut world = world();
-        world.trouble = trouble;
+        world.delay_every = trouble;
         let id = world.merge();
         let mut serves = 0;
         let mut frozen_since = None;
@@ -179,7 +186,7 @@ fn a_merge_gathers_freezes_takes_in_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn what_goes_is_remembered_until_its_nodes_have_removed_it() {
+fn absorbed_replicas_are_recorded_as_leaving() {
     let mut world = world();
     let id = world.merge();
     while world.operation(id).merge.expect("a merge").step() != MergeStep::Flush {
@@ -188,18 +195,18 @@ fn what_goes_is_remembered_until_its_nodes_have_removed_it() {
     let right: Vec<u64> = world.groups[&R].replicas.iter().map(|replica| replica.id).collect();
     let behind = world.groups[&L].replicas[0].id;
     world.groups.get_mut(&L).expect("group exists").behind.insert(behind);
-    assert!(matches!(world.step(id), Next::Wait(_)), "a replica may still need the files");
+    assert!(matches!(world.step(id), Action::Wait(_)), "a replica may still need the files");
     world.groups.get_mut(&L).expect("group exists").behind.clear();
     let entry = next(&world.snapshot, &world.operation(id), &world.seen());
-    assert_eq!(entry, Next::Enter(Entry::Flushed));
-    let on = On::of(&world.operation(id));
-    enter(&mut world.snapshot, id, (on, &Entry::Flushed), world.now_ms);
+    assert_eq!(entry, Action::Record(ReshapeChange::Flushed));
+    let on = Precondition::of(&world.operation(id));
+    apply_change(&mut world.snapshot, id, (on, &ReshapeChange::Flushed), world.now_ms);
     let leaving: Vec<u64> = world.snapshot.leaving.iter().map(|it| it.replica).collect();
     assert_eq!(leaving, right);
 }
 
 #[test]
-fn a_freeze_that_does_not_come_everywhere_is_cancelled_and_tried_again() {
+fn incomplete_freeze_is_cancelled_and_retried() {
     let mut world = world();
     let id = world.merge();
     while world.operation(id).merge.expect("a merge").step() != MergeStep::Freeze {
@@ -243,7 +250,7 @@ fn a_freeze_that_does_not_come_everywhere_is_cancelled_and_tried_again() {
 }
 
 #[test]
-fn a_merge_is_cancelled_at_any_step_before_it_is_decided_and_no_later_order_is_heeded() {
+fn cancel_before_commit_fences_delayed_commands() {
     for stop in [MergeStep::Gather, MergeStep::Prepare, MergeStep::Freeze] {
         let mut world = world();
         let id = world.merge();
@@ -251,9 +258,9 @@ fn a_merge_is_cancelled_at_any_step_before_it_is_decided_and_no_later_order_is_h
             world.step(id);
         }
         // This step's commands are delayed until the operation has ended.
-        world.trouble = 1;
+        world.delay_every = 1;
         world.step(id);
-        world.trouble = 0;
+        world.delay_every = 0;
         let request = v1::ControlOperationRequest { id, control: OperationControl::Cancel.into() };
         super::super::elastic::control(&mut world.snapshot, &request, world.now_ms)
             .expect("allowed");
@@ -277,7 +284,7 @@ fn a_merge_is_cancelled_at_any_step_before_it_is_decided_and_no_later_order_is_h
 }
 
 #[test]
-fn two_controllers_enter_each_step_once() {
+fn two_controllers_record_each_step_once() {
     let mut world = world();
     let id = world.merge();
     for _ in 0..200 {
@@ -289,20 +296,28 @@ fn two_controllers_enter_each_step_once() {
         let stale = next(&world.snapshot, &operation, &world.seen());
         world.step(id);
         world.step(id);
-        if let Next::Enter(entry) = &stale {
+        if let Action::Record(entry) = &stale {
             let before = world.operation(id).merge.expect("a merge").step();
             let ended = has_ended(world.operation(id).state());
-            enter(&mut world.snapshot, id, (On::of(&operation), entry), world.now_ms);
+            apply_change(
+                &mut world.snapshot,
+                id,
+                (Precondition::of(&operation), entry),
+                world.now_ms,
+            );
             world.check();
             let after = world.operation(id).merge.expect("a merge").step();
-            assert!(ended || before == after || matches!(entry, Entry::Gather { .. }), "{entry:?}");
+            assert!(
+                ended || before == after || matches!(entry, ReshapeChange::Gather { .. }),
+                "{entry:?}"
+            );
         }
     }
     assert_eq!(world.operation(id).state(), OperationState::Done);
 }
 
 #[test]
-fn a_node_that_does_not_answer_ends_what_is_not_decided_and_holds_up_nothing_that_is() {
+fn dead_node_aborts_only_uncommitted_merges() {
     let mut world = world();
     let id = world.merge();
     while world.operation(id).merge.expect("a merge").step() != MergeStep::Prepare {
@@ -312,7 +327,7 @@ fn a_node_that_does_not_answer_ends_what_is_not_decided_and_holds_up_nothing_tha
     while world.operation(id).merge.expect("a merge").step() != MergeStep::Gather {
         world.step(id);
     }
-    assert!(matches!(world.step(id), Next::Wait(why) if why.contains("n2")));
+    assert!(matches!(world.step(id), Action::Wait(why) if why.contains("n2")));
     world.lost.insert(2);
     assert_eq!(world.run(id).state(), OperationState::Failed, "repair comes first");
     let mut world = self::world();
@@ -330,7 +345,7 @@ fn a_node_that_does_not_answer_ends_what_is_not_decided_and_holds_up_nothing_tha
 }
 
 #[test]
-fn read_replicas_in_the_way_go_and_come_where_both_have_them() {
+fn unpaired_read_replicas_are_withdrawn() {
     let mut world = world();
     let learner = |id, node| replica(id, node, ReplicaRole::Learner);
     world.snapshot.map.shards[1].replicas.push(learner(60, 5));
@@ -350,7 +365,7 @@ fn read_replicas_in_the_way_go_and_come_where_both_have_them() {
 }
 
 #[test]
-fn what_was_done_is_undone_by_its_reverse() {
+fn split_and_merge_undo_each_other() {
     let mut world = world();
     let id = world.split();
     world.run(id);
@@ -367,10 +382,10 @@ fn what_was_done_is_undone_by_its_reverse() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_requests_are_refused() {
     let mut world = world();
     let split = |world: &mut World, shard, at| {
-        let work = SplitWork { shard, at, ..SplitWork::default() };
+        let work = SplitSpec { shard, at, ..SplitSpec::default() };
         begin_split(&mut world.snapshot, work, 1).is_ok()
     };
     for (shard, at) in [(0, 5), (9, 5), (L, 0), (L, HALF), (R, HALF), (R, 5)] {
@@ -383,12 +398,13 @@ fn what_makes_no_sense_is_refused() {
     assert!(!split(&mut world, L, 6), "one operation per shard");
     assert!(begin_merge(&mut world.snapshot, (L, R), 0, 1).is_err());
     let moves = vec![v1::PlannedMove { shard: L, from_node: 1, to_node: 5, bytes: 0 }];
-    let work = operations::Work { kind: v1::OperationKind::Move, moves, ..Default::default() };
+    let work =
+        operations::OperationSpec { kind: v1::OperationKind::Move, moves, ..Default::default() };
     assert!(operations::begin(&mut world.snapshot, work, 1).is_err(), "no moves meanwhile");
 }
 
 #[test]
-fn work_comes_by_every_point_of_splits_and_merges() {
+fn every_reshape_failpoint_is_reached() {
     let cancel = |world: &mut World, id: u64| {
         let request = v1::ControlOperationRequest { id, control: OperationControl::Cancel.into() };
         super::super::elastic::control(&mut world.snapshot, &request, world.now_ms)
@@ -415,7 +431,8 @@ fn work_comes_by_every_point_of_splits_and_merges() {
     cancel(&mut world, id);
     world.run(id);
     reached.append(&mut world.points);
-    let all = Point::SplitPlanned..=Point::MergeTakenBack;
-    let all: BTreeSet<Point> = Point::WORK.into_iter().filter(|it| all.contains(it)).collect();
+    let all = Failpoint::SplitPlanned..=Failpoint::MergeTakenBack;
+    let all: BTreeSet<Failpoint> =
+        Failpoint::CONTROLLER.into_iter().filter(|it| all.contains(it)).collect();
     assert_eq!(reached, all);
 }

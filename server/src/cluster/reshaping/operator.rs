@@ -8,13 +8,13 @@ use coracle_proto::{peer, v1};
 
 use crate::cluster::elastic::{conflict, encode, refused_for};
 use crate::cluster::grow;
-use crate::cluster::reshape::{self, SplitWork};
-use crate::cluster::{Cluster, done};
-use crate::records::Snapshot;
+use crate::cluster::reshape::{self, SplitSpec};
+use crate::cluster::{Controller, done};
+use crate::records::RecordSet;
 
-impl Cluster {
+impl Controller {
     /// Handles a split request.
-    pub(in crate::cluster) async fn split_here(
+    pub(in crate::cluster) async fn handle_split(
         &self,
         request: Result<v1::SplitShardRequest, peer::CommandDone>,
         id: u64,
@@ -22,7 +22,7 @@ impl Cluster {
         let request = request?;
         let snapshot = self.records.load().await.map_err(|error| done(Err(error), self))?;
         if let Some(operation) = begun_before(&snapshot, id) {
-            return encode(&split_again(&snapshot, operation));
+            return encode(&split_retry_reply(&snapshot, operation));
         }
         let shard = find(&snapshot, request.shard)?;
         let points = self.split_points(&snapshot, shard.id).await;
@@ -59,8 +59,8 @@ impl Cluster {
             return encode(&response);
         }
         let now_ms = self.records.now_ms();
-        let work = SplitWork { shard: shard.id, at, by, ..SplitWork::default() };
-        let begun = self.change_elastic(id, |snapshot| {
+        let work = SplitSpec { shard: shard.id, at, by, ..SplitSpec::default() };
+        let begun = self.change_once(id, |snapshot| {
             reshape::begin_split(snapshot, work, now_ms).map_err(conflict)
         });
         response.operation = Some(begun.await?);
@@ -68,7 +68,7 @@ impl Cluster {
     }
 
     /// Handles a merge request.
-    pub(in crate::cluster) async fn merge_here(
+    pub(in crate::cluster) async fn handle_merge(
         &self,
         request: Result<v1::MergeShardsRequest, peer::CommandDone>,
         id: u64,
@@ -76,25 +76,26 @@ impl Cluster {
         let request = request?;
         let snapshot = self.records.load().await.map_err(|error| done(Err(error), self))?;
         if let Some(operation) = begun_before(&snapshot, id) {
-            return encode(&merged_again(&snapshot, operation));
+            return encode(&merge_retry_reply(&snapshot, operation));
         }
         let (left, right) = (find(&snapshot, request.left)?, find(&snapshot, request.right)?);
         let pair = (left.id, right.id);
         let checked = reshape::check_merge(&snapshot, pair);
         let checked = checked.map_err(|why| refused_for(Reason::InvalidArgument, &why));
         checked?;
-        let (copies, is_tidy) = {
-            let known = self.knowledge.lock();
+        let (copies, is_cleaned) = {
+            let known = self.observed.lock();
             let bytes = known.bytes.get(&right.id).copied().unwrap_or(0);
-            (bytes, known.tidy.contains(&right.id))
+            (bytes, known.cleaned.contains(&right.id))
         };
         // A size that includes out-of-range keys is not checked.
-        let sized = reshape::check_size(right.id, if is_tidy { copies } else { 0 });
+        let sized = reshape::check_size(right.id, if is_cleaned { copies } else { 0 });
         sized.map_err(|why| refused_for(Reason::Conflict, &why))?;
-        let moves = reshape::apart(left, right).into_iter().map(|(from_node, to_node)| {
-            let bytes = if to_node == 0 { 0 } else { copies };
-            v1::PlannedMove { shard: right.id, from_node, to_node, bytes }
-        });
+        let moves =
+            reshape::colocation_moves(left, right).into_iter().map(|(from_node, to_node)| {
+                let bytes = if to_node == 0 { 0 } else { copies };
+                v1::PlannedMove { shard: right.id, from_node, to_node, bytes }
+            });
         let mut response = v1::MergeShardsResponse {
             operation: None,
             moves: moves.collect(),
@@ -107,7 +108,7 @@ impl Cluster {
             return encode(&response);
         }
         let now_ms = self.records.now_ms();
-        let begun = self.change_elastic(id, |snapshot| {
+        let begun = self.change_once(id, |snapshot| {
             reshape::begin_merge(snapshot, pair, 0, now_ms).map_err(conflict)
         });
         response.operation = Some(begun.await?);
@@ -116,12 +117,15 @@ impl Cluster {
 }
 
 /// Returns the operation that this request already started, if still recorded.
-fn begun_before(snapshot: &Snapshot, request: u64) -> Option<&v1::ClusterOperation> {
-    snapshot.operations.find(snapshot.operations.asked_before(request)?)
+fn begun_before(snapshot: &RecordSet, request: u64) -> Option<&v1::ClusterOperation> {
+    snapshot.operations.find(snapshot.operations.find_request(request)?)
 }
 
 /// Builds the reply to a retried split request, at any stage of the split.
-fn split_again(snapshot: &Snapshot, operation: &v1::ClusterOperation) -> v1::SplitShardResponse {
+fn split_retry_reply(
+    snapshot: &RecordSet,
+    operation: &v1::ClusterOperation,
+) -> v1::SplitShardResponse {
     let split = operation.split.clone().unwrap_or_default();
     let shard = |id: u64| find(snapshot, id).ok();
     let (parent, child) = (shard(split.shard), shard(split.child));
@@ -135,7 +139,10 @@ fn split_again(snapshot: &Snapshot, operation: &v1::ClusterOperation) -> v1::Spl
 }
 
 /// Builds the reply to a retried merge request.
-fn merged_again(snapshot: &Snapshot, operation: &v1::ClusterOperation) -> v1::MergeShardsResponse {
+fn merge_retry_reply(
+    snapshot: &RecordSet,
+    operation: &v1::ClusterOperation,
+) -> v1::MergeShardsResponse {
     let merge = operation.merge.clone().unwrap_or_default();
     let shard = |id: u64| find(snapshot, id).ok();
     let (left, right) = (shard(merge.left), shard(merge.right));
@@ -147,7 +154,7 @@ fn merged_again(snapshot: &Snapshot, operation: &v1::ClusterOperation) -> v1::Me
     }
 }
 
-fn find(snapshot: &Snapshot, id: u64) -> Result<&v1::Shard, peer::CommandDone> {
+fn find(snapshot: &RecordSet, id: u64) -> Result<&v1::Shard, peer::CommandDone> {
     let shard = snapshot.map.shards.iter().find(|shard| shard.id == id);
     shard.ok_or_else(|| refused_for(Reason::UnknownShard, &format!("there is no shard s{id}")))
 }

@@ -11,17 +11,20 @@ use coracle_proto::{peer, v1};
 use coracle_raft::descriptor::Descriptor;
 use coracle_raft::error::ChangeError;
 use coracle_raft::group::{Group, MergePlan, PrepareMerge, SplitPlan};
-use coracle_raft::rules::Rules;
+use coracle_raft::rules::EntityRules;
 use coracle_storage::ReplicaId;
 use peer::ReshapeStep;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::cluster::{COMMAND_TIMEOUT, Cluster, refused, reshape};
+use crate::cluster::{COMMAND_TIMEOUT, Controller, refused, reshape};
 
-impl Cluster {
+impl Controller {
     /// Executes a reshape command on the local leader, or prepares a split on any replica.
-    pub(in crate::cluster) async fn reshape_here(&self, asked: peer::Reshape) -> peer::CommandDone {
+    pub(in crate::cluster) async fn handle_reshape(
+        &self,
+        asked: peer::Reshape,
+    ) -> peer::CommandDone {
         let shard = ShardId(asked.shard);
         let Some(group) = self.host.group(shard) else {
             return refused(format!("shard {shard} has no replica on this node"));
@@ -36,13 +39,13 @@ impl Cluster {
             };
         }
         if asked.step() == ReshapeStep::Expect {
-            return self.expect_child(&group, &asked).await;
+            return self.prepare_child(&group, &asked).await;
         }
-        let ordered = match order(&asked) {
-            Ok(ordered) => ordered,
+        let decoded = match command(&asked) {
+            Ok(decoded) => decoded,
             Err(why) => return refused(why),
         };
-        match carry_out(&group, ordered).await {
+        match execute(&group, decoded).await {
             Ok(()) => {
                 let body = self.replica_status(&group, false).encode_to_vec().into();
                 peer::CommandDone { body, ..Default::default() }
@@ -66,12 +69,12 @@ impl Cluster {
         }
     }
 
-    async fn expect_child(&self, group: &Group, asked: &peer::Reshape) -> peer::CommandDone {
+    async fn prepare_child(&self, group: &Group, asked: &peer::Reshape) -> peer::CommandDone {
         let own = asked.replicas.iter().find(|pair| pair.replica == group.replica().0);
         let Some(own) = own else {
             return refused(format!("the split has no child for replica {}", group.replica().0));
         };
-        match self.host.expect_child(group.shard(), ReplicaId(own.other)).await {
+        match self.host.prepare_child(group.shard(), ReplicaId(own.other)).await {
             Ok(()) => peer::CommandDone::default(),
             Err(error) => refused(error.to_string()),
         }
@@ -79,7 +82,7 @@ impl Cluster {
 }
 
 /// A decoded reshape command.
-enum Order {
+enum GroupCommand {
     Split(SplitPlan),
     Prepare(PrepareMerge),
     Freeze { merge: u64, epoch: u64 },
@@ -88,20 +91,20 @@ enum Order {
     End { merge: u64, epoch: u64 },
 }
 
-fn order(asked: &peer::Reshape) -> Result<Order, String> {
+fn command(asked: &peer::Reshape) -> Result<GroupCommand, String> {
     let (merge, epoch) = (asked.operation, asked.epoch);
     let pairs = asked.replicas.iter();
     let replicas: BTreeMap<ReplicaId, ReplicaId> =
         pairs.map(|pair| (ReplicaId(pair.replica), ReplicaId(pair.other))).collect();
     Ok(match asked.step() {
-        ReshapeStep::Split => Order::Split(SplitPlan {
+        ReshapeStep::Split => GroupCommand::Split(SplitPlan {
             epoch,
             at: asked.at,
             child: ShardId(asked.other),
             replicas,
             rules: rules(asked)?,
         }),
-        ReshapeStep::Prepare => Order::Prepare(PrepareMerge {
+        ReshapeStep::Prepare => GroupCommand::Prepare(PrepareMerge {
             merge,
             epoch,
             other: ShardId(asked.other),
@@ -109,14 +112,14 @@ fn order(asked: &peer::Reshape) -> Result<Order, String> {
             replicas: replicas.into_keys().collect(),
             rules: rules(asked)?,
         }),
-        ReshapeStep::Freeze => Order::Freeze { merge, epoch },
-        ReshapeStep::Thaw => Order::Thaw { merge, epoch },
-        ReshapeStep::End => Order::End { merge, epoch },
+        ReshapeStep::Freeze => GroupCommand::Freeze { merge, epoch },
+        ReshapeStep::Thaw => GroupCommand::Thaw { merge, epoch },
+        ReshapeStep::End => GroupCommand::End { merge, epoch },
         ReshapeStep::Absorb => {
             let other = v1::Shard::decode(asked.descriptor.clone());
             let other = other.map_err(|error| format!("not a shard: {error}"))?;
             let arc = Some((other.start, other.end));
-            Order::Absorb(MergePlan {
+            GroupCommand::Absorb(MergePlan {
                 merge,
                 epoch,
                 other: Descriptor { shard: other.id, arc, epoch: other.epoch },
@@ -131,7 +134,7 @@ fn order(asked: &peer::Reshape) -> Result<Order, String> {
     })
 }
 
-fn rules(asked: &peer::Reshape) -> Result<Rules, String> {
+fn rules(asked: &peer::Reshape) -> Result<EntityRules, String> {
     let mut keyspaces = BTreeMap::new();
     for bytes in &asked.keyspaces {
         let keyspace = v1::Keyspace::decode(bytes.clone());
@@ -142,22 +145,24 @@ fn rules(asked: &peer::Reshape) -> Result<Rules, String> {
             keyspaces.insert(keyspace.id.0, keyspace.rule);
         }
     }
-    Ok(Rules { hash_seed: asked.hash_seed, keyspaces })
+    Ok(EntityRules { hash_seed: asked.hash_seed, keyspaces })
 }
 
-async fn carry_out(group: &Group, order: Order) -> Result<(), ChangeError> {
+async fn execute(group: &Group, command: GroupCommand) -> Result<(), ChangeError> {
     // Expire before the caller's timeout.
     let deadline = Instant::now() + COMMAND_TIMEOUT * 3 / 4;
-    match order {
-        Order::Split(plan) => group.split(plan, deadline).await.map(drop),
-        Order::Prepare(plan) => group.prepare_merge(plan, deadline).await.map(drop),
-        Order::Freeze { merge, epoch } => {
+    match command {
+        GroupCommand::Split(plan) => group.split(plan, deadline).await.map(drop),
+        GroupCommand::Prepare(plan) => group.prepare_merge(plan, deadline).await.map(drop),
+        GroupCommand::Freeze { merge, epoch } => {
             let soon = Instant::now() + Duration::from_millis(reshape::FREEZE_MAX_MS);
             group.freeze(merge, epoch, soon).await.map(drop)
         }
-        Order::Thaw { merge, epoch } => group.thaw(merge, epoch, deadline).await.map(drop),
-        Order::Absorb(plan) => group.absorb(plan, deadline).await.map(drop),
-        Order::End { merge, epoch } => group.end_merge(merge, epoch, deadline).await.map(drop),
+        GroupCommand::Thaw { merge, epoch } => group.thaw(merge, epoch, deadline).await.map(drop),
+        GroupCommand::Absorb(plan) => group.absorb(plan, deadline).await.map(drop),
+        GroupCommand::End { merge, epoch } => {
+            group.end_merge(merge, epoch, deadline).await.map(drop)
+        }
     }
 }
 

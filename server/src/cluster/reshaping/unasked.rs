@@ -1,39 +1,39 @@
 //! Starts automatic splits and merges.
 //!
-//! [`Growing`] and [`Shrinking`] choose the shards. The work then runs as an ordinary operation.
+//! [`AutoSplit`] and [`AutoMerge`] choose the shards. The work then runs as an ordinary operation.
 
 use tokio::time::Instant;
 
-use crate::cluster::Cluster;
-use crate::cluster::grow::{self, Growing};
-use crate::cluster::points::Point;
-use crate::cluster::reshape::{self, SplitWork};
-use crate::cluster::shrink::{self, Shrinking};
-use crate::records::Snapshot;
+use crate::cluster::Controller;
+use crate::cluster::grow::{self, AutoSplit};
+use crate::cluster::points::Failpoint;
+use crate::cluster::reshape::{self, SplitSpec};
+use crate::cluster::shrink::{self, AutoMerge};
+use crate::records::RecordSet;
 
 /// The controller's in-memory state for automatic splits and merges.
 #[derive(Default)]
-pub(super) struct Unasked {
-    growing: Growing,
-    shrinking: Shrinking,
+pub(super) struct AutoReshape {
+    splits: AutoSplit,
+    merges: AutoMerge,
 }
 
-impl Cluster {
-    pub(super) async fn unasked(&self, snapshot: &Snapshot, memory: &mut Unasked) {
-        self.grow(snapshot, &mut memory.growing).await;
-        self.shrink(snapshot, &mut memory.shrinking).await;
+impl Controller {
+    pub(super) async fn auto_reshape(&self, snapshot: &RecordSet, memory: &mut AutoReshape) {
+        self.auto_split(snapshot, &mut memory.splits).await;
+        self.auto_merge(snapshot, &mut memory.merges).await;
     }
 
     /// Starts a split of a large or hot shard, if one is due.
-    async fn grow(&self, snapshot: &Snapshot, growing: &mut Growing) {
-        let (known, now) = (self.knowledge.lock().clone(), Instant::now());
-        let Some((shard, by)) = growing.next(snapshot, &known, now) else { return };
+    async fn auto_split(&self, snapshot: &RecordSet, splits: &mut AutoSplit) {
+        let (known, now) = (self.observed.lock().clone(), Instant::now());
+        let Some((shard, by)) = splits.next(snapshot, &known, now) else { return };
         let points = self.split_points(snapshot, shard.id).await;
         let at = points.and_then(|points| grow::position(&shard, &points, by));
         let begun = match at {
             Err(why) => Err(why),
             Ok(at) => {
-                let work = SplitWork { shard: shard.id, at, by, automatic: true, undoes: 0 };
+                let work = SplitSpec { shard: shard.id, at, by, automatic: true, undoes: 0 };
                 let now_ms = self.records.now_ms();
                 let begun = self.records.change_all(|snapshot| {
                     reshape::begin_split(snapshot, work, now_ms).map(|_| true)
@@ -42,34 +42,34 @@ impl Cluster {
             }
         };
         if begun.is_ok() {
-            self.holding.at(Point::OperationRecorded, shard.id, 0).await;
+            self.failpoints.at(Failpoint::OperationRecorded, shard.id, 0).await;
         }
         match begun {
             Ok(()) => tracing::info!(shard = shard.id, ?by, "automatic split started"),
             Err(why) => {
                 tracing::info!(shard = shard.id, ?by, why, "automatic split not started");
-                growing.refused(shard.id, why, now);
+                splits.refused(shard.id, why, now);
             }
         }
-        self.knowledge.lock().unsplit = growing.reasons();
+        self.observed.lock().unsplit = splits.reasons();
     }
 
     /// Starts a merge of small, idle shards in excess of the requested count, if one is due.
-    async fn shrink(&self, snapshot: &Snapshot, shrinking: &mut Shrinking) {
-        let (known, now) = (self.knowledge.lock().clone(), Instant::now());
+    async fn auto_merge(&self, snapshot: &RecordSet, merges: &mut AutoMerge) {
+        let (known, now) = (self.observed.lock().clone(), Instant::now());
         let now_ms = self.records.now_ms();
-        let Some(pair) = shrinking.next(snapshot, &known, (now, now_ms)) else { return };
+        let Some(pair) = merges.next(snapshot, &known, (now, now_ms)) else { return };
         let begun =
             self.records.change_all(|snapshot| shrink::begin(snapshot, pair, now_ms).map(|_| true));
         let (left, right) = pair;
         match begun.await {
             Ok(_) => {
-                self.holding.at(Point::OperationRecorded, left, 0).await;
+                self.failpoints.at(Failpoint::OperationRecorded, left, 0).await;
                 tracing::info!(left, right, "automatic merge started");
             }
             Err(why) => {
                 tracing::info!(left, right, %why, "automatic merge not started");
-                shrinking.refused(pair, now);
+                merges.refused(pair, now);
             }
         }
     }

@@ -8,7 +8,7 @@ use crate::records::Operations;
 const SHARDS: u64 = 5;
 
 /// Builds five small, idle shards on one node, with a requested count of four.
-fn world() -> (Snapshot, Knowledge, Instant) {
+fn world() -> (RecordSet, ObservedState, Instant) {
     let part = 1_u64 << 61;
     let shard = |id: u64| v1::Shard {
         id,
@@ -23,23 +23,23 @@ fn world() -> (Snapshot, Knowledge, Instant) {
         ..Default::default()
     };
     let begun = Instant::now();
-    let known = Knowledge {
+    let known = ObservedState {
         bytes: (0..=SHARDS).map(|shard| (shard, shard << 20)).collect(),
         loads: (0..=SHARDS).map(|shard| ((shard, 1), 10)).collect(),
         reported: [(1, begun)].into(),
         nodes: Some((vec![1], begun)),
-        ..Knowledge::default()
+        ..ObservedState::default()
     };
     let operations = Operations { shards_asked: SHARDS - 1, ..Operations::default() };
     let (leaving, ids) = (Vec::new(), peer::IdCounters::default());
-    let snapshot = Snapshot { map, ids, leaving, operations, version: 1 };
+    let snapshot = RecordSet { map, ids, leaving, operations, version: 1 };
     (snapshot, known, begun + Duration::from_secs(60))
 }
 
 /// Polls once a minute. Returns the first choice and its minute.
 fn found(
-    shrinking: &mut Shrinking,
-    (snapshot, known): (&Snapshot, &Knowledge),
+    shrinking: &mut AutoMerge,
+    (snapshot, known): (&RecordSet, &ObservedState),
     from: Instant,
     minutes: u64,
 ) -> Option<(u64, Pair)> {
@@ -56,10 +56,10 @@ fn the_smallest_neighbours_are_merged_when_they_were_idle_for_an_hour() {
     let on_it = v1::Replica { id: 9, node: 1, ..Default::default() };
     snapshot.map.shards.iter_mut().for_each(|shard| shard.replicas.push(on_it));
     known.full.insert(1);
-    let none = found(&mut Shrinking::default(), (&snapshot, &known), now, 600);
+    let none = found(&mut AutoMerge::default(), (&snapshot, &known), now, 600);
     assert_eq!(none, None, "no space to copy a shard");
     known.full.clear();
-    let mut shrinking = Shrinking::default();
+    let mut shrinking = AutoMerge::default();
     assert_eq!(found(&mut shrinking, (&snapshot, &known), now, 600), Some((60, (1, 2))));
     let later = now + Duration::from_secs(61 * 60);
     known.loads.insert((1, 1), 600);
@@ -74,11 +74,11 @@ fn the_smallest_neighbours_are_merged_when_they_were_idle_for_an_hour() {
 }
 
 #[test]
-fn what_is_large_busy_asked_for_or_turned_off_is_left_alone() {
-    let look = |change: &dyn Fn(&mut Snapshot, &mut Knowledge)| {
+fn no_merge_if_large_busy_requested_or_disabled() {
+    let look = |change: &dyn Fn(&mut RecordSet, &mut ObservedState)| {
         let (mut snapshot, mut known, now) = world();
         change(&mut snapshot, &mut known);
-        found(&mut Shrinking::default(), (&snapshot, &known), now, 600).map(|(_, pair)| pair)
+        found(&mut AutoMerge::default(), (&snapshot, &known), now, 600).map(|(_, pair)| pair)
     };
     assert_eq!(look(&|_, _| ()), Some((1, 2)));
     assert_eq!(look(&|snapshot, _| snapshot.operations.shards_asked = SHARDS), None);
@@ -86,15 +86,15 @@ fn what_is_large_busy_asked_for_or_turned_off_is_left_alone() {
     assert_eq!(look(&|snapshot, _| snapshot.operations.manual = true), None);
     assert_eq!(look(&|snapshot, _| snapshot.operations.split_bytes = 4 << 20), None);
     assert_eq!(look(&|snapshot, _| snapshot.operations.split_load = 40), None);
-    let large = |_: &mut Snapshot, known: &mut Knowledge| {
+    let large = |_: &mut RecordSet, known: &mut ObservedState| {
         known.bytes.values_mut().for_each(|bytes| *bytes += MERGE_BYTES_MAX / 2);
     };
     assert_eq!(look(&large), None, "above the merge size limit");
-    let unknown = |_: &mut Snapshot, known: &mut Knowledge| {
+    let unknown = |_: &mut RecordSet, known: &mut ObservedState| {
         known.bytes.remove(&2);
     };
     assert_eq!(look(&unknown), None, "not before every size is known");
-    let work = |snapshot: &mut Snapshot, _: &mut Knowledge| {
+    let work = |snapshot: &mut RecordSet, _: &mut ObservedState| {
         let state = v1::OperationState::Running.into();
         snapshot.operations.list.push(v1::ClusterOperation { state, ..Default::default() });
     };
@@ -102,9 +102,9 @@ fn what_is_large_busy_asked_for_or_turned_off_is_left_alone() {
 }
 
 #[test]
-fn what_could_not_be_merged_is_left_alone_for_a_while() {
+fn refused_merge_backs_off() {
     let (snapshot, known, now) = world();
-    let mut shrinking = Shrinking::default();
+    let mut shrinking = AutoMerge::default();
     assert_eq!(found(&mut shrinking, (&snapshot, &known), now, 61), Some((60, (1, 2))));
     let then = now + Duration::from_secs(60 * 60);
     shrinking.refused((1, 2), then);
@@ -115,14 +115,14 @@ fn what_could_not_be_merged_is_left_alone_for_a_while() {
 }
 
 #[test]
-fn what_was_begun_and_did_not_end_well_is_begun_again_later_and_later_whoever_leads() {
+fn merge_backoff_grows_across_controllers() {
     const HOUR_MS: u64 = 3_600_000;
     for state in [v1::OperationState::Failed, v1::OperationState::Cancelled] {
         let (mut snapshot, known, begun) = world();
         let mut now_ms = 1_000_000;
         // A new controller that has seen all shards idle for an hour.
-        let next = |snapshot: &Snapshot, now_ms: u64| {
-            let mut shrinking = Shrinking::default();
+        let next = |snapshot: &RecordSet, now_ms: u64| {
+            let mut shrinking = AutoMerge::default();
             shrinking.next(snapshot, &known, (begun, now_ms));
             shrinking.next(snapshot, &known, (begun + QUIET_FOR, now_ms))
         };

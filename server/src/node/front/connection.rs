@@ -13,38 +13,38 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::server::Connected;
 
-use super::PATIENCE;
-use super::room::Place;
+use super::GOAWAY_WAIT;
+use super::room::ConnectionSlot;
 use crate::net::Stream;
-use crate::service::ending::Ending;
+use crate::service::ending::CloseSignal;
 
 /// A client connection, which holds its slot until it is closed.
 pub(super) struct Connection {
     stream: Box<dyn Stream>,
-    ending: Ending,
-    _place: Place,
+    ending: CloseSignal,
+    _slot: ConnectionSlot,
     _closed: DropGuard,
 }
 
 /// Shutdown handle of a connection.
-pub(super) struct End {
-    ending: Ending,
+pub(super) struct Closer {
+    ending: CloseSignal,
     closed: CancellationToken,
-    pub(super) calls: Calls,
+    pub(super) calls: CallCounter,
 }
 
 /// Number of calls in flight on a connection, excluding streams that last as long as it does.
 #[derive(Clone, Default)]
-pub(super) struct Calls(Arc<(AtomicUsize, Notify)>);
+pub(super) struct CallCounter(Arc<(AtomicUsize, Notify)>);
 
 /// Guard for one call in flight.
-pub(super) struct Open(Calls);
+pub(super) struct CallGuard(CallCounter);
 
-impl Calls {
+impl CallCounter {
     /// Counts a call until the guard is dropped.
-    pub(super) fn begin(&self) -> Open {
+    pub(super) fn begin(&self) -> CallGuard {
         self.0.0.fetch_add(1, Ordering::AcqRel);
-        Open(self.clone())
+        CallGuard(self.clone())
     }
 
     /// Waits until no call is in flight.
@@ -56,7 +56,7 @@ impl Calls {
     }
 }
 
-impl Drop for Open {
+impl Drop for CallGuard {
     fn drop(&mut self) {
         let (open, none_left) = &*self.0.0;
         if open.fetch_sub(1, Ordering::AcqRel) == 1 {
@@ -66,18 +66,22 @@ impl Drop for Open {
 }
 
 impl Connection {
-    pub(super) fn new(stream: Box<dyn Stream>, place: Place) -> (Connection, End) {
-        let (ending, closed) = (Ending::default(), CancellationToken::new());
-        let end = End { ending: ending.clone(), closed: closed.clone(), calls: Calls::default() };
-        (Connection { stream, ending, _place: place, _closed: closed.drop_guard() }, end)
+    pub(super) fn new(stream: Box<dyn Stream>, slot: ConnectionSlot) -> (Connection, Closer) {
+        let (ending, closed) = (CloseSignal::default(), CancellationToken::new());
+        let end = Closer {
+            ending: ending.clone(),
+            closed: closed.clone(),
+            calls: CallCounter::default(),
+        };
+        (Connection { stream, ending, _slot: slot, _closed: closed.drop_guard() }, end)
     }
 }
 
-impl End {
+impl Closer {
     /// Waits until GOAWAY is due or the client has disconnected. Then ends the long-lived streams,
     /// which would keep the connection open forever.
     ///
-    /// Prefers a moment without calls, for up to [`PATIENCE`]: hyper's client, which tonic uses,
+    /// Prefers a moment without calls, for up to [`GOAWAY_WAIT`]: hyper's client, which tonic uses,
     /// cancels the next call if GOAWAY arrives while others are in flight.
     pub(super) async fn wait(self, age: Option<Duration>, ending: CancellationToken) {
         let has_age = async {
@@ -92,7 +96,7 @@ impl End {
                 () = has_age => {}
             }
             // The connection may never be idle.
-            let _ = timeout(PATIENCE, self.calls.ended()).await;
+            let _ = timeout(GOAWAY_WAIT, self.calls.ended()).await;
         };
         tokio::select! {
             () = self.closed.cancelled() => {}
@@ -103,9 +107,9 @@ impl End {
 }
 
 impl Connected for Connection {
-    type ConnectInfo = Ending;
+    type ConnectInfo = CloseSignal;
 
-    fn connect_info(&self) -> Ending {
+    fn connect_info(&self) -> CloseSignal {
         self.ending.clone()
     }
 }

@@ -21,7 +21,7 @@ const LONG: Duration = Duration::from_secs(20);
 
 struct Server {
     address: String,
-    front: Front,
+    front: ClientListener,
     ending: CancellationToken,
     /// Number of calls received.
     calls: Arc<AtomicUsize>,
@@ -42,10 +42,10 @@ async fn server(connections: usize, age: Option<Duration>, takes: Duration) -> S
     let routes = Routes::new(health).into_axum_router().layer(from_fn(slowly));
     let listener = RealNet.listen("127.0.0.1:0").await.unwrap();
     let (address, ending) = (listener.local_address(), CancellationToken::new());
-    let room = Room::new(connections, Arc::new(RealFs));
-    let settings = Settings { room, age: age.map(|age| (age, 7)), ending: ending.clone() };
+    let limiter = ConnectionLimiter::new(connections, Arc::new(RealFs));
+    let settings = Settings { limiter, age: age.map(|age| (age, 7)), ending: ending.clone() };
     let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
-    let (front, accept) = Front::new(listener, settings, exec, Routes::from(routes));
+    let (front, accept) = ClientListener::new(listener, settings, exec, Routes::from(routes));
     tokio::spawn(accept);
     Server { address, front, ending, calls }
 }
@@ -57,7 +57,7 @@ impl Server {
 }
 
 #[tokio::test]
-async fn whoever_finds_no_place_is_turned_away_at_once() {
+async fn connection_over_the_limit_is_closed_immediately() {
     let server = server(2, None, Duration::ZERO).await;
     let connect = async || RealNet.connect(&server.address).await.expect("it listens");
     let (first, mut second) = (connect().await, connect().await);
@@ -75,7 +75,7 @@ async fn whoever_finds_no_place_is_turned_away_at_once() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_not_read_leaves_its_connection_to_others() {
+async fn stalled_stream_does_not_block_its_connection() {
     let server = server(8, None, Duration::ZERO).await;
     let hold = async |request: Asked| {
         let _unread = request;
@@ -111,7 +111,7 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 #[tokio::test]
-async fn at_its_age_a_connection_goes_and_its_call_ends() {
+async fn aged_connection_closes_after_its_call_completes() {
     let server = server(8, Some(Duration::from_millis(100)), Duration::from_millis(400)).await;
     let mut client = HealthClient::new(server.channel());
     client.check(HealthCheckRequest::default()).await.expect("the call outlives the age limit");
@@ -119,7 +119,7 @@ async fn at_its_age_a_connection_goes_and_its_call_ends() {
 }
 
 #[tokio::test]
-async fn a_node_that_ends_lets_nobody_in_and_finishes_calls() {
+async fn shutdown_closes_the_listener_and_finishes_calls() {
     let server = server(8, None, Duration::from_millis(300)).await;
     let mut client = HealthClient::new(server.channel());
     let end = async {

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use coracle_proto::shard_map::{NodeId, ShardId};
 
-use super::super::model::{Duty, Goal, ShardView};
-use super::{Checker, State, Wrong};
+use super::super::model::{Goal, NodeRole, ShardView};
+use super::{PlanChecker, PlanError, ShardState};
 
 /// Cost components, by priority.
 type Cost = [i128; 4];
@@ -19,18 +19,18 @@ const FRACTION: u32 = 64;
 /// A shard in a network.
 struct Flow {
     /// Eligible nodes.
-    may: BTreeSet<NodeId>,
+    eligible: BTreeSet<NodeId>,
     /// Nodes where a slot needs no move.
-    home: BTreeSet<NodeId>,
+    initial: BTreeSet<NodeId>,
     on: BTreeSet<NodeId>,
     pinned: Vec<NodeId>,
 }
 
-struct Network<'a> {
-    checker: &'a Checker<'a>,
+struct FlowNetwork<'a> {
+    checker: &'a PlanChecker<'a>,
     flows: Vec<Flow>,
     /// Total and fixed slots of each serving node.
-    seats: BTreeMap<NodeId, (u64, u64)>,
+    slots: BTreeMap<NodeId, (u64, u64)>,
     /// Each node's share of all slots, rounded down and up.
     shares: BTreeMap<NodeId, (u64, u64)>,
     /// Whether zones count.
@@ -39,7 +39,10 @@ struct Network<'a> {
     moves: bool,
 }
 
-pub(super) fn prove(checker: &Checker, states: &BTreeMap<ShardId, State>) -> Result<(), Wrong> {
+pub(super) fn prove(
+    checker: &PlanChecker,
+    states: &BTreeMap<ShardId, ShardState>,
+) -> Result<(), PlanError> {
     let bytes: u128 = checker.view.shards.iter().map(|shard| u128::from(shard.bytes)).sum();
     let tight = checker
         .nodes
@@ -49,100 +52,112 @@ pub(super) fn prove(checker: &Checker, states: &BTreeMap<ShardId, State>) -> Res
     // Near a disk limit, feasibility depends on the search path, so optimality is not claimed.
     if !tight {
         let replicas = replicas(checker, states);
-        if !replicas.is_best() {
-            return Err(Wrong::NotBest { what: "replicas" });
+        if !replicas.is_optimal() {
+            return Err(PlanError::NotBest { what: "replicas" });
         }
-        if counted(checker).is_some_and(|fewest| {
-            let fewest = fewest + checker.plan.for_bytes;
+        if minimum_copies(checker).is_some_and(|fewest| {
+            let fewest = fewest + checker.plan.extra_copies;
             checker.plan.copies() != fewest
-                || checker.plan.lower_bound != fewest - checker.plan.for_bytes
+                || checker.plan.lower_bound != fewest - checker.plan.extra_copies
         }) {
-            return Err(Wrong::Sum { what: "number of moves" });
+            return Err(PlanError::Sum { what: "number of moves" });
         }
     }
-    led(checker, states)
+    check_leaders(checker, states)
 }
 
-fn replicas<'a>(checker: &'a Checker<'a>, states: &BTreeMap<ShardId, State>) -> Network<'a> {
+fn replicas<'a>(
+    checker: &'a PlanChecker<'a>,
+    states: &BTreeMap<ShardId, ShardState>,
+) -> FlowNetwork<'a> {
     let mut bases: BTreeMap<NodeId, u64> = BTreeMap::new();
     let mut flows = Vec::new();
     for state in states.values() {
-        let serving = |node: &NodeId| checker.duty(*node) == Duty::Serves;
+        let serving = |node: &NodeId| checker.role(*node) == NodeRole::Serves;
         if checker.quorum_lost(state.shard) {
             let stay = state.voters.keys().filter(|node| serving(node));
             stay.for_each(|node| *bases.entry(*node).or_default() += 1);
             continue;
         }
         let on = state.voters.keys().copied();
-        let pinned = |node: &NodeId| matches!(checker.duty(*node), Duty::Keeps | Duty::Absent);
+        let pinned =
+            |node: &NodeId| matches!(checker.role(*node), NodeRole::Keeps | NodeRole::Absent);
         flows.push(Flow {
-            may: checker.may(state.shard),
-            home: state.shard.voters.iter().map(|seat| seat.node).filter(serving).collect(),
+            eligible: checker.eligible(state.shard),
+            initial: state.shard.voters.iter().map(|seat| seat.node).filter(serving).collect(),
             on: on.clone().filter(serving).collect(),
             pinned: on.filter(pinned).collect(),
         });
     }
     // Copies that balance bytes are in addition to the minimum.
-    let moves = checker.plan.for_bytes == 0;
-    Network::new(checker, flows, &bases, true, moves)
+    let moves = checker.plan.extra_copies == 0;
+    FlowNetwork::new(checker, flows, &bases, true, moves)
 }
 
 /// Checks that leaders are eligible and, if balanced by count, optimal.
-fn led(checker: &Checker, states: &BTreeMap<ShardId, State>) -> Result<(), Wrong> {
+fn check_leaders(
+    checker: &PlanChecker,
+    states: &BTreeMap<ShardId, ShardState>,
+) -> Result<(), PlanError> {
     let mut flows = Vec::new();
     for state in states.values().filter(|state| !checker.quorum_lost(state.shard)) {
-        let serving = state.voters.keys().filter(|node| checker.duty(**node) == Duty::Serves);
-        let mut may: BTreeSet<NodeId> = serving.copied().collect();
+        let serving = state.voters.keys().filter(|node| checker.role(**node) == NodeRole::Serves);
+        let mut eligible: BTreeSet<NodeId> = serving.copied().collect();
         let liked =
             |node: &NodeId| checker.settings.leader_zones.contains(&checker.nodes[node].zone);
-        if may.iter().any(liked) {
-            may.retain(liked);
+        if eligible.iter().any(liked) {
+            eligible.retain(liked);
         }
         let leader = checker.plan.wanted[&state.shard.id].leader;
-        if !may.is_empty() && !leader.is_some_and(|leader| may.contains(&leader)) {
-            return Err(Wrong::Shard { shard: state.shard.id, why: "leader is not eligible" });
+        if !eligible.is_empty() && !leader.is_some_and(|leader| eligible.contains(&leader)) {
+            return Err(PlanError::Shard { shard: state.shard.id, why: "leader is not eligible" });
         }
-        if may.is_empty() {
+        if eligible.is_empty() {
             continue;
         }
-        let home = match checker.leader(state.shard) {
+        let initial = match checker.leader(state.shard) {
             Some(leader) => BTreeSet::from([leader]),
-            None => may.clone(),
+            None => eligible.clone(),
         };
-        flows.push(Flow { may, home, on: leader.into_iter().collect(), pinned: Vec::new() });
+        flows.push(Flow {
+            eligible,
+            initial,
+            on: leader.into_iter().collect(),
+            pinned: Vec::new(),
+        });
     }
     let load = checker.view.shards.iter().fold(0, |all: u64, shard| all.saturating_add(shard.load));
     let by_count = load <= checker.settings.load_gap.max(1);
-    if by_count && !Network::new(checker, flows, &BTreeMap::new(), false, true).is_best() {
-        return Err(Wrong::NotBest { what: "leaders" });
+    if by_count && !FlowNetwork::new(checker, flows, &BTreeMap::new(), false, true).is_optimal() {
+        return Err(PlanError::NotBest { what: "leaders" });
     }
     Ok(())
 }
 
-impl<'a> Network<'a> {
+impl<'a> FlowNetwork<'a> {
     fn new(
-        checker: &'a Checker<'a>,
+        checker: &'a PlanChecker<'a>,
         flows: Vec<Flow>,
         bases: &BTreeMap<NodeId, u64>,
         zones: bool,
         moves: bool,
-    ) -> Network<'a> {
-        let serving = checker.nodes.values().filter(|node| node.duty == Duty::Serves);
-        let mut seats: BTreeMap<NodeId, (u64, u64)> = BTreeMap::new();
+    ) -> FlowNetwork<'a> {
+        let serving = checker.nodes.values().filter(|node| node.role == NodeRole::Serves);
+        let mut slots: BTreeMap<NodeId, (u64, u64)> = BTreeMap::new();
         for node in serving {
             let base = bases.get(&node.id).copied().unwrap_or(0);
             let on = flows.iter().filter(|flow| flow.on.contains(&node.id)).count() as u64;
-            seats.insert(node.id, (base + on, base));
+            slots.insert(node.id, (base + on, base));
         }
         let weight = |node: &NodeId| u64::from(checker.nodes[node].weight.max(1));
-        let all: u64 = seats.values().map(|(seats, _)| seats).sum();
-        let weights: u64 = seats.keys().map(weight).sum();
+        let all: u64 = slots.values().map(|(slots, _)| slots).sum();
+        let weights: u64 = slots.keys().map(weight).sum();
         let share = |node: &NodeId| {
             let share = all * weight(node);
             (*node, (share / weights, share.div_ceil(weights)))
         };
-        let shares = seats.keys().map(share).collect();
-        Network { checker, flows, seats, shares, zones, moves }
+        let shares = slots.keys().map(share).collect();
+        FlowNetwork { checker, flows, slots, shares, zones, moves }
     }
 
     fn cost(&self, zones: i128, outside: i128, square: i128, moves: i128) -> Cost {
@@ -154,34 +169,34 @@ impl<'a> Network<'a> {
     }
 
     /// Returns the marginal cost of a node's next slot.
-    fn next(&self, node: NodeId, seats: u64) -> Cost {
+    fn next(&self, node: NodeId, slots: u64) -> Cost {
         let (low, high) = self.shares[&node];
-        let outside = i128::from(seats >= high) - i128::from(seats < low);
+        let outside = i128::from(slots >= high) - i128::from(slots < low);
         let weight = i128::from(self.checker.nodes[&node].weight.max(1));
-        self.cost(0, outside, (i128::from(2 * seats + 1) << FRACTION) / weight, 0)
+        self.cost(0, outside, (i128::from(2 * slots + 1) << FRACTION) / weight, 0)
     }
 
     /// Residual edges: from, to, cost. Vertex 0 is the sink, then nodes, then shards and their zones.
     fn edges(&self) -> (usize, Vec<Vec<(usize, Cost)>>) {
-        let places: BTreeMap<NodeId, usize> = self.seats.keys().copied().zip(1..).collect();
+        let places: BTreeMap<NodeId, usize> = self.slots.keys().copied().zip(1..).collect();
         let zone = |node: NodeId| self.checker.nodes[&node].zone.as_str();
         let mut edges: Vec<Vec<(usize, Cost)>> = vec![Vec::new(); places.len() + 1];
-        for (node, (seats, base)) in &self.seats {
-            edges[places[node]].push((0, self.next(*node, *seats)));
-            if seats > base {
-                edges[0].push((places[node], negated(self.next(*node, seats - 1))));
+        for (node, (slots, base)) in &self.slots {
+            edges[places[node]].push((0, self.next(*node, *slots)));
+            if slots > base {
+                edges[0].push((places[node], negated(self.next(*node, slots - 1))));
             }
         }
         for flow in &self.flows {
             let shard = edges.len();
             edges.push(Vec::new());
             let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
-            for node in &flow.may {
+            for node in &flow.eligible {
                 let at = *zones.entry(zone(*node)).or_insert(edges.len());
                 if at == edges.len() {
                     edges.push(Vec::new());
                 }
-                let new = self.cost(0, 0, 0, i128::from(!flow.home.contains(node)));
+                let new = self.cost(0, 0, 0, i128::from(!flow.initial.contains(node)));
                 match flow.on.contains(node) {
                     true => edges[places[node]].push((at, negated(new))),
                     false => edges[at].push((places[node], new)),
@@ -204,7 +219,7 @@ impl<'a> Network<'a> {
     }
 
     /// Returns whether there is no negative cycle.
-    fn is_best(&self) -> bool {
+    fn is_optimal(&self) -> bool {
         let (vertices, edges) = self.edges();
         let mut distance: Vec<Cost> = vec![[0; 4]; vertices];
         // Path length to each vertex. It reaches the vertex count only through a cycle.
@@ -241,12 +256,12 @@ fn negated(cost: Cost) -> Cost {
 
 /// Counts the minimum copies of a uniform cluster: all shards are fully replicated on serving
 /// nodes, weights are equal, and zones either do not matter or hold equal parts of each shard.
-fn counted(checker: &Checker) -> Option<usize> {
+fn minimum_copies(checker: &PlanChecker) -> Option<usize> {
     let (view, replicas) = (checker.view, checker.settings.voters());
-    let serving = || view.nodes.iter().filter(|node| node.duty == Duty::Serves);
+    let serving = || view.nodes.iter().filter(|node| node.role == NodeRole::Serves);
     let weight = serving().next()?.weight.max(1);
     let whole = |shard: &ShardView| {
-        let all = shard.voters.iter().all(|seat| checker.duty(seat.node) == Duty::Serves);
+        let all = shard.voters.iter().all(|seat| checker.role(seat.node) == NodeRole::Serves);
         all && shard.voters.len() == replicas && shard.learners.is_empty()
     };
     let equal = serving().all(|node| node.weight.max(1) == weight);

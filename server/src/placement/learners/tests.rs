@@ -1,25 +1,25 @@
 //! Tests read replica plans against invariants and exhaustive search.
 
-use coracle_storage::fs::faulty::Dice;
+use coracle_storage::fs::faulty::SeededRng;
 
 use super::*;
 
-fn holders(zones: &[&str]) -> Vec<Holder> {
-    let holder = |(n, zone): (usize, &&str)| Holder {
+fn holders(zones: &[&str]) -> Vec<LearnerNode> {
+    let holder = |(n, zone): (usize, &&str)| LearnerNode {
         node: NodeId(n as u64 + 1),
         zone: (*zone).to_owned(),
-        takes: true,
+        accepts: true,
     };
     zones.iter().enumerate().map(holder).collect()
 }
 
-fn placed(shard: u64, voters: &[u64], learners: &[(u64, u64)]) -> Placed {
-    Placed {
+fn placed(shard: u64, voters: &[u64], learners: &[(u64, u64)]) -> LearnerShard {
+    LearnerShard {
         shard: ShardId(shard),
         voters: voters.iter().copied().map(NodeId).collect(),
         learners: learners.iter().map(|(id, node)| (ReplicaId(*id), NodeId(*node))).collect(),
         avoided: Vec::new(),
-        going: Vec::new(),
+        departing: Vec::new(),
     }
 }
 
@@ -28,7 +28,7 @@ fn rule(zone: &str, learners: u32) -> ReadReplicas {
 }
 
 #[test]
-fn learner_goes_where_the_zone_is_and_the_shard_is_not() {
+fn learner_is_placed_on_a_free_node_of_its_zone() {
     let nodes = holders(&["a", "b", "c", "a", "b"]);
     let shards = [placed(1, &[1, 2, 3], &[]), placed(2, &[4, 5, 3], &[])];
     let plan = plan(&nodes, &shards, &[rule("a", 1)]);
@@ -37,9 +37,9 @@ fn learner_goes_where_the_zone_is_and_the_shard_is_not() {
 }
 
 #[test]
-fn nothing_new_comes_where_it_failed_and_what_is_there_stays() {
+fn avoided_node_keeps_learners_but_gets_none() {
     let nodes = holders(&["a", "b", "c", "d", "d"]);
-    let avoided = |learners: &[(u64, u64)]| Placed {
+    let avoided = |learners: &[(u64, u64)]| LearnerShard {
         avoided: vec![NodeId(4)],
         ..placed(1, &[1, 2, 3], learners)
     };
@@ -50,11 +50,11 @@ fn nothing_new_comes_where_it_failed_and_what_is_there_stays() {
 }
 
 #[test]
-fn one_that_is_to_go_stays_until_another_stands_in_its_place() {
+fn departing_learner_stays_until_replaced() {
     let mut nodes = holders(&["a", "b", "c", "d", "d"]);
-    nodes[3].takes = false;
-    let going = |learners: &[(u64, u64)]| Placed {
-        going: vec![ReplicaId(8)],
+    nodes[3].accepts = false;
+    let going = |learners: &[(u64, u64)]| LearnerShard {
+        departing: vec![ReplicaId(8)],
         ..placed(1, &[1, 2, 3], learners)
     };
     let rules = [rule("d", 1)];
@@ -63,8 +63,8 @@ fn one_that_is_to_go_stays_until_another_stands_in_its_place() {
     let ended = plan(&nodes, &[going(&[(8, 4), (9, 5)])], &rules);
     assert_eq!((ended.add, ended.remove), (vec![], vec![(ShardId(1), ReplicaId(8), NodeId(4))]));
     // One of two departing learners has a replacement, which must be kept.
-    let both = Placed {
-        going: vec![ReplicaId(7), ReplicaId(8)],
+    let both = LearnerShard {
+        departing: vec![ReplicaId(7), ReplicaId(8)],
         ..placed(1, &[1, 2], &[(7, 3), (8, 4), (9, 5)])
     };
     assert_eq!(plan(&nodes, &[both], &[rule("", 2)]).remove, []);
@@ -74,7 +74,7 @@ fn one_that_is_to_go_stays_until_another_stands_in_its_place() {
 }
 
 #[test]
-fn what_no_setting_wants_goes_and_what_one_wants_stays() {
+fn only_unneeded_learners_are_removed() {
     let nodes = holders(&["a", "b", "c", "a", "b"]);
     let shards = [placed(1, &[1, 2, 3], &[(8, 4), (9, 5)])];
     let kept = plan(&nodes, &shards, &[rule("a", 1), rule("b", 1)]);
@@ -88,14 +88,14 @@ fn what_no_setting_wants_goes_and_what_one_wants_stays() {
 }
 
 #[test]
-fn too_few_nodes_are_said() {
+fn too_few_nodes_are_reported() {
     let nodes = holders(&["a", "b", "c"]);
     let shards = [placed(1, &[1, 2, 3], &[]), placed(2, &[1, 2, 3], &[])];
     let plan = plan(&nodes, &shards, &[rule("c", 1), rule("x", 2)]);
     assert!(plan.add.is_empty());
-    let told: Vec<String> = plan.short.iter().map(ToString::to_string).collect();
+    let messages: Vec<String> = plan.short.iter().map(ToString::to_string).collect();
     assert_eq!(
-        told,
+        messages,
         [
             "zone c: 2 shards get fewer than 1 read replicas: the nodes there hold the shard already, or do not answer. Add nodes",
             "zone x: 2 shards get fewer than 2 read replicas: no node is there",
@@ -104,9 +104,9 @@ fn too_few_nodes_are_said() {
 }
 
 #[test]
-fn node_that_takes_none_keeps_what_it_has() {
+fn closed_node_keeps_its_learners() {
     let mut nodes = holders(&["a", "a", "a", "a"]);
-    nodes[3].takes = false;
+    nodes[3].accepts = false;
     let shards = [placed(1, &[1, 2], &[(9, 4)]), placed(2, &[1, 2, 3], &[])];
     let plan = plan(&nodes, &shards, &[rule("a", 1)]);
     assert_eq!((plan.add, plan.remove), (vec![], vec![]));
@@ -114,28 +114,28 @@ fn node_that_takes_none_keeps_what_it_has() {
 }
 
 struct World {
-    nodes: Vec<Holder>,
-    shards: Vec<Placed>,
+    nodes: Vec<LearnerNode>,
+    shards: Vec<LearnerShard>,
     rules: Vec<ReadReplicas>,
 }
 
-fn world(dice: &mut Dice, nodes_max: u64, shards_max: u64) -> World {
+fn world(rng: &mut SeededRng, nodes_max: u64, shards_max: u64) -> World {
     let zones = ["a", "b", "c"];
-    let count = 1 + dice.below(nodes_max);
-    let nodes = (1..=count).map(|node| Holder {
+    let count = 1 + rng.below(nodes_max);
+    let nodes = (1..=count).map(|node| LearnerNode {
         node: NodeId(node),
-        zone: zones[dice.below(3) as usize].to_owned(),
-        takes: !dice.one_in(5),
+        zone: zones[rng.below(3) as usize].to_owned(),
+        accepts: !rng.one_in(5),
     });
-    let nodes: Vec<Holder> = nodes.collect();
+    let nodes: Vec<LearnerNode> = nodes.collect();
     let mut next = 100;
-    let shards = (1..=1 + dice.below(shards_max)).map(|shard| {
+    let shards = (1..=1 + rng.below(shards_max)).map(|shard| {
         let mut free: Vec<u64> = (1..=count).collect();
-        let mut draw = |dice: &mut Dice, most: u64| -> Vec<u64> {
-            let take = dice.below(most + 1).min(free.len() as u64);
-            (0..take).map(|_| free.remove(dice.below(free.len() as u64) as usize)).collect()
+        let mut draw = |rng: &mut SeededRng, most: u64| -> Vec<u64> {
+            let take = rng.below(most + 1).min(free.len() as u64);
+            (0..take).map(|_| free.remove(rng.below(free.len() as u64) as usize)).collect()
         };
-        let (voters, on) = (draw(dice, 3), draw(dice, 2));
+        let (voters, on) = (draw(rng, 3), draw(rng, 2));
         let learners: Vec<(u64, u64)> = on
             .into_iter()
             .map(|node| {
@@ -146,13 +146,13 @@ fn world(dice: &mut Dice, nodes_max: u64, shards_max: u64) -> World {
         placed(shard, &voters, &learners)
     });
     let shards = shards.collect();
-    let mut rules = vec![rule("a", dice.below(3) as u32), rule("c", dice.below(2) as u32)];
-    rules.push(rule("", dice.below(2) as u32));
+    let mut rules = vec![rule("a", rng.below(3) as u32), rule("c", rng.below(2) as u32)];
+    rules.push(rule("", rng.below(2) as u32));
     World { nodes, shards, rules }
 }
 
 /// Returns the shards after a plan is executed.
-fn carried_out(world: &World, plan: &LearnerPlan) -> Vec<Placed> {
+fn executed(world: &World, plan: &LearnerPlan) -> Vec<LearnerShard> {
     let mut shards = world.shards.clone();
     for (at, shard) in shards.iter_mut().enumerate() {
         shard
@@ -165,7 +165,7 @@ fn carried_out(world: &World, plan: &LearnerPlan) -> Vec<Placed> {
     shards
 }
 
-fn loads(world: &World, shards: &[Placed]) -> Vec<u64> {
+fn loads(world: &World, shards: &[LearnerShard]) -> Vec<u64> {
     let on = |node: NodeId| {
         shards.iter().flat_map(|shard| &shard.learners).filter(|(_, on)| *on == node).count()
     };
@@ -173,11 +173,11 @@ fn loads(world: &World, shards: &[Placed]) -> Vec<u64> {
 }
 
 #[test]
-fn any_plan_is_sound_and_carried_out_leaves_nothing_to_do() {
+fn plans_are_valid_and_idempotent() {
     for seed in 0..10_000 {
-        let world = world(&mut Dice::new(seed), 9, 12);
+        let world = world(&mut SeededRng::new(seed), 9, 12);
         let made = plan(&world.nodes, &world.shards, &world.rules);
-        let after = carried_out(&world, &made);
+        let after = executed(&world, &made);
         let zone = |node: NodeId| {
             world.nodes.iter().find(|holder| holder.node == node).map(|holder| &holder.zone)
         };
@@ -204,7 +204,7 @@ fn any_plan_is_sound_and_carried_out_leaves_nothing_to_do() {
         }
         for (shard, node) in &made.add {
             let holder = world.nodes.iter().find(|holder| holder.node == *node);
-            assert!(holder.is_some_and(|holder| holder.takes), "seed {seed}: {shard} on {node}");
+            assert!(holder.is_some_and(|holder| holder.accepts), "seed {seed}: {shard} on {node}");
         }
         let again = plan(&world.nodes, &after, &world.rules);
         assert_eq!((again.add, again.remove), (vec![], vec![]), "seed {seed}");
@@ -212,13 +212,13 @@ fn any_plan_is_sound_and_carried_out_leaves_nothing_to_do() {
 }
 
 /// Returns the minimum sum of squared loads over all placements of the new learners.
-fn least(world: &World, made: &LearnerPlan, at: usize, shards: &mut [Placed]) -> u64 {
+fn least(world: &World, made: &LearnerPlan, at: usize, shards: &mut [LearnerShard]) -> u64 {
     let Some((id, _)) = made.add.get(at) else {
         return loads(world, shards).iter().map(|load| load * load).sum();
     };
     let place = shards.iter().position(|shard| shard.shard == *id).expect("shard exists");
     let mut best = u64::MAX;
-    for holder in world.nodes.iter().filter(|holder| holder.takes && holder.zone == "a") {
+    for holder in world.nodes.iter().filter(|holder| holder.accepts && holder.zone == "a") {
         let shard = &shards[place];
         let held = shard.voters.contains(&holder.node)
             || shard.learners.iter().any(|(_, on)| *on == holder.node);
@@ -234,13 +234,13 @@ fn least(world: &World, made: &LearnerPlan, at: usize, shards: &mut [Placed]) ->
 #[test]
 fn new_learners_are_as_even_as_exhaustive_search_makes_them() {
     for seed in 0..2_000 {
-        let mut world = world(&mut Dice::new(seed), 5, 5);
+        let mut world = world(&mut SeededRng::new(seed), 5, 5);
         world.rules = vec![rule("a", 1)];
         let made = plan(&world.nodes, &world.shards, &world.rules);
-        let after = carried_out(&world, &made);
+        let after = executed(&world, &made);
         let even: u64 = loads(&world, &after).iter().map(|load| load * load).sum();
         let nothing_new = LearnerPlan { add: Vec::new(), ..made.clone() };
-        let mut kept = carried_out(&world, &nothing_new);
+        let mut kept = executed(&world, &nothing_new);
         assert_eq!(even, least(&world, &made, 0, &mut kept), "seed {seed}: {:?}", made.add);
     }
 }

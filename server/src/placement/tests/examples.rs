@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use super::super::model::{Disk, Goal, Plan, Spread, Stall, Why};
+use super::super::model::{Disk, Goal, MoveReason, PlacementPlan, Spread, Stall};
 use super::worlds::{node, shard, view};
 use super::*;
 
-fn settings(replicas: usize) -> Settings {
-    Settings { replicas, ..Settings::default() }
+fn settings(replicas: usize) -> PlanSettings {
+    PlanSettings { replicas, ..PlanSettings::default() }
 }
 
 /// A balanced cluster of equal nodes.
-fn cluster(zones: &[&str], shards: u64, replicas: usize) -> View {
+fn cluster(zones: &[&str], shards: u64, replicas: usize) -> ClusterView {
     let nodes = zones.iter().zip(1..).map(|(zone, id)| node(id, zone)).collect();
     let empty = view(nodes, (0..shards).map(|id| shard(id, &[])).collect());
     let placed = plan(&empty, &settings(replicas));
@@ -22,7 +22,7 @@ fn cluster(zones: &[&str], shards: u64, replicas: usize) -> View {
     made
 }
 
-fn checked(view: &View, settings: &Settings) -> Plan {
+fn checked(view: &ClusterView, settings: &PlanSettings) -> PlacementPlan {
     let made = plan(view, settings);
     check(view, settings, &made).expect("a sound plan");
     assert!(plan(&view.after(&made), settings).is_empty());
@@ -30,7 +30,7 @@ fn checked(view: &View, settings: &Settings) -> Plan {
 }
 
 #[test]
-fn node_more_takes_its_share_and_nothing_else_moves() {
+fn new_node_gets_its_share_and_nothing_else_moves() {
     for (zones, shards) in [(3, 16), (3, 17), (4, 48), (5, 16), (7, 64), (9, 100)] {
         let mut grown = cluster(&vec!["z"; zones], shards, 3);
         grown.nodes.push(node(99, "z"));
@@ -39,15 +39,15 @@ fn node_more_takes_its_share_and_nothing_else_moves() {
         assert!(made.copies() <= all.div_ceil(zones + 1), "{} of {all}", made.copies());
         assert_eq!(made.copies(), made.lower_bound);
         assert!(made.moves().all(|change| change.to == Some(NodeId(99))));
-        assert!(made.moves().all(|change| change.why == Why::Balance));
+        assert!(made.moves().all(|change| change.why == MoveReason::Balance));
     }
 }
 
 #[test]
-fn plan_says_its_bytes_time_and_spread() {
+fn plan_reports_bytes_time_and_spread() {
     let mut grown = cluster(&["z"; 3], 16, 3);
     grown.nodes.push(node(4, "z"));
-    let settings = Settings {
+    let settings = PlanSettings {
         bytes_per_second: 1 << 20,
         moves_at_a_time: 4,
         move_overhead: Duration::from_secs(2),
@@ -64,57 +64,59 @@ fn plan_says_its_bytes_time_and_spread() {
 }
 
 #[test]
-fn node_that_leaves_is_emptied_and_its_leaders_are_handed_over() {
+fn departing_node_loses_replicas_and_leaders() {
     let mut view = cluster(&["z"; 4], 16, 3);
-    view.nodes[0].duty = Duty::Leaves;
+    view.nodes[0].role = NodeRole::Leaves;
     let held = view.shards.iter().filter(|shard| shard.voters.iter().any(|seat| seat.node.0 == 1));
     let held = held.count();
     for goal in [Goal::Repair, Goal::Balance] {
-        let made = checked(&view, &Settings { goal, ..settings(3) });
+        let made = checked(&view, &PlanSettings { goal, ..settings(3) });
         assert_eq!((made.copies(), made.lower_bound), (held, held));
-        assert!(made.moves().all(|change| change.why == Why::Leaving));
+        assert!(made.moves().all(|change| change.why == MoveReason::Leaving));
         assert!(made.wanted.values().all(|placed| !placed.voters.contains(&NodeId(1))));
-        assert!(made.moves().any(|change| change.hand_over.is_some()));
+        assert!(made.moves().any(|change| change.successor.is_some()));
         assert_eq!(made.stalls, []);
     }
 }
 
 #[test]
 fn node_that_restarts_loses_its_leaders_and_nothing_else() {
-    for duty in [Duty::Keeps, Duty::Absent] {
+    for duty in [NodeRole::Keeps, NodeRole::Absent] {
         let mut view = cluster(&["a", "b", "c", "d", "e"], 20, 3);
-        view.nodes[2].duty = duty;
+        view.nodes[2].role = duty;
         let made = checked(&view, &settings(3));
         assert_eq!(made.copies(), 0);
         let leads = made.wanted.values().any(|placed| placed.leader == Some(NodeId(3)));
         assert!(!leads);
         // An unreachable node has no leadership to transfer.
-        assert_eq!(made.transfers().any(|t| t.from == NodeId(3)), duty == Duty::Keeps);
+        assert_eq!(made.transfers().any(|t| t.from == NodeId(3)), duty == NodeRole::Keeps);
     }
 }
 
 #[test]
-fn lost_replicas_are_made_first_and_dead_quorums_are_told() {
+fn repairs_come_first_and_lost_quorums_are_reported() {
     let mut view = cluster(&["z"; 5], 10, 3);
     view.nodes.truncate(4);
     view.nodes.push(node(6, "z"));
     view.shards.push(shard(10, &[1, 5, 7]));
     let made = checked(&view, &settings(3));
     assert_eq!(made.stalls, [Stall::QuorumLost { shard: ShardId(10) }]);
-    let whys: Vec<Why> = made.moves().map(|change| change.why).collect();
+    let whys: Vec<MoveReason> = made.moves().map(|change| change.why).collect();
     assert!(whys.is_sorted(), "{whys:?}");
-    assert!(whys.contains(&Why::Lacking));
+    assert!(whys.contains(&MoveReason::Missing));
     let text = made.stalls[0].to_string();
     assert!(text.starts_with("shard 10 has lost its quorum"), "{text}");
 }
 
 #[test]
-fn zone_more_is_used_by_every_shard() {
+fn new_zone_is_used_by_every_shard() {
     let mut view = cluster(&["a", "a", "b", "b"], 16, 3);
     view.nodes.push(node(5, "c"));
     let made = checked(&view, &settings(3));
     assert_eq!((made.copies(), made.lower_bound), (16, 16));
-    assert!(made.moves().all(|change| change.why == Why::Zones && change.to == Some(NodeId(5))));
+    assert!(
+        made.moves().all(|change| change.why == MoveReason::Zones && change.to == Some(NodeId(5)))
+    );
 }
 
 #[test]
@@ -129,9 +131,9 @@ fn weights_are_shares() {
 }
 
 #[test]
-fn too_few_nodes_are_told_and_nobody_loses_a_replica() {
+fn too_few_nodes_are_reported_and_no_replica_is_dropped() {
     let mut view = cluster(&["a", "b", "c"], 4, 3);
-    view.nodes[0].duty = Duty::Leaves;
+    view.nodes[0].role = NodeRole::Leaves;
     let made = checked(&view, &settings(3));
     assert_eq!(made.copies(), 0);
     let few = Stall::TooFewNodes { wanted: 3, possible: 2, shards: 4 };
@@ -146,9 +148,9 @@ fn too_few_nodes_are_told_and_nobody_loses_a_replica() {
 }
 
 #[test]
-fn full_disk_takes_nothing_and_says_so() {
+fn full_disk_gets_nothing_and_is_reported() {
     let mut view = cluster(&["z"; 4], 8, 3);
-    view.nodes[3].duty = Duty::Leaves;
+    view.nodes[3].role = NodeRole::Leaves;
     let room = |used: u64| Some(Disk { capacity: 100 << 20, used: used << 20, reserve: 0 });
     view.nodes.iter_mut().for_each(|node| node.disk = room(84));
     let made = checked(&view, &settings(3));
@@ -169,19 +171,19 @@ fn full_disk_takes_nothing_and_says_so() {
 }
 
 #[test]
-fn replicas_setting_that_falls_or_rises_is_followed() {
+fn replication_factor_changes_are_followed() {
     let view = cluster(&["a", "b", "c", "d"], 8, 3);
     let fewer = checked(&view, &settings(1));
     assert_eq!((fewer.copies(), fewer.steps.len()), (0, 16));
     let more = checked(&view, &settings(4));
     assert_eq!((more.copies(), more.lower_bound, more.steps.len()), (8, 8, 8));
-    assert!(more.moves().all(|change| change.from.is_none() && change.why == Why::Lacking));
+    assert!(more.moves().all(|change| change.from.is_none() && change.why == MoveReason::Missing));
 }
 
 #[test]
 fn leaders_go_where_they_are_preferred_and_evenly() {
     let view = cluster(&["a", "a", "b", "b", "c", "c"], 24, 3);
-    let settings = Settings { leader_zones: vec!["b".to_owned()], ..settings(3) };
+    let settings = PlanSettings { leader_zones: vec!["b".to_owned()], ..settings(3) };
     let made = plan_leaders(&view, &settings);
     check(&view, &settings, &made).expect("a sound plan");
     let led =
@@ -190,7 +192,7 @@ fn leaders_go_where_they_are_preferred_and_evenly() {
 }
 
 #[test]
-fn hot_shards_are_led_apart_and_loads_that_waver_move_nothing() {
+fn hot_leaders_are_spread_and_jitter_moves_nothing() {
     // Four hot shards on four nodes, all but one led by n3.
     let voters = |id: u64| [id % 4 + 1, (id + 1) % 4 + 1, (id + 2) % 4 + 1];
     let mut view = view(
@@ -219,7 +221,7 @@ fn bytes_far_from_even_are_swapped_and_those_nearly_even_are_not() {
         shard.bytes = if shard.leader == Some(NodeId(1)) { 40 << 30 } else { 10 << 30 };
     }
     let made = checked(&view, &settings(1));
-    assert!(made.for_bytes > 0 && made.lower_bound == 0);
+    assert!(made.extra_copies > 0 && made.lower_bound == 0);
     assert!(made.before.bytes > 2_000 && made.after.bytes <= 1_200, "{:?}", made.after);
     for shard in &mut view.shards {
         shard.bytes = if shard.leader == Some(NodeId(1)) { 11 << 30 } else { 10 << 30 };
@@ -247,14 +249,14 @@ fn replicas_of_hot_shards_are_spread_where_bytes_stay_even() {
     for (at, shard) in view.shards.iter_mut().enumerate() {
         shard.load = if at % 2 == 0 { 1_000 } else { 10 };
     }
-    let load = |view: &View, id: u64| -> u64 {
+    let load = |view: &ClusterView, id: u64| -> u64 {
         let here = |shard: &&ShardView| shard.voters.iter().any(|seat| seat.node.0 == id);
         view.shards.iter().filter(here).map(|shard| shard.load).sum()
     };
-    let most = |view: &View| (1..=6).map(|id| load(view, id)).max();
+    let most = |view: &ClusterView| (1..=6).map(|id| load(view, id)).max();
     let made = checked(&view, &settings(3));
     let after = view.after(&made);
-    assert!(made.for_bytes > 0 && made.lower_bound == 0);
+    assert!(made.extra_copies > 0 && made.lower_bound == 0);
     assert!(most(&view) == Some(8_000) && most(&after) < Some(7_000), "{:?}", most(&after));
     assert!(plan(&after, &settings(3)).is_empty());
     // Balancing load must not unbalance bytes.
@@ -270,13 +272,13 @@ fn replicas_of_hot_shards_are_spread_where_bytes_stay_even() {
 }
 
 #[test]
-fn a_plan_that_is_cut_tells_what_comes_of_what_is_left() {
+fn truncated_plan_reports_its_own_result() {
     let mut view = cluster(&["a", "b", "c", "a", "b"], 16, 3);
     view.nodes.push(node(6, "c"));
     view.shards.iter_mut().for_each(|shard| shard.bytes = 1 << 30);
     let whole = checked(&view, &settings(3));
     assert!(whole.moves().count() > 3 && whole.bytes == (whole.copies() as u64) << 30);
-    let three = cut(&view, &whole, &settings(3), 3);
+    let three = truncate_plan(&view, &whole, &settings(3), 3);
     assert_eq!((three.moves().count(), three.bytes, three.lower_bound), (3, 3 << 30, 3));
     assert!(three.estimate < whole.estimate && three.estimate > std::time::Duration::ZERO);
     let after = view.after(&three);
@@ -289,11 +291,11 @@ fn a_plan_that_is_cut_tells_what_comes_of_what_is_left() {
     }
     let held = after.shards.iter().flat_map(|shard| &shard.voters);
     assert_eq!(held.filter(|seat| seat.node.0 == 6).count(), 3);
-    assert_eq!(cut(&view, &whole, &settings(3), 99), whole);
+    assert_eq!(truncate_plan(&view, &whole, &settings(3), 99), whole);
 }
 
 #[test]
-fn plan_is_undone_by_a_plan_towards_what_was() {
+fn plan_towards_undoes_a_plan() {
     let mut view = cluster(&["a", "b", "c", "a", "b"], 16, 3);
     view.nodes.push(node(6, "c"));
     let made = checked(&view, &settings(3));
@@ -303,7 +305,7 @@ fn plan_is_undone_by_a_plan_towards_what_was() {
         .iter()
         .map(|shard| {
             let voters = shard.voters.iter().map(|seat| seat.node).collect();
-            (shard.id, super::super::model::Placed { voters, leader: shard.leader })
+            (shard.id, super::super::model::ShardPlacement { voters, leader: shard.leader })
         })
         .collect();
     let after = view.after(&made);
@@ -349,7 +351,7 @@ fn hundred_nodes_and_ten_thousand_shards_are_planned_for() {
     let zones: Vec<&str> = zones.iter().map(String::as_str).collect();
     let mut view = cluster(&zones, 10_000, 3);
     view.nodes.push(node(101, "z0"));
-    view.nodes[7].duty = Duty::Leaves;
+    view.nodes[7].role = NodeRole::Leaves;
     let made = plan(&view, &settings(3));
     assert!(made.stalls.is_empty() && made.after.replicas <= 1_010, "{:?}", made.after);
     assert!(made.copies() >= made.lower_bound && made.copies() < 2 * made.lower_bound);

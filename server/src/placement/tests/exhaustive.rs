@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::super::model::{Goal, Plan};
+use super::super::model::{Goal, PlacementPlan};
 use super::worlds::{node, shard, view};
 use super::*;
 
@@ -13,17 +13,17 @@ type Score = [u64; 5];
 const MULTIPLE: u64 = 6_000;
 
 /// Reference implementation of the placement objective.
-struct Judge<'a> {
-    view: &'a View,
-    settings: &'a Settings,
+struct Scorer<'a> {
+    view: &'a ClusterView,
+    settings: &'a PlanSettings,
     /// The serving nodes.
     serving: Vec<&'a NodeView>,
 }
 
-impl<'a> Judge<'a> {
-    fn new(view: &'a View, settings: &'a Settings) -> Judge<'a> {
-        let serving = view.nodes.iter().filter(|node| node.duty == Duty::Serves).collect();
-        Judge { view, settings, serving }
+impl<'a> Scorer<'a> {
+    fn new(view: &'a ClusterView, settings: &'a PlanSettings) -> Scorer<'a> {
+        let serving = view.nodes.iter().filter(|node| node.role == NodeRole::Serves).collect();
+        Scorer { view, settings, serving }
     }
 
     /// Scores a shard: missing replicas, same-zone pairs, copies.
@@ -65,7 +65,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn plan(&self, plan: &Plan) -> Score {
+    fn plan(&self, plan: &PlacementPlan) -> Score {
         let (mut sum, mut counts) = ([0; 3], vec![0; self.serving.len()]);
         for shard in &self.view.shards {
             let voters = &plan.wanted[&shard.id].voters;
@@ -116,7 +116,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn least_leaders(&self, plan: &Plan) -> [u64; 3] {
+    fn least_leaders(&self, plan: &PlacementPlan) -> [u64; 3] {
         let serves = |id: &&NodeId| self.serving.iter().any(|node| node.id == **id);
         let options = |shard: &ShardView| -> Vec<Option<NodeId>> {
             let voters = plan.wanted[&shard.id].voters.iter().filter(serves);
@@ -154,25 +154,34 @@ fn next(digits: &mut [usize], base: usize) -> bool {
 }
 
 /// Scores a plan's result. Returns `None` if a weight does not divide [`MULTIPLE`].
-pub(super) fn score(view: &View, settings: &Settings, plan: &Plan) -> Option<Score> {
+pub(super) fn score(
+    view: &ClusterView,
+    settings: &PlanSettings,
+    plan: &PlacementPlan,
+) -> Option<Score> {
     let odd = |node: &NodeView| {
-        node.duty == Duty::Serves
+        node.role == NodeRole::Serves
             && (node.weight == 0 || !MULTIPLE.is_multiple_of(u64::from(node.weight)))
     };
-    (!view.nodes.iter().any(odd)).then(|| Judge::new(view, settings).plan(plan))
+    (!view.nodes.iter().any(odd)).then(|| Scorer::new(view, settings).plan(plan))
 }
 
 /// Returns whether a plan's result is at least as good as its start, ignoring moves.
-pub(super) fn is_no_worse(view: &View, settings: &Settings, plan: &Plan) -> bool {
+pub(super) fn is_no_worse(
+    view: &ClusterView,
+    settings: &PlanSettings,
+    plan: &PlacementPlan,
+) -> bool {
     let mut still = plan.clone();
     for shard in &view.shards {
         let placed = still.wanted.get_mut(&shard.id).expect("a plan names every shard");
         placed.voters = shard.voters.iter().map(|seat| seat.node).collect();
     }
-    let places = |plan: &Plan| score(view, settings, plan).map(|score| score[..4].to_vec());
+    let places =
+        |plan: &PlacementPlan| score(view, settings, plan).map(|score| score[..4].to_vec());
     // Scores are not comparable if replica counts differ or replicas are pinned.
     let surplus = view.shards.iter().any(|shard| shard.voters.len() > settings.replicas);
-    let pinned = |node: &NodeView| matches!(node.duty, Duty::Keeps | Duty::Absent);
+    let pinned = |node: &NodeView| matches!(node.role, NodeRole::Keeps | NodeRole::Absent);
     let other = settings.goal == Goal::Repair || surplus || view.nodes.iter().any(pinned);
     other || places(plan) <= places(&still)
 }
@@ -203,8 +212,11 @@ fn lists<T: Clone>(options: &[T], length: usize) -> Vec<Vec<T>> {
 }
 
 /// Node kinds: ordinary, double weight, departing.
-const KINDS: [(Duty, u16); 3] =
-    [(Duty::Serves, WEIGHT_ONE), (Duty::Serves, 2 * WEIGHT_ONE), (Duty::Leaves, WEIGHT_ONE)];
+const KINDS: [(NodeRole, u16); 3] = [
+    (NodeRole::Serves, WEIGHT_ONE),
+    (NodeRole::Serves, 2 * WEIGHT_ONE),
+    (NodeRole::Leaves, WEIGHT_ONE),
+];
 
 /// Returns all node lists, up to renaming of nodes and zones.
 fn clusters(count: usize) -> Vec<Vec<NodeView>> {
@@ -220,7 +232,7 @@ fn clusters(count: usize) -> Vec<Vec<NodeView>> {
     let made = |nodes: Vec<(usize, usize)>| {
         let node = |((zone, kind), id): ((usize, usize), u64)| {
             let (duty, weight) = KINDS[kind];
-            NodeView { duty, weight, ..node(id, &format!("z{zone}")) }
+            NodeView { role: duty, weight, ..node(id, &format!("z{zone}")) }
         };
         nodes.into_iter().zip(1..).map(node).collect()
     };
@@ -247,16 +259,16 @@ fn compare(nodes: usize) -> usize {
                 });
                 let view = view(nodes.clone(), shards.collect());
                 for goal in [Goal::Balance, Goal::Repair] {
-                    let settings = Settings { replicas, goal, ..Settings::default() };
-                    let judge = Judge::new(&view, &settings);
+                    let settings = PlanSettings { replicas, goal, ..PlanSettings::default() };
+                    let scorer = Scorer::new(&view, &settings);
                     let made = plan(&view, &settings);
-                    if !judge.serving.is_empty() {
-                        assert_eq!(judge.plan(&made), judge.least(), "{view:?} {made:?}");
+                    if !scorer.serving.is_empty() {
+                        assert_eq!(scorer.plan(&made), scorer.least(), "{view:?} {made:?}");
                     }
                     let leaders: Vec<Option<NodeId>> =
                         view.shards.iter().map(|shard| made.wanted[&shard.id].leader).collect();
-                    let (leaders, least) = (judge.leaders(&leaders), judge.least_leaders(&made));
-                    assert!(judge.serving.is_empty() || leaders == least, "{view:?} {made:?}");
+                    let (leaders, least) = (scorer.leaders(&leaders), scorer.least_leaders(&made));
+                    assert!(scorer.serving.is_empty() || leaders == least, "{view:?} {made:?}");
                     compared += 1;
                 }
             }

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use coracle_proto::shard_map::ReplicaId;
-use coracle_storage::fs::faulty::Dice;
+use coracle_storage::fs::faulty::SeededRng;
 
-use super::super::check::Wrong;
-use super::super::model::{Goal, Move, Plan, Seat, Stall, Step, Transfer};
+use super::super::check::PlanError;
+use super::super::model::{Goal, Move, PlacementPlan, PlanStep, Stall, Transfer, Voter};
 use super::worlds::{seeds, world};
 use super::*;
 
 /// Corrupts a plan; returns false if not applicable. If its name starts with `step: `, the checker
 /// must report an invalid step.
-type Mutation = fn(&View, &mut Plan, &mut Dice) -> bool;
+type Mutation = fn(&ClusterView, &mut PlacementPlan, &mut SeededRng) -> bool;
 
 const MUTATIONS: [(&str, Mutation); 19] = [
     ("epoch", |_, plan, _| {
@@ -23,8 +23,8 @@ const MUTATIONS: [(&str, Mutation); 19] = [
         plan.bytes += 1;
         true
     }),
-    ("bytes of a move", |_, plan, dice| {
-        changed(plan, dice, |change| change.to.is_some(), |change| change.bytes += 1)
+    ("bytes of a move", |_, plan, rng| {
+        changed(plan, rng, |change| change.to.is_some(), |change| change.bytes += 1)
     }),
     ("estimate", |_, plan, _| {
         plan.estimate = plan.estimate * 17 + std::time::Duration::from_secs(1);
@@ -38,20 +38,20 @@ const MUTATIONS: [(&str, Mutation); 19] = [
         plan.lower_bound = plan.copies() + 1;
         true
     }),
-    ("step left out", |_, plan, dice| {
+    ("step left out", |_, plan, rng| {
         let some = !plan.steps.is_empty();
-        some.then(|| plan.steps.remove(dice.below(plan.steps.len() as u64) as usize)).is_some()
+        some.then(|| plan.steps.remove(rng.below(plan.steps.len() as u64) as usize)).is_some()
     }),
-    ("step twice", |_, plan, dice| {
+    ("step twice", |_, plan, rng| {
         let some = !plan.steps.is_empty();
-        let at = dice.below(plan.steps.len().max(1) as u64) as usize;
+        let at = rng.below(plan.steps.len().max(1) as u64) as usize;
         some.then(|| plan.steps.insert(at, plan.steps[at].clone())).is_some()
     }),
-    ("move to a current voter", |view, plan, dice| {
+    ("move to a current voter", |view, plan, rng| {
         let wanted = view.shards.clone();
         changed(
             plan,
-            dice,
+            rng,
             |change| change.to.is_some(),
             |change| {
                 let shard = wanted.iter().find(|shard| shard.id == change.shard).unwrap();
@@ -59,42 +59,43 @@ const MUTATIONS: [(&str, Mutation); 19] = [
             },
         )
     }),
-    ("step: move to an unknown node", |_, plan, dice| {
-        changed(plan, dice, |change| change.to.is_some(), |change| change.to = Some(NodeId(77)))
+    ("step: move to an unknown node", |_, plan, rng| {
+        changed(plan, rng, |change| change.to.is_some(), |change| change.to = Some(NodeId(77)))
     }),
-    ("step: move from another replica", |_, plan, dice| {
+    ("step: move from another replica", |_, plan, rng| {
         changed(
             plan,
-            dice,
+            rng,
             |change| change.from.is_some(),
             |change| {
-                change.from = change.from.map(|seat| Seat { replica: ReplicaId(9), ..seat });
+                change.from = change.from.map(|seat| Voter { replica: ReplicaId(9), ..seat });
             },
         )
     }),
-    ("step: removal before addition", |view, plan, dice| {
+    ("step: removal before addition", |view, plan, rng| {
         let full = |change: &Move| {
             let shard = view.shards.iter().find(|shard| shard.id == change.shard).unwrap();
-            let pair = change.from.is_some() && change.to.is_some() && change.hand_over.is_none();
+            let pair = change.from.is_some() && change.to.is_some() && change.successor.is_none();
             pair && shard.voters.len() <= plan.wanted[&change.shard].voters.len()
         };
         let places = plan.steps.iter().enumerate().filter_map(|(at, step)| match step {
-            Step::Move(change) if full(change) => Some((at, change.clone())),
+            PlanStep::Move(change) if full(change) => Some((at, change.clone())),
             _ => None,
         });
         let places: Vec<(usize, Move)> = places.collect();
         if places.is_empty() {
             return false;
         }
-        let (at, change) = places[dice.below(places.len() as u64) as usize].clone();
-        plan.steps[at] = Step::Move(Move { to: None, bytes: 0, ..change.clone() });
-        plan.steps.insert(at + 1, Step::Move(Move { from: None, ..change }));
+        let (at, change) = places[rng.below(places.len() as u64) as usize].clone();
+        plan.steps[at] = PlanStep::Move(Move { to: None, bytes: 0, ..change.clone() });
+        plan.steps.insert(at + 1, PlanStep::Move(Move { from: None, ..change }));
         true
     }),
     ("step: transfer to an ineligible node", |view, plan, _| {
-        let serves = |node: NodeId| view.node(node).is_some_and(|node| node.duty == Duty::Serves);
+        let serves =
+            |node: NodeId| view.node(node).is_some_and(|node| node.role == NodeRole::Serves);
         for step in &mut plan.steps {
-            let Step::Transfer(transfer) = step else { continue };
+            let PlanStep::Transfer(transfer) = step else { continue };
             let mut voters = plan.wanted[&transfer.shard].voters.iter().copied();
             if let Some(to) = voters.find(|to| !serves(*to) && *to != transfer.from) {
                 transfer.to = to;
@@ -104,24 +105,24 @@ const MUTATIONS: [(&str, Mutation); 19] = [
         }
         false
     }),
-    ("step: leader without successor", |_, plan, dice| {
-        changed(plan, dice, |change| change.hand_over.is_some(), |change| change.hand_over = None)
+    ("step: leader without successor", |_, plan, rng| {
+        changed(plan, rng, |change| change.successor.is_some(), |change| change.successor = None)
     }),
-    ("step: successor for a follower", |_, plan, dice| {
-        let follower = |change: &Move| change.from.is_some() && change.hand_over.is_none();
-        changed(plan, dice, follower, |change| change.hand_over = change.from.map(|seat| seat.node))
+    ("step: successor for a follower", |_, plan, rng| {
+        let follower = |change: &Move| change.from.is_some() && change.successor.is_none();
+        changed(plan, rng, follower, |change| change.successor = change.from.map(|seat| seat.node))
     }),
-    ("step: transfer to an unknown node", |_, plan, dice| {
-        let at = dice.below(plan.steps.len().max(1) as u64) as usize;
+    ("step: transfer to an unknown node", |_, plan, rng| {
+        let at = rng.below(plan.steps.len().max(1) as u64) as usize;
         match plan.steps.get_mut(at) {
-            Some(Step::Transfer(transfer)) => transfer.to = NodeId(77),
+            Some(PlanStep::Transfer(transfer)) => transfer.to = NodeId(77),
             _ => return false,
         }
         true
     }),
     ("transfer and back", |_, plan, _| {
-        let Some(Step::Transfer(last)) = plan.steps.last().cloned() else { return false };
-        plan.steps.push(Step::Transfer(Transfer { from: last.to, to: last.from, ..last }));
+        let Some(PlanStep::Transfer(last)) = plan.steps.last().cloned() else { return false };
+        plan.steps.push(PlanStep::Transfer(Transfer { from: last.to, to: last.from, ..last }));
         true
     }),
     ("wanted", |_, plan, _| {
@@ -135,45 +136,45 @@ const MUTATIONS: [(&str, Mutation); 19] = [
 
 /// Mutates a random matching move.
 fn changed(
-    plan: &mut Plan,
-    dice: &mut Dice,
+    plan: &mut PlacementPlan,
+    rng: &mut SeededRng,
     which: impl Fn(&Move) -> bool,
-    spoil: impl Fn(&mut Move),
+    mutate: impl Fn(&mut Move),
 ) -> bool {
     let moves = plan.steps.iter_mut().filter_map(|step| match step {
-        Step::Move(change) if which(change) => Some(change),
+        PlanStep::Move(change) if which(change) => Some(change),
         _ => None,
     });
     let mut moves: Vec<&mut Move> = moves.collect();
     if moves.is_empty() {
         return false;
     }
-    let at = dice.below(moves.len() as u64) as usize;
-    spoil(moves[at]);
+    let at = rng.below(moves.len() as u64) as usize;
+    mutate(moves[at]);
     true
 }
 
 #[test]
 fn every_mutation_of_every_plan_is_rejected() {
-    let mut spoilt: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut mutated: BTreeMap<&str, usize> = BTreeMap::new();
     for seed in seeds(1_000) {
         let (view, settings) = world(seed);
         let made = plan(&view, &settings);
         for (name, mutation) in MUTATIONS {
             let mut mutant = made.clone();
-            if mutation(&view, &mut mutant, &mut Dice::new(seed)) && mutant != made {
+            if mutation(&view, &mut mutant, &mut SeededRng::new(seed)) && mutant != made {
                 let checked = check(&view, &settings, &mutant);
                 assert!(checked.is_err(), "seed {seed}: {name} is accepted");
-                let step = matches!(checked, Err(Wrong::Step { .. }));
+                let step = matches!(checked, Err(PlanError::Step { .. }));
                 assert!(step || !name.starts_with("step: "), "seed {seed}: {name}: {checked:?}");
-                *spoilt.entry(name).or_default() += 1;
+                *mutated.entry(name).or_default() += 1;
             }
         }
     }
     for (name, _) in MUTATIONS {
         assert!(
-            spoilt.get(name).is_some_and(|count| *count > 20),
-            "{name} was hardly tried: {spoilt:?}"
+            mutated.get(name).is_some_and(|count| *count > 20),
+            "{name} was hardly tried: {mutated:?}"
         );
     }
 }
@@ -185,14 +186,14 @@ fn plans_that_could_be_better_are_rejected() {
     for seed in seeds(2_000) {
         let (mut view, settings) = world(seed);
         view.nodes.iter_mut().for_each(|node| node.disk = None);
-        let settings = Settings { goal: Goal::Balance, ..settings };
+        let settings = PlanSettings { goal: Goal::Balance, ..settings };
         let best = plan(&view, &settings);
-        let mut dice = Dice::new(seed);
+        let mut rng = SeededRng::new(seed);
         // Move one more replica, then make the summary figures consistent.
         let mut wanted = best.wanted.clone();
-        let at = dice.below(wanted.len() as u64) as usize;
+        let at = rng.below(wanted.len() as u64) as usize;
         let Some(placed) = wanted.values_mut().nth(at) else { continue };
-        let serves = |node: &&NodeView| node.duty == Duty::Serves;
+        let serves = |node: &&NodeView| node.role == NodeRole::Serves;
         let serving: Vec<NodeId> = view.nodes.iter().filter(serves).map(|node| node.id).collect();
         let free: Vec<NodeId> =
             serving.iter().copied().filter(|node| !placed.voters.contains(node)).collect();
@@ -202,20 +203,20 @@ fn plans_that_could_be_better_are_rejected() {
         if free.is_empty() {
             continue;
         }
-        placed.voters[from] = free[dice.below(free.len() as u64) as usize];
+        placed.voters[from] = free[rng.below(free.len() as u64) as usize];
         placed.voters.sort_unstable();
         let mut worse = plan_towards(&view, &wanted, &settings);
         worse.lower_bound = worse.lower_bound.min(best.lower_bound);
-        worse.for_bytes = best.for_bytes.min(worse.copies() - worse.lower_bound);
+        worse.extra_copies = best.extra_copies.min(worse.copies() - worse.lower_bound);
         worse.stalls = best.stalls.clone();
         // The checker cannot judge copies made only for bytes or load.
-        let parts = if worse.for_bytes > 0 { 4 } else { 5 };
-        let after = |plan: &Plan| {
+        let parts = if worse.extra_copies > 0 { 4 } else { 5 };
+        let after = |plan: &PlacementPlan| {
             super::exhaustive::score(&view, &settings, plan).map(|score| score[..parts].to_vec())
         };
         match check(&view, &settings, &worse) {
             Ok(()) => assert_eq!(after(&worse), after(&best), "seed {seed}: worse plan"),
-            Err(Wrong::NotBest { .. }) => *rejected.entry("better").or_insert(0) += 1,
+            Err(PlanError::NotBest { .. }) => *rejected.entry("better").or_insert(0) += 1,
             Err(_) => *rejected.entry("otherwise").or_insert(0) += 1,
         }
     }

@@ -4,7 +4,7 @@ use super::worlds::{seeds, world};
 use super::*;
 
 #[test]
-fn any_plan_passes_the_checker_and_carried_out_leaves_nothing_to_do() {
+fn plans_pass_the_checker_and_are_idempotent() {
     // In the extra seed, moves between full disks wait for each other and one shard is
     // over-replicated.
     for seed in [seeds(10_000), vec![18_063]].concat() {
@@ -22,7 +22,7 @@ fn any_plan_passes_the_checker_and_carried_out_leaves_nothing_to_do() {
 }
 
 /// Returns whether repeated planning converges, for moves that wait for each other on full disks.
-fn ends(view: &View, settings: &Settings) -> bool {
+fn ends(view: &ClusterView, settings: &PlanSettings) -> bool {
     let tight = view.nodes.iter().any(|node| node.disk.is_some());
     let mut view = view.clone();
     tight
@@ -37,7 +37,7 @@ fn ends(view: &View, settings: &Settings) -> bool {
 fn planning_terminates_with_large_shards_of_odd_sizes() {
     for seed in seeds(2_000) {
         let (mut view, settings) = world(seed);
-        let settings = Settings { bytes_per_second: 32 << 20, ..settings };
+        let settings = PlanSettings { bytes_per_second: 32 << 20, ..settings };
         view.nodes.iter_mut().for_each(|node| node.disk = None);
         view.shards.iter_mut().for_each(|shard| shard.bytes *= 100_000_007);
         let made = plan(&view, &settings);

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{Dice, Loss};
+use super::{Loss, SeededRng};
 
 /// Granularity of torn writes. No drive guarantees atomicity beyond a sector.
 const SECTOR: usize = 512;
@@ -17,7 +17,7 @@ struct Content {
 }
 
 #[derive(Clone)]
-enum Pending {
+enum UnsyncedChange {
     Write(u64, Box<[u8]>),
     Len(u64),
 }
@@ -25,9 +25,9 @@ enum Pending {
 /// One file: its visible and durable content, and its unsynced changes in order.
 #[derive(Clone, Default)]
 pub(super) struct Inode {
-    seen: Content,
+    visible: Content,
     durable: Content,
-    pending: VecDeque<Pending>,
+    pending: VecDeque<UnsyncedChange>,
 }
 
 impl Content {
@@ -72,31 +72,31 @@ impl Content {
         self.len = len;
     }
 
-    fn apply(&mut self, change: &Pending) {
+    fn apply(&mut self, change: &UnsyncedChange) {
         match change {
-            Pending::Write(offset, data) => self.write(*offset, data),
-            Pending::Len(len) => self.set_len(*len),
+            UnsyncedChange::Write(offset, data) => self.write(*offset, data),
+            UnsyncedChange::Len(len) => self.set_len(*len),
         }
     }
 }
 
 impl Inode {
     pub(super) fn len(&self) -> u64 {
-        self.seen.len
+        self.visible.len
     }
 
     pub(super) fn read(&self, buf: &mut [u8], offset: u64) -> usize {
-        self.seen.read(buf, offset)
+        self.visible.read(buf, offset)
     }
 
     pub(super) fn write(&mut self, offset: u64, data: &[u8]) {
-        self.seen.write(offset, data);
-        self.pending.push_back(Pending::Write(offset, data.into()));
+        self.visible.write(offset, data);
+        self.pending.push_back(UnsyncedChange::Write(offset, data.into()));
     }
 
     pub(super) fn set_len(&mut self, len: u64) {
-        self.seen.set_len(len);
-        self.pending.push_back(Pending::Len(len));
+        self.visible.set_len(len);
+        self.pending.push_back(UnsyncedChange::Len(len));
     }
 
     pub(super) fn sync(&mut self) {
@@ -111,7 +111,7 @@ impl Inode {
     }
 
     pub(super) fn flip_bit(&mut self, offset: u64, bit: u8) {
-        for content in [&mut self.seen, &mut self.durable] {
+        for content in [&mut self.visible, &mut self.durable] {
             let mut byte = [0];
             if content.read(&mut byte, offset) == 1 {
                 content.write(offset, &[byte[0] ^ (1 << bit)]);
@@ -120,32 +120,34 @@ impl Inode {
     }
 
     /// Returns the file's state after a machine crash.
-    pub(super) fn after_crash(&self, loss: Loss, dice: &mut Dice) -> Inode {
+    pub(super) fn after_crash(&self, loss: Loss, rng: &mut SeededRng) -> Inode {
         let mut left = self.durable.clone();
         match loss {
             Loss::All => {}
             Loss::Nothing => unreachable!("a process kill does not change files"),
             Loss::Subset => {
                 for change in &self.pending {
-                    match (dice.below(3), change) {
+                    match (rng.below(3), change) {
                         (0, _) => {}
-                        (1, _) | (_, Pending::Len(_)) => left.apply(change),
-                        (_, Pending::Write(offset, data)) => tear(&mut left, *offset, data, dice),
+                        (1, _) | (_, UnsyncedChange::Len(_)) => left.apply(change),
+                        (_, UnsyncedChange::Write(offset, data)) => {
+                            tear(&mut left, *offset, data, rng)
+                        }
                     }
                 }
             }
         }
-        Inode { seen: left.clone(), durable: left, pending: VecDeque::new() }
+        Inode { visible: left.clone(), durable: left, pending: VecDeque::new() }
     }
 }
 
 /// Keeps a random subset of a write's sectors. Sectors are aligned to the file, not to the write.
-fn tear(left: &mut Content, offset: u64, data: &[u8], dice: &mut Dice) {
+fn tear(left: &mut Content, offset: u64, data: &[u8], rng: &mut SeededRng) {
     let mut start = 0;
     while start < data.len() {
         let at = offset + start as u64;
         let part = (SECTOR - at as usize % SECTOR).min(data.len() - start);
-        if dice.one_in(2) {
+        if rng.one_in(2) {
             left.write(at, &data[start..start + part]);
         }
         start += part;

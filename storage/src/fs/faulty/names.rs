@@ -8,21 +8,21 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::content::Inode;
-use super::{Dice, Loss};
+use super::{Loss, SeededRng};
 
 /// Target of a directory entry.
 #[derive(Clone)]
-pub(super) enum Node {
+pub(super) enum DirEntry {
     Dir,
     File(Arc<Mutex<Inode>>),
 }
 
-pub(super) type Names = BTreeMap<PathBuf, Node>;
+pub(super) type Names = BTreeMap<PathBuf, DirEntry>;
 
 /// An unsynced directory change.
 #[derive(Clone)]
 pub(super) enum NameChange {
-    Put(PathBuf, Node),
+    Put(PathBuf, DirEntry),
     Remove(PathBuf),
     Rename(PathBuf, PathBuf),
 }
@@ -51,21 +51,25 @@ pub(super) fn moved(path: &Path, from: &Path, to: &Path) -> PathBuf {
 
 /// Inode copier that preserves hard links.
 #[derive(Default)]
-pub(super) struct Copies(Vec<Copied>);
+pub(super) struct InodeCopier(Vec<Copied>);
 
 struct Copied {
     old: Arc<Mutex<Inode>>,
     new: Arc<Mutex<Inode>>,
 }
 
-impl Copies {
+impl InodeCopier {
     pub(super) fn names(&mut self, names: &Names, copy: &mut impl FnMut(&Inode) -> Inode) -> Names {
         names.iter().map(|(name, node)| (name.clone(), self.node(node, copy))).collect()
     }
 
-    pub(super) fn node(&mut self, node: &Node, copy: &mut impl FnMut(&Inode) -> Inode) -> Node {
-        let Node::File(old) = node else {
-            return Node::Dir;
+    pub(super) fn node(
+        &mut self,
+        node: &DirEntry,
+        copy: &mut impl FnMut(&Inode) -> Inode,
+    ) -> DirEntry {
+        let DirEntry::File(old) = node else {
+            return DirEntry::Dir;
         };
         let known = self.0.iter().find(|copied| Arc::ptr_eq(&copied.old, old));
         let new = known.map(|copied| copied.new.clone()).unwrap_or_else(|| {
@@ -73,7 +77,7 @@ impl Copies {
             self.0.push(Copied { old: old.clone(), new: new.clone() });
             new
         });
-        Node::File(new)
+        DirEntry::File(new)
     }
 }
 
@@ -82,13 +86,13 @@ pub(super) fn after_crash(
     durable: &Names,
     changes: Vec<(PathBuf, NameChange)>,
     loss: Loss,
-    dice: &mut Dice,
+    rng: &mut SeededRng,
 ) -> Names {
     let mut names = durable.clone();
     let mut cut_off: Vec<PathBuf> = Vec::new();
     for (dir, change) in changes {
         // Directories are journalled, so a prefix of each one's changes survives.
-        let survives = loss == Loss::Subset && !cut_off.contains(&dir) && !dice.one_in(3);
+        let survives = loss == Loss::Subset && !cut_off.contains(&dir) && !rng.one_in(3);
         if survives {
             apply_change(&mut names, &change);
         } else {
@@ -96,7 +100,7 @@ pub(super) fn after_crash(
         }
     }
     // An entry whose directory did not survive is unreachable.
-    let is_dir = |path: &Path| matches!(names.get(path), Some(Node::Dir));
+    let is_dir = |path: &Path| matches!(names.get(path), Some(DirEntry::Dir));
     let lost: Vec<PathBuf> =
         names.keys().filter(|name| !name.ancestors().skip(1).all(is_dir)).cloned().collect();
     names.retain(|name, _| !lost.contains(name));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::super::{Done, Log, LogEntry, Recovery, ReplicaId};
-use crate::fs::faulty::Dice;
+use crate::fs::faulty::SeededRng;
 
 /// An operation with a completion callback.
 #[derive(Clone, Debug)]
@@ -20,7 +20,7 @@ pub(super) enum Change {
 }
 
 #[derive(Clone, Default, Eq, PartialEq, Debug)]
-struct Replica {
+struct ReplicaModel {
     vote: Option<Bytes>,
     committed: Option<Bytes>,
     purged: Option<(u64, [u8; 16])>,
@@ -29,7 +29,7 @@ struct Replica {
 
 #[derive(Clone, Default, Eq, PartialEq, Debug)]
 pub(super) struct Model {
-    replicas: BTreeMap<ReplicaId, Replica>,
+    replicas: BTreeMap<ReplicaId, ReplicaModel>,
     pub(super) destroyed: BTreeSet<ReplicaId>,
 }
 
@@ -50,7 +50,7 @@ impl Change {
     }
 }
 
-impl Replica {
+impl ReplicaModel {
     fn next_index(&self) -> Option<u64> {
         let last = self.entries.last_key_value().map(|(last, _)| *last);
         last.or(self.purged.map(|(purged, _)| purged)).map(|last| last + 1)
@@ -115,37 +115,41 @@ impl Model {
     }
 
     /// Picks a replica, biased to the first so that others become idle.
-    pub(super) fn random_replica(&self, dice: &mut Dice) -> Option<ReplicaId> {
+    pub(super) fn random_replica(&self, rng: &mut SeededRng) -> Option<ReplicaId> {
         let ids = self.replica_ids();
         let bound = ids.len() as u64;
-        (bound > 0).then(|| ids[dice.below(bound).min(dice.below(bound)) as usize])
+        (bound > 0).then(|| ids[rng.below(bound).min(rng.below(bound)) as usize])
     }
 
     /// Picks a random operation that is valid in this state.
-    pub(super) fn random_change(&self, dice: &mut Dice, next_replica: &mut u64) -> Option<Change> {
+    pub(super) fn random_change(
+        &self,
+        rng: &mut SeededRng,
+        next_replica: &mut u64,
+    ) -> Option<Change> {
         let alive = self.replicas.len() as u64;
-        if alive == 0 || (alive < REPLICAS_MAX && dice.one_in(12)) {
+        if alive == 0 || (alive < REPLICAS_MAX && rng.one_in(12)) {
             *next_replica += 1;
             return Some(Change::Create(ReplicaId(*next_replica)));
         }
-        if !self.destroyed.is_empty() && dice.one_in(40) {
+        if !self.destroyed.is_empty() && rng.one_in(40) {
             return self.destroyed.first().map(|id| Change::Forget(*id));
         }
-        let id = self.random_replica(dice)?;
+        let id = self.random_replica(rng)?;
         let replica = &self.replicas[&id];
-        let random_id = |dice: &mut Dice| {
+        let random_id = |rng: &mut SeededRng| {
             let mut id = [0; 16];
-            id[..8].copy_from_slice(&dice.roll().to_le_bytes());
+            id[..8].copy_from_slice(&rng.next_u64().to_le_bytes());
             id
         };
         let last = replica.entries.last_key_value().map(|(last, _)| *last);
         let first = replica.entries.first_key_value().map(|(first, _)| *first);
-        Some(match dice.below(16) {
-            0..=2 => Change::Vote(id, random_bytes(dice, 24)),
+        Some(match rng.below(16) {
+            0..=2 => Change::Vote(id, random_bytes(rng, 24)),
             3 | 4 => {
                 let last_kept = match (first, last) {
-                    (Some(first), Some(last)) if !dice.one_in(4) => {
-                        Some(first + dice.below(last - first + 2))
+                    (Some(first), Some(last)) if !rng.one_in(4) => {
+                        Some(first + rng.below(last - first + 2))
                     }
                     _ => None,
                 };
@@ -153,19 +157,19 @@ impl Model {
             }
             5..=7 => {
                 let index = match (first, last) {
-                    (Some(first), Some(last)) => first + dice.below(last - first + 3),
-                    _ => replica.next_index().unwrap_or(0) + dice.below(4),
+                    (Some(first), Some(last)) => first + rng.below(last - first + 3),
+                    _ => replica.next_index().unwrap_or(0) + rng.below(4),
                 };
-                Change::Purge(id, index, random_id(dice))
+                Change::Purge(id, index, random_id(rng))
             }
-            8 if dice.one_in(8) => Change::Destroy(id),
+            8 if rng.one_in(8) => Change::Destroy(id),
             _ => {
-                let start = replica.next_index().unwrap_or(dice.below(5));
-                let count = 1 + dice.below(4);
-                let large = dice.one_in(10);
+                let start = replica.next_index().unwrap_or(rng.below(5));
+                let count = 1 + rng.below(4);
+                let large = rng.one_in(10);
                 let entries = (start..start + count).map(|index| {
-                    let len = if large { dice.below(9000) } else { dice.below(600) };
-                    LogEntry { index, id: random_id(dice), payload: random_bytes(dice, len) }
+                    let len = if large { rng.below(9000) } else { rng.below(600) };
+                    LogEntry { index, id: random_id(rng), payload: random_bytes(rng, len) }
                 });
                 Change::Append(id, entries.collect())
             }
@@ -176,9 +180,9 @@ impl Model {
     pub(super) fn observe(
         log: &Log,
         recovery: &Recovery,
-        dice: &mut Dice,
+        rng: &mut SeededRng,
     ) -> Result<Model, String> {
-        let mut model = Model::observe_replicas(log, recovery.replicas.clone(), dice)?;
+        let mut model = Model::observe_replicas(log, recovery.replicas.clone(), rng)?;
         model.destroyed = recovery.destroyed.iter().copied().collect();
         Ok(model)
     }
@@ -186,12 +190,12 @@ impl Model {
     pub(super) fn observe_replicas(
         log: &Log,
         ids: Vec<ReplicaId>,
-        dice: &mut Dice,
+        rng: &mut SeededRng,
     ) -> Result<Model, String> {
         let mut model = Model::default();
         for id in ids {
             let state = log.state(id).map_err(|error| error.to_string())?;
-            let mut replica = Replica {
+            let mut replica = ReplicaModel {
                 vote: state.vote,
                 committed: state.committed,
                 purged: state.purged,
@@ -199,7 +203,7 @@ impl Model {
             };
             let mut next = 0;
             loop {
-                let bytes_max = 1 + dice.below(4000) as usize;
+                let bytes_max = 1 + rng.below(4000) as usize;
                 let read = log.read(id, next..u64::MAX, bytes_max);
                 let read = read.map_err(|error| format!("reading replica {id}: {error}"))?;
                 let Some(last) = read.last() else { break };
@@ -247,7 +251,7 @@ impl Model {
             if replica == seen {
                 continue;
             }
-            let indexes = |replica: &Replica| {
+            let indexes = |replica: &ReplicaModel| {
                 let first = replica.entries.first_key_value().map(|(first, _)| *first);
                 (first, replica.entries.last_key_value().map(|(last, _)| *last))
             };
@@ -288,10 +292,10 @@ impl Model {
     }
 }
 
-fn random_bytes(dice: &mut Dice, len: u64) -> Bytes {
+fn random_bytes(rng: &mut SeededRng, len: u64) -> Bytes {
     let mut bytes = Vec::with_capacity(len as usize + 8);
     while (bytes.len() as u64) < len {
-        bytes.extend_from_slice(&dice.roll().to_le_bytes());
+        bytes.extend_from_slice(&rng.next_u64().to_le_bytes());
     }
     bytes.truncate(len as usize);
     Bytes::from(bytes)

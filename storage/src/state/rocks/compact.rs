@@ -10,18 +10,18 @@ use super::RocksEngine;
 use crate::error::Error;
 use crate::state::budget::COMPACTION_BYTES;
 use crate::state::engine::Engine;
-use crate::state::filter::Sees;
-use crate::state::garbage::{self, File};
+use crate::state::filter::Coverage;
+use crate::state::garbage::{self, SstFile};
 use crate::state::key::{self, MetaName};
-use crate::state::rocks_pass::Rest;
+use crate::state::rocks_pass::StoreLookup;
 use crate::state::rocks_view::RocksView;
 
 /// Interval of checks for a closing store while waiting for an automatic compaction.
-const PASS_LOOK: Duration = Duration::from_millis(100);
+const CLOSE_POLL: Duration = Duration::from_millis(100);
 /// Attempts to compact all files of a range; other compactions may be using some of them.
 const COMPACTION_ROUNDS: usize = 8;
 /// Approximate number of concurrent compactions on a node, each of which needs disk space.
-const COMPACTIONS_BESIDE: u64 = 4;
+const CONCURRENT_COMPACTIONS: u64 = 4;
 
 impl RocksEngine {
     /// See [`Engine::compact`].
@@ -31,8 +31,8 @@ impl RocksEngine {
         }
         self.check_not_closing()?;
         // The output of older passes has not been through the current filter.
-        let turn = self.filter.turn();
-        while self.filter.waits_for_older(turn, PASS_LOOK) {
+        let generation = self.filter.generation();
+        while self.filter.wait_for_older(generation, CLOSE_POLL) {
             self.check_not_closing()?;
         }
         let _through = self.write_through()?;
@@ -47,14 +47,14 @@ impl RocksEngine {
             range.as_ref().map(|range| (range.start.clone(), range.end.clone())).unzip();
         for _ in 0..COMPACTION_ROUNDS {
             // RocksDB first flushes the writes made during the previous round.
-            let room = self.flush_room()?;
-            if let Some(room) = &self.room {
-                room.tell(&self.dir);
+            let space = self.reserve_flush()?;
+            if let Some(space) = &self.space {
+                space.update_limit(&self.dir);
             }
-            self.with_its_own_flush(|| {
+            self.with_auto_flush(|| {
                 self.db.compact_range_opt(start.as_ref(), end.as_ref(), &options)
             });
-            drop(room);
+            drop(space);
             self.check_not_closing()?;
             self.check()?;
             // The binding discards RocksDB's status, so check that no input file is left.
@@ -63,30 +63,30 @@ impl RocksEngine {
                 return Ok(());
             }
             let bytes: u64 = left.iter().map(|file| file.size as u64).sum();
-            self.check_compaction_room(bytes.min(COMPACTION_BYTES))?;
+            self.check_compaction_space(bytes.min(COMPACTION_BYTES))?;
             start = left.iter().filter_map(|file| file.start_key.clone()).min();
             end = left.iter().filter_map(|file| file.end_key.clone()).max();
         }
         // Other compactions may have reserved the free space.
-        self.check_compaction_room(COMPACTIONS_BESIDE * COMPACTION_BYTES)?;
+        self.check_compaction_space(CONCURRENT_COMPACTIONS * COMPACTION_BYTES)?;
         let why = "compaction repeatedly skipped files";
         Err(Error::Engine { why: format!("{}: {why}", self.dir.display()) })
     }
 
     /// Fails if RocksDB would postpone a compaction of `bytes` for lack of space.
-    fn check_compaction_room(&self, bytes: u64) -> Result<(), Error> {
-        self.room.as_ref().map_or(Ok(()), |room| room.check_compaction(&self.dir, bytes))
+    fn check_compaction_space(&self, bytes: u64) -> Result<(), Error> {
+        self.space.as_ref().map_or(Ok(()), |space| space.check_compaction(&self.dir, bytes))
     }
 
     /// See [`Engine::garbage`].
     pub(super) fn find_garbage(&self) -> Result<Vec<Range<Vec<u8>>>, Error> {
         let file = |file: LiveFile| {
             let (first, last) = (file.start_key?, file.end_key?);
-            Some(File { level: file.level, first, last, bytes: file.size as u64 })
+            Some(SstFile { level: file.level, first, last, bytes: file.size as u64 })
         };
-        let files: Vec<File> =
+        let files: Vec<SstFile> =
             self.map(self.db.live_files())?.into_iter().filter_map(file).collect();
-        let view = RocksView::passing(self.db.clone());
+        let view = RocksView::without_cache_fill(self.db.clone());
         let bytes = |first: &[u8], last: &[u8]| {
             let range = rocksdb::Range::new(first, last);
             let bytes = self.map(self.db.get_approximate_sizes(&[range]))?;
@@ -94,7 +94,7 @@ impl RocksEngine {
         };
         garbage::ranges(&files, &view, bytes, || {
             self.check_not_closing()?;
-            Ok(self.filter.pass(Sees::Asks(Box::new(Rest::new(self.db.clone())))))
+            Ok(self.filter.pass(Coverage::Lookup(Box::new(StoreLookup::new(self.db.clone())))))
         })
     }
 
@@ -106,8 +106,8 @@ impl RocksEngine {
             self.check_not_failed()?;
             // A flush needs at least one write. This one is invisible to readers.
             let mut steps = WriteBatch::default();
-            steps.delete(key::meta(MetaName::LATE));
-            self.write_steps(&mut deferred, steps)?;
+            steps.delete(key::meta(MetaName::DEFERRED));
+            self.write_ops(&mut deferred, steps)?;
         }
         self.flush()?;
         let files = self.map(self.db.live_files())?;
@@ -173,7 +173,7 @@ mod tests {
 
     /// Compacts the three keys away as out of range, and runs `act` while the compaction is paused
     /// at the second.
-    fn beside_a_compaction<T>(engine: &RocksEngine, act: impl FnOnce() -> T) -> T {
+    fn during_compaction<T>(engine: &RocksEngine, act: impl FnOnce() -> T) -> T {
         engine.compact(None).expect("a compaction that may drop nothing");
         let (met, is_first) = (Arc::new(Barrier::new(2)), AtomicBool::new(true));
         let stops = met.clone();
@@ -197,17 +197,17 @@ mod tests {
     }
 
     #[test]
-    fn others_are_compacted_beside_what_was_asked_for() {
+    fn automatic_compactions_run_during_a_manual_one() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let engine = store(&temporary.path().join("1"));
-        let merges = beside_a_compaction(&engine, || {
+        let merges = during_compaction(&engine, || {
             for version in 1..=20 {
                 put(&engine, b"b", version);
                 put(&engine, b"c", version);
                 engine.flush().expect("a healthy disk");
             }
             let until = Instant::now() + Duration::from_secs(30);
-            let merges = || engine.strata().is_ok_and(|files| files.len() < 20);
+            let merges = || engine.file_ranges().is_ok_and(|files| files.len() < 20);
             while !merges() && Instant::now() < until {
                 // The thread pool is process-wide, and other tests resize it.
                 let mut threads = Env::new().expect("the default env");
@@ -221,11 +221,11 @@ mod tests {
 
     /// A merge brings back keys that had moved to another shard.
     #[test]
-    fn what_comes_in_beside_a_compaction_is_not_taken_by_it() {
+    fn keys_ingested_during_compaction_survive() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let engine = store(&temporary.path().join("1"));
-        beside_a_compaction(&engine, || {
-            engine.filter().hold(true);
+        during_compaction(&engine, || {
+            engine.filter().set_paused(true);
             put(&engine, b"a1", 9);
             put(&engine, b"a2", 1);
         });
@@ -238,7 +238,7 @@ mod tests {
 
     /// Another process fills the disk after RocksDB's space limit was set.
     #[test]
-    fn a_compaction_that_meets_a_full_disk_is_made_again() {
+    fn compaction_is_retried_after_full_disk() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let dir = temporary.path().join("1");
         let engine = store(&dir);

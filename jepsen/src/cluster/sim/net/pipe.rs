@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::task::{Context, Waker};
 
 use bytes::Bytes;
-use coracle_storage::fs::faulty::Dice;
+use coracle_storage::fs::faulty::SeededRng;
 use tokio::time::Instant;
 
 use super::{LinkSpeed, at};
@@ -18,7 +18,7 @@ const RETRANSMIT_MS_MAX: u64 = 200;
 
 /// The state of one end of a connection.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum End {
+pub(super) enum EndState {
     /// In use.
     Open,
     /// Dropped by its owner.
@@ -30,7 +30,7 @@ pub(super) enum End {
 }
 
 /// An item in flight.
-pub(super) enum Item {
+pub(super) enum Packet {
     /// Bytes.
     Data(Bytes),
     /// End of stream (FIN).
@@ -43,7 +43,7 @@ pub(super) enum Item {
 pub(super) enum Pull {
     /// Data, and whether it completes one write of the sender.
     Bytes(Bytes, bool),
-    End,
+    EndState,
     /// Data is in flight and arrives at this time.
     Until(Instant),
     Wait,
@@ -59,9 +59,9 @@ pub(super) enum Push {
 
 /// One direction of a connection.
 pub(super) struct Pipe {
-    dice: Dice,
+    rng: SeededRng,
     speed: LinkSpeed,
-    items: VecDeque<(Instant, Item)>,
+    items: VecDeque<(Instant, Packet)>,
     bytes: usize,
     last: Instant,
     is_finished: bool,
@@ -70,9 +70,9 @@ pub(super) struct Pipe {
 }
 
 impl Pipe {
-    pub(super) fn new(dice: Dice, speed: LinkSpeed) -> Pipe {
+    pub(super) fn new(rng: SeededRng, speed: LinkSpeed) -> Pipe {
         Pipe {
-            dice,
+            rng,
             speed,
             items: VecDeque::new(),
             bytes: 0,
@@ -85,7 +85,7 @@ impl Pipe {
 
     /// Retransmits the held items, in order.
     pub(super) fn retransmit(&mut self) -> Option<Waker> {
-        let again = at(self.dice.below(RETRANSMIT_MS_MAX + 1));
+        let again = at(self.rng.below(RETRANSMIT_MS_MAX + 1));
         for (arrives, _) in &mut self.items {
             *arrives = (*arrives).max(again);
         }
@@ -93,11 +93,11 @@ impl Pipe {
         self.reader.take()
     }
 
-    fn send(&mut self, item: Item, times: u64) -> Option<Waker> {
-        if let Item::Data(bytes) = &item {
+    fn send(&mut self, item: Packet, times: u64) -> Option<Waker> {
+        if let Packet::Data(bytes) = &item {
             self.bytes += bytes.len();
         }
-        let arrives = at(self.speed.draw(&mut self.dice) * times).max(self.last);
+        let arrives = at(self.speed.draw(&mut self.rng) * times).max(self.last);
         self.last = arrives;
         self.items.push_back((arrives, item));
         // The reader needs a wake only if the queue was empty.
@@ -108,23 +108,23 @@ impl Pipe {
 /// Two ends, two pipes: `pipes[side]` carries what `side` sends.
 pub(super) struct Connection {
     pub(super) hosts: [String; 2],
-    pub(super) ends: [End; 2],
+    pub(super) ends: [EndState; 2],
     pub(super) pipes: [Pipe; 2],
 }
 
 impl Connection {
     pub(super) fn new(hosts: [String; 2], pipes: [Pipe; 2]) -> Connection {
-        Connection { hosts, ends: [End::Open; 2], pipes }
+        Connection { hosts, ends: [EndState::Open; 2], pipes }
     }
 
     /// Returns the sending and receiving host of a pipe.
-    pub(super) fn way(&self, side: usize) -> (String, String) {
+    pub(super) fn direction(&self, side: usize) -> (String, String) {
         (self.hosts[side].clone(), self.hosts[1 - side].clone())
     }
 
     /// Returns whether both ends are closed or dead.
     pub(super) fn is_over(&self) -> bool {
-        self.ends.iter().all(|end| matches!(end, End::Closed | End::Dead))
+        self.ends.iter().all(|end| matches!(end, EndState::Closed | EndState::Dead))
     }
 
     pub(super) fn wakers(&mut self) -> Vec<Waker> {
@@ -134,11 +134,11 @@ impl Connection {
     }
 
     /// Marks this end as dead. If only the process died, its OS resets the other end.
-    pub(super) fn die(&mut self, side: usize, is_told: bool) -> Vec<Waker> {
-        let was_open = self.ends[side] == End::Open;
-        self.ends[side] = End::Dead;
-        if is_told && was_open {
-            self.pipes[side].send(Item::Reset, 1);
+    pub(super) fn die(&mut self, side: usize, sends_reset: bool) -> Vec<Waker> {
+        let was_open = self.ends[side] == EndState::Open;
+        self.ends[side] = EndState::Dead;
+        if sends_reset && was_open {
+            self.pipes[side].send(Packet::Reset, 1);
         }
         self.wakers()
     }
@@ -146,17 +146,17 @@ impl Connection {
     /// Sends a reset from a dead end whose host is back, if data is in flight to it.
     pub(super) fn answer_with_reset(&mut self, side: usize) -> Option<Waker> {
         let is_asked = !self.pipes[1 - side].items.is_empty();
-        if is_asked { self.pipes[side].send(Item::Reset, 1) } else { None }
+        if is_asked { self.pipes[side].send(Packet::Reset, 1) } else { None }
     }
 
     pub(super) fn pull(
         &mut self,
         side: usize,
-        room: usize,
+        capacity: usize,
         is_blocked: bool,
         context: &mut Context<'_>,
     ) -> (Pull, Option<Waker>) {
-        if matches!(self.ends[side], End::Reset | End::Dead) {
+        if matches!(self.ends[side], EndState::Reset | EndState::Dead) {
             return (Pull::Broken, None);
         }
         let pipe = &mut self.pipes[1 - side];
@@ -171,14 +171,14 @@ impl Connection {
             return (Pull::Until(*arrives), None);
         }
         match item {
-            Item::Finish => (Pull::End, None),
-            Item::Reset => {
-                self.ends[side] = End::Reset;
+            Packet::Finish => (Pull::EndState, None),
+            Packet::Reset => {
+                self.ends[side] = EndState::Reset;
                 // Wake a blocked writer too.
                 (Pull::Broken, self.pipes[side].writer.take())
             }
-            Item::Data(bytes) => {
-                let taken = bytes.split_to(room.min(bytes.len()));
+            Packet::Data(bytes) => {
+                let taken = bytes.split_to(capacity.min(bytes.len()));
                 let is_whole = bytes.is_empty();
                 if is_whole {
                     pipe.items.pop_front();
@@ -189,31 +189,31 @@ impl Connection {
         }
     }
 
-    /// Sends an item. `is_heard`: replies of the remote OS get through. `is_dark`: the remote host
+    /// Sends an item. `is_reachable`: replies of the remote OS get through. `is_off`: the remote host
     /// has no power.
     pub(super) fn push(
         &mut self,
         side: usize,
-        item: Item,
+        item: Packet,
         times: u64,
-        is_heard: bool,
-        is_dark: bool,
+        is_reachable: bool,
+        is_off: bool,
         context: &mut Context<'_>,
     ) -> (Push, Option<Waker>) {
-        if self.ends[side] != End::Open || self.pipes[side].is_finished {
+        if self.ends[side] != EndState::Open || self.pipes[side].is_finished {
             return (Push::Broken, None);
         }
         match self.ends[1 - side] {
-            End::Closed | End::Dead if is_heard && !is_dark => {
+            EndState::Closed | EndState::Dead if is_reachable && !is_off => {
                 // The remote OS no longer knows the connection. Its reset queues behind its pending
                 // data, which is still delivered.
                 let back = &mut self.pipes[1 - side];
                 return match back.items.back() {
-                    Some((arrives, Item::Reset)) if *arrives <= Instant::now() => {
+                    Some((arrives, Packet::Reset)) if *arrives <= Instant::now() => {
                         (Push::Broken, None)
                     }
-                    Some((_, Item::Reset)) => (Push::Taken, None),
-                    _ => (Push::Taken, back.send(Item::Reset, times)),
+                    Some((_, Packet::Reset)) => (Push::Taken, None),
+                    _ => (Push::Taken, back.send(Packet::Reset, times)),
                 };
             }
             _ => {}
@@ -229,16 +229,16 @@ impl Connection {
     /// Shuts down this end for writing.
     pub(super) fn finish(&mut self, side: usize) -> Option<Waker> {
         let pipe = &mut self.pipes[side];
-        if self.ends[side] != End::Open || std::mem::replace(&mut pipe.is_finished, true) {
+        if self.ends[side] != EndState::Open || std::mem::replace(&mut pipe.is_finished, true) {
             return None;
         }
-        pipe.send(Item::Finish, 1)
+        pipe.send(Packet::Finish, 1)
     }
 
     /// Closes this end and returns the waker of a blocked remote writer.
     pub(super) fn close(&mut self, side: usize) -> Option<Waker> {
-        if self.ends[side] != End::Dead {
-            self.ends[side] = End::Closed;
+        if self.ends[side] != EndState::Dead {
+            self.ends[side] = EndState::Closed;
         }
         self.pipes[1 - side].writer.take()
     }

@@ -7,7 +7,7 @@ fn replica(id: u64, node: u64, role: v1::ReplicaRole, joining: bool) -> v1::Repl
 }
 
 /// Five nodes in zones a, b, c, a, b; the meta group and two shards on the first three.
-fn snapshot() -> Snapshot {
+fn snapshot() -> RecordSet {
     let shard = |id: u64, start, end| v1::Shard {
         id,
         start,
@@ -24,7 +24,7 @@ fn snapshot() -> Snapshot {
         state: v1::NodeState::Active.into(),
         ..Default::default()
     };
-    Snapshot {
+    RecordSet {
         map: v1::ShardMap {
             cluster_id: "c".to_owned(),
             epoch: 1,
@@ -40,11 +40,11 @@ fn snapshot() -> Snapshot {
     }
 }
 
-fn silent(node: u64) -> Outlook {
-    Outlook { silent: BTreeMap::from([(node, Instant::now())]), ..Outlook::default() }
+fn silent(node: u64) -> Constraints {
+    Constraints { silent: BTreeMap::from([(node, Instant::now())]), ..Constraints::default() }
 }
 
-fn learners(snapshot: &Snapshot) -> Vec<(u64, u64, u64, bool)> {
+fn learners(snapshot: &RecordSet) -> Vec<(u64, u64, u64, bool)> {
     let of = |shard: &v1::Shard| {
         let learners = shard.replicas.iter().filter(|replica| !is_voter(replica));
         learners.map(|r| (shard.id, r.id, r.node, r.joining)).collect::<Vec<_>>()
@@ -53,50 +53,50 @@ fn learners(snapshot: &Snapshot) -> Vec<(u64, u64, u64, bool)> {
 }
 
 #[test]
-fn plan_is_entered_under_fresh_ids_and_only_once() {
+fn plan_is_recorded_once_under_fresh_ids() {
     let mut records = snapshot();
-    let nobody = Outlook::default();
-    assert!(enter_plan(&mut records, &nobody));
+    let nobody = Constraints::default();
+    assert!(apply_plan(&mut records, &nobody));
     assert_eq!(learners(&records), [(1, 10, 4, true), (2, 11, 4, true)], "and none of shard 0");
     assert_eq!(records.ids.next_replica, 12);
-    assert!(!enter_plan(&mut records, &nobody));
-    assert!(enter(&mut records, &Change::Settle { shard: 1, replica: 10 }));
-    assert!(!enter(&mut records, &Change::Settle { shard: 1, replica: 10 }));
+    assert!(!apply_plan(&mut records, &nobody));
+    assert!(apply_change(&mut records, &ReplicaChange::Settle { shard: 1, replica: 10 }));
+    assert!(!apply_change(&mut records, &ReplicaChange::Settle { shard: 1, replica: 10 }));
     assert_eq!(learners(&records), [(1, 10, 4, false), (2, 11, 4, true)]);
 }
 
 #[test]
-fn a_node_without_room_gives_read_replicas_away_once_others_have_them() {
+fn full_node_sheds_read_replicas_once_replaced() {
     let mut records = snapshot();
     records.map.read_replicas[0].zone.clear();
     records.map.shards.truncate(2);
     records.map.shards[1].replicas.push(replica(8, 4, v1::ReplicaRole::Learner, false));
     let avoided = Avoided { nodes: [4].into(), ..Avoided::default() };
-    let full = Outlook { avoided, left: [4].into(), ..Outlook::default() };
-    assert!(enter_plan(&mut records, &full));
+    let full = Constraints { avoided, shedding: [4].into(), ..Constraints::default() };
+    assert!(apply_plan(&mut records, &full));
     assert_eq!(learners(&records), [(1, 8, 4, false), (1, 10, 5, true)]);
-    assert!(!enter_plan(&mut records, &full), "it has yet to catch up");
-    assert!(enter(&mut records, &Change::Settle { shard: 1, replica: 10 }));
-    assert!(enter_plan(&mut records, &full));
+    assert!(!apply_plan(&mut records, &full), "it has yet to catch up");
+    assert!(apply_change(&mut records, &ReplicaChange::Settle { shard: 1, replica: 10 }));
+    assert!(apply_plan(&mut records, &full));
     assert_eq!(learners(&records), [(1, 10, 5, false)]);
-    assert!(!enter_plan(&mut records, &full) && !enter_plan(&mut records, &Outlook::default()));
+    assert!(!apply_plan(&mut records, &full) && !apply_plan(&mut records, &Constraints::default()));
 }
 
 #[test]
-fn read_replicas_of_a_node_that_does_not_come_back_are_made_anew_where_others_take_them() {
+fn read_replicas_of_a_lost_node_are_replaced() {
     let mut records = snapshot();
     records.map.shards.truncate(2);
     records.map.shards[1].replicas.push(replica(8, 4, v1::ReplicaRole::Learner, false));
-    let lost = Outlook { left: [4].into(), ..silent(4) };
-    assert!(!enter_plan(&mut records, &lost), "no other node is in its zone");
+    let lost = Constraints { shedding: [4].into(), ..silent(4) };
+    assert!(!apply_plan(&mut records, &lost), "no other node is in its zone");
     records.map.read_replicas[0].zone.clear();
-    assert!(!enter_plan(&mut records, &silent(4)), "the node may return");
-    assert!(enter_plan(&mut records, &lost));
+    assert!(!apply_plan(&mut records, &silent(4)), "the node may return");
+    assert!(apply_plan(&mut records, &lost));
     assert_eq!(learners(&records), [(1, 8, 4, false), (1, 10, 5, true)]);
 }
 
 #[test]
-fn what_nodes_give_away_comes_one_at_a_time_to_another() {
+fn node_receives_one_replacement_at_a_time() {
     let mut records = snapshot();
     records.map.read_replicas[0].zone.clear();
     for (shard, id) in [(1, 10), (2, 11)] {
@@ -104,12 +104,12 @@ fn what_nodes_give_away_comes_one_at_a_time_to_another() {
     }
     records.ids.next_replica = 12;
     let avoided = Avoided { nodes: [4].into(), ..Avoided::default() };
-    let full = Outlook { avoided, left: [4].into(), ..Outlook::default() };
-    assert!(enter_plan(&mut records, &full));
+    let full = Constraints { avoided, shedding: [4].into(), ..Constraints::default() };
+    assert!(apply_plan(&mut records, &full));
     assert_eq!(learners(&records), [(1, 10, 4, false), (1, 12, 5, true), (2, 11, 4, false)]);
-    assert!(!enter_plan(&mut records, &full), "only one may fit on the disk");
-    assert!(enter(&mut records, &Change::Settle { shard: 1, replica: 12 }));
-    assert!(enter_plan(&mut records, &full));
+    assert!(!apply_plan(&mut records, &full), "only one may fit on the disk");
+    assert!(apply_change(&mut records, &ReplicaChange::Settle { shard: 1, replica: 12 }));
+    assert!(apply_plan(&mut records, &full));
     assert_eq!(learners(&records), [(1, 12, 5, false), (2, 11, 4, false), (2, 13, 5, true)]);
 }
 
@@ -122,78 +122,81 @@ fn only_a_few_join_at_a_time() {
         more.replicas.iter_mut().for_each(|replica| replica.id += 100 * id);
         records.map.shards.push(more);
     }
-    assert!(enter_plan(&mut records, &Outlook::default()));
+    assert!(apply_plan(&mut records, &Constraints::default()));
     assert_eq!(learners(&records).len(), JOINING_MAX);
-    assert!(!enter_plan(&mut records, &Outlook::default()));
+    assert!(!apply_plan(&mut records, &Constraints::default()));
     let waiting = silent(4);
     records.map.read_replicas[0].zone = String::new();
-    assert!(enter_plan(&mut records.clone(), &waiting), "an unreachable node blocks no others");
+    assert!(apply_plan(&mut records.clone(), &waiting), "an unreachable node blocks no others");
     let stalled = learners(&records).iter().map(|(_, replica, _, _)| *replica).collect();
-    let stalled = Outlook { stalled, ..Outlook::default() };
-    assert!(enter_plan(&mut records.clone(), &stalled), "nor do stalled replicas");
+    let stalled = Constraints { stalled, ..Constraints::default() };
+    assert!(apply_plan(&mut records.clone(), &stalled), "nor do stalled replicas");
     records.map.read_replicas[0].zone = "a".to_owned();
     let (shard, replica, _, _) = learners(&records)[0];
-    enter(&mut records, &Change::Settle { shard, replica });
-    assert!(enter_plan(&mut records, &Outlook::default()));
+    apply_change(&mut records, &ReplicaChange::Settle { shard, replica });
+    assert!(apply_plan(&mut records, &Constraints::default()));
     assert_eq!(learners(&records).len(), JOINING_MAX + 1);
 }
 
 #[test]
-fn one_that_leaves_is_remembered_until_it_is_gone_and_keeps_its_place() {
+fn leaving_replica_blocks_its_node_until_destroyed() {
     let mut records = snapshot();
-    enter_plan(&mut records, &Outlook::default());
+    apply_plan(&mut records, &Constraints::default());
     records.map.read_replicas.clear();
-    assert!(enter_plan(&mut records, &Outlook::default()));
+    assert!(apply_plan(&mut records, &Constraints::default()));
     assert_eq!(learners(&records), []);
     let left: Vec<_> = records.leaving.iter().map(|l| (l.shard, l.replica, l.node)).collect();
     assert_eq!(left, [(1, 10, 4), (2, 11, 4)]);
-    assert!(!enter_plan(&mut records, &Outlook::default()));
+    assert!(!apply_plan(&mut records, &Constraints::default()));
     // A new replica waits until the node has destroyed the previous one.
     records.map.read_replicas.push(v1::ReadReplicas { zone: "a".to_owned(), learners: 1 });
-    assert!(!enter_plan(&mut records, &Outlook::default()));
-    assert!(enter(&mut records, &Change::Forget { replica: 10 }));
-    assert!(!enter(&mut records, &Change::Forget { replica: 10 }));
-    assert!(enter_plan(&mut records, &Outlook::default()));
+    assert!(!apply_plan(&mut records, &Constraints::default()));
+    assert!(apply_change(&mut records, &ReplicaChange::Forget { replica: 10 }));
+    assert!(!apply_change(&mut records, &ReplicaChange::Forget { replica: 10 }));
+    assert!(apply_plan(&mut records, &Constraints::default()));
     assert_eq!(learners(&records), [(1, 12, 4, true)], "never the old id");
 }
 
 #[test]
-fn nothing_is_asked_of_a_silent_node() {
+fn unreachable_node_gets_no_replicas() {
     let mut records = snapshot();
     let silent = silent(4);
-    assert!(!enter_plan(&mut records, &silent));
+    assert!(!apply_plan(&mut records, &silent));
     records.map.read_replicas[0].zone = String::new();
-    assert!(enter_plan(&mut records, &silent));
+    assert!(apply_plan(&mut records, &silent));
     assert_eq!(learners(&records), [(1, 10, 5, true), (2, 11, 5, true)]);
 }
 
 #[test]
-fn late_word_of_a_stray_does_not_undo_what_was_recorded() {
+fn stale_stray_report_changes_nothing() {
     let mut records = snapshot();
-    enter_plan(&mut records, &Outlook::default());
-    let stray = |replica| Change::Withdraw { shard: 1, replica, node: 4, stray: true };
-    assert!(!enter(&mut records, &stray(10)), "it was recorded meanwhile");
-    assert!(!enter(&mut records, &stray(4)), "it votes");
-    assert!(!enter(&mut records, &stray(12)), "unassigned id");
+    apply_plan(&mut records, &Constraints::default());
+    let stray = |replica| ReplicaChange::Withdraw { shard: 1, replica, node: 4, stray: true };
+    assert!(!apply_change(&mut records, &stray(10)), "it was recorded meanwhile");
+    assert!(!apply_change(&mut records, &stray(4)), "it votes");
+    assert!(!apply_change(&mut records, &stray(12)), "unassigned id");
     records.ids.next_replica = 13;
-    assert!(enter(&mut records, &stray(12)));
-    assert!(!enter(&mut records, &stray(12)), "already leaving");
-    let known = Change::Withdraw { shard: 1, replica: 10, node: 4, stray: false };
-    assert!(enter(&mut records, &known));
-    assert!(!enter(&mut records, &known));
-    let voter = Change::Withdraw { shard: 1, replica: 4, node: 1, stray: false };
-    assert!(!enter(&mut records, &voter));
-    assert!(enter(&mut records, &Change::Epoch { shard: 1, epoch: 3 }));
-    assert!(!enter(&mut records, &Change::Epoch { shard: 1, epoch: 2 }), "epochs never fall");
+    assert!(apply_change(&mut records, &stray(12)));
+    assert!(!apply_change(&mut records, &stray(12)), "already leaving");
+    let known = ReplicaChange::Withdraw { shard: 1, replica: 10, node: 4, stray: false };
+    assert!(apply_change(&mut records, &known));
+    assert!(!apply_change(&mut records, &known));
+    let voter = ReplicaChange::Withdraw { shard: 1, replica: 4, node: 1, stray: false };
+    assert!(!apply_change(&mut records, &voter));
+    assert!(apply_change(&mut records, &ReplicaChange::Epoch { shard: 1, epoch: 3 }));
+    assert!(
+        !apply_change(&mut records, &ReplicaChange::Epoch { shard: 1, epoch: 2 }),
+        "epochs never fall"
+    );
 }
 
 #[test]
-fn nothing_comes_where_it_failed_and_others_take_its_place() {
+fn failed_targets_are_avoided() {
     let records = snapshot();
     let entered = |zone: &str, avoided| {
         let mut records = records.clone();
         records.map.read_replicas[0].zone = zone.to_owned();
-        enter_plan(&mut records, &Outlook { avoided, ..Outlook::default() });
+        apply_plan(&mut records, &Constraints { avoided, ..Constraints::default() });
         learners(&records).iter().map(|(shard, _, node, _)| (*shard, *node)).collect::<Vec<_>>()
     };
     let place = Avoided { places: [(1, 4)].into(), ..Avoided::default() };
@@ -205,35 +208,38 @@ fn nothing_comes_where_it_failed_and_others_take_its_place() {
 }
 
 #[test]
-fn the_map_takes_from_a_group_who_votes() {
+fn map_copies_the_voters_of_the_group() {
     let mut records = snapshot();
-    let voters = |records: &Snapshot| {
+    let voters = |records: &RecordSet| {
         let replicas = records.map.shards[1].replicas.iter();
         replicas.filter(|r| is_voter(r)).map(|r| (r.id, r.node)).collect::<Vec<_>>()
     };
     let before = voters(&records);
     assert_eq!(before, [(4, 1), (5, 2), (6, 3)]);
-    let change =
-        |epoch, voters: &[(u64, u64)]| Change::Voters { shard: 1, epoch, voters: voters.to_vec() };
+    let change = |epoch, voters: &[(u64, u64)]| ReplicaChange::Voters {
+        shard: 1,
+        epoch,
+        voters: voters.to_vec(),
+    };
     let role = v1::ReplicaRole::Learner;
     let comes = v1::Replica { becomes_voter: true, replaces: 5, ..replica(70, 4, role, true) };
     records.map.shards[1].replicas.push(comes);
     let moved = [(4, 1), (6, 3), (70, 4)];
     records.map.shards[1].epoch = 3;
-    assert!(!enter(&mut records, &change(2, &moved)), "the group has changed since");
+    assert!(!apply_change(&mut records, &change(2, &moved)), "the group has changed since");
     assert_eq!(voters(&records), before);
-    assert!(enter(&mut records, &change(4, &moved)));
+    assert!(apply_change(&mut records, &change(4, &moved)));
     assert_eq!((voters(&records), records.map.shards[1].epoch), (moved.to_vec(), 4));
     let settled = records.map.shards[1].replicas[2];
     assert_eq!(settled, replica(70, 4, v1::ReplicaRole::Voter, false));
     let left =
         |shard, replica, node| peer::LeavingReplica { shard, replica, node, ..Default::default() };
     assert_eq!(records.leaving, [left(1, 5, 2)], "it awaits deletion");
-    assert!(!enter(&mut records, &change(4, &moved)), "the map is current");
+    assert!(!apply_change(&mut records, &change(4, &moved)), "the map is current");
 
     // A replica that was abandoned just as its group promoted it stays.
     records.leaving.push(left(1, 71, 5));
-    assert!(enter(&mut records, &change(6, &[(4, 1), (70, 4), (71, 5)])));
+    assert!(apply_change(&mut records, &change(6, &[(4, 1), (70, 4), (71, 5)])));
     assert_eq!(voters(&records), [(4, 1), (70, 4), (71, 5)]);
     assert_eq!(records.leaving, [left(1, 5, 2), left(1, 6, 3)]);
 }

@@ -6,7 +6,7 @@ use super::*;
 
 /// Runs a merge until a slow freeze cancels its first attempt. Also returns all records and
 /// observations that a controller could have loaded so far.
-fn second_attempt() -> (World, u64, Vec<(Snapshot, Seen)>) {
+fn second_attempt() -> (World, u64, Vec<(RecordSet, ReshapeFacts)>) {
     let mut world = world();
     let id = world.merge();
     let mut before = Vec::new();
@@ -22,21 +22,21 @@ fn second_attempt() -> (World, u64, Vec<(Snapshot, Seen)>) {
 
 impl World {
     /// Executes a decision made from stale records and asserts that it has no effect.
-    fn changes_nothing(&mut self, id: u64, known: &v1::ClusterOperation, next: Next) {
+    fn changes_nothing(&mut self, id: u64, known: &v1::ClusterOperation, next: Action) {
         let step = known.merge.as_ref().map(v1::ShardMerge::step);
         match next {
-            Next::Wait(_) | Next::Look => {}
-            Next::HandOver { .. } => panic!("transfer before the commit, in {step:?}"),
-            Next::Enter(entry) => {
-                let (records, on) = (self.snapshot.clone(), On::of(known));
-                let entered = enter(&mut self.snapshot, id, (on, &entry), self.now_ms);
+            Action::Wait(_) | Action::Poll => {}
+            Action::Transfer { .. } => panic!("transfer before the commit, in {step:?}"),
+            Action::Record(entry) => {
+                let (records, on) = (self.snapshot.clone(), Precondition::of(known));
+                let entered = apply_change(&mut self.snapshot, id, (on, &entry), self.now_ms);
                 assert!(!entered, "{entry:?}, of {step:?}");
                 assert_eq!(self.snapshot.operations, records.operations);
                 assert_eq!(self.snapshot.map, records.map);
             }
-            Next::Ask(order) => {
+            Action::Send(order) => {
                 let groups = self.groups.clone();
-                self.obey(&order);
+                self.dispatch(&order);
                 for (shard, group) in groups {
                     let now = self.groups[&shard].state();
                     assert_eq!(now, group.state(), "s{shard} by {order:?}, of {step:?}");
@@ -48,7 +48,7 @@ impl World {
 }
 
 #[test]
-fn who_was_paused_in_one_attempt_changes_nothing_in_the_next() {
+fn stale_controller_cannot_affect_the_next_attempt() {
     let (mut world, id, before) = second_attempt();
     let mut asked = 0;
     while !has_ended(world.operation(id).state()) {
@@ -56,7 +56,7 @@ fn who_was_paused_in_one_attempt_changes_nothing_in_the_next() {
             let known = old.operations.find(id).expect("operation exists").clone();
             for seen in [then.clone(), world.seen()] {
                 let next = next(old, &known, &seen);
-                asked += usize::from(matches!(next, Next::Ask(_)));
+                asked += usize::from(matches!(next, Action::Send(_)));
                 world.changes_nothing(id, &known, next);
             }
         }
@@ -67,9 +67,9 @@ fn who_was_paused_in_one_attempt_changes_nothing_in_the_next() {
 }
 
 #[test]
-fn what_takes_an_attempt_back_orders_nothing_of_the_next() {
+fn stale_rollback_sends_no_commands() {
     let (mut world, id, before) = second_attempt();
-    let is_back = |(old, _): &&(Snapshot, Seen)| {
+    let is_back = |(old, _): &&(RecordSet, ReshapeFacts)| {
         let merge = old.operations.find(id).and_then(|known| known.merge.clone());
         merge.is_some_and(|merge| merge.step() == MergeStep::Cancel)
     };
@@ -78,42 +78,42 @@ fn what_takes_an_attempt_back_orders_nothing_of_the_next() {
     world.until(id, MergeStep::Absorb);
     assert_ne!(world.groups[&R].frozen_for, 0);
     let next = next(&old, &known, &world.seen());
-    assert!(matches!(next, Next::Enter(Entry::Back { .. })), "{next:?}");
+    assert!(matches!(next, Action::Record(ReshapeChange::Back { .. })), "{next:?}");
 }
 
 #[test]
-fn an_end_that_was_decided_before_others_went_on_is_void() {
+fn stale_end_is_ignored() {
     let mut world = world();
     let id = world.merge();
     world.lost.insert(2);
     let known = world.operation(id);
-    let Next::Enter(end) = next(&world.snapshot, &known, &world.seen()) else {
+    let Action::Record(end) = next(&world.snapshot, &known, &world.seen()) else {
         panic!("expected the merge to fail")
     };
     // Only that controller considered the node lost.
     world.lost.clear();
     world.until(id, MergeStep::Freeze);
-    assert!(!enter(&mut world.snapshot, id, (On::of(&known), &end), world.now_ms));
+    assert!(!apply_change(&mut world.snapshot, id, (Precondition::of(&known), &end), world.now_ms));
     assert_eq!(world.run(id).state(), OperationState::Done);
 }
 
 #[test]
-fn what_two_controllers_gather_moves_once() {
+fn duplicate_colocation_is_recorded_once() {
     let mut world = world();
     let id = world.merge();
     let known = world.operation(id);
-    let Next::Enter(gather) = next(&world.snapshot, &known, &world.seen()) else {
+    let Action::Record(gather) = next(&world.snapshot, &known, &world.seen()) else {
         panic!("expected colocation moves")
     };
     for entered in [true, false] {
-        let on = (On::of(&known), &gather);
-        assert_eq!(enter(&mut world.snapshot, id, on, world.now_ms), entered);
+        let on = (Precondition::of(&known), &gather);
+        assert_eq!(apply_change(&mut world.snapshot, id, on, world.now_ms), entered);
     }
     assert_eq!(world.run(id).moves.len(), 1);
 }
 
 #[test]
-fn attempts_are_different_merges_to_groups_and_rise() {
+fn attempt_ids_are_unique_and_increasing() {
     let operation = |id, attempts| v1::ClusterOperation {
         id,
         merge: Some(v1::ShardMerge { attempts, ..Default::default() }),

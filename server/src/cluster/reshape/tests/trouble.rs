@@ -14,7 +14,7 @@ fn is_free(world: &World) -> bool {
 }
 
 #[test]
-fn what_is_too_large_is_not_frozen_and_whoever_asked_is_told() {
+fn oversized_merge_fails_before_the_freeze() {
     let mut world = world();
     world.group(R).bytes = TOO_LARGE;
     let id = world.merge();
@@ -25,10 +25,10 @@ fn what_is_too_large_is_not_frozen_and_whoever_asked_is_told() {
     // The size is checked only after out-of-range keys are gone.
     let mut world = self::world();
     let all: BTreeSet<u64> = world.groups[&R].replicas.iter().map(|it| it.id).collect();
-    (world.group(R).bytes, world.group(R).untidy) = (TOO_LARGE, all);
+    (world.group(R).bytes, world.group(R).uncleaned) = (TOO_LARGE, all);
     let id = world.merge();
     world.until(id, MergeStep::Prepare);
-    world.group(R).untidy.clear();
+    world.group(R).uncleaned.clear();
     let ended = world.run(id);
     assert_eq!(ended.state(), OperationState::Failed, "still too large after cleanup");
     assert!(ended.message.contains("256 MiB"), "{}", ended.message);
@@ -40,7 +40,7 @@ fn what_is_too_large_is_not_frozen_and_whoever_asked_is_told() {
 }
 
 #[test]
-fn nothing_is_taken_in_where_a_disk_is_full() {
+fn merge_fails_on_a_full_disk() {
     let mut world = world();
     let id = world.merge();
     world.until(id, MergeStep::Prepare);
@@ -53,19 +53,19 @@ fn nothing_is_taken_in_where_a_disk_is_full() {
 }
 
 #[test]
-fn nothing_freezes_before_all_replicas_of_both_have_tidied_themselves_and_are_near() {
+fn freeze_waits_for_cleanup_and_catch_up() {
     for (shard, why) in [(L, "s1 drops"), (R, "s2 drops")] {
         let mut world = world();
         let id = world.merge();
         world.until(id, MergeStep::Prepare);
         let last = world.groups[&shard].replicas[2].id;
-        world.group(shard).untidy.insert(last);
+        world.group(shard).uncleaned.insert(last);
         for _ in 0..10 {
             world.step(id);
         }
         let next = world.step(id);
-        assert!(matches!(&next, Next::Wait(told) if told.contains(why)), "{next:?}");
-        world.group(shard).untidy.clear();
+        assert!(matches!(&next, Action::Wait(report) if report.contains(why)), "{next:?}");
+        world.group(shard).uncleaned.clear();
         assert_eq!(world.run(id).state(), OperationState::Done);
     }
     // A replica reports from an earlier epoch, or lags far behind.
@@ -83,7 +83,7 @@ fn nothing_freezes_before_all_replicas_of_both_have_tidied_themselves_and_are_ne
                 world.step(id);
             }
             let next = world.step(id);
-            assert!(matches!(&next, Next::Wait(told) if told.contains("behind")), "{next:?}");
+            assert!(matches!(&next, Action::Wait(report) if report.contains("behind")), "{next:?}");
             let group = world.group(shard);
             (group.behind, group.lag) = (BTreeSet::new(), BTreeMap::new());
             assert_eq!(world.run(id).state(), OperationState::Done);
@@ -92,7 +92,7 @@ fn nothing_freezes_before_all_replicas_of_both_have_tidied_themselves_and_are_ne
 }
 
 #[test]
-fn another_voter_leads_where_the_leaders_node_has_lost_what_is_to_be_taken_in() {
+fn leadership_moves_if_the_leader_cannot_absorb() {
     let mut world = world();
     let id = world.merge();
     world.until(id, MergeStep::Absorb);
@@ -100,7 +100,7 @@ fn another_voter_leads_where_the_leaders_node_has_lost_what_is_to_be_taken_in() 
     let broken = world.groups[&R].on(leader);
     world.group(R).broken.insert(broken);
     let handed = world.step(id);
-    let Next::HandOver { shard: L, from, to } = handed else { panic!("{handed:?}") };
+    let Action::Transfer { shard: L, from, to } = handed else { panic!("{handed:?}") };
     assert!(from == leader && to != leader);
     world.step(id);
     assert_ne!(world.groups[&L].absorbed, 0, "the new leader absorbs");
@@ -110,8 +110,8 @@ fn another_voter_leads_where_the_leaders_node_has_lost_what_is_to_be_taken_in() 
     let id = world.merge();
     world.until(id, MergeStep::Absorb);
     world.refused_by = Some(world.groups[&L].leader());
-    assert!(matches!(world.step(id), Next::HandOver { shard: L, .. }));
-    assert!(matches!(world.step(id), Next::Ask(_)), "the new leader has not refused");
+    assert!(matches!(world.step(id), Action::Transfer { shard: L, .. }));
+    assert!(matches!(world.step(id), Action::Send(_)), "the new leader has not refused");
     assert_eq!(world.run(id).state(), OperationState::Done);
     // No other voter could absorb either.
     let mut world = self::world();
@@ -119,44 +119,44 @@ fn another_voter_leads_where_the_leaders_node_has_lost_what_is_to_be_taken_in() 
     world.until(id, MergeStep::Absorb);
     let all = world.groups[&R].replicas.iter().map(|it| it.id).collect();
     world.group(R).broken = all;
-    assert!(matches!(world.step(id), Next::Ask(_)), "the command is retried");
+    assert!(matches!(world.step(id), Action::Send(_)), "the command is retried");
 }
 
 #[test]
-fn what_is_decided_is_not_given_up() {
+fn committed_merge_is_never_abandoned() {
     for (step, gives_up) in
         [(MergeStep::Prepare, true), (MergeStep::Absorb, false), (MergeStep::Flush, false)]
     {
         let mut world = world();
         let id = world.merge();
         world.until(id, step);
-        let on = On::of(&world.operation(id));
-        let entry = Entry::GiveUp { why: "it is refused".to_owned() };
-        let entered = enter(&mut world.snapshot, id, (on, &entry), world.now_ms);
+        let on = Precondition::of(&world.operation(id));
+        let entry = ReshapeChange::GiveUp { why: "it is refused".to_owned() };
+        let entered = apply_change(&mut world.snapshot, id, (on, &entry), world.now_ms);
         assert_eq!((entered, world.operation(id).cancelling), (gives_up, gives_up), "{step:?}");
         assert_eq!(is_decided(&world.operation(id)), !gives_up);
     }
 }
 
 #[test]
-fn a_replica_that_its_node_has_lost_holds_up_nothing_once_a_majority_holds_all() {
+fn lost_replica_does_not_block_a_flushed_majority() {
     let mut world = world();
     let id = world.merge();
     world.until(id, MergeStep::Flush);
     let replicas: Vec<u64> = world.groups[&L].replicas.iter().map(|it| it.id).collect();
     world.group(L).broken.insert(replicas[2]);
     world.group(L).behind.insert(replicas[1]);
-    assert!(matches!(world.step(id), Next::Wait(_)), "durable on only one of three");
+    assert!(matches!(world.step(id), Action::Wait(_)), "durable on only one of three");
     world.lost.insert(world.groups[&L].replicas[1].node);
-    assert!(matches!(world.step(id), Next::Wait(_)), "a majority is always required");
+    assert!(matches!(world.step(id), Action::Wait(_)), "a majority is always required");
     world.lost.clear();
     world.group(L).behind.clear();
-    assert_eq!(world.step(id), Next::Enter(Entry::Flushed));
+    assert_eq!(world.step(id), Action::Record(ReshapeChange::Flushed));
     assert_eq!(world.run(id).state(), OperationState::Done);
 }
 
 #[test]
-fn files_that_a_replica_may_need_stay_until_it_says_otherwise_or_goes() {
+fn absorbed_files_stay_while_a_replica_needs_them() {
     let mut world = world();
     let id = world.merge();
     world.until(id, MergeStep::Flush);
@@ -165,24 +165,24 @@ fn files_that_a_replica_may_need_stay_until_it_says_otherwise_or_goes() {
     let late = world.groups[&L].replicas[2];
     world.group(L).behind.insert(late.id);
     world.lost.insert(late.node);
-    let entry = Entry::Flushed;
-    assert_eq!(next(&world.snapshot, &world.operation(id), &world.seen()), Next::Enter(entry));
-    let on = On::of(&world.operation(id));
-    assert!(enter(&mut world.snapshot, id, (on, &Entry::Flushed), world.now_ms));
+    let entry = ReshapeChange::Flushed;
+    assert_eq!(next(&world.snapshot, &world.operation(id), &world.seen()), Action::Record(entry));
+    let on = Precondition::of(&world.operation(id));
+    assert!(apply_change(&mut world.snapshot, id, (on, &ReshapeChange::Flushed), world.now_ms));
     let leaving = world.snapshot.leaving.clone();
     assert_eq!(leaving.len(), 3);
     for leaving in &leaving {
         assert_eq!((leaving.shard, leaving.taken_by, leaving.merge), (R, L, merge));
         let needed = needed_by(&world.snapshot, leaving).expect("L exists").id;
         let status = &world.seen().replicas[&needed];
-        assert_eq!(has_taken(leaving, status), leaving.node != late.node);
+        assert_eq!(has_absorbed(leaving, status), leaving.node != late.node);
     }
     let its = leaving.iter().find(|it| it.node == late.node).expect("leaving replica");
-    let told = |absorbed, absorbed_durable| {
-        has_taken(its, &v1::GroupStatus { absorbed, absorbed_durable, ..Default::default() })
+    let report = |absorbed, absorbed_durable| {
+        has_absorbed(its, &v1::GroupStatus { absorbed, absorbed_durable, ..Default::default() })
     };
-    assert!(told(merge, true) && told(merge + 1, true), "this merge or a later one");
-    assert!(!told(merge - 1, true) && !told(merge, false) && !told(0, false));
+    assert!(report(merge, true) && report(merge + 1, true), "this merge or a later one");
+    assert!(!report(merge - 1, true) && !report(merge, false) && !report(0, false));
     // The absorbing replica is replaced, or L is itself absorbed.
     let mut replaced = world.snapshot.clone();
     replaced.map.shards[1].replicas.retain(|replica| replica.node != late.node);
@@ -194,7 +194,7 @@ fn files_that_a_replica_may_need_stay_until_it_says_otherwise_or_goes() {
 }
 
 #[test]
-fn a_replica_that_its_node_has_lost_ends_what_is_not_decided_so_that_it_can_be_mended() {
+fn lost_replica_fails_an_uncommitted_merge() {
     for shard in [L, R] {
         for step in [MergeStep::Gather, MergeStep::Prepare] {
             let mut world = world();
@@ -212,25 +212,25 @@ fn a_replica_that_its_node_has_lost_ends_what_is_not_decided_so_that_it_can_be_m
 }
 
 #[test]
-fn what_does_not_get_ready_is_cancelled_after_a_while_and_fails_in_the_end() {
+fn prepare_times_out_and_eventually_fails() {
     let mut world = world();
     let id = world.merge();
     world.until(id, MergeStep::Prepare);
     let first = world.groups[&L].replicas[0].id;
-    world.group(L).untidy.insert(first);
+    world.group(L).uncleaned.insert(first);
     let began = world.now_ms;
     for attempts in 1..=ATTEMPTS_MAX {
         // Skip the backoff between attempts.
-        world.now_ms += AGAIN_AFTER_MS << attempts;
+        world.now_ms += BACKOFF_MS << attempts;
         world.until(id, MergeStep::Prepare);
         let until = world.operation(id).merge.expect("a merge").freeze_until_ms;
         assert!(until > world.now_ms + PREPARE_MAX_MS / 2, "each attempt has a fresh deadline");
         for _ in 0..10 {
-            assert!(!matches!(world.step(id), Next::Enter(_)), "not before the deadline");
+            assert!(!matches!(world.step(id), Action::Record(_)), "not before the deadline");
         }
         world.now_ms = until;
         let next = world.step(id);
-        assert!(matches!(&next, Next::Enter(Entry::Cancel { .. })), "{next:?}");
+        assert!(matches!(&next, Action::Record(ReshapeChange::Cancel { .. })), "{next:?}");
         while world.operation(id).merge.expect("a merge").step() == MergeStep::Cancel {
             world.step(id);
         }
@@ -249,7 +249,7 @@ fn what_does_not_get_ready_is_cancelled_after_a_while_and_fails_in_the_end() {
 }
 
 #[test]
-fn what_others_work_on_for_long_is_not_merged() {
+fn merge_times_out_behind_other_work() {
     let mut world = world();
     let id = world.merge();
     // A leaving replica on a node that neither returns nor counts as lost.
@@ -257,7 +257,7 @@ fn what_others_work_on_for_long_is_not_merged() {
     world.snapshot.leaving.push(left);
     let operation = world.operation(id);
     let merge = next(&world.snapshot, &operation, &world.seen());
-    assert!(matches!(merge, Next::Wait(_)), "{merge:?}");
+    assert!(matches!(merge, Action::Wait(_)), "{merge:?}");
     world.now_ms += GATHER_MAX_MS;
     assert_eq!(world.step(id), failed("the shards' replicas kept changing for an hour"));
     assert!(has_ended(world.operation(id).state()));
@@ -272,7 +272,7 @@ fn full_disk_does_not_block_a_merge_once_a_majority_has_flushed() {
     world.group(L).behind.extend([second.id, third.id]);
     world.full.extend([second.node, third.node]);
     let decide = |world: &World| next(&world.snapshot, &world.operation(id), &world.seen());
-    assert!(matches!(decide(&world), Next::Wait(_)), "only one of three has flushed");
+    assert!(matches!(decide(&world), Action::Wait(_)), "only one of three has flushed");
     world.group(L).behind.remove(&second.id);
-    assert_eq!(decide(&world), Next::Enter(Entry::Flushed));
+    assert_eq!(decide(&world), Action::Record(ReshapeChange::Flushed));
 }

@@ -8,11 +8,11 @@ use coracle_proto::{peer, v1};
 use peer::ReshapeStep;
 use v1::ReplicaRole;
 
-use crate::cluster::operations::{Reach, advance};
-use crate::cluster::points::Point;
+use crate::cluster::operations::{Reachability, advance};
+use crate::cluster::points::Failpoint;
 use crate::cluster::reshape::*;
 use crate::records::operations::has_ended;
-use crate::records::{Operations, Snapshot};
+use crate::records::{Operations, RecordSet};
 
 pub(super) const L: u64 = 1;
 pub(super) const R: u64 = 2;
@@ -20,7 +20,7 @@ pub(super) const HALF: u64 = 1 << 63;
 
 /// Model of a group's replicated state and its replicas' faults.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Group {
+pub(super) struct ModelGroup {
     pub(super) start: u64,
     pub(super) end: u64,
     pub(super) epoch: u64,
@@ -36,12 +36,12 @@ pub(super) struct Group {
     /// Replicas reported as lost.
     pub(super) broken: BTreeSet<u64>,
     /// Replicas that hold out-of-range keys.
-    pub(super) untidy: BTreeSet<u64>,
+    pub(super) uncleaned: BTreeSet<u64>,
     /// Apply lag in entries, by replica.
     pub(super) lag: BTreeMap<u64, u64>,
 }
 
-impl Group {
+impl ModelGroup {
     pub(super) fn leader(&self) -> u64 {
         let first = self.replicas.first().map_or(0, |replica| replica.node);
         if self.led_by == 0 { first } else { self.led_by }
@@ -61,8 +61,8 @@ impl Group {
 
 /// The records and their model groups.
 pub(super) struct World {
-    pub(super) snapshot: Snapshot,
-    pub(super) groups: BTreeMap<u64, Group>,
+    pub(super) snapshot: RecordSet,
+    pub(super) groups: BTreeMap<u64, ModelGroup>,
     pub(super) now_ms: u64,
     pub(super) silent: BTreeSet<u64>,
     pub(super) lost: BTreeSet<u64>,
@@ -70,11 +70,11 @@ pub(super) struct World {
     /// Delayed commands that may still arrive.
     pub(super) late: Vec<peer::Reshape>,
     /// Every nth command is delayed; 0 delays none.
-    pub(super) trouble: usize,
-    pub(super) orders: usize,
+    pub(super) delay_every: usize,
+    pub(super) commands: usize,
     pub(super) taken: BTreeSet<String>,
     /// Failpoints reached so far.
-    pub(super) points: BTreeSet<Point>,
+    pub(super) points: BTreeSet<Failpoint>,
     pub(super) refused_by: Option<u64>,
 }
 
@@ -111,15 +111,15 @@ pub(super) fn world() -> World {
     let ids = peer::IdCounters { next_replica: 100, next_shard: 3, ..Default::default() };
     let (leaving, operations) = (Vec::new(), Operations::default());
     let mut world = World {
-        snapshot: Snapshot { map, ids, leaving, operations, version: 1 },
+        snapshot: RecordSet { map, ids, leaving, operations, version: 1 },
         groups: BTreeMap::new(),
         now_ms: 1_000,
         silent: BTreeSet::new(),
         lost: BTreeSet::new(),
         full: BTreeSet::new(),
         late: Vec::new(),
-        trouble: 0,
-        orders: 0,
+        delay_every: 0,
+        commands: 0,
         taken: BTreeSet::new(),
         points: BTreeSet::new(),
         refused_by: None,
@@ -127,14 +127,16 @@ pub(super) fn world() -> World {
     for shard in &world.snapshot.map.shards {
         let v1::Shard { start, end, epoch, .. } = *shard;
         let replicas = shard.replicas.clone();
-        world.groups.insert(shard.id, Group { start, end, epoch, replicas, ..Group::default() });
+        world
+            .groups
+            .insert(shard.id, ModelGroup { start, end, epoch, replicas, ..ModelGroup::default() });
     }
     world
 }
 
 impl World {
     pub(super) fn split(&mut self) -> u64 {
-        let work = SplitWork { shard: L, at: HALF / 2, ..SplitWork::default() };
+        let work = SplitSpec { shard: L, at: HALF / 2, ..SplitSpec::default() };
         begin_split(&mut self.snapshot, work, self.now_ms).expect("no conflict")
     }
 
@@ -151,7 +153,7 @@ impl World {
     }
 
     /// Collects the statuses of replicas on reachable nodes.
-    pub(super) fn seen(&self) -> Seen {
+    pub(super) fn seen(&self) -> ReshapeFacts {
         let mut replicas = BTreeMap::new();
         for (shard, group) in &self.groups {
             for replica in group.replicas.iter().filter(|it| !self.silent.contains(&it.node)) {
@@ -162,12 +164,12 @@ impl World {
                         role: "recovering".to_owned(),
                         ..Default::default()
                     },
-                    false => told(*shard, group, replica),
+                    false => replica_status(*shard, group, replica),
                 };
                 replicas.insert(replica.id, status);
             }
         }
-        Seen {
+        ReshapeFacts {
             replicas,
             silent: self.silent.clone(),
             lost: self.lost.clone(),
@@ -175,11 +177,11 @@ impl World {
             left_behind: BTreeSet::new(),
             refused_by: self.refused_by,
             now_ms: self.now_ms,
-            hold_ms: 0,
+            failpoint_ms: 0,
         }
     }
 
-    pub(super) fn group(&mut self, shard: u64) -> &mut Group {
+    pub(super) fn group(&mut self, shard: u64) -> &mut ModelGroup {
         self.groups.get_mut(&shard).expect("group exists")
     }
 
@@ -195,38 +197,40 @@ impl World {
     }
 
     /// Delivers a command to its group.
-    pub(super) fn obey(&mut self, order: &peer::Reshape) {
-        let by = self.groups.get(&order.shard).map(Group::leader);
-        self.refused_by = if self.heed(order) { None } else { by };
+    pub(super) fn dispatch(&mut self, command: &peer::Reshape) {
+        let by = self.groups.get(&command.shard).map(ModelGroup::leader);
+        self.refused_by = if self.apply(command) { None } else { by };
     }
 
     /// Applies a command as `coracle_raft::apply` does. Returns false if it is refused.
-    fn heed(&mut self, order: &peer::Reshape) -> bool {
-        let others = self.groups.get(&order.other).cloned();
-        let Some(group) = self.groups.get_mut(&order.shard) else { return false };
-        let id = order.operation;
+    fn apply(&mut self, command: &peer::Reshape) -> bool {
+        let others = self.groups.get(&command.other).cloned();
+        let Some(group) = self.groups.get_mut(&command.shard) else { return false };
+        let id = command.operation;
         let is_other = |merge: u64| merge != 0 && merge != id;
-        match order.step() {
+        match command.step() {
             // Already applied.
             ReshapeStep::Prepare if group.merging == id => return true,
             ReshapeStep::Freeze if group.frozen_for == id => return true,
-            _ if group.epoch != order.epoch || group.broken.contains(&group.on(group.leader())) => {
+            _ if group.epoch != command.epoch
+                || group.broken.contains(&group.on(group.leader())) =>
+            {
                 return false;
             }
             ReshapeStep::Split => {
-                if group.merging != 0 || order.replicas.len() != group.replicas.len() {
+                if group.merging != 0 || command.replicas.len() != group.replicas.len() {
                     return false;
                 }
                 group.epoch += 1;
-                let end = std::mem::replace(&mut group.end, order.at);
-                let born = |pair: &peer::ReplicaPair| {
+                let end = std::mem::replace(&mut group.end, command.at);
+                let child_replica = |pair: &peer::ReplicaPair| {
                     let parent = group.replicas.iter().find(|known| known.id == pair.replica);
                     v1::Replica { id: pair.other, ..*parent.expect("member of this group") }
                 };
-                let replicas = order.replicas.iter().map(born).collect();
-                let (start, epoch) = (order.at, group.epoch);
-                let child = Group { start, end, epoch, replicas, ..Group::default() };
-                self.groups.insert(order.other, child);
+                let replicas = command.replicas.iter().map(child_replica).collect();
+                let (start, epoch) = (command.at, group.epoch);
+                let child = ModelGroup { start, end, epoch, replicas, ..ModelGroup::default() };
+                self.groups.insert(command.other, child);
             }
             ReshapeStep::Prepare => {
                 if group.merging != 0 || group.frozen_for != 0 {
@@ -252,12 +256,12 @@ impl World {
                 if group.merging != id || right.broken.contains(&right.on(group.leader())) {
                     return false;
                 }
-                let nodes = |group: &Group| -> BTreeSet<u64> {
+                let nodes = |group: &ModelGroup| -> BTreeSet<u64> {
                     group.replicas.iter().map(|replica| replica.node).collect()
                 };
                 assert_eq!(right.frozen_for, id, "the right group is not frozen");
                 assert_eq!((group.end, nodes(group)), (right.start, nodes(&right)));
-                assert_eq!(order.replicas.len(), group.replicas.len());
+                assert_eq!(command.replicas.len(), group.replicas.len());
                 (group.end, group.absorbed) = (right.end, id);
                 group.epoch = group.epoch.max(right.epoch) + 1;
             }
@@ -268,7 +272,7 @@ impl World {
 
     /// Completes moves and drops leaving replicas, as replica reconciliation would.
     pub(super) fn settle(&mut self) {
-        let none = Reach::default();
+        let none = Reachability::default();
         advance(&mut self.snapshot, &none, self.now_ms);
         for shard in &mut self.snapshot.map.shards {
             let gone: Vec<u64> =
@@ -300,7 +304,7 @@ impl World {
     }
 
     /// Takes one step, as a new controller that knows only the records.
-    pub(super) fn step(&mut self, id: u64) -> Next {
+    pub(super) fn step(&mut self, id: u64) -> Action {
         let operation = self.operation(id);
         let next = next(&self.snapshot, &operation, &self.seen());
         let at = match (&operation.split, &operation.merge) {
@@ -310,25 +314,28 @@ impl World {
         };
         self.taken.insert(at);
         match &next {
-            Next::Wait(_) | Next::Look => self.settle(),
-            Next::HandOver { shard, from, to } => {
+            Action::Wait(_) | Action::Poll => self.settle(),
+            Action::Transfer { shard, from, to } => {
                 let group = self.groups.get_mut(shard).expect("group exists");
                 assert_eq!(group.leader(), *from);
                 group.led_by = *to;
             }
-            Next::Enter(entry) => {
-                let on = On::of(&operation);
-                assert!(enter(&mut self.snapshot, id, (on, entry), self.now_ms), "{entry:?}");
-                self.points.extend(behind(entry));
+            Action::Record(entry) => {
+                let on = Precondition::of(&operation);
+                assert!(
+                    apply_change(&mut self.snapshot, id, (on, entry), self.now_ms),
+                    "{entry:?}"
+                );
+                self.points.extend(failpoint_after(entry));
                 self.settle();
             }
-            Next::Ask(order) => {
-                self.orders += 1;
-                let (before, after) = around(&operation, order.step());
+            Action::Send(command) => {
+                self.commands += 1;
+                let (before, after) = failpoints_around(&operation, command.step());
                 self.points.extend(before.into_iter().chain(after));
-                match self.trouble != 0 && self.orders.is_multiple_of(self.trouble) {
-                    true => self.late.push((**order).clone()),
-                    false => self.obey(order),
+                match self.delay_every != 0 && self.commands.is_multiple_of(self.delay_every) {
+                    true => self.late.push((**command).clone()),
+                    false => self.dispatch(command),
                 }
             }
         }
@@ -349,15 +356,15 @@ impl World {
 
     /// Delivers the delayed commands.
     pub(super) fn deliver(&mut self) {
-        for order in std::mem::take(&mut self.late) {
-            self.obey(&order);
+        for command in std::mem::take(&mut self.late) {
+            self.dispatch(&command);
             self.check();
         }
     }
 }
 
 /// Builds the status of a running replica.
-fn told(shard: u64, group: &Group, replica: &v1::Replica) -> v1::GroupStatus {
+fn replica_status(shard: u64, group: &ModelGroup, replica: &v1::Replica) -> v1::GroupStatus {
     let follows = !group.behind.contains(&replica.id);
     let leads = group.leader() == replica.node;
     v1::GroupStatus {
@@ -372,7 +379,7 @@ fn told(shard: u64, group: &Group, replica: &v1::Replica) -> v1::GroupStatus {
         merging: if follows { group.merging } else { 0 },
         frozen_for: if follows { group.frozen_for } else { 0 },
         frozen_at: 77,
-        foreign_free: u64::from(!group.untidy.contains(&replica.id)),
+        foreign_free: u64::from(!group.uncleaned.contains(&replica.id)),
         absorbed: if follows { group.absorbed } else { 0 },
         absorbed_durable: follows && group.absorbed != 0,
         state_bytes: group.bytes,
